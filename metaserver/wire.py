@@ -17,7 +17,7 @@ from google.protobuf.message import DecodeError
 
 from metaserver.core import entry as ops
 from metaserver.core.errors import CorruptState, FsError
-from metaserver.core.model import INLINE_MAX, SYMLINK_MAX, XATTR_NAME_MAX, XATTR_VALUE_MAX, Ino
+from metaserver.core.model import INLINE_MAX, SPILL_MAX, SYMLINK_MAX, XATTR_NAME_MAX, XATTR_VALUE_MAX, Ino
 from metaserver.core.space.usage import charged_attributes
 from metaserver.errors import MetaserverError
 from metaserver.session.open_files import HELD_MAX
@@ -118,9 +118,10 @@ def _check_rename(m: meta_pb2.Rename) -> None:
 def _check_commit(m: meta_pb2.CommitSlices) -> None:
     if len(m.slices) > SLICES_MAX:
         raise FsError(errno.E2BIG, f"{len(m.slices)} slices in one commit; the limit is {SLICES_MAX}")
+    limit = SPILL_MAX if m.spills else INLINE_MAX
     for piece in m.slices:
-        if len(piece.data) > INLINE_MAX:
-            raise FsError(errno.EINVAL, f"an inline slice of {len(piece.data)} bytes; the limit is {INLINE_MAX}")
+        if len(piece.data) > limit:
+            raise FsError(errno.EINVAL, f"an inline slice of {len(piece.data)} bytes; the limit is {limit}")
 
 
 def _check_setxattr(m: meta_pb2.SetXattr) -> None:
@@ -219,8 +220,8 @@ def _setattr(m: meta_pb2.SetAttr) -> ops.Op:
 
 
 def _commit_slices(m: meta_pb2.CommitSlices) -> ops.Op:
-    slices = tuple([ops.NewSlice(s.chunk, s.pos, s.slice, s.size, s.off, s.len, s.data) for s in m.slices])
-    return ops.CommitSlices(Ino(m.ino), slices, m.mtime_ns, m.kill_priv, m.append)
+    slices = tuple([ops.NewSlice(s.chunk, s.pos, s.slice, s.size, s.off, s.len, s.data, s.joins) for s in m.slices])
+    return ops.CommitSlices(Ino(m.ino), slices, m.mtime_ns, m.kill_priv, m.append, m.spills)
 
 
 def _setxattr(m: meta_pb2.SetXattr) -> ops.Op:

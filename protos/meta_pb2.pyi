@@ -1259,6 +1259,7 @@ class NewSlice(_message.Message):
     OFF_FIELD_NUMBER: _builtins.int
     LEN_FIELD_NUMBER: _builtins.int
     DATA_FIELD_NUMBER: _builtins.int
+    JOINS_FIELD_NUMBER: _builtins.int
     chunk: _builtins.int
     """index of the 64 MiB chunk"""
     pos: _builtins.int
@@ -1273,6 +1274,10 @@ class NewSlice(_message.Message):
     """bytes used"""
     data: _builtins.bytes
     """inline: the slice's `size` bytes, kept in the metadata, no objects; empty otherwise. Inline slices"""
+    joins: _builtins.bool
+    """end within the first 16 x inline_bytes of the file
+    a pack: an earlier commit of this session gave the slice an owner, and it still has one
+    """
     def __init__(
         self,
         *,
@@ -1283,10 +1288,11 @@ class NewSlice(_message.Message):
         off: _builtins.int = ...,
         len: _builtins.int = ...,
         data: _builtins.bytes = ...,
+        joins: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["chunk", b"chunk", "data", b"data", "len", b"len", "off", b"off", "pos", b"pos", "size", b"size", "slice", b"slice"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["chunk", b"chunk", "data", b"data", "joins", b"joins", "len", b"len", "off", b"off", "pos", b"pos", "size", b"size", "slice", b"slice"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1305,6 +1311,7 @@ class CommitSlices(_message.Message):
     POOL_FIELD_NUMBER: _builtins.int
     ROOM_FIELD_NUMBER: _builtins.int
     APPEND_FIELD_NUMBER: _builtins.int
+    SPILLS_FIELD_NUMBER: _builtins.int
     ino: _builtins.int
     mtime_ns: _builtins.int
     """0 = when applied"""
@@ -1315,6 +1322,8 @@ class CommitSlices(_message.Message):
     """so much of a pool's room goes into the commit; of no meaning to the state"""
     append: _builtins.bool
     """the first slice begins at the end of the file, wherever that is; the others keep their distance to it"""
+    spills: _builtins.bool
+    """the object store is not available: up to 1 MiB may be inline, within the first 1 MiB of the file"""
     @_builtins.property
     def slices(self) -> _containers.RepeatedCompositeFieldContainer[Global___NewSlice]: ...
     def __init__(
@@ -1327,10 +1336,11 @@ class CommitSlices(_message.Message):
         pool: _builtins.int = ...,
         room: _builtins.int = ...,
         append: _builtins.bool = ...,
+        spills: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["append", b"append", "ino", b"ino", "kill_priv", b"kill_priv", "mtime_ns", b"mtime_ns", "pool", b"pool", "room", b"room", "slices", b"slices"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["append", b"append", "ino", b"ino", "kill_priv", b"kill_priv", "mtime_ns", b"mtime_ns", "pool", b"pool", "room", b"room", "slices", b"slices", "spills", b"spills"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -169,6 +169,7 @@ class NewSlice:
     off: int
     length: int
     data: bytes = b""  # inline data; empty = the slice is stored in objects
+    joins: bool = False  # an earlier commit of the session gave the slice an owner, and it still has one
 
 
 @_value
@@ -178,6 +179,7 @@ class CommitSlices:
     mtime_ns: int  # 0 = the entry's time
     kill_priv: bool
     append: bool = False  # the first slice begins at the end of the file; the others keep their distance from it
+    spills: bool = False  # the limit for inline data is SPILL_MAX
 
 
 @_value

@@ -22,6 +22,10 @@ INLINE_MAX: Final = 64 << 10
 #: Inline slices lie within this many times `inline_bytes` from the start of a file, so that a file which is rewritten in small
 #: pieces cannot move into the metadata as a whole.
 INLINE_REACH: Final = 16
+#: A commit that spills may hold this many inline bytes, within this many bytes from the start of the file.
+SPILL_MAX: Final = 1 << 20
+#: The inline bytes of a chunk after a spill. Slices that are partly overwritten count in full.
+SPILL_CHUNK_MAX: Final = 4 << 20
 #: The slice of an extent that is allocated and was never written: it reads as zeros, has no objects, no bytes and no owners.
 ZEROS: Final = 2**64 - 1
 #: The upper bits of a slice's number are the origin of its objects: 0 = this cluster's clients, others = a dump.

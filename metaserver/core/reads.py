@@ -43,8 +43,8 @@ _T = TypeVar("_T")
 
 
 #: Limit for the extents in an answer. A stream takes messages of 16 MiB; an extent is about as large there as in the store.
-_ANSWER_BYTES_MAX: Final = 6 << 20
-#: The same including inline data. It always leaves room for the inline data of one record (ranges.INLINE_CHUNK_MAX).
+_ANSWER_BYTES_MAX: Final = 4 << 20
+#: The same including inline data. It always leaves room for the inline data of one record (model.SPILL_CHUNK_MAX).
 _INLINE_ANSWER_MAX: Final = 8 << 20
 
 

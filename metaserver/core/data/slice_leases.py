@@ -36,8 +36,9 @@ def of_session(txn: ReadTxn, session: int) -> Ranges:
     return () if value is None else codec.decode_ranges(value)
 
 
-def require_new(txn: ReadTxn, session: int, slices: Iterable[int]) -> None:
-    """EINVAL unless all `slices` are leased to the session and, as far as the state shows, unused."""
+def require_new(txn: ReadTxn, session: int, slices: Iterable[int], joined: Collection[int] = ()) -> None:
+    """EINVAL unless all `slices` are leased to the session and, as far as the state shows, unused. Those in `joined`
+    are in use and must be stored in objects."""
     value = txn.get(keys.slice_lease(session))
     if value is None:
         raise FsError(errno.EINVAL, f"session {session} has no slices")
@@ -45,7 +46,10 @@ def require_new(txn: ReadTxn, session: int, slices: Iterable[int]) -> None:
     for number in slices:
         if not first <= number <= last and not _has(codec.decode_ranges(value), number):
             raise FsError(errno.EINVAL, f"slice {number} is not leased to the session")
-        if txn.get(keys.doomed(number)) is not None or txn.get(keys.slice_refs(number)) is not None:
+        if number in joined:
+            if txn.get(keys.doomed(number)) is not None or txn.get(keys.inline(number)) is not None:
+                raise FsError(errno.EINVAL, f"slice {number} cannot be joined: it was deleted or is inline")
+        elif txn.get(keys.doomed(number)) is not None or txn.get(keys.slice_refs(number)) is not None:
             raise FsError(errno.EINVAL, f"slice {number} was deleted or is shared")
 
 

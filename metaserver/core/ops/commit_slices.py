@@ -9,13 +9,18 @@ With `append`, the first slice begins at the end of the file. The client places 
 the size since, all slices move by the difference. A slice that then crosses the end of a chunk is in both chunks. Inline slices
 may thereby lie beyond the part of the file meant for them, up to INLINE_CHUNK_MAX bytes per chunk (EOPNOTSUPP: write them to
 objects).
+
+A pack is a slice that holds the data of several files. The first commit of a pack is an ordinary one. The others set `joins`,
+and their chunk becomes a further owner. The state does not record first owners, so the client must know that one still exists.
+
+With `spills`, a client that cannot reach the object store commits up to SPILL_MAX bytes inline (EINVAL in a volume without
+inline data; EOPNOTSUPP beyond SPILL_CHUNK_MAX bytes per chunk).
 """
 
 from __future__ import annotations
 
 import errno
 from dataclasses import replace
-from itertools import pairwise
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from metaserver.core import keys
@@ -28,7 +33,16 @@ from metaserver.core.entry import Result
 from metaserver.core.errors import FsError
 from metaserver.core.inode import contents
 from metaserver.core.inode.inode_flags import require_mutable
-from metaserver.core.model import CHUNK_BYTES, EXTENTS_MAX, FILE_SIZE_MAX, INLINE_MAX, INLINE_REACH, Extent
+from metaserver.core.model import (
+    CHUNK_BYTES,
+    EXTENTS_MAX,
+    FILE_SIZE_MAX,
+    INLINE_MAX,
+    INLINE_REACH,
+    SPILL_CHUNK_MAX,
+    SPILL_MAX,
+    Extent,
+)
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Sequence
@@ -56,20 +70,22 @@ def apply(txn: WriteTxn, ctx: Context, op: CommitSlices) -> Result:
     contents.require_regular(inode)
     if inode.flags:
         require_mutable(inode)
-    new = _require_slices(op.slices, ctx.accounting.settings(inode.volume))
+    new = _require_slices(op.slices)
+    _require_inline_limits(op, ctx.accounting.settings(inode.volume))
+    joined = {one.slice for one in op.slices if one.joins}
     if new:
-        slice_leases.require_new(txn, ctx.session, new)
+        slice_leases.require_new(txn, ctx.session, new, joined)
     slices = _moved_to_end(op.slices, inode.size) if op.append else op.slices
     laid = _lay(txn, inode, slices)
-    if slices is not op.slices:
-        _require_inline_room(laid)
+    if op.spills or slices is not op.slices:
+        _require_inline_room(laid, SPILL_CHUNK_MAX if op.spills else INLINE_CHUNK_MAX)
+    gained = _further_owners(txn, inode, slices) if joined or slices is not op.slices else ()
     decided = contents.prepare(
         txn, ctx, inode, size=laid.size, more=laid.allocated, kill_priv=op.kill_priv, mtime_ns=op.mtime_ns
     )
     for slice_id, data in laid.inline.items():
         txn.put(keys.inline(slice_id), data)
-    if len(slices) > len(op.slices):
-        share(txn, _divided(slices))
+    share(txn, gained)
     release(txn, ctx, inode.volume, laid.freed)
     for index, value in laid.chunks.items():
         put_chunk(txn, inode, index, value)
@@ -77,9 +93,8 @@ def apply(txn: WriteTxn, ctx: Context, op: CommitSlices) -> Result:
     return Result(0, "", decided.inode)
 
 
-def _require_slices(slices: tuple[NewSlice, ...], settings: Settings) -> Iterable[int]:
+def _require_slices(slices: tuple[NewSlice, ...]) -> Iterable[int]:
     """The numbers of the slices, each once. EINVAL for invalid slices, EFBIG beyond the largest file size."""
-    inline_bytes = 0
     seen: dict[int, NewSlice] = {}
     for new in slices:
         if new.chunk >= _CHUNKS_MAX:
@@ -87,29 +102,41 @@ def _require_slices(slices: tuple[NewSlice, ...], settings: Settings) -> Iterabl
         if new.length < 1 or new.pos + new.length > CHUNK_BYTES:
             raise FsError(errno.EINVAL, f"{new.length} bytes at {new.pos} are not within a chunk")
         if not new.slice:
-            if new.data:
+            if new.data or new.joins:
                 raise FsError(errno.EINVAL, "a hole has no bytes")
             continue
         first = seen.get(new.slice)
         if first is None:
             seen[new.slice] = new
-        elif new.data or first.data or (first.chunk, first.size) != (new.chunk, new.size):
-            raise FsError(errno.EINVAL, f"slice {new.slice} comes twice: inline, or of another chunk or size")
+        elif new.data or first.data or (first.chunk, first.size, first.joins) != (new.chunk, new.size, new.joins):
+            raise FsError(errno.EINVAL, f"slice {new.slice} comes twice: inline, or with another chunk, size or `joins`")
         if new.size > CHUNK_BYTES or new.off + new.length > new.size:
             raise FsError(errno.EINVAL, f"slice {new.slice} of {new.size} bytes has no {new.length} at {new.off}")
-        inline_bytes += len(new.data)
-        if new.data and (len(new.data) != new.size or new.size > settings.inline_bytes or inline_bytes > INLINE_MAX):
-            raise FsError(errno.EINVAL, f"slice {new.slice}: {len(new.data)} inline bytes of {new.size} are not allowed")
-        if new.data and (new.chunk or new.pos + new.length > INLINE_REACH * settings.inline_bytes):
-            raise FsError(errno.EINVAL, f"slice {new.slice}: inline bytes are for the start of a file only")
     return seen
+
+
+def _require_inline_limits(op: CommitSlices, settings: Settings) -> None:
+    """EINVAL for inline slices that are too large or too far into the file."""
+    each, left, reach = settings.inline_bytes, INLINE_MAX, INLINE_REACH * settings.inline_bytes
+    if op.spills:
+        if not each:
+            raise FsError(errno.EINVAL, "the volume keeps no data in the metadata: its inline_bytes is 0")
+        each = left = reach = SPILL_MAX
+    for new in op.slices:
+        if not new.data:
+            continue
+        left -= len(new.data)
+        if len(new.data) != new.size or new.size > each or left < 0 or new.joins:
+            raise FsError(errno.EINVAL, f"slice {new.slice}: {len(new.data)} inline bytes of {new.size} are not allowed")
+        if new.chunk or new.pos + new.length > reach:
+            raise FsError(errno.EINVAL, f"slice {new.slice}: inline bytes are for the start of a file only")
 
 
 def _moved_to_end(slices: tuple[NewSlice, ...], size: int) -> tuple[NewSlice, ...]:
     """The appended slices at their positions in a file of `size` bytes. A slice that crosses the end of a chunk is split in
     two."""
-    if len({new.slice for new in slices}) < len(slices) or not all(new.slice for new in slices):
-        raise FsError(errno.EINVAL, "what is appended has neither holes nor slices that come twice")
+    if len({(new.slice, new.off) for new in slices}) < len(slices) or not all(new.slice for new in slices):
+        raise FsError(errno.EINVAL, "what is appended has neither holes nor ranges that come twice")
     expected = min([new.chunk * CHUNK_BYTES + new.pos for new in slices], default=size)
     if expected == size:
         return slices
@@ -125,18 +152,28 @@ def _moved_to_end(slices: tuple[NewSlice, ...], size: int) -> tuple[NewSlice, ..
     return tuple(moved)
 
 
-def _divided(slices: Sequence[NewSlice]) -> list[Held]:
-    """The slices that were split: their two parts follow each other here."""
-    return [Held(one.slice, one.size, bool(one.data)) for one, after in pairwise(slices) if one.slice == after.slice]
+def _further_owners(txn: ReadTxn, inode: Inode, slices: Sequence[NewSlice]) -> list[Held]:
+    """Each slice once for every chunk that becomes an owner of it, except for the first owner of a new slice."""
+    gained: list[Held] = []
+    owned: set[int] = set()
+    for new in {(one.chunk, one.slice): one for one in slices if one.slice}.values():
+        held = Held(new.slice, new.size, bool(new.data))
+        if new.joins and extents.holds(value := chunk_at(txn, inode, new.chunk), new.slice):
+            if held not in extents.slices(value):
+                raise FsError(errno.EINVAL, f"slice {new.slice} is in the file with another size than {new.size}")
+        elif new.joins or new.slice in owned:
+            gained.append(held)
+        owned.add(new.slice)
+    return gained
 
 
-def _require_inline_room(laid: _Laid) -> None:
+def _require_inline_room(laid: _Laid, limit: int) -> None:
     """Check that the inline data of each chunk fits in one answer."""
     if not laid.inline:
         return
     for index, value in laid.chunks.items():
-        if sum([one.size for one in extents.slices(value) if one.inline]) > INLINE_CHUNK_MAX:
-            raise FsError(errno.EOPNOTSUPP, f"chunk {index} would hold more than {INLINE_CHUNK_MAX} bytes in the metadata")
+        if sum([one.size for one in extents.slices(value) if one.inline]) > limit:
+            raise FsError(errno.EOPNOTSUPP, f"chunk {index} would hold more than {limit} bytes in the metadata")
 
 
 def _lay(txn: ReadTxn, inode: Inode, slices: Sequence[NewSlice]) -> _Laid:

@@ -1,0 +1,115 @@
+"""Packs (one slice with the data of several files) and spills (large inline slices) in the state machine."""
+
+from __future__ import annotations
+
+import errno
+from dataclasses import replace
+from typing import TYPE_CHECKING
+
+import pytest
+from core_world import World
+
+from metaserver.core import entry as e
+from metaserver.core import invariants, reads
+from metaserver.core.data.slices import further_owners
+from metaserver.core.entry import ROOT
+from metaserver.core.model import CHUNK_BYTES, SPILL_CHUNK_MAX, SPILL_MAX, Ino
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+
+PACK_BYTES = 1000
+
+
+class Scene:
+    """Three empty files and the number of a pack."""
+
+    def __init__(self) -> None:
+        self.world = World()
+        self.a, self.b, self.c = (
+            self.world.inode_of(e.Create(self.world.root, name, 0o644, 0, True, ROOT)).ino for name in (b"a", b"b", b"c")
+        )
+        self.pack = self.last = self.world.do(e.LeaseIds(e.LEASE_SLICES, 64)).first
+
+    def number(self) -> int:
+        self.last += 1
+        return self.last
+
+    def part(self, off: int, pos: int = 0, *, joins: bool = True) -> e.NewSlice:
+        return e.NewSlice(0, pos, self.pack, PACK_BYTES, off, 100, joins=joins)
+
+    def inline(self, pos: int, size: int) -> e.NewSlice:
+        return e.NewSlice(0, pos, self.number(), size, 0, size, b"x" * size)
+
+    def commit(self, ino: Ino, *slices: e.NewSlice, append: bool = False, spills: bool = False) -> int:
+        return self.world.send(e.CommitSlices(ino, slices, 0, False, append, spills)).errno
+
+    def fill(self) -> None:
+        for index, ino in enumerate((self.a, self.b, self.c)):
+            assert self.commit(ino, self.part(100 * index, joins=index > 0)) == 0
+
+    def resize(self, ino: Ino, size: int) -> None:
+        self.world.do(e.SetAttr(ino, e.SetAttrValid.SIZE, 0, 0, 0, size, 0, 0, 0, ROOT))
+
+    def queued(self) -> list[int]:
+        return [one.slice for one in reads.doomed(self.world.txn)]
+
+
+@pytest.fixture
+def s() -> Iterator[Scene]:
+    scene = Scene()
+    yield scene
+    assert invariants.check(scene.world.txn) == []
+
+
+def test_a_pack_is_deleted_with_its_last_file(s: Scene) -> None:
+    s.fill()
+    for ino in (s.a, s.c, s.b):
+        assert (s.queued(), invariants.check(s.world.txn)) == ([], [])
+        s.resize(ino, 0)
+    assert s.queued() == [s.pack]
+
+
+@pytest.mark.parametrize("pos", [0, 50, 100])
+def test_a_chunk_owns_a_pack_once(s: Scene, pos: int) -> None:
+    s.fill()
+    assert s.commit(s.b, s.part(300, pos), s.part(400, 500)) == 0
+    assert further_owners(s.world.txn, s.pack) == 2
+
+
+def test_a_part_that_its_own_commit_covers_adds_no_owner(s: Scene) -> None:
+    s.commit(s.a, s.part(0, joins=False))
+    assert s.commit(s.b, s.part(100), s.inline(0, 100)) == 0
+    assert (further_owners(s.world.txn, s.pack), s.queued()) == (0, [])
+
+
+@pytest.mark.parametrize("joins", [False, True])
+@pytest.mark.parametrize(("size", "chunks"), [(0, 1), (7, 1), (CHUNK_BYTES - 50, 2), (CHUNK_BYTES - 100, 2), (CHUNK_BYTES, 1)])
+def test_several_parts_of_a_pack_are_appended(s: Scene, joins: bool, size: int, chunks: int) -> None:
+    if joins:
+        s.commit(s.a, s.part(0, joins=False))
+    s.resize(s.b, size)
+    assert s.commit(s.b, s.part(100, joins=joins), s.part(300, 100, joins=joins), append=True) == 0
+    assert 1 + further_owners(s.world.txn, s.pack) == joins + chunks
+
+
+def test_what_cannot_be_joined(s: Scene) -> None:
+    s.commit(s.a, s.part(0, joins=False), inline := s.inline(100, PACK_BYTES))
+    assert s.commit(s.b, replace(s.part(0), slice=inline.slice)) == errno.EINVAL
+    assert s.commit(s.b, replace(s.part(0), slice=s.pack + 1000)) == errno.EINVAL
+    assert s.commit(s.b, replace(s.inline(0, 10), joins=True)) == errno.EINVAL
+    assert s.commit(s.b, s.part(100), s.part(200, 100, joins=False)) == errno.EINVAL
+    assert s.commit(s.a, replace(s.part(100), size=PACK_BYTES + 1)) == errno.EINVAL
+    s.resize(s.a, 0)
+    assert s.commit(s.b, s.part(100)) == errno.EINVAL
+
+
+def test_the_limits_of_a_spill(s: Scene) -> None:
+    assert s.commit(s.a, s.inline(0, SPILL_MAX)) == errno.EINVAL
+    assert s.commit(s.a, s.inline(1, SPILL_MAX), spills=True) == errno.EINVAL
+    assert s.commit(s.a, s.inline(0, SPILL_MAX), s.inline(0, 1), spills=True) == errno.EINVAL
+    count = SPILL_CHUNK_MAX // SPILL_MAX
+    for pos in range(count):  # each leaves one byte of the one before
+        assert s.commit(s.a, s.inline(pos, SPILL_MAX - pos), spills=True) == 0
+    assert s.commit(s.a, s.inline(count, 1000), spills=True) == errno.EOPNOTSUPP
+    assert len(reads.read_slices(s.world.txn, s.a, 0, 1).inline) == count
