@@ -26,6 +26,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 import structlog
 
+from fuseclient import eager
 from fuseclient.data.dirty import DirtyFile
 from fuseclient.data.slices import CHUNK_BYTES, NewSlice
 from fuseclient.errors import FsError, Refusal
@@ -118,7 +119,7 @@ class Writer:
         self._try_failed_again(extents)
         await _uploaded(_carriers(extents))
         # Shielded: if the caller is interrupted, the answer to the commit must still be awaited, or it would be made twice.
-        return await asyncio.shield(asyncio.ensure_future(self._commit(extents)))
+        return await eager.shielded(self._commit(extents))
 
     async def cut(self, size: int) -> None:
         """Wait for the commit under way, then drop dirty data beyond `size`."""

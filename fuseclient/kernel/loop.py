@@ -1,7 +1,8 @@
 """Serves one mount: reads requests from /dev/fuse on the event loop, calls Operations, and writes the answers.
 
-A result that is available at once is sent at once. An awaitable is answered when it is done, in any order. No request can stop
-the loop: a refusal is sent as its errno, and anything unexpected is logged and sent as EIO.
+A result that is available at once is sent at once, also that of a coroutine that never waits (eager.py). Any other awaitable is
+answered when it is done, in any order. No request can stop the loop: a refusal is sent as its errno, and anything unexpected is
+logged and sent as EIO.
 
 A caller that is killed while it waits gets EINTR, and the operation continues without it. A change has CHANGE_GRACE_S to
 complete first, since the kernel keeps the directory locked until it is answered. unseen.py cleans up when it completes later.
@@ -22,8 +23,10 @@ import errno
 import functools
 import logging
 import os
+from types import CoroutineType
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
+from fuseclient import eager
 from fuseclient.errors import ClientError, FsError
 from fuseclient.kernel import codec, replies, unseen
 from fuseclient.kernel import protocol as p
@@ -238,12 +241,16 @@ class KernelDriver:
         try:
             ino = self._root if nodeid == p.ROOT_ID else nodeid
             value = route.call(self._port, ino, request, self._caller(uid, gid, pid))
+            if value.__class__ is CoroutineType:
+                value = eager.start(value)
             if getattr(value, "__await__", None) is None:
                 if self._port.pages.busy and self._held_back(unique, route, ino, request, pid, value):
                     return
                 self._send(unique, route, ino, value, route.encode(self._port, unique, request, value))
             else:
                 self._answer_later(unique, route, ino, request, pid, value)
+        except asyncio.CancelledError:  # the operation awaited a cancelled future
+            self._send_error(unique, errno.EIO)
         except Exception as error:
             self._refuse(unique, route, pid, error)
 
