@@ -4,7 +4,7 @@ VENV   := .venv
 BIN    := $(VENV)/bin
 PROTOS := $(sort $(wildcard protos/*.proto))
 
-.PHONY: help setup setup-dev demo test lint protos protos-check lock soak posix-suite bench jepsen jepsen-defects jepsen-long clean
+.PHONY: help setup setup-dev demo test test-sync lint protos protos-check lock soak posix-suite bench jepsen jepsen-defects jepsen-long clean
 
 help:            ## this list
 	@grep -hE '^[a-z-]+:.*##' $(MAKEFILE_LIST) | sed -E 's/:.*##/\t/' | expand -t 16
@@ -29,6 +29,9 @@ lint: setup-dev  ## style, types, generated code
 
 test: lint       ## everything that must pass, in under 25 minutes on 2 cores
 	.ci/test
+
+test-sync: setup-dev ## the tests with real mounts again, in volumes without exclusive leases
+	KEELFS_TEST_MODE=dirsync .ci/test
 
 soak: setup-dev  ## long runs: more rounds, more steps, radosgw
 	$(BIN)/python -m pytest -m soak

@@ -8,6 +8,7 @@
 - Each group has a folder and an environment of its own. What it leaves behind there, processes and mounts, is ended and named.
 - Hypothesis tries the same examples each time, so that a failure is one of the change that is tested. Whoever runs pytest by
   hand, or the soak, gets others.
+- With KEELFS_TEST_MODE=dirsync or sync, only the groups with real mounts run: the mode does not matter to the others.
 - An interrupt (SIGINT, SIGTERM) ends all that was started, and shows what the groups under way have printed.
 
 Exit code: 0 when all passed, 1 when not, 128 and the signal's number after an interrupt.
@@ -60,6 +61,9 @@ GROUPS: Final[tuple[tuple[str, ...], ...]] = (
     ("tests/kernel",),
 )
 
+#: Folders and files of tests/ that create volumes and mount them.
+MOUNTING: Final = frozenset({"keelfs", "integration", "fuse", "pairs", "fsck", "jepsen", "test_docs_examples.py"})
+
 _CLONE_NEWNS: Final = 0x20000
 _MS_REC, _MS_PRIVATE = 1 << 14, 1 << 18
 
@@ -86,6 +90,11 @@ def arguments(groups: tuple[tuple[str, ...], ...]) -> list[list[str]]:
         made.append([*group, *(f"--ignore={path}" for path in inside)])
         named += group
     return made
+
+
+def in_mode(queue: list[list[str]], mode: str) -> list[list[str]]:
+    """The groups that run in a mode."""
+    return [group for group in queue if mode == "leases" or not MOUNTING.isdisjoint(Path(group[0]).parts)]
 
 
 class Group:
@@ -192,7 +201,7 @@ class Suite:
 
 def main(words: list[str]) -> int:
     began = time.monotonic()
-    queue = [[word] for word in words] or arguments(GROUPS)
+    queue = [[word] for word in words] or in_mode(arguments(GROUPS), os.environ.get("KEELFS_TEST_MODE", "leases"))
     why_not = isolate()
     if why_not:
         print(f"no mount namespace of our own ({why_not}): other programs' namespaces can hold the tests' mounts", flush=True)

@@ -14,6 +14,7 @@ The parts' methods are assigned directly as attributes, with no wrapper call: ev
 from __future__ import annotations
 
 import contextlib
+import errno
 import time
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final
@@ -56,7 +57,6 @@ class Options:
     huge_directory: int = HUGE
     page_entries: int = PAGE_ENTRIES
     strong: bool = False  # lookup, getattr and opendir always ask the server, even when the answer is cached
-    sync: bool = False  # every change is durable when its call returns, as with O_SYNC
     acl: bool = False  # POSIX ACLs: enabled on the volume, and the driver makes the kernel enforce them
 
 
@@ -90,9 +90,9 @@ class FileSystem:
         )
         times = self._times = AccessTimes(known, options.atime)
         names = Namespace(known, listings := Listings(known, times, clock, options.page_entries, options.dir_cache_s))
-        files = self._files = FileIo(known, names, times, clock, options.open_cache_s, sync=options.sync)
+        files = self._files = FileIo(known, names, times, clock, options.open_cache_s)
         locks = self._locks = Locks(known, files)
-        idle = self._idle = IdleChanges(known, 0 if options.strong or options.sync else UNTOLD_MAX)
+        idle = self._idle = IdleChanges(known, 0 if options.strong else UNTOLD_MAX)
         attributes = Attributes(known, files, idle, clock, options.acl)
         meta.on_reset = self._reset
 
@@ -147,6 +147,10 @@ class FileSystem:
         self.getattr = lambda ino, fh: attributes.ask_server(ino)
         self.opendir = opendir
 
+    def set_sync(self, sync: bool) -> None:
+        """Choose whether every change is durable when its call returns, as with O_SYNC. Applies to open files too."""
+        self._files.sync = self._idle.sync = sync
+
     def attach_kernel(self, cache: KernelCache) -> None:
         self.known.kernel = cache
 
@@ -171,6 +175,14 @@ class FileSystem:
     def fsyncdir(self, ino: int, fh: int) -> Awaitable[None] | None:
         """Only idle changes need sending: the others were sent when they were made."""
         return self._durably(self._idle.told(ino), None)
+
+    async def syncfs(self) -> None:
+        """Make all changes so far durable, including the dirty data of open files. EIO if a file cannot be stored."""
+        telling = self._idle.all_told()
+        failed = await self._data.store()
+        await self._settle(*telling)
+        if failed:
+            raise FsError(errno.EIO, f"the data of {failed} files could not be stored")
 
     def _durably(self, telling: Awaitable[object] | None, storing: Awaitable[None] | None) -> Awaitable[None] | None:
         """Wait for both, and until the metadata service has everything."""

@@ -46,6 +46,7 @@ from fuseclient.session.slice_service import MetaSliceService
 from fuseclient.squash import Squash, SquashedFileSystem
 from fuseclient.storing_status import storing_status
 from fuseclient.tls import Access
+from fuseclient.volume_settings import Durability
 from protos import meta_pb2 as pb
 
 if TYPE_CHECKING:
@@ -140,12 +141,12 @@ async def _serve(config: MountConfig, options: kernel_mount.MountOptions, ready:
         prefix = meta.settings.objects(config.url.volume).prefix
         store = await asyncio.to_thread(_open_store, meta.settings, prefix, None if options.read_only else holder)
         stack.callback(store.close)
-        meta.on_settings = store.follow
         room = QuotaReservation(meta)
         data = _data_path(config, meta, store, stack, room)
         await stack.enter_async_context(storing_status(config.status_socket, data, meta))
         files = _file_system(config, options, meta, data, room)
         stack.push_async_callback(files.close)
+        _follow_settings(meta, store, files, options)
         await files.learn_root()
         if not options.read_only:
             stack.push_async_callback(_start_deletes(config, meta, store).close)
@@ -160,6 +161,17 @@ async def _serve(config: MountConfig, options: kernel_mount.MountOptions, ready:
             await _serve_driver(driver, announce)
             log.info("unmounted", mountpoint=str(config.mountpoint))
     return 0
+
+
+def _follow_settings(meta: MetaClient, store: VolumeStore, files: FileSystem, options: kernel_mount.MountOptions) -> None:
+    """Apply the volume's settings, now and when they change. `dirsync` needs nothing here: the leader grants no leases."""
+
+    def follow(settings: VolumeSettings) -> None:
+        store.follow(settings)
+        files.set_sync(options.sync or settings.durability is Durability.SYNC)
+
+    meta.on_settings = follow
+    follow(meta.settings)
 
 
 def _require_outside(config: MountConfig, settings: VolumeSettings) -> None:
@@ -191,7 +203,6 @@ def _file_system(
         dir_cache_s=config.dir_cache_s,
         open_cache_s=config.open_cache_s,
         strong=strong,
-        sync=options.sync,
         atime=NOATIME if options.read_only else options.atime,
         # A kernel that enforces ACLs checks the caller's own uid, not the squashed one.
         acl=meta.settings.acl and config.driver == "kernel" and config.squash.who != "all",

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import json
 from dataclasses import dataclass, field
+from enum import StrEnum
 from typing import TYPE_CHECKING, Final
 
 from fuseclient.errors import ClientError
@@ -22,6 +23,14 @@ INLINE_BYTES_MAX: Final = 64 << 10
 UUID_MAX: Final = 64
 
 
+class Durability(StrEnum):
+    """The mount option that a volume imposes on all its mounts."""
+
+    ASYNC = "async"  # none: each mount chooses
+    DIRSYNC = "dirsync"
+    SYNC = "sync"
+
+
 @dataclass(frozen=True, slots=True)
 class VolumeSettings:
     store_url: str
@@ -34,6 +43,7 @@ class VolumeSettings:
     origins: Mapping[int, Origin] = field(default_factory=dict)  # of slices that came with a dump
     mirror_store: str = ""  # a mirror's own store, with copies of the objects (`near_store` in the JSON)
     previous_store: str = ""  # the store before a move or promotion, for objects not copied yet (`far_store` in the JSON)
+    durability: Durability = Durability.ASYNC
 
     def objects(self, volume: str) -> ObjectNames:
         """The names of the volume's objects. `volume`: its name."""
@@ -69,7 +79,15 @@ class VolumeSettings:
         mirror, previous = found.pop("near_store", ""), found.pop("far_store", "")
         if not isinstance(mirror, str) or not isinstance(previous, str):
             raise _wrong("'near_store' or 'far_store' is not a string")
-        return cls(store, block, inline, acl, uuid, found, prefix, origins, mirror, previous)
+        durability = _durability(found.pop("durability", Durability.ASYNC))
+        return cls(store, block, inline, acl, uuid, found, prefix, origins, mirror, previous, durability)
+
+
+def _durability(found: object) -> Durability:
+    try:
+        return Durability(str(found))
+    except ValueError:
+        raise _wrong(f"'durability' is {found!r}, not one of {', '.join(Durability)}") from None
 
 
 def _origins(found: object) -> dict[int, Origin]:

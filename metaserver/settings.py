@@ -8,6 +8,7 @@ capacity_inodes  the same for inodes
 acl              whether POSIX ACLs are in force
 backup_interval_s, backup_count   how often the metadata is saved to the store (0 = never), and how many of these are kept
 trash_days       for how many days what is removed can be had back, 0 = not at all
+durability       the mount option that applies to all mounts: dirsync or sync; with async each mount chooses
 
 backup_last_s and backup_error are noted with them: when the last backup was made, and why the last attempt failed.
 The server adds `uuid`, which nobody gives: it tells a volume from another that had the same name, store and slice numbers,
@@ -17,12 +18,13 @@ when a cluster is made anew. Who caches a volume's data keeps it under this.
 from __future__ import annotations
 
 import errno
+import functools
 import json
 import re
 from typing import TYPE_CHECKING, Any, Final
 from urllib.parse import parse_qsl, urlsplit
 
-from metaserver.core.model import CHUNK_BYTES, INLINE_MAX, TRASH_DAYS_MAX
+from metaserver.core.model import CHUNK_BYTES, DURABILITIES, INLINE_MAX, TRASH_DAYS_MAX
 from metaserver.errors import AdminError
 
 if TYPE_CHECKING:
@@ -106,6 +108,12 @@ def _acl(value: Any) -> bool:
     return value
 
 
+def _durability(value: Any) -> str:
+    if value not in DURABILITIES:
+        raise SettingsError(f"durability must be one of {', '.join(DURABILITIES)}, not {value!r}")
+    return str(value)
+
+
 def _block_bytes(value: Any) -> int:
     size = _number("block_bytes", 64 << 10, CHUNK_BYTES)(value)
     if size & (size - 1):
@@ -123,6 +131,7 @@ _FIELDS: Final[dict[str, tuple[Any, Callable[[Any], Any]]]] = {
     "backup_interval_s": (3600, _number("backup_interval_s", 0, 1 << 31)),
     "backup_count": (24, _number("backup_count", 1, 100_000)),
     "trash_days": (0, _number("trash_days", 0, TRASH_DAYS_MAX)),
+    "durability": ("async", _durability),
 }
 
 
@@ -146,3 +155,9 @@ def fill(settings_json: str, uuid: str) -> str:
 def block_bytes(settings_json: str) -> int:
     """The size of a block of a stored volume."""
     return int(json.loads(settings_json).get("block_bytes", _FIELDS["block_bytes"][0]))
+
+
+@functools.lru_cache(maxsize=64)  # the leader asks before every lease
+def is_synchronous(settings_json: str) -> bool:
+    """Whether a stored volume imposes `dirsync` or `sync` on its mounts."""
+    return bool(json.loads(settings_json or "{}").get("durability", "async") != "async")

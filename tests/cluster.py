@@ -53,6 +53,8 @@ if TYPE_CHECKING:
     from keelfs.node.cluster_view import ClusterView
 
 VOLUME: Final = "test"
+#: Of volumes whose test chooses none. KEELFS_TEST_MODE is `leases`, `dirsync` or `sync` (docs/TESTING.md).
+DURABILITY: Final = {"leases": "async", "dirsync": "dirsync", "sync": "sync"}[os.environ.get("KEELFS_TEST_MODE", "leases")]
 
 
 def keelfs(
@@ -258,6 +260,11 @@ class Cluster:
     def status(self) -> dict[str, Any]:
         """What `keelfs status --json` says."""
         found: dict[str, Any] = json.loads(self.keelfs("status", self.address, "--json").stdout)
+        return found
+
+    def holder(self, path: Path) -> str | None:
+        """The mount that has an exclusive lease on a directory."""
+        found: str | None = json.loads(self.keelfs("info", path, "--json").stdout)["leased_to"]
         return found
 
     def objects(self, pattern: str = "*") -> set[Path]:

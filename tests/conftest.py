@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Final
 import pytest
 from hypothesis import HealthCheck, settings
 
-from tests.cluster import Cluster
+from tests.cluster import DURABILITY, Cluster
 from tests.zygote import zygote
 
 if TYPE_CHECKING:
@@ -30,6 +30,8 @@ SOAK_S: Final = 2 * 3600
 if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
     signal.signal(signal.SIGINT, signal.default_int_handler)
 
+# The default for new volumes, however a test creates them.
+os.environ["KEELFS_DURABILITY"] = DURABILITY
 
 # An example that takes long says something of the machine, not of the code: pytest's own limit is for what never ends.
 settings.register_profile("patient", settings(), deadline=None, suppress_health_check=[HealthCheck.too_slow])
@@ -47,6 +49,8 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     for item in items:
         if item.get_closest_marker("soak") and not item.get_closest_marker("timeout"):
             item.add_marker(pytest.mark.timeout(SOAK_S))
+        if item.get_closest_marker("leases") and DURABILITY != "async":
+            item.add_marker(pytest.mark.skip(reason="needs exclusive leases"))
         if item.path.is_relative_to(ROOT) and str(item.path.relative_to(ROOT)).startswith(REAL):
             item.add_marker(pytest.mark.fuse)
             if WHY_NOT:
@@ -84,6 +88,15 @@ def cluster(scratch: Path) -> Iterator[Cluster]:
     """One server with a volume in a file:// store, mounted once; shared by the tests of a module."""
     with Cluster(Path(tempfile.mkdtemp(dir=scratch))) as running:
         running.start_mounted()
+        yield running
+
+
+@pytest.fixture(scope="module")
+def synchronous(scratch: Path) -> Iterator[Cluster]:
+    """Like `cluster`, with a volume that imposes `sync`."""
+    with Cluster(Path(tempfile.mkdtemp(dir=scratch))) as running:
+        running.start("--durability", "sync")
+        running.mount("mnt")
         yield running
 
 

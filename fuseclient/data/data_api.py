@@ -94,5 +94,8 @@ class DataPath(Protocol):
     def file(self, attr: Attr) -> FileData:
         """The contents of the regular file with these attributes."""
 
+    async def store(self) -> int:
+        """Flush all dirty data. Returns how many files failed."""
+
     async def close(self) -> None:
         """Flush every file and stop."""

@@ -54,15 +54,12 @@ class FileIo:
         times: AccessTimes,
         clock: Callable[[], float] = time.monotonic,
         open_cache_s: float = 0.0,
-        *,
-        sync: bool = False,
     ) -> None:
-        """`sync`: every file is written as with O_SYNC."""
         self._known = known
         self._times = times
         self._clock = clock
         self._open_cache_s = open_cache_s
-        self._sync = sync
+        self.sync = False  # every file is written as with O_SYNC
         self._asked: Recent[int, float] = Recent(_ASKED_MAX)  # when a file was last opened at the server
         #: Removed files, and the processes that got ESTALE for them.
         self._doubted: Recent[tuple[int, int], bool] = Recent(_DOUBTED_MAX)
@@ -201,7 +198,7 @@ class FileIo:
         keep = self._known.pages.get(ino) == version
         if not keep:
             self._known.pages.put(ino, version)
-        if self._sync or inode_flags_of(attr) & SYNC_FL:
+        if inode_flags_of(attr) & SYNC_FL:
             flags |= os.O_SYNC
         times = self._times
         if times.counted and flags & os.O_ACCMODE != os.O_WRONLY and not flags & os.O_NOATIME and times.due(attr):
@@ -297,7 +294,7 @@ class FileIo:
 
     def write(self, ino: int, fh: int, offset: int, data: memoryview, kill_priv: bool) -> int | Awaitable[int]:
         handle = self._handles.files.get(fh)
-        if handle is None or handle.sync or handle.file.busy or handle.file.fixed:
+        if handle is None or handle.sync or self.sync or handle.file.busy or handle.file.fixed:
             return self._write_slowly(ino, fh, offset, bytes(data), kill_priv)
         if handle.file.stale and self._can_refresh(handle):
             return self._write_slowly(ino, fh, offset, bytes(data), kill_priv)
@@ -339,7 +336,7 @@ class FileIo:
             waiting = self._put(handle, offset, memoryview(data)[:count], kill_priv)
         if waiting is not None:
             await waiting
-        if handle.sync:
+        if handle.sync or self.sync:
             await self._flush(file, handle)
             settled = self._meta.settled()
             if settled is not None:

@@ -30,6 +30,7 @@ _SET_ID: Final = 0o6000
 
 class IdleChanges:
     def __init__(self, known: MetadataCache, untold_max: int = UNTOLD_MAX) -> None:
+        self.sync = False  # no change is kept
         self._known = known
         self._untold_max = untold_max
         self._kept: dict[int, pb.SetAttr] = {}
@@ -42,7 +43,7 @@ class IdleChanges:
         attrs, ino = self._known.attrs, change.ino
         self._kept.pop(ino, None)
         attr = attrs.get(ino)
-        if attr is None or not _is_idle(change, attr) or len(self._kept) + len(self._telling) >= self._untold_max:
+        if self.sync or attr is None or not _is_idle(change, attr) or len(self._kept) + len(self._telling) >= self._untold_max:
             return None
         ctime_ns = max(time.time_ns(), times_of(attr)[2])
         self._kept[ino] = pb.SetAttr(ino=ino, valid=FATTR_CTIME, ctime_ns=ctime_ns, cred=change.cred)
@@ -58,6 +59,11 @@ class IdleChanges:
         kept, self._kept = self._kept, {}
         for change in kept.values():
             self._tell(change)
+
+    def all_told(self) -> list[asyncio.Task[object]]:
+        """Send all kept changes. Returns the tasks to await until the service has answered."""
+        self.tell()
+        return list(self._telling.values())
 
     def told(self, ino: int) -> asyncio.Task[object] | None:
         """Send the kept change of an inode. Returns a task to await until the service has answered, or None."""

@@ -400,6 +400,7 @@ _DECODERS: Final[dict[Opcode, Decoder]] = {
     Opcode.READ: _fixed(Read, p.READ_IN),
     Opcode.WRITE: _write,
     Opcode.STATFS: _empty,
+    Opcode.SYNCFS: _empty,  # its body is padding
     Opcode.RELEASE: _fixed(Release, p.RELEASE_IN),
     Opcode.FSYNC: _fixed(Fsync, p.FSYNC_IN),
     Opcode.SETXATTR: _setxattr(p.SETXATTR_IN),

@@ -39,6 +39,7 @@ WANTED: Final = (
     | InitFlag.HAS_EXPIRE_ONLY
     | InitFlag.DIRECT_IO_ALLOW_MMAP
     | InitFlag.HAS_RESEND  # another process can take over the mount and request the unanswered requests again
+    | InitFlag.HAS_SYNCFS  # sync(2) and syncfs(2) reach the mount, if root has started it
 )
 
 

@@ -106,6 +106,7 @@ class InitFlag(enum.IntFlag):
     HAS_EXPIRE_ONLY = 1 << 35
     DIRECT_IO_ALLOW_MMAP = 1 << 36
     HAS_RESEND = 1 << 39
+    HAS_SYNCFS = 1 << 44  # 7.47
 
 
 # setattr: bits of `valid` that describe the request. Those for the attributes are in fuseclient/operations.py.

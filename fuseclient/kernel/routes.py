@@ -347,6 +347,10 @@ def _releasedir(port: Port, ino: int, r: codec.Release, caller: Caller) -> Any:
     port.operations.releasedir(ino, r.fh)
 
 
+def _syncfs(port: Port, ino: int, r: codec.Empty, caller: Caller) -> Any:
+    return port.operations.syncfs()
+
+
 def _fsyncdir(port: Port, ino: int, r: codec.Fsync, caller: Caller) -> Any:
     return port.operations.fsyncdir(ino, r.fh)
 
@@ -497,6 +501,7 @@ _TABLE: Final[tuple[tuple[Opcode, Call, Encode, OnSignal, Undo | None], ...]] = 
     (Opcode.READDIRPLUS, _readdirplus, _listing_plus, _LEAVES, None),
     (Opcode.RELEASEDIR, _releasedir, _done, _LINGERS, None),
     (Opcode.FSYNCDIR, _fsyncdir, _done, _LEAVES, None),
+    (Opcode.SYNCFS, _syncfs, _done, _LEAVES, None),
     (Opcode.ACCESS, _access, _done, _LEAVES, None),
     (Opcode.CREATE, _create, _created, _LINGERS, _forget_created),
     (Opcode.FALLOCATE, _fallocate, _done, _LINGERS, None),

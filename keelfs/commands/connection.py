@@ -16,6 +16,7 @@ from typing import Annotated, Any, Final, get_type_hints
 
 import typer
 
+from fuseclient.volume_settings import Durability
 from keelfs.settings import settings
 
 ServerArgument = Annotated[
@@ -23,6 +24,9 @@ ServerArgument = Annotated[
     typer.Argument(help="A node: keel:// URL, host:port, or a path on a mount. Default: the configured server."),
 ]
 AdminOption = Annotated[str, typer.Option("--admin", help="Administration address, if it is not the server's port + 1.")]
+DurabilityOption = Annotated[
+    Durability | None, typer.Option(help="Impose this mount option on all mounts; async = each mount chooses.")
+]
 JsonOption = Annotated[bool, typer.Option("--json", help="Write JSON.")]
 _OPTIONS: Final = {
     "tls_ca": Annotated[str, typer.Option("--tls-ca", help="Certificate of the cluster's CA.")],

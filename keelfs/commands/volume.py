@@ -12,7 +12,7 @@ from fuseclient.errors import ClientError
 from fuseclient.volume_settings import VolumeSettings
 from fuseclient.volume_url import VolumeUrl
 from keelfs.admin_client import asked
-from keelfs.commands.connection import AdminOption, JsonOption, ReachingCommands, ServerArgument
+from keelfs.commands.connection import AdminOption, DurabilityOption, JsonOption, ReachingCommands, ServerArgument
 from keelfs.console import command, confirm, counted, emit_fields, emit_json, emit_table, say, size_text, time_text
 from keelfs.exit_codes import ExitCode
 from keelfs.logs import configure_logs
@@ -74,6 +74,7 @@ def format_volume(
     inodes: Annotated[int, typer.Option(min=0, help="Largest number of inodes; 0 = no limit.")] = 0,
     acl: AclOption = True,
     trash_days: TrashOption = 1,
+    durability: DurabilityOption = None,
     admin_at: AdminOption = "",
     as_json: JsonOption = False,
 ) -> None:
@@ -89,6 +90,7 @@ def format_volume(
         "capacity_inodes": inodes,
         "acl": acl,
         "trash_days": trash_days,
+        "durability": durability,
     }
     with asked(url, admin_at) as client:
         made = create_volume(client, target.volume, wanted)
@@ -139,6 +141,7 @@ def set_volume(
     backup_interval: Annotated[str, typer.Option(help="Time between backups of the metadata; 0 = no backups.")] = "",
     backups: Annotated[int | None, typer.Option(min=1, help="Number of backups to keep.")] = None,
     trash_days: Annotated[int | None, typer.Option(min=0, max=36500, help=_TRASH_HELP)] = None,
+    durability: DurabilityOption = None,
     store: Annotated[str, typer.Option(help="Move the data to this object store while the volume is in use.")] = "",
     admin_at: AdminOption = "",
     as_json: JsonOption = False,
@@ -153,6 +156,7 @@ def set_volume(
         "backup_interval_s": int(parse_duration(backup_interval)) if backup_interval else None,
         "backup_count": backups,
         "trash_days": trash_days,
+        "durability": durability,
     }
     changes = {name: value for name, value in wanted.items() if value is not None}
     if not changes and not store:

@@ -7,6 +7,7 @@ server's address, kept so that the volume's URL stays the same from one start to
 from __future__ import annotations
 
 import contextlib
+import json
 import random
 import signal
 import socket
@@ -63,8 +64,9 @@ def free_ports(count: int, run: int) -> list[int]:
 class Embedded:
     """Owns the two children; leaving the context unmounts and stops them."""
 
-    def __init__(self, directory: Path, mountpoint: Path, store: str = "") -> None:
-        """`store`: the object store of a new volume; empty = in the directory."""
+    def __init__(self, directory: Path, mountpoint: Path, store: str = "", durability: str | None = None) -> None:
+        """`store`: the object store of a new volume; empty = in the directory. `durability`: None keeps the volume's."""
+        self.durability = durability
         self.store = store
         self.directory = directory
         self.mountpoint = mountpoint
@@ -96,7 +98,8 @@ class Embedded:
             objects = self.directory / "objects"
             if not self.store:
                 objects.mkdir(mode=0o700, exist_ok=True)
-            create_volume(client, VOLUME, {"store": self.store or f"file://{objects}", "trash_days": TRASH_DAYS})
+            store = self.store or f"file://{objects}"
+            create_volume(client, VOLUME, {"store": store, "trash_days": TRASH_DAYS, "durability": self.durability})
             return
         has = VolumeSettings.parse(found.settings_json).store_url
         if self.store not in ("", has):
@@ -105,6 +108,8 @@ class Embedded:
                 f"{command('volume', 'set', self.url, '--store', self.store)}",
                 exit_code=ExitCode.USAGE,
             )
+        if self.durability is not None:
+            client.set_volume(VOLUME, json.dumps({"durability": self.durability}))
 
     def start_server(self) -> None:
         """Start the metadata server, on its previous address if it had one."""

@@ -21,6 +21,7 @@ from fuseclient.objects.stores import is_local, make_store, open_store
 from keelfs.console import say
 from keelfs.exit_codes import ExitCode
 from keelfs.mirror import mirror_store
+from keelfs.settings import settings as site_settings
 from keelfs.target import FS_TYPE
 from keelfs.volume import store_owner
 
@@ -71,6 +72,7 @@ def create_volume(client: AdminClient, name: str, settings: dict[str, Any]) -> a
             "only be stopped. Choose another name for the new volume, or another directory or prefix in --store. If the old "
             "volume is no longer needed, start its cluster and remove it with 'keelfs volume destroy'."
         )
+    settings = settings | {"durability": settings.get("durability") or site_settings().durability}
     made = client.create_volume(name, json.dumps(settings), uid=os.getuid(), gid=os.getgid(), mode=0o755)
     store_owner.claim_at(client, made, store_owner.Effort.FORCED)  # the store has no other volume's objects
     return made

@@ -50,6 +50,7 @@ from metaserver.session.read_barrier import Barrier, NoQuorum
 from metaserver.session.session_streams import SessionStreams
 from metaserver.session.sessions import Sessions
 from metaserver.session.streams import UNHEARD, Ending
+from metaserver.settings import is_synchronous
 from protos.meta_pb2 import End
 
 if TYPE_CHECKING:
@@ -191,9 +192,16 @@ class LeaderState:
         store = self._resources.store
         return bool(self.open_files.count_of_session(session.id)) or reads.is_missed(store, session.id, session.acked_seq)
 
+    def _is_synchronous(self, volume: int) -> bool:
+        """Whether changes in the volume must be durable when their calls return. True if it is gone or damaged."""
+        try:
+            return is_synchronous(reads.volume(self._resources.store, volume).settings_json)
+        except (FsError, CorruptState):
+            return True
+
     def _may_lease(self, volume: int) -> bool:
         """Whether every change in the volume will be accepted, so that a mount may answer for it."""
-        if self._barred[volume] or not self.owns_data:
+        if self._barred[volume] or not self.owns_data or self._is_synchronous(volume):
             return False
         return self.writes.space_short is None and volume in self.reservations.unlimited
 

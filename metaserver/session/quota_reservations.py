@@ -190,7 +190,8 @@ class Reservations:
             self._limited[result.first] = self._has_capacity(result.first)
             self.no_account_limits(result.first)
             return
-        self.unlimited.discard(op.volume)
+        if isinstance(op, ops.SetQuota) or "capacity_" in op.settings_json:
+            self.unlimited.discard(op.volume)
         if isinstance(op, ops.SetQuota):
             limits = op.limits is not None and bool(op.limits.bytes or op.limits.soft_bytes)
         else:

@@ -457,6 +457,11 @@ def test_two_thousand_steps_beside_a_local_directory(cluster: Cluster, scratch: 
     drive(cluster, scratch, runs=120, steps=60)
 
 
+@pytest.mark.timeout(900)
+def test_beside_a_local_directory_in_a_volume_that_imposes_sync(synchronous: Cluster, scratch: Path) -> None:
+    drive(synchronous, scratch, runs=40, steps=60)
+
+
 @pytest.mark.soak
 @pytest.mark.timeout(7200)
 def test_fifty_thousand_steps_beside_a_local_directory(cluster: Cluster, scratch: Path) -> None:

@@ -14,6 +14,8 @@ from tests.cluster import Cluster
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
+pytestmark = pytest.mark.leases
+
 
 @pytest.fixture(scope="module")
 def leasing(module_home: Path) -> Iterator[Cluster]:

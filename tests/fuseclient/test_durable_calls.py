@@ -13,7 +13,7 @@ from test_filesystem_names import answer
 
 from fuseclient.data.data_path import StoreDataPath
 from fuseclient.data.settings import DataSettings
-from fuseclient.filesystem import FileSystem, Options
+from fuseclient.filesystem import FileSystem
 from fuseclient.lease.leasing_client import LeasingClient
 from fuseclient.objects.stores import open_store
 from fuseclient.operations import LockRange
@@ -45,7 +45,8 @@ async def mounted(home: Path, kind: type[MetaClient], *, sync: bool = False) -> 
         meta = await kind.connect(VolumeUrl.parse(f"keel://{harness.listen}/vol"), "test")
         store = open_store(f"file://{home}/objects")
         data = StoreDataPath(store, MetaSliceService(meta), DataSettings(volume="vol"))
-        fs = FileSystem(meta, data, Options(sync=sync))
+        fs = FileSystem(meta, data)
+        fs.set_sync(sync)
         yield fs, harness.server.store
         await fs.close()
         await meta.close()
@@ -78,9 +79,23 @@ async def write_and_fsync(fs: FileSystem, directory: int, ino: int, fh: int) -> 
     await answer(fs.fsync(ino, fh, False))
 
 
+async def write_and_syncfs(fs: FileSystem, directory: int, ino: int, fh: int) -> None:
+    await write(fs, ino, fh, 0, bytes(100_000))
+    await fs.syncfs()
+
+
+async def close_and_fsync_root(fs: FileSystem, directory: int, ino: int, fh: int) -> None:
+    await write(fs, ino, fh, 0, bytes(100_000))
+    await answer(fs.flush(ino, fh, 0))
+    await answer(fs.release(ino, fh))
+    await answer(fs.fsyncdir(fs.root, 0))
+
+
 CALLS: Final[dict[str, tuple[Call, int]]] = {
     "fsync of the file": (write_and_fsync, 5),
     "fsync of the directory": (lambda fs, directory, ino, fh: answer(fs.fsyncdir(directory, 0)), 0),
+    "close, and fsync of another directory": (close_and_fsync_root, 100_000),
+    "syncfs": (write_and_syncfs, 100_000),
     "taking a lock": (lambda fs, directory, ino, fh: answer(fs.setlk(ino, fh, LOCK, wait=False)), 0),
     "releasing a lock": (release_lock, 5),
 }

@@ -287,7 +287,8 @@ async def test_o_sync_waits_for_the_servers_in_a_leased_directory() -> None:
 
 
 async def test_every_write_to_a_synchronous_mount_is_stored_before_it_returns(meta: LocalMeta) -> None:
-    fs = mount(meta, sync=True)
+    fs = mount(meta)
+    fs.set_sync(True)
     ino, fh = await create(fs)
     for text in (b"hello", b"world"):
         assert await write(fs, ino, fh, 0, text) == 5

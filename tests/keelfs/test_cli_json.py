@@ -38,6 +38,7 @@ SETTINGS = {
     "acl": bool,
     "backup_interval_s": int,
     "backup_count": int,
+    "durability": str,
     "trash_days": int,
     "uuid": str,
 }

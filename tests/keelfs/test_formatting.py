@@ -15,6 +15,7 @@ from fuseclient.objects.stores import open_store
 from fuseclient.volume_settings import VolumeSettings
 from keelfs.volume.formatting import create_volume
 from protos import admin_pb2, changelog_pb2
+from tests.cluster import DURABILITY
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -59,7 +60,7 @@ def make(cluster: Volumes, name: str, store: str) -> admin_pb2.Volume:
 
 def test_on_an_empty_store_and_beside_other_volumes(store: str) -> None:
     cluster = Volumes()
-    assert json.loads(make(cluster, "home", store).settings_json) == {"store": store}
+    assert json.loads(make(cluster, "home", store).settings_json) == {"store": store, "durability": DURABILITY}
     put(store, "home")
     assert make(cluster, "hom", store).name == "hom"
     assert make(cluster, "home2", store).name == "home2"

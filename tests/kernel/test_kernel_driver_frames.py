@@ -93,6 +93,15 @@ async def test_init_takes_what_both_know() -> None:
     await kernel.close()
 
 
+async def test_syncfs_is_served_where_the_kernel_offers_it() -> None:
+    kernel = FakeKernel()
+    _, body = await kernel.ask(Opcode.INIT, 0, struct.pack("<IIIII44x", 7, 47, 131072, 0xFFFFFFFF, 1 << 12))
+    assert protocol.INIT_OUT.unpack(body)[-1] == 1 << 12
+    assert await kernel.ask(Opcode.SYNCFS, 1, bytes(8)) == (0, b"")
+    assert ("syncfs",) in kernel.toy.calls
+    await kernel.close()
+
+
 async def test_a_later_major_version_is_asked_to_come_back() -> None:
     kernel = FakeKernel()
     error, body = await kernel.ask(Opcode.INIT, 0, struct.pack("<IIII", 8, 0, 0, 0))

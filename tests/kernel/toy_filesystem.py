@@ -396,6 +396,9 @@ class ToyFilesystem:
     def releasedir(self, ino: int, fh: int) -> None:
         self.open_files -= 1
 
+    def syncfs(self) -> None:
+        self.calls.append(("syncfs",))
+
     def fsyncdir(self, ino: int, fh: int) -> None:
         self.calls.append(("fsyncdir", ino))
 

@@ -20,6 +20,7 @@ def test_defaults_are_filled_in():
         "acl": True,
         "backup_interval_s": 3600,
         "backup_count": 24,
+        "durability": "async",
         "trash_days": 0,
         "uuid": "u1",
     }

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Final
 
 import pytest
 
-from tests.cluster import VOLUME
+from tests.cluster import DURABILITY, VOLUME
 from tests.integration import failing_apply
 from tests.waiting import wait_for
 
@@ -85,6 +85,12 @@ def another_store(stage: Stage) -> list[Path]:
     return []
 
 
+def sync_and_back(stage: Stage) -> list[Path]:
+    for durability in ("sync", DURABILITY):
+        stage.run("volume", "set", stage.cluster.url, "--durability", durability)
+    return []
+
+
 def quarantine(stage: Stage) -> list[Path]:
     """An operation fails while it is applied; the volume is repaired."""
     server, poison = stage.cluster.server, stage.tops[0] / "poison"
@@ -127,6 +133,7 @@ def mirror(stage: Stage) -> list[Path]:
 
 EVENTS: Final[tuple[Event, ...]] = (
     another_store,
+    sync_and_back,
     restart,
     killed_server,
     killed_mount,

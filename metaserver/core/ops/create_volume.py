@@ -16,7 +16,7 @@ from metaserver.core import codec, keys
 from metaserver.core.entry import Result
 from metaserver.core.errors import FsError
 from metaserver.core.inode import inode_creation
-from metaserver.core.model import INLINE_MAX, TRASH_DAYS_MAX, Ino, Settings, Volume
+from metaserver.core.model import DURABILITIES, INLINE_MAX, TRASH_DAYS_MAX, Ino, Settings, Volume
 from metaserver.core.tree import directory, trash
 from metaserver.core.tree.naming import require_volume_name
 
@@ -74,6 +74,8 @@ def parse_settings(text: str) -> Settings:
     has_acl = fields.get("acl", True)
     if type(has_acl) is not bool:
         raise FsError(errno.EINVAL, "settings_json: acl is true or false")
+    if fields.get("durability", "async") not in DURABILITIES:
+        raise FsError(errno.EINVAL, f"settings_json: durability is one of {', '.join(DURABILITIES)}")
     for name, bounds in _OTHERS.items():
         _field(fields, name, *bounds)
     for name, longest in _TEXTS.items():

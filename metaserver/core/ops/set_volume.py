@@ -24,7 +24,9 @@ if TYPE_CHECKING:
     from metaserver.core.entry import Arrivals, SetVolume
     from metaserver.core.txn import WriteTxn
 
-CHANGEABLE: Final = frozenset({"acl", "backup_count", "backup_interval_s", "capacity_bytes", "capacity_inodes", "trash_days"})
+CHANGEABLE: Final = frozenset(
+    {"acl", "backup_count", "backup_interval_s", "capacity_bytes", "capacity_inodes", "durability", "trash_days"}
+)
 #: What commands record in the volume's settings: the results of its backups, and where its data is (keelfs/volume/moving.py).
 NOTED: Final = frozenset({"backup_last_s", "backup_error", "store", "far_store"})
 
