@@ -31,7 +31,7 @@ if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
     signal.signal(signal.SIGINT, signal.default_int_handler)
 
 # The default for new volumes, however a test creates them.
-os.environ["KEELFS_DURABILITY"] = DURABILITY
+os.environ["KEELFS_DEFAULT_DURABILITY"] = DURABILITY
 
 # An example that takes long says something of the machine, not of the code: pytest's own limit is for what never ends.
 settings.register_profile("patient", settings(), deadline=None, suppress_health_check=[HealthCheck.too_slow])

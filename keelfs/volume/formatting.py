@@ -72,7 +72,7 @@ def create_volume(client: AdminClient, name: str, settings: dict[str, Any]) -> a
             "only be stopped. Choose another name for the new volume, or another directory or prefix in --store. If the old "
             "volume is no longer needed, start its cluster and remove it with 'keelfs volume destroy'."
         )
-    settings = settings | {"durability": settings.get("durability") or site_settings().durability}
+    settings = settings | {"durability": settings.get("durability") or site_settings().default_durability}
     made = client.create_volume(name, json.dumps(settings), uid=os.getuid(), gid=os.getgid(), mode=0o755)
     store_owner.claim_at(client, made, store_owner.Effort.FORCED)  # the store has no other volume's objects
     return made

@@ -214,8 +214,7 @@ class SideBySide(RuleBasedStateMachine):
             shutil.rmtree(root, ignore_errors=True)
             root.mkdir(parents=True)
             root.chmod(0o777)
-        self.sides = Sides(self.mounts, self.local)
-        self.sides.take_turns()
+        self.sides = Sides(self.mounts, self.local)  # begins on the mount that made the directory, and has its lease
         self.open: list[tuple[int, int]] = []
         os.umask(0o022)
 
