@@ -95,6 +95,7 @@ class FileSystem:
         idle = self._idle = IdleChanges(known, 0 if options.strong else UNTOLD_MAX)
         attributes = Attributes(known, files, idle, clock, options.acl)
         meta.on_reset = self._reset
+        self.check_lease = meta.check_lease
 
         self.lookup = names.lookup
         self.mkdir = names.mkdir

@@ -141,6 +141,9 @@ class Operations(Protocol):
     negative_ttl_s: float
 
     def attach_kernel(self, cache: KernelCache) -> None: ...
+    def check_lease(self) -> None:
+        """Drop the caches if their lease has lapsed. Call this before each request: the process may have been stopped."""
+
     def is_cut_off(self) -> bool:
         """Whether the metadata service is unreachable, so that requests wait."""
 

@@ -96,6 +96,7 @@ class Adapter(pyfuse3.Operations):
         """Call one of the Operations."""
         self.requests[name] += 1
         try:
+            self._operations.check_lease()
             value = getattr(self._operations, name)(*arguments, **options)
             return await value if inspect.isawaitable(value) else value
         except FsError as refusal:

@@ -67,11 +67,14 @@ class ClientFrame(_message.Message):
     ACKED_SEQ_FIELD_NUMBER: _builtins.int
     RELEASED_FIELD_NUMBER: _builtins.int
     DETACH_FIELD_NUMBER: _builtins.int
+    RENEW_FIELD_NUMBER: _builtins.int
     HEARD_FIELD_NUMBER: _builtins.int
     RETURNED_FIELD_NUMBER: _builtins.int
     acked_seq: _builtins.int
     detach: _builtins.bool
     """orderly end of the session; nothing follows"""
+    renew: _builtins.bool
+    """extend the lease on this client's caches; not again before ServerFrame.renewed"""
     heard: _builtins.int
     """all invalidations up to that ServerFrame.notice are in effect here"""
     @_builtins.property
@@ -98,12 +101,13 @@ class ClientFrame(_message.Message):
         acked_seq: _builtins.int = ...,
         released: _abc.Iterable[_builtins.int] | None = ...,
         detach: _builtins.bool = ...,
+        renew: _builtins.bool = ...,
         heard: _builtins.int = ...,
         returned: _abc.Iterable[_builtins.int] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["attach", b"attach"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["acked_seq", b"acked_seq", "attach", b"attach", "detach", b"detach", "heard", b"heard", "released", b"released", "requests", b"requests", "returned", b"returned"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["acked_seq", b"acked_seq", "attach", b"attach", "detach", b"detach", "heard", b"heard", "released", b"released", "renew", b"renew", "requests", b"requests", "returned", b"returned"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -187,6 +191,7 @@ class Attached(_message.Message):
     VOLUME_ID_FIELD_NUMBER: _builtins.int
     ADDRESSES_FIELD_NUMBER: _builtins.int
     LIMITED_FIELD_NUMBER: _builtins.int
+    RENEWS_FIELD_NUMBER: _builtins.int
     CLUSTER_FIELD_NUMBER: _builtins.int
     session: _builtins.int
     secret: _builtins.bytes
@@ -201,6 +206,8 @@ class Attached(_message.Message):
     volume_id: _builtins.int
     limited: _builtins.bool
     """something in the volume has a limit on bytes: ask for room before taking data (ReserveRoom)"""
+    renews: _builtins.bool
+    """this stream has a lease, and ClientFrame.renew is answered"""
     cluster: _builtins.str
     """the id of the cluster that owns the data; at a mirror its source's"""
     @_builtins.property
@@ -220,11 +227,12 @@ class Attached(_message.Message):
         volume_id: _builtins.int = ...,
         addresses: _abc.Iterable[_builtins.str] | None = ...,
         limited: _builtins.bool = ...,
+        renews: _builtins.bool = ...,
         cluster: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["addresses", b"addresses", "cluster", b"cluster", "limited", b"limited", "protocol", b"protocol", "resumed", b"resumed", "root", b"root", "secret", b"secret", "session", b"session", "settings_json", b"settings_json", "ttl_ms", b"ttl_ms", "volume_id", b"volume_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["addresses", b"addresses", "cluster", b"cluster", "limited", b"limited", "protocol", b"protocol", "renews", b"renews", "resumed", b"resumed", "root", b"root", "secret", b"secret", "session", b"session", "settings_json", b"settings_json", "ttl_ms", b"ttl_ms", "volume_id", b"volume_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -239,9 +247,12 @@ class ServerFrame(_message.Message):
     NOTIFICATIONS_FIELD_NUMBER: _builtins.int
     INDEX_FIELD_NUMBER: _builtins.int
     END_FIELD_NUMBER: _builtins.int
+    RENEWED_FIELD_NUMBER: _builtins.int
     NOTICE_FIELD_NUMBER: _builtins.int
     index: _builtins.int
     """relayed streams: of the changelog; what the frame tells is part of the state there"""
+    renewed: _builtins.bool
+    """grants ClientFrame.renew"""
     notice: _builtins.int
     """numbers the frames with invalidations, for a client that acknowledges them"""
     @_builtins.property
@@ -264,11 +275,12 @@ class ServerFrame(_message.Message):
         notifications: _abc.Iterable[Global___Notification] | None = ...,
         index: _builtins.int = ...,
         end: Global___End | None = ...,
+        renewed: _builtins.bool = ...,
         notice: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["attached", b"attached", "end", b"end"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["attached", b"attached", "end", b"end", "index", b"index", "notice", b"notice", "notifications", b"notifications", "responses", b"responses"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["attached", b"attached", "end", b"end", "index", b"index", "notice", b"notice", "notifications", b"notifications", "renewed", b"renewed", "responses", b"responses"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

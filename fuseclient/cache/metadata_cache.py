@@ -198,6 +198,8 @@ class MetadataCache:
         self._reset_s = asyncio.get_running_loop().time()
         if self.kernel is not None and not self._expires_soon:
             self._doubted.append((self.attrs.inodes(), self.dirs.names()))
+        if self.kernel is not None:
+            self.kernel.look_up_again()  # what it has cached could outlast the lease
         self.attrs.clear()
         self.dirs.clear()
         self.xattrs.clear()
@@ -214,11 +216,10 @@ class MetadataCache:
         return self.kernel.settled() is not None or asyncio.get_running_loop().time() - self._reset_s < _SOON_S
 
     def reconnected(self) -> None:
-        """The service answers again: invalidate what the kernel cached before the reset. Until now, outdated entries were
-        better than none. Its negative entries stay until they expire."""
+        """The service answers again: invalidate what the kernel cached before the reset, one by one for kernels that cannot
+        look up all names again. Their negative entries stay until they expire."""
         doubted, self._doubted = self._doubted, []
         if self.kernel is not None:
-            self.kernel.look_up_again()  # before the service is told that this mount is back: then it answers other mounts
             self.kernel.invalidate_inode(self.root, data=False)  # it was answered from memory
         if self.kernel is not None and doubted:
             self.run_in_background(self._expire(self.kernel, doubted), "invalidating the kernel's cache")

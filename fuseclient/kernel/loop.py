@@ -97,6 +97,7 @@ class KernelDriver:
         self._unmount = unmount
         self._port = Port(operations, fd, suid=self._options.suid)
         self._notifier = self._port.notifier
+        self._check_lease = operations.check_lease
         self._buffer = bytearray(_BUFFER_BYTES)
         self._frame = memoryview(self._buffer)
         self._vector = [self._buffer]
@@ -239,6 +240,7 @@ class KernelDriver:
             log.exception("request %d failed", opcode)
             return
         try:
+            self._check_lease()
             ino = self._root if nodeid == p.ROOT_ID else nodeid
             value = route.call(self._port, ino, request, self._caller(uid, gid, pid))
             if value.__class__ is CoroutineType:

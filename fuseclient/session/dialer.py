@@ -17,6 +17,7 @@ import asyncio
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from fuseclient.errors import ClientError
+from fuseclient.session.cache_lease import lease_time
 from fuseclient.session.meta_stream import StreamEnd, StreamEnded, open_stream
 from fuseclient.session.redial import Endpoints, Round
 from fuseclient.volume_url import parse_address
@@ -41,6 +42,7 @@ class Found(NamedTuple):
     attach: pb.Attach
     attached: pb.Attached
     address: Address
+    asked_s: float  # `lease_time` before the attach was sent
 
 
 class NotFound(ClientError):
@@ -136,8 +138,9 @@ class Dialer:
 
     def _begin(self, address: Address, attach: pb.Attach, attempts: dict[asyncio.Task[Found], Address]) -> None:
         async def attempt() -> Found:
+            asked_s = lease_time()
             stream, attached = await open_stream(address, attach, self._attach_s, self._access)
-            return Found(stream, attach, attached, address)
+            return Found(stream, attach, attached, address, asked_s)
 
         attempts[asyncio.create_task(attempt(), name=f"attach at {address}")] = address
 

@@ -52,6 +52,9 @@ class MetaApi(Protocol):
     def settled(self) -> asyncio.Future[None] | None:
         """Completes when all changes that were answered so far are durable. None: they are."""
 
+    def check_lease(self) -> None:
+        """Call `on_reset` now if the lease on the caches has lapsed."""
+
     def hold(self, ino: int) -> None:
         """Add a reference that keeps the inode open at the server. The answer to an Open or a Create adds one by itself."""
 

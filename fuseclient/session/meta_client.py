@@ -16,6 +16,8 @@
    sent, wait for the new one.
  - `on_reset(reason)`: LOST when a stream ends (caches are no longer kept current), RECONNECTED before the first answer of the
    next one, EXPIRED when the session is over: the server holds nothing open any more, and old handles are invalid.
+ - Caches are valid under a lease, which the client renews (cache_lease.py). When it lapses, `check_lease` ends the stream and
+   reports LOST, perhaps several times.
  - The notifications of a frame go to `on_notification` before its responses are delivered. So code that acts on a response
    never sees cache entries that the same frame has invalidated. staleness.py covers the other cases.
 
@@ -35,6 +37,7 @@ import structlog
 from fuseclient.clock import LoopClock
 from fuseclient.errors import ClientError, FsError
 from fuseclient.session.acknowledger import Acknowledger
+from fuseclient.session.cache_lease import CacheLease, lease_time
 from fuseclient.session.dialer import STAGGER_S, Dialer, Found, NotFound
 from fuseclient.session.id_ranges import INODES, SLICES, IdRanges
 from fuseclient.session.meta_api import EXPIRED, RECONNECTED
@@ -60,6 +63,8 @@ RELEASE_WAIT_S: Final = 0.1  # a release waits this long for a frame that can ca
 RELEASE_TRIES: Final = 10  # and this many times longer for a moment without opens under way
 COMPLAINT_S: Final = 10.0  # minimum interval between log messages about certificates and similar problems
 HEARTBEATS_PER_TTL: Final = 4
+_LATE_S: Final = 0.01  # callers get this long to use answers that arrive without a lease
+_RENEW: Final = pb.ClientFrame(renew=True).SerializeToString()
 #: Exit codes of the process (keelfs/exit_codes.py) for problems that the user has to fix.
 _EXIT: Final = {StreamEnd.NO_VOLUME: 10, StreamEnd.LOST: 11, StreamEnd.DENIED: 12}
 _WHAT_NEXT: Final = {
@@ -124,6 +129,7 @@ class MetaClient:
         self._stream: ClientStream | None = None  # while there is one
         self._outcome: asyncio.Future[StreamEnded | Found] | None = None  # how it ends: by itself, or replaced by another
         self._pulse = Pulse()
+        self._lease = CacheLease()
         self._acknowledger: Acknowledger
         self._answered = 0
         self._pump_due = False
@@ -196,6 +202,17 @@ class MetaClient:
     def settled(self) -> asyncio.Future[None] | None:
         """Every change was durable when it was answered."""
         return None
+
+    def check_lease(self) -> None:
+        """If the lease has lapsed, end the stream and reset the caches before returning."""
+        if lease_time() < self._lease.lapses_s:
+            return
+        self._stop_serving(StreamEnded(StreamEnd.LOST, "the lease on the caches was not renewed in time"))
+        if self._stream is not None:
+            self._stream.abort()
+        self.connected = False
+        # The lease stays lapsed until `_run` has seen the end: callers may still cache answers that were delivered before.
+        self._reset(LOST)
 
     def hold(self, ino: int) -> None:
         """Add a reference that keeps the inode open at the server. The answer to an Open or a Create adds one by itself."""
@@ -300,7 +317,10 @@ class MetaClient:
         stream = self._stream
         if stream is None:
             return
-        doubt = self._pulse.tick(stream.received, self._answered, waiting=self._session.in_flight > 0)
+        self.check_lease()
+        waiting = self._session.in_flight > 0 or self._lease.is_renewing
+        doubt = self._pulse.tick(stream.received, self._answered, waiting=waiting)
+        self._renew(stream)
         if doubt is Doubt.NONE:
             return
         if Doubt.LOST in doubt:
@@ -309,6 +329,10 @@ class MetaClient:
             self._probe = asyncio.create_task(self._ask_others(), name="meta client's search for another leader")
         if Doubt.PING in doubt:
             stream.ping()
+
+    def _renew(self, stream: ClientStream) -> None:
+        if not self._goodbye_said and self._lease.ask(lease_time()):
+            stream.write(_RENEW)
 
     # one stream
 
@@ -336,6 +360,7 @@ class MetaClient:
         self._unanswered_frame = False
         self.connected = True
         stream.start(self)
+        self._renew(stream)
         self._wake_pump()
         try:
             return await self._outcome
@@ -393,12 +418,20 @@ class MetaClient:
     # client_stream.Receiver
 
     def frame(self, frame: pb.ServerFrame) -> None:
-        session = self._session
+        session, lease, now_s = self._session, self._lease, lease_time()
+        if now_s >= lease.lapses_s:  # the frame may be old, too; its requests are sent again
+            self.check_lease()
+            return
+        if frame.renewed:
+            lease.renewed()
         notifications = frame.notifications
         expired = self._notify(notifications) if notifications else None
         responses = frame.responses
         if responses:
             self._answered += 1
+            lease.used()
+            if now_s >= lease.lapses_s:
+                self._loop.call_later(_LATE_S, self.check_lease)
             session.take(responses)
             self._let_go()
             self._backoff.reset()
@@ -444,7 +477,7 @@ class MetaClient:
     async def _attach_first(self) -> ClientStream:
         found = await self._search_first()
         try:
-            self._adopt(found.attached)
+            self._adopt(found)
         except ClientError:
             await found.stream.close()
             raise
@@ -536,6 +569,7 @@ class MetaClient:
         return found.stream
 
     def _stream_ended(self, ended: StreamEnded) -> None:
+        self._lease = CacheLease()
         if ended.end is StreamEnd.SESSION_OVER:
             self._expire(str(ended))
             return
@@ -548,12 +582,14 @@ class MetaClient:
             raise ClientError(f"{self.url} is now another volume than the mounted one. Unmount it, and mount it again.")
         self.reconnects += 1
         self._complaint = ""
-        self._adopt(attached)
+        self._adopt(found)
         self._session.resume(found.attach.open_inodes)
         _log.info("the metadata service is back", url=str(self.url), session=attached.session)
         self._reset(RECONNECTED)
 
-    def _adopt(self, attached: pb.Attached) -> None:
+    def _adopt(self, found: Found) -> None:
+        attached = found.attached
+        self._lease = CacheLease(found.asked_s) if attached.renews else CacheLease()
         self.settings = VolumeSettings.parse(attached.settings_json)
         self.cluster = attached.cluster
         self.on_settings(self.settings)
@@ -590,6 +626,7 @@ class MetaClient:
             self.on_reset(reason)
 
     def _break(self, why: str) -> None:
+        self._lease = CacheLease()
         self._broken = FsError(errno.EIO, why)
         self._end_session(why)
         self._reset(EXPIRED)

@@ -335,7 +335,7 @@ class LeaderState:
                 self._start(Siblings(resources).run, "other mirrors")
         self._start(lambda: self._expire_sessions(min(max(ttl_s / 8, 0.05), 5.0)), "expiry")
         self._start(lambda: self._every(_DELETES_INTERVAL_S, lambda: self.deletes.announce(self.sessions)), "deletes")
-        self._start(lambda: self._every(LEASE_S / 8, self.acknowledgements.look), "acknowledgements")
+        self._start(self.acknowledgements.run, "acknowledgements")
         self._start(lambda: self._every(LEASE_S / 8, self.leases.look), "leases")
         self._start(self.limit_survey.run, "limit survey")
         self._start(lambda: self._every(space.INTERVAL_S, self._space.look), "space")

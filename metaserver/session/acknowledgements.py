@@ -3,27 +3,27 @@
 The streams that may have cached what an operation changes are sent invalidations (cache_interest.py). A client that attached
 with `acknowledges` reports when they are in effect, in its own caches and in its kernel's. Rules:
 - A change waits only for the streams that were notified because of it. Most changes concern no other mount.
-- A client whose connection broke is waited for until its kernel's cache has expired (`CACHED_S`).
-- No change waits for longer than `LEASE_S`. If a client has not acknowledged by then, its stream ends, and it drops its caches
-  before it gets another one. What the kernel of a frozen client has cached stays visible there until it expires.
+- It waits at most until the lease ends that the stream had at that moment. By then the client has dropped its caches, or has
+  got a renewal, and the invalidations before it. The stream of a client that has not acknowledged by then ends.
+- A lease outlasts its stream, because the client may not have noticed the end.
 """
 
 from __future__ import annotations
 
+import asyncio
 from collections import deque
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final
 
-from metaserver.session.streams import GONE, REPLACED
+from protos import lease_times
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
 
     from metaserver.session.streams import Stream
 
-LEASE_S: Final = 5.0
-#: How long kernels cache names and attributes by default. So long, a mount whose connection broke may show an old state.
-CACHED_S: Final = 1.0
+LEASE_S: Final = lease_times.LEASE_S
+_LOOK_S: Final = LEASE_S / 8
 
 
 @dataclass(eq=False, slots=True)
@@ -36,21 +36,15 @@ class _Change:
     answer: Callable[[], None] | None = None
 
 
-def may_show(stream: Stream) -> bool:
-    """Whether programs may see what the stream's client has cached: it is connected, or was until a moment ago."""
-    return stream.ending is None or stream.ending is GONE or stream.ending is REPLACED
-
-
 class Acknowledgements:
     """The changes of one leadership that wait for acknowledgements."""
 
-    def __init__(self, clock: Callable[[], float], too_slow: Callable[[Stream], None], lease_s: float = LEASE_S) -> None:
+    def __init__(self, clock: Callable[[], float], too_slow: Callable[[Stream], None]) -> None:
         """`clock`: monotonic seconds. `too_slow` ends the stream of a client that does not acknowledge."""
         self._clock = clock
         self._too_slow = too_slow
-        self._lease_s = lease_s
         self._changes: dict[tuple[int, int], _Change] = {}
-        self._waiting: dict[Stream, deque[tuple[int, float, _Change]]] = {}  # notice, since when, change; oldest first
+        self._waiting: dict[Stream, deque[tuple[int, float, _Change]]] = {}  # notice, deadline, change; oldest first
 
     @property
     def unfinished(self) -> int:
@@ -59,13 +53,13 @@ class Acknowledgements:
 
     def notified(self, session: int, seq: int, streams: Iterable[Stream]) -> None:
         """An operation was applied, and its invalidations are queued in these streams."""
-        waiting = [stream for stream in streams if stream.acknowledges and stream.session != session and may_show(stream)]
+        now_s = self._clock()
+        waiting = [one for one in streams if one.acknowledges and one.session != session and one.lease_ends_s > now_s]
         if not waiting or not seq:
             return
         change = self._changes[session, seq] = _Change((session, seq), len(waiting))
-        now_s = self._clock()
         for stream in waiting:
-            self._waiting.setdefault(stream, deque()).append((stream.next_notice, now_s, change))
+            self._waiting.setdefault(stream, deque()).append((stream.next_notice, stream.lease_ends_s, change))
 
     def answer(self, session: int, seq: int, answer: Callable[[], None]) -> None:
         """Call `answer` once the operation's invalidations are acknowledged: now or later."""
@@ -84,16 +78,27 @@ class Acknowledgements:
             self._waiting.pop(stream, None)
 
     def leave(self, stream: Stream) -> None:
-        """A stream has ended: its client has dropped its caches, or does so before it gets another one."""
+        """Stop waiting for a stream: nothing that its client has cached is in use any more."""
         for _, _, change in self._waiting.pop(stream, ()):
             self._finish(change)
 
-    def look(self) -> None:
-        """End the streams of clients that have not acknowledged in time. Call this several times per lease."""
-        horizon = self._clock() - self._lease_s
-        for stream in [stream for stream, waiting in self._waiting.items() if waiting[0][1] <= horizon]:
+    async def run(self) -> None:
+        """Call `look` whenever it is due."""
+        while True:
+            due_s = self.look()
+            await asyncio.sleep(due_s)
+
+    def look(self) -> float:
+        """End the streams of clients that have not acknowledged in time. Returns the seconds until the next call is due."""
+        now_s = self._clock()
+        for stream in [stream for stream, waiting in self._waiting.items() if waiting[0][1] <= now_s]:
             self._too_slow(stream)
-            self.leave(stream)
+            waiting = self._waiting[stream]
+            while waiting and waiting[0][1] <= now_s:
+                self._finish(waiting.popleft()[2])
+            if not waiting:
+                del self._waiting[stream]
+        return min([_LOOK_S, *(waiting[0][1] - now_s for waiting in self._waiting.values())])
 
     def _finish(self, change: _Change) -> None:
         """One more stream does not show the old state. After the last one, answer the change if its result is known."""

@@ -54,6 +54,17 @@ class CacheInterest:
         """How many inodes are watched by at least one stream."""
         return len(self._watches)
 
+    def holders(self, inode: Inode) -> set[int]:
+        """The sessions with a shared lease on an inode: they may have cached its attributes, contents or entries."""
+        watches = self._watches
+        bits = watches.get(inode.ino, 0) | watches.get(inode.parent, 0) | self._everything.get(inode.volume, 0)
+        return {self._streams[bit].session for bit in _bits(bits)}
+
+    def entry_holders(self, directory: Inode) -> set[int]:
+        """Those of a directory's `holders` that may have cached its entries, and not only its attributes."""
+        bits = self._watches.get(directory.ino, 0) | self._everything.get(directory.volume, 0)
+        return {self._streams[bit].session for bit in _bits(bits)}
+
     # --- streams ---
 
     def join(self, stream: Stream) -> None:
@@ -70,8 +81,9 @@ class CacheInterest:
     def leave(self, stream: Stream) -> None:
         """Remove a stream that has ended."""
         bit = stream.bit
-        if self._streams.pop(bit, None) is None:
+        if self._streams.get(bit) is not stream:  # removed before; another stream may have its bit by now
             return
+        del self._streams[bit]
         self._forget_watches(bit)
         del self._counts[bit]
         for table in (self._volumes, self._everything):

@@ -28,15 +28,16 @@ from metaserver.core.entry import Clone, CloseSession, CommitSlices, Item, Resul
 from metaserver.core.errors import CorruptState, FsError
 from metaserver.core.lock.locks import F_UNLCK
 from metaserver.mirror.forwarded_session import SourceAway
-from metaserver.session.acknowledgements import CACHED_S, may_show
 from metaserver.session.lock_counts import too_many_locks
 from metaserver.session.open_files import too_many_open
 from metaserver.session.queries import QUERIES
 from metaserver.session.read_barrier import NoQuorum
+from metaserver.session.renewals import Renewals
 from metaserver.session.sessions import AttachRefused
 from metaserver.session.streams import DETACHED, FAILED, GONE, MOVED, STOPPING, Ending, Stream, broken
 from metaserver.store.errors import StoreFull
 from protos import meta_pb2
+from protos.lease_times import CACHED_S, LEASE_S
 from protos.meta_pb2 import End, Notification
 from raft.errors import NotLeader, OutcomeUnknown, ReplicationError, Stopped
 
@@ -106,6 +107,8 @@ class SessionStreams:
         self._barrier = barrier
         self._forwarded_sessions = forwarded_sessions
         self._streams: set[Stream] = set()
+        self._renewals = Renewals(barrier, self.ending_of)
+        self._former: dict[int, set[Stream]] = {}  # by session: streams that have ended, but whose leases have not
         self._tasks: set[asyncio.Task[None]] = set()
         self._closed: Ending | None = None
 
@@ -251,8 +254,10 @@ class SessionStreams:
         """Clean up after a stream that has ended for any reason. The session continues until it expires."""
         stream.end(GONE)  # late answers must not touch tables that the stream has left
         self._streams.discard(stream)
-        if stream.acknowledges and may_show(stream) and not stream.detaching:
-            asyncio.get_running_loop().call_later(CACHED_S, self._forget, stream)
+        left_s = stream.lease_ends_s - self._resources.clock()
+        if stream.acknowledges and left_s > 0 and not stream.detaching:
+            self._former.setdefault(session.id, set()).add(stream)
+            asyncio.get_running_loop().call_later(left_s, self._forget, stream)
         else:
             self._forget(stream)
         self._sessions.disconnect(session, stream)
@@ -263,6 +268,16 @@ class SessionStreams:
         """Nobody waits any more for what this stream's client may have cached."""
         self._interest.leave(stream)
         self._acknowledgements.leave(stream)
+        former = self._former.get(stream.session, set())
+        former.discard(stream)
+        if not former:
+            self._former.pop(stream.session, None)
+
+    def _renew(self, stream: Stream) -> None:
+        """Renew a lease. The client has dropped the caches of its former streams, so only its kernel's are left to expire."""
+        self._renewals.ask(stream)
+        for former in self._former.pop(stream.session, ()):
+            asyncio.get_running_loop().call_later(CACHED_S, self._forget, former)
 
     async def _detach(self, session: LiveSession, stream: Stream) -> None:
         """Close the session at the client's request."""
@@ -359,6 +374,8 @@ class SessionStreams:
         forwarded = stream.forwarded
         attached.ttl_ms = int((self._sessions.ttl_s if forwarded is None else forwarded.ttl_s) * 1000)
         attached.resumed = resumed
+        attached.renews = stream.acknowledges
+        stream.lease_ends_s = self._resources.clock() + LEASE_S
         attached.protocol = wire.PROTOCOL
         attached.volume_id = volume.id
         source = mirror.find(self._txn)
@@ -382,6 +399,9 @@ class SessionStreams:
             raise wire.FrameError("`attach` is for the first frame of a stream only")
         requests = wire.decode_requests(frame)
         self._sessions.spoke(session)
+        stream.lease_ends_s = session.heard_s + LEASE_S
+        if frame.renew:
+            self._renew(stream)
         if frame.acked_seq > session.acked_seq:
             session.acked_seq = frame.acked_seq
         if frame.heard:

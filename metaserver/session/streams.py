@@ -71,6 +71,7 @@ class Stream:
         self._ready: list[bytes] = []  # complete frames, serialized
         self._ready_bytes = 0
         self._extra_bytes = 0  # bytes in `frame` beyond the typical size of its answers
+        self.lease_ends_s = 0.0  # by the leader's clock: until then, programs may see what the client has cached
         self.acknowledges = False  # the client reports when invalidations are in effect
         self.leases = False  # the client may hold directories exclusively
         self._notices = 0  # frames with invalidations so far
@@ -163,7 +164,7 @@ class Stream:
     def cut(self) -> None:
         """Complete the current frame; later additions go into a new one."""
         frame = self.frame
-        if not frame.responses and not frame.notifications and not frame.HasField("attached"):
+        if not frame.responses and not frame.notifications and not frame.renewed and not frame.HasField("attached"):
             return
         if self.position is not None:
             frame.index = self.position()

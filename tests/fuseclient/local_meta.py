@@ -125,6 +125,9 @@ class LocalMeta:
     def settled(self) -> asyncio.Future[None] | None:
         return self.directories.journal.settled()
 
+    def check_lease(self) -> None:
+        pass
+
     def hold(self, ino: int) -> None:
         self._session.hold(ino)
 
@@ -218,6 +221,7 @@ class LocalMeta:
         """The stream is lost and replaced; EXPIRED: the session as well."""
         self.directories.drop_all()
         self._stream.end(DETACHED)  # otherwise the next session's changes would wait for this one's kernel
+        self._stream.lease_ends_s = 0  # this client notices the end at once
         self.leader.streams.leave(self._live, self._stream)
         if reason == EXPIRED:
             self.apply(ops.CloseSession(self._session.id, True))

@@ -77,9 +77,9 @@ async def test_a_mount_that_is_back_shows_no_name_or_attribute_from_before(meta:
     fs = mount(meta, entry_ttl_s=1.0, attr_ttl_s=1.0)
     fs.attach_kernel(kernel)
     meta.reset("lost")
-    assert kernel.epochs == 0, "there is nobody to ask yet"
-    meta.reset("reconnected")
     assert kernel.epochs == 1
+    meta.reset("reconnected")
+    assert kernel.epochs == 2
 
 
 async def test_an_open_renews_the_size_that_the_kernel_uses(meta: LocalMeta) -> None:

@@ -88,6 +88,7 @@ def test_a_short_cut_is_not_noticed(home: Path) -> None:
             (far / "gone").write_bytes(b"unlinked while it is open")
             with open(far / "gone", "rb") as gone:
                 (far / "gone").unlink()
+                (cluster.mountpoint / "d0").mkdir()  # during the cut, it would wait for a lease
                 proxy.off()
                 calls = {
                     "fsync": lambda: os.fsync(file.fileno()),
@@ -95,7 +96,6 @@ def test_a_short_cut_is_not_noticed(home: Path) -> None:
                     "rename": lambda: os.rename(far / "d0", far / "d1"),
                 }
                 threads = [threading.Thread(target=then, args=call) for call in calls.items()]
-                (cluster.mountpoint / "d0").mkdir()
                 for thread in threads:
                     thread.start()
                 threads[0].join(TTL_S / 3)

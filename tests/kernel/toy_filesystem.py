@@ -70,6 +70,9 @@ class ToyFilesystem:
     def attach_kernel(self, cache: KernelCache) -> None:
         self.kernel = cache
 
+    def check_lease(self) -> None:
+        pass
+
     def is_cut_off(self) -> bool:
         return self.cut_off
 

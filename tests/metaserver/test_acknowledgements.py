@@ -9,12 +9,13 @@ from metaserver.session.streams import UNHEARD, Stream
 class Scene:
     def __init__(self) -> None:
         self.now_s = 100.0
-        self.table = Acknowledgements(lambda: self.now_s, lambda stream: stream.end(UNHEARD), lease_s=5)
+        self.table = Acknowledgements(lambda: self.now_s, lambda stream: stream.end(UNHEARD))
         self.answered: list[int] = []
 
     def stream(self, *, acknowledges: bool = True) -> Stream:
         stream = Stream()
         stream.acknowledges = acknowledges
+        stream.lease_ends_s = self.now_s + 5
         return stream
 
     def change(self, seq: int, *streams: Stream) -> None:
@@ -93,4 +94,23 @@ def test_a_stream_that_ends_is_not_waited_for() -> None:
     stream = scene.stream()
     scene.change(1, stream)
     scene.table.leave(stream)
+    assert scene.answered == [1]
+
+
+def test_a_mount_whose_lease_has_ended_is_not_waited_for() -> None:
+    scene = Scene()
+    stream = scene.stream()
+    scene.now_s += 5
+    scene.change(1, stream)
+    assert scene.answered == [1]
+
+
+def test_a_renewal_delays_only_the_changes_after_it() -> None:
+    scene = Scene()
+    stream = scene.stream()
+    scene.change(1, stream)
+    stream.lease_ends_s += 0.25
+    scene.change(2, stream)
+    scene.now_s += 5
+    assert scene.table.look() == 0.25
     assert scene.answered == [1]

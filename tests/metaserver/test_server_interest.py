@@ -331,7 +331,7 @@ async def test_only_changes_of_names_and_attributes_wait_for_other_mounts(op, wa
     table = Acknowledgements(lambda: 0.0, lambda stream: None)
     interest = CacheInterest(100, table)
     author, other = Stream(volume=bench.volume.id, session=1), Stream(volume=bench.volume.id, session=2)
-    other.acknowledges = True
+    other.acknowledges, other.lease_ends_s = True, 5.0
     inode = reads.getattr(bench.store, bench.volume.root)
     for stream in (author, other):
         interest.join(stream)

@@ -9,7 +9,6 @@ import pytest
 from stream_peer import ino_of, serving
 
 from metaserver import wire
-from metaserver.session.acknowledgements import CACHED_S
 from protos import meta_pb2
 from protos.attr_layout import ATTR
 from protos.meta_pb2 import End
@@ -69,20 +68,6 @@ async def test_a_newer_stream_replaces_the_older(tmp_path):
         assert again.attached.resumed
         assert (await first.ending())[:2] == (End.ABORTED, "replaced")
         assert not (await again.create(b"f")).errno
-
-
-async def test_a_change_waits_until_a_mount_whose_connection_broke_shows_it(tmp_path):
-    """Its kernel answers programs from its cache for a moment, and nobody can tell it."""
-    async with serving(tmp_path) as harness:
-        author, other = await harness.peer(), await harness.peer(acknowledges=True)
-        await author.create(b"f")
-        assert not (await other.lookup(b"f")).errno
-        broken_s = asyncio.get_running_loop().time()
-        await other.close()
-        assert not (await author.unlink(b"f")).errno
-        assert asyncio.get_running_loop().time() - broken_s >= CACHED_S
-        back = await harness.peer(session=other.attached.session, secret=other.attached.secret, acknowledges=True)
-        assert (await back.lookup(b"f")).errno == errno.ENOENT
 
 
 async def test_empty_frames_keep_a_session_alive(tmp_path):

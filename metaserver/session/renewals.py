@@ -1,0 +1,50 @@
+"""Grants the renewals of the mounts' leases, once a majority has confirmed that this node still leads.
+
+Without that confirmation, a deposed leader could extend a lease beyond the time for which its successor waits. All renewals of
+GATHER_S share one, so the traffic between nodes does not grow with the number of mounts.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from functools import partial
+from typing import TYPE_CHECKING, Final
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterable
+
+    from metaserver.session.read_barrier import Barrier
+    from metaserver.session.streams import Ending, Stream
+    from raft.errors import ReplicationError
+
+GATHER_S: Final = 0.05
+
+
+class Renewals:
+    """The renewals of one leadership. `barrier`: None on a single node. `ending_of`: how a stream ends without a majority."""
+
+    def __init__(self, barrier: Barrier | None, ending_of: Callable[[ReplicationError], Ending]) -> None:
+        self._barrier = barrier
+        self._ending_of = ending_of
+        self._asking: set[Stream] = set()
+
+    def ask(self, stream: Stream) -> None:
+        """The stream's client has sent `renew`."""
+        if self._barrier is None:
+            self._answer((stream,), None)
+            return
+        if not self._asking:
+            asyncio.get_running_loop().call_later(GATHER_S, self._confirm, self._barrier)
+        self._asking.add(stream)
+
+    def _confirm(self, barrier: Barrier) -> None:
+        asking, self._asking = self._asking, set()
+        barrier.wait(partial(self._answer, asking))
+
+    def _answer(self, streams: Iterable[Stream], error: ReplicationError | None) -> None:
+        for stream in streams:
+            if error is not None:
+                stream.end(self._ending_of(error))
+            elif stream.ending is None:  # one that ends may have dropped notifications
+                stream.frame.renewed = True
+                stream.wake()

@@ -1,0 +1,13 @@
+"""The times of a lease, on which mounts and servers must agree (docs/WIRE.md, "The lease on caches").
+
+LEASE_S exceeds TRUSTED_S + CACHED_S by a tenth. That covers clocks of different rates, and timers that fire late.
+"""
+
+from typing import Final
+
+#: For so long after a mount's last frame, the leader assumes that programs there see what the mount has cached.
+LEASE_S: Final = 5.0
+#: For so long after it sent a renewal that was granted, a mount answers from its caches.
+TRUSTED_S: Final = 3.5
+#: For so long, a kernel keeps the names and attributes of such an answer by default.
+CACHED_S: Final = 1.0

@@ -1,0 +1,73 @@
+"""Shared leases at the leader: who gets a renewal, and how long a change waits for mounts that do not answer."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+
+import pytest
+from fake_cluster import cluster
+from stream_peer import Peer, ino_of, serving
+
+from metaserver.session import session_streams
+from protos import meta_pb2 as pb
+from tests.waiting import until
+
+pytestmark = pytest.mark.asyncio(loop_scope="session")
+
+
+class Reader(Peer):
+    """Acknowledges invalidations, unless it is silent."""
+
+    silent = False
+
+    def frame(self, frame: pb.ServerFrame) -> None:
+        super().frame(frame)
+        if frame.renewed:
+            self.order.append("renewed")
+        if frame.notice and not self.silent:
+            self._stream.write(pb.ClientFrame(heard=frame.notice).SerializeToString())
+
+
+async def reader(harness, **attach) -> Reader:
+    """A session that has looked "f" up."""
+    one = await harness.stranger(Reader).attach(acknowledges=True, **attach)
+    await one.lookup(b"f")
+    return one
+
+
+async def test_a_leader_without_a_majority_renews_no_lease(tmp_path):
+    async with cluster(tmp_path) as nodes:
+        one = await reader(nodes["n1"])
+        await one.send(pb.ClientFrame(renew=True))
+        await one.until(lambda: "renewed" in one.order)
+        nodes.log.quorum = False
+        await one.send(pb.ClientFrame(renew=True))
+        await until(lambda: nodes.leader_state("n1").barrier.rounds, "the leader to ask the others")
+        nodes.log.lead("n2")
+        await one.ending()
+        assert one.order.count("renewed") == 1
+
+
+async def test_a_lease_outlasts_a_broken_connection(tmp_path, monkeypatch):
+    """The mount may not have noticed, and answers from its caches."""
+    monkeypatch.setattr(session_streams, "LEASE_S", 1.3)
+    async with serving(tmp_path) as harness:
+        author = await harness.peer()
+        began_s = time.monotonic()
+        await (await reader(harness)).close()
+        ino_of(await author.create(b"f"))
+        assert time.monotonic() - began_s >= 1.29
+
+
+async def test_a_mount_that_is_back_is_not_waited_for_until_its_old_lease_ends(tmp_path, monkeypatch):
+    monkeypatch.setattr(session_streams, "LEASE_S", 1000)
+    monkeypatch.setattr(session_streams, "CACHED_S", 0.01)
+    async with serving(tmp_path) as harness:
+        author, gone = await harness.peer(), await reader(harness)
+        await gone.close()
+        making = asyncio.create_task(author.create(b"f"))
+        back = await reader(harness, session=gone.attached.session, secret=gone.attached.secret)
+        assert not making.done()
+        await back.send(pb.ClientFrame(renew=True))
+        ino_of(await making)
