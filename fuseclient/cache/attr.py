@@ -9,6 +9,7 @@ from __future__ import annotations
 import errno
 import stat
 import struct
+from operator import attrgetter
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from fuseclient.errors import FsError
@@ -24,6 +25,7 @@ _U32: Final = struct.Struct("<I")
 _I64: Final = struct.Struct("<q")
 _TIMES: Final = struct.Struct("<qqqIII")
 # Offsets: see protos/attr_layout.py.
+_identity: Final = struct.Struct("<Q96xQ").unpack_from  # ino, version
 _SIZE: Final = 8
 _BLOCKS: Final = 16
 _ATIME_S: Final = 24
@@ -67,24 +69,24 @@ class AttrFields(NamedTuple):
 class Attr:
     """Attributes of one inode at one moment."""
 
-    __slots__ = ("_fields", "raw")
+    __slots__ = ("_fields", "ino", "raw", "version")
+
+    ino: int
+    version: int
 
     def __init__(self, raw: bytes) -> None:
         if len(raw) < ATTR_BYTES:
             raise ValueError(f"attributes are {len(raw)} bytes long, not {ATTR_BYTES}")
         self.raw = raw
+        self.ino, self.version = _identity(raw)
         self._fields: AttrFields | None = None
 
     @property
     def fields(self) -> AttrFields:
         """All fields, decoded once."""
         if self._fields is None:
-            self._fields = AttrFields._make(ATTR.unpack_from(self.raw))
+            self._fields = tuple.__new__(AttrFields, ATTR.unpack_from(self.raw))
         return self._fields
-
-    @property
-    def ino(self) -> int:
-        return int.from_bytes(self.raw[:8], "little")
 
     def __eq__(self, other: object) -> bool:
         return isinstance(other, Attr) and self.raw == other.raw
@@ -115,7 +117,7 @@ def _field(layout: struct.Struct, at: int) -> Callable[[Attr], int]:
     return read
 
 
-version_of: Final = _field(_U64, 104)
+version_of: Final[Callable[[Attr], int]] = attrgetter("version")
 data_version_of: Final = _field(_U64, 112)
 size_of: Final = _field(_U64, _SIZE)
 parent_of: Final = _field(_U64, 96)
@@ -128,7 +130,7 @@ _flags_of: Final = _field(_U32, _FLAGS)
 
 def type_of(attr: Attr) -> int:
     """The file type as in a listing: st_mode >> 12."""
-    return mode_of(attr) >> 12
+    return attr.raw[_MODE + 1] >> 4
 
 
 def lacks_xattrs(attr: Attr) -> bool:
@@ -138,7 +140,8 @@ def lacks_xattrs(attr: Attr) -> bool:
 
 def data_bytes_of(attr: Attr) -> int:
     """Bytes allocated for the contents, in whole units: st_blocks without the extended attributes."""
-    return 512 * _blocks_of(attr) - 4096 * (_flags_of(attr) >> ATTRIBUTES_SHIFT)
+    fields = attr.fields
+    return 512 * fields.blocks - 4096 * (fields.flags >> ATTRIBUTES_SHIFT)
 
 
 def times_of(attr: Attr) -> tuple[int, int, int]:

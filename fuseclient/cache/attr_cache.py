@@ -5,7 +5,7 @@ Rules
  - An older version never replaces a newer one. Within a version the access time only moves forward, because reads are
    reported to the service later.
  - An answer that an invalidation has overtaken is not cached: `put` takes the `tick` at which the request was sent.
- - At most `limit` inodes, about 350 bytes each; the least recently used are dropped first.
+ - At most `limit` inodes, about 400 bytes each; the least recently used are dropped first.
 
 `former` keeps the last known attributes of dropped directories. A removed directory may still be open or a program's working
 directory when the metadata service has already deleted its inode.
@@ -15,7 +15,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from fuseclient.cache.attr import Attr, type_of, version_of, with_later_atime
+from fuseclient.cache.attr import Attr, type_of, with_later_atime
 from fuseclient.cache.recent import Recent
 from fuseclient.cache.staleness import Overtakes
 
@@ -25,26 +25,22 @@ _DIRECTORY: Final = 4  # S_IFDIR >> 12
 
 
 class AttrCache:
-    __slots__ = ("_attrs", "former", "get", "overtakes")
+    __slots__ = ("_attrs", "_overtakes", "former", "get", "tick")
 
     def __init__(self, limit: int = LIMIT) -> None:
         self._attrs: Recent[int, Attr] = Recent(limit)
-        self.overtakes: Overtakes[int] = Overtakes()
+        self._overtakes: Overtakes[int] = Overtakes()
         self.former: Recent[int, Attr] = Recent(_FORMER_MAX)
         self.get = self._attrs.get
-
-    @property
-    def tick(self) -> int:
-        """Save this when sending a request, and pass it to `put`."""
-        return self.overtakes.tick
+        self.tick = 0  # save this when sending a request, and pass it to `put`
 
     def put(self, ino: int, attr: Attr, tick: int) -> Attr:
         """Cache attributes requested at `tick`. Returns the newest known ones, which may differ."""
-        if tick != self.overtakes.tick and self.overtakes.hit(ino, tick):
+        if tick != self.tick and self._overtakes.hit(ino, tick):
             return attr
         known = self.get(ino)
         if known is not None:
-            ahead = version_of(known) - version_of(attr)
+            ahead = known.version - attr.version
             if ahead > 0:
                 return known
             if not ahead:
@@ -54,13 +50,14 @@ class AttrCache:
 
     def fresh(self, ino: int, tick: int) -> bool:
         """Whether an answer about `ino`, requested at `tick`, is still current."""
-        return not self.overtakes.hit(ino, tick)
+        return not self._overtakes.hit(ino, tick)
 
     def drop(self, ino: int) -> None:
         """Another mount changed the inode."""
         self._retire(self.get(ino))
         self._attrs.drop(ino)
-        self.overtakes.mark(ino)
+        self._overtakes.mark(ino)
+        self.tick = self._overtakes.tick
 
     def forget(self, last: Attr) -> None:
         """This mount removed the inode; `last` are its final attributes."""
@@ -79,7 +76,8 @@ class AttrCache:
         for ino in self._attrs.keys()[:_FORMER_MAX]:
             self._retire(self.get(ino))
         self._attrs.clear()
-        self.overtakes.mark_all()
+        self._overtakes.mark_all()
+        self.tick = self._overtakes.tick
 
     def __len__(self) -> int:
         return len(self._attrs)

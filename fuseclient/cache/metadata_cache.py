@@ -116,7 +116,7 @@ class MetadataCache:
                 self.attrs.drop(ino)  # what was learnt before this commit is out of date in any case
             else:
                 self.attrs.put(ino, attr, self.attrs.tick)
-            if not file.data.dirty:
+            if not file.dirty:
                 file.killing = False
                 self.room.clean(ino)
         if moved:
@@ -259,7 +259,7 @@ class MetadataCache:
         """Wait for all background work. While the metadata service is unreachable, wait only if there is dirty data."""
         while self._tasks:
             done, left = await asyncio.wait(set(self._tasks), timeout=_AWAY_S)
-            if not done and not self.meta.connected and not any(file.data.dirty for file in self.files.values()):
+            if not done and not self.meta.connected and not any(file.dirty for file in self.files.values()):
                 for task in left:
                     task.cancel()
                 await asyncio.wait(left)

@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import errno
 import os
+from functools import cached_property
 from typing import TYPE_CHECKING, NamedTuple
 
 from fuseclient.cache.attr import Attr, data_bytes_of
@@ -72,7 +73,12 @@ class StoredFile:
         self._maps = ChunkMaps(self.ino, fields.data_version, service, self._newer)
         told = WriterHooks(lambda: hooks.dirtied(self), hooks.pressed, self._committed_now)
         self._writer = Writer(self.ino, settings, service, uploader, budget, now_ns, told)
-        self._reader = Reader(self.ino, settings, source, self._maps, self._writer.dirty, self._sizes)
+        self._settings = settings
+        self._source = source
+
+    @cached_property
+    def _reader(self) -> Reader:
+        return Reader(self.ino, self._settings, self._source, self._maps, self._writer.dirty, self._sizes)
 
     @property
     def size(self) -> int:

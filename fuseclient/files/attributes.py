@@ -163,7 +163,7 @@ class Attributes:
         valid = change.valid
         if valid & FATTR_SIZE:
             return await self._io.resize(file, change)
-        if not file.data.dirty or not (valid & _TIMES or (valid & FATTR_MODE and file.killing)):
+        if not file.dirty or not (valid & _TIMES or (valid & FATTR_MODE and file.killing)):
             return await self._send(change)
         if _commit_can_tell(file, change, caller):
             return await self._beside_commit(file, pb.Request(setattr=change))
@@ -228,7 +228,7 @@ class Attributes:
         self._idle.told(ino)
         change = pb.Request(set_flags=pb.SetFlags(ino=ino, flags=flags, cred=cred_of(caller)))
         file = self._files.get(ino)
-        if file is None or not file.data.dirty:
+        if file is None or not file.dirty:
             return inode_flags_of(await self._send_change(change))
         # Data written before the change belongs to the file, even if the file becomes immutable.
         return inode_flags_of(await self._after_commit(file, change))

@@ -168,7 +168,7 @@ class FileIo:
         file.refresh(attr)
         if self._open_cache_s:
             self._asked.put(ino, self._clock())
-        if wanted and not file.data.dirty and attr.raw == response.attr and file.version == version_of(attr):
+        if wanted and not file.dirty and attr.raw == response.attr and file.version == version_of(attr):
             extents = [Extent(e.pos, e.len, e.slice, e.off, e.size, e.inline) for e in response.extents if e.chunk == 0]
             file.data.prime(extents, {inline.slice: inline.data for inline in response.inline_data})
         return file, attr
@@ -188,7 +188,7 @@ class FileIo:
         ino = attr.ino
         file = self._files.get(ino)
         if file is None:
-            file = self._files[ino] = OpenFile(ino, self._known.data.file(attr), version_of(attr))
+            file = self._files[ino] = OpenFile(ino, self._known.data, attr, attr.version)
         file.opens += 1
         return file
 
@@ -208,7 +208,7 @@ class FileIo:
                 file.unread = True
         # Without direct I/O the kernel would cache appended data where it assumes the end of the file, and show it there.
         is_direct = flags & os.O_DIRECT or flags & (os.O_ACCMODE | os.O_APPEND) == os.O_WRONLY | os.O_APPEND
-        return Opened(self._handles.open_file(file, flags), keep_cache=keep, direct_io=bool(is_direct))
+        return Opened(self._handles.open_file(file, flags), keep, bool(is_direct))
 
     def release(self, ino: int, fh: int) -> None:
         handle = self._handles.files.pop(fh, None)
@@ -219,7 +219,7 @@ class FileIo:
         file.opens -= 1
         if file.opens:
             return
-        if file.busy or (file.data.dirty and not file.gone):
+        if file.busy or (file.dirty and not file.gone):
             self._known.run_in_background(self._store_behind(file), f"storing the written data of inode {file.ino}")
         else:
             self._drop(file)
@@ -236,7 +236,7 @@ class FileIo:
         self._room.clean(file.ino)
         for _ in range(file.holds):
             self._meta.release(file.ino)
-        closing = file.data.close()
+        closing = None if file.used is None else file.used.close()
         if closing is not None:
             self._known.run_in_background(closing, f"closing inode {file.ino}")
 
@@ -348,7 +348,7 @@ class FileIo:
         if handle is None or not handle.writable:
             return None
         file = handle.file
-        if handle.losses == file.losses and (not file.data.dirty or file.gone):
+        if handle.losses == file.losses and (not file.dirty or file.gone):
             return None
         return self._flush(file, handle)
 
@@ -357,7 +357,7 @@ class FileIo:
         if handle is None:
             return None
         file = handle.file
-        if handle.losses == file.losses and not file.data.dirty:
+        if handle.losses == file.losses and not file.dirty:
             return None
         return self._flush(file, handle)
 
@@ -370,8 +370,9 @@ class FileIo:
             handle.losses = file.losses
             if handle.writable:
                 raise FsError(errno.EIO, "the session ended before all written data was stored")
-        await file.data.flush()
-        if not file.data.dirty:
+        if file.used is not None:
+            await file.used.flush()
+        if not file.dirty:
             file.killing = False
 
     async def store(self, file: OpenFile) -> None:
@@ -396,7 +397,7 @@ class FileIo:
                 raise FsError(errno.EPERM)
             if change.size < file.data.size:
                 await file.data.truncate(change.size)
-                if not file.data.dirty:
+                if not file.dirty:
                     self._room.clean(file.ino)
             while True:
                 attr, response = await self._change(file, pb.Request(setattr=change))
@@ -439,7 +440,7 @@ class FileIo:
     async def _change(self, file: OpenFile, change: pb.Request) -> tuple[Attr, pb.Response]:
         """Have the metadata service change a file's contents. The caller holds `file.exclusive`. Dirty data is stored first:
         the change must apply on top of it, and no later commit may set the times back."""
-        if file.data.dirty:
+        if file.dirty:
             await self.store(file)
         tick = self._attrs.tick
         try:
@@ -478,7 +479,7 @@ class FileIo:
         for file in self._files.values():
             file.holds = 0
             file.stale = True
-            lost = file.data.dirty and bool(file.data.written_ns)
+            lost = file.dirty and bool(file.data.written_ns)
             if lost:
                 file.losses += 1
                 file.killing = False
@@ -495,7 +496,7 @@ class FileIo:
                 closing = file.data.close()
                 if closing is not None:
                     await closing
-                file.data = self._known.data.file(attr)
+                file.used = self._known.data.file(attr)
                 file.version = version_of(attr)
 
 

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import errno
 import stat
+from functools import lru_cache
 from typing import TYPE_CHECKING, Final
 
 from fuseclient.cache.attr import Attr, type_of
@@ -31,10 +32,10 @@ _UNLISTED: Final = (b".", b"..", b".trash")
 _DIRECTORY: Final = stat.S_IFDIR >> 12
 
 
+@lru_cache(1024)
 def cred_of(caller: Caller) -> pb.Cred:
-    if caller.enforce:
-        return pb.Cred(uid=caller.uid, gid=caller.gid, enforce=True)
-    return pb.Cred(uid=caller.uid, gid=caller.gid)
+    """The result is shared: do not change it."""
+    return pb.Cred(uid=caller.uid, gid=caller.gid, enforce=caller.enforce)
 
 
 class Namespace:
@@ -108,13 +109,16 @@ class Namespace:
 
     # changes
 
-    async def _change(self, request: pb.Request, *names: tuple[int, bytes]) -> tuple[pb.Response, list[bool]]:
-        """Send a change of these names. Returns the answer, and for each name whether another client changed it meanwhile."""
+    async def _change(self, request: pb.Request, *names: tuple[int, bytes]) -> tuple[pb.Response, bool]:
+        """Send a change of these names. Returns the answer, and whether another client changed one of them meanwhile."""
+        answer = self._meta.change(request)
+        if answer.done() and answer.exception() is None:  # under a lease
+            return answer.result(), False
         places = [(self._dirs.at(parent), name) for parent, name in names]
         asked = [directory.ask() for directory, _ in places]
         try:
-            response = await self._meta.change(request)
-            overtaken = [directory.marks.hit(name, tick) for (directory, name), tick in zip(places, asked, strict=True)]
+            response = await answer
+            overtaken = any(directory.marks.hit(name, tick) for (directory, name), tick in zip(places, asked, strict=True))
         except BaseException:
             for parent, name in names:
                 self._dirs.doubt(parent, name)
@@ -127,7 +131,7 @@ class Namespace:
     async def make(self, request: pb.Request, parent: int, name: bytes) -> tuple[Attr, pb.Response]:
         """Send a change that creates `name`, and cache the result."""
         tick = self._attrs.tick
-        response, (overtaken,) = await self._change(request, (parent, name))
+        response, overtaken = await self._change(request, (parent, name))
         attr = self._known.learn(response.attr, tick)
         self._known.learn(response.parent_attr, tick)
         if overtaken:
@@ -136,12 +140,12 @@ class Namespace:
             self._dirs.set(parent, DirItem(name, attr.ino, type_of(attr), response.first, attr))
         return attr, response
 
-    async def create(
+    def create(
         self, parent: int, name: bytes, mode: int, umask: int, exclusive: bool, caller: Caller
-    ) -> tuple[Attr, pb.Response]:
+    ) -> Awaitable[tuple[Attr, pb.Response]]:
         """Create the file only; file_io.py opens it."""
         made = pb.Create(parent=parent, name=name, mode=mode, umask=umask, exclusive=exclusive, cred=cred_of(caller))
-        return await self.make(pb.Request(create=made), parent, name)
+        return self.make(pb.Request(create=made), parent, name)
 
     async def mkdir(self, parent: int, name: bytes, mode: int, umask: int, caller: Caller) -> Attr:
         made = pb.MkDir(parent=parent, name=name, mode=mode, umask=umask, cred=cred_of(caller))
@@ -180,7 +184,7 @@ class Namespace:
 
     async def _remove(self, request: pb.Request, parent: int, name: bytes) -> int:
         tick = self._attrs.tick
-        response, (overtaken,) = await self._change(request, (parent, name))
+        response, overtaken = await self._change(request, (parent, name))
         self._known.learn(response.parent_attr, tick)
         if overtaken:
             self._dirs.doubt(parent, name)
@@ -199,7 +203,7 @@ class Namespace:
         moved = learn(response.attr, tick)
         if response.parent2_attr and (type_of(moved) == _DIRECTORY or flags & RENAME_EXCHANGE):
             self._known.room.moved()
-        if any(overtaken) or (flags & RENAME_EXCHANGE and not response.other_attr):
+        if overtaken or (flags & RENAME_EXCHANGE and not response.other_attr):
             self._dirs.doubt(parent, name)
             self._dirs.doubt(parent2, name2)
         elif flags & RENAME_EXCHANGE:

@@ -13,14 +13,15 @@ from __future__ import annotations
 import asyncio
 import os
 from dataclasses import dataclass, field
+from functools import lru_cache
 from typing import TYPE_CHECKING, Final
 
-from fuseclient.cache.attr import Attr, inode_flags_of, size_of, version_of, with_local_writes
+from fuseclient.cache.attr import Attr, inode_flags_of, size_of, with_local_writes
 from fuseclient.operations import FIXED_FL
 
 if TYPE_CHECKING:
     from fuseclient.cache.directory import Directory
-    from fuseclient.data.data_api import FileData
+    from fuseclient.data.data_api import DataPath, FileData
 
 _ACCMODE: Final = 3
 _FLAGS: Final = ((os.O_APPEND, 4), (os.O_SYNC, 8), (os.O_DSYNC, 8), (os.O_DIRECT, 16))  # flags of open(2), and their bits
@@ -30,8 +31,10 @@ _FLAG_BITS: Final = 8
 @dataclass(slots=True, eq=False)
 class OpenFile:
     ino: int
-    data: FileData
-    version: int  # of the attributes last passed to `data`
+    path: DataPath
+    attr: Attr  # the last ones passed to `refresh`
+    version: int  # of the newest attributes, also those of commits
+    used: FileData | None = None  # `data`, once it exists
     opens: int = 0  # handles, and calls that are about to create one
     holds: int = 0  # references that keep the inode open at the server (MetaApi.hold)
     stale: bool = False  # another client changed the file: fetch its attributes before using it
@@ -42,6 +45,17 @@ class OpenFile:
     losses: int = 0  # how often a session ended with writes that were not stored
     _turn: asyncio.Lock | None = field(default=None, init=False)
     _merged: tuple[Attr, int, int, Attr] | None = field(default=None, init=False)
+
+    @property
+    def data(self) -> FileData:
+        """The contents, created at their first use. Empty files, and those that the kernel has cached, need none."""
+        if self.used is None:
+            self.used = self.path.file(self.attr)
+        return self.used
+
+    @property
+    def dirty(self) -> bool:
+        return self.used is not None and self.used.dirty
 
     @property
     def exclusive(self) -> asyncio.Lock:
@@ -56,16 +70,16 @@ class OpenFile:
 
     def refresh(self, attr: Attr) -> None:
         """Apply attributes unless they are older than the known ones."""
-        version = version_of(attr)
-        if version >= self.version:
-            self.version = version
+        if attr.version >= self.version:
+            self.attr, self.version = attr, attr.version
             self.fixed = inode_flags_of(attr) & FIXED_FL
-            self.data.refresh(attr)
+            if self.used is not None:
+                self.used.refresh(attr)
 
     def local(self, attr: Attr) -> Attr:
         """The attributes, updated with local writes that are not committed yet."""
-        data = self.data
-        if not data.dirty or not data.written_ns:
+        data = self.used
+        if data is None or not data.dirty or not data.written_ns:
             return attr
         size, mtime_ns = data.size, data.mtime_ns
         merged = self._merged
@@ -75,6 +89,12 @@ class OpenFile:
             seen = with_local_writes(attr, max(size, known), mtime_ns, data.written_ns, self.killing, written)
             merged = self._merged = (attr, size, mtime_ns, seen)
         return merged[3]
+
+
+@lru_cache(256)
+def _bits_of(flags: int) -> int:
+    """The low byte of a file handle with these flags of open(2)."""
+    return flags & _ACCMODE | sum({bit for flag, bit in _FLAGS if flags & flag == flag})
 
 
 def flags_of(fh: int) -> int:
@@ -118,10 +138,7 @@ class Handles:
         self.dirs: dict[int, DirHandle] = {}
 
     def open_file(self, file: OpenFile, flags: int) -> int:
-        fh = self._next << _FLAG_BITS | (flags & _ACCMODE)
-        for flag, bit in _FLAGS:
-            if flags & flag == flag:
-                fh |= bit
+        fh = self._next << _FLAG_BITS | _bits_of(flags)
         self._next += 1
         self.files[fh] = Handle(file, flags)
         return fh

@@ -198,7 +198,7 @@ class QuotaReservation:
 
     def _cover(self, file: OpenFile, pool: Pool) -> Cover:
         attr = self.attr_of(file.ino)
-        dense = attr is not None and not file.data.dirty and data_bytes_of(attr) == units(size_of(attr))
+        dense = attr is not None and not file.dirty and data_bytes_of(attr) == units(size_of(attr))
         made = self._covers[file.ino] = Cover(pool, size_of(attr) % UNIT if attr is not None and dense else 0)
         return made
 

@@ -353,7 +353,8 @@ def _write(frame: Frame, end: int) -> Write:
     fh, offset, size, write_flags, lock_owner, flags = p.WRITE_IN.unpack_from(frame, _START)
     if size != end - start:
         raise ProtocolError(f"a write of {size} bytes carries {end - start}")
-    return Write(fh, offset, size, write_flags, lock_owner, flags, frame[start:end])
+    found: Write = _new(Write, (fh, offset, size, write_flags, lock_owner, flags, frame[start:end]))
+    return found
 
 
 def _setxattr(layout: struct.Struct) -> Decoder:

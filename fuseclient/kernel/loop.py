@@ -21,8 +21,10 @@ from __future__ import annotations
 import asyncio
 import errno
 import functools
+import io
 import logging
 import os
+from time import monotonic
 from types import CoroutineType
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
@@ -41,6 +43,7 @@ from fuseclient.kernel.negotiation import (
     needs_another_round,
     negotiate,
 )
+from fuseclient.kernel.polling import Poller
 from fuseclient.kernel.protocol import Opcode
 from fuseclient.kernel.routes import AFTER_PAGES, GONE, OnSignal, Port, Reply, Route, routes
 from fuseclient.operations import Caller
@@ -59,9 +62,8 @@ CHANGE_GRACE_S: Final = 2.0
 EXIT_GRACE_S: Final = 5.0
 _LOOK_AGAIN_S: Final = 0.25
 _PAGES_MAX_S: Final = 30.0  # as long as a read waits for its store
-_BATCHES_TO_GROW: Final = 4
-_CALLERS_MAX: Final = 1024
-_readv = os.readv
+_caller = functools.lru_cache(1024)(Caller)  # a program sends many requests
+_DECODERS: Final = codec.decoders(0)
 _write = os.write
 _unpack_header = p.IN_HEADER.unpack_from
 _PIECES_MAX: Final = 1000  # the kernel accepts at most 1024 in one write
@@ -100,7 +102,9 @@ class KernelDriver:
         self._check_lease = operations.check_lease
         self._buffer = bytearray(_BUFFER_BYTES)
         self._frame = memoryview(self._buffer)
-        self._vector = [self._buffer]
+        # Unlike os.readv, this returns None if there is no request. An exception would cost more than the system call.
+        self._read: Callable[[], int | None] = functools.partial(io.FileIO(fd, closefd=False).readinto, self._buffer)
+        self._poller = Poller(self._read, self._options.poll_s)
         self._routes: dict[int, Route] = {}
         self._control: dict[int, Callable[[codec.Header], None]] = {
             Opcode.INIT: self._on_init,
@@ -111,9 +115,6 @@ class KernelDriver:
             Opcode.NOTIFY_REPLY: self._ignore,
         }
         self._root = self._port.root
-        self._callers: dict[tuple[int, int, int], Caller] = {}
-        self._batch = 1
-        self._full_batches = 0
         self._requests = [0] * (max(Opcode) + 1)
         self._pending: dict[int, Pending] = {}
         self._left: dict[int, Pending] = {}  # operations whose callers are gone
@@ -196,29 +197,24 @@ class KernelDriver:
     # --- requests
 
     def _on_readable(self) -> None:
-        """Read a few requests. An attempt that finds none costs more than an iteration of the event loop. So the number of
-        attempts adapts to the load: one at a time for a single caller, many under load."""
-        fd, vector, ended = self._fd, self._vector, self._ended
+        """Read requests until there are no more, or for `turn_s`. Poll only if no operation needs the event loop."""
+        read, ended = self._read, self._ended
         assert ended is not None
-        for taken in range(self._batch):
+        until_s = monotonic() + self._options.turn_s
+        while not ended.done():
             try:
-                size = _readv(fd, vector)
-            except BlockingIOError:
-                self._batch = taken or 1
-                self._full_batches = 0
-                return
+                size = read()
+                if size is None and not self._pending:
+                    size = self._poller.poll()
             except OSError as failure:
-                if failure.errno in _READ_AGAIN:
-                    continue
-                self._end(None if failure.errno in _GONE else failure)
+                if failure.errno not in _READ_AGAIN:
+                    self._end(None if failure.errno in _GONE else failure)
+                return
+            if size is None:
                 return
             self._receive(size)
-            if ended.done():
+            if monotonic() > until_s:
                 return
-        self._full_batches += 1
-        if self._full_batches == _BATCHES_TO_GROW:
-            self._full_batches = 0
-            self._batch = min(self._batch + 1, self._options.requests_per_wake)
 
     def _receive(self, size: int) -> None:
         """Handle one request. Never raises: a malformed request is counted, and answered if it has a number."""
@@ -228,7 +224,7 @@ class KernelDriver:
                 raise ProtocolError(f"a request says that it has {length} bytes, {size} were read")
             route = self._routes.get(opcode)
             if route is None:
-                self._handle_other(codec.Header(length, opcode, unique, nodeid, uid, gid, pid, units))
+                self._handle_other(codec.Header._make(_unpack_header(self._buffer)))
                 return
             self._requests[opcode] += 1
             request = route.decode(self._frame, codec.body_end(size, units) if units else size)
@@ -242,7 +238,7 @@ class KernelDriver:
         try:
             self._check_lease()
             ino = self._root if nodeid == p.ROOT_ID else nodeid
-            value = route.call(self._port, ino, request, self._caller(uid, gid, pid))
+            value = route.call(self._port, ino, request, _caller(uid, gid, pid))
             if value.__class__ is CoroutineType:
                 value = eager.start(value)
             if getattr(value, "__await__", None) is None:
@@ -263,16 +259,6 @@ class KernelDriver:
             self._send_error(_unpack_header(self._buffer)[2], errno.EIO)
         elif size == 0:  # the other end is closed: happens only with a socket in place of the kernel's device
             self._end(None)
-
-    def _caller(self, uid: int, gid: int, pid: int) -> Caller:
-        """The caller, cached because a program sends many requests."""
-        key = (uid, gid, pid)
-        caller = self._callers.get(key)
-        if caller is None:
-            if len(self._callers) >= _CALLERS_MAX:
-                self._callers.clear()
-            caller = self._callers[key] = Caller(uid, gid, pid)
-        return caller
 
     def _answer_later(
         self, unique: int, route: Route, ino: int, request: Any, pid: int, awaitable: Awaitable[Any], port: Port | None = None
@@ -381,7 +367,7 @@ class KernelDriver:
 
     def _body(self, header: codec.Header, opcode: Opcode) -> Any:
         end = codec.body_end(header.length, header.extension_units)
-        return codec.decoders(0)[opcode](self._frame, end)
+        return _DECODERS[opcode](self._frame, end)
 
     def _on_init(self, header: codec.Header) -> None:
         init: codec.Init = self._body(header, Opcode.INIT)

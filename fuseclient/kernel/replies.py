@@ -9,12 +9,13 @@ from __future__ import annotations
 import errno
 import stat
 import struct
+from functools import partial
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from fuseclient.kernel import protocol as p
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
+    from collections.abc import Callable, Sequence
 
     from fuseclient.cache.attr import Attr
     from fuseclient.operations import Buffer, DirItem, LockRange, Opened, StatFs
@@ -54,9 +55,8 @@ def error(unique: int, code: int) -> bytes:
     return _HEADER(p.OUT_HEADER_BYTES, -code, unique)
 
 
-def done(unique: int) -> bytes:
-    """Success without a value."""
-    return _HEADER(p.OUT_HEADER_BYTES, 0, unique)
+#: Success without a value; the argument is the request's number.
+done: Final[Callable[[int], bytes]] = partial(_HEADER, p.OUT_HEADER_BYTES, 0)
 
 
 def body(unique: int, value: bytes) -> bytes:

@@ -15,7 +15,8 @@ import enum
 import errno
 import os
 from collections.abc import Awaitable
-from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeAlias
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Any, Final, TypeAlias
 
 from fuseclient.errors import FsError
 from fuseclient.kernel import codec, file_attributes, replies
@@ -97,7 +98,8 @@ class OnSignal(enum.Enum):
     CANCELS = enum.auto()  # any signal cancels the operation, whose result is the answer; a killed caller is as in LINGERS
 
 
-class Route(NamedTuple):
+@dataclass(frozen=True, slots=True)
+class Route:
     opcode: Opcode
     decode: codec.Decoder
     call: Call
