@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Final
 
 import structlog
 
+from fuseclient import eager
 from fuseclient.cache.attr import Attr, data_version_of, nlink_of, parse, version_of
 from fuseclient.cache.attr_cache import LIMIT as ATTRS_MAX
 from fuseclient.cache.attr_cache import AttrCache
@@ -243,7 +244,14 @@ class MetadataCache:
 
     def run_in_background(self, work: Awaitable[object], what: str) -> asyncio.Task[object]:
         """Run `work` in the background; a failure is logged."""
-        task: asyncio.Task[object] = asyncio.get_running_loop().create_task(self._logged(work, what))
+        return self._keep(asyncio.get_running_loop().create_task(self._logged(work, what)))
+
+    def start_now(self, work: Awaitable[None], what: str) -> asyncio.Task[object] | None:
+        """The same, but `work` runs here until it has to wait. None: it has ended."""
+        started = eager.start(self._logged(work, what))
+        return self._keep(started) if isinstance(started, asyncio.Task) else None
+
+    def _keep(self, task: asyncio.Task[object]) -> asyncio.Task[object]:
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
         return task

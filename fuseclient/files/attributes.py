@@ -191,13 +191,14 @@ class Attributes:
 
     async def _beside_commit(self, file: OpenFile, request: pb.Request) -> Attr:
         """Set the mtime of a file that was just written, as tar, cp -p and rsync do before they close it. The commit carries
-        that time and starts at once, in parallel. For inline data, if only the mtime changes, no other request is needed."""
+        that time and starts at once, in parallel. If only the mtime changes and the commit waits for no upload, no other
+        request is needed."""
         change = request.setattr
         file.data.mtime_ns = change.mtime_ns
-        small = change.valid == FATTR_MTIME and file.data.is_inline
-        storing = self._known.run_in_background(self._store_meanwhile(file), f"storing the written data of inode {file.ino}")
-        if small:
-            await storing
+        storing = self._known.start_now(self._store_meanwhile(file), f"storing the written data of inode {file.ino}")
+        if change.valid == FATTR_MTIME and (storing is None or file.data.is_inline):
+            if storing is not None:
+                await storing
             attr = self._attrs.get(file.ino)
             if attr is not None and times_of(attr)[1] == change.mtime_ns:
                 return attr

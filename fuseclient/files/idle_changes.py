@@ -76,10 +76,10 @@ class IdleChanges:
     def _tell(self, change: pb.SetAttr) -> None:
         ino, tick = change.ino, self._known.attrs.tick
         answer = self._known.meta.change(pb.Request(setattr=change))
-        task = self._telling[ino] = self._known.run_in_background(
-            self._learn(answer, tick), f"changing the ctime of inode {ino}"
-        )
-        task.add_done_callback(lambda done: self._heard(ino, done))
+        task = self._known.start_now(self._learn(answer, tick), f"changing the ctime of inode {ino}")
+        if task is not None:
+            self._telling[ino] = task
+            task.add_done_callback(lambda done: self._heard(ino, done))
 
     def _heard(self, ino: int, task: asyncio.Task[object]) -> None:
         if self._telling.get(ino) is task:
