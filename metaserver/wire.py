@@ -18,6 +18,7 @@ from google.protobuf.message import DecodeError
 from metaserver.core import entry as ops
 from metaserver.core.errors import CorruptState, FsError
 from metaserver.core.model import INLINE_MAX, SPILL_MAX, SYMLINK_MAX, XATTR_NAME_MAX, XATTR_VALUE_MAX, Ino
+from metaserver.core.ops import repack
 from metaserver.core.space.usage import charged_attributes
 from metaserver.errors import MetaserverError
 from metaserver.session.open_files import HELD_MAX
@@ -157,6 +158,13 @@ def _check_compact(m: meta_pb2.CompactChunk) -> None:
         raise FsError(errno.EINVAL, f"{len(m.pos)} positions and {len(m.len)} lengths; the limit is {PLACES_MAX}")
 
 
+def _check_repack(m: meta_pb2.Repack) -> None:
+    if len(m.inodes) != len(m.chunks):
+        raise FsError(errno.EINVAL, f"{len(m.inodes)} inodes for {len(m.chunks)} chunks")
+    if len(m.chunks) > repack.CHUNKS_MAX or len(m.copies) > repack.EXTENTS_MAX:
+        raise FsError(errno.E2BIG, f"more than {repack.CHUNKS_MAX} chunks or {repack.EXTENTS_MAX} ranges")
+
+
 def _check_clone(m: meta_pb2.Clone) -> None:
     _check_name(m)
     if not m.cred.enforce:
@@ -272,6 +280,11 @@ def _compact_chunk(m: meta_pb2.CompactChunk) -> ops.Op:
     return ops.CompactChunk(Ino(m.ino), m.chunk, m.slice, tuple(zip(m.pos, m.len, strict=False)), m.digest)
 
 
+def _repack(m: meta_pb2.Repack) -> ops.Op:
+    copies = tuple([ops.CopiedRange(one.slice, one.off, one.len, one.to) for one in m.copies])
+    return ops.Repack(m.slice, m.size, copies, tuple(zip(map(Ino, m.inodes), m.chunks, strict=False)))
+
+
 def _clone(m: meta_pb2.Clone) -> ops.Op:
     return ops.Clone(Ino(m.ino), Ino(m.parent), m.name, decode_cred(m.cred))
 
@@ -306,6 +319,7 @@ CHANGES: Final = {  # by the name of the request's field
     "set_flags": Change(_set_flags),
     "note_reads": Change(_note_reads, _check_reads),
     "compact_chunk": Change(_compact_chunk, _check_compact),
+    "repack": Change(_repack, _check_repack),
     "clone": Change(_clone, _check_clone),
 }
 

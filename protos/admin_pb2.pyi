@@ -1140,12 +1140,14 @@ class ExtentInfo(_message.Message):
     SIZE_FIELD_NUMBER: _builtins.int
     INLINE_FIELD_NUMBER: _builtins.int
     OBJECTS_FIELD_NUMBER: _builtins.int
+    OWNERS_FIELD_NUMBER: _builtins.int
     pos: _builtins.int
     len: _builtins.int
     slice: _builtins.int
     off: _builtins.int
     size: _builtins.int
     inline: _builtins.bool
+    owners: _builtins.int
     @_builtins.property
     def objects(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
     def __init__(
@@ -1158,10 +1160,11 @@ class ExtentInfo(_message.Message):
         size: _builtins.int = ...,
         inline: _builtins.bool = ...,
         objects: _abc.Iterable[_builtins.str] | None = ...,
+        owners: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["inline", b"inline", "len", b"len", "objects", b"objects", "off", b"off", "pos", b"pos", "size", b"size", "slice", b"slice"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["inline", b"inline", "len", b"len", "objects", b"objects", "off", b"off", "owners", b"owners", "pos", b"pos", "size", b"size", "slice", b"slice"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -15,6 +15,7 @@ from __future__ import annotations
 import asyncio
 import errno
 import random
+from collections import deque
 from typing import TYPE_CHECKING, Final, TypeVar, TypeVarTuple, Unpack
 
 import structlog
@@ -32,6 +33,7 @@ if TYPE_CHECKING:
     from fuseclient.data.block_cache import BlockCache
     from fuseclient.data.memory import BlockMemory, BlockRef
     from fuseclient.data.settings import DataSettings
+    from fuseclient.data.slices import Extent
     from fuseclient.objects.block import BlockId
     from fuseclient.objects.object_store import ObjectStore
 
@@ -41,6 +43,10 @@ if TYPE_CHECKING:
 _WHOLE_BYTES: Final = 4 * SEGMENT_BYTES
 #: After this many ranged reads a block is fetched whole, if there is a disk cache to keep it.
 _RANGED_MAX: Final = 8
+#: A pack is fetched whole after this many fetches of its files among the last _RECENT_PACKS of all packs. Older ones do not
+#: count, or random samples from a large data set would keep fetching whole packs.
+_PACK_RANGED_MAX: Final = 3
+_RECENT_PACKS: Final = 32
 _TRAILERS_MAX: Final = 1024
 _BACKOFF_FIRST_S: Final = 0.1
 _BACKOFF_MAX_S: Final = 5.0
@@ -80,6 +86,7 @@ class BlockSource:
         self._trailers: dict[BlockRef, Trailer] = {}
         self._ranged: dict[BlockRef, int] = {}
         self._fetching: dict[tuple[BlockRef, int, int], asyncio.Task[list[bytes]]] = {}
+        self._recent_packs: deque[BlockRef] = deque(maxlen=_RECENT_PACKS)
         self.fetched_bytes = 0
         self.prefetches = 0
 
@@ -92,17 +99,23 @@ class BlockSource:
         fresh = self._from_page_cache(ref, first, last - first + 1)
         return None if fresh is None else cut(fresh, start & _MASK, length)
 
-    async def read(self, ref: BlockRef, start: int, length: int, *, whole: bool) -> list[Buffer]:
-        """Return `length` bytes at `start` of a block. `whole`: more of the block will be needed soon, so fetch all of it."""
+    async def read(self, ref: BlockRef, start: int, length: int, packed: Extent | None = None, *, whole: bool) -> list[Buffer]:
+        """Return `length` bytes at `start` of a block. `whole`: more of the block will be needed soon, so fetch all of it. If
+        the block is a pack of small files, `packed` is the file's extent in it, and `whole` means only that."""
         known = self._from_memory(ref, start, length)
         if known is not None:
             return known
         first, last = start >> _SHIFT, (start + length - 1) >> _SHIFT
+        wider = None  # more segments to fetch, as `_fetch` takes them
+        if ref.size <= _WHOLE_BYTES or 2 * length >= ref.size or (ref, 0, 0) in self._fetching:
+            wider = (0, 0)
+        elif whole:
+            wider = (0, 0) if packed is None else self._of_pack(ref, packed)
         try:
-            if whole or ref.size <= _WHOLE_BYTES or 2 * length >= ref.size or (ref, 0, 0) in self._fetching:
+            if wider is not None:
                 try:
-                    whole_block = await asyncio.shield(self._fetch(ref, 0, 0))
-                    return cut(whole_block[first : last + 1], start & _MASK, length)
+                    segments = await asyncio.shield(self._fetch(ref, *wider))
+                    return cut(segments[first - wider[0] : last + 1 - wider[0]], start & _MASK, length)
                 except BlockCorrupt:
                     pass  # the requested part may be undamaged
             return cut(await asyncio.shield(self._fetch(ref, first, last - first + 1)), start & _MASK, length)
@@ -124,6 +137,16 @@ class BlockSource:
         await asyncio.gather(*self._fetching.values(), return_exceptions=True)
 
     # on the event loop
+
+    def _of_pack(self, ref: BlockRef, extent: Extent) -> tuple[int, int]:
+        """The segments to fetch for one file of a pack: its own, or all if several recent fetches were from this pack."""
+        first = extent.off >> _SHIFT
+        count = (extent.off + extent.length - 1 >> _SHIFT) + 1 - first
+        if (ref, first, count) not in self._fetching:
+            self._recent_packs.append(ref)
+            if self._recent_packs.count(ref) > _PACK_RANGED_MAX:
+                return 0, 0
+        return first, count
 
     def _from_memory(self, ref: BlockRef, start: int, length: int) -> list[Buffer] | None:
         known = self._memory.segments(ref)

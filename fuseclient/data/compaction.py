@@ -4,6 +4,9 @@ If a chunk has many small extents, readers need an object for each. And as long 
 all of its objects are kept. Copying extents into one new slice solves both. A large extent of a slice that is mostly in use
 stays where it is, because copying it would gain nothing. So do holes and zeros. A compaction that was carried out is not
 planned again.
+
+The rest of a pack that other chunks hold is not waste, and copying an extent out of it frees nothing. Such packs are left to
+keelfs/volume/pack_survey.py, which sees all their owners.
 """
 
 from __future__ import annotations
@@ -16,7 +19,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 from fuseclient.data.slices import ZEROS, Extent
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
+    from collections.abc import Container, Sequence
 
 #: Number of extents that one CompactChunk may replace or skip.
 EXTENTS_MAX: Final = 8192
@@ -62,26 +65,38 @@ class Plan(NamedTuple):
         return sum(one.length for one in self.ranges)
 
 
-def plan(extents: Sequence[Extent], block_bytes: int, worth: Worth, extents_max: int = EXTENTS_MAX) -> Plan | None:
-    """Plan the first part of a chunk, of at most `extents_max` extents, that is worth copying. None: there is none."""
+def plan(
+    extents: Sequence[Extent], block_bytes: int, worth: Worth, extents_max: int = EXTENTS_MAX, shared: Container[int] = ()
+) -> Plan | None:
+    """Plan the first part of a chunk, of at most `extents_max` extents, that is worth copying. None: there is none.
+    `shared`: slices that other chunks hold too."""
     worth = worth._replace(fewer=min(worth.fewer, max(extents_max // 4, 1)))
     live: Counter[int] = Counter()
     for one in extents:
         live[one.slice] += one.length
-    stay = {one.slice for one in extents if _stays(one, live, block_bytes)}
+    packs = {one.slice for one in extents if one.slice in shared and one.size <= block_bytes}
+    stay = packs | {one.slice for one in extents if _stays(one, live, block_bytes)}
     for start in range(0, len(extents), extents_max):
-        found = _part(extents[start : start + extents_max], live, stay, block_bytes, worth)
+        found = _part(extents[start : start + extents_max], live, stay, packs, block_bytes, worth)
         if found is not None:
             return found
     return None
 
 
+def is_mostly_used(live_bytes: int, size: int) -> bool:
+    """Whether so much of a slice is in use that copying it is not worth the space."""
+    return 4 * live_bytes >= 3 * size
+
+
 def _stays(one: Extent, live: Counter[int], block_bytes: int) -> bool:
-    return one.slice == ZEROS or (one.length >= block_bytes and 4 * live[one.slice] >= 3 * one.size)
+    return one.slice == ZEROS or (one.length >= block_bytes and is_mostly_used(live[one.slice], one.size))
 
 
-def _part(part: Sequence[Extent], live: Counter[int], stay: set[int], block_bytes: int, worth: Worth) -> Plan | None:
-    """`stay`: slices of which an extent stays, so that copying the rest frees nothing."""
+def _part(
+    part: Sequence[Extent], live: Counter[int], stay: set[int], packs: set[int], block_bytes: int, worth: Worth
+) -> Plan | None:
+    """`stay`: slices of which an extent stays, so that copying the rest frees nothing. All extents in one of the shared
+    `packs` count as one."""
     moved = [one for one in part if not _stays(one, live, block_bytes)]
     if not moved:
         return None
@@ -95,7 +110,8 @@ def _part(part: Sequence[Extent], live: Counter[int], stay: set[int], block_byte
             ranges.append(Range(one.pos, one.length))
     stored = [one for one in moved if not one.inline]
     ended = {one.slice: one for one in stored if one.slice not in stay and here[one.slice] == live[one.slice]}
-    before = len(stored) + len(ended) + (len(moved) - len(stored)) // _INLINE_PER_EXTENT
+    reads = len({one.slice if one.slice in packs else one for one in stored})
+    before = reads + len(ended) + (len(moved) - len(stored)) // _INLINE_PER_EXTENT
     fewer = before - len(ranges) - 1
     freed = sum(one.size - live[one.slice] for one in ended.values())
     copied = sum(one.length for one in ranges)

@@ -21,7 +21,7 @@ from fuseclient.objects.layout import block_ranges
 from fuseclient.objects.object_store import ObjectMissing
 
 if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable, Iterator
+    from collections.abc import Awaitable, Callable, Iterator, Sequence
 
     from fuseclient.data.block_source import BlockSource
     from fuseclient.data.compaction import Plan, Worth
@@ -44,6 +44,7 @@ class Gain(NamedTuple):
     slices: int = 0
     copied_bytes: int = 0
     freed_bytes: int = 0
+    spilled_bytes: int = 0  # inline data that has moved to objects
 
     def plus(self, other: Gain) -> Gain:
         return Gain(*(one + more for one, more in zip(self, other, strict=True)))
@@ -69,10 +70,9 @@ class Compactor:
         only a few extents are copied."""
         gain, tries, extents_max = Gain(), 0, compaction.EXTENTS_MAX
         while True:
-            _, maps = await self._service.read(ino, chunk, 1)
-            known = maps.get(chunk)
-            plan = compaction.plan(known.extents, self._block_bytes, worth, extents_max) if known is not None else None
-            if plan is None or known is None:
+            known = await self._service.read_with_owners(ino, chunk)
+            plan = compaction.plan(known.extents, self._block_bytes, worth, extents_max, known.owners)
+            if plan is None:
                 return gain
             try:
                 gain = gain.plus(await self._carry_out(ino, chunk, plan, known))
@@ -85,21 +85,51 @@ class Compactor:
                 if tries == _TRIES:
                     raise FsError(errno.EAGAIN, f"chunk {chunk} of inode {ino} keeps changing: {error}") from error
 
+    def estimate(self, known: ChunkMap, worth: Worth) -> tuple[Gain, ChunkMap]:
+        """What `compact` would gain, and the map without the extents that it would copy."""
+        plan = compaction.plan(known.extents, self._block_bytes, worth, max(len(known.extents), 1), known.owners)
+        if plan is None:
+            return Gain(), known
+        copied = set(_copied_extents(plan))
+        left = tuple(one for one in known.extents if one not in copied)
+        return _gain(plan, len(copied) - len(plan.ranges)), known._replace(extents=left)
+
+    async def repack(self, payload: bytearray, sources: Sequence[Extent], chunks: Sequence[tuple[int, int]]) -> None:
+        """Store the bytes of `sources` as a new slice, and point `chunks` at it. Raises FsError as MetaSliceService.repack."""
+
+        async def upload(number: int) -> None:
+            for index, at in enumerate(range(0, len(payload), self._block_bytes)):
+                await self._put(number, index, bytes(payload[at : at + self._block_bytes]))
+
+        await self._new_slice(len(payload), upload, lambda number: self._service.repack(number, sources, chunks))
+
     async def _carry_out(self, ino: int, chunk: int, plan: Plan, known: ChunkMap) -> Gain:
+        fewer = await self._new_slice(
+            plan.size,
+            lambda number: self._copy(number, plan, known),
+            lambda number: self._service.compact(ino, chunk, number, plan.ranges, compaction.digest(plan.seen)),
+        )
+        _log.debug("a chunk was compacted", ino=ino, chunk=chunk, fewer=fewer, copied=plan.size)
+        return _gain(plan, fewer)
+
+    async def _new_slice(
+        self, size: int, upload: Callable[[int], Awaitable[None]], commit: Callable[[int], Awaitable[int]]
+    ) -> int:
+        """Upload and commit a slice under a new number, and return the commit's count. After a failure its objects are removed,
+        unless the outcome of the commit is unknown."""
         number = await self._service.new_slice_id()
         try:
-            await self._copy(number, plan, known)
+            await upload(number)
         except (FsError, ObjectMissing):
-            await self._give_up(number, plan.size)
+            await self._give_up(number, size)
             raise
         try:
-            fewer = await self._service.compact(ino, chunk, number, plan.ranges, compaction.digest(plan.seen))
+            count = await commit(number)
         except Refusal:
-            await self._give_up(number, plan.size)
+            await self._give_up(number, size)
             raise
         self._service.settled(number)
-        _log.debug("a chunk was compacted", ino=ino, chunk=chunk, fewer=fewer, copied=plan.size)
-        return Gain(fewer, plan.ended_slices - 1, plan.size, plan.freed_bytes)
+        return count
 
     async def _copy(self, number: int, plan: Plan, known: ChunkMap) -> None:
         """Upload the new slice, block by block."""
@@ -107,7 +137,7 @@ class Compactor:
         index = 0
         for one in _copied_extents(plan):
             for part in self._parts(one):
-                block += await self._read(part, known)
+                block += await self.read(part, known)
                 if len(block) >= self._block_bytes:
                     await self._put(number, index, bytes(block[: self._block_bytes]))
                     del block[: self._block_bytes]
@@ -125,7 +155,8 @@ class Compactor:
         for at in range(0, one.length, self._block_bytes):
             yield one._replace(off=one.off + at, length=min(self._block_bytes, one.length - at))
 
-    async def _read(self, one: Extent, known: ChunkMap) -> bytes:
+    async def read(self, one: Extent, known: ChunkMap) -> bytes:
+        """The verified bytes of an extent. Raises FsError, ObjectMissing."""
         if one.inline:
             data = known.inline.get(one.slice, b"")[one.off : one.off + one.length]
             if len(data) != one.length:
@@ -141,6 +172,11 @@ class Compactor:
     async def _give_up(self, number: int, size: int) -> None:
         self._service.settled(number)
         await self._uploader.discard(number, size)
+
+
+def _gain(plan: Plan, fewer: int) -> Gain:
+    inline_bytes = sum(one.length for one in _copied_extents(plan) if one.inline)
+    return Gain(fewer, plan.ended_slices - 1, plan.size, plan.freed_bytes, inline_bytes)
 
 
 def _copied_extents(plan: Plan) -> Iterator[Extent]:

@@ -34,6 +34,7 @@ if TYPE_CHECKING:
     from fuseclient.data.dirty import DirtyExtent, DirtyFile
     from fuseclient.data.readahead import Stream
     from fuseclient.data.settings import DataSettings
+    from fuseclient.data.slices import Extent
 
     Buffer = bytes | bytearray | memoryview
 
@@ -50,6 +51,7 @@ class _Wanted(NamedTuple):
     ref: BlockRef
     start: int
     length: int
+    packed: Extent | None  # the extent that it is part of, if the block is a pack of small files
 
 
 class _MapUnknown(Exception):
@@ -181,16 +183,22 @@ class Reader:
                     raise FsError(errno.EIO, f"inline slice {extent.slice} has {len(data)} bytes of {off + amount}")
                 parts.append(memoryview(data)[off : off + amount])
             else:
-                self._of_slice(parts, extent.slice, extent.size, off, amount)
+                self._of_slice(parts, extent.slice, extent.size, off, amount, extent)
 
-    def _of_slice(self, parts: list[Buffer | _Wanted], slice_id: int, size: int, off: int, length: int) -> None:
+    def _of_slice(
+        self, parts: list[Buffer | _Wanted], slice_id: int, size: int, off: int, length: int, extent: Extent | None = None
+    ) -> None:
         for number, start, amount, whole in block_ranges(size, off, length, self._block_bytes):
             ref = BlockRef(slice_id, number, whole)
             here = self._source.read_now(ref, start, amount)
             if here is None:
-                parts.append(_Wanted(ref, start, amount))
+                parts.append(_Wanted(ref, start, amount, extent if extent is not None and self._is_packed(extent) else None))
             else:
                 parts += here
+
+    def _is_packed(self, extent: Extent) -> bool:
+        """Whether the extent is in one block that mostly holds other data than this file's."""
+        return 2 * self._sizes()[1] < extent.size <= self._block_bytes
 
     def _of_dirty(self, parts: list[Buffer | _Wanted], dirty: DirtyExtent, off: int, length: int) -> None:
         """Append dirty data: copied, because the next write may change it, or from the store if it is already uploaded."""
@@ -213,7 +221,7 @@ class Reader:
             if known is None:
                 return  # the first read of the chunk fetches the map, and prefetching continues then
             for _, amount, extent, off in extent_ranges(known.extents, pos, length):
-                if extent is None or extent.inline or extent.slice == ZEROS:
+                if extent is None or extent.inline or extent.slice == ZEROS or self._is_packed(extent):
                     continue
                 for number, _, _, whole in block_ranges(extent.size, off, amount, self._block_bytes):
                     self._source.prefetch(BlockRef(extent.slice, number, whole))

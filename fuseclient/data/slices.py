@@ -2,7 +2,11 @@
 
 from __future__ import annotations
 
-from typing import Final, NamedTuple
+from types import MappingProxyType
+from typing import TYPE_CHECKING, Final, NamedTuple
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping
 
 CHUNK_BYTES: Final = 64 << 20
 #: Inline slices end within this many times `inline_bytes` from the start of a file; others are refused.
@@ -29,6 +33,7 @@ class ChunkMap(NamedTuple):
 
     extents: tuple[Extent, ...]
     inline: dict[int, bytes]
+    owners: Mapping[int, int] = MappingProxyType({})  # for compaction only: slice -> chunks that hold it, if several do
 
 
 class NewSlice(NamedTuple):

@@ -99,6 +99,22 @@ class MetaSliceService:
         assert attr is not None
         return attr, found
 
+    async def read_with_owners(self, ino: int, chunk: int) -> ChunkMap:
+        """The map of one chunk, with the number of owners of its shared slices."""
+        response = await self._client.read(
+            pb.Request(read_slices=pb.ReadSlices(ino=ino, first_chunk=chunk, chunks=1, owners=True))
+        )
+        return chunk_maps(response).get(chunk, ChunkMap((), {}))._replace(owners=dict(response.owners))
+
+    async def repack(self, slice_id: int, sources: Sequence[Extent], chunks: Sequence[tuple[int, int]]) -> int:
+        """Point `chunks` (inode, index) at a new, durable slice that holds the bytes of `sources` one after the other; see
+        meta.proto's Repack. Returns how many chunks changed. Refusal with ENOENT: none."""
+        op = pb.Repack(slice=slice_id, inodes=[ino for ino, _ in chunks], chunks=[index for _, index in chunks])
+        for one in sources:
+            op.copies.add(slice=one.slice, off=one.off, len=one.length, to=op.size)
+            op.size += one.length
+        return (await self._client.change(pb.Request(repack=op))).count
+
     async def compact(self, ino: int, chunk: int, slice_id: int, ranges: Sequence[tuple[int, int]], digest: bytes) -> int:
         """Replace ranges of a chunk with a new slice whose objects are durable; see meta.proto's CompactChunk. Returns by how
         many the extents decreased. Refusal with EAGAIN: the chunk has changed."""

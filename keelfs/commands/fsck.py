@@ -130,8 +130,12 @@ def _show(found: Findings, repair: bool, carried_out: bool) -> None:
         show(text)
 
     for one in found.found:
-        where = f" ({', '.join(one.paths)})" if one.paths else ""
-        tell(f"{one.number}: {one.text}{where}")
+        if len(one.paths) == 1:
+            tell(f"{one.number}: {one.text} ({one.paths[0]})")
+            continue
+        tell(f"{one.number}: {one.text}")
+        for path in one.paths:
+            tell(f"    {path}")
     for number, count in sorted(found.counts.items()):
         if count > (shown := sum(one.number == number for one in found.found)):
             tell(f"{number}: ... and {count - shown} more")

@@ -106,3 +106,5 @@ def _show(facts: dict[str, Any], delete: bool) -> None:
         emit_fields([("removed", f"{facts['removed']['objects']} objects, {size_text(facts['removed']['bytes'])}")])
     elif facts["leaked"]["objects"]:
         emit_fields([("", "nothing was removed; --delete removes the leaked objects")])
+    if facts["live"]["objects"]:
+        emit_fields([("", "live objects may be partly unused; `keelfs compact --dry-run` shows how much")])

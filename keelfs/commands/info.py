@@ -90,6 +90,8 @@ def _show(facts: dict[str, Any]) -> None:
             first, *others = ["inline"] if e["inline"] else e["objects"] or [""]
             rows.append((chunk["index"], e["pos"], size_text(e["len"]), e["slice"], first))
             rows += [("", "", "", "", one) for one in others]
+            if e["owners"] > 1:
+                rows.append(("", "", "", "", f"from byte {e['off']}; {e['owners']} files or chunks share the slice"))
     if rows:
         emit_table("", ("chunk", "pos", "length", "slice", "objects"), rows)
     if facts["truncated"]:

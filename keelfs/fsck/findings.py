@@ -9,7 +9,10 @@ from __future__ import annotations
 import enum
 from collections import Counter
 from dataclasses import dataclass, field
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable
 
 
 class ExitCode(enum.IntFlag):
@@ -39,7 +42,7 @@ SHOWN_MAX: Final = 1000
 class Finding:
     number: str
     text: str
-    paths: tuple[str, ...] = ()  # of a file that it concerns
+    paths: tuple[str, ...] = ()  # of the files that it concerns
 
 
 @dataclass(slots=True)
@@ -61,10 +64,10 @@ class Findings:
     remarks: list[str] = field(default_factory=list)
     trouble: list[str] = field(default_factory=list)  # why something was not checked
 
-    def add(self, number: str, text: str, paths: tuple[str, ...] = ()) -> None:
+    def add(self, number: str, text: str, paths: Iterable[str] = ()) -> None:
         self.counts[number] += 1
         if self.counts[number] <= SHOWN_MAX:
-            self.found.append(Finding(number, text, paths))
+            self.found.append(Finding(number, text, tuple(paths)))
 
     @property
     def exit_code(self) -> ExitCode:

@@ -23,6 +23,7 @@ from keelfs.fsck.slice_table import SliceTable
 from keelfs.fsck.source import MovedOn
 from metaserver.core import codec, keys, reads
 from metaserver.core.cluster import mirror
+from metaserver.core.data import extents
 from metaserver.core.errors import CorruptState, FsError
 from metaserver.core.invariants import State, violations
 from metaserver.core.invariants.contents import held_slices, uses
@@ -64,7 +65,7 @@ def run(source: Source, wish: Wish, progress: Progress, say: Callable[[str], Non
             state = State(view.txn)
             found = _look(view, state, wish, findings, first=not attempt)
             if not (wish.carry_out and found.changes):
-                _check_objects(source, view, state, wish, findings, progress)
+                _check_objects(source, state, wish, findings, progress)
                 return findings
         try:
             for op in steps(found.changes):
@@ -112,7 +113,7 @@ def _concerns(state: State, violation: Violation, name: str) -> bool:
 # --- objects ----------------------------------------------------------------------------------------------------------
 
 
-def _check_objects(source: Source, view: View, state: State, wish: Wish, findings: Findings, progress: Progress) -> None:
+def _check_objects(source: Source, state: State, wish: Wish, findings: Findings, progress: Progress) -> None:
     findings.inodes = len(state.inodes)
     volumes = [one for one in state.volumes.values() if not one.destroyed and wish.volume in ("", one.name)]
     if wish.volume and not volumes:
@@ -125,7 +126,7 @@ def _check_objects(source: Source, view: View, state: State, wish: Wish, finding
     tables = _tables(state, volumes)
     for volume in volumes:
         try:
-            _check_volume(source, view, volume, tables[volume.id], wish, findings, progress)
+            _check_volume(source, state, volume, tables[volume.id], wish, findings, progress)
         except (ObjectStoreError, ValueError) as error:
             findings.trouble.append(f"the objects of volume {volume.name!r} could not be checked: {error}")
 
@@ -141,14 +142,14 @@ def _tables(state: State, volumes: Iterable[Volume]) -> dict[int, SliceTable]:
         row = state.inodes.find(use.ino)
         table = tables.get(state.inodes.volume[row]) if row >= 0 else None
         if table is not None and not use.inline:
-            table.add(use.slice, use.size, use.ino)
+            table.add(use.slice, use.size)
     return tables
 
 
 def _check_volume(
-    source: Source, view: View, volume: Volume, table: SliceTable, wish: Wish, findings: Findings, progress: Progress
+    source: Source, state: State, volume: Volume, table: SliceTable, wish: Wish, findings: Findings, progress: Progress
 ) -> None:
-    settings = VolumeSettings.parse(mirror.settings_for_mount(view.txn, volume))
+    settings = VolumeSettings.parse(mirror.settings_for_mount(state.txn, volume))
     first, second = settings.store_url, settings.previous_store
     if settings.mirror_store:
         first, second = settings.mirror_store, settings.store_url
@@ -167,17 +168,28 @@ def _check_volume(
             held = source.held_now({table.number[fault.row] for fault in faults})
             faults = [fault for fault in faults if table.number[fault.row] in held]
         directory = cached_blocks.directory(wish.cache, settings, volume.id) if wish.cache is not None else None
+        files = _files(state, {table.number[fault.row] for fault in faults}) if faults else {}
         for fault in faults:
-            _judge(view, store, table, fault, directory, wish, findings)
+            paths = (path for ino in files[table.number[fault.row]] for path in _paths(state, ino))
+            findings.add(fault.number, fault.text, paths)
+            _restore(store, table, fault, directory, wish, findings)
         if directory is not None:
             cached_blocks.check(directory, table.names, wish.carry_out, findings)
 
 
-def _judge(
-    view: View, store: ObjectStore, table: SliceTable, fault: Fault, cache: Path | None, wish: Wish, findings: Findings
-) -> None:
-    """Report a bad object, and restore it if the cache has an intact copy."""
-    findings.add(fault.number, fault.text, _paths(view, table.ino[fault.row]))
+def _files(state: State, slices: set[int]) -> dict[int, list[int]]:
+    """All files that use each of these slices."""
+    found: dict[int, list[int]] = {number: [] for number in slices}
+    for key, value in state.pairs(keys.CHUNK):
+        ino = keys.number_at(key)
+        for one in extents.slices(value):
+            if one.slice in found and found[one.slice][-1:] != [ino]:
+                found[one.slice].append(ino)
+    return found
+
+
+def _restore(store: ObjectStore, table: SliceTable, fault: Fault, cache: Path | None, wish: Wish, findings: Findings) -> None:
+    """Restore a bad object if the cache has an intact copy."""
     whole = cached_blocks.whole(cache, table.names, fault.key) if cache is not None else None
     if whole is not None:
         findings.planned += 1
@@ -189,8 +201,8 @@ def _judge(
     findings.left[fault.number] += 1
 
 
-def _paths(view: View, ino: int) -> tuple[str, ...]:
+def _paths(state: State, ino: int) -> tuple[str, ...]:
     try:
-        return tuple([path.decode("utf-8", "surrogateescape") for path in reads.paths(view.txn, ino, _PATHS_MAX)])
+        return tuple([path.decode("utf-8", "surrogateescape") for path in reads.paths(state.txn, ino, _PATHS_MAX)])
     except (FsError, CorruptState):
         return ()

@@ -1,4 +1,4 @@
-"""The slices of one volume that are in objects: 24 bytes each, found by number. Filled in ascending order."""
+"""The slices of one volume that are in objects: 16 bytes each, found by number. Filled in ascending order."""
 
 from __future__ import annotations
 
@@ -18,17 +18,15 @@ class SliceTable:
         self.block_bytes = block_bytes
         self.number = array("Q")
         self.size = array("I")
-        self.ino = array("Q")  # one file that contains the slice
         self.seen = array("I")  # blocks that the store has
         self.doomed: set[int] = set()  # slices in the delete queue
 
     def __len__(self) -> int:
         return len(self.number)
 
-    def add(self, number: int, size: int, ino: int) -> None:
+    def add(self, number: int, size: int) -> None:
         self.number.append(number)
         self.size.append(size)
-        self.ino.append(ino)
         self.seen.append(0)
 
     def find(self, number: int) -> int:

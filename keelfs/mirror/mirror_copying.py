@@ -405,7 +405,7 @@ class Worker:
             raise Replacement("the mirror's store was changed")
         if reply.missed:
             return False
-        came = [one for one in map(Slice, reply.slices, reply.sizes, reply.volumes) if self._place(one.volume) is not None]
+        came = {one for one in map(Slice, reply.slices, reply.sizes, reply.volumes) if self._place(one.volume) is not None}
         before = set(self._lost)
         self._pending_bytes = sum([one.size for one in came])
         self._copy(sorted(came))

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import dataclasses
+import errno
 import os
 import socket
 import stat
@@ -18,17 +19,22 @@ from fuseclient.data.settings import DataSettings
 from fuseclient.data.slices import CHUNK_BYTES
 from fuseclient.errors import ClientError, FsError
 from fuseclient.objects import ownership
-from fuseclient.objects.object_store import store_errors
+from fuseclient.objects.garbage import SliceSet
+from fuseclient.objects.object_store import ObjectMissing, store_errors
 from fuseclient.objects.ownership import Holder
 from fuseclient.objects.stores import open_volume
 from fuseclient.session.meta_client import MetaClient
 from fuseclient.session.slice_service import MetaSliceService
+from keelfs.volume.pack_survey import PackSurvey
+from keelfs.volume.repacker import Repacker
+from metaserver.core.tree import trash
 from protos import meta_pb2 as pb
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Callable
 
     from fuseclient.data.compactor import Compactor
+    from fuseclient.data.slices import ChunkMap
     from fuseclient.tls import Access
     from fuseclient.volume_url import VolumeUrl
 
@@ -53,6 +59,15 @@ class Report:
         self.gain = Gain()
         self.failed = 0
         self.failures: list[tuple[bytes, str]] = []
+        self.skipped_packs = 0
+        self._changed = SliceSet()  # of inode numbers, which are as dense as those of slices
+
+    def add(self, files: set[int], gain: Gain) -> None:
+        """Data of these files was copied, if the gain says so."""
+        if gain.copied_bytes:
+            self.compacted += sum(ino not in self._changed for ino in files)
+            self._changed.update(files)
+            self.gain = self.gain.plus(gain)
 
     def fail(self, path: bytes, why: str) -> None:
         self.failed += 1
@@ -60,39 +75,103 @@ class Report:
             self.failures.append((path, why))
 
 
-async def compact(start: Start, access: Access, advance: Callable[[Report], None] = lambda report: None) -> Report:
+class Compaction:
+    """One run: it defragments each chunk, and repacks what the survey finds. With `dry_run`, it only fills in the report."""
+
+    def __init__(self, compactor: Compactor, service: MetaSliceService, settings: DataSettings, *, dry_run: bool) -> None:
+        self._compactor = compactor
+        self._service = service
+        self._block_bytes = settings.block_bytes
+        self._dry_run = dry_run
+        self._is_first_walk = True
+        self.report = Report()
+        self._survey = PackSurvey(settings)
+        self._repacker = Repacker(compactor, settings.block_bytes, self.report.add, dry_run=dry_run)
+
+    async def run(self, meta: MetaClient, start: Start, advance: Callable[[Report], None]) -> Report:
+        """See `compact`."""
+        await self._walk(meta, start, advance)
+        self._is_first_walk = False
+        while self._survey.next_walk():
+            await self._walk(meta, start, advance)
+        try:
+            await self._repacker.flush()
+        except FsError as error:
+            self.report.fail(start.path, str(error))
+        self.report.skipped_packs = self._survey.skipped
+        return self.report
+
+    async def _walk(self, meta: MetaClient, start: Start, advance: Callable[[Report], None]) -> None:
+        files, taking = _files(meta, start, self.report), asyncio.Lock()
+
+        async def work() -> None:
+            while True:
+                async with taking:
+                    found = await anext(files, None)
+                if found is None:
+                    return
+                await self._file(*found)
+                advance(self.report)
+
+        workers = [asyncio.create_task(work()) for _ in range(_FILES_AT_ONCE)]
+        try:
+            await asyncio.gather(*workers)
+        finally:
+            for worker in workers:
+                worker.cancel()
+            await asyncio.gather(*workers, return_exceptions=True)
+
+    async def _file(self, path: bytes, attr: Attr) -> None:
+        chunk = 0
+        try:
+            while chunk * CHUNK_BYTES < attr.fields.size:
+                await self._repack(attr.ino, chunk, await self._defragment(attr.ino, chunk))
+                chunk += 1
+                if chunk * CHUNK_BYTES < attr.fields.size:
+                    chunk = await self._service.next_chunk(attr.ino, chunk)
+        except FsError as error:
+            if error.errno != errno.ENOENT:  # a file that was removed meanwhile needs no compaction
+                self.report.fail(path, str(error))
+        self.report.files += self._is_first_walk
+
+    async def _defragment(self, ino: int, chunk: int) -> ChunkMap:
+        """Compact one chunk by itself, and return its map after that."""
+        known = await self._service.read_with_owners(ino, chunk)
+        if len(known.extents) == 1 and known.extents[0].size <= self._block_bytes:
+            return known  # the last file of a pack goes to a new pack, not to an object of its own
+        gain, known = self._compactor.estimate(known, ASKED)
+        if not gain.copied_bytes or not self._is_first_walk:
+            return known
+        if self._dry_run:
+            self.report.add({ino}, gain)
+            return known
+        self.report.add({ino}, await self._compactor.compact(ino, chunk, ASKED))
+        return await self._service.read_with_owners(ino, chunk)
+
+    async def _repack(self, ino: int, chunk: int, known: ChunkMap) -> None:
+        for live in self._survey.add(ino, chunk, known):
+            try:
+                await self._repacker.add(live, known)
+            except ObjectMissing as missing:
+                now = await self._service.read_with_owners(ino, chunk)
+                if any(one.slice == live[0].extent.slice for one in now.extents):
+                    raise FsError(errno.EIO, f"{missing}; `keelfs fsck` lists the files that use it") from missing
+
+
+async def compact(
+    start: Start, access: Access, advance: Callable[[Report], None] = lambda report: None, *, dry_run: bool = False
+) -> Report:
     """Compact everything from `start` down. `advance` is called after each file. Raises ClientError if it cannot begin."""
     async with contextlib.AsyncExitStack() as stack:
         volume = dataclasses.replace(start.url, subdir=b"")
         client = f"{socket.gethostname()}: keelfs compact (process {os.getpid()})"
         meta = await MetaClient.connect(volume, client, access=access)
         stack.push_async_callback(meta.close)
-        compactor, service = await _compactor(volume, meta, stack)
-        report = Report()
-        waiting: asyncio.Queue[tuple[bytes, Attr]] = asyncio.Queue(4 * _FILES_AT_ONCE)
-
-        async def work() -> None:
-            while True:
-                path, attr = await waiting.get()
-                await _compact_file(compactor, service, path, attr, report)
-                advance(report)
-                waiting.task_done()
-
-        workers = [asyncio.create_task(work()) for _ in range(_FILES_AT_ONCE)]
-        try:
-            async for found in _files(meta, start, report):
-                await waiting.put(found)
-            await waiting.join()
-        finally:
-            for worker in workers:
-                worker.cancel()
-            await asyncio.gather(*workers, return_exceptions=True)
-        return report
+        compaction = await _prepare(volume, meta, stack, dry_run)
+        return await compaction.run(meta, start, advance)
 
 
-async def _compactor(
-    volume: VolumeUrl, meta: MetaClient, stack: contextlib.AsyncExitStack
-) -> tuple[Compactor, MetaSliceService]:
+async def _prepare(volume: VolumeUrl, meta: MetaClient, stack: contextlib.AsyncExitStack, dry_run: bool) -> Compaction:
     found = meta.settings
     objects = found.objects(volume.volume)
     with store_errors("the volume's object store does not work"):
@@ -106,22 +185,7 @@ async def _compactor(
     service = MetaSliceService(meta)
     path = StoreDataPath(store, service, settings)
     stack.push_async_callback(path.close)
-    return path.compactor(), service
-
-
-async def _compact_file(compactor: Compactor, service: MetaSliceService, path: bytes, attr: Attr, report: Report) -> None:
-    gain, chunk = Gain(), 0
-    try:
-        while chunk * CHUNK_BYTES < attr.fields.size:
-            gain = gain.plus(await compactor.compact(attr.ino, chunk, ASKED))
-            chunk += 1
-            if chunk * CHUNK_BYTES < attr.fields.size:
-                chunk = await service.next_chunk(attr.ino, chunk)
-    except FsError as error:
-        report.fail(path, str(error))
-    report.files += 1
-    report.compacted += bool(gain.copied_bytes)
-    report.gain = report.gain.plus(gain)
+    return Compaction(path.compactor(), service, settings, dry_run=dry_run)
 
 
 async def _files(meta: MetaClient, start: Start, report: Report) -> AsyncIterator[tuple[bytes, Attr]]:
@@ -156,12 +220,26 @@ async def _first(meta: MetaClient, start: Start) -> Attr:
     return Attr((await meta.read(pb.Request(resolve=request))).attr)
 
 
+async def _trash(meta: MetaClient) -> Attr | None:
+    try:
+        return Attr((await meta.read(pb.Request(lookup=pb.Lookup(parent=meta.root, name=trash.NAME)))).attr)
+    except FsError as error:
+        if error.errno != errno.ENOENT:
+            raise
+        return None
+
+
 async def _entries(meta: MetaClient, ino: int) -> AsyncIterator[tuple[bytes, Attr]]:
+    """The entries of a directory. Those of the root include the trash, whose files share packs with others."""
+    if ino == meta.root and (hidden := await _trash(meta)) is not None:
+        yield trash.NAME, hidden
     after, eof = 0, False
     while not eof:
         page = await meta.read(pb.Request(readdir=pb.ReadDir(ino=ino, after=after, attrs=True)))
         for entry in page.entries:
             after = entry.cookie
+            if ino == meta.root and entry.name == trash.NAME:
+                continue  # an ordinary entry in a volume without a trash; it came first
             if entry.attr:
                 yield entry.name, Attr(entry.attr)
             else:  # a mount holds this directory

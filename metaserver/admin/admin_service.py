@@ -352,6 +352,7 @@ class AdminService(ClusterAdmin):
         shown = extents = first = 0
         while first < spanned:
             part = reads.read_slices(self._txn, inode.ino, first, min(64, spanned - first))
+            shared = reads.shared_slices(self._txn, part)
             for index, found in sorted(part.chunks.items()):
                 shown += 1
                 extents += len(found)
@@ -361,9 +362,10 @@ class AdminService(ClusterAdmin):
                 chunk = reply.chunks.add(index=index)
                 for e in found:
                     objects = [] if e.inline else object_keys(*named(volume, e), size)
-                    chunk.extents.add(
+                    added = chunk.extents.add(
                         pos=e.pos, len=e.length, slice=e.slice, off=e.off, size=e.size, inline=e.inline, objects=objects
                     )
+                    added.owners = shared.get(e.slice, 1)
             first += part.covered
             if first >= 64 * CHUNKS_SHOWN_MAX:  # a file that is nearly all hole
                 reply.truncated = first < spanned

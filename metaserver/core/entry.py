@@ -271,6 +271,25 @@ class CompactChunk:
     digest: bytes
 
 
+class CopiedRange(NamedTuple):
+    """`length` bytes at `off` of `slice` were copied to `to` of a new slice."""
+
+    slice: int
+    off: int
+    length: int
+    to: int
+
+
+@_value
+class Repack:
+    """Point the extents of `chunks` at the copies of their bytes in a new slice of `size` bytes."""
+
+    slice: int
+    size: int
+    copies: tuple[CopiedRange, ...]
+    chunks: tuple[tuple[Ino, int], ...]
+
+
 @_value
 class TmpFile:
     """Create a regular file without a name, for O_TMPFILE. `parent` is the directory given to open(2)."""
@@ -648,6 +667,7 @@ Op = (
     | SetFlags
     | NoteReads
     | CompactChunk
+    | Repack
     | Clone
     | GrowClone
     | DropClone

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple, TypeVar
 from metaserver.core import codec, keys
 from metaserver.core.context import load, load_known, load_volume
 from metaserver.core.data import extents
-from metaserver.core.data.slices import ChunkRun, chunk_runs
+from metaserver.core.data.slices import ChunkRun, chunk_runs, further_owners
 from metaserver.core.entry import ROOT, Cred
 from metaserver.core.errors import CorruptState, FsError
 from metaserver.core.inode import acl, acl_change, acl_store, xattrs
@@ -195,6 +195,12 @@ def read_slices(txn: ReadTxn, ino: int, first_chunk: int, chunks: int) -> Slices
         is_zeros = following.value == extents.run(0)
         chunks = (following.last + 1 if is_zeros else following.first) - first_chunk
     return Slices(inode, found, inline, chunks)
+
+
+def shared_slices(txn: ReadTxn, found: Slices) -> dict[int, int]:
+    """The number of owners of each of these slices that has several."""
+    numbers = dict.fromkeys(one.slice for row in found.chunks.values() for one in row)
+    return {number: 1 + further for number in numbers if (further := further_owners(txn, number))}
 
 
 def _inline_bytes(txn: ReadTxn, extent: Extent) -> bytes:

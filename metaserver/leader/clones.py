@@ -26,6 +26,7 @@ import structlog
 
 from metaserver.core import entry as ops
 from metaserver.core import keys, machine
+from metaserver.core.data import extents
 from metaserver.core.entry import Result
 from metaserver.core.errors import CorruptState, FsError
 from metaserver.core.tree import clone_admission, clone_walk
@@ -281,6 +282,7 @@ def _next_step(walk: Iterator[ClonePiece]) -> tuple[ClonePiece, ...]:
     for piece in islice(walk, STEP_PIECES):
         batch.append(piece)
         size += sum([len(value) for _, value in (*piece.chunks, *piece.xattrs)])
+        size += sum([extents.inline_bytes(value) for _, value in piece.chunks])  # the step may have to carry them
         if size >= STEP_BYTES:
             break
     return tuple(batch)

@@ -47,6 +47,8 @@ ARRIVALS_MAX: Final = 200_000
 ANSWER_MAX: Final = 50_000
 #: A moved file with more slices is found by listing everything again.
 _FILE_SLICES_MAX: Final = 10_000
+#: A pack is not recorded again while it is among this many of the newest slices.
+_RECENT: Final = 64
 _LOOK_S: Final = 1.0
 _AGAIN_S: Final = 2.0
 
@@ -83,19 +85,32 @@ class Copying:
                 continue
             if isinstance(op, ops.CommitSlices) and result.inode is not None:
                 if (inode := self._inode(op.ino)) is None or wanted.has(inode):
-                    for slice_id, size in {one.slice: one.size for one in op.slices if one.slice and not one.data}.items():
-                        self._add(Arrival(slice_id, size, result.inode.volume))
+                    self._committed(op, result.inode.volume)
             elif isinstance(op, ops.CompactChunk):
-                if (inode := self._inode(op.ino)) is None:  # gone since, but perhaps shared before
-                    self._forget()
-                elif wanted.has(inode):
-                    self._add(Arrival(op.slice, sum([length for _, length in op.ranges]), inode.volume))
+                self._rewritten(wanted, [op.ino], op.slice, sum([length for _, length in op.ranges]))
+            elif isinstance(op, ops.Repack):
+                self._rewritten(wanted, [ino for ino, _ in op.chunks], op.slice, op.size)
             elif isinstance(op, ops.FinishLoad | ops.Repair) or (isinstance(op, ops.SetVolume) and op.moves_data):
                 # A volume is not read until it is loaded. After a move the data has to be copied from another store.
                 self._forget()
             elif chosen.directories(at.store.only):
                 for ino in _brought(wanted, op, result):
                     self._bring(wanted, ino)
+
+    def _committed(self, op: ops.CommitSlices, volume: int) -> None:
+        """Record the slices of a commit. A file that joins a pack may be the first one of it whose data is copied."""
+        for one in {one.slice: one for one in op.slices if one.slice and not one.data}.values():
+            arrival = Arrival(one.slice, one.size, volume)
+            if not one.joins or arrival not in islice(reversed(self._arrivals), _RECENT):
+                self._add(arrival)
+
+    def _rewritten(self, wanted: Chosen, files: Sequence[int], slice_id: int, size: int) -> None:
+        """Record a slice to which a compaction has moved data of these files."""
+        inodes = [self._inode(ino) for ino in files]
+        if copied := next((one for one in inodes if one is not None and wanted.has(one)), None):
+            self._add(Arrival(slice_id, size, copied.volume))
+        elif None in inodes:  # gone since, but perhaps shared before
+            self._forget()
 
     def _inode(self, ino: int) -> Inode | None:
         value = self._txn.get(keys.inode(ino))

@@ -43,7 +43,7 @@ HELD_MAX: Final = 10_000  # by one session
 GRACE_S: Final = 1.0
 
 #: Every lease of the volume is recalled: the operation may reach any directory.
-ALL: Final = ("resolve", "clone")
+ALL: Final = ("resolve", "clone", "repack")
 _NUMBERS: Final = ("parent", "parent2", "ino", "ino2")
 #: The names by which a request may reach a leased directory: the fields of a directory's number and of a name in it.
 _NAMES: Final = {

@@ -189,6 +189,8 @@ def _read_slices(query: Queries, session: LiveSession, stream: Stream, r: meta_p
     inode = _own(session, slices.inode)
     query.interest.saw(stream, inode)
     response = stream.frame.responses.add(id=r.id, attr=wire.encode_attr(inode), count=slices.covered)
+    if m.owners:
+        response.owners.update(reads.shared_slices(query.txn, slices))
     stream.account(wire.encode_slices(response, slices))
 
 

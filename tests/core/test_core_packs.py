@@ -10,10 +10,16 @@ import pytest
 from core_world import World
 
 from metaserver.core import entry as e
-from metaserver.core import invariants, reads
+from metaserver.core import invariants, keys, reads
+from metaserver.core.data import extents
 from metaserver.core.data.slices import further_owners
 from metaserver.core.entry import ROOT
 from metaserver.core.model import CHUNK_BYTES, SPILL_CHUNK_MAX, SPILL_MAX, Ino
+from metaserver.core.repair.plan import plan
+from metaserver.core.repair.steps import steps
+from metaserver.core.tree import clone_walk
+from metaserver.leader.clones import _next_step
+from raft.log.record import PAYLOAD_MAX
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -24,8 +30,8 @@ PACK_BYTES = 1000
 class Scene:
     """Three empty files and the number of a pack."""
 
-    def __init__(self) -> None:
-        self.world = World()
+    def __init__(self, settings: str = "{}") -> None:
+        self.world = World(settings)
         self.a, self.b, self.c = (
             self.world.inode_of(e.Create(self.world.root, name, 0o644, 0, True, ROOT)).ino for name in (b"a", b"b", b"c")
         )
@@ -113,3 +119,61 @@ def test_the_limits_of_a_spill(s: Scene) -> None:
         assert s.commit(s.a, s.inline(pos, SPILL_MAX - pos), spills=True) == 0
     assert s.commit(s.a, s.inline(count, 1000), spills=True) == errno.EOPNOTSUPP
     assert len(reads.read_slices(s.world.txn, s.a, 0, 1).inline) == count
+
+
+def repack(s: Scene, *files: Ino) -> e.Result:
+    """Move bytes 100 to 300 of the pack to a new slice."""
+    return s.world.send(e.Repack(s.number(), 200, (e.CopiedRange(s.pack, 100, 200, 0),), tuple((ino, 0) for ino in files)))
+
+
+def test_repacking_changes_only_the_place_of_the_copied_bytes(s: Scene) -> None:
+    s.fill()
+    s.commit(s.a, s.part(250, 100))  # only partly copied
+    s.resize(s.c, 40)
+    before = [reads.getattr(s.world.txn, ino) for ino in (s.a, s.b, s.c)]
+    assert repack(s, s.a, s.b, s.c, s.b, s.world.root, Ino(999)).count == 2
+    assert [reads.getattr(s.world.txn, ino) for ino in (s.a, s.b, s.c)] == before
+    assert reads.read_slices(s.world.txn, s.c, 0, 1).chunks == {0: [(0, 40, s.last, 100, 200, False)]}
+    s.resize(s.a, 0)
+    assert s.queued() == [s.pack]
+
+
+def test_what_cannot_be_repacked(s: Scene) -> None:
+    s.fill()
+    assert repack(s, s.a).errno == errno.ENOENT
+    copies, chunks = (e.CopiedRange(s.pack, 100, 100, 0),), ((s.b, 0),)
+    for number, size in ((s.number(), 99), (s.number(), CHUNK_BYTES + 1), (s.pack, 100), (s.pack + 1000, 100)):
+        assert s.world.send(e.Repack(number, size, copies, chunks)).errno == errno.EINVAL
+
+
+def test_a_volume_without_inline_data_takes_no_spill() -> None:
+    s = Scene('{"inline_bytes": 0}')
+    assert s.commit(s.a, s.inline(0, 10), spills=True) == errno.EINVAL
+
+
+def test_an_answer_has_all_spilled_data_of_its_chunks(s: Scene) -> None:
+    for chunk, count in enumerate((4, 1, 4, 4)):
+        s.resize(s.a, chunk * CHUNK_BYTES)
+        for _ in range(count):
+            assert s.commit(s.a, s.inline(0, SPILL_MAX), append=True, spills=True) == 0
+    found = reads.read_slices(s.world.txn, s.a, 0, 4)
+    assert found.inline.keys() == {one.slice for row in found.chunks.values() for one in row}
+
+
+def test_each_step_of_a_clone_fits_into_the_log_with_its_spilled_data(s: Scene) -> None:
+    for chunk in range(PAYLOAD_MAX // SPILL_MAX):
+        s.resize(s.a, chunk * CHUNK_BYTES)
+        s.commit(s.a, s.inline(0, SPILL_MAX), append=True, spills=True)
+    walk = clone_walk.pieces(s.world.txn, reads.getattr(s.world.txn, s.a), ROOT)
+    while step := _next_step(walk):
+        assert sum(len(data) for _, data in clone_walk.inline_bytes(s.world.txn, step)) < PAYLOAD_MAX // 2
+
+
+@pytest.mark.parametrize("size", [50, 5000])
+def test_a_repair_does_not_spread_one_wrong_size_over_a_pack(s: Scene, size: int) -> None:
+    s.fill()
+    key, right = keys.chunk(s.a, 0), dict(s.world.txn.scan(keys.CHUNK))
+    s.world.txn.put(key, extents.encode([one._replace(size=size) for one in extents.decode(right[key])]))
+    for op in steps(plan(s.world.txn).changes):
+        s.world.serve(op)
+    assert dict(s.world.txn.scan(keys.CHUNK)) == right

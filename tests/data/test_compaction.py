@@ -116,7 +116,7 @@ def test_a_compacted_chunk_reads_the_same(ranges: list[tuple[int, int]]) -> None
         world.forget_dead()
         assert await world.read() == world.content
         again = await pump(world.path.compactor().compact(INO, 0, ASKED), world.threads)
-        assert again == (0, 0, 0, 0)
+        assert not any(again)
         assert world.service.extents() == after
         assert not world.service.open_numbers
         await pump(world.path.close(), world.threads)

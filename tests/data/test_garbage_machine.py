@@ -94,6 +94,20 @@ class Garbage(RuleBasedStateMachine):
             ranges = tuple((one.pos, one.length) for one in row)
             self.send(client, e.CompactChunk(self.files[which], 0, number % (self.given + 2), ranges, digest(row)))
 
+    @rule(client=CLIENT, which=WHICH, number=st.integers(0, 10**6), named=st.lists(WHICH, max_size=4))
+    def repack(self, client: int, which: int, number: int, named: list[int]) -> None:
+        number %= self.given + 2
+        row = reads.read_slices(self.world.txn, self.files[which], 0, 1).chunks.get(0, [])
+        if self.judge().kind(number) is not Kind.LIVE:
+            copies = tuple(e.CopiedRange(one.slice, one.off, one.length, one.pos) for one in row)
+            self.send(client, e.Repack(number, 100, copies, tuple((self.files[one], 0) for one in named)))
+
+    @rule(client=CLIENT, which=WHICH, to=WHICH, at=AT, append=st.booleans())
+    def join(self, client: int, which: int, to: int, at: int, append: bool) -> None:
+        for one in reads.read_slices(self.world.txn, self.files[which], 0, 1).chunks.get(0, [])[:1]:
+            new = e.NewSlice(0, at, one.slice, one.size, 0, 1, joins=True)
+            self.send(client, e.CommitSlices(self.files[to], (new,), 0, False, append))
+
     @rule()
     def work_off_the_queue(self) -> None:
         self.send(2, e.FinishDeletes(tuple(one.slice for one in reads.doomed(self.world.txn))))

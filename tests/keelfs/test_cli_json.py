@@ -106,7 +106,7 @@ INFO = {
     "truncated": bool,
     "chunks": list,
 }
-EXTENT = {"pos": int, "len": int, "slice": int, "off": int, "size": int, "inline": bool, "objects": list}
+EXTENT = {"pos": int, "len": int, "slice": int, "off": int, "size": int, "inline": bool, "objects": list, "owners": int}
 
 
 @pytest.fixture
@@ -195,10 +195,20 @@ def test_garbage_and_compaction(document: Callable[..., Any], cluster: Cluster, 
         for _ in range(3):
             file.write(bytes(10_000))
             os.fsync(file.fileno())
-    numbers = ("files", "compacted", "pieces", "slices", "copied_bytes", "freed_bytes", "failed")
+    numbers = (
+        "files",
+        "compacted",
+        "pieces",
+        "slices",
+        "copied_bytes",
+        "freed_bytes",
+        "spilled_bytes",
+        "skipped_packs",
+        "failed",
+    )
     done = document("compact", here)
     assert_shape(done, dict.fromkeys(numbers, int) | {"failures": list})
-    assert [done[name] for name in numbers] == [1, 1, 2, 2, 30_000, 0, 0]
+    assert [done[name] for name in numbers] == [1, 1, 2, 2, 30_000, 0, 0, 0, 0]
     kinds = ("live", "queued", "writing", "young", "leaked", "unknown", "removed")
     found = document("gc", here)
     assert_shape(found, {"volume": str, "unknown_names": list} | dict.fromkeys(kinds, dict))

@@ -175,3 +175,15 @@ def test_what_has_no_name_or_is_gone_is_below_nothing() -> None:
     nameless = site.world.do(e.TmpFile(site.chosen, 0o644, 0, ROOT)).inode
     assert nameless is not None
     assert not wanted.has(nameless)
+
+
+def test_a_pack_is_copied_once_if_any_of_its_files_is_chosen() -> None:
+    site = Site()
+    parents = (site.world.root, site.chosen, site.chosen)
+    files = [site.made(e.Create(parent, name, 0o644, 0, True, ROOT)) for parent, name in zip(parents, NAMES, strict=True)]
+    for at, ino in enumerate(files):
+        site.record(e.CommitSlices(ino, (e.NewSlice(0, 0, 7, SIZE, at, 1, joins=at > 0),), 0, False))
+    site.record(e.Repack(8, 3, (e.CopiedRange(7, 0, 3, 0),), tuple((ino, 0) for ino in files)))
+    site.record(e.Repack(9, 1, (e.CopiedRange(8, 0, 1, 0),), ((files[0], 0),)))
+    told = site.copying.arrived(site.position)
+    assert (told.slices, told.sizes) == ([7, 8], [SIZE, 3])

@@ -68,8 +68,10 @@ OPS = {
 }
 PLACES = st.lists(st.tuples(U32, U32), max_size=5).map(tuple)
 COMPACT = st.builds(ops.CompactChunk, U64, U32, U64, PLACES, st.binary(max_size=32))
-SLICE = st.builds(ops.NewSlice, U32, U32, U64, U32, U32, U32, st.binary(max_size=20))
-COMMIT = st.builds(ops.CommitSlices, U64, st.lists(SLICE, max_size=4).map(tuple), I64, st.booleans(), st.booleans())
+SLICE = st.builds(ops.NewSlice, U32, U32, U64, U32, U32, U32, st.binary(max_size=20), st.booleans())
+COMMIT = st.builds(ops.CommitSlices, U64, st.lists(SLICE, max_size=4).map(tuple), I64, *[st.booleans()] * 3)
+COPIES = st.lists(st.builds(ops.CopiedRange, U64, U32, U32, U32), max_size=3).map(tuple)
+REPACK = st.builds(ops.Repack, U64, U32, COPIES, st.lists(st.tuples(U64, U32), max_size=3).map(tuple))
 
 
 @st.composite
@@ -79,9 +81,12 @@ def client_ops(draw):
         request = meta_pb2.Request(id=1)
         made = request.commit_slices
         made.ino, made.mtime_ns, made.kill_priv, made.append = op.ino, op.mtime_ns, op.kill_priv, op.append
+        made.spills = op.spills
         made.SetInParent()
         for s in op.slices:
-            made.slices.add(chunk=s.chunk, pos=s.pos, slice=s.slice, size=s.size, off=s.off, len=s.length, data=s.data)
+            made.slices.add(
+                chunk=s.chunk, pos=s.pos, slice=s.slice, size=s.size, off=s.off, len=s.length, data=s.data, joins=s.joins
+            )
         return "commit_slices", request, op
     if draw(st.booleans()):
         op = draw(COMPACT)
@@ -89,6 +94,13 @@ def client_ops(draw):
         body.pos.extend(pos for pos, _ in op.ranges)
         body.len.extend(length for _, length in op.ranges)
         return "compact_chunk", meta_pb2.Request(id=1, compact_chunk=body), op
+    if not draw(st.integers(0, 7)):
+        op = draw(REPACK)
+        body = meta_pb2.Repack(slice=op.slice, size=op.size)
+        body.copies.extend(meta_pb2.CopiedRange(slice=c.slice, off=c.off, len=c.length, to=c.to) for c in op.copies)
+        body.inodes.extend(ino for ino, _ in op.chunks)
+        body.chunks.extend(index for _, index in op.chunks)
+        return "repack", meta_pb2.Request(id=1, repack=body), op
     kind = draw(st.sampled_from(sorted(OPS)))
     cls, fields = OPS[kind]
     values = {name: draw(strategy) for name, strategy in fields.items()}
@@ -151,12 +163,12 @@ SERVICE_OPS = st.one_of(
 def test_every_operation_has_all_its_rows():
     """Those that docs/ARCHITECTURE.md names under "Adding an operation"."""
     sent = {field.name for field in meta_pb2.Request.DESCRIPTOR.oneofs_by_name["op"].fields if field.number >= 30}
-    assert sent == set(wire.CHANGES) == set(OPS) | {"commit_slices", "compact_chunk"}
+    assert sent == set(wire.CHANGES) == set(OPS) | {"commit_slices", "compact_chunk", "repack"}
     assert {field.name for field in raft_pb2.Item.DESCRIPTOR.oneofs_by_name["op"].fields} == {"client", *log_format.SERVICE_OPS}
     of_clients = {type(row.decode(getattr(meta_pb2.Request(), kind))) for kind, row in wire.CHANGES.items()}
     of_service = {row.kind for row in log_format.SERVICE_OPS.values()}
     assert set(machine.OPS) == set(ops.Op.__args__) == of_clients | of_service
-    without_inode = {ops.LeaseIds, ops.FinishDeletes, ops.CancelLock, ops.NoteReads, ops.CompactChunk}
+    without_inode = {ops.LeaseIds, ops.FinishDeletes, ops.CancelLock, ops.NoteReads, ops.CompactChunk, ops.Repack}
     assert of_clients - set(cache_interest.INVALIDATIONS) == without_inode  # nothing that a mount could have cached
 
 

@@ -74,6 +74,7 @@ FOREIGN: dict[str, Callable[[There], list[Any]]] = {
     "tmpfile": lambda t: [pb.TmpFile(parent=t.root, mode=0o644)],
     "set_flags": lambda t: [pb.SetFlags(ino=t.file, flags=0x10)],
     "compact_chunk": lambda t: [pb.CompactChunk(ino=t.file, slice=1, pos=[0], len=[3], digest=bytes(32))],
+    "repack": lambda t: [pb.Repack(slice=9, size=3, copies=[pb.CopiedRange(slice=1, len=3)], inodes=[t.file], chunks=[0])],
     "clone": lambda t: [
         pb.Clone(ino=t.root, parent=t.own_root, name=b"n", cred=ENFORCED),
         pb.Clone(ino=t.own_file, parent=t.root, name=b"n", cred=ENFORCED),

@@ -21,6 +21,7 @@ from tests.fuse.file_calls import EXCHANGE, KEEP_SIZE, PUNCH_HOLE, WHITEOUT, fal
 from tests.fuse.inode_flags import APPEND, IMMUTABLE, NOATIME, NODUMP, OURS, get_flags, set_flags
 from tests.fuse.users import User, as_user, refusal_to
 from tests.integration import test_restore_drill
+from tests.integration.spills import spill
 from tests.waiting import wait_for
 
 if TYPE_CHECKING:
@@ -63,6 +64,37 @@ def leases(place: Place) -> Check:
         assert not new.exists()
 
     return check
+
+
+def packs(place: Place) -> Check:
+    """Small files in a new directory share an object, most of which is unused afterwards. `file` gets a range of it."""
+    folder = place.here / "packed"
+    folder.mkdir()
+    contents = {str(number): os.urandom(9000) for number in range(6)}
+    for name, data in contents.items():
+        (folder / name).write_bytes(data)
+    with (folder / "5").open("rb") as source, place.file.open("r+b") as target:
+        os.fsync(source.fileno())
+        assert os.copy_file_range(source.fileno(), target.fileno(), 5000, 100, 0) == 5000
+    place.changed(0, contents["5"][100:5100])
+    for name, size in (("0", 0), ("2", 0), ("3", 10)):  # not removed: the trash would keep them
+        os.truncate(folder / name, size)
+        contents[name] = contents[name][:size]
+
+    def check(place: Place) -> None:
+        for top in (place.here, place.there):
+            assert {path.name: path.read_bytes() for path in (top / "packed").iterdir()} == contents
+
+    return check
+
+
+def spilled_data(place: Place) -> Check:
+    data = os.urandom(18_000)
+    with place.file.open("rb") as file:
+        os.fsync(file.fileno())
+    spill(place.stage.cluster.url, {place.file: data})
+    place.changed(0, data)
+    return nothing_more
 
 
 def small_attributes(place: Place) -> Check:
@@ -404,6 +436,8 @@ def refuses_to_grow(place: Place, path: Path) -> None:
 
 FEATURES: Final[tuple[Feature, ...]] = (
     leases,
+    packs,
+    spilled_data,
     small_attributes,
     large_attributes,
     hard_links,

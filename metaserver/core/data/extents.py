@@ -32,6 +32,7 @@ RECORD_BYTES: Final = _RECORD.size
 _POS: Final = struct.Struct(">I")
 _ID: Final = struct.Struct(">Q")
 _ID_AT: Final = 8
+_SIZE_AT: Final = 20
 _INLINE: Final = 1 << 31
 #: Up to this many slices are searched for one by one.
 _FEW: Final = 8
@@ -170,6 +171,13 @@ def slices(value: bytes) -> list[Held]:
 def distinct(row: Iterable[Extent]) -> list[Held]:
     """Every slice of these extents once."""
     return list(dict.fromkeys(Held(one.slice, one.size, one.inline) for one in row if one.slice != ZEROS))
+
+
+def inline_bytes(value: bytes) -> int:
+    """The size of all inline slices of a record."""
+    if value[1 + _SIZE_AT :: RECORD_BYTES].isascii():  # no extent has the highest bit set
+        return 0
+    return sum([one.size for one in slices(value) if one.inline])
 
 
 def allocated(value: bytes) -> int:

@@ -252,6 +252,6 @@ def _change(before: ChunkRange, after: Spliced, slices: Sequence[Held] = ()) -> 
 def _require_inline_room(change: Change, refusal: int) -> Change:
     """The change, refused if the record would hold more inline data than fits in one answer."""
     gained = any(one.inline for one in change.gained)
-    if gained and sum(one.size for one in extents.slices(change.value) if one.inline) > INLINE_CHUNK_MAX:
+    if gained and extents.inline_bytes(change.value) > INLINE_CHUNK_MAX:
         raise FsError(refusal, f"chunk {change.last} would hold more than {INLINE_CHUNK_MAX} bytes in the metadata")
     return change

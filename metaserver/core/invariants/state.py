@@ -38,7 +38,7 @@ class State:
     """Everything in the state that can be decoded."""
 
     def __init__(self, txn: ReadTxn) -> None:
-        self._txn = txn
+        self.txn = txn
         self.damage: dict[bytes, str] = {}
         self.count: Counter[bytes] = Counter()  # sound keys by prefix
         self.inodes = InodeTable()
@@ -69,12 +69,12 @@ class State:
 
     def pairs(self, prefix: bytes) -> Iterator[tuple[bytes, bytes]]:
         """Keys and values that can be decoded, in order."""
-        found = self._txn.scan(prefix)
+        found = self.txn.scan(prefix)
         return ((key, value) for key, value in found if key not in self.damage) if self.damage else found
 
     def get(self, key: bytes) -> bytes | None:
         """The value; None if it does not exist or is damaged."""
-        return None if key in self.damage else self._txn.get(key)
+        return None if key in self.damage else self.txn.get(key)
 
     def each_inode(self) -> Iterator[Inode]:
         """All inodes in full, for fields that the table does not have."""
@@ -83,7 +83,7 @@ class State:
 
     def _read(self, prefix: bytes) -> None:
         count = 0
-        for key, value in self._txn.scan(prefix):
+        for key, value in self.txn.scan(prefix):
             try:
                 require(key, value)
             except CorruptState as damage:
@@ -93,7 +93,7 @@ class State:
         self.count[prefix] = count
 
     def _read_inodes(self) -> None:
-        for key, value in self._txn.scan(keys.INODE):
+        for key, value in self.txn.scan(keys.INODE):
             try:
                 inode = require(key, value)
                 assert isinstance(inode, Inode)

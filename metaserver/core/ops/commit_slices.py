@@ -172,7 +172,7 @@ def _require_inline_room(laid: _Laid, limit: int) -> None:
     if not laid.inline:
         return
     for index, value in laid.chunks.items():
-        if sum([one.size for one in extents.slices(value) if one.inline]) > limit:
+        if extents.inline_bytes(value) > limit:
             raise FsError(errno.EOPNOTSUPP, f"chunk {index} would hold more than {limit} bytes in the metadata")
 
 

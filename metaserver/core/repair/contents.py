@@ -28,6 +28,7 @@ def repair(planned: PlannedChanges, state: State, notes: Notes) -> None:
     covered: Counter[int] = Counter()
     sizes: dict[int, int] = {}
     last: dict[int, int] = {}  # file -> chunk of its last record so far
+    agreed = _agreed_sizes(state)
     for key, value in state.pairs(keys.CHUNK):
         ino, index = keys.number_at(key), keys.short_at(key, 9)
         row = state.inodes.find(ino)
@@ -41,7 +42,8 @@ def repair(planned: PlannedChanges, state: State, notes: Notes) -> None:
             notes.lost(f"chunk {index} of inode {ino} belonged to no file")
             continue
         before = extents.decode(value)
-        chunk = _sound(planned, before, kinds, notes) if index < FILE_SIZE_MAX // CHUNK_BYTES else []
+        sized = [one._replace(size=agreed[one.slice]) if one.slice in agreed else one for one in before]
+        chunk = _sound(planned, sized, kinds, notes) if index < FILE_SIZE_MAX // CHUNK_BYTES else []
         run = min(extents.run_before(value), index - last.get(ino, -1) - 1) if chunk else 0
         if run:
             chunk = [chunk[0]._replace(off=run)]
@@ -57,6 +59,16 @@ def repair(planned: PlannedChanges, state: State, notes: Notes) -> None:
             sizes[ino] = max(sizes.get(ino, 0), ends[-1])
     _repair_inodes(planned, state, covered, sizes, notes)
     _repair_slices(planned, state, kinds, owners)
+
+
+def _agreed_sizes(state: State) -> dict[int, int]:
+    """The size that most owners give each shared slice. The size is part of the objects' names, so one damaged record must not
+    decide it for all files of a pack."""
+    shared = {keys.number_at(key) for key, _ in state.pairs(keys.SLICE_REFS)}
+    if not shared:
+        return {}
+    votes = Counter(one for _, value in state.pairs(keys.CHUNK) for one in extents.slices(value) if one.slice in shared)
+    return {one.slice: one.size for one, count in reversed(votes.most_common()) if count > 1}
 
 
 def _repair_inodes(planned: PlannedChanges, state: State, covered: Counter[int], sizes: dict[int, int], notes: Notes) -> None:

@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 from metaserver.core import codec, keys
 from metaserver.core.context import load_known
-from metaserver.core.data.extents import slices
+from metaserver.core.data import extents
 from metaserver.core.entry import ClonePiece
 from metaserver.core.errors import CorruptState, FsError
 from metaserver.core.inode import acl_store, xattrs
@@ -31,7 +31,7 @@ if TYPE_CHECKING:
     from metaserver.core.model import Inode
     from metaserver.core.txn import ReadTxn
 
-#: An inode whose attributes and extents are larger is split into several pieces.
+#: An inode whose attributes, extents and inline data are larger is split into several pieces.
 PIECE_BYTES: Final = 256 << 10
 
 _DIR: Final = 0o4
@@ -82,7 +82,7 @@ def inline_bytes(txn: ReadTxn, of: Iterable[ClonePiece]) -> tuple[tuple[int, byt
     found: dict[int, bytes] = {}
     for piece in of:
         for _, value in piece.chunks:
-            for held in slices(value):
+            for held in extents.slices(value):
                 if held.inline and held.slice not in found:
                     data = txn.get(keys.inline(held.slice))
                     if data is None:
@@ -129,6 +129,7 @@ def _inode(txn: ReadTxn, inode: Inode, cred: Cred, piece: ClonePiece) -> Iterato
     for key, value in _contents(txn, inode):
         if key[:1] == keys.CHUNK:
             chunks.append((keys.short_at(key, 9), value))
+            size += extents.inline_bytes(value)
         elif cred.uid == 0 or not key[9:].startswith(_ROOTS_OWN):
             attributes.append((key[9:], value))
         size += len(value)

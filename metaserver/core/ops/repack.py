@@ -1,0 +1,84 @@
+"""repack: point extents of many files at copies of their bytes in one new slice. Result: count: the chunks that changed.
+
+The client has copied ranges of old slices into the new slice. In the chunks that it names, every extent within such a range now
+refers to the copy. Slices are immutable, so this is correct whatever happened to the files since the client read them: files
+that are gone and extents that were overwritten are skipped. Files that shared bytes still share them. ENOENT if nothing is left
+to change; the client then removes the new objects.
+
+As with compact_chunk, contents, times, versions and usage stay the same, and readers are not notified.
+"""
+
+from __future__ import annotations
+
+import errno
+from bisect import bisect_right
+from typing import TYPE_CHECKING, Final
+
+from metaserver.core.context import load_for
+from metaserver.core.data import extents, slice_leases
+from metaserver.core.data.extents import Held
+from metaserver.core.data.slices import chunk_at, put_chunk, release, share
+from metaserver.core.entry import Result
+from metaserver.core.errors import FsError
+from metaserver.core.model import CHUNK_BYTES, ZEROS
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator, Sequence
+
+    from metaserver.core.context import Context
+    from metaserver.core.entry import CopiedRange, Repack
+    from metaserver.core.model import Extent, Inode
+    from metaserver.core.txn import ReadTxn, WriteTxn
+
+#: Limits of one operation, which blocks others for some tens of milliseconds: its chunks, and the extents in all of them.
+CHUNKS_MAX: Final = 1 << 10
+EXTENTS_MAX: Final = 1 << 14
+
+
+def apply(txn: WriteTxn, ctx: Context, op: Repack) -> Result:
+    copies = sorted(op.copies)
+    for one in copies:
+        if one.slice in (op.slice, ZEROS) or not one.to < one.to + one.length <= op.size <= CHUNK_BYTES:
+            raise FsError(errno.EINVAL, f"slice {op.slice} of {op.size} bytes cannot hold {one}")
+    changes = []
+    for inode, index, old in _chunks(txn, ctx, op):
+        row = extents.decode(old)
+        new = extents.encode([_moved(one, copies, op) for one in row])
+        if new != old:
+            changes.append((inode, index, new, extents.unheld(new, extents.distinct(row))))
+    if not changes:
+        raise FsError(errno.ENOENT, "none of the files uses the copied data any more")
+    slice_leases.require_new(txn, ctx.session, (op.slice,))
+    share(txn, [Held(op.slice, op.size, False)] * (len(changes) - 1))
+    for inode, index, new, freed in changes:
+        release(txn, ctx, inode.volume, freed)
+        put_chunk(txn, inode, index, new)
+    return Result(count=len(changes))
+
+
+def _chunks(txn: ReadTxn, ctx: Context, op: Repack) -> Iterator[tuple[Inode, int, bytes]]:
+    """The file, index and extents of each named chunk whose file exists, once. E2BIG beyond EXTENTS_MAX."""
+    count = 0
+    for ino, index in dict.fromkeys(op.chunks):
+        try:
+            inode = load_for(txn, ctx, ino)
+        except FsError:
+            continue
+        value = chunk_at(txn, inode, index)
+        count += extents.check(value)
+        if count > EXTENTS_MAX:
+            raise FsError(errno.E2BIG, f"the chunks have more than {EXTENTS_MAX} extents")
+        if extents.holds(value, op.slice):
+            raise FsError(errno.EINVAL, f"slice {op.slice} is in use")
+        yield inode, index, value
+
+
+def _moved(one: Extent, copies: Sequence[CopiedRange], op: Repack) -> Extent:
+    """The extent in the new slice if one of the sorted `copies` has all its bytes; otherwise the extent itself."""
+    after = bisect_right(copies, (one.slice, one.off), key=lambda copy: (copy.slice, copy.off))
+    if not after:
+        return one
+    copy = copies[after - 1]
+    if copy.slice != one.slice or one.off + one.length > copy.off + copy.length:
+        return one
+    return one._replace(slice=op.slice, off=copy.to + one.off - copy.off, size=op.size, inline=False)

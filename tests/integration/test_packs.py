@@ -1,0 +1,67 @@
+"""Packed and spilled files, with real processes."""
+
+from __future__ import annotations
+
+import json
+import os
+from contextlib import ExitStack
+from typing import TYPE_CHECKING
+
+from metaserver.core.model import SPILL_MAX
+from raft.log.record import PAYLOAD_MAX
+from tests.cluster import Cluster
+from tests.integration.spills import spill
+from tests.integration.test_compact_command import answer
+from tests.waiting import wait_for
+
+if TYPE_CHECKING:
+    from pathlib import Path
+
+BLOCKS = "*_0_*"
+
+
+def spilled(cluster: Cluster, count: int, size: int) -> dict[str, bytes]:
+    """Fill the directory `d` with spilled files, and return their contents."""
+    folder = cluster.mountpoint / "d"
+    folder.mkdir()
+    contents = {str(number): os.urandom(size) for number in range(count)}
+    for name in contents:
+        with (folder / name).open("wb") as file:
+            os.fsync(file.fileno())
+    spill(cluster.url, {folder / name: data for name, data in contents.items()})
+    return contents
+
+
+def contents_of(folder: Path) -> dict[str, bytes]:
+    return {path.name: path.read_bytes() for path in folder.iterdir()}
+
+
+def test_more_spilled_data_than_a_frame_or_log_entry_holds(home: Path) -> None:
+    with Cluster(home) as cluster, ExitStack() as stack:
+        cluster.start("--block-size", "256KiB")
+        cluster.mount("mnt")
+        mirror = stack.enter_context(cluster.mirror("mirror"))
+        mirror.server.start()
+        contents = spilled(cluster, PAYLOAD_MAX // SPILL_MAX + 2, SPILL_MAX)
+        cluster.keelfs("dump", cluster.url, home / "dump")
+        cluster.keelfs("load", home / "dump", cluster.url_of("loaded"))
+        assert answer(cluster, "compact", cluster.url)["spilled_bytes"] == len(contents) * SPILL_MAX
+        index = cluster.status()["index_applied"]
+        with mirror.admin() as client:
+            wait_for(lambda: client.mirror_status().index >= index, "the mirror to have everything")
+        for name, url in (("compacted", mirror.url), ("loaded", mirror.url_of("loaded"))):
+            assert contents_of(mirror.mount(name, url=url) / "d") == contents
+        cluster.keelfs("fsck", "--deep", cluster.url)
+
+
+def test_a_damaged_pack_is_read_once_and_names_all_its_files(home: Path) -> None:
+    with Cluster(home) as cluster:
+        cluster.start_mounted()
+        contents = spilled(cluster, 10, 5000)
+        cluster.keelfs("compact", cluster.url)
+        assert answer(cluster, "info", cluster.mountpoint / "d" / "0")["chunks"][0]["extents"][0]["owners"] == 10
+        (pack,) = cluster.objects(BLOCKS)
+        pack.write_bytes(bytes(100) + pack.read_bytes()[100:])
+        found = json.loads(cluster.keelfs("fsck", "--deep", "--json", cluster.url, check=False).stdout)
+        assert (found["counts"], found["read_bytes"]) == ({"O3": 1}, pack.stat().st_size)
+        assert sorted(found["findings"][0]["paths"]) == [f"/d/{name}" for name in contents]
