@@ -4,6 +4,7 @@
  *
  * Prints one JSON line a phase: operations, seconds, ops/s, p50 and p99 in microseconds, errors and the first errno, and the
  * CPU seconds this program used (to be subtracted from whatever else is measured). A phase starts on all threads at once.
+ * A barrier (fsync of DIR) follows it; durable_s is the time of both.
  * A phase whose name ends in _cold drops the kernel's caches of names and inodes first (needs root). The order of phases
  * is the caller's; each expects what earlier ones left:
  *
@@ -11,6 +12,7 @@
  *   create stat_cold ls_cold rename f<k>       empty files; rename leaves r<k>
  *   unlink                          r<k>
  *   write4k read4k_cold unlink4k    w<k>       files of 4 KiB
+ *   read4k_warm                     w<k>
  *   shared_create shared_unlink     s<t>.<k>   empty files in one directory for all threads
  */
 #define _GNU_SOURCE
@@ -155,6 +157,7 @@ static void p_shared_unlink(struct worker *w) {
 static const struct { const char *name; phase_fn *run; } phases[] = {
     {"mkdir", p_mkdir}, {"rmdir", p_rmdir}, {"create", p_create}, {"stat_cold", p_stat}, {"ls_cold", p_ls},
     {"rename", p_rename}, {"unlink", p_unlink}, {"write4k", p_write4k}, {"read4k_cold", p_read4k},
+    {"read4k_warm", p_read4k},
     {"unlink4k", p_unlink4k}, {"shared_create", p_shared_create}, {"shared_unlink", p_shared_unlink},
 };
 
@@ -187,7 +190,7 @@ static double cpu_s(void) {
     return (double)(r.ru_utime.tv_sec + r.ru_stime.tv_sec) + 1e-6 * (double)(r.ru_utime.tv_usec + r.ru_stime.tv_usec);
 }
 
-static void report(const char *name, struct worker *all, double seconds, double cpu) {
+static void report(const char *name, struct worker *all, double seconds, double durable, double cpu) {
     size_t n = 0, filled = 0;
     int errors = 0, first_errno = 0;
     for (int t = 0; t < threads; t++) {
@@ -203,12 +206,18 @@ static void report(const char *name, struct worker *all, double seconds, double 
         filled += all[t].done;
     }
     qsort(times, n, sizeof *times, ascending);
-    printf("{\"phase\": \"%s\", \"threads\": %d, \"n\": %zu, \"seconds\": %.4f, \"ops_s\": %.1f, \"p50_us\": %.1f, \"p99_us\": %.1f, "
-           "\"errors\": %d, \"errno\": %d, \"own_cpu_s\": %.3f}\n",
+    printf("{\"phase\": \"%s\", \"threads\": %d, \"n\": %zu, \"seconds\": %.6f, \"ops_s\": %.1f, \"p50_us\": %.1f, \"p99_us\": %.1f, "
+           "\"errors\": %d, \"errno\": %d, \"own_cpu_s\": %.3f, \"durable_s\": %.6f}\n",
            name, threads, n, seconds, (double)n / seconds, (double)times[n / 2] / 1e3,
-           (double)times[n ? n * 99 / 100 : 0] / 1e3, errors, first_errno, cpu);
+           (double)times[n ? n * 99 / 100 : 0] / 1e3, errors, first_errno, cpu, durable);
     fflush(stdout);
     free(times);
+}
+
+static void barrier(void) {
+    int dir = open(top, O_RDONLY);
+    if (dir < 0 || fsync(dir)) { perror(top); exit(1); }
+    close(dir);
 }
 
 static void run_phase(const char *name, struct worker *all) {
@@ -223,7 +232,9 @@ static void run_phase(const char *name, struct worker *all) {
     uint64_t began = now_ns();
     pthread_barrier_wait(&start_line);
     pthread_barrier_wait(&finish_line);
-    report(name, all, (double)(now_ns() - began) * 1e-9, cpu_s() - cpu);
+    double seconds = (double)(now_ns() - began) * 1e-9;
+    barrier();
+    report(name, all, seconds, (double)(now_ns() - began) * 1e-9, cpu_s() - cpu);
 }
 
 static void prepare(struct worker *w, int id) {

@@ -97,9 +97,8 @@ class ThreeNodes:
 
     name = "keelfs3"
 
-    def __init__(self, home: Path, mountpoint: Path | None = None) -> None:
-        self._home = home / ("keelfs3-mounted" if mountpoint else "keelfs3")
-        self._mountpoint = mountpoint
+    def __init__(self, home: Path) -> None:
+        self._home = home / "keelfs3"
         self._cluster: LocalCluster | None = None
         self._plan: local_plan.LocalPlan | None = None
         self.tls: TlsFiles | None = None
@@ -107,7 +106,7 @@ class ThreeNodes:
     def start(self) -> None:
         try:
             self._plan = local_plan.plan(self._home, 3)
-            self._cluster = LocalCluster(self._plan, self._mountpoint, lambda line: print(line, file=sys.stderr))
+            self._cluster = LocalCluster(self._plan, None, lambda line: print(line, file=sys.stderr))
             self._cluster.start()
         except ClientError as error:
             raise BenchError(str(error)) from error
@@ -125,11 +124,6 @@ class ThreeNodes:
     def pids(self) -> dict[str, int]:
         plan, leader = self._found(), self._leader()
         return {LEADER if name == leader else name: pid for name, pid in local_plan.running(plan).items()}
-
-    def all_pids(self) -> list[int]:
-        """With the mount's."""
-        assert self._cluster is not None
-        return self._cluster.pids()
 
     def peer_ports(self) -> list[int]:
         return [parse_address(node.peer).port for node in self._found().nodes]

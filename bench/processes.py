@@ -1,12 +1,10 @@
-"""What processes use: CPU seconds, memory, bytes to the disk and over TCP, from /proc, /sys and `ss`.
-
-Ticks of CPU time are 10 ms: measure phases that use much more than that.
-"""
+"""What processes use: CPU seconds, memory, bytes to the disk and over TCP, from /proc, /sys and `ss`."""
 
 from __future__ import annotations
 
 import os
 import re
+import time
 from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -23,12 +21,22 @@ _SENT = re.compile(r"\bbytes_sent:(\d+)")
 
 
 def cpu_s(pids: Iterable[int]) -> float:
-    """User and system time of the processes and of their children that ended."""
+    """User and system time of the processes, to the nanosecond, and of their children that ended, in ticks of 10 ms."""
     total = 0.0
     for pid in pids:
         fields = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
-        total += sum(int(field) for field in fields[11:15]) * _TICK_S
+        total += sum(int(field) for field in fields[13:15]) * _TICK_S
+        total += time.clock_gettime(~pid << 3 | 2)  # the clock that clock_getcpuclockid(3) returns
     return total
+
+
+def with_descendants(pid: int) -> list[int]:
+    """The process, its children, their children and so on."""
+    pairs = [tuple(map(int, line.split())) for line in run(["ps", "-e", "-o", "pid=,ppid="]).splitlines()]
+    found = [pid]
+    for known in found:  # grows while it is read
+        found.extend(child for child, parent in pairs if parent == known)
+    return found
 
 
 def memory_bytes(pid: int) -> tuple[int, int]:

@@ -12,10 +12,14 @@ from collections import defaultdict
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 if TYPE_CHECKING:
+    from collections.abc import Callable
     from pathlib import Path
 
 BEGIN, END = "<!-- bench: begin -->", "<!-- bench: end -->"
+NOT_RECORDED = "Not recorded."
+KEPT = "From an earlier run.\n\n"
 
+BySystem = dict[str, dict[int, dict[str, Any]]]  # system -> round -> row
 Key = tuple[str, int, str]  # part, threads (0 where it has none), phase
 
 
@@ -30,32 +34,41 @@ class Goal(NamedTuple):
     theirs: str = "juicefs"
 
 
+_CHANGES = ("create", "mkdir", "unlink", "rename")
+_TREE = ("tar_x", "git_clone", "cp_r", "cp_r_in", "rm_rf")
+#: Part, threads, phases, and the ratios to JuiceFS with one node and with three.
+_RATIOS = (
+    ("metadata", 1, _CHANGES, 4.0, 3.0),
+    ("metadata", 16, _CHANGES, 2.0, 1.5),
+    ("metadata", 16, ("shared_create",), 5.0, 4.0),
+    ("metadata", 1, ("write4k",), 4.0, 3.0),
+    ("metadata", 16, ("write4k",), 4.0, 3.0),
+    ("metadata", 1, ("read4k_warm",), 3.0, 3.0),
+    ("metadata", 16, ("read4k_warm",), 3.0, 3.0),
+    ("scenario", 0, _TREE, 4.0, 3.0),
+    ("s3", 0, _TREE, 10.0, 10.0),
+)
 GOALS = (
-    Goal("metadata", 16, "create", 2.0),
-    Goal("metadata", 16, "rename", 2.0),
-    Goal("metadata", 16, "unlink", 2.0),
-    Goal("metadata", 16, "mkdir", 1.5),
+    *(Goal(part, threads, phase, one) for part, threads, phases, one, _ in _RATIOS for phase in phases),
+    *(Goal(part, threads, phase, three, "keelfs3") for part, threads, phases, _, three in _RATIOS for phase in phases),
+    Goal("metadata", 1, "create", 0.5, theirs="passthrough"),
+    Goal("metadata", 1, "stat_cold", 1.0),
     Goal("metadata", 16, "stat_cold", 1.0),
     Goal("metadata", 16, "ls_cold", 1.0),
-    Goal("metadata", 16, "shared_create", 4.0),
-    Goal("metadata", 1, "create", 0.8),
-    Goal("metadata", 1, "stat_cold", 1.0),
-    Goal("metadata", 1, "write4k", 1.5),
-    Goal("scenario", 0, "tar_x", 1.5),
-    Goal("data", 0, "seq_write_fsync", 1.0),
-    Goal("data", 0, "seq_read_cold", 1.0),
-    Goal("data", 0, "seq_read_warm", 1.0),
-    Goal("data", 0, "rand_read4k_warm", 1.0),
-    *(
-        Goal("metadata", 16, phase, ratio, "keelfs3", theirs)
-        for theirs, ratio in (("juicefs-always", 2.0), ("juicefs", 1.0))
-        for phase in ("create", "rename", "unlink", "mkdir")
-    ),
-    Goal("metadata", 1, "create", 1.0, "keelfs3", "juicefs-always"),
-    Goal("metadata", 16, "shared_create", 3.0, "keelfs3", "juicefs-always"),
+    *(Goal("data", 0, phase, 1.0) for phase in ("seq_write_fsync", "seq_read_cold", "seq_read_warm", "rand_read4k_warm")),
 )
-ENGINES = ("keelfs1", "keelfs3", "etcd3")
-CPU_GOALS = {"create": 0.25, "stat_cold": 0.06}  # CPU-s per 1000 operations at 16 threads, client and server together
+#: Phase, threads, and the most CPU-s per 1000 operations, for the mount and one server together.
+CPU_GOALS = (("create", 1, 0.25), ("create", 16, 0.25), ("stat_cold", 16, 0.06))
+CLUSTER_CPU_GOAL = 2.0  # CPU time of a lone durable create: three nodes / one node
+SYSTEMS = ("local", "passthrough", "juicefs", "juicefs-always", "keelfs", "keelfs3")
+#: The parts that compare file systems: title, unit, and the field and heading of the cost that is shown.
+TABLES = {
+    "metadata": ("Metadata", "ops/s", "cpu_s_per_1000", "CPU-s per 1000"),
+    "scenario": ("A source tree", "seconds", "cpu_s", "CPU-s"),
+    "s3": ("A source tree on an S3 server 5 ms away", "seconds", "puts", "PUTs"),
+    "modes": ("Synchronous mounts, and two mounts in one directory", "ops/s", "cpu_s_per_1000", "CPU-s per 1000"),
+    "data": ("One big file", "MB/s or ops/s", "cpu_s", "CPU-s"),
+}
 
 
 def load(results: Path) -> list[dict[str, Any]]:
@@ -65,24 +78,29 @@ def load(results: Path) -> list[dict[str, Any]]:
 
 def speed(row: dict[str, Any]) -> float:
     """What is compared: more is better."""
-    if row["part"] == "scenario":
+    if "ops_s" not in row:
         return 1.0 / float(row["seconds"])
     return float(row["mb_s"] if row["phase"].startswith("seq_") else row["ops_s"])
 
 
-def grouped(rows: list[dict[str, Any]]) -> dict[Key, dict[str, dict[int, dict[str, Any]]]]:
+def durable_speed(row: dict[str, Any]) -> float:
+    """The speed if the barrier after the phase is counted."""
+    return speed(row) * float(row["seconds"] / row["durable_s"] if "durable_s" in row else 1)
+
+
+def grouped(rows: list[dict[str, Any]]) -> dict[Key, BySystem]:
     """key -> system -> round -> row."""
-    found: dict[Key, dict[str, dict[int, dict[str, Any]]]] = defaultdict(lambda: defaultdict(dict))
+    found: dict[Key, BySystem] = defaultdict(lambda: defaultdict(dict))
     for row in rows:
-        if row["part"] in ("metadata", "data", "scenario"):
+        if row["part"] in TABLES:
             found[row["part"], row.get("threads", 0), row["phase"]][row["system"]][row["round"]] = row
     return found
 
 
-def ratio(by_system: dict[str, dict[int, dict[str, Any]]], ours: str = "keelfs", theirs: str = "juicefs") -> float | None:
-    """The median over rounds of our speed divided by theirs."""
+def ratio(by_system: BySystem, ours: str, theirs: str, figure: Callable[[dict[str, Any]], float] = speed) -> float | None:
+    """The median over rounds of our figure divided by theirs."""
     a, b = by_system.get(ours, {}), by_system.get(theirs, {})
-    ratios = [speed(a[n]) / speed(b[n]) for n in a.keys() & b.keys()]
+    ratios = [figure(a[n]) / figure(b[n]) for n in a.keys() & b.keys()]
     return statistics.median(ratios) if ratios else None
 
 
@@ -97,42 +115,56 @@ def _number(value: float | None) -> str:
     return f"{value:,.0f}" if value >= 100 else f"{value:.3g}"
 
 
-def goals_table(groups: dict[Key, dict[str, dict[int, dict[str, Any]]]]) -> list[str]:
-    """Each goal, the median ratio, and whether it is reached."""
-    lines = ["| goal: ratio of speeds | wanted | measured | reached |", "|---|---|---|---|"]
-    for goal in GOALS:
-        value = ratio(groups.get((goal.part, goal.threads, goal.phase), {}), goal.ours, goal.theirs)
+def _verdict(value: float | None, bound: float, *, at_most: bool = False) -> str:
+    """The cells "measured" and "reached"."""
+    if value is None:
+        return "- | -"
+    reached = value <= bound if at_most else value >= bound
+    return f"{value:.{3 if at_most else 2}f} | {'yes' if reached else '**no**'}"
+
+
+def goals_table(groups: dict[Key, BySystem], part: str) -> list[str]:
+    """Each goal of a part, the median ratio, and whether it is reached."""
+    lines = ["| goal | wanted | with the barrier | measured | reached |", "|---" * 5 + "|"]
+    for goal in (goal for goal in GOALS if goal.part == part):
+        found = groups.get((part, goal.threads, goal.phase), {})
         where = f"{goal.phase}, {goal.threads} threads" if goal.threads else goal.phase
-        where = f"{goal.ours} / {goal.theirs}: {where}"
-        measured, reached = ("-", "-") if value is None else (f"{value:.2f}", "yes" if value >= goal.ratio else "**no**")
-        lines.append(f"| {where} | {goal.ratio} | {measured} | {reached} |")
-    for phase, most in CPU_GOALS.items():
-        cpu = _median(groups.get(("metadata", 16, phase), {}).get("keelfs", {}), "cpu_s_per_1000")
-        reached = "-" if cpu is None else "yes" if cpu <= most else "**no**"
-        lines.append(
-            f"| CPU-s per 1000 {phase}, 16 threads | at most {most} | {'-' if cpu is None else f'{cpu:.3f}'} | {reached} |"
-        )
-    return lines
+        durable = _number(ratio(found, goal.ours, goal.theirs, durable_speed))
+        verdict = _verdict(ratio(found, goal.ours, goal.theirs), goal.ratio)
+        lines.append(f"| {goal.ours} / {goal.theirs}: {where} | {goal.ratio} | {durable} | {verdict} |")
+    limits: list[tuple[str, float, float | None]] = []
+    if part == "metadata":
+        for phase, threads, most in CPU_GOALS:
+            cpu = _median(groups.get((part, threads, phase), {}).get("keelfs", {}), "cpu_s_per_1000")
+            limits.append((f"CPU-s per 1000 {phase}, {threads} threads", most, cpu))
+    if part == "modes":
+        cpu = ratio(groups.get((part, 0, "dirsync_create"), {}), "keelfs3", "keelfs", lambda row: row["cpu_s_per_1000"])
+        limits.append(("CPU of a lone durable create: keelfs3 / keelfs", CLUSTER_CPU_GOAL, cpu))
+    return lines + [f"| {what} | at most {most} | - | {_verdict(cpu, most, at_most=True)} |" for what, most, cpu in limits]
 
 
-def systems_table(groups: dict[Key, dict[str, dict[int, dict[str, Any]]]], part: str) -> list[str]:
-    """Every phase of a part: each system's median, p99 and CPU."""
-    systems = ("local", "juicefs", "juicefs-always", "keelfs", "keelfs3")
-    unit = {"metadata": "ops/s", "data": "MB/s or ops/s", "scenario": "seconds"}[part]
-    lines = [
-        f"| {unit} | threads | {' | '.join(systems)} | keelfs p99 ms | CPU-s per 1000: juicefs, keelfs, keelfs3 |",
-        "|---" * (4 + len(systems)) + "|",
-    ]
-    for (found, threads, phase), by_system in groups.items():
-        if found != part:
-            continue
-        field = "seconds" if part == "scenario" else "mb_s" if phase.startswith("seq_") else "ops_s"
+def systems_table(groups: dict[Key, BySystem], part: str) -> list[str]:
+    """Every phase of a part: each system's median, the time of the barrier, p99 and cost."""
+    _, unit, cost, cost_title = TABLES[part]
+    phases = {key[1:]: by_system for key, by_system in groups.items() if key[0] == part}
+    systems = [name for name in SYSTEMS if any(name in by_system for by_system in phases.values())]
+    main = [name for name in systems if name in ("juicefs", "keelfs", "keelfs3")]
+    titles = [unit, "threads", *systems, "keelfs p99 ms", "barrier ms: keelfs, keelfs3", f"{cost_title}: {', '.join(main)}"]
+    lines = [f"| {' | '.join(titles)} |", "|---" * len(titles) + "|"]
+    for (threads, phase), by_system in phases.items():
+        field = "seconds" if unit == "seconds" else "mb_s" if phase.startswith("seq_") else "ops_s"
         cells = [_number(_median(by_system.get(name, {}), field)) for name in systems]
         p99 = _median(by_system.get("keelfs", {}), "p99_us")
-        cpu = [_number(_median(by_system.get(name, {}), "cpu_s_per_1000")) for name in ("juicefs", "keelfs", "keelfs3")]
-        shown = "-" if p99 is None else f"{p99 / 1000:.2f}"
-        lines.append(f"| {phase} | {threads or '-'} | {' | '.join(cells)} | {shown} | {', '.join(cpu)} |")
+        cells.append("-" if p99 is None else f"{p99 / 1000:.2f}")
+        cells.append(", ".join(_barrier_ms(by_system.get(name, {})) for name in ("keelfs", "keelfs3")))
+        cells.append(", ".join(_number(_median(by_system.get(name, {}), cost)) for name in main))
+        lines.append(f"| {phase} | {threads or '-'} | {' | '.join(cells)} |")
     return lines
+
+
+def _barrier_ms(rows: dict[int, dict[str, Any]]) -> str:
+    waits_s = [row["durable_s"] - row["seconds"] for row in rows.values() if "durable_s" in row]
+    return f"{statistics.median(waits_s) * 1000:,.0f}" if waits_s else "-"
 
 
 def engines_table(rows: list[dict[str, Any]]) -> list[str]:
@@ -193,7 +225,7 @@ def stages_table(rows: list[dict[str, Any]]) -> list[str]:
     stages = list(dict.fromkeys(stage for share in newest.values() for stage in share))
     lines = [f"| stage | {' | '.join(newest)} |", "|---" * (1 + len(newest)) + "|"]
     lines += [f"| {stage} | {' | '.join(f'{share.get(stage, 0.0):.0%}' for share in newest.values())} |" for stage in stages]
-    return lines if newest else ["Not recorded."]
+    return lines
 
 
 def facts_table(rows: list[dict[str, Any]]) -> list[str]:
@@ -203,26 +235,48 @@ def facts_table(rows: list[dict[str, Any]]) -> list[str]:
     lines += [
         f"| {row['what']} | {_number(row['value'])} {row['unit']} | {row.get('wanted', '-')} |" for row in newest.values()
     ]
-    return lines if newest else ["Not recorded."]
+    return lines
+
+
+def _summary(rows: list[dict[str, Any]], setup: dict[str, Any] | None) -> str:
+    """What the tables of one part rest on."""
+    rounds = len({row.get("round", 0) for row in rows})
+    text = f"Rounds: {rounds}. Errors: {sum(abs(row.get('errors', 0)) for row in rows)}."
+    if setup is not None and any(row.get("system") == "juicefs" for row in rows):
+        text += f" JuiceFS {setup['juicefs']}; both systems {'with' if setup['trash_days'] else 'without'} a trash."
+    return text
 
 
 def render(rows: list[dict[str, Any]]) -> str:
-    """The generated part of docs/BENCHMARKS.md."""
+    """The generated part of docs/BENCHMARKS.md: one section for each part."""
     groups = grouped(rows)
-    errors = sum(row.get("errors", 0) for row in rows)
-    rounds = len({row["round"] for row in rows if "round" in row})
-    parts = [f"{rounds} rounds, {len(rows)} rows, {errors} errors.", "", *goals_table(groups)]
-    for part, title in (("metadata", "Metadata"), ("data", "One big file"), ("scenario", "A source tree")):
-        parts += ["", f"### {title}", "", *systems_table(groups, part)]
-    parts += ["", "### Engines alone", "", *cluster_goals(rows), "", *engines_table(rows)]
-    parts += ["", "### Where nodes spend their time", "", *stages_table(rows)]
-    parts += ["", "### Capacity", "", *facts_table(rows)]
-    return "\n".join(parts) + "\n"
+    sections = {part: (TABLES[part][0], [*goals_table(groups, part), "", *systems_table(groups, part)]) for part in TABLES}
+    sections["engine"] = ("Engines alone", [*cluster_goals(rows), "", *engines_table(rows)])
+    sections["profile"] = ("Where nodes spend their time", stages_table(rows))
+    sections["capacity"] = ("Capacity", facts_table(rows))
+    setup, setups = None, {}
+    for row in rows:
+        setup = setups[row["part"]] = row if row["part"] == "setup" else setup
+    lines = []
+    for part, (title, tables) in sections.items():
+        own = [row for row in rows if row["part"] == part]
+        lines += [f"### {title}", "", *([_summary(own, setups[part]), "", *tables] if own else [NOT_RECORDED]), ""]
+    return "\n".join(lines)
+
+
+def _sections(text: str) -> dict[str, str]:
+    """Title -> body."""
+    pieces = (piece.partition("\n") for piece in f"\n{text}".split("\n### ")[1:])
+    return {title: body.strip() for title, _, body in pieces}
 
 
 def write(document: Path, generated: str) -> None:
-    """Replace what stands between the markers."""
-    text = document.read_text()
-    before, _, rest = text.partition(BEGIN)
-    _, _, after = rest.partition(END)
-    document.write_text(f"{before}{BEGIN}\n{generated}{END}{after}")
+    """Replace the sections between the markers. A section without recorded rows keeps its tables, and says so."""
+    before, _, rest = document.read_text().partition(BEGIN)
+    old, _, after = rest.partition(END)
+    sections = _sections(generated)
+    for title, body in _sections(old).items():
+        if sections.get(title) == NOT_RECORDED and body != NOT_RECORDED:
+            sections[title] = KEPT + body.removeprefix(KEPT)
+    text = "\n".join(f"### {title}\n\n{body}\n" for title, body in sections.items())
+    document.write_text(f"{before}{BEGIN}\n{text}{END}{after}")

@@ -27,7 +27,7 @@ def test_a_ratio_is_the_median_of_the_rounds_own_ratios():
     # 2, 3 and 1: the median of the speeds, 300 / 300, would be another figure.
     assert (
         line_of(report.render(rows), "| keelfs / juicefs: create, 16")
-        == "| keelfs / juicefs: create, 16 threads | 2.0 | 2.00 | yes |"
+        == "| keelfs / juicefs: create, 16 threads | 2.0 | 2 | 2.00 | yes |"
     )
 
 
@@ -37,7 +37,7 @@ def test_a_goal_that_is_missed_is_said_to_be():
 
 
 def test_what_was_not_measured_has_no_figure():
-    text = report.render([])
+    text = report.render([metadata("keelfs", 0, 1.0), engine("keelfs1", 0, 1.0)])
     assert line_of(text, "| keelfs / juicefs: create, 16").endswith("| - | - |")
     assert line_of(text, "| three nodes, 64 in flight").endswith("| - | - |")
     assert "Not recorded." in text
@@ -46,9 +46,9 @@ def test_what_was_not_measured_has_no_figure():
 def test_seconds_count_the_other_way_round():
     rows = [
         {"part": "scenario", "system": name, "round": 0, "phase": "tar_x", "seconds": seconds, "cpu_s": 1.0, "errors": 0}
-        for name, seconds in (("keelfs", 10.0), ("juicefs", 20.0))
+        for name, seconds in (("keelfs", 5.0), ("juicefs", 20.0))
     ]
-    assert line_of(report.render(rows), "| keelfs / juicefs: tar_x").endswith("| 1.5 | 2.00 | yes |")
+    assert line_of(report.render(rows), "| keelfs / juicefs: tar_x").endswith("| 4.0 | 4 | 4.00 | yes |")
 
 
 @pytest.mark.parametrize(("p50", "reached"), [(899.0, "yes"), (901.0, "**no**")])
@@ -73,14 +73,39 @@ def test_a_cluster_is_held_against_etcd_and_against_disk_and_wire(p50, reached):
 
 
 def test_errors_are_counted():
-    assert report.render([metadata("keelfs", 0, 1.0, errors=3)]).startswith("1 rounds, 1 rows, 3 errors.")
+    assert "Rounds: 1. Errors: 3." in report.render([metadata("keelfs", 0, 1.0, errors=3)])
 
 
 def test_the_report_replaces_what_stands_between_its_marks(tmp_path):
     document = tmp_path / "BENCHMARKS.md"
-    document.write_text(f"before\n{report.BEGIN}\nold\n{report.END}\nafter\n")
-    report.write(document, "new\n")
-    assert document.read_text() == f"before\n{report.BEGIN}\nnew\n{report.END}\nafter\n"
+    document.write_text(f"before\n{report.BEGIN}\n### A\n\nold\n{report.END}\nafter\n")
+    report.write(document, "### A\n\nnew\n")
+    assert document.read_text() == f"before\n{report.BEGIN}\n### A\n\nnew\n{report.END}\nafter\n"
+
+
+def test_a_part_that_was_not_run_keeps_its_tables(tmp_path):
+    document = tmp_path / "BENCHMARKS.md"
+    document.write_text(report.BEGIN + report.END)
+    for rows in ([engine("keelfs3", 0, 9500.0)], [metadata("keelfs", 0, 111.0)], [metadata("keelfs", 0, 222.0)]):
+        report.write(document, report.render(rows))
+    text = document.read_text()
+    assert ("9,500" in text, "111" in text, "222" in text, text.count(report.KEPT)) == (True, False, True, 1)
+
+
+def test_the_barrier_and_the_version_of_juicefs_are_shown():
+    rows = [metadata("keelfs", 0, 400.0, seconds=1.0, durable_s=4.0), metadata("juicefs", 0, 100.0)]
+    text = report.render([{"part": "setup", "juicefs": "1.4.2", "trash_days": 1}, *rows])
+    assert line_of(text, "| keelfs / juicefs: create, 16").endswith("| 1 | 4.00 | yes |")
+    assert "JuiceFS 1.4.2; both systems with a trash." in text
+
+
+@pytest.mark.parametrize(("cpu", "verdict"), [(0.4, "2.000 | yes"), (0.5, "2.500 | **no**")])
+def test_three_nodes_may_cost_twice_the_cpu_of_one(cpu, verdict):
+    rows = [
+        metadata(name, 0, 1.0, "dirsync_create", 0, part="modes", cpu_s_per_1000=used)
+        for name, used in (("keelfs", 0.2), ("keelfs3", cpu))
+    ]
+    assert line_of(report.render(rows), "| CPU of a lone durable").endswith(f"| {verdict} |")
 
 
 def test_samples_count_for_the_innermost_stage():

@@ -1,0 +1,110 @@
+"""A distant S3 server for benchmarks: one bucket in memory, and a fixed delay before each answer.
+
+    python -m bench.s3_server PORT
+
+It shares the machine with the system that is measured, so it does as little as it can: it checks no signatures and computes
+no checksums. Requests wait in parallel. `GET /puts` returns how many objects were written.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import re
+import sys
+from http import HTTPStatus
+from typing import Final, NamedTuple
+from urllib.parse import parse_qsl, unquote, urlsplit
+from xml.sax.saxutils import escape, unescape
+
+import uvloop
+
+DELAY_S: Final = 0.005
+BODY_BYTES_MAX: Final = 128 << 20
+_MODIFIED: Final = "<LastModified>2026-01-01T00:00:00Z</LastModified>"
+_HEADERS: Final = "Last-Modified: Thu, 01 Jan 2026 00:00:00 GMT\r\n"
+
+
+class Answer(NamedTuple):
+    status: HTTPStatus = HTTPStatus.OK
+    body: bytes = b""
+    headers: str = ""  # each line ends with CRLF
+
+
+class Bucket:
+    """Answers the path-style requests that KeelFS and JuiceFS make."""
+
+    def __init__(self) -> None:
+        self._objects: dict[str, bytes] = {}
+        self._puts = 0
+
+    def answer(self, method: str, target: str, byte_range: str, body: bytes) -> Answer:
+        url = urlsplit(target)
+        key = unquote(url.path[1:].partition("/")[2])
+        if url.path == "/puts":
+            return Answer(body=b"%d" % self._puts)
+        if not key:
+            return self._whole(method, dict(parse_qsl(url.query)).get("prefix", ""), body)
+        if method == "PUT":
+            self._objects[key] = body
+            self._puts += 1
+            return Answer()
+        if method == "DELETE":
+            self._objects.pop(key, None)
+            return Answer(HTTPStatus.NO_CONTENT)
+        return self._get(key, byte_range) if method in ("GET", "HEAD") else Answer(HTTPStatus.NOT_IMPLEMENTED)
+
+    def _get(self, key: str, byte_range: str) -> Answer:
+        data = self._objects.get(key)
+        if data is None:
+            return Answer(HTTPStatus.NOT_FOUND, b"<Error><Code>NoSuchKey</Code></Error>")
+        asked = re.fullmatch(r"bytes=(\d+)-(\d*)", byte_range)
+        if asked is None:
+            return Answer(body=data)
+        start, end = int(asked[1]), min(int(asked[2] or len(data)) + 1, len(data))
+        if start >= end:
+            return Answer(HTTPStatus.REQUESTED_RANGE_NOT_SATISFIABLE, b"<Error><Code>InvalidRange</Code></Error>")
+        return Answer(HTTPStatus.PARTIAL_CONTENT, data[start:end], f"Content-Range: bytes {start}-{end - 1}/{len(data)}\r\n")
+
+    def _whole(self, method: str, prefix: str, body: bytes) -> Answer:
+        """Requests to the bucket: delete several objects, list in one page, or create it."""
+        if method == "POST":
+            for key in re.findall(r"<Key>(.*?)</Key>", body.decode()):
+                self._objects.pop(unescape(key), None)
+            return Answer(body=b"<DeleteResult/>")
+        if method != "GET":
+            return Answer()
+        items = "".join(
+            f"<Contents><Key>{escape(key)}</Key><Size>{len(data)}</Size>{_MODIFIED}</Contents>"
+            for key, data in sorted(self._objects.items())
+            if key.startswith(prefix)
+        )
+        return Answer(body=f"<ListBucketResult><IsTruncated>false</IsTruncated>{items}</ListBucketResult>".encode())
+
+    async def serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        """One HTTP/1.1 connection. A chunked or oversized request ends it."""
+        with contextlib.closing(writer), contextlib.suppress(asyncio.IncompleteReadError, ConnectionError):
+            while True:
+                first, *lines = (await reader.readuntil(b"\r\n\r\n")).decode().split("\r\n")
+                method, target, _ = first.split()
+                headers = dict(line.lower().partition(": ")[::2] for line in lines)
+                length = int(headers.get("content-length", 0))
+                if length > BODY_BYTES_MAX or "transfer-encoding" in headers:
+                    return
+                if "expect" in headers:
+                    await asyncio.sleep(DELAY_S)  # a round trip of its own
+                    writer.write(b"HTTP/1.1 100 Continue\r\n\r\n")
+                status, body, more = self.answer(method, target, headers.get("range", ""), await reader.readexactly(length))
+                await asyncio.sleep(DELAY_S)
+                head = f"HTTP/1.1 {status.value} {status.phrase}\r\nContent-Length: {len(body)}\r\n{_HEADERS}{more}\r\n"
+                writer.writelines((head.encode(), b"" if method == "HEAD" else body))
+                await writer.drain()
+
+
+async def _main(port: int) -> None:
+    server = await asyncio.start_server(Bucket().serve, "127.0.0.1", port, limit=1 << 20)
+    await server.serve_forever()
+
+
+if __name__ == "__main__":
+    uvloop.run(_main(int(sys.argv[1])))
