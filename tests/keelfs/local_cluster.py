@@ -10,7 +10,7 @@ from contextlib import suppress
 from typing import TYPE_CHECKING, Any
 
 from keelfs.node import local_plan
-from tests.cluster import keelfs
+from tests.cluster import DURABILITY, keelfs
 from tests.waiting import wait_for
 
 if TYPE_CHECKING:
@@ -26,6 +26,7 @@ class LocalCluster:
         self.mountpoint = home / "mnt"
         self.env = {
             **{name: value for name, value in os.environ.items() if not name.startswith("KEELFS_")},
+            "KEELFS_DEFAULT_DURABILITY": DURABILITY,
             "KEELFS_CONFIG": str(self.directory / "keelfs.toml"),
         }
 
