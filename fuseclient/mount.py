@@ -23,6 +23,7 @@ from urllib.parse import unquote, urlsplit
 import structlog
 import uvloop
 
+from fuseclient.clock import LoopClock
 from fuseclient.data.block_cache import BlockCache
 from fuseclient.data.data_path import StoreDataPath
 from fuseclient.data.delete_worker import DeleteWorker
@@ -36,6 +37,7 @@ from fuseclient.kernel.loop import KernelDriver
 from fuseclient.kernel.negotiation import WANTED, DriverOptions
 from fuseclient.kernel.protocol import InitFlag
 from fuseclient.lease.leasing_client import LeasingClient
+from fuseclient.lease.packer import Packer
 from fuseclient.objects import ownership
 from fuseclient.objects.object_store import store_errors
 from fuseclient.objects.ownership import Holder, NotOwner
@@ -263,7 +265,10 @@ def _data_path(
         except OSError as error:
             raise ClientError(f"cannot use the cache directory {config.cache_dir}: {error.strerror}") from error
         stack.callback(cache.close)
-    return StoreDataPath(store, MetaSliceService(meta, room), settings, cache=cache)
+    data = StoreDataPath(store, MetaSliceService(meta, room), settings, cache=cache)
+    if isinstance(meta, LeasingClient):
+        meta.router.journal.use(Packer(data.pack_uploader, meta.slice_ids, LoopClock(), settings))
+    return data
 
 
 def cache_identity(settings: VolumeSettings, volume_id: int) -> str:

@@ -120,9 +120,9 @@ class KernelCache(Protocol):
     def invalidate_entry(self, parent: int, name: bytes) -> None:
         """Drop the name in that directory, and the directory's cached listing."""
 
-    def look_up_again(self) -> None:
+    def look_up_again(self) -> bool:
         """Every name is looked up again when it is used next, which also renews the attributes. Kernels before protocol 7.44
-        use what they have cached until it expires."""
+        use what they have cached until it expires: then this returns False."""
 
     def cleared(self, inodes: Sequence[int]) -> Awaitable[None] | None:
         """Wait until the kernel shows no outdated name, and no outdated page of these inodes. None: it shows none. Returns

@@ -344,8 +344,9 @@ class Notifications:
         if parent in self._adapter.nodes:
             self._names.submit(self._send, pyfuse3.invalidate_entry, self._adapter.nodeid(parent), name)
 
-    def look_up_again(self) -> None:
+    def look_up_again(self) -> bool:
         """libfuse has no call for it: names and attributes expire."""
+        return False
 
     def overtake(self, ino: int) -> None:
         sent = self._dropping.get(ino)

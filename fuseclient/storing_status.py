@@ -19,6 +19,8 @@ from typing import TYPE_CHECKING, Final
 
 import structlog
 
+from fuseclient.errors import FsError
+
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator
     from pathlib import Path
@@ -36,7 +38,10 @@ async def _store(data: StoreDataPath, meta: MetaApi) -> int:
     failed = await data.store()
     settled = meta.settled()
     if settled is not None:
-        await settled
+        try:
+            await settled
+        except FsError:  # changes under a lease are lost; the log says why
+            return max(failed, 1)
     return failed
 
 

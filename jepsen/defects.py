@@ -218,7 +218,7 @@ def returns_too_early() -> None:
         await asyncio.sleep(_LATER_S)
         return await original(client, request)
 
-    _patch(Journal, when_answered=lambda journal, then, last=None: then())
+    _patch(Journal, when_answered=lambda journal, last, then: then())
     _patch(MetaClient, change_behind=lambda client, request: asyncio.ensure_future(later(client, request)))
 
 

@@ -26,7 +26,7 @@ MAY_IMPORT = {
     "metaserver/store": {"metaserver.core"},
     "metaserver": {"raft", "protos"},
     "fuseclient": {"protos"},
-    "fuseclient/lease": {"fuseclient", "protos", "metaserver.core", "metaserver.wire"},
+    "fuseclient/lease": {"fuseclient", "protos", "metaserver.core", "metaserver.wire", "metaserver.lease"},
     "keelfs": {"metaserver", "fuseclient", "protos", "raft"},
     "bench": {"fuseclient", "protos", "metaserver", "raft", "keelfs"},
     "jepsen/checkers": {"jepsen.errors", "jepsen.history"},

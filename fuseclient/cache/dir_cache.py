@@ -50,6 +50,11 @@ class DirCache:
         if found is not None:
             found.forget()
 
+    def forget(self, ino: int) -> None:
+        """Any entry of the directory may be outdated."""
+        for found in filter(None, (self._dirs.get(ino), *self._windows.get(ino, ()))):
+            found.forget()
+
     def window(self, ino: int, base: int) -> Directory:
         """Create a separate listing for one reader. It begins after the cookie `base`."""
         made = Directory(ino, base=base)

@@ -74,6 +74,8 @@ class MetadataCache:
         self.pages: Recent[int, int] = Recent(_PAGES_MAX)
         #: directory -> when the kernel began to cache its listing (`--dir-cache`)
         self.kept_listings: Recent[int, float] = Recent(_LISTINGS_MAX)
+        self._kernel_ttl_s = kernel_ttl_s
+        self._names_expire_s = 0.0  # by the loop's clock, for kernels that cannot drop all names at once
         self._expires_soon = kernel_ttl_s <= _SOON_S
         self._reset_s = -_SOON_S  # when notifications were last missed, by the loop's clock
         self._doubted: list[tuple[list[int], list[tuple[int, list[bytes]]]]] = []  # what the kernel cached before a reset
@@ -166,6 +168,8 @@ class MetadataCache:
             self.room.limits_changed(notification.limits_changed.limited)
         elif what == "room_wanted":
             self.room.wanted(notification.room_wanted.pool)
+        elif what == "inval_directory":
+            self._leased_elsewhere(notification.inval_directory.ino)
         elif what == "inval_entry":
             entry = notification.inval_entry
             parent, name = entry.parent, entry.name
@@ -181,7 +185,16 @@ class MetadataCache:
         if self.kernel is None:
             return None
         inodes = {one.inval_inode.ino or one.inval_entry.parent for one in notifications}
-        return self.kernel.cleared([ino for ino in inodes if ino])
+        cleared = self.kernel.cleared([ino for ino in inodes if ino])
+        left_s = self._names_expire_s - asyncio.get_running_loop().time()
+        return _after(left_s, cleared) if left_s > 0 else cleared
+
+    def _leased_elsewhere(self, ino: int) -> None:
+        """Another mount will change the directory without further notice. The kernel may have cached any name as missing."""
+        self.dirs.forget(ino)
+        self.kept_listings.drop(ino)
+        if self.kernel is not None and not self.kernel.look_up_again():
+            self._names_expire_s = asyncio.get_running_loop().time() + self._kernel_ttl_s
 
     def _changed(self, ino: int, data: bool) -> None:
         self.attrs.drop(ino)
@@ -272,3 +285,7 @@ class MetadataCache:
                     task.cancel()
                 await asyncio.wait(left)
                 return
+
+
+async def _after(seconds: float, then: Awaitable[None] | None) -> None:
+    await asyncio.gather(asyncio.sleep(seconds), *filter(None, [then]))

@@ -38,6 +38,7 @@ if TYPE_CHECKING:
 
 _TICK_S: Final = 1.0
 _RETRY_S: Final = 30.0
+_PACK_THREADS: Final = 8
 
 _log = structlog.get_logger(__name__)
 
@@ -71,6 +72,9 @@ class StoreDataPath:
         self._read_threads = threads or ThreadPoolExecutor(settings.read_threads, thread_name_prefix="fetch")
         self._source = BlockSource(store, settings, self._memory, cache, self._read_threads, self._clock)
         self._uploader = Uploader(store, settings, cache, self._upload_threads, self._clock)
+        self._pack_threads = threads or ThreadPoolExecutor(_PACK_THREADS, thread_name_prefix="pack")
+        #: For the packs of small files. Other mounts may wait for them, so they must not queue behind large files.
+        self.pack_uploader = Uploader(store, settings, cache, self._pack_threads, self._clock)
         self._store = store
         self._compaction_threads = threads or ThreadPoolExecutor(1, thread_name_prefix="compact")
         self._compaction_source: BlockSource | None = None
@@ -109,11 +113,13 @@ class StoreDataPath:
             closing = file.close()
             if closing is not None:
                 await closing
+        await self._service.drained()
         await self._uploader.settle()
         await self._source.close()
         if self._compaction_source is not None:
             await self._compaction_source.close()
         self._compaction_threads.shutdown(wait=False)
+        self._pack_threads.shutdown(wait=False)
         self._upload_threads.shutdown(wait=False)
         self._read_threads.shutdown(wait=False)
 
@@ -134,7 +140,7 @@ class StoreDataPath:
         return {
             "dirty_bytes": self._budget.used,
             "dirty_bytes_peak": self._budget.peak,
-            "uploaded_bytes": self._uploader.uploaded_bytes,
+            "uploaded_bytes": self._uploader.uploaded_bytes + self.pack_uploader.uploaded_bytes,
             "upload_retries": self._uploader.retries,
             "memory_bytes": self._memory.used,
             "fetched_bytes": self._source.fetched_bytes,

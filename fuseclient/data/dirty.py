@@ -40,6 +40,7 @@ if TYPE_CHECKING:
     from fuseclient.errors import FsError
 
 _pos: Final = attrgetter("pos")
+_BEHIND_EXTENTS_MAX: Final = 64
 
 
 @dataclass(slots=True, eq=False, repr=False)
@@ -51,6 +52,7 @@ class DirtyExtent:
     block_bytes: int
     appended: bool = False
     use: int = 0
+    behind: bool = False  # inline whatever its size: the mount's journal stores it (fuseclient/lease/packer.py)
     blocks: list[bytearray | memoryview | None] = field(default_factory=list)  # None: uploaded; a view: of a pack's payload
     length: int = 0
     frozen: int = 0  # bytes from the start that cannot change any more
@@ -205,6 +207,18 @@ class DirtyFile:
             for group in pack_groups(small, self._block_bytes):
                 self._seal_together(group)
 
+    def seal_behind(self, limit: int) -> None:
+        """Seal all data for a commit that carries it (`spills`), if it is all open, ends within `limit` bytes of the file, and
+        would need an object otherwise."""
+        extents = self._open.get(0, [])
+        if self._sealed or self.end > limit or len(extents) > _BEHIND_EXTENTS_MAX:
+            return
+        if any(extent.frozen for extent in extents) or all(map(self._may_be_inline, extents)):
+            return
+        for extent in extents:
+            extent.behind = True
+        self._sealed[0] = self._open.pop(0)
+
     def sealed(self) -> list[DirtyExtent]:
         """All sealed extents, in commit order within each chunk."""
         return [extent for extents in self._sealed.values() for extent in extents]
@@ -231,6 +245,7 @@ class DirtyFile:
     def put_in_objects(self, extents: Iterable[DirtyExtent]) -> None:
         """Have sealed inline extents uploaded as objects instead."""
         for extent in extents:
+            extent.behind = False
             if extent.is_inline:
                 self._freeze(extent, extent.length)
 

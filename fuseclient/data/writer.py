@@ -5,6 +5,7 @@ Rules
  - A slice is committed only after all of its blocks are durable; if several extents share it, in one request. `flush` seals the
    dirty data, waits for its uploads and commits it in the order of writing. Data written meanwhile goes to new extents on top,
    and `flush` does not wait for it.
+ - Under a lease, the commit of a small file carries its data, and the journal stores it in the background.
  - Appended data is committed last, in the order of writing and as an append: the metadata service decides its offset when it
    orders the commits. If the answer to such a commit is lost, it is not repeated, because the data could be appended twice.
  - Commits of one file are made one after the other, and the answer to each is always awaited. After success its extents are
@@ -146,6 +147,7 @@ class Writer:
     # uploads
 
     def _seal(self) -> None:
+        self.dirty.seal_behind(self._service.behind_bytes(self._ino))
         self.dirty.seal_all()
         if self.dirty.ready:
             self._submit()
@@ -236,9 +238,9 @@ class Writer:
             left = [extent for extent in extents if not extent.gone]
             await self._durable(left)
             for batch in _batches([extent for extent in left if not extent.appended]):
-                await self._commit_batch(batch)
+                await self._store_batch(batch, append=False)
             for batch in _batches([extent for extent in left if extent.appended]):
-                await self._append_batch(batch)
+                await self._store_batch(batch, append=True)
             return self._last_attr
 
     async def _durable(self, extents: Sequence[DirtyExtent]) -> None:
@@ -250,19 +252,19 @@ class Writer:
                     raise FsError(error.errno, error.detail)
             await _uploaded(_carriers(extents))
 
-    async def _append_batch(self, batch: Sequence[DirtyExtent]) -> None:
-        if any(extent.unsure for extent in batch):
+    async def _store_batch(self, batch: Sequence[DirtyExtent], *, append: bool) -> None:
+        if append and any(extent.unsure for extent in batch):
             raise FsError(errno.EIO, "it is unknown whether the appended data was committed")
         try:
-            await self._commit_batch(batch, append=True)
+            await self._commit_batch(batch, append=append)
         except Refusal as refusal:
             if refusal.errno != errno.EOPNOTSUPP:
                 raise
-            # The file is longer than this mount knew, and the metadata service accepts no more inline data for it.
+            # The data cannot be inline after all: the lease has ended, or the file is longer than this mount knew.
             self.dirty.put_in_objects(batch)
             self._submit()
             await self._durable(batch)
-            await self._commit_batch(batch, append=True)
+            await self._commit_batch(batch, append=append)
 
     async def _commit_batch(self, batch: Sequence[DirtyExtent], *, append: bool = False) -> None:
         slices: list[NewSlice] = []
@@ -277,7 +279,9 @@ class Writer:
             raise FsError(errno.EIO, "the session in which this data was written has ended")
         kill_priv, self._kill_priv = self._kill_priv, False
         try:
-            attr = await self._service.commit(self._ino, slices, self.mtime_ns, kill_priv, append=append)
+            attr = await self._service.commit(
+                self._ino, slices, self.mtime_ns, kill_priv, append=append, spills=batch[0].behind
+            )
         except BaseException as error:
             self._kill_priv = self._kill_priv or kill_priv
             if not isinstance(error, Refusal):
@@ -313,8 +317,9 @@ def _batches(extents: Iterable[DirtyExtent]) -> Iterator[list[DirtyExtent]]:
     inline_bytes = 0
     for _, group in groupby(extents, key=attrgetter("carrier")):
         together = list(group)
-        size = sum(extent.use for extent in together if extent.is_inline)
-        if batch and (len(batch) + len(together) > _COMMIT_SLICES_MAX or inline_bytes + size > _COMMIT_INLINE_MAX):
+        size = sum(extent.use for extent in together if extent.is_inline and not extent.behind)
+        is_full = len(batch) + len(together) > _COMMIT_SLICES_MAX or inline_bytes + size > _COMMIT_INLINE_MAX
+        if batch and (is_full or batch[0].behind != together[0].behind):
             yield batch
             batch, inline_bytes = [], 0
         batch += together

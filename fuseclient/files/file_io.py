@@ -168,7 +168,7 @@ class FileIo:
         file.refresh(attr)
         if self._open_cache_s:
             self._asked.put(ino, self._clock())
-        if wanted and not file.dirty and attr.raw == response.attr and file.version == version_of(attr):
+        if response.extents and not file.dirty and attr.raw == response.attr and file.version == version_of(attr):
             extents = [Extent(e.pos, e.len, e.slice, e.off, e.size, e.inline) for e in response.extents if e.chunk == 0]
             file.data.prime(extents, {inline.slice: inline.data for inline in response.inline_data})
         return file, attr
@@ -492,7 +492,7 @@ class FileIo:
             response = await self._meta.read(pb.Request(open=pb.Open(ino=file.ino, cred=cred_of(_SYSTEM))))
             file.holds += 1
             attr = self._known.learn(response.attr, tick)
-            if lost:
+            if lost or version_of(attr) < file.version:  # the latter: changes under a lease are lost
                 closing = file.data.close()
                 if closing is not None:
                     await closing

@@ -130,6 +130,8 @@ class Locks:
         request = _set(key.ino, lock, wait=wait)
         self._asked.add(asked := Asked(key, fh))
         try:
+            if wait and (drained := self._meta.drained()) is not None:  # the service may not know the file yet
+                await drained
             attr = bytes((await (self._wait(request) if wait else self._meta.change(request))).attr)
         finally:
             self._asked.remove(asked)

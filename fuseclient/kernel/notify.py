@@ -195,10 +195,11 @@ class KernelNotifier:
                     self._overflow(names.queued)
             names.notify()
 
-    def look_up_again(self) -> None:
+    def look_up_again(self) -> bool:
         """See KernelCache. Needs no lock in the kernel, so it is in effect on return."""
         if self._has_epoch:
             self._write(inc_epoch())
+        return self._has_epoch
 
     def _overflow(self, names: dict[Hashable, bytes]) -> None:
         if self._has_epoch:

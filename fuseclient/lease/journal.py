@@ -1,30 +1,42 @@
-"""The changes that a mount has answered itself and the metadata service has not answered yet, in order.
+"""The journal: the changes that a mount has answered itself and the metadata service has not answered yet.
 
-The session's unanswered requests are the journal: they are sent again after a lost connection, and applied exactly once. Here
-is what depends on their answers: barriers, the time at which the service was last heard, and the error that a program gets from
-its next fsync when a change was refused after all.
+The service gets all changes of a mount in the order in which the mount made them (invariant L2). The session guarantees that
+for the requests that it has: it sends them again after a lost connection, and they are applied exactly once. A commit whose
+pack is not stored yet cannot go to the session. It waits in a queue here, and so does every later change.
+
+A change is identified by the local version that it made, so an inode's version tells whether the service knows its state.
 """
 
 from __future__ import annotations
 
 import asyncio
 import errno
+from bisect import insort
 from collections import deque
 from functools import partial
-from typing import TYPE_CHECKING, NamedTuple, Protocol
+from operator import itemgetter
+from typing import TYPE_CHECKING, Final, NamedTuple, Protocol
 
 from fuseclient.errors import FsError
+from metaserver.lease.footprint import WINDOW_BYTES
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
+    from fuseclient.lease.packer import FilePack, Packer
     from protos import meta_pb2 as pb
 
     _Answer = asyncio.Future[pb.Response]
 
+#: Callers wait when this many changes have no answer. The service applies that many well within a lease period.
+CHANGES_MAX: Final = 2048
+
 
 class Sending(Protocol):
     """The session, as the journal uses it."""
+
+    def send(self, request: pb.Request, *, change: bool, answer: _Answer | None = None) -> _Answer:
+        """Send a request now, after all earlier ones. `answer`: the future to complete, instead of a new one."""
 
     def change_behind(self, request: pb.Request) -> _Answer:
         """Send a change within some milliseconds, after all earlier ones."""
@@ -33,96 +45,186 @@ class Sending(Protocol):
         """Send at once what `change_behind` has put off."""
 
 
-class _Waiter(NamedTuple):
-    """Runs when every change up to the number `last` is answered."""
+class _Queued(NamedTuple):
+    """A local change with its `version`, or another change with the `answer` that its caller waits for."""
 
-    last: int
-    then: Callable[[], None]
+    request: pb.Request
+    version: int = 0
+    pack: FilePack | None = None
+    answer: _Answer | None = None
 
 
 class Journal:
-    """Changes are numbered from 1. `last`: the newest one. `heard_ns`: when the latest request was made that the service has
-    answered."""
+    """`last`: the newest change. `cost_bytes`: the most that the unanswered changes add to a quota. `lost`: a count."""
 
-    def __init__(self, sending: Sending, refused: Callable[[pb.Request, BaseException], None]) -> None:
-        """`refused`: called with a change that the service does not accept."""
+    def __init__(
+        self, sending: Sending, applied: Callable[[pb.Request, pb.Response], None], lost: Callable[[BaseException], None]
+    ) -> None:
+        """`applied` gets each answer of the service, `lost` each failure."""
         self._sending = sending
-        self._on_refused = refused
+        self._on_applied = applied
+        self._on_lost = lost
         self._loop = asyncio.get_running_loop()
-        self._open: dict[int, int] = {}  # number -> time, in order
-        self._waiters: deque[_Waiter] = deque()
-        self._lost: FsError | None = None  # why a change is lost; fsync has not reported it yet
+        self._order: deque[int] = deque()  # from the oldest unanswered change on
+        self._costs: dict[int, int] = {}  # of the unanswered changes
+        self._queue: deque[_Queued] = deque()
+        self._filling: FilePack | None = None  # the newest pack
+        self._filling_since = 0  # and its first change
+        self._waiters: list[tuple[int, Callable[[], None]]] = []  # sorted by the change that they wait for
+        self._unreported: FsError | None = None
+        self.packer: Packer | None = None
         self.last = 0
-        self.heard_ns = 0
-        self.refused = 0
+        self.cost_bytes = 0
+        self.lost = 0
 
     def __len__(self) -> int:
-        return len(self._open)
+        return len(self._costs)
 
-    def add(self, request: pb.Request) -> _Answer:
-        """Send a change that was answered here at `request.at_ns`."""
-        self.last = number = self.last + 1
-        self._open[number] = request.at_ns
-        answer = self._sending.change_behind(request)
-        answer.add_done_callback(partial(self._answered, number, request))
+    def use(self, packer: Packer) -> None:
+        self.packer = packer
+        packer.on_ready = self._ship_queue
+
+    # --- adding ---
+
+    def add(self, request: pb.Request, version: int, cost_bytes: int, pack: FilePack | None) -> None:
+        """Add a change that was applied locally. `pack` has its data."""
+        self.last = version
+        self._order.append(version)
+        self._costs[version] = cost_bytes
+        self.cost_bytes += cost_bytes
+        if pack is None and not self._queue:
+            self._ship(request, version)
+            return
+        if pack is not None and pack is not self._filling:
+            self._filling, self._filling_since = pack, version
+        self._queue.append(_Queued(request, version, pack))
+
+    def send(self, request: pb.Request, *, urgent: bool = True) -> _Answer:
+        """Send a change that the service decides, after all local ones so far."""
+        if not self._queue:
+            return self._sending.send(request, change=True)
+        answer: _Answer = self._loop.create_future()
+        self._queue.append(_Queued(request, answer=answer))
+        if urgent:
+            self._push(self.last)
         return answer
 
-    def has_answers(self, last: int) -> bool:
-        """Whether the service has answered every change up to this one."""
-        return not self._open or next(iter(self._open)) > last
+    def overload(self) -> int:
+        """The change whose answer callers should wait for, because the journal is too long; 0 if it is not."""
+        if len(self._order) >= CHANGES_MAX or self.cost_bytes > WINDOW_BYTES // 2:
+            return self._order[len(self._order) // 4]
+        return self._queue[0].version if self._queue and self.packer is not None and self.packer.is_behind else 0
 
-    def heard(self, asked_ns: int) -> None:
-        """The service has answered a request that was made at this time."""
-        self.heard_ns = max(self.heard_ns, asked_ns)
+    def abandon(self, error: FsError) -> None:
+        """The session has ended. The queued changes build on lost ones, so the next session must not send them."""
+        queue, self._queue = self._queue, deque()
+        if self.packer is not None:
+            self.packer.clear()
+        for one in queue:
+            if one.answer is None:
+                self._fail(error)
+                self._remove(one.version)
+            elif not one.answer.done():
+                one.answer.set_exception(error)
 
-    def _answered(self, number: int, request: pb.Request, answer: _Answer) -> None:
-        made_ns = self._open.pop(number)
-        error = None if answer.cancelled() else answer.exception()
+    # --- shipping ---
+
+    def _ship(self, request: pb.Request, version: int) -> None:
+        self._sending.change_behind(request).add_done_callback(partial(self._answered, request, version))
+
+    def _ship_queue(self) -> None:
+        queue = self._queue
+        while queue and (queue[0].pack is None or queue[0].pack.ready):
+            request, version, pack, answer = queue.popleft()
+            if answer is None:
+                self._ship(request, version)
+            else:
+                self._sending.send(request, change=True, answer=answer)
+            if pack is not None and self.packer is not None:
+                self.packer.sent(pack)
+        self._sending.push()
+
+    def _push(self, last: int) -> None:
+        if self.packer is not None and self._filling_since <= last:
+            self.packer.seal()
+        self._sending.push()
+
+    def hurry(self) -> None:
+        """Another mount waits for all changes so far."""
+        if self.packer is not None:
+            self.packer.hurry()
+        self._sending.push()
+
+    def _answered(self, request: pb.Request, version: int, answer: _Answer) -> None:
+        error = answer.exception()
         if error is None:
-            self.heard(made_ns)
+            self._on_applied(request, answer.result())
         else:
-            self.refused += 1
-            self._lost = FsError(errno.EIO, f"a change in a leased directory is lost: {error}")
-            self._on_refused(request, error)
-        while self._waiters and self.has_answers(self._waiters[0].last):
-            self._waiters.popleft().then()
+            self._fail(error)
+        self._remove(version)
+
+    def _fail(self, error: BaseException) -> None:
+        self.lost += 1
+        self._unreported = FsError(errno.EIO, f"changes in leased directories are lost: {error}")
+        self._on_lost(error)
+
+    def _remove(self, version: int) -> None:
+        self.cost_bytes -= self._costs.pop(version)
+        while self._order and self._order[0] not in self._costs:
+            self._order.popleft()
+        while self._waiters and self.has_answers(self._waiters[0][0]):
+            self._waiters.pop(0)[1]()
 
     # --- barriers ---
 
-    def when_answered(self, then: Callable[[], None], last: int | None = None) -> None:
-        """Call `then` when the changes up to `last` are answered. None: all so far."""
-        if last is None:
-            last = self.last
+    def has_answers(self, last: int) -> bool:
+        """Whether the service has answered every change up to this one."""
+        return not self._order or self._order[0] > last
+
+    def when_answered(self, last: int, then: Callable[[], None]) -> None:
+        """Call `then` when the changes up to `last` are answered. This does not speed them up."""
         if self.has_answers(last):
             then()
-            return
-        self._sending.push()
-        at = next((at for at, waiter in enumerate(self._waiters) if waiter.last > last), len(self._waiters))
-        self._waiters.insert(at, _Waiter(last, then))
+        else:
+            insort(self._waiters, (last, then), key=itemgetter(0))
+
+    def reached(self, last: int) -> asyncio.Future[None] | None:
+        """Send the changes up to `last` now. Completes when they are answered. None: they are."""
+        if self.has_answers(last):
+            return None
+        future = self._loop.create_future()
+        self.when_answered(last, partial(_finish, future))
+        self._push(last)
+        return future
 
     def after(self, last: int, send: Callable[[], _Answer]) -> _Answer:
         """The answer to a request that is sent when the changes up to `last` are answered."""
-        return asyncio.ensure_future(self._after(last, send))
-
-    async def _after(self, last: int, send: Callable[[], _Answer]) -> pb.Response:
-        reached = self._loop.create_future()
-        self.when_answered(partial(_finish, reached), last)
-        await reached
-        return await send()
+        reached = self.reached(last)
+        return send() if reached is None else asyncio.ensure_future(_after(reached, send))
 
     def settled(self) -> asyncio.Future[None] | None:
-        """Completes when all changes so far are durable. None: they are. Raises EIO once after a change was lost."""
-        if not self._open and self._lost is None:
+        """Completes when all changes so far are durable. None: they are. Raises EIO in all callers that wait while a change is
+        lost, or else in the next one."""
+        if not self._order and self._unreported is None:
             return None
         future = self._loop.create_future()
-        self.when_answered(partial(self._settle, future))
+        self.when_answered(self.last, partial(self._settle, future, self.lost))
+        self._push(self.last)
         return future
 
-    def _settle(self, future: asyncio.Future[None]) -> None:
-        lost, self._lost = self._lost, None
-        if lost is not None and not future.done():
-            future.set_exception(lost)
-        _finish(future)
+    def _settle(self, future: asyncio.Future[None], lost_before: int) -> None:
+        if future.done():
+            return
+        error, self._unreported = self._unreported, None
+        if error is None and self.lost == lost_before:
+            future.set_result(None)
+        else:
+            future.set_exception(error or FsError(errno.EIO, "changes in leased directories are lost"))
+
+
+async def _after(reached: asyncio.Future[None], send: Callable[[], _Answer]) -> pb.Response:
+    await reached
+    return await send()
 
 
 def _finish(future: asyncio.Future[None]) -> None:

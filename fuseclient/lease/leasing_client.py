@@ -1,19 +1,19 @@
-"""A metadata client that holds directories exclusively, and answers for them (held_directories.py)."""
+"""A metadata client that takes exclusive leases, and answers for the leased directories itself (router.py)."""
 
 from __future__ import annotations
 
+import errno
 from typing import TYPE_CHECKING, Any
 
-from fuseclient.lease.held_directories import HeldDirectories
-from fuseclient.lease.local_tree import LocalTree
+from fuseclient.errors import FsError
+from fuseclient.lease.router import Router
+from fuseclient.session.meta_api import RECONNECTED
 from fuseclient.session.meta_client import MetaClient
-from protos import meta_pb2 as pb
 
 if TYPE_CHECKING:
     import asyncio
-    from collections.abc import Iterable
 
-    from fuseclient.cache.attr import Attr
+    from protos import meta_pb2 as pb
 
 
 class LeasingClient(MetaClient):
@@ -21,45 +21,53 @@ class LeasingClient(MetaClient):
 
     def __init__(self, *args: Any, **options: Any) -> None:
         super().__init__(*args, **options)
-        self.directories = HeldDirectories(self)
+        self.router = Router(self)
 
     def read(self, request: pb.Request) -> asyncio.Future[pb.Response]:
-        return self.directories.read(request)
+        return self.router.read(request)
 
     def change(self, request: pb.Request) -> asyncio.Future[pb.Response]:
-        return self.directories.change(request)
+        return self.router.change(request)
 
     def settled(self) -> asyncio.Future[None] | None:
-        return self.directories.journal.settled()
+        return self.router.journal.settled()
+
+    def drained(self) -> asyncio.Future[None] | None:
+        return self.router.journal.reached(self.router.journal.last)
+
+    def behind_bytes(self, ino: int) -> int:
+        return self.router.behind_bytes(ino)
 
     # held_directories.Link
 
-    def tree(self, made: Attr) -> LocalTree:
-        return LocalTree(made, self.session_id, self.volume_id, self.settings.inline_bytes, acl=self.settings.acl)
+    def send(
+        self, request: pb.Request, *, change: bool, answer: asyncio.Future[pb.Response] | None = None
+    ) -> asyncio.Future[pb.Response]:
+        return self._submit(request, change, self._timeouts.change_s if change else self._timeouts.read_s, answer=answer)
 
-    def send(self, request: pb.Request, *, change: bool) -> asyncio.Future[pb.Response]:
-        return super().change(request) if change else super().read(request)
+    def is_open(self, ino: int) -> bool:
+        return self._session.is_open(ino)
 
-    def open_inodes(self) -> dict[int, int]:
-        return self.held()
-
-    def give_back(self, directories: Iterable[int]) -> None:
-        if self._stream is not None:
-            self._stream.write(pb.ClientFrame(returned=directories).SerializeToString())
+    def tell(self, frame: pb.ClientFrame) -> None:
+        if self._stream is not None and not self._goodbye_said:
+            self._stream.write(frame.SerializeToString())
 
     # MetaClient
 
     def frame(self, frame: pb.ServerFrame) -> None:
         super().frame(frame)
         for notification in frame.notifications:
-            if notification.HasField("recall"):  # after the answers of the same frame, which may grant the lease
-                self._loop.call_soon(self.directories.recall, notification.recall.ino)
+            self.router.held.notified(notification)
 
     def _attach(self) -> pb.Attach:
         attach = super()._attach()
         attach.leases = True
         return attach
 
+    def _end_session(self, why: str, *, go_on: bool = False) -> None:
+        super()._end_session(why, go_on=go_on)
+        self.router.journal.abandon(FsError(errno.EIO, why))
+
     def _reset(self, reason: str) -> None:
-        self.directories.drop_all()
+        self.router.held.reset(connected=reason == RECONNECTED)
         super()._reset(reason)

@@ -1,12 +1,17 @@
-"""Answers reads from the state of a leased tree, as metaserver/session/queries.py does at the servers."""
+"""Answers reads from the local state, as metaserver/session/queries.py does at the servers.
+
+The core raises CorruptState when it misses a record. Here that means that the service has the record and must answer.
+"""
 
 from __future__ import annotations
 
+import contextlib
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
 from metaserver.core import reads
-from metaserver.core.tree.naming import DOTS
+from metaserver.core.errors import CorruptState
+from metaserver.lease import footprint
 from metaserver.wire import READDIR_DEFAULT, decode_cred, encode_attr, encode_slices
 from protos import meta_pb2 as pb
 
@@ -23,11 +28,9 @@ attr_of: Final = partial(encode_attr, shift=0)
 _VIRTUAL: Final = b"keel."  # attributes with accounts, which only the servers keep
 
 
-def is_known(kind: str, message: Any) -> bool:
-    """Whether the answer depends on the tree alone."""
-    if kind == "lookup":
-        return message.name not in DOTS
-    return kind != "statfs" and not (kind == "getxattr" and message.name.startswith(_VIRTUAL))
+def sums_up(kind: str, message: Any) -> bool:
+    """Whether the answer depends on more than the inodes that the request names."""
+    return kind in ("statfs", "resolve") or (kind == "getxattr" and message.name.startswith(_VIRTUAL))
 
 
 def _lookup(txn: ReadTxn, m: pb.Lookup) -> pb.Response:
@@ -47,9 +50,10 @@ def _readlink(txn: ReadTxn, m: pb.ReadLink) -> pb.Response:
 
 
 def _readdir(txn: ReadTxn, m: pb.ReadDir) -> pb.Response:
-    page = reads.readdir(txn, m.ino, m.after, m.limit or READDIR_DEFAULT, m.attrs, decode_cred(m.cred))
+    page = reads.readdir(txn, m.ino, m.after, m.limit or READDIR_DEFAULT, False, decode_cred(m.cred))
     response = pb.Response(attr=attr_of(page.directory), eof=page.eof)
-    for name, cookie, dentry, inode in page.entries:
+    for name, cookie, dentry, _ in page.entries:
+        inode = footprint.find(txn, dentry.ino) if m.attrs else None
         attr = b"" if inode is None else attr_of(inode)
         response.entries.add(name=name, cookie=cookie, ino=dentry.ino, type=dentry.type, attr=attr)
     return response
@@ -59,7 +63,8 @@ def _open(txn: ReadTxn, m: pb.Open) -> pb.Response:
     inode = reads.open_check(txn, m.ino, m.flags, decode_cred(m.cred))
     response = pb.Response(attr=attr_of(inode))
     if m.want_slices and inode.is_reg:
-        encode_slices(response, reads.read_slices(txn, m.ino, 0, 1))
+        with contextlib.suppress(CorruptState):  # the contents are not here; the first read asks for them
+            encode_slices(response, reads.read_slices(txn, m.ino, 0, 1))
     return response
 
 

@@ -56,13 +56,14 @@ class IdRanges:
 
     async def next(self) -> int:
         """Return a number never issued before, waiting for a lease if necessary. Raises FsError if none can be leased."""
-        while True:
-            number = self.take()
-            if number is not None:
-                return number
-            lease = self._lease
-            if lease is not None:
-                await _answered(lease)
+        while (number := self.take()) is None:
+            await self.available()
+        return number
+
+    async def available(self) -> None:
+        """After `take` has returned None: wait for the lease that is under way. Raises FsError if it fails."""
+        if self._lease is not None:
+            await _answered(self._lease)
 
     def settled(self, number: int) -> None:
         """The slice is committed, or will never be."""

@@ -47,13 +47,17 @@ class MetaApi(Protocol):
         """Send a read. The future raises FsError."""
 
     def change(self, request: pb.Request) -> asyncio.Future[pb.Response]:
-        """Send a change, applied exactly once. The future raises FsError; a result means durable. Sets `request.seq` here."""
+        """Send a change, applied exactly once. The future raises FsError; a result means durable, except under a
+        lease. For a lock that may wait, this sets `request.seq` at once."""
 
     def settled(self) -> asyncio.Future[None] | None:
         """Completes when all changes that were answered so far are durable. None: they are."""
 
     def check_lease(self) -> None:
         """Call `on_reset` now if the lease on the caches has lapsed."""
+
+    def drained(self) -> asyncio.Future[None] | None:
+        """Like `settled`, but leaves it to fsync to report lost changes."""
 
     def hold(self, ino: int) -> None:
         """Add a reference that keeps the inode open at the server. The answer to an Open or a Create adds one by itself."""

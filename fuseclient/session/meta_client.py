@@ -214,6 +214,14 @@ class MetaClient:
         # The lease stays lapsed until `_run` has seen the end: callers may still cache answers that were delivered before.
         self._reset(LOST)
 
+    def drained(self) -> asyncio.Future[None] | None:
+        """Without leases there is no journal."""
+        return None
+
+    def behind_bytes(self, ino: int) -> int:
+        """How much data a commit of this file may carry, to be stored in the background. That takes a lease."""
+        return 0
+
     def hold(self, ino: int) -> None:
         """Add a reference that keeps the inode open at the server. The answer to an Open or a Create adds one by itself."""
         self._session.hold(ino)
@@ -261,14 +269,20 @@ class MetaClient:
         self._wake_pump()
 
     def _submit(
-        self, request: pb.Request, change: bool, timeout_s: float | None, *, behind: bool = False
+        self,
+        request: pb.Request,
+        change: bool,
+        timeout_s: float | None,
+        *,
+        behind: bool = False,
+        answer: asyncio.Future[pb.Response] | None = None,
     ) -> asyncio.Future[pb.Response]:
         if self._broken is not None:
-            refused: asyncio.Future[pb.Response] = self._loop.create_future()
+            refused: asyncio.Future[pb.Response] = answer or self._loop.create_future()
             refused.set_exception(FsError(self._broken.errno, self._broken.detail))
             return refused
         deadline_s = NEVER if timeout_s is None else self._deadline(timeout_s)
-        future = self._session.submit(request, change=change, deadline_s=deadline_s)
+        future = self._session.submit(request, change=change, deadline_s=deadline_s, answer=answer)
         if not behind:
             self._urgent = True
             self._wake_pump()

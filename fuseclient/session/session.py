@@ -105,11 +105,17 @@ class Session:
         """Open handles per inode."""
         return dict(self._held)
 
+    def is_open(self, ino: int) -> bool:
+        return ino in self._held
+
     # requests
 
-    def submit(self, request: pb.Request, *, change: bool, deadline_s: float = NEVER) -> asyncio.Future[pb.Response]:
-        """Queue `request`. Sets its id, and its seq if it is a change."""
-        future: asyncio.Future[pb.Response] = self._loop.create_future()
+    def submit(
+        self, request: pb.Request, *, change: bool, deadline_s: float = NEVER, answer: asyncio.Future[pb.Response] | None = None
+    ) -> asyncio.Future[pb.Response]:
+        """Queue `request`. Sets its id, and its seq if it is a change. `answer`: the future to complete, instead of a new
+        one."""
+        future: asyncio.Future[pb.Response] = answer or self._loop.create_future()
         self._last_id = request.id = id = self._last_id + 1
         seq = self._last_seq + 1 if change else 0
         request.seq = seq
@@ -283,22 +289,22 @@ class Session:
         self.id = 0
         self.secret = b""
         self._begin()
+        has_gap = False  # a change under a lease is lost, and later changes may build on it
         for one in pending.values():
             if one.future.done():
                 continue
-            if go_on and self._ask_again(one):
+            (raw,) = pb.ClientFrame.FromString(one.raw).requests
+            request = pb.Request.FromString(raw)
+            has_gap = has_gap or bool(request.at_ns)
+            if go_on and self._ask_again(one, request, has_gap):
                 continue
             one.future.set_exception(FsError(error.errno, error.detail))
 
-    def _ask_again(self, pending: _Pending) -> bool:
+    def _ask_again(self, pending: _Pending, request: pb.Request, has_gap: bool) -> bool:
         """Queue a request of the old session for the next one, if allowed. Returns whether it was."""
-        (raw,) = pb.ClientFrame.FromString(pending.raw).requests
-        request = pb.Request.FromString(raw)
         op = request.WhichOneof("op")
         if pending.seq:
-            if request.at_ns:  # made under a lease: it builds on changes before it, which are lost
-                return False
-            if op not in _REPEATABLE and (pending.sent or op not in _FREE):
+            if op not in _REPEATABLE and (has_gap or pending.sent or op not in _FREE):
                 return False
             self._last_seq = pending.seq = request.seq = self._last_seq + 1
             pending.raw = _delimited(request.SerializeToString())

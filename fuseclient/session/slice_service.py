@@ -44,13 +44,30 @@ class MetaSliceService:
         """The slice is committed, or never will be. Call this once for each number, when that is certain."""
         self._client.slice_ids.settled(slice_id)
 
+    def behind_bytes(self, ino: int) -> int:
+        """Data within this many bytes from the start of the file may be committed with `spills`, without an upload first."""
+        return self._client.behind_bytes(ino)
+
+    async def drained(self) -> None:
+        """Return when the data of all such commits is stored."""
+        drained = self._client.drained()
+        if drained is not None:
+            await drained
+
     async def commit(
-        self, ino: int, slices: Sequence[NewSlice], mtime_ns: int, kill_priv: bool, *, append: bool = False
+        self,
+        ino: int,
+        slices: Sequence[NewSlice],
+        mtime_ns: int,
+        kill_priv: bool,
+        *,
+        append: bool = False,
+        spills: bool = False,
     ) -> Attr:
         """Add the slices to the file, durably and in this order. Their objects must be durable already. `append`: the first one
         is placed at the end of the file, and the others keep their distance to it. After a Refusal none of them is committed;
-        after any other error the outcome is unknown. Refusal with EOPNOTSUPP: this append cannot be inline."""
-        sent = [self._send(ino, part, mtime_ns, kill_priv, append) for part in _parts(slices)]
+        after any other error the outcome is unknown. Refusal with EOPNOTSUPP: the data cannot be inline."""
+        sent = [self._send(ino, part, mtime_ns, kill_priv, append, spills) for part in ([slices] if spills else _parts(slices))]
         if len(sent) == 1:
             return Attr((await sent[0]).attr)
         answers: list[pb.Response | FsError] = []
@@ -69,10 +86,12 @@ class MetaSliceService:
         assert isinstance(last, pb.Response)
         return Attr(last.attr)
 
-    def _send(self, ino: int, part: Sequence[NewSlice], mtime_ns: int, kill_priv: bool, append: bool) -> Awaitable[pb.Response]:
+    def _send(
+        self, ino: int, part: Sequence[NewSlice], mtime_ns: int, kill_priv: bool, append: bool, spills: bool
+    ) -> Awaitable[pb.Response]:
         """Send a part. It is queued before this returns, so that parts keep their order."""
         slices = [_wire(one) for one in part]
-        change = pb.CommitSlices(ino=ino, slices=slices, mtime_ns=mtime_ns, kill_priv=kill_priv, append=append)
+        change = pb.CommitSlices(ino=ino, slices=slices, mtime_ns=mtime_ns, kill_priv=kill_priv, append=append, spills=spills)
         if self._room is None or not self._room.limited:
             return self._client.change(pb.Request(commit_slices=change))
         length = sum(one.length for one in part)

@@ -19,7 +19,7 @@ if TYPE_CHECKING:
     from metaserver.core.txn import ReadTxn
     from metaserver.leader.leader_state import LeaderState, ServerResources
     from metaserver.leader.leadership import Leadership
-    from metaserver.session.directory_leases import DirectoryLeases
+    from metaserver.lease.table import LeaseTable
 
 #: The most queue entries counted for a status; a longer queue is reported as at least this.
 _COUNT_MAX: Final = 100_000
@@ -116,7 +116,7 @@ def reply(resources: ServerResources, leadership: Leadership) -> admin_pb2.Statu
     return told
 
 
-def _add_leases(told: admin_pb2.StatusReply, leases: DirectoryLeases) -> None:
+def _add_leases(told: admin_pb2.StatusReply, leases: LeaseTable) -> None:
     told.directories_leased = len(leases)
     told.leases_recalled = leases.recalled
     told.slowest_recall_ms = round(leases.slowest.seconds * 1000)

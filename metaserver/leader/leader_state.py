@@ -12,14 +12,13 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import time
-from collections import Counter
 from dataclasses import dataclass
 from functools import partial
 from typing import TYPE_CHECKING, Final
 
 import structlog
 
-from metaserver.core import machine, quarantine, reads, volumes
+from metaserver.core import keys, machine, quarantine, reads, volumes
 from metaserver.core.cluster import mirror, succession
 from metaserver.core.errors import CorruptState, FsError
 from metaserver.leader import space
@@ -28,6 +27,9 @@ from metaserver.leader.limit_survey import LimitSurvey
 from metaserver.leader.orphans import Orphans
 from metaserver.leader.sweeper import Sweeper
 from metaserver.leader.writes import Writes
+from metaserver.lease.admission import Admission
+from metaserver.lease.grants import Grants
+from metaserver.lease.table import LeaseTable
 from metaserver.mirror import new_source
 from metaserver.mirror.follower import Follower
 from metaserver.mirror.forwarded_sessions import ForwardedSessions
@@ -41,7 +43,6 @@ from metaserver.replica.observers import Observers
 from metaserver.session.acknowledgements import LEASE_S, Acknowledgements
 from metaserver.session.cache_interest import CacheInterest
 from metaserver.session.delete_leases import Deletes
-from metaserver.session.directory_leases import DirectoryLeases
 from metaserver.session.lock_counts import LockCounts
 from metaserver.session.open_files import OpenFiles
 from metaserver.session.queries import Queries
@@ -116,7 +117,6 @@ class LeaderState:
         self._resources = resources
         self._told_addresses = tuple(resources.addresses())
         self._tasks: list[asyncio.Task[None]] = []
-        self._barred: Counter[int] = Counter()  # volumes in which no leases are granted now
         self.barrier: Barrier | None = None
         if resources.in_cluster:
             self.barrier = Barrier(resources.replicator.read_barrier, resources.on_fatal, wait_max_s=config.wait_max_s)
@@ -148,7 +148,8 @@ class LeaderState:
             is_needed=self._is_needed,
         )
         self.acknowledgements = Acknowledgements(resources.clock, lambda stream: stream.end(UNHEARD))
-        self.interest = CacheInterest(config.watches_per_stream, self.acknowledgements)
+        self.leases = LeaseTable(store, self.sessions, resources.clock)
+        self.interest = CacheInterest(config.watches_per_stream, self.acknowledgements, self.leases.covers)
         self.followed_by = Mirrors(
             store, self.writes, resources.clock, resources.last_record, retention_s=config.mirror_retention_s
         )
@@ -167,7 +168,7 @@ class LeaderState:
             ask=lambda session, pool: self.streams.want_room(session, pool),
             announce=lambda volume, limited: self.streams.announce_limits(volume, limited),
         )
-        self.leases = DirectoryLeases(store, self.sessions, resources.clock, self._may_lease)
+        self.grants = self._make_grants()
         self.limit_survey = LimitSurvey(store, resources.clock_ns, self.reservations)
         self.clones = Clones(store, resources.view, self.writes, self.deletes, resources.on_fatal)
         self.streams = self._make_streams()
@@ -201,28 +202,37 @@ class LeaderState:
 
     def _may_lease(self, volume: int) -> bool:
         """Whether every change in the volume will be accepted, so that a mount may answer for it."""
-        if self._barred[volume] or not self.owns_data or self._is_synchronous(volume):
+        if not self.owns_data or self._is_synchronous(volume) or self._resources.store.get(keys.quarantine(volume)):
             return False
-        return self.writes.space_short is None and volume in self.reservations.unlimited
+        return self.writes.space_short is None and volume in self.reservations.owners_unlimited
 
     @contextlib.asynccontextmanager
     async def without_leases(self, volume: int) -> AsyncIterator[None]:
         """For operations that change what mounts may do in a volume: no mount holds a directory there meanwhile."""
-        self._barred[volume] += 1
+        self.leases.bar(volume, 1)
         try:
-            await self.leases.returned_by_all(volume)
+            await self.leases.answered(self.leases.everything(volume))
             yield
         finally:
-            self._barred[volume] -= 1
+            self.leases.bar(volume, -1)
 
     def space_short(self, reason: str | None) -> None:
         """Refuse what consumes space for `reason`; None: accept it again. Mounts may not answer for it either."""
         self.writes.set_space_short(reason)
-        if reason is not None:
-            self.leases.recall_all()
+        self._recall_forbidden()
+
+    def _recall_forbidden(self) -> None:
+        """Recall the leases in volumes that no longer allow any."""
+        for volume in self.leases.volumes():
+            if not self._may_lease(volume):
+                self.leases.wait(self.leases.everything(volume))
+
+    def _look_at_leases(self) -> None:
+        self.leases.look()
+        self._recall_forbidden()
 
     def _forget_session(self, session: LiveSession) -> None:
-        for table in (self.open_files, self.locks, self.reservations, self.leases):
+        for table in (self.open_files, self.locks, self.reservations, self.grants.admission, self.leases):
             table.drop_session(session.id)
 
     def _make_forwarded_sessions(self, mirrors: mirror.Mirror, follower: Follower, reports: Reports) -> ForwardedSessions:
@@ -252,6 +262,19 @@ class LeaderState:
             shared_s=config.wait_max_s,
         )
 
+    def _make_grants(self) -> Grants:
+        store, clock_ns = self._resources.store, self._resources.clock_ns
+        return Grants(
+            store,
+            self.leases,
+            Admission(store, self.leases, self.reservations.unlimited),
+            self.sessions,
+            self.open_files,
+            self.interest,
+            self._may_lease,
+            lambda: max(self.writes.now_ns, clock_ns()),
+        )
+
     def _make_streams(self) -> SessionStreams:
         queries = Queries(
             self._resources.store,
@@ -262,7 +285,7 @@ class LeaderState:
             self.sweeper,
             self.reservations,
             self.clones,
-            self.leases,
+            self.grants,
             self._resources.on_damage,
         )
         return SessionStreams(
@@ -272,7 +295,6 @@ class LeaderState:
             sessions=self.sessions,
             locks=self.locks,
             acknowledgements=self.acknowledgements,
-            leases=self.leases,
             barrier=self.barrier,
             forwarded_sessions=self.forwarded_sessions,
         )
@@ -292,7 +314,7 @@ class LeaderState:
     @property
     def observers(self) -> Observers:
         """The tables that follow the applied operations, in calling order."""
-        each_entry = [self.followed_by.observe]
+        each_entry = [self.followed_by.observe, self.grants.observe]
         if self.forwarded_sessions is not None:
             each_entry += [self.forwarded_sessions.observe, self.copying.observe]
         return Observers(
@@ -303,7 +325,7 @@ class LeaderState:
             self.deletes,
             self.reservations,
             self.interest,
-            self.leases,
+            self.grants,
             each_entry=each_entry,
         )
 
@@ -336,7 +358,7 @@ class LeaderState:
         self._start(lambda: self._expire_sessions(min(max(ttl_s / 8, 0.05), 5.0)), "expiry")
         self._start(lambda: self._every(_DELETES_INTERVAL_S, lambda: self.deletes.announce(self.sessions)), "deletes")
         self._start(self.acknowledgements.run, "acknowledgements")
-        self._start(lambda: self._every(LEASE_S / 8, self.leases.look), "leases")
+        self._start(lambda: self._every(LEASE_S / 25, self._look_at_leases), "leases")
         self._start(self.limit_survey.run, "limit survey")
         self._start(lambda: self._every(space.INTERVAL_S, self._space.look), "space")
         if resources.in_cluster:

@@ -3,7 +3,7 @@
 It runs in small steps with long pauses, so that it does not delay requests. It finds
  - accounts above a soft limit, for `keelfs status` and the log. Requests report these accounts with their current values;
  - whether anything has a limit on bytes. If nothing has, clients need not reserve room (quota_reservations.py);
- - whether anything has a limit at all. If nothing has, mounts may hold directories (directory_leases.py).
+ - whether anything has a limit at all, and whether a user or group has one. Leases depend on both (metaserver/lease/).
 """
 
 from __future__ import annotations
@@ -15,6 +15,7 @@ import structlog
 
 from metaserver.admin import quota_admin
 from metaserver.core import reads
+from metaserver.core.entry import QUOTA_DIRECTORY
 from metaserver.core.errors import CorruptState, FsError
 from metaserver.errors import AdminError
 
@@ -64,11 +65,12 @@ class LimitSurvey:
     async def _look_at(self, volume: Volume, found: dict[tuple[int, int, int], bytes]) -> None:
         """Survey one volume, and log the accounts that are newly above a soft limit."""
         changes = self._reservations.changes
-        limited = limits_bytes = False
+        limited = limits_bytes = limits_owners = False
         async for page in quota_admin.limited(self._txn, volume, everybody=True):
             limits = [one.held.limits for one in page if one.held.limits is not None]
             limited = limited or bool(limits)
             limits_bytes = limits_bytes or any(one.bytes or one.soft_bytes for one in limits)
+            limits_owners = limits_owners or any(one.held.limits is not None and one.kind != QUOTA_DIRECTORY for one in page)
             above = [one for one in page if one.held.since_ns]
             for told in await quota_admin.with_paths(self._txn, volume, above, self._clock_ns()):
                 key = (volume.id, told.kind, told.number)
@@ -87,6 +89,8 @@ class LimitSurvey:
             return
         if not limits_bytes:
             self._reservations.no_account_limits_bytes(volume.id)
+        if not limits_owners:
+            self._reservations.owners_unlimited.add(volume.id)
         if not limited:
             self._reservations.no_account_limits(volume.id)
 

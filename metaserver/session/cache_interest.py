@@ -38,7 +38,15 @@ if TYPE_CHECKING:
 class CacheInterest:
     """The table of watches. Sends the invalidations."""
 
-    def __init__(self, watches_max: int, acknowledgements: Acknowledgements) -> None:
+    def __init__(
+        self,
+        watches_max: int,
+        acknowledgements: Acknowledgements,
+        is_leased: Callable[[Item, Result], bool] = lambda item, result: False,
+    ) -> None:
+        """`is_leased`: whether a change was made under an exclusive lease, so that no other stream has the old state."""
+        self._is_leased = is_leased
+        self._evictions = 0
         self._watches_max = watches_max
         self._acknowledgements = acknowledgements
         self._notified: set[Stream] = set()  # because of the current operation
@@ -153,7 +161,7 @@ class CacheInterest:
             bit = author.bit
             self._shown(author, item.op, result)
         others = self._volumes.get(inode.volume, 0) & ~bit
-        if others:
+        if others and not self._is_leased(item, result):
             touch(self, others, item.op, result)
         if self._notified:
             if author is not None:
@@ -161,6 +169,23 @@ class CacheInterest:
             if not _changes_data(item.op):  # a writer holds its file until it is answered, and so might the other mount
                 self._acknowledgements.notified(item.session, item.seq, self._notified)
             self._notified.clear()
+
+    def evict(self, holder: Stream, directory: Inode, files: list[Inode], then: Callable[[], None]) -> None:
+        """Before `holder` gets an exclusive lease: have the other streams drop a directory, its names and the attributes of
+        these files. Calls `then` when they have. They keep the files' pages, which the next open checks."""
+        self.watch(holder, directory.ino)
+        others = self._volumes.get(directory.volume, 0) & ~holder.bit
+        if others:
+            for bit in _bits(others & (self._watches.get(directory.ino, 0) | self._everything.get(directory.volume, 0))):
+                self._streams[bit].notify_directory(directory.ino)
+            self.tell_inode(others, directory, data=True)
+            for file in files:
+                self.tell_inode(others, file, data=False)
+        self._evictions += 1
+        seq = -self._evictions  # no change has such a seq
+        self._acknowledgements.notified(holder.session, seq, self._notified)
+        self._notified.clear()
+        self._acknowledgements.answer(holder.session, seq, then)
 
     def _on_swept(self, _: Item, result: Result) -> None:
         """Send invalidations of what the trash and removed trees have lost."""

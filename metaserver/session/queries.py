@@ -30,9 +30,9 @@ if TYPE_CHECKING:
     from metaserver.leader.clones import Clones
     from metaserver.leader.orphans import Orphans
     from metaserver.leader.sweeper import Sweeper
+    from metaserver.lease.grants import Grants
     from metaserver.session.cache_interest import CacheInterest
     from metaserver.session.delete_leases import Deletes
-    from metaserver.session.directory_leases import DirectoryLeases
     from metaserver.session.open_files import OpenFiles
     from metaserver.session.quota_reservations import Reservations
     from metaserver.session.sessions import LiveSession
@@ -57,7 +57,7 @@ class Queries:
     sweeper: Sweeper
     reservations: Reservations
     clones: Clones
-    leases: DirectoryLeases
+    grants: Grants
     on_damage: Callable[[], None]
 
     def answer(self, session: LiveSession, stream: Stream, request: meta_pb2.Request, kind: str) -> None:
@@ -154,7 +154,7 @@ def _readdir(query: Queries, session: LiveSession, stream: Stream, r: meta_pb2.R
     interest.watch(stream, ino)
     response = stream.frame.responses.add(id=r.id, attr=wire.encode_attr(directory), eof=page.eof)
     add = response.entries.add
-    size, hidden = 0, query.leases.hidden
+    size, hidden = 0, query.grants.table.hidden
     for name, cookie, dentry, inode in page.entries:
         size += len(name) + 160
         if inode is None or hidden(session.id, dentry.ino):  # the client asks for the attributes if it needs them
@@ -286,6 +286,10 @@ def _confirm(query: Queries, session: LiveSession, stream: Stream, r: meta_pb2.R
     stream.frame.responses.add(id=r.id)
 
 
+def _acquire_lease(query: Queries, session: LiveSession, stream: Stream, r: meta_pb2.Request) -> None:
+    query.grants.acquire(stream, r)
+
+
 def _clone_progress(query: Queries, session: LiveSession, stream: Stream, r: meta_pb2.Request) -> None:
     done, total = query.clones.progress(session.id, r.clone_progress.seq)
     stream.frame.responses.add(id=r.id, count=done, first=total)
@@ -309,5 +313,6 @@ QUERIES: Final[dict[str, Callable[[Queries, LiveSession, Stream, meta_pb2.Reques
     "reserve_room": _reserve_room,
     "return_room": _return_room,
     "confirm": _confirm,
+    "acquire_lease": _acquire_lease,
     "clone_progress": _clone_progress,
 }

@@ -80,6 +80,7 @@ class Reservations:
         self._announce = announce
         self._limited: dict[int, bool] = {}  # volume -> whether it has limits; a volume that is missing here may have some
         self.unlimited: set[int] = set()  # volumes that certainly have no limits, neither on bytes nor on inodes
+        self.owners_unlimited: set[int] = set()  # volumes that certainly have no limits for users or groups
         self.changes = 0  # counts changes of limits
         self._pools: dict[int, Pool] = {}
         self._by_session: dict[int, dict[tuple[bytes, ...], Pool]] = {}
@@ -189,10 +190,13 @@ class Reservations:
         if isinstance(op, ops.CreateVolume):
             self._limited[result.first] = self._has_capacity(result.first)
             self.no_account_limits(result.first)
+            self.owners_unlimited.add(result.first)
             return
         if isinstance(op, ops.SetQuota) or "capacity_" in op.settings_json:
             self.unlimited.discard(op.volume)
         if isinstance(op, ops.SetQuota):
+            if op.kind != ops.QUOTA_DIRECTORY:
+                self.owners_unlimited.discard(op.volume)
             limits = op.limits is not None and bool(op.limits.bytes or op.limits.soft_bytes)
         else:
             limits = "capacity_bytes" in op.settings_json

@@ -16,6 +16,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import errno
+import os
 from functools import partial
 from typing import TYPE_CHECKING, Final
 
@@ -24,7 +25,7 @@ import structlog
 from metaserver import wire
 from metaserver.core import machine, reads
 from metaserver.core.cluster import mirror
-from metaserver.core.entry import Clone, CloseSession, CommitSlices, Item, Result, SetLock, SetVolume
+from metaserver.core.entry import Clone, CloseSession, CommitSlices, Item, MkDir, Result, SetLock, SetVolume
 from metaserver.core.errors import CorruptState, FsError
 from metaserver.core.lock.locks import F_UNLCK
 from metaserver.mirror.forwarded_session import SourceAway
@@ -34,7 +35,7 @@ from metaserver.session.queries import QUERIES
 from metaserver.session.read_barrier import NoQuorum
 from metaserver.session.renewals import Renewals
 from metaserver.session.sessions import AttachRefused
-from metaserver.session.streams import DETACHED, FAILED, GONE, MOVED, STOPPING, Ending, Stream, broken
+from metaserver.session.streams import DETACHED, FAILED, FENCED, GONE, MOVED, STOPPING, Ending, Stream, broken
 from metaserver.store.errors import StoreFull
 from protos import meta_pb2
 from protos.lease_times import CACHED_S, LEASE_S
@@ -51,7 +52,6 @@ if TYPE_CHECKING:
     from metaserver.mirror.forwarded_sessions import ForwardedSessions
     from metaserver.replica.observers import Handlers
     from metaserver.session.acknowledgements import Acknowledgements
-    from metaserver.session.directory_leases import DirectoryLeases
     from metaserver.session.lock_counts import LockCounts
     from metaserver.session.queries import Queries
     from metaserver.session.read_barrier import Barrier
@@ -84,7 +84,6 @@ class SessionStreams:
         sessions: Sessions,
         locks: LockCounts,
         acknowledgements: Acknowledgements,
-        leases: DirectoryLeases,
         barrier: Barrier | None,
         forwarded_sessions: ForwardedSessions | None,
     ) -> None:
@@ -103,7 +102,9 @@ class SessionStreams:
         self._sessions = sessions
         self._locks = locks
         self._acknowledgements = acknowledgements
-        self._leases = leases
+        self._grants = queries.grants
+        self._leases = queries.grants.table
+        self._admission = queries.grants.admission
         self._barrier = barrier
         self._forwarded_sessions = forwarded_sessions
         self._streams: set[Stream] = set()
@@ -317,8 +318,8 @@ class SessionStreams:
             session = self._sessions.resume(attach.session, attach.secret, volume.id)  # the session may have ended meanwhile
             self._open_files.replace(session.id, held)
         else:
-            if attach.subdir:  # it may lie in a directory that a mount holds
-                await self._leases.returned_by_all(volume.id)
+            if attach.subdir:
+                await self._admission.reach(volume, attach.subdir)
             root = self._root(volume, attach.subdir)
             session = await self._sessions.open(volume.id, root, attach.client, attach.new_secret)
             if self._forwarded_sessions is not None and attach.consistency != meta_pb2.LOCAL:
@@ -408,54 +409,56 @@ class SessionStreams:
             self._acknowledgements.heard(stream, frame.heard)
         if frame.released:
             self._open_files.release(session.id, frame.released)
+        if frame.opened and stream.leases:
+            self._note_open(stream, frame.opened)
         if frame.returned:
             self._leases.returned(session.id, frame.returned)
         forwarded = stream.forwarded
         if forwarded is not None:
             requests = forwarded.pass_on(frame, requests)
-        if not requests:
-            return
-        if self._leases.concern(session.id):
-            requests = self._without_recalls(session, stream, requests)
-        self._carry_out(session, stream, requests)
+        if requests:
+            self._carry_out(session, stream, requests)
 
-    def _without_recalls(self, session: LiveSession, stream: Stream, requests: list[wire.Received]) -> list[wire.Received]:
-        """Put off the requests that reach a directory which another mount holds, until it is returned. Returns the others."""
-        leases, free = self._leases, []
-        for request, raw in requests:
-            kind = request.WhichOneof("op") or ""
-            again = partial(self._resume, session, stream, (request, raw))
-            if leases.in_grace(session.id, session.volume, request, kind, again):
-                stream.in_flight += 1
-                continue
-            held = leases.in_the_way(session.id, session.volume, request, kind) if kind else []
-            if held:
-                stream.in_flight += 1
-                leases.wait(held, again)
-            else:
-                free.append((request, raw))
-        return free
+    def _note_open(self, stream: Stream, inodes: Sequence[int]) -> None:
+        """Record files that a mount has opened under a lease."""
+        for ino in inodes:
+            if not self._open_files.is_full(stream.session) and self._admission.may_be_open(stream, ino):
+                self._open_files.add(stream.session, ino)
 
-    def _resume(self, session: LiveSession, stream: Stream, received: wire.Received) -> None:
-        """A directory in a request's way was returned. Another one may be, by now."""
+    def _defers(self, session: LiveSession, stream: Stream, received: wire.Received, kind: str, reported: bool) -> bool:
+        """Put off a request if a lease is in its way. `reported`: see Admission.defers."""
+        again = partial(self._resume, session, stream, received)
+        deferred = self._admission.defers(stream, received[0], kind, again, reported=reported)
+        stream.in_flight += deferred
+        return deferred
+
+    def _resume(self, session: LiveSession, stream: Stream, received: wire.Received, reported: bool) -> None:
+        """The leases in a request's way were returned. Others may be in its way by now."""
         stream.in_flight -= 1
-        if stream.ending is not None:
-            return  # the client asks again on another stream
         try:
-            self._carry_out(session, stream, self._without_recalls(session, stream, [received]))
+            self._carry_out(session, stream, [received], reported=reported)
         except CorruptState as damage:
             stream.end(_damaged(damage))
         except Exception as error:
             self._on_fatal(error)
             stream.end(FAILED)
 
-    def _carry_out(self, session: LiveSession, stream: Stream, requests: list[wire.Received]) -> None:
+    def _carry_out(
+        self, session: LiveSession, stream: Stream, requests: list[wire.Received], *, reported: bool = False
+    ) -> None:
         changes, queries, forwarded = wire.CHANGES, self._queries, stream.forwarded
         barrier = forwarded if forwarded is not None and forwarded.strong else self._barrier
         waiting: Reads = []
+        may_wait = self._admission.concerns(stream)
         for request, raw in requests:
+            if stream.ending is not None:
+                return  # the client asks again on another stream
             kind = request.WhichOneof("op")
-            if kind in changes:
+            if kind in changes and request.at_ns:
+                self._journaled(session, stream, request, kind, raw)
+            elif kind and may_wait and self._defers(session, stream, (request, raw), kind, reported):
+                continue
+            elif kind in changes:
                 self._change(session, stream, request, kind, raw)
             elif kind not in QUERIES:
                 wire.encode_error(stream.frame, request.id, FsError(errno.ENOSYS, "this server knows no such operation"))
@@ -469,6 +472,29 @@ class SessionStreams:
             stream.in_flight += len(waiting)
             barrier.wait(partial(self._answer_reads, session, stream, waiting))
 
+    def _journaled(self, session: LiveSession, stream: Stream, request: meta_pb2.Request, kind: str, raw: bytes) -> None:
+        """Take a change that the mount has made under a lease."""
+        conflict = self._admission.conflict(session.id, request, kind)
+        if conflict and machine.find_result(self._txn, session.id, request.seq) is None:
+            self._fence(session.id, conflict)
+        else:
+            self._change(session, stream, request, kind, raw)
+
+    def _fence(self, number: int, why: str) -> None:
+        """End a session because a change of its journal cannot be applied. The changes after it must not be applied either."""
+        session = self._sessions.get(number)
+        if session is None or session.fenced:
+            return
+        _log.error("closing a session, whose unsynced changes are lost", session=number, client=session.client, why=why)
+        session.fenced = True
+        if session.stream is not None:
+            session.stream.end(FENCED._replace(detail=f"{FENCED.detail}: {wire.printable(why)}"))
+        self._start(self._close_fenced(session))
+
+    async def _close_fenced(self, session: LiveSession) -> None:
+        with contextlib.suppress(ReplicationError):  # then it expires
+            await self._sessions.close(session, expired=True)
+
     def _change(self, session: LiveSession, stream: Stream, request: meta_pb2.Request, kind: str, raw: bytes) -> None:
         try:
             if not request.seq:
@@ -478,7 +504,11 @@ class SessionStreams:
             self._require_room(item)
         except FsError as error:
             wire.encode_error(stream.frame, request.id, error)
+            if request.at_ns:
+                self._fence(session.id, str(error))
             return
+        if not item.at_ns:
+            self._admission.begin(stream, request, kind)
         done = partial(self._answer_change, stream, request.id, item)
         if type(op) is CommitSlices and (room := request.commit_slices.room):
             self._reservations.leaves_with(session.id, request.seq, request.commit_slices.pool, room)
@@ -508,7 +538,10 @@ class SessionStreams:
         if error is not None and not isinstance(error, SourceAway):
             stream.end(self.ending_of(error))
             return
+        may_wait = self._leases.others_hold(session.id)  # a lease may have begun while the reads waited
         for request, kind in waiting:
+            if error is None and may_wait and self._defers(session, stream, (request, b""), kind, True):
+                continue
             if error is None:
                 self._queries.answer(session, stream, request, kind)
             else:
@@ -523,14 +556,20 @@ class SessionStreams:
     def _answer_change(self, stream: Stream, request_id: int, item: Item, outcome: Result | ReplicationError) -> None:
         """Queue the result of a change for the next frame, as soon as no other mount shows the old state."""
         if isinstance(outcome, Result):
-            self._acknowledgements.answer(item.session, item.seq, partial(self._return_result, stream, request_id, outcome))
+            if not item.at_ns:
+                self._admission.end(item.session, item.seq)
+            elif outcome.errno:
+                self._fence(item.session, outcome.detail or os.strerror(outcome.errno))
+            self._acknowledgements.answer(
+                item.session, item.seq, partial(self._return_result, stream, request_id, item, outcome)
+            )
         else:
             stream.in_flight -= 1
             stream.end(self.ending_of(outcome))
 
-    def _return_result(self, stream: Stream, request_id: int, result: Result) -> None:
+    def _return_result(self, stream: Stream, request_id: int, item: Item, result: Result) -> None:
         stream.in_flight -= 1
         wire.encode_result(stream.frame, request_id, result)
-        if self._leases.grants(stream.session, result):
-            stream.frame.responses[-1].leased = True
+        if type(item.op) is MkDir and result.inode is not None and not result.again:
+            self._grants.add_to_answer(stream, result.inode)
         stream.wake()

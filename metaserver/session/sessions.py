@@ -54,7 +54,20 @@ class AttachRefused(MetaserverError):
 class LiveSession:
     """One open session."""
 
-    __slots__ = ("acked_seq", "awaited", "client", "closing", "heard_s", "id", "root", "secret", "stream", "used", "volume")
+    __slots__ = (
+        "acked_seq",
+        "awaited",
+        "client",
+        "closing",
+        "fenced",
+        "heard_s",
+        "id",
+        "root",
+        "secret",
+        "stream",
+        "used",
+        "volume",
+    )
 
     def __init__(self, record: Session, heard_s: float, *, awaited: bool) -> None:
         self.id = record.session
@@ -67,6 +80,7 @@ class LiveSession:
         self.awaited = awaited  # opened before this leadership, and not reconnected yet
         self.used = awaited  # its client has sent, or may have sent, a frame after attaching
         self.closing = False
+        self.fenced = False  # a change of its journal is lost, so it cannot be resumed, even if closing it fails
         self.stream: Stream | None = None
 
 
@@ -197,7 +211,7 @@ class Sessions:
     def resume(self, number: int, secret: bytes, volume: int) -> LiveSession:
         """Resume a session. Raises AttachRefused."""
         live = self._live.get(number)
-        if live is None or live.closing or live.volume != volume:
+        if live is None or live.closing or live.fenced or live.volume != volume:
             detail = f"session {number} is not open on this volume: it has expired, was closed, or never was"
             raise AttachRefused(Ending(End.NOT_FOUND, "no-session", detail))
         if not hmac.compare_digest(live.secret, secret):

@@ -41,6 +41,7 @@ class Ending(NamedTuple):
 DETACHED: Final = Ending(End.OK, "", "")
 REPLACED: Final = Ending(End.ABORTED, "replaced", "the session has a newer stream")
 EXPIRED: Final = Ending(End.ABORTED, "session-expired", "the session was silent for too long and has expired")
+FENCED: Final = Ending(End.ABORTED, "session-expired", "a change that the mount had made under a lease cannot be applied")
 STARTING: Final = Ending(End.UNAVAILABLE, "starting", "the server is still reading its log; try again")
 STOPPING: Final = Ending(End.UNAVAILABLE, "stopping", "the server is stopping; resume the session")
 FAILED: Final = Ending(End.UNAVAILABLE, "failed", "the server failed and stops")
@@ -118,6 +119,11 @@ class Stream:
         note = self.frame.notifications.add().inval_entry
         note.parent = parent
         note.name = name
+        self._notified()
+
+    def notify_directory(self, ino: int) -> None:
+        """Queue InvalDirectory."""
+        self.frame.notifications.add().inval_directory.ino = ino
         self._notified()
 
     def notify(self, notification: meta_pb2.Notification) -> None:

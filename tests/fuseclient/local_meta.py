@@ -16,8 +16,7 @@ from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any, TypeVar
 
 from fuseclient.errors import FsError
-from fuseclient.lease.held_directories import HeldDirectories
-from fuseclient.lease.local_tree import LocalTree
+from fuseclient.lease.router import Router
 from fuseclient.session.id_ranges import INODES, SLICES, IdRanges
 from fuseclient.session.meta_api import EXPIRED
 from fuseclient.session.session import Limits, Session
@@ -33,9 +32,8 @@ from metaserver.store.memory_store import MemoryStore
 from protos import meta_pb2 as pb
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Coroutine, Iterable
+    from collections.abc import Callable, Coroutine
 
-    from fuseclient.cache.attr import Attr
     from metaserver.core.model import Inode
 
 T = TypeVar("T")
@@ -100,8 +98,8 @@ class LocalMeta:
         self.inode_ids = IdRanges(self, INODES)
         self._session = Session(Limits())
         self._leases = leases
-        self._inline_bytes = json.loads(settings_json).get("inline_bytes", 4096)
-        self.directories = HeldDirectories(self, time.time_ns)
+        self.settings = SimpleNamespace(inline_bytes=json.loads(settings_json).get("inline_bytes", 4096), acl=True)
+        self.router = Router(self, time.time_ns)
         self._attach()
         self.other = self.apply(ops.OpenSession(self.volume, ROOT, b"other", "another mount")).first
 
@@ -117,13 +115,19 @@ class LocalMeta:
     # MetaApi
 
     def read(self, request: pb.Request) -> asyncio.Future[pb.Response]:
-        return self.directories.read(request)
+        return self.router.read(request) if self._leases else self.send(request, change=False)
 
     def change(self, request: pb.Request) -> asyncio.Future[pb.Response]:
-        return self.directories.change(request)
+        return self.router.change(request) if self._leases else self.send(request, change=True)
 
     def settled(self) -> asyncio.Future[None] | None:
-        return self.directories.journal.settled()
+        return self.router.journal.settled()
+
+    def drained(self) -> asyncio.Future[None] | None:
+        return self.router.journal.reached(self.router.journal.last)
+
+    def behind_bytes(self, ino: int) -> int:
+        return self.router.behind_bytes(ino)
 
     def check_lease(self) -> None:
         pass
@@ -136,23 +140,21 @@ class LocalMeta:
 
     # held_directories.Link
 
-    def tree(self, made: Attr) -> LocalTree:
-        return LocalTree(made, self._session.id, self.volume, self._inline_bytes, acl=True)
-
     def change_behind(self, request: pb.Request) -> asyncio.Future[pb.Response]:
         return self.send(request, change=True)
 
     def push(self) -> None:
         """Nothing waits."""
 
-    def open_inodes(self) -> dict[int, int]:
-        return self._session.held()
+    def is_open(self, ino: int) -> bool:
+        return self._session.is_open(ino)
 
-    def give_back(self, directories: Iterable[int]) -> None:
-        self.leader.leases.returned(self._session.id, directories)
+    def tell(self, frame: pb.ClientFrame) -> None:
+        self.leader.streams.take(self._live, self._stream, frame.SerializeToString())
+        asyncio.get_running_loop().call_soon(lambda: self._session.take(self.hear()))
 
-    def send(self, request: pb.Request, *, change: bool) -> asyncio.Future[pb.Response]:
-        future = self._session.submit(request, change=change)
+    def send(self, request: pb.Request, *, change: bool, answer: Any = None) -> asyncio.Future[pb.Response]:
+        future = self._session.submit(request, change=change, answer=answer)
         frame = self._session.next_frame()
         op = request.WhichOneof("op")
         if op in self.failures:
@@ -177,6 +179,8 @@ class LocalMeta:
         for notification in [one for frame in frames for one in frame.notifications if told]:
             if self.on_notification is not None:
                 self.on_notification(notification)
+            if notification.HasField("recall"):
+                self.router.held.notified(notification)
         return [one for frame in frames for one in frame.responses]
 
     def _reap(self) -> None:
@@ -219,7 +223,7 @@ class LocalMeta:
 
     def reset(self, reason: str) -> None:
         """The stream is lost and replaced; EXPIRED: the session as well."""
-        self.directories.drop_all()
+        self.router.held.reset(connected=True)
         self._stream.end(DETACHED)  # otherwise the next session's changes would wait for this one's kernel
         self._stream.lease_ends_s = 0  # this client notices the end at once
         self.leader.streams.leave(self._live, self._stream)
@@ -227,14 +231,16 @@ class LocalMeta:
             self.apply(ops.CloseSession(self._session.id, True))
             self._session.end(FsError(errno.EIO, "the session is over"))
             self.slice_ids.clear()
+            self.inode_ids.clear()
+            self.router.journal.abandon(FsError(errno.EIO, "the session is over"))
         self._attach()
         self.on_reset(reason)
 
     def apply(self, op: ops.Op, session: int = 0, *, told: bool = True) -> ops.Result:
         """An operation of the service itself, or of another session. Before that, this one returns its leases."""
-        self.directories.drop_all()
+        self.router.held.return_all()
         for response in self.held:
-            response.leased = False  # it would have been returned before
+            response.lease.format = 0  # the mount returns such a lease at once
         (result,) = self.writes.apply(ops.Item(session, 0, 0, op))
         if result.errno:
             raise FsError(result.errno, result.detail)

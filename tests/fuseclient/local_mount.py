@@ -61,8 +61,9 @@ class Kernel:
     def invalidate_entry(self, parent: int, name: bytes) -> None:
         self.entries.append((parent, name))
 
-    def look_up_again(self) -> None:
+    def look_up_again(self) -> bool:
         self.epochs += 1
+        return True
 
     def settled(self) -> None:
         return None

@@ -274,7 +274,7 @@ async def test_o_sync_waits_for_the_servers_in_a_leased_directory() -> None:
     meta.leader.reservations.unlimited.add(meta.volume)
     fs = mount(meta)
     leased = (await fs.mkdir(ROOT, b"d", 0o755, 0, USER)).ino
-    assert meta.directories.held == 1
+    assert len(meta.router.state.directories) == 1
     attr, opened = await fs.create(leased, b"f", 0o644, 0, os.O_WRONLY | os.O_CREAT | os.O_SYNC, USER)
     meta.holding = True
     writing = asyncio.ensure_future(write(fs, attr.ino, opened.fh, 0, b"hello"))

@@ -52,7 +52,7 @@ class Run:
             made = await self.fs.mkdir(ROOT, b"dir%d" % number, 0o755, 0, USER)
             assert made.ino == ROOT + number
         self.meta.populate(ROOT, NAMES[:4])
-        if self.meta.directories.held:
+        if len(self.meta.router.state.directories):
             for one in NAMES[1:5]:
                 await self.create(ROOT + 1, one)
         else:

@@ -15,7 +15,7 @@ from test_filesystem_names import answer, make
 
 from fuseclient.cache.attr import Attr, times_of
 from fuseclient.errors import FsError
-from fuseclient.lease import held_directories
+from fuseclient.lease import journal
 from fuseclient.operations import Changes
 from protos import meta_pb2 as pb
 from tests import acl_text
@@ -54,7 +54,7 @@ async def held() -> Held:
     made.top = (await made.fs.mkdir(ROOT, b"top", 0o755, 0, USER)).ino
     made.file = await make(made.fs, made.top, b"file")
     await made.written()
-    assert meta.directories.held == 1
+    assert len(meta.router.state.directories) == 1
     return made
 
 
@@ -67,7 +67,7 @@ async def test_access_control_lists_work_under_a_lease(held: Held) -> None:
         await held.read(getxattr=pb.GetXattr(ino=held.file, name=ACL))
     await held.change(setxattr=pb.SetXattr(ino=held.file, name=ACL, value=value))
     assert (await held.read(getxattr=pb.GetXattr(ino=held.file, name=ACL))).data == value
-    assert held.meta.directories.held
+    assert len(held.meta.router.state.directories)
 
 
 async def test_reads_move_the_access_time_under_a_lease(held: Held) -> None:
@@ -90,7 +90,7 @@ async def test_a_removed_file_that_is_open_can_be_used_under_a_lease(held: Held)
     assert Attr((await asking).attr).fields.nlink == 0
     await held.change(setattr=pb.SetAttr(ino=attr.ino, valid=8, size=10))
     held.fs.release(attr.ino, opened.fh)
-    assert held.meta.directories.held
+    assert len(held.meta.router.state.directories)
 
 
 async def test_a_file_without_a_name_gets_one_under_a_lease(held: Held) -> None:
@@ -119,13 +119,13 @@ async def test_a_request_that_reaches_out_of_the_directory_returns_it(held: Held
     asking = asyncio.ensure_future(held.change(**operation))
     await asyncio.wait([asking], timeout=0.1)  # a clone is made by tasks that this service does not run
     asking.cancel()
-    assert held.meta.directories.held == len(held.meta.leader.leases) == 0
+    assert len(held.meta.router.state.directories) == len(held.meta.leader.leases) == 0
 
 
 async def test_what_is_made_after_a_return_is_seen_by_the_service_first(held: Held) -> None:
     held.meta.holding = True
     await held.change(create=pb.Create(parent=held.top, name=b"late", mode=0o644))
-    held.meta.directories.recall(held.top)
+    held.meta.router.held.recall(held.top)
     assert len(held.meta.leader.leases) == 1  # something is not answered yet
     looking = asyncio.ensure_future(held.read(lookup=pb.Lookup(parent=held.top, name=b"late")))
     await asyncio.sleep(0)
@@ -137,8 +137,8 @@ async def test_what_is_made_after_a_return_is_seen_by_the_service_first(held: He
 
 
 async def test_a_report_keeps_the_directory(held: Held) -> None:
-    held.meta.directories.recall(0)
-    assert held.meta.directories.held == 1
+    held.meta.router.held.recall(0)
+    assert len(held.meta.router.state.directories) == 1
 
 
 # --- what waits -------------------------------------------------------------------------------------------------------------
@@ -151,9 +151,9 @@ async def test_a_refusal_by_the_service_is_logged_and_reported_once_by_fsync(hel
         with pytest.raises(FsError, match="EIO"):
             await held.written()
         await held.written()
-    assert not held.meta.directories.has(held.top)
-    assert [(one["log_level"], one["change"]) for one in logs] == [("error", "mkdir")]
-    assert held.meta.directories.journal.refused == 1
+    assert held.top not in held.meta.router.state.inodes
+    assert [(one["log_level"], one["changes"]) for one in logs] == [("error", 1)]
+    assert held.meta.router.journal.lost == 1
 
 
 async def is_answered(call: Any) -> bool:
@@ -163,26 +163,12 @@ async def is_answered(call: Any) -> bool:
 
 
 async def test_callers_wait_when_too_much_is_not_answered(held: Held, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(held_directories, "BEHIND_MAX", 4)
+    monkeypatch.setattr(journal, "CHANGES_MAX", 4)
     held.meta.holding = True
     makes = [held.change(create=pb.Create(parent=held.top, name=b"%d" % n, mode=0o644)) for n in range(4)]
     assert [await is_answered(one) for one in makes] == [True, True, True, False]
     held.meta.deliver()
     assert await is_answered(held.change(create=pb.Create(parent=held.top, name=b"x", mode=0o644)))
-
-
-async def test_callers_wait_when_the_service_is_silent(held: Held, monkeypatch: pytest.MonkeyPatch) -> None:
-    held.meta.holding = True
-    await held.change(create=pb.Create(parent=held.top, name=b"a", mode=0o644))
-    monkeypatch.setattr(held_directories, "SILENCE_NS", -1)
-    making = asyncio.ensure_future(held.change(create=pb.Create(parent=held.top, name=b"b", mode=0o644)))
-    assert not await is_answered(asyncio.shield(making))
-    assert len(held.meta.entries(held.top)) == 2  # it was not even sent
-    held.meta.holding = False
-    monkeypatch.setattr(held_directories, "SILENCE_NS", 10**10)
-    held.meta.deliver()
-    await making
-    assert len(held.meta.entries(held.top)) == 3
 
 
 @pytest.mark.parametrize("call", ["fsync", "fsyncdir", "close"])
@@ -224,7 +210,7 @@ async def test_a_change_of_contents_is_read_at_once_through_an_open_file(held: H
     else:
         await fs.fallocate(attr.ino, opened.fh, 0, 9, 0x10 if what == "zero" else 3, caller)
     assert await read(fs, attr.ino, opened.fh) == (b"new bytes" if what == "copy" else bytes(9))
-    assert held.meta.directories.held
+    assert len(held.meta.router.state.directories)
 
 
 async def test_a_lock_does_not_bring_back_older_attributes(held: Held) -> None:

@@ -192,11 +192,10 @@ def _copy_range(side: Side, s: Step) -> pb.CopyRange:
 
 
 def _compact(side: Side, s: Step) -> pb.CompactChunk:
-    """What the service knows is what a reader would see in the tree: both sides have the same extents."""
+    """Both sides have the same extents."""
     number = side.meta.slice_ids.take()
-    tree = side.meta.directories._trees.get(side.ino(s.one))
     try:
-        extents = reads.read_slices(side.meta.store if tree is None else tree.store, side.ino(s.one), 0, 1).chunks.get(0, [])
+        extents = reads.read_slices(side.meta.store, side.ino(s.one), 0, 1).chunks.get(0, [])
     except FsError:
         extents = []
     row = extents[:2]
@@ -254,7 +253,7 @@ class Beside:
             await side.meta.inode_ids.next()
         await self.do(Step("mkdir", 0, 0, b"a", b"a", 0))
         await self.do(Step("create", 0, 0, b"a", b"a", 0))
-        assert self.leasing.meta.directories.held
+        assert len(self.leasing.meta.router.state.directories)
 
     async def do(self, step: Step) -> None:
         self.clock.ns += 1000
@@ -269,7 +268,7 @@ class Beside:
         build = (CHANGES if change else READS)[step.kind]
         leasing, plain = [await side.ask(pb.Request(**{step.kind: build(side, step)}), change=change) for side in self.sides]
         assert leasing == plain, f"{step}: with leases {leasing}, without {plain}"
-        assert not self.leasing.meta.directories.journal.refused, step
+        assert not self.leasing.meta.router.journal.lost, step
         if step.kind in OPENING and not isinstance(plain, int):
             self.open.append(plain[0][0].ino)
 
@@ -293,12 +292,12 @@ class Beside:
 
     async def compare(self) -> None:
         meta = self.leasing.meta
-        meta.directories.drop_all()
+        meta.router.held.return_all()
         meta.holding = False
         meta.deliver()
         for _ in range(10):
             await asyncio.sleep(0)
-        assert not meta.directories.journal
+        assert not meta.router.journal
         for side in self.sides:
             side.meta.hear(told=False)
         assert self.leasing.state() == self.plain.state()

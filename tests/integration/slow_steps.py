@@ -12,6 +12,7 @@ import time
 from typing import TYPE_CHECKING, Any, Final
 
 from fuseclient.kernel import notify
+from fuseclient.lease.held_directories import HeldDirectories
 from fuseclient.lease.leasing_client import LeasingClient
 from fuseclient.session import acknowledger
 from keelfs.main import main
@@ -46,7 +47,7 @@ if __name__ == "__main__":
     delay_thread(notify.PageDrops)
     delay_thread(notify.Names)
     delay(acknowledger.Acknowledger, "_report")
-    delay(LeasingClient, "give_back")
+    delay(HeldDirectories, "recall")
     delay(LeasingClient, "push")
     words = sys.argv[1:]
     sys.argv = ["keelfs", *words[words.index("keelfs") + 1 :]]

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any
 import pytest
 from stream_peer import Harness, Peer, ino_of, serving
 
-from metaserver.session.directory_leases import DirectoryLeases
+from metaserver.lease.table import Lease, LeaseTable
 from protos import admin_pb2, meta_pb2
 
 if TYPE_CHECKING:
@@ -87,8 +87,9 @@ class Session:
 async def test_the_slowest_recall_is_kept() -> None:
     now_s = 0.0
     sessions: Any = {1: Session("fast"), 2: Session("slow")}
-    leases = DirectoryLeases(None, sessions, lambda: now_s, lambda volume: True)  # type: ignore[arg-type]
+    leases = LeaseTable(None, sessions, lambda: now_s)  # type: ignore[arg-type]
     for session, took_s in ((1, 0.1), (2, 3.0), (1, 0.2)):
+        leases.add(7, Lease(session, 1, (), known=True))
         leases.wait([(session, 7)], lambda: None)
         now_s += took_s
         leases.returned(session, [7])

@@ -1,4 +1,4 @@
-"""directory_leases.py behind real streams: who gets a lease, which requests of others recall it, and how it ends."""
+"""metaserver/lease behind real streams: who gets a lease, which requests of others recall it, and how it ends."""
 
 from __future__ import annotations
 
@@ -13,7 +13,8 @@ from stream_peer import Harness, Peer, ino_of, serving
 
 from metaserver.core import entry as ops
 from metaserver.leader import leader_state as leader_module
-from metaserver.session import directory_leases
+from metaserver.lease import table as lease_table
+from metaserver.lease.table import EVERYTHING, REPORT
 from protos import admin_pb2
 from protos import meta_pb2 as pb
 from tests import acl_text
@@ -46,7 +47,7 @@ class Mount(Peer):
     async def mkdir(self, name: bytes, parent: int = 0, **request: Any) -> tuple[int, bool]:
         """The new directory, and whether it is leased."""
         made = await self.change(mkdir=pb.MkDir(parent=parent or self.root, name=name, mode=0o755), **request)
-        return ino_of(made), made.leased
+        return ino_of(made), made.HasField("lease")
 
 
 class Scene:
@@ -61,7 +62,7 @@ class Scene:
         self.other = 0
 
     @property
-    def table(self) -> directory_leases.DirectoryLeases:
+    def table(self) -> lease_table.LeaseTable:
         return self.harness.server.leader_state.leases
 
 
@@ -92,28 +93,29 @@ async def test_only_a_client_that_asks_for_leases_gets_one(tmp_path: Path) -> No
             assert leased == expected, attach
 
 
-async def test_what_a_mount_made_under_a_lease_gets_no_lease_of_its_own(tmp_path: Path) -> None:
+async def test_what_a_mount_made_under_a_lease_is_leased_without_a_message(tmp_path: Path) -> None:
     async with scene(tmp_path) as one:
         request = pb.Request(seq=50, at_ns=1, mkdir=pb.MkDir(parent=one.leased, name=b"below", mode=0o755))
         (made,) = await one.mine.ask([request])
         assert not made.errno
-        assert not made.leased
+        assert not made.HasField("lease")
+        assert one.table.holds(one.mine.attached.session, ino_of(made))
 
 
-async def test_a_directory_with_an_inherited_acl_is_not_leased(tmp_path: Path) -> None:
+async def test_a_directory_with_an_inherited_acl_is_leased(tmp_path: Path) -> None:
     async with scene(tmp_path) as one:
         value = acl_text.to_bytes("u::rwx,u:1001:rwx,g::r-x,m::rwx,o::---")
         wanted = pb.SetXattr(ino=one.other, name=acl_text.DEFAULT.encode(), value=value)
         assert not (await one.theirs.change(setxattr=wanted)).errno
-        assert (await one.mine.mkdir(b"heir", one.other))[1] is False
+        assert (await one.mine.mkdir(b"heir", one.other))[1] is True
 
 
-async def test_a_volume_with_limits_has_no_leases_and_a_new_limit_recalls_them(tmp_path: Path) -> None:
+async def test_a_limit_for_a_user_or_a_tight_limit_allows_no_leases(tmp_path: Path) -> None:
     async with scene(tmp_path) as one:
         async with one.harness.admin_stub() as stub:
             whose = admin_pb2.QuotaRequest(volume="vol", kind=ops.QUOTA_USER, number=1000)
             await stub.SetQuota(admin_pb2.SetQuotaRequest(whose=whose, inodes=100))
-        assert one.leased in one.mine.recalled
+        assert EVERYTHING in one.mine.recalled
         assert (await one.mine.mkdir(b"later"))[1] is False
         await one.harness.make_volume("small", capacity_inodes=1000)
         limited = await mount(one.harness, volume="small")
@@ -135,7 +137,7 @@ async def test_a_nearly_full_disk_recalls_leases_and_accepts_what_a_mount_has_an
         leader_state = one.harness.server.leader_state
         one.mine.frozen = True
         leader_state.space_short("a test says so")
-        await one.mine.until(lambda: one.mine.recalled == [one.leased])
+        await one.mine.until(lambda: one.mine.recalled == [EVERYTHING])
         late = pb.Create(parent=one.leased, name=b"late", mode=0o644)
         assert not (await one.mine.change(create=late, at_ns=1)).errno
         assert (await one.mine.create(b"new", one.leased)).errno == errno.ENOSPC
@@ -165,8 +167,7 @@ async def test_a_mkdir_that_is_sent_again_does_not_lease_what_others_have_seen(t
         assert not len(one.table)
 
 
-async def test_a_lease_that_is_recalled_before_the_mkdir_is_answered_is_not_granted(tmp_path: Path) -> None:
-    """The holder returns what it does not have yet. The answer must not give it to the holder after that."""
+async def test_a_directory_that_another_mount_uses_before_the_mkdir_is_answered_is_not_leased(tmp_path: Path) -> None:
     async with scene(tmp_path) as one:
         one.theirs.frozen = True  # has the root in its cache, so the answer waits for it
         await one.theirs.read(readdir=pb.ReadDir(ino=one.theirs.root, attrs=True))
@@ -174,13 +175,10 @@ async def test_a_lease_that_is_recalled_before_the_mkdir_is_answered_is_not_gran
         one.mine.frozen = True
         making = asyncio.create_task(one.mine.mkdir(b"new"))
         await until(lambda: len(one.table) == 2)
-        looking = asyncio.create_task(third.lookup(b"new"))
-        await one.mine.until(lambda: one.mine.recalled)
+        found = await third.lookup(b"new")
         await one.theirs.send(pb.ClientFrame(heard=1000))
-        ino, leased = await making
-        assert not leased
-        await one.mine.send(pb.ClientFrame(returned=[ino]))
-        assert ino_of(await looking) == ino
+        assert await making == (ino_of(found), False)
+        assert not one.mine.recalled
 
 
 # --- recalling --------------------------------------------------------------------------------------------------------------
@@ -208,9 +206,9 @@ MUST_RECALL: dict[str, Callable[[Scene], dict[str, Any]]] = {
     "rename into it": lambda s: {"rename": pb.Rename(parent=s.theirs.root, name=b"other", parent2=s.leased, name2=b"x")},
     "setattr": lambda s: {"setattr": pb.SetAttr(ino=s.leased, valid=1, mode=0o700)},
     "setxattr": lambda s: {"setxattr": pb.SetXattr(ino=s.leased, name=b"user.x", value=b"x")},
+    "repack": lambda s: {"repack": pb.Repack(inodes=[s.other, s.below], chunks=[0, 0])},
     "set_flags": lambda s: {"set_flags": pb.SetFlags(ino=s.leased, flags=0x40)},
     "clone": lambda s: {"clone": pb.Clone(ino=s.leased, parent=s.theirs.root, name=b"copy", cred=USER)},
-    "clone of another": lambda s: {"clone": pb.Clone(ino=s.other, parent=s.theirs.root, name=b"copy", cred=USER)},
 }
 MUST_NOT: dict[str, Callable[[Scene], dict[str, Any]]] = {
     "getattr of the parent": lambda s: {"getattr": pb.GetAttr(ino=s.theirs.root)},
@@ -275,7 +273,7 @@ async def test_the_holder_itself_recalls_nothing(held: Scene) -> None:
 @pytest.fixture
 def short_lease(monkeypatch: pytest.MonkeyPatch) -> None:
     """A fifth of a second, and not five."""
-    monkeypatch.setattr(directory_leases, "LEASE_S", 0.2)
+    monkeypatch.setattr(lease_table, "LEASE_S", 0.2)
     monkeypatch.setattr(leader_module, "LEASE_S", 0.2)
 
 
@@ -296,18 +294,18 @@ async def test_each_report_is_waited_for(held: Scene) -> None:
     """The first answer may lack what was changed before the second question."""
     held.mine.frozen = True
     first, second = [asyncio.create_task(held.table.reported()) for _ in range(2)]
-    await held.mine.until(lambda: held.mine.recalled == [0, 0])
-    await held.mine.send(pb.ClientFrame(returned=[0]))
-    await held.theirs.lookup(b"other")
-    assert not first.done()
+    await held.mine.until(lambda: held.mine.recalled == [REPORT])
+    await held.mine.send(pb.ClientFrame(returned=[REPORT]))
+    await first
+    await held.mine.until(lambda: held.mine.recalled == [REPORT, REPORT])
     assert not second.done()
-    await held.mine.send(pb.ClientFrame(returned=[0]))
-    await asyncio.gather(first, second)
+    await held.mine.send(pb.ClientFrame(returned=[REPORT]))
+    await second
 
 
 async def test_nobody_waits_for_leases_when_the_leadership_ends(held: Scene) -> None:
     held.mine.frozen = True
-    waiting = asyncio.create_task(held.table.returned_by_all(held.mine.attached.volume_id))
+    waiting = asyncio.create_task(held.table.answered(held.table.everything(held.mine.attached.volume_id)))
     await held.mine.until(lambda: held.mine.recalled)
     held.table.end()
     await waiting
@@ -332,8 +330,7 @@ async def test_the_leases_of_a_session_end_with_it(held: Scene) -> None:
     assert not len(held.table)
 
 
-async def test_a_new_leader_waits_for_the_reports_of_the_others(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(directory_leases, "GRACE_S", 4.0)
+async def test_a_new_leader_waits_for_the_reports_of_the_others(tmp_path: Path) -> None:
     async with scene(tmp_path) as one:
         mine, theirs = one.mine.attached, one.theirs.attached
     async with serving(tmp_path, volume=False) as harness:
@@ -342,11 +339,32 @@ async def test_a_new_leader_waits_for_the_reports_of_the_others(tmp_path: Path, 
         holder = harness.stranger(Mount)
         holder.frozen = True
         await holder.attach(session=mine.session, secret=mine.secret, leases=True, acknowledges=True)
-        await holder.until(lambda: 0 in holder.recalled)
+        await holder.until(lambda: EVERYTHING in holder.recalled)
         assert not (await holder.create(b"late", one.leased)).errno
         assert not answer.done()
-        await holder.send(pb.ClientFrame(returned=[0]))
+        await holder.send(pb.ClientFrame(returned=[EVERYTHING]))
         assert ino_of(await answer) == one.leased
+
+
+async def test_mounts_that_report_to_a_new_leader_do_not_wait_for_each_other(tmp_path: Path) -> None:
+    """Each reports when its journal is applied. So journals must not wait for the grace period."""
+    async with scene(tmp_path) as one:
+        mine = one.mine.attached
+    async with serving(tmp_path, volume=False) as harness:
+        holder = await mount(harness, session=mine.session, secret=mine.secret)
+        late = pb.Create(parent=one.leased, name=b"late", mode=0o644)
+        assert not (await holder.change(seq=100, at_ns=1, create=late)).errno
+        assert harness.server.leader_state.leases.grace(mine.volume_id, mine.session)
+
+
+async def test_a_repeated_mkdir_does_not_hide_the_leases_of_others(held: Scene) -> None:
+    """Counted twice, it made the leader believe that nobody else held anything."""
+    await held.mine.mkdir(b"leased", seq=1)
+    await held.mine.send(pb.ClientFrame(returned=[held.leased]))
+    third = await mount(held.harness)
+    ino, _ = await third.mkdir(b"third")
+    await held.mine.lookup(b"third")
+    assert third.recalled == [ino]
 
 
 async def test_a_new_leader_does_not_wait_long_for_those_that_are_gone(tmp_path: Path, short_lease: None) -> None:

@@ -1,0 +1,258 @@
+"""The metadata that a mount's leases cover, and the servers' state machine on it.
+
+The state has the leased directories, all their entries, and the files whose names are all in leased directories. An entry may
+lead to an inode that is not here; then the service answers for that inode.
+
+The same operations in the same order give the same results here and at the servers. The differences are invisible to programs:
+usage is not accounted, ACLs have other numbers, removed files are forgotten at once, and packed data is inline.
+
+Versions: on the wire, a version is a log index shifted by VERSION_SHIFT. Local changes count up from an index that is already
+applied. So they are newer than everything before, and older than their own copies at the servers.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from typing import TYPE_CHECKING, Any, Final
+
+from fuseclient.lease.local_store import LocalStore
+from metaserver.core import codec, entry, keys
+from metaserver.core.context import Context, load_known
+from metaserver.core.inode import acl_store, inode_removal
+from metaserver.core.model import Ino, Settings
+from metaserver.core.ops import (
+    commit_slices,
+    copy_range,
+    create,
+    fallocate,
+    link,
+    note_reads,
+    remove,
+    rename,
+    set_flags,
+    setattr,
+    xattr,
+)
+from metaserver.core.space.accounts import UsageAccounting
+from metaserver.core.space.usage import Cost
+from metaserver.core.tree import directory
+from protos.attr_layout import VERSION_SHIFT
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterable, Mapping, Sequence
+
+    from metaserver.core.entry import Op, Result
+    from metaserver.core.model import Inode
+    from metaserver.core.txn import WriteTxn
+    from protos import meta_pb2 as pb
+
+#: Bounds on memory. An inode takes about 1 KiB.
+DIRECTORIES_MAX: Final = 20_000
+INODES_MAX: Final = 100_000
+VARIABLE_BYTES_MAX: Final = 64 << 20
+#: Beyond this, the oldest contents of small files are dropped. The service or the object store has them.
+CONTENTS_MAX: Final = 64 << 20
+
+_NOTHING: Final = Cost()
+_ANY_SESSION: Final = 1  # not 0, which is the service
+
+#: The operations of a mount. Not machine.OPS, because a mount should not load what repairs and loads volumes.
+_APPLY: Final[dict[type, Callable[[WriteTxn, Context, Any], Result]]] = {
+    entry.Create: create.create,
+    entry.MkDir: create.mkdir,
+    entry.MkNod: create.mknod,
+    entry.SymLink: create.symlink,
+    entry.Link: link.apply,
+    entry.Unlink: remove.unlink,
+    entry.RmDir: remove.rmdir,
+    entry.Rename: rename.apply,
+    entry.SetAttr: setattr.apply,
+    entry.CommitSlices: commit_slices.apply,
+    entry.SetXattr: xattr.set_xattr,
+    entry.RemoveXattr: xattr.remove_xattr,
+    entry.SetFlags: set_flags.apply,
+    entry.Fallocate: fallocate.apply,
+    entry.CopyRange: copy_range.apply,
+    entry.NoteReads: note_reads.apply,
+}
+
+
+class _Unlimited(UsageAccounting):
+    """Accepts everything and counts nothing. The leader keeps room below quotas (metaserver/lease/room.py)."""
+
+    def __init__(self, settings: Settings) -> None:
+        self._settings = settings
+
+    def settings(self, volume: int) -> Settings:
+        return self._settings
+
+    def above(self, directory: int) -> list[int]:
+        return [directory]
+
+    def cost_with_contents(self, inode: Inode) -> Cost:
+        return _NOTHING
+
+    def require_new_inode(self, inode: Inode, parent: int) -> None: ...
+
+    def require_new_inodes(self, volume: int, costs: Mapping[tuple[int, int], Cost]) -> None: ...
+
+    def require_change(self, old: Inode, new: Inode) -> None: ...
+
+    def require_directories(self, places: Iterable[tuple[int, Cost]]) -> None: ...
+
+    def add_inode(self, inode: Inode, parent: int = 0) -> None: ...
+
+    def remove_inode(self, inode: Inode) -> None: ...
+
+    def add_files(self, parent: int, files: Sequence[Inode], sign: int = 1) -> None: ...
+
+    def change_inode(self, old: Inode, new: Inode) -> None: ...
+
+    def add_to_directory(self, directory: int, cost: Cost, sign: int = 1) -> None: ...
+
+    def open_tree(self, ino: int, parent: int) -> None: ...
+
+    def move_tree(self, ino: int, parent: int) -> None: ...
+
+    def close_tree(self, inode: Inode) -> None: ...
+
+
+class LocalState:
+    """`directories`: the leased ones, least recently changed first, each with the innermost limit that applies (Lease.limit).
+    `inodes`: everything that is here. `version`: of the last change."""
+
+    def __init__(self) -> None:
+        self.store = LocalStore()
+        self.directories: dict[int, bytes] = {}
+        self.inodes: set[int] = set()
+        self.version = 0
+        self.has_limits = False  # False: no directory is under a limit
+        self._volume = 0
+        self._accounting = _Unlimited(Settings(0, 0, 0))
+        self._contents: deque[tuple[int, int]] = deque()  # inline slices and their sizes, oldest first
+        self._contents_bytes = 0
+
+    @property
+    def is_full(self) -> bool:
+        """Whether a directory has to be returned to save memory."""
+        too_many = len(self.inodes) > INODES_MAX or len(self.directories) > DIRECTORIES_MAX
+        return too_many or self.store.variable_bytes > VARIABLE_BYTES_MAX
+
+    def inode(self, ino: int) -> Inode:
+        """One of `inodes`."""
+        return load_known(self.store, ino)
+
+    def has_contents(self, number: int) -> bool:
+        """Whether the bytes of an inline slice are here. If so, some file still uses the slice."""
+        return self.store.get(keys.inline(number)) is not None
+
+    def top(self, ino: int) -> Inode:
+        """The highest directory that a leased one reaches through leased parents."""
+        found = self.inode(ino)
+        while found.parent in self.directories:
+            found = self.inode(found.parent)
+        return found
+
+    def advance(self, version: int) -> None:
+        """Count on from a version of the service, so that the count never reaches its next one."""
+        self.version = max(self.version, version)
+
+    # --- leases ---
+
+    def load(self, lease: pb.Lease, inline_bytes: int, *, acl: bool) -> None:
+        """Add the records of a lease (metaserver/lease/records.py). `inline_bytes`, `acl`: the volume's settings."""
+        store, records = self.store, dict(zip(lease.keys, lease.values, strict=True))
+        for key, value in records.items():
+            if key.startswith(keys.INODE):
+                self._load_inode(codec.decode_inode(keys.number_at(key), value), records)
+            elif key.startswith(keys.LISTING):
+                ino, kind, name = codec.decode_listing(value)
+                directory.put_entry(store, lease.ino, name, ino, kind, keys.number_at(key, 9))
+            elif not key.startswith(keys.ACL):
+                store.put(key, value)
+        settings = Settings(0, 0, inline_bytes, acl)
+        self._volume = self.inode(lease.ino).volume
+        self._accounting = _Unlimited(settings)
+        store.put(keys.ledger(self._volume), codec.encode_ledger_of(0, 0, settings))
+        self.directories[lease.ino] = lease.limit
+        self.has_limits |= bool(lease.limit)
+
+    def _load_inode(self, inode: Inode, records: Mapping[bytes, bytes]) -> None:
+        acl, default_acl = [
+            number and acl_store.use(self.store, inode.volume, codec.decode_acl(records[keys.acl(number)]).value)
+            for number in (inode.acl, inode.default_acl)
+        ]
+        version, data_version = inode.version << VERSION_SHIFT, inode.data_version << VERSION_SHIFT
+        loaded = inode._replace(version=version, data_version=data_version, acl=acl, default_acl=default_acl)
+        directory.store(self.store, loaded)
+        self.inodes.add(inode.ino)
+        self.advance(version)
+
+    def drop(self, ino: int) -> list[int]:
+        """Forget a file, or a directory with its entries and files. Returns the inodes that are gone."""
+        store, dropped = self.store, [ino]
+        if self.directories.pop(ino, None) is not None:
+            for key, value in store.scan(keys.listings(ino)):
+                child, _, name = codec.decode_listing(value)
+                directory.delete_entry(store, ino, name, keys.number_at(key, 9))
+                if child in self.inodes and child not in self.directories:
+                    dropped += self.drop(child)
+        inode = self.inode(ino)
+        if inode.is_dir and inode.nlink and not inode.parent:
+            store.delete(keys.trash(inode.volume))
+        elif inode.nlink > 1:
+            for key, _ in store.scan(keys.links(ino)):
+                store.delete(key)
+        inode_removal.remove(store, self._context(0), inode)
+        self.inodes.remove(ino)
+        return dropped
+
+    def clear(self) -> None:
+        """Forget everything."""
+        self.store = LocalStore()
+        self.directories.clear()
+        self.inodes.clear()
+        self._contents.clear()
+        self._contents_bytes = 0
+
+    # --- changes ---
+
+    def apply(self, op: Op, now_ns: int) -> Result:
+        """Carry out an operation whose whole footprint is here. Raises FsError if it is refused; then nothing has changed. An
+        inode that has lost its last name stays until the caller drops it."""
+        self.version += 1
+        if type(op) is entry.Rename and op.parent != op.parent2:
+            result = self._move(op, now_ns)
+        else:
+            result = _APPLY[type(op)](self.store, self._context(now_ns), op)
+        if result.parent is not None and result.inode is not None:
+            self.inodes.add(result.inode.ino)
+            limit = self.directories[result.parent.ino] = self.directories.pop(result.parent.ino)
+            if type(op) is entry.MkDir:
+                self.directories[result.inode.ino] = limit
+        elif type(op) is entry.CommitSlices:
+            self._count_contents(op)
+        return result
+
+    def _move(self, op: entry.Rename, now_ns: int) -> Result:
+        """Before the core moves a directory, it walks up to the root to rule out a cycle. Both parents have the same `top`
+        then, so nothing above it matters, and a placeholder serves as the root."""
+        top = self.top(op.parent)
+        directory.store(self.store, top._replace(ino=Ino(top.parent), parent=0))
+        try:
+            return rename.apply(self.store, self._context(now_ns), op)
+        finally:
+            self.store.delete(keys.inode(top.parent))
+
+    def _count_contents(self, op: entry.CommitSlices) -> None:
+        for piece in op.slices:
+            if piece.data:
+                self._contents.append((piece.slice, piece.size))
+                self._contents_bytes += piece.size
+        while self._contents_bytes > CONTENTS_MAX or len(self._contents) > INODES_MAX:
+            number, size = self._contents.popleft()
+            self.store.delete(keys.inline(number))
+            self._contents_bytes -= size
+
+    def _context(self, now_ns: int) -> Context:
+        return Context(self.version, now_ns, _ANY_SESSION, self._volume, 0, self._accounting)

@@ -1,0 +1,257 @@
+"""Decides who answers a request: this mount from its local state, or the metadata service (docs/LEASES.md).
+
+A change is local if the mount holds its whole footprint. It is applied, answered and added to the journal. A local refusal is
+final, because no other mount can have changed anything.
+
+Otherwise the mount may first ask for the missing directories (demand.py). If the change still is not local, the mount hands
+over the part of the footprint that it holds, and the change follows the journal to the service.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import errno
+import time
+from functools import partial
+from typing import TYPE_CHECKING, Any, Final
+
+import structlog
+
+from fuseclient.cache.attr import Attr
+from fuseclient.errors import Refusal
+from fuseclient.lease import local_reads
+from fuseclient.lease.held_directories import HeldDirectories
+from metaserver.core import errors
+from metaserver.core.entry import RENAME_WHITEOUT, NoteReads
+from metaserver.core.model import SPILL_MAX, Ino
+from metaserver.core.tree import directory
+from metaserver.lease import footprint
+from metaserver.lease.records import DIRECTORY
+from metaserver.wire import accept, encode_result
+from protos import meta_pb2 as pb
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from fuseclient.lease.held_directories import Link
+
+    _Answer = asyncio.Future[pb.Response]
+
+_NUMBERED: Final = frozenset(("create", "mkdir", "mknod", "symlink"))
+#: Changes of inodes that only the service can make.
+_REMOTE: Final = frozenset(("clone", "compact_chunk", "repack"))
+#: Changes that name an inode and leave it as it is.
+_NEUTRAL: Final = frozenset(("set_lock", "tmpfile"))
+#: Changes that do not depend on the journal.
+_INDEPENDENT: Final = frozenset(("cancel_lock", "finish_deletes"))
+
+_log = structlog.get_logger(__name__)
+
+
+class Router:
+    """The requests of one mount. `read`, `change` and `behind_bytes` are those of MetaApi."""
+
+    def __init__(self, link: Link, clock_ns: Callable[[], int] = time.monotonic_ns) -> None:
+        self.held = HeldDirectories(link, clock_ns)
+        self.state = self.held.state
+        self.journal = self.held.journal
+        self._link = link
+        self._loop = asyncio.get_running_loop()
+
+    def behind_bytes(self, ino: int) -> int:
+        packer = self.journal.packer
+        if packer is None or ino not in self.state.inodes or not self._link.settings.inline_bytes or packer.is_paused:
+            return 0
+        return min(SPILL_MAX, packer.pack_bytes)
+
+    # --- reads ---
+
+    def read(self, request: pb.Request) -> _Answer:
+        kind = request.WhichOneof("op") or ""
+        message = getattr(request, kind, None)
+        if local_reads.sums_up(kind, message):
+            return self.journal.after(self.journal.last, partial(self._ask, request))
+        if kind not in footprint.FIELDS:
+            return self._link.send(request, change=False)
+        ino = request.lookup.parent if kind == "lookup" else getattr(request, kind).ino
+        needed = self.held.gate
+        if ino in self.state.inodes:
+            answer = self._read_here(kind, message)
+            if answer is not None:
+                return answer
+            changed = min(self.state.inode(ino).version, self.journal.last)
+            if kind != "lookup":
+                needed = changed
+            elif request.lookup.name == b"..":  # any other name of an inode that is not here is as old as the gate
+                needed = max(needed, changed)
+        return self.journal.after(needed, partial(self._ask, request))
+
+    def _read_here(self, kind: str, message: Any) -> _Answer | None:
+        """None: only the service has the answer."""
+        answer = local_reads.ANSWERS.get(kind)
+        if answer is None:
+            return None
+        try:
+            response = answer(self.state.store, message)
+        except errors.FsError as refusal:
+            return self._refused(refusal.errno, refusal.detail)
+        except errors.CorruptState:
+            return None
+        if kind == "open" or (kind == "lookup" and message.hold):
+            self._link.hold(Attr(response.attr).ino)
+        return self._done(response)
+
+    def _ask(self, request: pb.Request) -> _Answer:
+        answer = self._link.send(request, change=False)
+        answer.add_done_callback(self._correct)
+        return answer
+
+    def _correct(self, answer: _Answer) -> None:
+        """Replace the attributes of local inodes in an answer: the service may not have the newest ones."""
+        if answer.cancelled() or answer.exception() is not None or not self.state.inodes:
+            return
+        response = answer.result()
+        places: list[pb.Response | pb.DirEntry] = [response, *response.entries]
+        for place in places:
+            ino = int.from_bytes(place.attr[:8], "little")
+            if ino in self.state.inodes:
+                place.attr = local_reads.attr_of(self.state.inode(ino))
+
+    # --- changes ---
+
+    def change(self, request: pb.Request, *, may_acquire: bool = True) -> _Answer:
+        kind = request.WhichOneof("op") or ""
+        if kind not in footprint.FIELDS or kind in _NEUTRAL:
+            return self._pass_through(request, kind)
+        message, state = getattr(request, kind), self.state
+        parents = footprint.parents(kind, message)
+        entries = footprint.entries(state.store, kind, message) if parents else []
+        named = parents + footprint.inodes(kind, message) + [entry.ino for entry in entries]
+        subdirectories: list[int] = [entry.ino for entry in entries if entry.type == DIRECTORY]
+        if not state.inodes.issuperset(named):
+            waiting = self._acquire(parents + subdirectories, named) if may_acquire else []
+            if waiting:
+                return asyncio.ensure_future(self._after_acquiring(waiting, request))
+        elif (cost_bytes := self._local_cost(kind, message, named, bool(subdirectories))) is not None:
+            answer = self._change_here(request, kind, cost_bytes)
+            if answer is not None:
+                return answer
+        return self._change_there(request, kind, named)
+
+    def _acquire(self, directories: list[int], named: list[int]) -> list[asyncio.Task[None]]:
+        """Ask for those of a change's directories that are worth it. Returns what the change has to wait for."""
+        held = self.held
+        missing = set(directories) - self.state.inodes
+        for ino in missing - held.acquiring.keys():
+            entries_max = held.demand.count(ino, saves_lease=not missing.issuperset(directories))
+            if entries_max:
+                held.acquire(ino, entries_max)
+        return [held.acquiring[ino] for ino in named if ino in held.acquiring]
+
+    async def _after_acquiring(self, waiting: list[asyncio.Task[None]], request: pb.Request) -> pb.Response:
+        held = len(self.state.directories)
+        await asyncio.wait(waiting)
+        # A new lease may show that the change needs a subdirectory as well.
+        return await self.change(request, may_acquire=len(self.state.directories) > held)
+
+    def _local_cost(self, kind: str, message: Any, named: list[int], moves_directory: bool) -> int | None:
+        """What a change of local inodes takes of the journal's window. None: the service has to decide the change."""
+        state = self.state
+        if kind in _REMOTE or (kind == "rename" and not self._is_plain_rename(message, moves_directory)):
+            return None
+        cost_bytes = len(message.value) if kind == "setxattr" else 0  # bounds the journal's memory
+        if state.has_limits and any(map(self._is_limited, named)):
+            cost_bytes = footprint.cost_bytes(state.store, kind, message)
+        return cost_bytes if self.journal.cost_bytes + cost_bytes <= footprint.WINDOW_BYTES else None
+
+    def _is_limited(self, ino: int) -> bool:
+        state = self.state
+        places = (ino,) if ino in state.directories else directory.parents_of(state.store, state.inode(ino))
+        return any(state.directories[place] for place in places)
+
+    def _is_plain_rename(self, rename: pb.Rename, moves_directory: bool) -> bool:
+        """The service numbers whiteouts, and checks a directory's move for other limits and for cycles beyond the leases."""
+        if rename.flags & RENAME_WHITEOUT:
+            return False
+        if not moves_directory or rename.parent == rename.parent2:
+            return True
+        state = self.state
+        same_limits = state.directories.get(rename.parent) == state.directories.get(rename.parent2)
+        return same_limits and state.top(rename.parent).ino == state.top(rename.parent2).ino
+
+    def _change_here(self, request: pb.Request, kind: str, cost_bytes: int) -> _Answer | None:
+        """None: the state machine has failed."""
+        if kind in _NUMBERED:
+            number = self._link.inode_ids.take()
+            if number is None:
+                return asyncio.ensure_future(self._with_number(request))
+            getattr(request, kind).ino = number
+        try:
+            answer = self._done(self._apply(request, kind, cost_bytes))
+        except errors.FsError as refusal:
+            return self._refused(refusal.errno, refusal.detail)
+        except errors.DETERMINISTIC:
+            _log.exception("a change failed in the local state; the metadata service decides it", change=kind)
+            self.held.return_all()
+            return None
+        overload = self.journal.overload()
+        return self.journal.after(overload, lambda: answer) if overload else answer
+
+    async def _with_number(self, request: pb.Request) -> pb.Response:
+        await self._link.inode_ids.available()
+        return await self.change(request)
+
+    def _apply(self, request: pb.Request, kind: str, cost_bytes: int) -> pb.Response:
+        state, packer, pack = self.state, self.journal.packer, None
+        spills = kind == "commit_slices" and request.commit_slices.spills
+        if spills and (packer is None or not packer.accepts(request.commit_slices)):
+            raise errors.FsError(errno.EOPNOTSUPP, "no pack takes the data now")
+        now_ns = self.held.now_ns()
+        result = state.apply(accept(request, kind), now_ns)
+        request.at_ns = now_ns
+        for inode in (result.inode, result.other):
+            if inode is not None and not inode.nlink:
+                self.held.removed(inode.ino)
+        if spills and packer is not None:
+            pack = packer.add(request.commit_slices, state.has_contents)
+        elif kind == "create" and result.inode is not None:
+            self._link.hold(result.inode.ino)
+        self.journal.add(request, state.version, cost_bytes, pack)
+        self.held.trim()
+        frame = pb.ServerFrame()
+        encode_result(frame, 0, result, shift=0)
+        return frame.responses[0]
+
+    def _change_there(self, request: pb.Request, kind: str, named: list[int]) -> _Answer:
+        if kind == "commit_slices" and request.commit_slices.spills:
+            return self._refused(errno.EOPNOTSUPP, "no lease covers the file any more")  # the writer uploads the data itself
+        self.held.hand_over(named)
+        if kind == "clone":  # it copies what the service has applied when the request arrives
+            answer = self.journal.after(self.journal.last, partial(self.journal.send, request))
+        else:
+            answer = self.journal.send(request)
+        self.held.follow(answer, kind, named)
+        return answer
+
+    def _pass_through(self, request: pb.Request, kind: str) -> _Answer:
+        """Send a change that leaves the local state valid."""
+        if kind == "note_reads" and self.state.inodes:
+            reads = request.note_reads
+            self.state.apply(NoteReads(tuple(map(Ino, reads.inodes)), reads.atime_ns), self.held.now_ns())
+        # A caller that waits for a lock needs the request's seq at once. It has waited for the journal itself.
+        if kind in _INDEPENDENT or (kind == "set_lock" and request.set_lock.wait):
+            answer = self._link.send(request, change=True)
+        else:
+            answer = self.journal.send(request, urgent=kind != "note_reads")
+        answer.add_done_callback(self._correct)
+        return answer
+
+    def _done(self, response: pb.Response) -> _Answer:
+        future: _Answer = self._loop.create_future()
+        future.set_result(response)
+        return future
+
+    def _refused(self, number: int, detail: str) -> _Answer:
+        future: _Answer = self._loop.create_future()
+        future.set_exception(Refusal(number, detail))
+        return future

@@ -1,0 +1,243 @@
+"""Decides when the leader may carry out a request, given the leases that mounts hold.
+
+- A request waits until other sessions have returned the directories in its footprint (invariant L1).
+- A change also waits for the holders whose room below a quota it may need (room.py).
+- A request whose answer sums up many directories waits for reports. The holders keep their leases.
+- A change from a holder's journal never waits, because that would reorder the journal. If it would overwrite what another mount
+  has done since, the session is fenced (invariant L4).
+
+Admitted changes are tracked until they are applied, so that no lease is granted on a state that they are about to change.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from collections import Counter
+from functools import partial
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
+
+from metaserver import wire
+from metaserver.core import reads
+from metaserver.core.errors import CorruptState, FsError
+from metaserver.core.inode import inode_creation
+from metaserver.core.space.accounts import BYTES_MAX
+from metaserver.core.tree import directory
+from metaserver.lease import footprint
+from metaserver.lease.records import DIRECTORY
+from metaserver.lease.room import adjust
+from metaserver.lease.table import EVERYTHING, REPORT
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Container
+
+    from metaserver.core.model import Inode, Volume
+    from metaserver.core.txn import ReadTxn
+    from metaserver.lease.room import Scope
+    from metaserver.lease.table import LeaseTable, Wanted
+    from metaserver.session.streams import Stream
+    from protos import meta_pb2
+
+_MOVING: Final = frozenset(("rename", "rmdir"))
+
+
+class _Charge(NamedTuple):
+    """What a change may cost. `rescopes`: it moves a directory to other limits, and with it all leases below."""
+
+    scope: Scope = ()
+    cost_bytes: int = 0
+    rescopes: bool = False
+
+
+_FREE: Final = _Charge()
+
+
+class _Change(NamedTuple):
+    """A change in progress. `moving`: the directories whose subdirectories it may move or remove."""
+
+    volume: int
+    named: list[int]
+    moving: list[int]
+    charge: _Charge
+
+
+class Admission:
+    """For one leadership. `unlimited`: the volumes that certainly have no limits."""
+
+    def __init__(self, txn: ReadTxn, table: LeaseTable, unlimited: Container[int]) -> None:
+        self._txn = txn
+        self._table = table
+        self._unlimited = unlimited
+        self._changes: dict[tuple[int, int], _Change] = {}  # by session and seq
+        self._named: Counter[int] = Counter()
+        self._moving: Counter[int] = Counter()
+
+    # --- requests that can wait ---
+
+    def concerns(self, stream: Stream) -> bool:
+        """Whether any request of this stream may have to wait."""
+        table = self._table
+        if table.others_hold(stream.session) or table.grace(stream.volume, stream.session):
+            return True
+        return stream.volume not in self._unlimited and bool(table.count(stream.session))
+
+    def defers(
+        self, stream: Stream, request: meta_pb2.Request, kind: str, again: Callable[[bool], None], *, reported: bool
+    ) -> bool:
+        """Whether the request has to wait. Then `again(reported)` is called later and must ask again. `reported`: the request
+        has waited for reports already."""
+        table, message = self._table, getattr(request, kind)
+        sums_up = _sums_up(stream, kind, message)
+        if not (kind in footprint.FIELDS or kind == "resolve" or sums_up):
+            return False
+        wanted = table.grace(stream.volume, stream.session) or self._in_the_way(stream.session, kind, message)
+        if not wanted and sums_up and not reported:
+            wanted, reported = [(one, REPORT) for one in table.holders(stream.volume) if one != stream.session], True
+        if wanted:
+            table.wait(wanted, partial(again, reported))
+            return True
+        return kind in wire.CHANGES and self._makes_room(stream.volume, kind, message, partial(again, reported))
+
+    async def reach(self, volume: Volume, path: bytes) -> None:
+        """Return when no lease is in the way of a path from the volume's root."""
+        while wanted := self._table.grace(volume.id) or self._on_path(0, volume.root, path):
+            await self._table.answered(wanted)
+
+    def _on_path(self, session: int, start: int, path: bytes) -> list[Wanted]:
+        """The leases of others on the directories of a path, as far as the state knows the path."""
+        found = [start]
+        with contextlib.suppress(FsError, CorruptState):
+            for name in filter(None, path[: wire.PATH_BYTES_MAX].split(b"/")):
+                found.append(reads.lookup(self._txn, found[-1], name).ino)
+        return self._table.in_the_way(session, found)
+
+    def _in_the_way(self, session: int, kind: str, message: Any) -> list[Wanted]:
+        if not self._table.others_hold(session):
+            return []
+        if kind == "resolve":
+            return self._on_path(session, getattr(message, "from"), message.path)
+        if kind == "lookup":  # the name may be ".."
+            return self._on_path(session, message.parent, message.name)
+        if kind not in footprint.FIELDS:
+            return []
+        reached = footprint.parents(kind, message)
+        with contextlib.suppress(CorruptState):  # the request itself meets the damage, and reports it
+            reached += [one.ino for one in footprint.entries(self._txn, kind, message)]
+            for inode in self._inodes(kind, message):
+                reached += self._table.covering(inode)
+        return self._table.in_the_way(session, reached)
+
+    def _inodes(self, kind: str, message: Any) -> list[Inode]:
+        return [inode for ino in footprint.inodes(kind, message) if (inode := footprint.find(self._txn, ino)) is not None]
+
+    def _makes_room(self, volume: int, kind: str, message: Any, then: Callable[[], None]) -> bool:
+        """Recall the holders that a change displaces, if there are any. Nobody takes their place meanwhile."""
+        table, charge = self._table, self._charge(volume, kind, message)
+        displaced = table.holders(volume) if charge.rescopes else table.room.displaced(charge.scope, charge.cost_bytes)
+        if not displaced:
+            return False
+
+        def returned() -> None:
+            table.bar(volume, -1)
+            then()
+
+        table.bar(volume, 1)
+        table.wait([(session, EVERYTHING) for session in displaced], returned)
+        return True
+
+    def _charge(self, volume: int, kind: str, message: Any) -> _Charge:
+        try:
+            return _FREE if volume in self._unlimited else self._charge_under_limits(volume, kind, message)
+        except CorruptState:
+            return _FREE  # the change will fail
+
+    def _charge_under_limits(self, volume: int, kind: str, message: Any) -> _Charge:
+        txn, scope_of = self._txn, partial(self._table.room.scope, volume)
+        parents = footprint.parents(kind, message)
+        scope = scope_of(parents or [ino for one in self._inodes(kind, message) for ino in directory.parents_of(txn, one)])
+        if not scope:
+            return _FREE
+        moves_directory = kind == "rename" and any(one.type == DIRECTORY for one in footprint.entries(txn, kind, message))
+        cost_bytes = BYTES_MAX if kind == "clone" else footprint.cost_bytes(txn, kind, message)
+        return _Charge(scope, cost_bytes, moves_directory and scope_of(parents[:1]) != scope_of(parents[1:]))
+
+    # --- changes from a journal ---
+
+    def conflict(self, session: int, request: meta_pb2.Request, kind: str) -> str:
+        """Why a change that a mount has already answered cannot be applied; empty if it can."""
+        is_late = self._table.is_late(session)
+        if kind not in footprint.FIELDS or not (is_late or self._table.others_hold(session)):
+            return ""
+        message = getattr(request, kind)
+        if self._in_the_way(session, kind, message):
+            return "another mount holds the directory now"
+        try:
+            return self._overwrites(session, request.at_ns, kind, message) if is_late else ""
+        except CorruptState as damage:
+            return f"the metadata is damaged: {damage}"
+
+    def _overwrites(self, session: int, at_ns: int, kind: str, message: Any) -> str:
+        """What a late change would overwrite. Other names that have changed in its directories are no conflict."""
+        changed = footprint.inodes(kind, message) + [one.ino for one in footprint.entries(self._txn, kind, message)]
+        for ino in (*changed, *footprint.parents(kind, message)):
+            inode = footprint.find(self._txn, ino)
+            if inode is None and not self._is_unused(session, ino):
+                return f"inode {ino} was removed after the lease had ended"
+            if inode is not None and ino in changed and inode.ctime_ns > at_ns:
+                return f"inode {ino} was changed after the lease had ended"
+        return ""
+
+    def _is_unused(self, session: int, ino: int) -> bool:
+        """Whether the session may still create an inode with this number."""
+        try:
+            inode_creation.take_leased(self._txn, session, ino)
+        except FsError:
+            return False
+        return True
+
+    def may_be_open(self, stream: Stream, ino: int) -> bool:
+        """Whether a holder may have opened this inode: it is in the volume, or still in the journal."""
+        inode = footprint.find(self._txn, ino)
+        return self._is_unused(stream.session, ino) if inode is None else inode.volume == stream.volume
+
+    # --- changes in progress ---
+
+    def begin(self, stream: Stream, request: meta_pb2.Request, kind: str) -> None:
+        """A change without a lease is about to be logged."""
+        key = (stream.session, request.seq)
+        if kind not in footprint.FIELDS or key in self._changes:
+            return
+        message = getattr(request, kind)
+        parents = footprint.parents(kind, message)
+        named, moving = parents + footprint.inodes(kind, message), parents if kind in _MOVING else []
+        change = self._changes[key] = _Change(stream.volume, named, moving, self._charge(stream.volume, kind, message))
+        self._count(change, 1)
+
+    def end(self, session: int, seq: int) -> None:
+        """A change has its result. If the outcome is unknown, it stays in progress until the client has sent it again."""
+        change = self._changes.pop((session, seq), None)
+        if change is not None:
+            self._count(change, -1)
+
+    def drop_session(self, session: int) -> None:
+        for key in [key for key in self._changes if key[0] == session]:
+            self.end(*key)
+
+    def is_changing(self, ino: int, parent: int = 0) -> bool:
+        """Whether a change in progress may affect an inode. `parent`: of a directory, which may be renamed or removed."""
+        return ino in self._named or parent in self._moving
+
+    def _count(self, change: _Change, by: int) -> None:
+        for ino in change.named:
+            adjust(self._named, ino, by)
+        for ino in change.moving:
+            adjust(self._moving, ino, by)
+        if change.charge is not _FREE:
+            self._table.room.count_change(change.charge.scope, change.charge.cost_bytes, by)
+            self._table.bar(change.volume, by * change.charge.rescopes)
+
+
+def _sums_up(stream: Stream, kind: str, message: Any) -> bool:
+    """Clones, the accounts of a tree, and strong reads at a mirror depend on directories that the request does not name."""
+    if kind == "getxattr":
+        return bool(message.name.startswith(b"keel."))
+    return kind == "clone" or (kind == "confirm" and stream.position is not None)

@@ -1,0 +1,104 @@
+"""The footprint of a request: the inodes that it reads or changes, and the most that it can add to a quota.
+
+The leader uses it to find the leases in a request's way. A mount uses it to decide whether its leases cover a request.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
+
+from metaserver.core import codec, keys
+from metaserver.core.model import NAME_MAX
+from metaserver.core.ops.repack import CHUNKS_MAX
+from metaserver.core.space.usage import bytes_of
+from metaserver.core.tree import directory
+
+if TYPE_CHECKING:
+    from metaserver.core.model import Dentry, Inode
+    from metaserver.core.txn import ReadTxn
+
+#: Under a quota, a mount's unanswered changes cost at most this much. The leader keeps that room free for each holder.
+WINDOW_BYTES: Final = 64 << 20
+#: Every change costs at least this much, which covers rounding and the directories that the trash may need.
+CHANGE_BYTES: Final = 16 << 10
+CHANGE_INODES: Final = 3
+WINDOW_CHANGES: Final = WINDOW_BYTES // CHANGE_BYTES
+
+
+class Fields(NamedTuple):
+    """Fields of a request's message. `names` are those that may exist already; each belongs to the parent at its position."""
+
+    inodes: tuple[str, ...] = ()
+    parents: tuple[str, ...] = ()
+    names: tuple[str, ...] = ()
+
+
+_INODE: Final = Fields(inodes=("ino",))
+_NEW_NAME: Final = Fields(parents=("parent",))
+_NAME: Final = Fields(parents=("parent",), names=("name",))
+
+#: No lease concerns a request that is missing here.
+FIELDS: Final[dict[str, Fields]] = {
+    **dict.fromkeys(("getattr", "access", "readlink", "readdir", "open", "read_slices", "getxattr", "listxattr"), _INODE),
+    **dict.fromkeys(("setattr", "commit_slices", "setxattr", "removexattr", "set_flags", "fallocate", "compact_chunk"), _INODE),
+    **dict.fromkeys(("set_lock", "get_lock", "reserve_room"), _INODE),
+    **dict.fromkeys(("mkdir", "mknod", "symlink", "tmpfile"), _NEW_NAME),
+    **dict.fromkeys(("lookup", "create", "unlink", "rmdir"), _NAME),
+    **dict.fromkeys(("link", "clone"), Fields(inodes=("ino",), parents=("parent",))),
+    "rename": Fields(parents=("parent", "parent2"), names=("name", "name2")),
+    "copy_range": Fields(inodes=("ino", "ino2")),
+    "repack": Fields(),  # has a list of inodes
+}
+
+
+def inodes(kind: str, message: Any) -> list[int]:
+    """The inodes that a request names by number. `kind` is a key of FIELDS, as in all functions here."""
+    if kind == "repack":
+        return list(message.inodes[:CHUNKS_MAX])  # a longer one is refused
+    return [getattr(message, field) for field in FIELDS[kind].inodes]
+
+
+def parents(kind: str, message: Any) -> list[int]:
+    """The directories whose entries a request uses."""
+    return [getattr(message, field) for field in FIELDS[kind].parents]
+
+
+def entries(txn: ReadTxn, kind: str, message: Any) -> list[Dentry]:
+    """The existing entries that a request names."""
+    fields, found = FIELDS[kind], []
+    for parent, name in zip(fields.parents, fields.names, strict=False):
+        entry = directory.find(txn, getattr(message, parent), getattr(message, name)[: NAME_MAX + 1])
+        if entry is not None:
+            found.append(entry)
+    return found
+
+
+def find(txn: ReadTxn, ino: int) -> Inode | None:
+    """The inode, if it exists."""
+    value = txn.get(keys.inode(ino))
+    return None if value is None else codec.decode_inode(ino, value)
+
+
+def cost_bytes(txn: ReadTxn, kind: str, message: Any) -> int:
+    """The most bytes that a change adds to any one account. Not for clones, nor for directories that move to other limits."""
+    cost = CHANGE_BYTES
+    for parent in _existing(txn, parents(kind, message)):
+        cost += 2 * parent.attribute_bytes  # a new directory inherits the default ACL twice
+    if kind == "rename" and message.parent != message.parent2:
+        cost += sum(map(bytes_of, _existing(txn, [entry.ino for entry in entries(txn, kind, message)])))
+    named = _existing(txn, inodes(kind, message))
+    if kind == "link":
+        return cost + sum(map(bytes_of, named))
+    if kind == "commit_slices":
+        cost += sum([piece.len for piece in message.slices])
+    elif kind == "setxattr":
+        cost += len(message.value)
+    elif kind == "fallocate":
+        cost += message.length
+    elif kind == "copy_range" and named:
+        cost += min(message.length, named[0].size)
+    return cost * max([1, *(one.nlink for one in named if not one.is_dir)])  # a file counts in each directory with its name
+
+
+def _existing(txn: ReadTxn, numbers: list[int]) -> list[Inode]:
+    return [inode for ino in numbers if (inode := find(txn, ino)) is not None]

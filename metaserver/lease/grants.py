@@ -1,0 +1,165 @@
+"""Grants exclusive leases: with a new directory, or on request for an existing one.
+
+No other mount has seen a new directory. For an existing one, the leader first enters the lease in the table, then has the other
+mounts drop the directory from their caches, and only then tells the holder. If another mount uses the directory in between, the
+lease is dropped and the request refused.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import errno
+from dataclasses import dataclass, field
+from functools import partial
+from typing import TYPE_CHECKING, Final
+
+from metaserver import wire
+from metaserver.core import codec, keys, reads
+from metaserver.core import entry as ops
+from metaserver.core.errors import CorruptState, FsError
+from metaserver.core.inode.inode_flags import TRASH
+from metaserver.lease import footprint, records
+from metaserver.lease.table import EVERYTHING, Lease
+from protos import meta_pb2
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Sequence
+
+    from metaserver.core.entry import Item, Result
+    from metaserver.core.model import Inode
+    from metaserver.core.txn import ReadTxn
+    from metaserver.lease.admission import Admission
+    from metaserver.lease.table import LeaseTable
+    from metaserver.replica.observers import Handlers
+    from metaserver.session.cache_interest import CacheInterest
+    from metaserver.session.open_files import OpenFiles
+    from metaserver.session.sessions import Sessions
+    from metaserver.session.streams import Stream
+
+#: A session with more directories must return them all. Mounts stay well below this.
+HELD_MAX: Final = 40_000
+#: The most invalidations that one grant may cause.
+INVALIDATIONS_MAX: Final = 20_000
+
+
+@dataclass(frozen=True, slots=True)
+class Grants:
+    """`may_grant`: whether a volume allows leases now. `clock_ns`: the time that the next log entry would get."""
+
+    txn: ReadTxn
+    table: LeaseTable
+    admission: Admission
+    sessions: Sessions
+    open_files: OpenFiles
+    interest: CacheInterest
+    may_grant: Callable[[int], bool]
+    clock_ns: Callable[[], int]
+    _removed: list[int] = field(default_factory=list)  # directories that the current entry has removed
+
+    # --- existing directories ---
+
+    def acquire(self, stream: Stream, request: meta_pb2.Request) -> None:
+        """Answer AcquireLease, now or when the other mounts have acknowledged. Raises FsError(EAGAIN)."""
+        directory = footprint.find(self.txn, request.acquire_lease.ino)
+        lease = None if directory is None else self._offer(stream, directory)
+        if directory is None or lease is None:
+            raise FsError(errno.EAGAIN, "the directory cannot be leased now")
+        readers = len(self.interest.entry_holders(directory))
+        entries_max = min(request.acquire_lease.entries_max, INVALIDATIONS_MAX // max(readers, 1))
+        found, files = records.collect(self.txn, directory, entries_max, partial(self._is_free, stream.session))
+        self.table.add(directory.ino, lease)
+
+        def answer() -> None:
+            stream.in_flight -= 1
+            if self.table.get(directory.ino) is lease:
+                self._send(stream, stream.frame.responses.add(id=request.id), directory.ino, lease, found)
+            else:
+                wire.encode_error(stream.frame, request.id, FsError(errno.EAGAIN, "another mount uses the directory"))
+            stream.wake()
+
+        stream.in_flight += 1
+        self.interest.evict(stream, directory, files, answer)
+
+    def _is_free(self, session: int, ino: int) -> bool:
+        """Whether a lease may cover a file: no other session has it open, and no change of it is in progress."""
+        open_elsewhere = self.open_files.count_of_inode(ino) > self.open_files.is_open(session, ino)
+        return not open_elsewhere and not self.admission.is_changing(ino)
+
+    def _offer(self, stream: Stream, directory: Inode) -> Lease | None:
+        """A lease on the directory, if the session may have one."""
+        session, volume, table = stream.session, stream.volume, self.table
+        if not stream.leases or not directory.is_dir or directory.volume != volume or table.count(session) >= HELD_MAX:
+            return None
+        if not table.is_available(session, volume, directory.ino) or not self.may_grant(volume):
+            return None
+        if self.admission.is_changing(directory.ino, directory.parent) or self.txn.get(keys.tree(directory.ino)) is None:
+            return None
+        if directory.flags & TRASH or reads.is_removed(self.txn, directory._replace(parent=directory.ino)):
+            return None
+        scope = table.room.scope(volume, (directory.ino,))
+        return Lease(session, volume, scope) if table.room.admits_lease(scope) else None
+
+    def _send(self, stream: Stream, response: meta_pb2.Response, ino: int, lease: Lease, found: dict[bytes, bytes]) -> None:
+        lease.known = True
+        limit = lease.scope[0] if lease.scope else b""
+        told = meta_pb2.Lease(
+            ino=ino, format=codec.FORMAT_VERSION, keys=found, values=found.values(), now_ns=self.clock_ns(), limit=limit
+        )
+        response.lease.CopyFrom(told)
+        stream.account(told.ByteSize())
+
+    # --- new directories ---
+
+    def add_to_answer(self, stream: Stream, made: Inode) -> None:
+        """Add the lease on a new directory to the stream's last response, which answers the MkDir."""
+        lease = self.table.get(made.ino)
+        if lease is None or lease.known or lease.session != stream.session:
+            return
+        try:
+            found, _ = records.collect(self.txn, reads.getattr(self.txn, made.ino), 0, lambda _: False)
+        except (FsError, CorruptState):
+            self.table.drop(stream.session, (made.ino,))
+        else:
+            self._send(stream, stream.frame.responses[-1], made.ino, lease, found)
+
+    @property
+    def handlers(self) -> Handlers:
+        return {ops.MkDir: self._on_made, ops.RmDir: self._on_removed, ops.Rename: self._on_renamed}
+
+    def _on_made(self, item: Item, result: Result) -> None:
+        """Lease a new directory to its maker, before any other session can see it."""
+        made, session = result.inode, self.sessions.get(item.session)
+        if made is None or session is None or result.again:  # sent again: others may have seen the directory since
+            return
+        if item.at_ns:
+            above = self.table.get(made.parent)
+            if above is not None and above.session == item.session:
+                self.table.add(made.ino, Lease(item.session, made.volume, above.scope, known=True))
+        elif session.stream is not None:
+            with contextlib.suppress(CorruptState):  # an observer must not fail
+                if (lease := self._offer(session.stream, made)) is not None:
+                    self.table.add(made.ino, lease)
+
+    def _on_removed(self, _: Item, result: Result) -> None:
+        if result.inode is not None and not result.again:
+            self._removed.append(result.inode.ino)
+
+    def _on_renamed(self, item: Item, result: Result) -> None:
+        assert isinstance(item.op, ops.Rename)
+        if result.other is not None and item.op.flags != ops.RENAME_EXCHANGE and not result.again:
+            self._removed.append(result.other.ino)
+
+    def observe(self, items: Sequence[Item], _: Sequence[Result]) -> None:
+        """After an entry: end the leases of removed directories, and recall holders that have run out of room. The recall
+        precedes the answers, which would renew the holder's window."""
+        table = self.table
+        while self._removed:
+            ino = self._removed.pop()
+            if (lease := table.get(ino)) is not None:
+                table.drop(lease.session, (ino,))
+        for holder in {item.session for item in items if item.at_ns}:
+            displaced = table.room.displaced_by(holder)
+            if table.count(holder) > HELD_MAX:
+                displaced.add(holder)
+            if displaced:
+                table.wait([(session, EVERYTHING) for session in displaced])

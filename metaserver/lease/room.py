@@ -1,0 +1,118 @@
+"""Keeps room below quotas for the changes that holders have answered and the state does not have yet.
+
+A holder's unanswered changes fit into its window (footprint.py), and each answer frees a part of the window again. Invariant
+L3:
+
+    an account's headroom >= one window for each holder below it + the cost of other changes in progress
+
+The leader checks this before it grants a lease, before it accepts another change, and before it answers a holder. If the room
+is too small, the holders return their leases. So close to a limit the service decides every change, and quotas stay exact.
+Soft limits count like hard ones.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from typing import TYPE_CHECKING, TypeVar
+
+from metaserver.core import keys
+from metaserver.core.errors import CorruptState
+from metaserver.core.space import quotas
+from metaserver.core.space.usage import ledger
+from metaserver.lease.footprint import CHANGE_INODES, WINDOW_BYTES, WINDOW_CHANGES
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable
+
+    from metaserver.core.txn import ReadTxn
+
+#: The keys of the accounts whose limits apply in a directory, innermost first.
+Scope = tuple[bytes, ...]
+
+_K = TypeVar("_K")
+
+
+def adjust(counts: Counter[_K], key: _K, by: int) -> None:
+    """Change a count, and remove it when it reaches 0."""
+    if left := counts.get(key, 0) + by:
+        counts[key] = left
+    else:
+        counts.pop(key, None)
+
+
+class LeaseRoom:
+    """The accounts that have holders, or changes in progress."""
+
+    def __init__(self, txn: ReadTxn) -> None:
+        self._txn = txn
+        self._holders: dict[bytes, Counter[int]] = {}  # account -> leases by session
+        self._accounts: dict[int, Counter[bytes]] = {}  # session -> leases by account
+        self._bytes: Counter[bytes] = Counter()  # of changes in progress
+        self._changes: Counter[bytes] = Counter()
+
+    def scope(self, volume: int, directories: Iterable[int]) -> Scope:
+        """The limited accounts of these directories, those above them, and the volume. Ignores removed directories."""
+        txn = self._txn
+        found = [
+            keys.tree(number)
+            for ino in directories
+            if txn.get(keys.tree(ino)) is not None
+            for number, account in quotas.above(txn, ino)
+            if account.limits is not None
+        ]
+        if txn.get(keys.ledger(volume)) is not None and quotas.room_of_volume(txn, volume) != (None, None):
+            found.append(keys.ledger(volume))
+        return tuple(dict.fromkeys(found))
+
+    def count_lease(self, session: int, scope: Scope, by: int) -> None:
+        """A lease begins (1) or ends (-1)."""
+        for account in scope:
+            adjust(self._holders.setdefault(account, Counter()), session, by)
+            adjust(self._accounts.setdefault(session, Counter()), account, by)
+            if not self._holders[account]:
+                del self._holders[account]
+            if not self._accounts[session]:
+                del self._accounts[session]
+
+    def count_change(self, scope: Scope, cost_bytes: int, by: int) -> None:
+        """A change without a lease begins (1) or ends (-1)."""
+        for account in scope:
+            adjust(self._bytes, account, by * cost_bytes)
+            adjust(self._changes, account, by)
+
+    def admits_lease(self, scope: Scope) -> bool:
+        """Whether there is room for another holder, with one window to spare: otherwise its first change would end the
+        lease."""
+        return all(self._fits(account, 2 * WINDOW_BYTES, 2 * WINDOW_CHANGES) for account in scope)
+
+    def displaced(self, scope: Iterable[bytes], cost_bytes: int) -> set[int]:
+        """The sessions that must return their leases to make room for a change of this cost."""
+        tight = [account for account in scope if account in self._holders and not self._fits(account, cost_bytes, 1)]
+        return {session for account in tight for session in self._holders[account]}
+
+    def displaced_by(self, holder: int) -> set[int]:
+        """The sessions that must return their leases now that changes of this holder are applied."""
+        try:
+            return self.displaced(self._accounts.get(holder, ()), 0)
+        except CorruptState:
+            return {holder}
+
+    def _fits(self, account: bytes, more_bytes: int, more_changes: int) -> bool:
+        if self._txn.get(account) is None:
+            return True  # removed, with its limits
+        holders = len(self._holders.get(account, ()))
+        size = holders * WINDOW_BYTES + self._bytes[account] + more_bytes
+        inodes = (holders * WINDOW_CHANGES + self._changes[account] + more_changes) * CHANGE_INODES
+        if account.startswith(keys.LEDGER):
+            used, settings = ledger(self._txn, keys.short_at(account, 1))
+            return _within(used[0] + size, settings.capacity_bytes) and _within(used[1] + inodes, settings.capacity_inodes)
+        held = quotas.of_directory(self._txn, keys.number_at(account))
+        limits = held.limits
+        return limits is None or (
+            _within(held.bytes + size, limits.bytes, limits.soft_bytes)
+            and _within(held.files + held.dirs + inodes, limits.inodes, limits.soft_inodes)
+        )
+
+
+def _within(amount: int, *limits: int) -> bool:
+    return all(amount <= limit for limit in limits if limit)

@@ -1,0 +1,339 @@
+"""The table of exclusive leases: which session holds which directory, and the recalls that are in progress.
+
+A holder answers a recall when the state has all its changes. If it has not answered after a lease period, the leader revokes
+the lease. The holder's remaining changes are late then, and admission.py decides whether they still count.
+
+The table lives in the leader's memory. A new leader treats every earlier session as a holder of its whole volume, and recalls
+everything. The volume's grace period lasts until all have answered, or their lease period is over.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import Counter
+from dataclasses import dataclass, field
+from functools import partial
+from typing import TYPE_CHECKING, Final, NamedTuple
+
+import structlog
+
+from metaserver.core.tree import directory
+from metaserver.lease.room import LeaseRoom, adjust
+from metaserver.session.acknowledgements import LEASE_S
+from metaserver.session.streams import Ending
+from protos import meta_pb2
+from raft.answers import settle
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterable, Sequence
+
+    from metaserver.core.entry import Item, Result
+    from metaserver.core.model import Inode, Session
+    from metaserver.core.txn import ReadTxn
+    from metaserver.lease.room import Scope
+    from metaserver.session.sessions import Sessions
+
+REPORT: Final[int] = meta_pb2.Recall.REPORT
+EVERYTHING: Final[int] = meta_pb2.Recall.EVERYTHING
+
+#: A session, and what it is asked for: a directory, REPORT or EVERYTHING.
+Wanted = tuple[int, int]
+
+_REVOKED: Final = Ending(meta_pb2.End.UNAVAILABLE, "failed", "the client did not answer a recall in time; resume the session")
+
+_log = structlog.get_logger(__name__)
+
+
+@dataclass(slots=True, eq=False)
+class Lease:
+    """`known`: the holder has been sent the lease. Until then the leader can drop it without a recall."""
+
+    session: int
+    volume: int
+    scope: Scope
+    known: bool = False
+
+
+class Holder(NamedTuple):
+    """The mount that holds a directory, by its client's name."""
+
+    directory: int
+    client: str
+
+
+class SlowRecall(NamedTuple):
+    """How long a mount took to return a directory."""
+
+    seconds: float
+    client: str
+
+
+@dataclass(slots=True)
+class _Recall:
+    """`waiting` is called with the answer. `later` needs another report, because this one may lack the newest changes."""
+
+    since_s: float
+    waiting: list[Callable[[], None]] = field(default_factory=list)
+    later: list[Callable[[], None]] = field(default_factory=list)
+
+
+class LeaseTable:
+    """The leases of one leadership."""
+
+    def __init__(self, txn: ReadTxn, sessions: Sessions, clock: Callable[[], float]) -> None:
+        """`clock`: monotonic seconds."""
+        self._txn = txn
+        self._sessions = sessions
+        self._clock = clock
+        self._leases: dict[int, Lease] = {}  # by directory
+        self._held: dict[int, set[int]] = {}  # directories by session
+        self._recalls: dict[Wanted, _Recall] = {}
+        self._unheard: dict[int, set[int]] = {}  # volume -> earlier sessions that its grace period waits for
+        self._late: dict[int, set[int]] = {}  # sessions that may still send changes without a lease -> what they have lost
+        self._barred: Counter[int] = Counter()  # volumes in which no leases are granted now
+        self.room = LeaseRoom(txn)
+        self.get = self._leases.get
+        self.recalled = 0
+        self.slowest = SlowRecall(0.0, "")
+
+    def __len__(self) -> int:
+        return len(self._leases)
+
+    def load(self, sessions: Iterable[Session]) -> None:
+        """Begin the grace period for these sessions of an earlier leadership."""
+        for session in sessions:
+            self._late[session.session] = set()
+            self._unheard.setdefault(session.volume, set()).add(session.session)
+            self.wait([(session.session, EVERYTHING)], partial(self._heard, session))
+
+    def _heard(self, session: Session) -> None:
+        self._unheard[session.volume].remove(session.session)
+        if not self._unheard[session.volume]:
+            del self._unheard[session.volume]
+
+    def end(self) -> None:
+        """The leadership is over: nobody waits any more."""
+        for session in {*self._held, *(session for session, _ in self._recalls)}:
+            self.drop_session(session)
+
+    # --- who holds what ---
+
+    def count(self, session: int) -> int:
+        """How many directories the session holds."""
+        return len(self._held.get(session, ()))
+
+    def holds(self, session: int, ino: int) -> bool:
+        return ino in self._held.get(session, ())
+
+    def hidden(self, session: int, ino: int) -> bool:
+        """Whether another session holds this directory, so that its attributes are not known here."""
+        lease = self._leases.get(ino)
+        return lease is not None and lease.session != session
+
+    def others_hold(self, session: int) -> bool:
+        """Whether any other session holds a lease."""
+        return len(self._held) > (session in self._held)
+
+    def covering(self, inode: Inode) -> list[int]:
+        """The leased directories that may cover an inode."""
+        places = (inode.ino,) if inode.is_dir else directory.parents_of(self._txn, inode)
+        return [ino for ino in places if ino in self._leases]
+
+    def covers(self, item: Item, result: Result) -> bool:
+        """Whether a holder made this change under a lease that it still has. Then no other mount has cached the old state."""
+        inode = result.parent or result.inode
+        if not item.at_ns or inode is None or item.session in self._late:
+            return False
+        return self.holds(item.session, inode.ino if inode.is_dir else inode.parent)
+
+    def holder(self, inode: Inode) -> Holder | None:
+        """Who holds this inode exclusively. Recalls nothing."""
+        return next((Holder(ino, self._client(self._leases[ino].session)) for ino in self.covering(inode)), None)
+
+    def holders(self, volume: int) -> list[int]:
+        """The sessions with leases in a volume."""
+        return [session for session in self._held if self._volume(session) == volume]
+
+    def volumes(self) -> set[int]:
+        """The volumes with leases."""
+        return set(map(self._volume, self._held))
+
+    def _volume(self, holder: int) -> int:
+        return self._leases[next(iter(self._held[holder]))].volume
+
+    def is_late(self, session: int) -> bool:
+        """Whether the session may send changes that it made under leases which it has lost since."""
+        return session in self._late
+
+    def grace(self, volume: int, session: int = 0) -> list[Wanted]:
+        """During a volume's grace period: one of the answers that a request of this session has to wait for."""
+        for other in self._unheard.get(volume, ()):
+            if other != session:
+                return [(other, EVERYTHING)]
+        return []
+
+    def _client(self, number: int) -> str:
+        session = self._sessions.get(number)
+        return session.client if session is not None else ""
+
+    # --- granting ---
+
+    def is_available(self, session: int, volume: int, ino: int) -> bool:
+        """Whether the session may get this directory, as far as leases and recalls are concerned."""
+        if ino in self._leases or volume in self._barred or volume in self._unheard:
+            return False
+        if session in self._late or (session, EVERYTHING) in self._recalls:
+            return False
+        return not any(ino in lost for lost in self._late.values())  # late changes would meet the new lease, and be lost
+
+    def bar(self, volume: int, by: int) -> None:
+        """Begin (1) or end (-1) a time without new leases in a volume."""
+        adjust(self._barred, volume, by)
+
+    def add(self, ino: int, lease: Lease) -> None:
+        self._leases[ino] = lease
+        self._held.setdefault(lease.session, set()).add(ino)
+        self.room.count_lease(lease.session, lease.scope, 1)
+
+    def drop(self, session: int, directories: Iterable[int]) -> None:
+        """End the session's leases on these directories."""
+        ended = [ino for ino in set(directories) if self.holds(session, ino)]
+        for ino in ended:
+            self.room.count_lease(session, self._leases.pop(ino).scope, -1)
+            self._held[session].remove(ino)
+        if ended and not self._held[session]:
+            del self._held[session]
+        for ino in ended:
+            self._finish((session, ino))
+
+    # --- recalling ---
+
+    def in_the_way(self, session: int, directories: Iterable[int]) -> list[Wanted]:
+        """What other sessions must return before this one uses the directories. Drops leases that their holders do not know."""
+        wanted = []
+        for ino in directories:
+            lease = self._leases.get(ino)
+            if lease is None or lease.session == session:
+                continue
+            if lease.known:
+                wanted.append((lease.session, ino))
+            else:
+                self.drop(lease.session, (ino,))
+        return wanted
+
+    def wait(self, wanted: Sequence[Wanted], then: Callable[[], None] = lambda: None) -> None:
+        """Ask for all these, and call `then` when they are answered or revoked."""
+        left = len(wanted) + 1
+
+        def answered() -> None:
+            nonlocal left
+            left -= 1
+            if not left:
+                then()
+
+        for key in wanted:
+            recall = self._recalls.get(key)
+            if recall is None:
+                self._ask(key, [answered])
+            else:
+                (recall.later if key[1] == REPORT else recall.waiting).append(answered)
+        answered()
+
+    async def answered(self, wanted: Sequence[Wanted]) -> None:
+        """Like `wait`, for coroutines."""
+        done: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+        self.wait(wanted, partial(settle, done, None))
+        await done
+
+    def everything(self, volume: int) -> list[Wanted]:
+        """All leases of a volume, including those of an earlier leadership."""
+        return [(session, EVERYTHING) for session in (*self.holders(volume), *self._unheard.get(volume, ()))]
+
+    async def reported(self) -> None:
+        """Return when the state has everything that holders had changed before this call. They keep their leases."""
+        await self.answered([(session, REPORT) for session in self._held])
+
+    def _ask(self, key: Wanted, waiting: list[Callable[[], None]]) -> None:
+        session, what = key
+        self._recalls[key] = _Recall(self._clock(), waiting)
+        if what == EVERYTHING:
+            self.drop(session, [ino for ino in self._held.get(session, ()) if not self._leases[ino].known])
+        self.recalled += self.count(session) if what == EVERYTHING else what != REPORT
+        self._tell(key)
+
+    def _tell(self, key: Wanted) -> None:
+        session = self._sessions.get(key[0])
+        if session is not None and session.stream is not None:
+            session.stream.notify(meta_pb2.Notification(recall=meta_pb2.Recall(ino=key[1])))
+
+    def connected(self, session: int, *, leases: bool) -> None:
+        """A session has a new stream. The mount gave up its leases with the old one; they are free once the state has its
+        changes. `leases`: the client takes leases at all."""
+        key = (session, EVERYTHING)
+        if not leases:
+            self.drop_session(session)
+        elif key in self._recalls:
+            self._tell(key)
+        elif session in self._held or session in self._late or (session, REPORT) in self._recalls:
+            self.wait([key])
+
+    def returned(self, session: int, answers: Sequence[int]) -> None:
+        """A holder answers recalls, or returns directories of its own accord. The state has all its changes in them."""
+        if EVERYTHING in answers:
+            self.drop_session(session)
+        elif REPORT in answers:
+            self._finish((session, REPORT))
+        self.drop(session, answers)
+
+    def drop_session(self, session: int) -> None:
+        """The session holds nothing any more, and has no changes left to send."""
+        self._late.pop(session, None)
+        self._drop_all(session)
+
+    def look(self) -> None:
+        """Revoke what holders have not returned in time. Call this many times per lease period."""
+        horizon_s = self._clock() - LEASE_S
+        for key, recall in list(self._recalls.items()):
+            session = self._sessions.get(key[0])
+            is_silent = session is None or session.heard_s <= horizon_s  # then its lease period is over: it uses no lease
+            if self._recalls.get(key) is recall and (is_silent or recall.since_s <= horizon_s):
+                self._revoke(key[0], EVERYTHING if is_silent else key[1])
+
+    def _revoke(self, number: int, what: int) -> None:
+        session, held = self._sessions.get(number), self._held.get(number, set())
+        lost = set(held) if what == EVERYTHING else held & {what}
+        if session is not None:
+            self._late.setdefault(number, set()).update(lost)
+            if session.stream is not None:
+                session.stream.end(_REVOKED)
+        if lost:
+            _log.warning(
+                "a mount did not return its directories in time; others may use them now",
+                session=number,
+                client=self._client(number),
+                directories=len(lost),
+            )
+        if what == EVERYTHING:
+            self._drop_all(number)
+        else:
+            self.drop(number, lost)
+            self._finish((number, what))
+
+    def _drop_all(self, session: int) -> None:
+        self.drop(session, self._held.get(session, ()))
+        self._finish((session, EVERYTHING))
+        self._finish((session, REPORT))
+
+    def _finish(self, key: Wanted) -> None:
+        recall = self._recalls.pop(key, None)
+        if recall is None:
+            return
+        session, what = key
+        if what not in (REPORT, EVERYTHING):
+            self.slowest = max(self.slowest, SlowRecall(self._clock() - recall.since_s, self._client(session)))
+        if recall.later and session in self._held and session not in self._late:
+            self._ask(key, recall.later)
+        else:
+            recall.waiting += recall.later
+        for then in recall.waiting:
+            then()
