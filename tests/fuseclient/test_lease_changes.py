@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import errno
 import os
 from typing import TYPE_CHECKING, Any
 
@@ -104,7 +105,8 @@ async def test_a_file_without_a_name_gets_one_under_a_lease(held: Held) -> None:
 
 
 @pytest.mark.parametrize("what", ["link out", "rename out", "rename in", "exchange", "whiteout", "copy in", "clone"])
-async def test_a_request_that_reaches_out_of_the_directory_returns_it(held: Held, what: str) -> None:
+async def test_a_request_that_reaches_out_of_the_directory_hands_over_what_it_changes(held: Held, what: str) -> None:
+    held.meta.failures["acquire_lease"] = errno.EAGAIN
     other = await make(held.fs, ROOT, b"other")
     there, out = {"parent": held.top, "name": b"file"}, {"parent2": ROOT, "name2": b"out"}
     operation: dict[str, Any] = {
@@ -119,7 +121,14 @@ async def test_a_request_that_reaches_out_of_the_directory_returns_it(held: Held
     asking = asyncio.ensure_future(held.change(**operation))
     await asyncio.wait([asking], timeout=0.1)  # a clone is made by tasks that this service does not run
     asking.cancel()
-    assert len(held.meta.router.state.directories) == len(held.meta.leader.leases) == 0
+    kept = {held.top} if what in ("link out", "copy in") else set()
+    assert held.meta.router.state.inodes == kept
+    assert len(held.meta.leader.leases) == len(kept)
+
+
+async def test_a_rename_to_another_directory_asks_for_that_one(held: Held) -> None:
+    await held.change(rename=pb.Rename(parent=held.top, name=b"file", parent2=ROOT, name2=b"out"))
+    assert held.meta.router.state.inodes == {ROOT, held.top, held.file}
 
 
 async def test_what_is_made_after_a_return_is_seen_by_the_service_first(held: Held) -> None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import errno
+import time
 from contextlib import asynccontextmanager
 from typing import TYPE_CHECKING, Any
 
@@ -12,6 +13,7 @@ from mirrored import until
 from stream_peer import Harness, Peer, ino_of, serving
 
 from metaserver.core import entry as ops
+from metaserver.core.tree import directory
 from metaserver.leader import leader_state as leader_module
 from metaserver.lease import table as lease_table
 from metaserver.lease.table import EVERYTHING, REPORT
@@ -71,8 +73,8 @@ async def mount(harness: Harness, **attach: Any) -> Mount:
 
 
 @asynccontextmanager
-async def scene(directory: Path, **config: Any) -> AsyncIterator[Scene]:
-    async with serving(directory, **config) as harness:
+async def scene(home: Path, **config: Any) -> AsyncIterator[Scene]:
+    async with serving(home, **config) as harness:
         made = Scene(harness, await mount(harness), await mount(harness, leases=False))
         made.other, _ = await made.theirs.mkdir(b"other")
         await made.theirs.create(b"file")
@@ -288,6 +290,47 @@ async def test_a_holder_that_does_not_answer_delays_others_once(short_lease: Non
     held.mine.frozen = True
     await held.theirs.lookup(b"leased")
     assert not len(held.table)
+
+
+async def late_changes(held: Scene, meanwhile: dict[str, Any]) -> tuple[Mount, list[pb.Request]]:
+    """The holder has changed its file and made another one, but was cut off. It is back after another mount's request."""
+    attached, at_ns = held.mine.attached, time.time_ns()
+    await held.mine.close()
+    assert not (await ask(held.theirs, meanwhile)).errno
+    back = held.harness.stranger(Mount)
+    back.frozen = True
+    await back.attach(session=attached.session, secret=attached.secret, leases=True, acknowledges=True)
+    chmod = pb.Request(seq=100, at_ns=at_ns, setattr=pb.SetAttr(ino=held.below, valid=1, mode=0o600))
+    return back, [chmod, pb.Request(seq=101, at_ns=at_ns, create=pb.Create(parent=held.leased, name=b"after", mode=0o644))]
+
+
+@pytest.mark.parametrize("what", ["getattr below it", "create"])
+async def test_late_changes_count_if_they_overwrite_nothing(short_lease: None, held: Scene, what: str) -> None:
+    back, late = await late_changes(held, MUST_RECALL[what](held))
+    await back.send_requests(*late)
+    await until(lambda: directory.find(held.harness.server.store, held.leased, b"after"))
+
+
+@pytest.mark.parametrize("what", ["chmod", "unlink"])
+async def test_a_late_change_that_would_overwrite_another_fences_the_session(short_lease: None, held: Scene, what: str) -> None:
+    """Invariant L4. The change after it is not applied either."""
+    chmod, unlink = pb.SetAttr(ino=held.below, valid=1, mode=0o640), pb.Unlink(parent=held.leased, name=b"a file")
+    back, late = await late_changes(held, {"setattr": chmod} if what == "chmod" else {"unlink": unlink})
+    await back.send_requests(*late)
+    assert (await back.ending())[1] == "session-expired"
+    await until(lambda: held.harness.server.leader_state.sessions.get(back.attached.session) is None)
+    assert (await held.theirs.lookup(b"after", held.leased)).errno == errno.ENOENT
+
+
+async def test_a_timestamp_does_not_get_a_change_past_the_lease_of_another(held: Scene) -> None:
+    await held.theirs.send_requests(pb.Request(seq=100, at_ns=1, create=pb.Create(parent=held.leased, name=b"x", mode=0o644)))
+    assert (await held.theirs.ending())[1] == "session-expired"
+    assert (await held.mine.lookup(b"x", held.leased)).errno == errno.ENOENT
+
+
+async def test_a_clone_waits_for_reports_and_recalls_nothing_else(held: Scene) -> None:
+    assert not (await held.theirs.change(clone=pb.Clone(ino=held.other, parent=held.theirs.root, name=b"c", cred=USER))).errno
+    assert held.mine.recalled == [REPORT]
 
 
 async def test_each_report_is_waited_for(held: Scene) -> None:

@@ -1,0 +1,141 @@
+"""Two mounts that take leases, without kernels, on a real server in this process. Their files are named by paths."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import os
+import threading
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Any
+
+from local_mount import USER
+from test_filesystem_files import close, read, write
+from test_filesystem_names import answer
+
+from fuseclient.clock import LoopClock
+from fuseclient.data.data_path import StoreDataPath
+from fuseclient.data.settings import DataSettings
+from fuseclient.filesystem import FileSystem
+from fuseclient.lease.leasing_client import LeasingClient
+from fuseclient.lease.packer import Packer
+from fuseclient.session.slice_service import MetaSliceService
+from fuseclient.volume_url import VolumeUrl
+from metaserver.core import invariants, reads
+from protos import admin_pb2
+from tests.contracts.memory_store import MemoryStore
+from tests.metaserver.stream_peer import Harness, serving
+
+if TYPE_CHECKING:
+    from collections.abc import AsyncIterator
+    from pathlib import Path
+
+    from fuseclient.cache.attr import Attr
+
+
+class Store(MemoryStore):
+    """Uploads wait while `open` is clear."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.open = threading.Event()
+        self.open.set()
+
+    def put(self, key: str, parts: Any) -> None:
+        self.open.wait()
+        super().put(key, parts)
+
+
+class Mount:
+    def __init__(self, meta: LeasingClient, store: Store) -> None:
+        settings = DataSettings("vol", inline_bytes=meta.settings.inline_bytes)
+        data = StoreDataPath(store, MetaSliceService(meta), settings)
+        meta.router.journal.use(Packer(data.pack_uploader, meta.slice_ids, LoopClock(), settings))
+        self.meta = meta
+        self.fs = FileSystem(meta, data)
+
+    async def find(self, path: str) -> Attr | None:
+        return await answer(self.fs.lookup(*await self.place(path), USER))
+
+    async def ino(self, path: str) -> int:
+        return (await self.find(path)).ino if path else self.fs.root
+
+    async def place(self, path: str) -> tuple[int, bytes]:
+        parent, _, name = path.rpartition("/")
+        return await self.ino(parent), name.encode()
+
+    async def holds(self, path: str) -> bool:
+        return await self.ino(path) in self.meta.router.state.inodes
+
+    async def mkdir(self, path: str) -> None:
+        await answer(self.fs.mkdir(*await self.place(path), 0o755, 0, USER))
+
+    async def write(self, path: str, data: bytes = b"", flags: int = os.O_TRUNC) -> None:
+        attr, opened = await answer(self.fs.create(*await self.place(path), 0o644, 0, os.O_WRONLY | flags, USER))
+        await write(self.fs, attr.ino, opened.fh, 0, data)
+        await close(self.fs, attr.ino, opened.fh)
+
+    async def read(self, path: str) -> bytes | None:
+        attr = await self.find(path)
+        if attr is None:
+            return None
+        opened = await answer(self.fs.open(attr.ino, os.O_RDONLY, USER))
+        data = await read(self.fs, attr.ino, opened.fh, 0, 1 << 24)
+        await close(self.fs, attr.ino, opened.fh)
+        return data
+
+    async def rename(self, path: str, target: str) -> None:
+        await answer(self.fs.rename(*await self.place(path), *await self.place(target), 0, USER))
+
+    async def link(self, path: str, target: str) -> None:
+        await answer(self.fs.link(await self.ino(path), *await self.place(target), USER))
+
+    async def unlink(self, path: str) -> None:
+        await answer(self.fs.unlink(*await self.place(path), USER))
+
+    async def sync(self) -> None:
+        await answer(self.meta.settled())
+
+    async def take(self, path: str) -> None:
+        """Change a directory until it is leased."""
+        async with asyncio.timeout(60):
+            while not await self.holds(path):
+                await self.write(f"{path}/scratch")
+                await self.unlink(f"{path}/scratch")
+
+
+@dataclass
+class Scene:
+    harness: Harness
+    store: Store
+    one: Mount
+    two: Mount
+
+    def at_server(self, path: str) -> list[bytes]:
+        """The names that the server has in a directory."""
+        state = self.harness.server.store
+        ino = reads.resolve(state, self.one.fs.root, path.encode()).ino
+        return [entry[0] for entry in reads.readdir(state, ino, 0, 1 << 20).entries]
+
+    async def limit(self, path: str, **limits: int) -> None:
+        async with self.harness.admin_stub() as stub:
+            whose = admin_pb2.QuotaRequest(volume="vol", path=f"/{path}".encode())
+            await stub.SetQuota(admin_pb2.SetQuotaRequest(whose=whose, **limits))
+
+
+@contextlib.asynccontextmanager
+async def scene(home: Path, **settings: Any) -> AsyncIterator[Scene]:
+    """At the end, no change may be lost, and the server's state must be sound."""
+    async with serving(home, volume=False) as harness:
+        await harness.make_volume(**settings)
+        url, store = VolumeUrl.parse(f"keel://{harness.listen}/vol"), Store()
+        mounts = [Mount(await LeasingClient.connect(url, name), store) for name in ("one", "two")]
+        try:
+            yield Scene(harness, store, *mounts)
+        finally:
+            store.open.set()
+            for mount in mounts:
+                await mount.fs.close()
+                await mount.meta.close()
+        assert not any(mount.meta.router.journal.lost for mount in mounts)
+        assert not list(invariants.check(harness.server.store))

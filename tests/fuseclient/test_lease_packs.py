@@ -1,0 +1,116 @@
+"""Small files under a lease: `close` does not wait for the object store, and the files share objects."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+from typing import TYPE_CHECKING, Final
+
+import pytest
+from lease_scene import Scene, scene
+
+from fuseclient.errors import FsError
+from fuseclient.lease import local_state, packer
+from fuseclient.objects.object_store import ObjectStoreFull
+from tests.waiting import until
+
+if TYPE_CHECKING:
+    from collections.abc import AsyncIterator
+    from pathlib import Path
+
+DATA: Final = bytes(range(256)) * 40
+
+
+@pytest.fixture
+async def both(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Scene]:
+    """`one` holds the directory `d`. No timer seals a pack or gives it up."""
+    monkeypatch.setattr(packer, "OPEN_S", 3600)
+    monkeypatch.setattr(packer, "UPLOAD_S", 3600)
+    async with scene(tmp_path) as made:
+        await made.one.mkdir("d")
+        yield made
+
+
+async def test_a_thousand_small_files_are_a_few_objects(both: Scene) -> None:
+    for n in range(1000):
+        await both.one.write(f"d/{n}", DATA[n:])
+    await both.one.sync()
+    assert both.store.puts == 3
+    for n in range(0, 1000, 37):
+        assert await both.two.read(f"d/{n}") == DATA[n:]
+
+
+async def test_a_rename_follows_the_data_that_it_publishes(both: Scene) -> None:
+    """Invariant L2, for a local rename and for one that the service decides."""
+    both.store.open.clear()
+    await both.one.write("d/draft", DATA)
+    await both.one.rename("d/draft", "d/final")
+    assert await both.one.read("d/final") == DATA
+    publishing = asyncio.ensure_future(both.one.rename("d", "published"))
+    await until(lambda: both.at_server("d") and both.one.meta.router.journal.packer.filling is None)
+    await both.two.write("later")
+    assert both.at_server("d") == [b"draft"]
+    both.store.open.set()
+    await publishing
+    assert await both.two.read("published/final") == DATA
+
+
+async def test_a_stalled_store_does_not_stall_a_recall(both: Scene, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(packer, "RECALLED_S", 0.01)
+    both.store.open.clear()
+    await both.one.write("d/f", DATA)
+    assert await both.two.read("d/f") == DATA
+    both.store.open.set()
+    await until(lambda: both.store.puts and not both.store.objects, "the removal of the late pack")
+
+
+async def test_closed_files_survive_a_full_store_and_the_next_close_reports_it(both: Scene) -> None:
+    both.store.fail_puts += [ObjectStoreFull("full")] * 2
+    await both.one.write("d/f", DATA * 100)
+    await both.one.sync()
+    with pytest.raises(FsError, match="ENOSPC"):
+        await both.one.write("d/g", DATA)
+    assert await both.two.read("d/f") == DATA * 100
+
+
+async def test_writers_wait_when_too_much_is_not_stored(both: Scene) -> None:
+    async def write_much() -> None:
+        for n in range(20):
+            await both.one.write(f"d/{n}", DATA * 100)
+
+    both.store.open.clear()
+    writing = asyncio.ensure_future(write_much())
+    await until(lambda: both.one.meta.router.journal.packer.is_behind)
+    await both.two.write("later")
+    assert await both.one.find("d/10") is None
+    both.store.open.set()
+    await writing
+
+
+@pytest.mark.parametrize("how", ["unlink", "truncate", "overwrite", "append"])
+async def test_a_pack_keeps_an_owner_until_its_last_commit(both: Scene, how: str) -> None:
+    """Invariant L5."""
+    await both.one.write("d/first", DATA)
+    if how == "unlink":
+        await both.one.unlink("d/first")
+    else:
+        await both.one.write("d/first", DATA[::-1], {"truncate": os.O_TRUNC, "overwrite": 0, "append": os.O_APPEND}[how])
+    await both.one.write("d/second", DATA[1:])
+    assert await both.two.read("d/second") == DATA[1:]
+    assert both.store.puts == (1 if how == "append" else 2)
+
+
+async def test_contents_that_have_left_the_memory_are_read_from_the_pack(both: Scene, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(local_state, "CONTENTS_MAX", len(DATA))
+    for name in "ab":
+        await both.one.write(f"d/{name}", DATA)
+    assert await both.one.read("d/a") == DATA
+    assert both.store.gets
+    assert await both.one.holds("d/a")
+
+
+async def test_close_waits_for_the_store_if_the_volume_allows_no_data_in_the_metadata(tmp_path: Path) -> None:
+    async with scene(tmp_path, inline_bytes=0) as both:
+        await both.one.mkdir("d")
+        await both.one.write("d/f", DATA)
+        assert both.store.puts == 1

@@ -1,0 +1,229 @@
+"""Leases on existing directories pass between two mounts, which always see the same (invariants L1 and L3)."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import random
+from typing import TYPE_CHECKING, Final
+
+import pytest
+from lease_scene import Mount, Scene, scene
+from local_mount import USER
+from test_filesystem_files import close, read
+from test_filesystem_names import answer
+
+from fuseclient.errors import FsError
+from fuseclient.lease import demand, local_state
+from metaserver.lease import footprint, room
+from metaserver.session.streams import MOVED
+from protos import meta_pb2 as pb
+from tests import acl_text
+from tests.waiting import until
+
+if TYPE_CHECKING:
+    from collections.abc import AsyncIterator
+    from pathlib import Path
+
+MIB: Final = 1 << 20
+
+
+@pytest.fixture
+def greedy(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Mounts ask for a lease at each change, whatever has happened before."""
+    monkeypatch.setattr(demand.Demand, "count", lambda *_, **__: 1000)
+
+
+@pytest.fixture
+async def both(tmp_path: Path) -> AsyncIterator[Scene]:
+    """Both mounts have cached the file `d/old`."""
+    async with scene(tmp_path) as made:
+        await made.two.mkdir("d")
+        await made.two.write("d/old", b"old")
+        assert await made.one.read("d/old") == await made.two.read("d/old")
+        await until(lambda: not len(made.harness.server.leader_state.open_files))
+        yield made
+
+
+async def test_a_mount_that_is_alone_in_a_directory_gets_it_and_others_forget_it(both: Scene) -> None:
+    assert await both.two.find("d/new") is None
+    old = await both.two.ino("d/old")
+    for n in range(demand.CHANGES_MIN):
+        assert not await both.one.holds("d")
+        await both.one.write(f"d/{n}")
+    assert await both.one.holds("d/old")
+    await both.one.write("d/new", b"new")
+    await both.one.write("d/old", b"longer")
+    assert (await answer(both.two.fs.getattr(old, None))).fields.size == len(b"longer")
+    assert await both.two.read("d/new") == b"new"
+
+
+async def test_a_recall_takes_only_the_directory_that_is_needed(both: Scene) -> None:
+    for path in ("top", "top/a", "top/b"):
+        await both.one.mkdir(path)
+    assert await both.two.find("top/a")
+    assert [await both.one.holds(path) for path in ("top", "top/a", "top/b")] == [False, False, True]
+
+
+async def test_mounts_that_take_turns_do_not_pass_the_lease_back_and_forth(both: Scene) -> None:
+    for n in range(200):
+        await (both.one, both.two)[n // 10 % 2].write(f"d/{n}")
+    assert both.harness.server.leader_state.leases.recalled <= 4
+
+
+async def test_a_file_that_is_open_elsewhere_stays_with_the_service(both: Scene) -> None:
+    ino = await both.two.ino("d/old")
+    opened = await answer(both.two.fs.open(ino, os.O_RDONLY, USER))
+    await both.one.take("d")
+    assert not await both.one.holds("d/old")
+    await both.one.write("d/old", b"new")
+    await both.one.unlink("d/old")
+    assert await read(both.two.fs, ino, opened.fh) == b"new"
+    await close(both.two.fs, ino, opened.fh)
+
+
+@pytest.mark.parametrize("remover", ["one", "two"])
+async def test_a_file_that_was_opened_under_a_lease_outlives_its_name(both: Scene, remover: str) -> None:
+    await both.one.take("d")
+    ino = await both.one.ino("d/old")
+    opened = await answer(both.one.fs.open(ino, os.O_RDONLY, USER))
+    await getattr(both, remover).unlink("d/old")
+    await both.one.sync()
+    assert both.harness.server.leader_state.open_files.held(ino)
+    assert await read(both.one.fs, ino, opened.fh) == b"old"
+    await close(both.one.fs, ino, opened.fh)
+
+
+async def test_default_acls_come_with_the_lease(both: Scene) -> None:
+    value = acl_text.to_bytes("u::rwx,u:1001:rwx,g::r-x,m::rwx,o::---")
+    await both.two.meta.change(
+        pb.Request(setxattr={"ino": await both.two.ino("d"), "name": acl_text.DEFAULT.encode(), "value": value})
+    )
+    await both.one.take("d")
+    await both.one.mkdir("d/sub")
+    await both.one.write("d/sub/f")
+    asked = {"ino": await both.one.ino("d/sub/f"), "name": acl_text.ACCESS.encode()}
+    assert await both.one.holds("d/sub/f")
+    await both.one.sync()
+    for mount in (both.one, both.two):
+        found = await mount.meta.read(pb.Request(getxattr=asked))
+        assert found.data == acl_text.to_bytes("u::rw-,u:1001:rwx,g::r-x,m::r--,o::---")
+
+
+async def test_no_directory_moves_below_itself_through_one_that_is_not_held(both: Scene) -> None:
+    for path in ("top", "top/a", "top/a/gap", "top/a/gap/below"):
+        await both.one.mkdir(path)
+    await both.one.sync()
+    await answer(both.two.fs.getattr(await both.one.ino("top/a/gap"), None))
+    with pytest.raises(FsError, match="EINVAL"):
+        await both.one.rename("top/a", "top/a/gap/below/a")
+
+
+async def test_the_lease_comes_back_after_a_lost_connection(both: Scene) -> None:
+    await both.one.take("d")
+    await both.one.write("d/f", bytes(9000))
+    both.harness.server.leader_state.streams.end_streams(MOVED)
+    await until(lambda: both.one.meta.reconnects)
+    await both.one.take("d")
+    assert await both.two.read("d/f") == bytes(9000)
+
+
+async def test_the_oldest_directories_are_returned_to_save_memory(both: Scene, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(local_state, "DIRECTORIES_MAX", 3)
+    for path in ("top", "top/a", "top/b", "top/c"):
+        await both.one.mkdir(path)
+    assert [await both.one.holds(path) for path in ("top", "top/a", "top/c")] == [True, False, True]
+
+
+# --- quotas -----------------------------------------------------------------------------------------------------------------
+
+
+async def fill(mount: Mount, directory: str, data: bytes) -> int:
+    """How many files fit."""
+    for n in range(10_000):
+        try:
+            await mount.write(f"{directory}/{n}", data)
+        except FsError as error:
+            assert "EDQUOT" in str(error)  # noqa: PT017
+            return n
+    raise AssertionError("the quota does not hold")
+
+
+@pytest.mark.parametrize(("limits", "fit"), [({"inodes": 502}, 500), ({"bytes": 300 << 14}, 300)])
+async def test_holders_fill_a_quota_exactly(both: Scene, monkeypatch: pytest.MonkeyPatch, limits: dict, fit: int) -> None:
+    for module in ("metaserver.lease.footprint", "metaserver.lease.room", "fuseclient.lease.journal"):
+        monkeypatch.setattr(f"{module}.WINDOW_BYTES", 16 * footprint.CHANGE_BYTES)
+    monkeypatch.setattr(room, "WINDOW_CHANGES", 16)
+    await both.one.mkdir("q")
+    await both.limit("q", **limits)
+    places = ((both.one, "q/one"), (both.two, "q/two"))
+    for mount, path in places:
+        await mount.mkdir(path)
+        assert await mount.holds(path)
+    assert sum(await asyncio.gather(*[fill(mount, path, bytes(1 << 14)) for mount, path in places])) == fit
+
+
+async def test_a_large_change_does_not_take_the_room_of_a_holder(both: Scene) -> None:
+    await both.one.mkdir("q")
+    await both.limit("q", bytes=512 * MIB)
+    await both.two.write("q/large")
+    await both.one.mkdir("q/held")
+    await both.one.write("q/held/f", bytes(9000))
+    assert await both.one.holds("q/held/f")
+    with pytest.raises(FsError, match="EDQUOT"):
+        await both.two.meta.change(pb.Request(fallocate={"ino": await both.two.ino("q/large"), "length": 512 * MIB}))
+
+
+@pytest.mark.parametrize("mover", ["one", "two"])
+async def test_a_leased_directory_that_moves_under_a_quota_obeys_it(both: Scene, mover: str) -> None:
+    await both.one.mkdir("q")
+    await both.limit("q", inodes=10)
+    for path in ("top", "top/below"):
+        await both.one.mkdir(path)
+    await getattr(both, mover).rename("top", "q/top")
+    assert await fill(both.one, "q/top/below", b"") == 8
+
+
+# --- at random --------------------------------------------------------------------------------------------------------------
+
+
+async def change_and_look(both: Scene, rng: random.Random, worker: int, steps: int) -> None:
+    """Workers share the directories, but not the names."""
+    paths = [f"{directory}/{worker}{name}" for directory in ("", "a", "a/b", "c") for name in "xy"]
+    files: dict[str, bytearray] = {}
+    mount = both.one
+    for step in range(steps):
+        if rng.random() < 0.15:
+            mount = rng.choice((both.one, both.two))
+        (path, target), kind = rng.sample(paths, 2), rng.randrange(6)
+        data = rng.randbytes(rng.choice((0, 10, 5000, 70_000)))
+        if path not in files or kind == 0:
+            await mount.write(path, data)
+            files.setdefault(path, bytearray())[:] = data
+        elif kind == 1:
+            await mount.write(path, data, os.O_APPEND)
+            files[path] += data
+        elif kind == 2 and files.get(target) is not files[path]:
+            await mount.rename(path, target)
+            files[target] = files.pop(path)
+        elif kind == 3 and target not in files:
+            await mount.link(path, target)
+            files[target] = files[path]
+        elif kind == 4:
+            await mount.unlink(path)
+            del files[path]
+        looking = mount if rng.random() < 0.7 else rng.choice((both.one, both.two))
+        for one in (path, target):
+            found = await looking.find(one)
+            assert (found and found.fields.size) == (len(files[one]) if one in files else None), (worker, step, kind, one)
+            assert await looking.read(one) == files.get(one), (worker, step, kind, one)
+
+
+@pytest.mark.parametrize("seed", [*range(4), *[pytest.param(seed, marks=pytest.mark.soak) for seed in range(4, 60)]])
+async def test_random_changes_are_seen_at_once_while_leases_come_and_go(tmp_path: Path, greedy: None, seed: int) -> None:
+    async with scene(tmp_path, trash_days=seed % 2, capacity_bytes=(seed % 3 == 0) << 40) as both:
+        for path in ("a", "a/b", "c"):
+            await both.one.mkdir(path)
+        workers = 1 + seed % 4
+        await asyncio.gather(*[change_and_look(both, random.Random(f"{seed} {n}"), n, 400 // workers) for n in range(workers)])
+        assert both.harness.server.leader_state.leases.recalled > 10
