@@ -15,6 +15,7 @@ from stream_peer import Harness, Peer, ino_of, serving
 from metaserver.core import entry as ops
 from metaserver.core.tree import directory
 from metaserver.leader import leader_state as leader_module
+from metaserver.lease import footprint
 from metaserver.lease import table as lease_table
 from metaserver.lease.table import EVERYTHING, REPORT
 from protos import admin_pb2
@@ -416,3 +417,11 @@ async def test_a_new_leader_does_not_wait_long_for_those_that_are_gone(tmp_path:
     async with serving(tmp_path, volume=False) as harness:
         asking = await mount(harness, session=theirs.session, secret=theirs.secret, leases=False)
         assert ino_of(await asking.lookup(b"leased")) == one.leased
+
+
+def test_every_request_that_names_an_inode_has_a_footprint() -> None:
+    """Otherwise it would pass by leases. The exceptions show nothing that a lease covers, or have their own check."""
+    numbers = {"ino", "ino2", "inodes", "parent", "parent2"}
+    operations = pb.Request.DESCRIPTOR.oneofs_by_name["op"].fields
+    naming = {one.name for one in operations if numbers & set(one.message_type.fields_by_name)}
+    assert naming - footprint.FIELDS.keys() == {"statfs", "note_reads", "acquire_lease"}
