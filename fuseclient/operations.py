@@ -125,8 +125,7 @@ class KernelCache(Protocol):
         use what they have cached until it expires: then this returns False."""
 
     def cleared(self, inodes: Sequence[int]) -> Awaitable[None] | None:
-        """Wait until the kernel shows no outdated name, and no outdated page of these inodes. None: it shows none. Returns
-        after a moment in any case, because a request that holds a lock in the kernel may wait for this mount."""
+        """Wait until the kernel shows no outdated name, and no outdated page of these inodes. None: it shows none."""
 
     def settled(self) -> Awaitable[None] | None:
         """Wait until the kernel has processed all invalidations so far. None: it already has."""

@@ -31,9 +31,9 @@ from fuseclient import operations as o
 from fuseclient.errors import ClientError, FsError
 from fuseclient.kernel.mount import MountError, MountOptions, check_mountpoint
 from fuseclient.kernel.nodes import NodeTable
-from fuseclient.kernel.notify import PAGES_S
 from fuseclient.kernel.replies import is_set_id
 from fuseclient.operations import Caller, Changes
+from protos.lease_times import CACHED_S
 
 try:
     import pyfuse3
@@ -360,8 +360,10 @@ class Notifications:
 
     async def cleared(self, inodes: Sequence[int]) -> None:
         with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(PAGES_S):
+            async with asyncio.timeout(CACHED_S):  # a blocked name has expired by then
                 await self.settled()
+        for ino in inodes:
+            await asyncio.shield(self.dropped(ino))
 
     async def settled(self) -> None:
         # A no-op ends when all earlier tasks are done.

@@ -410,6 +410,7 @@ class Request(_message.Message):
     RETURN_ROOM_FIELD_NUMBER: _builtins.int
     CONFIRM_FIELD_NUMBER: _builtins.int
     ACQUIRE_LEASE_FIELD_NUMBER: _builtins.int
+    AWAIT_HEARD_FIELD_NUMBER: _builtins.int
     CLONE_PROGRESS_FIELD_NUMBER: _builtins.int
     CREATE_FIELD_NUMBER: _builtins.int
     MKDIR_FIELD_NUMBER: _builtins.int
@@ -477,6 +478,8 @@ class Request(_message.Message):
     def confirm(self) -> Global___Confirm: ...
     @_builtins.property
     def acquire_lease(self) -> Global___AcquireLease: ...
+    @_builtins.property
+    def await_heard(self) -> Global___AwaitHeard: ...
     @_builtins.property
     def clone_progress(self) -> Global___CloneProgress: ...
     @_builtins.property
@@ -553,6 +556,7 @@ class Request(_message.Message):
         return_room: Global___ReturnRoom | None = ...,
         confirm: Global___Confirm | None = ...,
         acquire_lease: Global___AcquireLease | None = ...,
+        await_heard: Global___AwaitHeard | None = ...,
         clone_progress: Global___CloneProgress | None = ...,
         create: Global___Create | None = ...,
         mkdir: Global___MkDir | None = ...,
@@ -579,11 +583,11 @@ class Request(_message.Message):
         compact_chunk: Global___CompactChunk | None = ...,
         repack: Global___Repack | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["access", b"access", "acquire_lease", b"acquire_lease", "cancel_lock", b"cancel_lock", "claim_deletes", b"claim_deletes", "clone", b"clone", "clone_progress", b"clone_progress", "commit_slices", b"commit_slices", "compact_chunk", b"compact_chunk", "confirm", b"confirm", "copy_range", b"copy_range", "create", b"create", "fallocate", b"fallocate", "finish_deletes", b"finish_deletes", "get_lock", b"get_lock", "getattr", b"getattr", "getxattr", b"getxattr", "lease_ids", b"lease_ids", "link", b"link", "listxattr", b"listxattr", "lock_wait", b"lock_wait", "lookup", b"lookup", "mkdir", b"mkdir", "mknod", b"mknod", "note_reads", b"note_reads", "op", b"op", "open", b"open", "read_slices", b"read_slices", "readdir", b"readdir", "readlink", b"readlink", "removexattr", b"removexattr", "rename", b"rename", "repack", b"repack", "reserve_room", b"reserve_room", "resolve", b"resolve", "return_room", b"return_room", "rmdir", b"rmdir", "set_flags", b"set_flags", "set_lock", b"set_lock", "setattr", b"setattr", "setxattr", b"setxattr", "statfs", b"statfs", "symlink", b"symlink", "tmpfile", b"tmpfile", "unlink", b"unlink"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["access", b"access", "acquire_lease", b"acquire_lease", "await_heard", b"await_heard", "cancel_lock", b"cancel_lock", "claim_deletes", b"claim_deletes", "clone", b"clone", "clone_progress", b"clone_progress", "commit_slices", b"commit_slices", "compact_chunk", b"compact_chunk", "confirm", b"confirm", "copy_range", b"copy_range", "create", b"create", "fallocate", b"fallocate", "finish_deletes", b"finish_deletes", "get_lock", b"get_lock", "getattr", b"getattr", "getxattr", b"getxattr", "lease_ids", b"lease_ids", "link", b"link", "listxattr", b"listxattr", "lock_wait", b"lock_wait", "lookup", b"lookup", "mkdir", b"mkdir", "mknod", b"mknod", "note_reads", b"note_reads", "op", b"op", "open", b"open", "read_slices", b"read_slices", "readdir", b"readdir", "readlink", b"readlink", "removexattr", b"removexattr", "rename", b"rename", "repack", b"repack", "reserve_room", b"reserve_room", "resolve", b"resolve", "return_room", b"return_room", "rmdir", b"rmdir", "set_flags", b"set_flags", "set_lock", b"set_lock", "setattr", b"setattr", "setxattr", b"setxattr", "statfs", b"statfs", "symlink", b"symlink", "tmpfile", b"tmpfile", "unlink", b"unlink"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["access", b"access", "acquire_lease", b"acquire_lease", "at_ns", b"at_ns", "cancel_lock", b"cancel_lock", "claim_deletes", b"claim_deletes", "clone", b"clone", "clone_progress", b"clone_progress", "commit_slices", b"commit_slices", "compact_chunk", b"compact_chunk", "confirm", b"confirm", "copy_range", b"copy_range", "create", b"create", "fallocate", b"fallocate", "finish_deletes", b"finish_deletes", "get_lock", b"get_lock", "getattr", b"getattr", "getxattr", b"getxattr", "id", b"id", "lease_ids", b"lease_ids", "link", b"link", "listxattr", b"listxattr", "lock_wait", b"lock_wait", "lookup", b"lookup", "mkdir", b"mkdir", "mknod", b"mknod", "note_reads", b"note_reads", "op", b"op", "open", b"open", "read_slices", b"read_slices", "readdir", b"readdir", "readlink", b"readlink", "removexattr", b"removexattr", "rename", b"rename", "repack", b"repack", "reserve_room", b"reserve_room", "resolve", b"resolve", "return_room", b"return_room", "rmdir", b"rmdir", "seq", b"seq", "set_flags", b"set_flags", "set_lock", b"set_lock", "setattr", b"setattr", "setxattr", b"setxattr", "statfs", b"statfs", "symlink", b"symlink", "tmpfile", b"tmpfile", "unlink", b"unlink"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["access", b"access", "acquire_lease", b"acquire_lease", "at_ns", b"at_ns", "await_heard", b"await_heard", "cancel_lock", b"cancel_lock", "claim_deletes", b"claim_deletes", "clone", b"clone", "clone_progress", b"clone_progress", "commit_slices", b"commit_slices", "compact_chunk", b"compact_chunk", "confirm", b"confirm", "copy_range", b"copy_range", "create", b"create", "fallocate", b"fallocate", "finish_deletes", b"finish_deletes", "get_lock", b"get_lock", "getattr", b"getattr", "getxattr", b"getxattr", "id", b"id", "lease_ids", b"lease_ids", "link", b"link", "listxattr", b"listxattr", "lock_wait", b"lock_wait", "lookup", b"lookup", "mkdir", b"mkdir", "mknod", b"mknod", "note_reads", b"note_reads", "op", b"op", "open", b"open", "read_slices", b"read_slices", "readdir", b"readdir", "readlink", b"readlink", "removexattr", b"removexattr", "rename", b"rename", "repack", b"repack", "reserve_room", b"reserve_room", "resolve", b"resolve", "return_room", b"return_room", "rmdir", b"rmdir", "seq", b"seq", "set_flags", b"set_flags", "set_lock", b"set_lock", "setattr", b"setattr", "setxattr", b"setxattr", "statfs", b"statfs", "symlink", b"symlink", "tmpfile", b"tmpfile", "unlink", b"unlink"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_op: _TypeAlias = _typing.Literal["lookup", "getattr", "readlink", "readdir", "open", "read_slices", "getxattr", "listxattr", "statfs", "claim_deletes", "access", "resolve", "get_lock", "lock_wait", "reserve_room", "return_room", "confirm", "acquire_lease", "clone_progress", "create", "mkdir", "mknod", "symlink", "link", "unlink", "rmdir", "rename", "setattr", "commit_slices", "setxattr", "removexattr", "lease_ids", "finish_deletes", "set_lock", "cancel_lock", "fallocate", "copy_range", "tmpfile", "set_flags", "note_reads", "clone", "compact_chunk", "repack"]  # noqa: Y015
+    _WhichOneofReturnType_op: _TypeAlias = _typing.Literal["lookup", "getattr", "readlink", "readdir", "open", "read_slices", "getxattr", "listxattr", "statfs", "claim_deletes", "access", "resolve", "get_lock", "lock_wait", "reserve_room", "return_room", "confirm", "acquire_lease", "await_heard", "clone_progress", "create", "mkdir", "mknod", "symlink", "link", "unlink", "rmdir", "rename", "setattr", "commit_slices", "setxattr", "removexattr", "lease_ids", "finish_deletes", "set_lock", "cancel_lock", "fallocate", "copy_range", "tmpfile", "set_flags", "note_reads", "clone", "compact_chunk", "repack"]  # noqa: Y015
     _WhichOneofArgType_op: _TypeAlias = _typing.Literal["op", b"op"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_op) -> _WhichOneofReturnType_op | None: ...
 
@@ -959,6 +963,25 @@ class AcquireLease(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___AcquireLease: _TypeAlias = AcquireLease  # noqa: Y015
+
+@_typing.final
+class AwaitHeard(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    SEQ_FIELD_NUMBER: _builtins.int
+    seq: _builtins.int
+    def __init__(
+        self,
+        *,
+        seq: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["seq", b"seq"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___AwaitHeard: _TypeAlias = AwaitHeard  # noqa: Y015
 
 @_typing.final
 class ResolvePath(_message.Message):
@@ -1994,6 +2017,7 @@ class Response(_message.Message):
     INLINE_DATA_FIELD_NUMBER: _builtins.int
     LOCK_FIELD_NUMBER: _builtins.int
     LEASE_FIELD_NUMBER: _builtins.int
+    UNHEARD_FIELD_NUMBER: _builtins.int
     REMOVED_FIELD_NUMBER: _builtins.int
     id: _builtins.int
     errno: _builtins.int
@@ -2008,6 +2032,8 @@ class Response(_message.Message):
     eof: _builtins.bool
     first: _builtins.int
     count: _builtins.int
+    unheard: _builtins.bool
+    """of a change of contents or size: other mounts may still show the old ones; see AwaitHeard"""
     removed: _builtins.bool
     """of Open: the file has no name any more, or one in the trash"""
     @_builtins.property
@@ -2053,11 +2079,12 @@ class Response(_message.Message):
         inline_data: _abc.Iterable[Global___InlineData] | None = ...,
         lock: Global___HeldLock | None = ...,
         lease: Global___Lease | None = ...,
+        unheard: _builtins.bool = ...,
         removed: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["lease", b"lease", "lock", b"lock", "statfs", b"statfs"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["attr", b"attr", "count", b"count", "data", b"data", "detail", b"detail", "doomed", b"doomed", "entries", b"entries", "eof", b"eof", "errno", b"errno", "existed", b"existed", "extents", b"extents", "first", b"first", "id", b"id", "inline_data", b"inline_data", "lease", b"lease", "lock", b"lock", "other_attr", b"other_attr", "owners", b"owners", "parent2_attr", b"parent2_attr", "parent_attr", b"parent_attr", "removed", b"removed", "statfs", b"statfs"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["attr", b"attr", "count", b"count", "data", b"data", "detail", b"detail", "doomed", b"doomed", "entries", b"entries", "eof", b"eof", "errno", b"errno", "existed", b"existed", "extents", b"extents", "first", b"first", "id", b"id", "inline_data", b"inline_data", "lease", b"lease", "lock", b"lock", "other_attr", b"other_attr", "owners", b"owners", "parent2_attr", b"parent2_attr", "parent_attr", b"parent_attr", "removed", b"removed", "statfs", b"statfs", "unheard", b"unheard"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

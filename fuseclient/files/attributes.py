@@ -173,6 +173,7 @@ class Attributes:
         attr = await self._send_change(pb.Request(setattr=change))
         if change.valid & FATTR_SIZE:
             self._known.resized(attr)
+            await self._io.visible(change.ino)
         return attr
 
     async def _send_change(self, request: pb.Request) -> Attr:

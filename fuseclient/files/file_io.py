@@ -8,6 +8,8 @@
   the second attempt.
 - Written data is stored by flush (close(2)), fsync, O_SYNC, or when the data path's buffer fills. The next flush or fsync
   reports errors. `release` never waits: remaining dirty data is stored in the background.
+- flush, fsync, truncation, fallocate and copy_range return when other mounts show the change. A synchronous write waits for
+  that only with direct I/O. Otherwise it may hold a page, and the kernel follows it with an fsync.
 - The kernel keeps its cached pages across an open if they were filled from the file's current data_version.
 - If the session ends, writes that are not stored yet are lost: each writable handle reports EIO once.
 """
@@ -73,9 +75,11 @@ class FileIo:
     # open and close
 
     async def create(self, parent: int, name: bytes, mode: int, umask: int, flags: int, caller: Caller) -> tuple[Attr, Opened]:
+        tick = self._attrs.tick
         attr, response = await self._names.create(parent, name, mode, umask, bool(flags & os.O_EXCL), caller)
         file = self._opening(attr)
         file.holds += 1
+        file.stale |= not self._attrs.fresh(attr.ino, tick)
         try:
             if response.existed:
                 await self._require_open(attr, flags, caller)
@@ -165,6 +169,7 @@ class FileIo:
             self._known.kernel.invalidate_inode(ino, data=False)  # it may have an old size, and would read no further
         file = self._opening(attr)
         file.holds += 1
+        file.stale |= not self._attrs.fresh(ino, tick)  # an invalidation that overtook the answer found no open file
         file.refresh(attr)
         if self._open_cache_s:
             self._asked.put(ino, self._clock())
@@ -206,9 +211,7 @@ class FileIo:
                 times.note_unasked(ino)
             else:
                 file.unread = True
-        # Without direct I/O the kernel would cache appended data where it assumes the end of the file, and show it there.
-        is_direct = flags & os.O_DIRECT or flags & (os.O_ACCMODE | os.O_APPEND) == os.O_WRONLY | os.O_APPEND
-        return Opened(self._handles.open_file(file, flags), keep, bool(is_direct))
+        return Opened(self._handles.open_file(file, flags), keep, _is_direct(flags))
 
     def release(self, ino: int, fh: int) -> None:
         handle = self._handles.files.pop(fh, None)
@@ -341,6 +344,8 @@ class FileIo:
             settled = self._meta.settled()
             if settled is not None:
                 await settled
+            if _is_direct(flags_of(fh)):
+                await self.visible(ino)
         return count
 
     def flush(self, ino: int, fh: int, lock_owner: int) -> Awaitable[None] | None:
@@ -349,8 +354,8 @@ class FileIo:
             return None
         file = handle.file
         if handle.losses == file.losses and (not file.dirty or file.gone):
-            return None
-        return self._flush(file, handle)
+            return self._meta.visible(ino)
+        return self._publish(file, handle)
 
     def fsync(self, ino: int, fh: int, datasync: bool) -> Awaitable[None] | None:
         handle = self._handles.files.get(fh)
@@ -358,8 +363,18 @@ class FileIo:
             return None
         file = handle.file
         if handle.losses == file.losses and not file.dirty:
-            return None
-        return self._flush(file, handle)
+            return self._meta.visible(ino)
+        return self._publish(file, handle)
+
+    async def _publish(self, file: OpenFile, handle: Handle) -> None:
+        await self._flush(file, handle)
+        await self.visible(file.ino)
+
+    async def visible(self, ino: int) -> None:
+        """Wait until other mounts show the stored contents. The caller must not hold `file.exclusive`."""
+        waiting = self._meta.visible(ino)
+        if waiting is not None:
+            await waiting
 
     async def _flush(self, file: OpenFile, handle: Handle | None = None) -> None:
         """Store all data written so far."""
@@ -402,7 +417,9 @@ class FileIo:
             while True:
                 attr, response = await self._change(file, pb.Request(setattr=change))
                 if not response.count:  # a long file is truncated in several steps
-                    return attr
+                    break
+        await self.visible(file.ino)
+        return attr
 
     # ranges
 
@@ -418,9 +435,10 @@ class FileIo:
             while True:
                 _, response = await self._change(file, pb.Request(fallocate=change))
                 if not 0 < response.count < change.length:
-                    return
+                    break
                 change.offset += response.count
                 change.length -= response.count
+        await self.visible(ino)
 
     async def copy_range(
         self, ino: int, fh: int, offset: int, ino2: int, fh2: int, offset2: int, length: int, caller: Caller
@@ -435,6 +453,7 @@ class FileIo:
             _, response = await self._change(target, pb.Request(copy_range=change))
         if response.count:
             self._times.note_unasked_if_due(ino)
+        await self.visible(ino2)
         return response.count
 
     async def _change(self, file: OpenFile, change: pb.Request) -> tuple[Attr, pb.Response]:
@@ -498,6 +517,11 @@ class FileIo:
                     await closing
                 file.used = self._known.data.file(attr)
                 file.version = version_of(attr)
+
+
+def _is_direct(flags: int) -> bool:
+    """Whether a handle bypasses the page cache. The kernel would cache appended data where it assumes the end of the file."""
+    return bool(flags & os.O_DIRECT) or flags & (os.O_ACCMODE | os.O_APPEND) == os.O_WRONLY | os.O_APPEND
 
 
 def _place(handle: Handle, offset: int) -> int:

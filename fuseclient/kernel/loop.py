@@ -21,6 +21,7 @@ from __future__ import annotations
 import asyncio
 import errno
 import functools
+import inspect
 import io
 import logging
 import os
@@ -32,6 +33,7 @@ from fuseclient import eager
 from fuseclient.errors import ClientError, FsError
 from fuseclient.kernel import codec, replies, unseen
 from fuseclient.kernel import protocol as p
+from fuseclient.kernel.blocked_drops import Blockers
 from fuseclient.kernel.callers import is_dying, is_exiting
 from fuseclient.kernel.codec import ProtocolError
 from fuseclient.kernel.negotiation import (
@@ -45,8 +47,8 @@ from fuseclient.kernel.negotiation import (
 )
 from fuseclient.kernel.polling import Poller
 from fuseclient.kernel.protocol import Opcode
-from fuseclient.kernel.routes import AFTER_PAGES, GONE, OnSignal, Port, Reply, Route, routes
-from fuseclient.operations import Caller
+from fuseclient.kernel.routes import AFTER_PAGES, DESCRIBED, GONE, OnSignal, Port, Reply, Route, routes
+from fuseclient.operations import FATTR_SIZE, Caller
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
@@ -78,6 +80,7 @@ class Pending(NamedTuple):
     request: Any
     pid: int
     port: Port
+    tick: int  # of the notifier's `invalidated`, when the wait began
 
 
 class KernelDriver:
@@ -118,6 +121,8 @@ class KernelDriver:
         self._requests = [0] * (max(Opcode) + 1)
         self._pending: dict[int, Pending] = {}
         self._left: dict[int, Pending] = {}  # operations whose callers are gone
+        self._to_repeat: set[int] = set()  # reads whose pages a drop has skipped
+        self._notifier.blockers = self._blockers
         self._closing: set[int] = set()  # flushes that were waiting at the last check
         self._watching_exits = False
         self._failures = 0
@@ -265,7 +270,7 @@ class KernelDriver:
     ) -> None:
         # A future needs no task, and a completed one not even an iteration of the event loop.
         future = awaitable if isinstance(awaitable, asyncio.Future) else asyncio.ensure_future(awaitable, loop=self._loop)
-        pending = Pending(future, route, ino, request, pid, port or self._port)
+        pending = Pending(future, route, ino, request, pid, port or self._port, self._notifier.invalidated.tick)
         if future.done():
             self._complete(unique, pending)
             return
@@ -277,6 +282,12 @@ class KernelDriver:
 
     def _on_done(self, unique: int, future: asyncio.Future[Any]) -> None:
         pending = self._pending.pop(unique, None)
+        if unique in self._to_repeat:
+            self._to_repeat.remove(unique)
+            if pending is not None and not future.cancelled() and future.exception() is None:
+                _, route, ino, request, pid, port, _ = pending
+                self._answer_later(unique, route, ino, request, pid, _read_again(port, ino, request), port.doubtful())
+                return
         if pending is not None:
             self._complete(unique, pending)
             return
@@ -286,7 +297,7 @@ class KernelDriver:
 
     def _end_unseen(self, left: Pending) -> None:
         """An operation completed after its caller was released with EINTR. Failures are only logged."""
-        future, route, ino, request, _, port = left
+        future, route, ino, request, _, port, _ = left
         try:
             unseen.succeeded(port, route.opcode, ino, future.result())
         except (asyncio.CancelledError, FsError) as failure:
@@ -296,16 +307,35 @@ class KernelDriver:
         unseen.ended(port, route.opcode, ino, request)
 
     def _complete(self, unique: int, pending: Pending) -> None:
-        future, route, ino, request, pid, port = pending
+        future, route, ino, request, pid, port, tick = pending
         try:
             value = future.result()
             if port.pages.busy and port is self._port and self._held_back(unique, route, ino, request, pid, value):
                 return
+            if tick != self._notifier.invalidated.tick and self._is_overtaken(route, value, tick):
+                port = port.doubtful()
             self._send(unique, route, ino, value, route.encode(port, unique, request, value))
         except asyncio.CancelledError:
             self._send_error(unique, errno.EINTR if route.on_signal is OnSignal.CANCELS else errno.EIO)
         except Exception as error:
             self._refuse(unique, route, pid, error)
+
+    def _is_overtaken(self, route: Route, value: Any, tick: int) -> bool:
+        """Whether an answer has attributes that were invalidated while it was awaited."""
+        described = DESCRIBED.get(route.encode)
+        return described is not None and any(self._notifier.invalidated.hit(ino, tick) for ino in described(value))
+
+    def _blockers(self, ino: int) -> Blockers:
+        """The requests that may block a drop of the file's pages. Marks the reads among them to be repeated. A read that is
+        being repeated is left out, or a file that changes all the time would starve it."""
+        reads, truncating = [], False
+        for unique, (_, route, file, request, _, port, _) in self._pending.items():
+            if file == ino and route.opcode == Opcode.READ and port is self._port and not request.flags & os.O_DIRECT:
+                self._to_repeat.add(unique)
+                reads.append((request.offset, request.size))
+            elif file == ino and route.opcode == Opcode.SETATTR and request.valid & FATTR_SIZE:
+                truncating = True
+        return Blockers(reads, truncating)
 
     def _held_back(self, unique: int, route: Route, ino: int, request: Any, pid: int, value: Any) -> bool:
         """Delay the answer if the kernel must first drop older pages. Returns whether it is delayed."""
@@ -443,6 +473,11 @@ class KernelDriver:
 
     def _ignore(self, header: codec.Header) -> None:
         pass
+
+
+async def _read_again(port: Port, ino: int, request: codec.Read) -> Any:
+    found = port.operations.read(ino, request.fh, request.offset, request.size)
+    return await found if inspect.isawaitable(found) else found
 
 
 async def _after(dropped: asyncio.Future[None], value: Any) -> Any:

@@ -22,17 +22,20 @@ dropped and counted, and expire there.
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import errno
 import logging
 import os
 import threading
 import time
+from functools import partial
 from typing import TYPE_CHECKING, Final, NamedTuple
 
+from fuseclient.cache.staleness import Overtakes
 from fuseclient.kernel import protocol as p
+from fuseclient.kernel.blocked_drops import Blockers, without_old_pages
 from fuseclient.kernel.page_drops import PageDrops, tell
 from fuseclient.kernel.protocol import InitFlag, Notify
+from protos.lease_times import CACHED_S
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Hashable, Sequence
@@ -40,9 +43,8 @@ if TYPE_CHECKING:
     from fuseclient.kernel.negotiation import Negotiated
 
 ENTRIES_MAX: Final = 65_536
-#: How long an acknowledgement waits for names and for pages that a request in the kernel holds.
+#: How long an acknowledgement waits for names whose directory a request in the kernel holds.
 NAMES_S: Final = 0.0003
-PAGES_S: Final = 0.5
 _EPOCH_SINCE_MINOR: Final = 44
 _EVERYTHING: Final = "every name"
 _JOIN_S: Final = 1.0
@@ -53,7 +55,12 @@ log = logging.getLogger(__name__)
 
 def inval_inode(nodeid: int, *, data: bool) -> bytes:
     """Invalidates an inode's attributes, and with `data` all pages. To the kernel, a negative offset means attributes only."""
-    out = p.NOTIFY_INVAL_INODE_OUT.pack(nodeid, 0 if data else -1, 0)
+    return inval_range(nodeid, 0 if data else -1, 0)
+
+
+def inval_range(nodeid: int, offset: int, length: int) -> bytes:
+    """Invalidates an inode's attributes, and the pages of a range of bytes. A length of 0 means up to the end."""
+    out = p.NOTIFY_INVAL_INODE_OUT.pack(nodeid, offset, length)
     return p.OUT_HEADER.pack(p.OUT_HEADER_BYTES + len(out), Notify.INVAL_INODE, 0) + out
 
 
@@ -149,7 +156,10 @@ class KernelNotifier:
         self._started = False
         self._closed = False
         self.pages = PageDrops(self._write)  # contents of files, listings of directories
+        self._ranges = PageDrops(self._write)  # with threads of its own, because those of `pages` may all be blocked
         self.names = Names(self._write)
+        self.invalidated: Overtakes[int] = Overtakes()  # includes inodes that the kernel is about to learn of
+        self.blockers: Callable[[int], Blockers] = lambda ino: Blockers()  # set by the driver
         self._counting = threading.Lock()  # several threads update the counters
         self.sent = 0  # messages written by the threads
         self.unknown = 0
@@ -165,9 +175,11 @@ class KernelNotifier:
             if isinstance(key, Name):
                 self.names.queued[key] = inval_entry(key.parent, key.name, self._flags)
         self.pages.start()
+        self._ranges.start()
         self.names.start()
 
     def invalidate_inode(self, ino: int, *, data: bool) -> None:
+        self.invalidated.mark(ino)
         if not self._knows(ino):
             return
         nodeid = self._nodeid(ino)
@@ -177,9 +189,11 @@ class KernelNotifier:
 
     def _forget_attributes(self, nodeid: int) -> None:
         if self._started and not self._closed:
-            # An error means that the kernel does not know the inode, or that the mount is gone, which the next read reports.
-            with contextlib.suppress(OSError):
+            try:
                 os.write(self._fd, inval_inode(nodeid, data=False))
+            except OSError as failure:  # if the mount is gone, the next read reports it
+                if failure.errno == errno.ENOENT:  # the kernel may not have processed an answer with the old attributes yet
+                    self.look_up_again()
 
     def invalidate_entry(self, parent: int, name: bytes) -> None:
         if not self._knows(parent):
@@ -235,18 +249,25 @@ class KernelNotifier:
     def cleared(self, inodes: Sequence[int]) -> Awaitable[None] | None:
         """See KernelCache."""
         names = self.names.settled()
-        pages = [drop for ino in inodes if (drop := self.dropped(ino)) is not None]
+        pages = {ino: drop for ino in inodes if (drop := self.dropped(ino)) is not None}
         return self._clear(names, pages) if names is not None or pages else None
 
-    async def _clear(self, names: asyncio.Future[None] | None, pages: list[asyncio.Future[None]]) -> None:
+    async def _clear(self, names: asyncio.Future[None] | None, pages: dict[int, asyncio.Future[None]]) -> None:
         """A request on a directory holds its lock until it is answered, which may wait for another mount, which waits for this
-        one. So a blocked name is overtaken: the kernel looks up all names again, which needs no lock (since 7.44)."""
+        one. So a blocked name is overtaken: the kernel looks up all names again, which needs no lock (since 7.44). On older
+        kernels the name expires."""
         if names is not None:
-            await asyncio.wait([names], timeout=NAMES_S if self._has_epoch else PAGES_S)
+            await asyncio.wait([names], timeout=NAMES_S if self._has_epoch else CACHED_S)
             if not names.done() and self._has_epoch:
                 self._write(inc_epoch())
-        if pages:
-            await asyncio.wait(pages, timeout=PAGES_S)
+        for ino, whole in pages.items():
+            if not whole.done():
+                await without_old_pages(whole, partial(self.blockers, ino), partial(self._drop_range, self._nodeid(ino)))
+
+    def _drop_range(self, nodeid: int, offset: int, length: int) -> asyncio.Future[None] | None:
+        key = (nodeid, offset, length)
+        self._ranges.put(key, inval_range(*key))
+        return self._ranges.dropped(key)
 
     def close(self) -> None:
         """Stop the threads. A thread that is blocked in the kernel stays, with its descriptor, until the mount ends."""
@@ -254,8 +275,11 @@ class KernelNotifier:
             return
         self._closed = True
         self.pages.close()
+        self._ranges.close()
         self.names.close()
-        threads = [thread for thread in (*self.pages.threads, self.names.thread) if thread.ident is not None]
+        threads = [
+            thread for thread in (*self.pages.threads, *self._ranges.threads, self.names.thread) if thread.ident is not None
+        ]
         until = time.monotonic() + _JOIN_S
         for thread in threads:
             thread.join(max(0, until - time.monotonic()))

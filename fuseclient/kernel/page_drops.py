@@ -12,7 +12,7 @@ import threading
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable
+    from collections.abc import Callable, Hashable, Iterable
 
 THREADS_MAX: Final = 16
 
@@ -31,8 +31,8 @@ class PageDrops:
         self.busy = False  # something is queued or being written
         self.threads: list[threading.Thread] = []
         self._write = write
-        self._queued: dict[int, Order] = {}  # by node id
-        self._writing: dict[int, Order] = {}
+        self._queued: dict[Hashable, Order] = {}  # by node id, or by node id and range
+        self._writing: dict[Hashable, Order] = {}
         self._changed = threading.Condition()  # held only briefly, never during a write
         self._idle = 0
         self._running = False
@@ -44,22 +44,22 @@ class PageDrops:
             for _ in range(max(1, len(self._queued))):
                 self._call_thread()
 
-    def put(self, nodeid: int, message: bytes) -> None:
+    def put(self, key: Hashable, message: bytes) -> None:
         with self._changed:
             self.busy = True
-            if nodeid not in self._queued:
-                self._queued[nodeid] = Order(message, [])
-                if nodeid not in self._writing:  # otherwise the thread that is writing takes this one next
+            if key not in self._queued:
+                self._queued[key] = Order(message, [])
+                if key not in self._writing:  # otherwise the thread that is writing takes this one next
                     self._call_thread()
 
-    def has(self, nodeid: int) -> bool:
+    def has(self, key: Hashable) -> bool:
         with self._changed:
-            return self._running and (nodeid in self._queued or nodeid in self._writing)
+            return self._running and (key in self._queued or key in self._writing)
 
-    def dropped(self, nodeid: int) -> asyncio.Future[None] | None:
+    def dropped(self, key: Hashable) -> asyncio.Future[None] | None:
         """Completes when the kernel has dropped the inode's current pages. None: there is nothing to wait for."""
         with self._changed:
-            order = self._queued.get(nodeid) or self._writing.get(nodeid)
+            order = self._queued.get(key) or self._writing.get(key)
             return _wait(order) if order is not None and self._running else None
 
     def settled(self) -> list[asyncio.Future[None]]:
@@ -88,24 +88,24 @@ class PageDrops:
 
     def _run(self) -> None:
         while (taken := self._take()) is not None:
-            nodeid, order = taken
+            key, order = taken
             there = self._write(order.message)
             with self._changed:
-                del self._writing[nodeid]
+                del self._writing[key]
                 self.busy = bool(self._queued or self._writing)
             tell(order.waiting)
             if not there:
                 self.close()
                 return
 
-    def _take(self) -> tuple[int, Order] | None:
+    def _take(self) -> tuple[Hashable, Order] | None:
         """Wait for the next order; None after `close`."""
         with self._changed:
             while self._running:
-                nodeid = next((queued for queued in self._queued if queued not in self._writing), None)
-                if nodeid is not None:
-                    order = self._writing[nodeid] = self._queued.pop(nodeid)
-                    return nodeid, order
+                key = next((queued for queued in self._queued if queued not in self._writing), None)
+                if key is not None:
+                    order = self._writing[key] = self._queued.pop(key)
+                    return key, order
                 self._idle += 1
                 self._changed.wait()
             return None

@@ -538,6 +538,15 @@ AFTER_PAGES: Final[dict[int, Callable[[int, Any, Any], int]]] = {
     Opcode.SETATTR: lambda ino, r, attr: 0 if r.valid & FATTR_SIZE else ino,
 }
 
+#: Answers whose attributes the kernel may cache although an invalidation has overtaken them, and the inodes that they describe.
+DESCRIBED: Final[dict[Encode, Callable[[Any], Iterable[int]]]] = {
+    _looked_up: lambda attr: () if attr is None else (attr.ino,),
+    _entry: lambda attr: (attr.ino,),
+    _changed: lambda attr: (attr.ino,),
+    _created: lambda made: (made[0].ino,),
+    _listing_plus: lambda items: [item.ino for item in items],
+}
+
 #: Requests about an inode, without a name: ENOENT can only mean that the inode is gone. The kernel may have cached its name
 #: before another mount replaced the file. ESTALE makes the kernel look the name up again, so the program gets the new file.
 GONE: Final = frozenset(

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Final, Protocol
 
 if TYPE_CHECKING:
     import asyncio
-    from collections.abc import Callable
+    from collections.abc import Awaitable, Callable
 
     from fuseclient.session.acknowledger import InEffect
     from protos import meta_pb2 as pb
@@ -52,6 +52,10 @@ class MetaApi(Protocol):
 
     def settled(self) -> asyncio.Future[None] | None:
         """Completes when all changes that were answered so far are durable. None: they are."""
+
+    def visible(self, ino: int) -> Awaitable[None] | None:
+        """Completes when all other mounts show the answered changes of this file's contents. None: they do. Do not wait while
+        holding the file's lock or a page in the kernel: the other mount may be waiting for this one to drop its pages."""
 
     def check_lease(self) -> None:
         """Call `on_reset` now if the lease on the caches has lapsed."""

@@ -44,12 +44,13 @@ from fuseclient.session.meta_api import EXPIRED, RECONNECTED
 from fuseclient.session.meta_stream import StreamEnd, StreamEnded, explained
 from fuseclient.session.redial import GROWTH, TICK_S, Backoff, Doubt, Pulse
 from fuseclient.session.session import NEVER, Limits, Session
+from fuseclient.session.visibility import Visibility
 from fuseclient.tls import Access
 from fuseclient.volume_settings import VolumeSettings
 from protos import meta_pb2 as pb
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable
+    from collections.abc import Awaitable, Callable, Iterable
 
     from fuseclient.clock import Clock, Timer
     from fuseclient.session.acknowledger import InEffect
@@ -120,6 +121,8 @@ class MetaClient:
         self._clock = clock
         self._timeouts = timeouts
         self._session = Session(limits)
+        self._visibility = Visibility(lambda request: self._submit(request, False, None))
+        self._session.on_unheard = self._visibility.unheard
         self._access = access
         self._complaint = ""  # the last message about certificates and similar problems
         self._complained_s = float("-inf")
@@ -202,6 +205,10 @@ class MetaClient:
     def settled(self) -> asyncio.Future[None] | None:
         """Every change was durable when it was answered."""
         return None
+
+    def visible(self, ino: int) -> Awaitable[None] | None:
+        """See MetaApi."""
+        return self._visibility.visible(ino)
 
     def check_lease(self) -> None:
         """If the lease has lapsed, end the stream and reset the caches before returning."""

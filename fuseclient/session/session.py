@@ -23,7 +23,7 @@ from fuseclient.errors import FsError, Refusal
 from protos import meta_pb2 as pb
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable
+    from collections.abc import Callable, Iterable
 
 SECRET_BYTES: Final = 32
 _REQUESTS: Final = 0x12  # field 2, length-delimited
@@ -34,7 +34,7 @@ _OF_NAMES: Final = frozenset(("create", "tmpfile", "mkdir", "mknod", "symlink", 
 _FREE: Final = _OF_NAMES | {"setattr", "setxattr", "removexattr", "set_flags"}
 #: Changes that are safe to repeat, whether or not the first one took effect.
 _REPEATABLE: Final = frozenset(("lease_ids", "note_reads"))
-_BOUND: Final = frozenset(("lock_wait",))  # reads that depend on the session: a waiting lock is identified by its seq
+_BOUND: Final = frozenset(("lock_wait", "await_heard"))  # reads that depend on the session, because they name a seq
 #: Requests that open a file in the session.
 _OPENING: Final = frozenset(("open", "create", "tmpfile"))
 _DETACH: Final = b"\x28\x01"  # field 5 = true
@@ -69,6 +69,8 @@ class Session:
     def __init__(self, limits: Limits) -> None:
         self._limits = limits
         self._loop = asyncio.get_running_loop()
+        #: Called with inode and seq for an answer that says `unheard`, before its caller continues.
+        self.on_unheard: Callable[[int, int], None] = lambda ino, seq: None
         self._last_id = 0
         self._pending: dict[int, _Pending] = {}  # unanswered, by id, so in the order of submission
         self.id = 0
@@ -194,6 +196,8 @@ class Session:
             self._in_flight_bytes -= len(pending.raw)
             if pending.seq:
                 self._settle(pending.seq)
+                if response.unheard:
+                    self.on_unheard(int.from_bytes(response.attr[:8], "little"), pending.seq)
             if pending.opens:
                 self._opened(pending, response)
             future = pending.future

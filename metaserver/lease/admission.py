@@ -87,7 +87,7 @@ class Admission:
         has waited for reports already."""
         table, message = self._table, getattr(request, kind)
         sums_up = _sums_up(stream, kind, message)
-        if not (kind in footprint.FIELDS or kind == "resolve" or sums_up):
+        if not (kind in footprint.FIELDS or kind in ("resolve", "await_heard") or sums_up):
             return False
         wanted = table.grace(stream.volume, stream.session) or self._in_the_way(stream.session, kind, message)
         if not wanted and sums_up and not reported:

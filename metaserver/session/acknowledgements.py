@@ -5,6 +5,7 @@ with `acknowledges` reports when they are in effect, in its own caches and in it
 - A change waits only for the streams that were notified because of it. Most changes concern no other mount.
 - It waits at most until the lease ends that the stream had at that moment. By then the client has dropped its caches, or has
   got a renewal, and the invalidations before it. The stream of a client that has not acknowledged by then ends.
+- A change of contents is answered at once. Its author waits with a request of its own (AwaitHeard).
 - A lease outlasts its stream, because the client may not have noticed the end.
 """
 
@@ -60,6 +61,10 @@ class Acknowledgements:
         change = self._changes[session, seq] = _Change((session, seq), len(waiting))
         for stream in waiting:
             self._waiting.setdefault(stream, deque()).append((stream.next_notice, stream.lease_ends_s, change))
+
+    def is_unheard(self, session: int, seq: int) -> bool:
+        """Whether another mount may still show the state before the operation."""
+        return (session, seq) in self._changes
 
     def answer(self, session: int, seq: int, answer: Callable[[], None]) -> None:
         """Call `answer` once the operation's invalidations are acknowledged: now or later."""

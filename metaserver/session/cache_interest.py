@@ -166,8 +166,7 @@ class CacheInterest:
         if self._notified:
             if author is not None:
                 self._notified.discard(author)  # of what its operation has changed in the trash
-            if not _changes_data(item.op):  # a writer holds its file until it is answered, and so might the other mount
-                self._acknowledgements.notified(item.session, item.seq, self._notified)
+            self._acknowledgements.notified(item.session, item.seq, self._notified)
             self._notified.clear()
 
     def evict(self, holder: Stream, directory: Inode, files: list[Inode], then: Callable[[], None]) -> None:
@@ -319,10 +318,10 @@ def _renamed(interest: CacheInterest, others: int, op: Op, result: Result) -> No
 
 def _changed(interest: CacheInterest, others: int, op: Op, result: Result) -> None:
     assert result.inode is not None
-    interest.tell_inode(others, result.inode, _changes_data(op))
+    interest.tell_inode(others, result.inode, changes_data(op))
 
 
-def _changes_data(op: Op) -> bool:
+def changes_data(op: Op) -> bool:
     """Whether the operation changes what a file contains, or its size."""
     return isinstance(op, ops.CommitSlices | ops.Fallocate | ops.CopyRange) or (
         isinstance(op, ops.SetAttr) and bool(op.valid & ops.SetAttrValid.SIZE)

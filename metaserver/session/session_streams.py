@@ -29,6 +29,7 @@ from metaserver.core.entry import Clone, CloseSession, CommitSlices, Item, MkDir
 from metaserver.core.errors import CorruptState, FsError
 from metaserver.core.lock.locks import F_UNLCK
 from metaserver.mirror.forwarded_session import SourceAway
+from metaserver.session.cache_interest import changes_data
 from metaserver.session.lock_counts import too_many_locks
 from metaserver.session.open_files import too_many_open
 from metaserver.session.queries import QUERIES
@@ -70,6 +71,12 @@ def _damaged(damage: CorruptState) -> Ending:
     _log.error("a stream ends on damaged metadata", damage=str(damage))
     detail = f"the metadata is damaged: {damage}; repair it with `keelfs fsck --repair`"
     return Ending(End.UNAVAILABLE, "failed", detail, errno.EIO)
+
+
+def _return_heard(stream: Stream, request_id: int) -> None:
+    stream.in_flight -= 1
+    stream.frame.responses.add(id=request_id)
+    stream.wake()
 
 
 class SessionStreams:
@@ -460,6 +467,9 @@ class SessionStreams:
                 continue
             elif kind in changes:
                 self._change(session, stream, request, kind, raw)
+            elif kind == "await_heard":  # it reads no state, so it needs no barrier
+                stream.in_flight += 1
+                self._acknowledgements.answer(session.id, request.await_heard.seq, partial(_return_heard, stream, request.id))
             elif kind not in QUERIES:
                 wire.encode_error(stream.frame, request.id, FsError(errno.ENOSYS, "this server knows no such operation"))
             elif barrier is None:
@@ -554,18 +564,22 @@ class SessionStreams:
         done(outcome)
 
     def _answer_change(self, stream: Stream, request_id: int, item: Item, outcome: Result | ReplicationError) -> None:
-        """Queue the result of a change for the next frame, as soon as no other mount shows the old state."""
-        if isinstance(outcome, Result):
-            if not item.at_ns:
-                self._admission.end(item.session, item.seq)
-            elif outcome.errno:
-                self._fence(item.session, outcome.detail or os.strerror(outcome.errno))
-            self._acknowledgements.answer(
-                item.session, item.seq, partial(self._return_result, stream, request_id, item, outcome)
-            )
-        else:
+        """Queue the result of a change for the next frame, as soon as no other mount shows the old state. The author of a
+        change of contents waits for that by itself."""
+        if not isinstance(outcome, Result):
             stream.in_flight -= 1
             stream.end(self.ending_of(outcome))
+            return
+        if not item.at_ns:
+            self._admission.end(item.session, item.seq)
+        elif outcome.errno:
+            self._fence(item.session, outcome.detail or os.strerror(outcome.errno))
+        answer = partial(self._return_result, stream, request_id, item, outcome)
+        if self._acknowledgements.is_unheard(item.session, item.seq) and changes_data(item.op):
+            answer()
+            stream.frame.responses[-1].unheard = True
+        else:
+            self._acknowledgements.answer(item.session, item.seq, answer)
 
     def _return_result(self, stream: Stream, request_id: int, item: Item, result: Result) -> None:
         stream.in_flight -= 1

@@ -129,6 +129,9 @@ class LocalMeta:
     def behind_bytes(self, ino: int) -> int:
         return self.router.behind_bytes(ino)
 
+    def visible(self, ino: int) -> None:
+        """The other mount has no caches."""
+
     def check_lease(self) -> None:
         pass
 

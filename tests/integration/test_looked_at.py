@@ -6,6 +6,7 @@ done must show everywhere when it returns.
 
 from __future__ import annotations
 
+import contextlib
 import os
 import random
 import sys
@@ -23,6 +24,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterator
 
 SIZES: Final = (1, 100, 5000, 200_000)
+WORKERS: Final = 40  # each spends most of its time in the delays
 
 
 class Tree:
@@ -35,6 +37,9 @@ class Tree:
         self.mount = mounts[0]  # where changes are made for now
         self.known: dict[str, bytes | None] = {"": None}
         self.made = 0
+        self.where = mounts[0]  # where the next change is looked at
+        self.reader: int | None = None  # the file that is being changed, opened and read there before
+        self.opened = contextlib.ExitStack()  # closed after the look
         (self.mount / self.name).mkdir()
 
     def at(self, mount: Path, path: str) -> Path:
@@ -52,6 +57,24 @@ class Tree:
         """Any file, which is made if there is none."""
         files = [path for path, content in self.known.items() if content is not None]
         return self.random.choice(files) if files else self.create()[0]
+
+    def watched(self) -> str:
+        """Any file. Every other one is open, and in the page cache, where it will be looked at."""
+        path = self.file()
+        if self.random.random() < 0.5:
+            self.reader = self.open(self.at(self.where, path), os.O_RDONLY)
+            self.read_open(path, "before a change")
+        return path
+
+    def open(self, path: Path, flags: int) -> int:
+        fd = os.open(path, flags)
+        self.opened.callback(os.close, fd)
+        return fd
+
+    def put(self, path: str, offset: int, data: bytes) -> list[str]:
+        content = self.known[path] or b""
+        self.known[path] = content[:offset] + data + content[offset + len(data) :]
+        return [path]
 
     def below(self, path: str) -> list[str]:
         return [one for one in self.known if one == path or one.startswith(path + "/")]
@@ -71,25 +94,58 @@ class Tree:
         return [path]
 
     def write(self) -> list[str]:
-        path, data = self.file(), self.random.randbytes(self.random.choice(SIZES))
+        path, data = self.watched(), self.random.randbytes(self.random.choice(SIZES))
         self.here(path).write_bytes(data)
         self.known[path] = data
         return [path]
 
     def append(self) -> list[str]:
-        path, data = self.file(), self.random.randbytes(self.random.choice(SIZES))
+        path, data = self.watched(), self.random.randbytes(self.random.choice(SIZES))
         with self.here(path).open("ab") as file:
             file.write(data)
         self.known[path] = (self.known[path] or b"") + data
         return [path]
 
     def truncate(self) -> list[str]:
-        path = self.file()
+        path = self.watched()
         content = self.known[path] or b""
         size = self.random.randrange(len(content) + 100)
         os.truncate(self.here(path), size)
         self.known[path] = content[:size].ljust(size, b"\0")
         return [path]
+
+    def write_and_sync(self) -> list[str]:
+        """The file stays open, as after the following changes."""
+        path, data = self.watched(), self.random.randbytes(self.random.choice(SIZES))
+        flags = self.random.choice((0, os.O_SYNC, os.O_DSYNC, os.O_SYNC | os.O_APPEND))
+        fd, size = self.open(self.here(path), os.O_WRONLY | flags), len(self.known[path] or b"")
+        offset = size if flags & os.O_APPEND else self.random.randint(0, size)
+        os.pwrite(fd, data, offset)
+        if not flags:
+            os.fsync(fd)
+        return self.put(path, offset, data)
+
+    def open_truncated(self) -> list[str]:
+        path = self.watched()
+        self.open(self.here(path), os.O_WRONLY | os.O_TRUNC)
+        self.known[path] = b""
+        return [path]
+
+    def allocate(self) -> list[str]:
+        path = self.watched()
+        size = len(self.known[path] or b"")
+        os.posix_fallocate(self.open(self.here(path), os.O_WRONLY), size, 100)
+        return self.put(path, size, bytes(100))
+
+    def copy(self) -> list[str]:
+        source, path = self.file(), self.watched()
+        data = self.known[source]
+        if source == path or not data:
+            return [path]
+        count = os.copy_file_range(
+            self.open(self.here(source), os.O_RDONLY), self.open(self.here(path), os.O_WRONLY), len(data)
+        )
+        return self.put(path, 0, data[:count])
 
     def unlink(self) -> list[str]:
         """While it is open, and it is used after that."""
@@ -125,12 +181,24 @@ class Tree:
         if self.random.random() < 0.2:
             self.mount = self.random.choice(self.mounts)
         change = self.random.choice(CHANGES)
-        concerned = change(self)
-        parents = [parent for path in concerned if (parent := path.rpartition("/")[0]) in self.known]
-        others = self.random.sample(sorted(self.known), min(2, len(self.known)))
-        where = self.random.choice(self.mounts)
-        for path in [*concerned, *parents, *others]:
-            self.look(where, path, f"after {change.__name__} {concerned} at {self.mount.name}")
+        self.where, self.reader = self.random.choice(self.mounts), None
+        with self.opened:
+            concerned = change(self)
+            when = f"after {change.__name__} {concerned} at {self.mount.name}"
+            if self.reader is not None:
+                self.read_open(concerned[0], when)
+            parents = [parent for path in concerned if (parent := path.rpartition("/")[0]) in self.known]
+            others = self.random.sample(sorted(self.known), min(2, len(self.known)))
+            for path in [*concerned, *parents, *others]:
+                self.look(self.where, path, when)
+
+    def read_open(self, path: str, when: str) -> None:
+        """First a read within the file: one beyond its end asks for the size, and that waits until old pages are gone."""
+        assert self.reader is not None
+        content, about = self.known[path] or b"", f"{path!r}, open at {self.where.name}, {when}"
+        for size in (1, len(content), len(content) + 1):
+            assert os.pread(self.reader, size, 0) == content[:size], about
+        assert os.fstat(self.reader).st_size == len(content), about
 
     def look(self, mount: Path, path: str, when: str = "") -> None:
         seen, about = self.at(mount, path), f"{path!r} at {mount.name} {when}"
@@ -138,8 +206,8 @@ class Tree:
         if path not in self.known:
             assert not os.path.lexists(seen), about
         elif content is not None:
-            assert seen.read_bytes() == content, about
             assert seen.stat().st_size == len(content), about
+            assert seen.read_bytes() == content, about
         else:
             start = f"{path}/".lstrip("/")
             names = {one.removeprefix(start) for one in self.known if one and one.startswith(start)}
@@ -151,6 +219,7 @@ class Tree:
 CHANGES: Final = (
     *(Tree.create, Tree.mkdir, Tree.write) * 3,
     *(Tree.append, Tree.truncate, Tree.unlink, Tree.rename, Tree.rename, Tree.rmdir),
+    *(Tree.write_and_sync, Tree.write_and_sync, Tree.open_truncated, Tree.allocate, Tree.copy),
 )
 
 
@@ -173,9 +242,18 @@ def change_and_look(mounts: list[Path], seed: int, steps: int) -> None:
             tree.look(mount, path, "in the end")
 
 
-@pytest.mark.parametrize("seed", range(3))
-def test_every_change_shows_at_once_on_another_mount(mounts: list[Path], seed: int) -> None:
-    change_and_look(mounts, seed, 150)
+def in_parallel(mounts: list[Path], seeds: range, steps: int) -> None:
+    with ThreadPoolExecutor(len(seeds)) as workers:
+        list(workers.map(lambda seed: change_and_look(mounts, seed, steps), seeds))
+
+
+def test_every_change_shows_at_once_on_another_mount(mounts: list[Path]) -> None:
+    """One worker, because the changes of others make the kernel look names up again, which could hide an old one."""
+    change_and_look(mounts, 0, 100)
+
+
+def test_changes_of_several_programs_show_at_once(mounts: list[Path]) -> None:
+    in_parallel(mounts, range(1, 9), 80)
 
 
 def test_a_directory_that_is_found_while_it_is_made(mounts: list[Path]) -> None:
@@ -195,6 +273,6 @@ def test_a_directory_that_is_found_while_it_is_made(mounts: list[Path]) -> None:
 
 
 @pytest.mark.soak
-@pytest.mark.parametrize("seed", range(100, 300))
-def test_a_hundred_thousand_changes_show_at_once(mounts: list[Path], seed: int) -> None:
-    change_and_look(mounts, seed, 500)
+@pytest.mark.parametrize("first", range(100, 1100, WORKERS))
+def test_a_hundred_thousand_changes_show_at_once(mounts: list[Path], first: int) -> None:
+    in_parallel(mounts, range(first, first + WORKERS), 100)

@@ -7,9 +7,13 @@ contents, and access to a map made right after an open ended in SIGBUS, because 
 
 from __future__ import annotations
 
+import asyncio
+import inspect
+import mmap
 import os
 import threading
 import time
+from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import contextmanager
 from typing import TYPE_CHECKING
 
@@ -131,3 +135,67 @@ def test_a_program_that_sees_a_new_size_reads_the_new_contents(mnt: LiveMount, f
             change(mnt, ino, contents)
             assert os.fstat(reader.fileno()).st_size == size
             assert os.pread(reader.fileno(), 100_000, 0) == contents
+
+
+@contextmanager
+def stalled(mnt: LiveMount, operation: str, call: Callable[[], object]) -> Iterator[Future[object]]:
+    """Run `call` in a thread. Its first request for `operation` is carried out at once, but answered after the block."""
+    original, go = getattr(mnt.toy, operation), threading.Event()
+
+    async def late(*arguments: object) -> object:
+        found = original(*arguments)
+        found = await found if inspect.isawaitable(found) else found
+        found = [bytes(piece) for piece in found] if operation == "read" else found
+        setattr(mnt.toy, operation, original)
+        await asyncio.to_thread(go.wait, DEADLINE_S)
+        return found
+
+    setattr(mnt.toy, operation, late)
+    with ThreadPoolExecutor(1) as thread:
+        try:
+            result = thread.submit(call)
+            wait_for(lambda: getattr(mnt.toy, operation) is original, "the request")
+            yield result
+        finally:
+            go.set()
+
+
+def acknowledge(mnt: LiveMount, ino: int) -> None:
+    """Wait as the acknowledgement of a change does."""
+    waiting = mnt.on_loop(lambda: asyncio.ensure_future(mnt.toy.kernel.cleared([ino]) or asyncio.sleep(0)))
+    wait_for(waiting.done, "the acknowledgement", DEADLINE_S / 2)
+
+
+def test_a_stalled_read_keeps_no_old_page_alive_and_returns_the_new_contents(mnt: LiveMount, file: Path) -> None:
+    ino, far = file.stat().st_ino, 1 << 20
+    change(mnt, ino, b"o" * 2 * far)
+    with open(file, "rb", buffering=0) as reader:
+        fd = reader.fileno()
+        os.posix_fadvise(fd, 0, 0, os.POSIX_FADV_RANDOM)
+        assert os.pread(fd, 1, far) == b"o"
+        with stalled(mnt, "read", lambda: os.pread(fd, 1, 0)) as first:
+            change(mnt, ino, b"n" * 2 * far)
+            acknowledge(mnt, ino)
+            assert os.pread(fd, 1, far) == b"n"
+        assert first.result() == b"n"
+
+
+def test_a_truncation_with_a_dirty_mapped_page_does_not_block_the_acknowledgement(mnt: LiveMount, file: Path) -> None:
+    """The other mount may be in the same state, and each would wait for the other."""
+    ino = file.stat().st_ino
+    with open(file, "r+b", buffering=0) as writer:
+        writer.read()  # a page fault holds the interpreter's lock, so it must not need the driver
+        with mmap.mmap(writer.fileno(), 0) as mapped:
+            mapped[0] = 1
+            with stalled(mnt, "setattr", lambda: writer.truncate(3)):
+                change(mnt, ino, NEW)
+                acknowledge(mnt, ino)
+
+
+def test_the_kernel_does_not_cache_an_answer_that_a_change_has_overtaken(mnt: LiveMount, file: Path) -> None:
+    """It does not know the inode yet, so it cannot be notified."""
+    other = file.with_name("other")
+    with stalled(mnt, "create", lambda: os.open(other, os.O_CREAT | os.O_RDONLY)) as opened:
+        change(mnt, max(mnt.toy.nodes), NEW)
+    with open(opened.result(), "rb", buffering=0) as reader:
+        assert reader.read(100) == NEW

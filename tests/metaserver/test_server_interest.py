@@ -313,29 +313,3 @@ def test_a_frame_says_a_thing_once():
     stream.cut()
     stream.notify_inode(5, True)
     assert len(stream.frame.notifications) == 1
-
-
-@pytest.mark.parametrize(
-    ("op", "waits"),
-    [
-        (ops.SetAttr(2, int(ops.SetAttrValid.MODE), 0o700, 0, 0, 0, 0, 0, 0, ops.ROOT), 1),
-        (ops.SetAttr(2, int(ops.SetAttrValid.SIZE), 0, 0, 0, 0, 0, 0, 0, ops.ROOT), 0),
-        (ops.CommitSlices(2, (), 0, False, True), 0),
-    ],
-    ids=["mode", "size", "contents"],
-)
-async def test_only_changes_of_names_and_attributes_wait_for_other_mounts(op, waits):
-    """Two mounts that write one file would wait for each other, and readers met zeros."""
-    bench = Bench()
-    await bench.make_volume()
-    table = Acknowledgements(lambda: 0.0, lambda stream: None)
-    interest = CacheInterest(100, table)
-    author, other = Stream(volume=bench.volume.id, session=1), Stream(volume=bench.volume.id, session=2)
-    other.acknowledges, other.lease_ends_s = True, 5.0
-    inode = reads.getattr(bench.store, bench.volume.root)
-    for stream in (author, other):
-        interest.join(stream)
-        interest.watch(stream, inode.ino)
-    interest.handlers[type(op)](ops.Item(1, 1, 0, op), ops.Result(inode=inode))
-    assert other.gather()
-    assert table.unfinished == waits

@@ -3,14 +3,19 @@
 from __future__ import annotations
 
 import asyncio
+import resource
 import time
+from dataclasses import replace
 
 import pytest
 from fake_cluster import cluster
 from stream_peer import Peer, ino_of, serving
 
+from fuseclient.operations import FATTR_SIZE
+from metaserver.leader.leader_state import LeaderState
 from metaserver.session import session_streams
 from protos import meta_pb2 as pb
+from protos.lease_times import LEASE_S
 from tests.waiting import until
 
 pytestmark = pytest.mark.asyncio(loop_scope="session")
@@ -71,3 +76,46 @@ async def test_a_mount_that_is_back_is_not_waited_for_until_its_old_lease_ends(t
         assert not making.done()
         await back.send(pb.ClientFrame(renew=True))
         ino_of(await making)
+
+
+async def test_a_change_of_contents_is_answered_at_once_and_awaited_separately(tmp_path, monkeypatch):
+    monkeypatch.setattr(session_streams, "LEASE_S", 1000)
+    async with serving(tmp_path) as harness:
+        author = await harness.peer()
+        cut = pb.SetAttr(ino=ino_of(await author.create(b"f")), valid=FATTR_SIZE, size=5)
+        assert not (await author.change(setattr=cut)).unheard
+        other = await reader(harness)
+        other.silent = True
+        assert (await author.change(setattr=cut)).unheard
+        assert (await author.change(setattr=cut, seq=author.seq)).unheard, "also when it is sent again"
+        waiting = asyncio.create_task(author.read(await_heard=pb.AwaitHeard(seq=author.seq)))
+        for _ in range(2):
+            await author.lookup(b"f")
+        assert not waiting.done()
+        await other.send(pb.ClientFrame(heard=2))
+        assert not (await waiting).errno
+
+
+async def test_a_writer_waits_one_lease_at_most_for_a_thousand_readers_of_which_some_are_silent(tmp_path, monkeypatch):
+    """The leader's clock stands still, except where the test sets it."""
+    resource.setrlimit(resource.RLIMIT_NOFILE, (resource.getrlimit(resource.RLIMIT_NOFILE)[1],) * 2)
+    now_s = time.monotonic()
+    begin = LeaderState.__init__
+    monkeypatch.setattr(LeaderState, "__init__", lambda it, has, **rest: begin(it, replace(has, clock=lambda: now_s), **rest))
+    async with serving(tmp_path) as harness:
+        author = await harness.peer()
+        await author.create(b"f")
+        readers = [one for _ in range(40) for one in await asyncio.gather(*(reader(harness) for _ in range(25)))]
+        for one in readers[::10]:
+            one.silent = True
+        for one in readers[::20]:
+            await one.close()
+        answering = [one for one in readers if not one.silent]
+        removing = asyncio.create_task(author.unlink(b"f"))
+        await until(lambda: all(one.notes for one in answering), "the invalidations")
+        assert all(found.errno for found in await asyncio.gather(*(one.lookup(b"f") for one in answering)))
+        assert not removing.done()
+        now_s += LEASE_S
+        assert not (await removing).errno
+        await asyncio.gather(*(one.lookup(b"f") for one in answering))  # they keep their streams
+        ino_of(await author.create(b"f"))  # and the silent ones are not waited for again
