@@ -89,7 +89,7 @@ class Router:
     def _read_here(self, kind: str, message: Any) -> _Answer | None:
         """None: only the service has the answer."""
         answer = local_reads.ANSWERS.get(kind)
-        if answer is None:
+        if answer is None or (kind == "read_slices" and message.owners):  # compaction needs the packs, which are not here
             return None
         try:
             response = answer(self.state.store, message)

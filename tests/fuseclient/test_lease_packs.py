@@ -12,6 +12,7 @@ from lease_scene import Scene, scene
 from fuseclient.errors import FsError
 from fuseclient.lease import local_state, packer
 from fuseclient.objects.object_store import ObjectStoreFull
+from fuseclient.session.slice_service import MetaSliceService
 from tests.waiting import until
 
 if TYPE_CHECKING:
@@ -114,3 +115,10 @@ async def test_close_waits_for_the_store_if_the_volume_allows_no_data_in_the_met
         await both.one.mkdir("d")
         await both.one.write("d/f", DATA)
         assert both.store.puts == 1
+
+
+async def test_compaction_sees_the_pack_and_not_the_local_copy(both: Scene) -> None:
+    for name in "ab":
+        await both.one.write(f"d/{name}", DATA)
+    known = await MetaSliceService(both.one.meta).read_with_owners(await both.one.ino("d/b"), 0)
+    assert (known.inline, list(known.owners.values())) == ({}, [2])

@@ -4,9 +4,14 @@ from __future__ import annotations
 
 import json
 import os
+import subprocess
+import time
 from contextlib import ExitStack
 from typing import TYPE_CHECKING
 
+import pytest
+
+from fuseclient.lease.packer import OPEN_S
 from metaserver.core.model import SPILL_MAX
 from raft.log.record import PAYLOAD_MAX
 from tests.cluster import Cluster
@@ -36,6 +41,7 @@ def contents_of(folder: Path) -> dict[str, bytes]:
     return {path.name: path.read_bytes() for path in folder.iterdir()}
 
 
+@pytest.mark.soak
 def test_more_spilled_data_than_a_frame_or_log_entry_holds(home: Path) -> None:
     with Cluster(home) as cluster, ExitStack() as stack:
         cluster.start("--block-size", "256KiB")
@@ -65,3 +71,35 @@ def test_a_damaged_pack_is_read_once_and_names_all_its_files(home: Path) -> None
         found = json.loads(cluster.keelfs("fsck", "--deep", "--json", cluster.url, check=False).stdout)
         assert (found["counts"], found["read_bytes"]) == ({"O3": 1}, pack.stat().st_size)
         assert sorted(found["findings"][0]["paths"]) == [f"/d/{name}" for name in contents]
+
+
+@pytest.mark.leases
+def test_a_thousand_small_files_need_few_objects_and_give_their_space_back(home: Path) -> None:
+    size = 10_000
+    contents = {str(number): os.urandom(size) for number in range(1000)}
+    with Cluster(home) as cluster:
+        cluster.start("--trash-days", "0")
+        folder = cluster.mount("mnt") / "d"
+        folder.mkdir()
+        began_s = time.monotonic()
+        for name, data in contents.items():
+            (folder / name).write_bytes(data)
+        sealed_by_time = (time.monotonic() - began_s) / OPEN_S
+        subprocess.run(["sync", cluster.mountpoint], check=True)
+        packs = cluster.objects(BLOCKS)
+        assert len(packs) <= 5 + sealed_by_time
+        assert answer(cluster, "compact", cluster.url)["compacted"] == 0
+        for name in [name for name in contents if int(name) % 10 != 5]:
+            (folder / name).unlink()
+            del contents[name]
+        # Until the server has reaped the removed files, they own their packs.
+        wait_for(lambda: not answer(cluster, "compact", "--dry-run", cluster.url)["skipped_packs"], "the files to be reaped")
+        assert cluster.objects(BLOCKS) <= packs
+        done = answer(cluster, "compact", cluster.url)
+        assert done["freed_bytes"] >= 800 * size
+        wait_for(lambda: len(cluster.objects(BLOCKS)) == 1 + len(contents) - done["compacted"], "the old packs to go")
+        found = answer(cluster, "gc", cluster.url, "--delete", "--older-than", "0s")
+        assert found["leaked"]["objects"] == 0
+        assert found["live"]["bytes"] < (len(contents) + 1) * size
+        assert contents_of(folder) == contents_of(cluster.mount("other") / "d") == contents
+        cluster.keelfs("fsck", "--deep", cluster.url)
