@@ -171,31 +171,31 @@ class FileSystem:
     def fsync(self, ino: int, fh: int, datasync: bool) -> Awaitable[None] | None:
         telling = self._idle.told(ino)
         storing = self._files.fsync(ino, fh, datasync)
-        return self._durably(telling, storing)
+        return self._durably(ino, telling, storing)
 
     def fsyncdir(self, ino: int, fh: int) -> Awaitable[None] | None:
         """Only idle changes need sending: the others were sent when they were made."""
-        return self._durably(self._idle.told(ino), None)
+        return self._durably(ino, self._idle.told(ino), None)
 
     async def syncfs(self) -> None:
         """Make all changes so far durable, including the dirty data of open files. EIO if a file cannot be stored."""
         telling = self._idle.all_told()
         failed = await self._data.store()
-        await self._settle(*telling)
+        await self._settle(self.root, *telling)
         if failed:
             raise FsError(errno.EIO, f"the data of {failed} files could not be stored")
 
-    def _durably(self, telling: Awaitable[object] | None, storing: Awaitable[None] | None) -> Awaitable[None] | None:
+    def _durably(self, ino: int, telling: Awaitable[object] | None, storing: Awaitable[None] | None) -> Awaitable[None] | None:
         """Wait for both, and until the metadata service has everything."""
         if telling is None and storing is None:
-            return self.known.meta.settled()
-        return self._settle(telling, storing)
+            return self.known.meta.settled(ino)
+        return self._settle(ino, telling, storing)
 
-    async def _settle(self, *first: Awaitable[object] | None) -> None:
+    async def _settle(self, ino: int, *first: Awaitable[object] | None) -> None:
         for one in first:
             if one is not None:
                 await one
-        settled = self.known.meta.settled()
+        settled = self.known.meta.settled(ino)
         if settled is not None:
             await settled
 
@@ -207,7 +207,7 @@ class FileSystem:
         await self._data.close()
         await self.known.settled()
         with contextlib.suppress(FsError):  # logged when it happened
-            await self._settle()
+            await self._settle(self.root)
 
     def _reset(self, reason: str) -> None:
         self.known.forget_all()

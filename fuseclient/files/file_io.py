@@ -341,7 +341,7 @@ class FileIo:
             await waiting
         if handle.sync or self.sync:
             await self._flush(file, handle)
-            settled = self._meta.settled()
+            settled = self._meta.settled(ino)
             if settled is not None:
                 await settled
             if _is_direct(flags_of(fh)):

@@ -18,7 +18,7 @@ from operator import itemgetter
 from typing import TYPE_CHECKING, Final, NamedTuple, Protocol
 
 from fuseclient.errors import FsError
-from metaserver.lease.footprint import WINDOW_BYTES
+from metaserver.lease import footprint
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -30,10 +30,13 @@ if TYPE_CHECKING:
 
 #: Callers wait when this many changes have no answer. The service applies that many well within a lease period.
 CHANGES_MAX: Final = 2048
+ANY: Final = 0  # instead of an inode
 
 
 class Sending(Protocol):
     """The session, as the journal uses it."""
+
+    root: int
 
     def send(self, request: pb.Request, *, change: bool, answer: _Answer | None = None) -> _Answer:
         """Send a request now, after all earlier ones. `answer`: the future to complete, instead of a new one."""
@@ -71,7 +74,8 @@ class Journal:
         self._filling: FilePack | None = None  # the newest pack
         self._filling_since = 0  # and its first change
         self._waiters: list[tuple[int, Callable[[], None]]] = []  # sorted by the change that they wait for
-        self._unreported: FsError | None = None
+        self._unreported: set[int] = set()  # inodes with lost changes that no fsync has reported; ANY for the mount as a whole
+        self._why_lost = ""
         self.packer: Packer | None = None
         self.last = 0
         self.cost_bytes = 0
@@ -111,7 +115,7 @@ class Journal:
 
     def overload(self) -> int:
         """The change whose answer callers should wait for, because the journal is too long; 0 if it is not."""
-        if len(self._order) >= CHANGES_MAX or self.cost_bytes > WINDOW_BYTES // 2:
+        if len(self._order) >= CHANGES_MAX or self.cost_bytes > footprint.WINDOW_BYTES // 2:
             return self._order[len(self._order) // 4]
         return self._queue[0].version if self._queue and self.packer is not None and self.packer.is_behind else 0
 
@@ -122,7 +126,7 @@ class Journal:
             self.packer.clear()
         for one in queue:
             if one.answer is None:
-                self._fail(error)
+                self._fail(one.request, error)
                 self._remove(one.version)
             elif not one.answer.done():
                 one.answer.set_exception(error)
@@ -160,12 +164,18 @@ class Journal:
         if error is None:
             self._on_applied(request, answer.result())
         else:
-            self._fail(error)
+            self._fail(request, error)
         self._remove(version)
 
-    def _fail(self, error: BaseException) -> None:
+    def _fail(self, request: pb.Request, error: BaseException) -> None:
+        kind = request.WhichOneof("op") or ""
+        message = getattr(request, kind)
+        made = getattr(message, "ino", ANY)
+        self._unreported.update(
+            (ANY, self._sending.root, made), footprint.inodes(kind, message), footprint.parents(kind, message)
+        )
+        self._why_lost = str(error)
         self.lost += 1
-        self._unreported = FsError(errno.EIO, f"changes in leased directories are lost: {error}")
         self._on_lost(error)
 
     def _remove(self, version: int) -> None:
@@ -202,24 +212,24 @@ class Journal:
         reached = self.reached(last)
         return send() if reached is None else asyncio.ensure_future(_after(reached, send))
 
-    def settled(self) -> asyncio.Future[None] | None:
-        """Completes when all changes so far are durable. None: they are. Raises EIO in all callers that wait while a change is
-        lost, or else in the next one."""
-        if not self._order and self._unreported is None:
+    def settled(self, ino: int = ANY) -> asyncio.Future[None] | None:
+        """Completes when all changes so far are durable. None: they are. After a loss it raises EIO: for the next caller, and
+        once for each inode concerned, so that one program's fsync does not hide the loss from another."""
+        if not self._order and self._unreported.isdisjoint((ANY, ino)):
             return None
         future = self._loop.create_future()
-        self.when_answered(self.last, partial(self._settle, future, self.lost))
+        self.when_answered(self.last, partial(self._settle, future, ino, self.lost))
         self._push(self.last)
         return future
 
-    def _settle(self, future: asyncio.Future[None], lost_before: int) -> None:
+    def _settle(self, future: asyncio.Future[None], ino: int, lost_before: int) -> None:
         if future.done():
             return
-        error, self._unreported = self._unreported, None
-        if error is None and self.lost == lost_before:
+        if self.lost == lost_before and self._unreported.isdisjoint((ANY, ino)):
             future.set_result(None)
         else:
-            future.set_exception(error or FsError(errno.EIO, "changes in leased directories are lost"))
+            self._unreported -= {ANY, ino}
+            future.set_exception(FsError(errno.EIO, f"changes in leased directories are lost: {self._why_lost}"))
 
 
 async def _after(reached: asyncio.Future[None], send: Callable[[], _Answer]) -> pb.Response:

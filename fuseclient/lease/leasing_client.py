@@ -29,8 +29,8 @@ class LeasingClient(MetaClient):
     def change(self, request: pb.Request) -> asyncio.Future[pb.Response]:
         return self.router.change(request)
 
-    def settled(self) -> asyncio.Future[None] | None:
-        return self.router.journal.settled()
+    def settled(self, ino: int = 0) -> asyncio.Future[None] | None:
+        return self.router.journal.settled(ino)
 
     def drained(self) -> asyncio.Future[None] | None:
         return self.router.journal.reached(self.router.journal.last)

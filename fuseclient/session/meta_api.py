@@ -50,8 +50,9 @@ class MetaApi(Protocol):
         """Send a change, applied exactly once. The future raises FsError; a result means durable, except under a
         lease. For a lock that may wait, this sets `request.seq` at once."""
 
-    def settled(self) -> asyncio.Future[None] | None:
-        """Completes when all changes that were answered so far are durable. None: they are."""
+    def settled(self, ino: int = 0) -> asyncio.Future[None] | None:
+        """Completes when all changes that were answered so far are durable. None: they are. Raises EIO if changes
+        under a lease were lost. `ino`: the inode that is being synced."""
 
     def visible(self, ino: int) -> Awaitable[None] | None:
         """Completes when all other mounts show the answered changes of this file's contents. None: they do. Do not wait while

@@ -202,7 +202,7 @@ class MetaClient:
         """Send a change, applied exactly once even if cancelled. The future raises FsError; a result means durable."""
         return self._submit(request, True, self._timeouts.change_s)
 
-    def settled(self) -> asyncio.Future[None] | None:
+    def settled(self, ino: int = 0) -> asyncio.Future[None] | None:
         """Every change was durable when it was answered."""
         return None
 

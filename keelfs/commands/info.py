@@ -82,7 +82,7 @@ def _show(facts: dict[str, Any]) -> None:
             fields.append((name, ", ".join(value) if isinstance(value, list) else value))
     if (above := facts["leased_directory"]) is not None:
         itself = facts["paths"] == [above]
-        fields.append(("exclusive to", facts["leased_to"] if itself else f"{facts['leased_to']}, with all of {above}"))
+        fields.append(("exclusive to", facts["leased_to"] if itself else f"{facts['leased_to']}, with the directory {above}"))
     emit_fields(fields)
     rows: list[tuple[object, ...]] = []
     for chunk in facts["chunks"]:

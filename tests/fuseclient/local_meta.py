@@ -120,8 +120,8 @@ class LocalMeta:
     def change(self, request: pb.Request) -> asyncio.Future[pb.Response]:
         return self.router.change(request) if self._leases else self.send(request, change=True)
 
-    def settled(self) -> asyncio.Future[None] | None:
-        return self.router.journal.settled()
+    def settled(self, ino: int = 0) -> asyncio.Future[None] | None:
+        return self.router.journal.settled(ino)
 
     def drained(self) -> asyncio.Future[None] | None:
         return self.router.journal.reached(self.router.journal.last)

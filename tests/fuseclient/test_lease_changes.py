@@ -165,6 +165,15 @@ async def test_a_refusal_by_the_service_is_logged_and_reported_once_by_fsync(hel
     assert held.meta.router.journal.lost == 1
 
 
+async def test_the_fsync_of_another_program_does_not_hide_a_loss(held: Held) -> None:
+    held.meta.failures["mkdir"] = errno.EIO
+    await held.change(mkdir=pb.MkDir(parent=held.top, name=b"lost", mode=0o755))
+    for ino in (held.file, held.top, ROOT):
+        with pytest.raises(FsError, match="EIO"):
+            await answer(held.meta.settled(ino))
+        assert held.meta.settled(ino) is None
+
+
 async def is_answered(call: Any) -> bool:
     """Whether a caller goes on without an answer of the service, which is silent."""
     done, _ = await asyncio.wait([asyncio.ensure_future(call)], timeout=0.05)

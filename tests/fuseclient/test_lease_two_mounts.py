@@ -151,7 +151,7 @@ async def fill(mount: Mount, directory: str, data: bytes) -> int:
 
 @pytest.mark.parametrize(("limits", "fit"), [({"inodes": 502}, 500), ({"bytes": 300 << 14}, 300)])
 async def test_holders_fill_a_quota_exactly(both: Scene, monkeypatch: pytest.MonkeyPatch, limits: dict, fit: int) -> None:
-    for module in ("metaserver.lease.footprint", "metaserver.lease.room", "fuseclient.lease.journal"):
+    for module in ("metaserver.lease.footprint", "metaserver.lease.room"):
         monkeypatch.setattr(f"{module}.WINDOW_BYTES", 16 * footprint.CHANGE_BYTES)
     monkeypatch.setattr(room, "WINDOW_CHANGES", 16)
     await both.one.mkdir("q")

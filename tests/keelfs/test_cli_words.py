@@ -41,7 +41,7 @@ def test_each_object_of_a_file_has_a_line(monkeypatch: pytest.MonkeyPatch, capsy
     assert lines[-2:] == [["0", "0", "9", "B", "1", "main/1_0"], ["main/1_1"]]
 
 
-@pytest.mark.parametrize(("leased", "words"), [(b"/film", "host:/mnt"), (b"/", "host:/mnt, with all of /")])
+@pytest.mark.parametrize(("leased", "words"), [(b"/film", "host:/mnt"), (b"/", "host:/mnt, with the directory /")])
 def test_info_names_the_mount_that_holds_a_directory(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str], leased: bytes, words: str
 ) -> None:
