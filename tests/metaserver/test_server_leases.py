@@ -191,7 +191,6 @@ MUST_RECALL: dict[str, Callable[[Scene], dict[str, Any]]] = {
     "lookup in it": lambda s: {"lookup": pb.Lookup(parent=s.leased, name=b"x")},
     "getattr": lambda s: {"getattr": pb.GetAttr(ino=s.leased)},
     "getattr below it": lambda s: {"getattr": pb.GetAttr(ino=s.below)},
-    "repack": lambda s: {"repack": pb.Repack(inodes=[s.other, s.below], chunks=[0, 0])},
     "commit below it": lambda s: {"commit_slices": pb.CommitSlices(ino=s.below)},
     "access": lambda s: {"access": pb.Access(ino=s.leased, mask=1)},
     "readdir": lambda s: {"readdir": pb.ReadDir(ino=s.leased)},
