@@ -66,7 +66,7 @@ class StoredFile:
         self.ino = fields.ino
         self._committed = fields.size
         self._allocated = data_bytes_of(attr)
-        self._sparse = _is_sparse(attr)
+        self._sparse = self._allocated < fields.size  # there may be holes before the end
         self._hooks = hooks
         self._primable = True
         self._resizing = False  # truncated here, but the metadata service was not informed yet
@@ -188,7 +188,7 @@ class StoredFile:
             return  # an outdated answer
         self._resizing = False
         self._committed = fields.size
-        self._sparse = _is_sparse(attr)
+        self._sparse = data_bytes_of(attr) < fields.size
         if fields.data_version != self._maps.version:
             self._maps.drop(fields.data_version)
 
@@ -272,13 +272,8 @@ class StoredFile:
         replaced = sum([one.length for one in slices]) + before - self._allocated
         if fields.data_version >= self._maps.version:
             self._resize(fields.size)
-            self._sparse = _is_sparse(attr)
+            self._sparse = self._allocated < fields.size
             self._maps.drop(fields.data_version)
         else:
             self._maps.drop(self._maps.version)  # a newer version is known already; the maps were fetched before the commit
         self._hooks.committed(attr, slices, max(replaced, 0), moved)
-
-
-def _is_sparse(attr: Attr) -> bool:
-    """Whether there may be holes before the end."""
-    return data_bytes_of(attr) < attr.fields.size

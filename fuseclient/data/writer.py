@@ -82,6 +82,7 @@ class Writer:
         self._kill_priv = False
         self._failed = False
         self._forsaken = False
+        self._has_uploads = False  # ever; the commit of a small file carries its data
         self._last_attr: Attr | None = None
         self.dirty = DirtyFile(settings.block_bytes, settings.inline_bytes)
         self.written_ns = 0  # time of the last write
@@ -118,7 +119,8 @@ class Writer:
         if not extents:
             return None
         self._try_failed_again(extents)
-        await _uploaded(_carriers(extents))
+        if self._has_uploads:
+            await _uploaded(_carriers(extents))
         # Shielded: if the caller is interrupted, the answer to the commit must still be awaited, or it would be made twice.
         return await eager.shielded(self._commit(extents))
 
@@ -154,6 +156,7 @@ class Writer:
 
     def _submit(self) -> None:
         ready, self.dirty.ready = self.dirty.ready, []
+        self._has_uploads = True
         loop = asyncio.get_running_loop()
         for carrier, number in ready:
             if not carrier.gone:
@@ -236,6 +239,9 @@ class Writer:
     async def _commit(self, extents: Sequence[DirtyExtent]) -> Attr | None:
         async with self._committing:
             left = [extent for extent in extents if not extent.gone]
+            if len(left) == 1 and left[0].is_inline:  # a small file, the most frequent case
+                await self._store_batch(left, append=left[0].appended)
+                return self._last_attr
             await self._durable(left)
             for batch in _batches([extent for extent in left if not extent.appended]):
                 await self._store_batch(batch, append=False)
@@ -301,7 +307,7 @@ class Writer:
 
 def _carriers(extents: Iterable[DirtyExtent]) -> list[Carrier]:
     """The carriers of the extents, without duplicates."""
-    return list(dict.fromkeys(extent.carrier for extent in extents))
+    return list({extent.carrier: None for extent in extents})
 
 
 async def _uploaded(carriers: Iterable[Carrier]) -> None:

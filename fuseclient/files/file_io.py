@@ -2,7 +2,8 @@
 
 - Every open asks the metadata service, which returns the newest attributes and, for a small file, everything needed to read it.
   It does so even if the file is open here and no change was reported: the notification may still be on its way, and
-  close-to-open consistency requires that an open sees what another mount wrote before its close.
+  close-to-open consistency requires that an open sees what another mount wrote before its close. Under a lease, the mount
+  knows the answer itself.
 - The first open of a removed file by a process fails with ESTALE. The kernel then looks the name up again, and finds or creates
   the file that has it now. A process that wants the removed file, by its path in the trash or through /proc/PID/fd, gets it at
   the second attempt.
@@ -114,9 +115,12 @@ class FileIo:
         return attr, self._opened(file, flags, attr)
 
     async def open(self, ino: int, flags: int, caller: Caller) -> Opened:
-        if self._open_cache_s and not caller.enforce and flags & (os.O_ACCMODE | os.O_TRUNC) == os.O_RDONLY:
-            attr, asked = self._attrs.get(ino), self._asked.get(ino)
-            if attr is not None and asked is not None and self._clock() - asked < self._open_cache_s:
+        attr = self._attrs.get(ino)
+        if attr is not None and not caller.enforce and flags & (os.O_ACCMODE | os.O_TRUNC) == os.O_RDONLY:
+            if self._meta.is_leased(ino) and self._known.pages.get(ino) == data_version_of(attr):
+                return self._open_leased(attr, flags)
+            asked = self._asked.get(ino)
+            if asked is not None and self._clock() - asked < self._open_cache_s:
                 return self._open_on_trust(attr, flags)
         file, attr = await self._ask_open(ino, flags, caller)
         try:
@@ -125,6 +129,15 @@ class FileIo:
         except BaseException:
             self._closed(file)
             raise
+        return self._opened(file, flags, attr)
+
+    def _open_leased(self, attr: Attr, flags: int) -> Opened:
+        """Open without a request: no other mount can have changed the file, and the kernel may still have its pages."""
+        file = self._opening(attr)
+        file.refresh(attr)
+        if not file.holds:
+            self._meta.hold(file.ino)
+            file.holds = 1
         return self._opened(file, flags, attr)
 
     def _open_on_trust(self, attr: Attr, flags: int) -> Opened:
@@ -299,15 +312,14 @@ class FileIo:
         handle = self._handles.files.get(fh)
         if handle is None or handle.sync or self.sync or handle.file.busy or handle.file.fixed:
             return self._write_slowly(ino, fh, offset, bytes(data), kill_priv)
-        if handle.file.stale and self._can_refresh(handle):
+        file, count = handle.file, len(data)
+        if file.stale and self._can_refresh(handle):
             return self._write_slowly(ino, fh, offset, bytes(data), kill_priv)
         place = _place(handle, offset)
-        if handle.file.data.mixes(place, len(data), handle.append):
-            return self._write_slowly(ino, fh, offset, bytes(data), kill_priv)
-        if self._room.limited and not self._room.take(handle.file, place, len(data)):
+        if file.data.mixes(place, count, handle.append) or (self._room.limited and not self._room.take(file, place, count)):
             return self._write_slowly(ino, fh, offset, bytes(data), kill_priv)
         waiting = self._put(handle, offset, data, kill_priv)
-        return len(data) if waiting is None else _counted(waiting, len(data))
+        return count if waiting is None else _counted(waiting, count)
 
     def _can_refresh(self, handle: Handle) -> bool:
         """Whether a write has to wait for the file's new attributes. While the service is unreachable, only appends wait: a

@@ -42,7 +42,7 @@ class Sending(Protocol):
         """Send a request now, after all earlier ones. `answer`: the future to complete, instead of a new one."""
 
     def change_behind(self, request: pb.Request) -> _Answer:
-        """Send a change within some milliseconds, after all earlier ones."""
+        """Send a change with the next batch, after all earlier ones."""
 
     def push(self) -> None:
         """Send at once what `change_behind` has put off."""

@@ -35,6 +35,9 @@ class LeasingClient(MetaClient):
     def drained(self) -> asyncio.Future[None] | None:
         return self.router.journal.reached(self.router.journal.last)
 
+    def is_leased(self, ino: int) -> bool:
+        return ino in self.router.state.inodes
+
     def behind_bytes(self, ino: int) -> int:
         return self.router.behind_bytes(ino)
 

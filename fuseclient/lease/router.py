@@ -26,7 +26,6 @@ from metaserver.core.entry import RENAME_WHITEOUT, NoteReads
 from metaserver.core.model import SPILL_MAX, Ino
 from metaserver.core.tree import directory
 from metaserver.lease import footprint
-from metaserver.lease.records import DIRECTORY
 from metaserver.wire import accept, encode_result
 from protos import meta_pb2 as pb
 
@@ -124,12 +123,9 @@ class Router:
         if kind not in footprint.FIELDS or kind in _NEUTRAL:
             return self._pass_through(request, kind)
         message, state = getattr(request, kind), self.state
-        parents = footprint.parents(kind, message)
-        entries = footprint.entries(state.store, kind, message) if parents else []
-        named = parents + footprint.inodes(kind, message) + [entry.ino for entry in entries]
-        subdirectories: list[int] = [entry.ino for entry in entries if entry.type == DIRECTORY]
+        named, subdirectories = footprint.reach(state.store, kind, message)
         if not state.inodes.issuperset(named):
-            waiting = self._acquire(parents + subdirectories, named) if may_acquire else []
+            waiting = self._acquire(footprint.parents(kind, message) + subdirectories, named) if may_acquire else []
             if waiting:
                 return asyncio.ensure_future(self._after_acquiring(waiting, request))
         elif (cost_bytes := self._local_cost(kind, message, named, bool(subdirectories))) is not None:

@@ -64,6 +64,9 @@ class MetaApi(Protocol):
     def drained(self) -> asyncio.Future[None] | None:
         """Like `settled`, but leaves it to fsync to report lost changes."""
 
+    def is_leased(self, ino: int) -> bool:
+        """Whether an exclusive lease of this mount covers the inode. Then `hold` is enough to keep it open."""
+
     def hold(self, ino: int) -> None:
         """Add a reference that keeps the inode open at the server. The answer to an Open or a Create adds one by itself."""
 

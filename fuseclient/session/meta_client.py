@@ -59,7 +59,7 @@ if TYPE_CHECKING:
 
 LOST: Final = "lost"
 HOLD_BACK_S: Final = 0.002  # the longest that a request is held back while another frame is unanswered
-BEHIND_S: Final = 0.005  # how long a change waits to be sent for which nobody waits
+BEHIND_S: Final = 0.025  # how long a change waits to be sent for which nobody waits; large batches save the servers' CPU
 RELEASE_WAIT_S: Final = 0.1  # a release waits this long for a frame that can carry it
 RELEASE_TRIES: Final = 10  # and this many times longer for a moment without opens under way
 COMPLAINT_S: Final = 10.0  # minimum interval between log messages about certificates and similar problems
@@ -220,6 +220,9 @@ class MetaClient:
         self.connected = False
         # The lease stays lapsed until `_run` has seen the end: callers may still cache answers that were delivered before.
         self._reset(LOST)
+
+    def is_leased(self, ino: int) -> bool:
+        return False
 
     def drained(self) -> asyncio.Future[None] | None:
         """Without leases there is no journal."""

@@ -67,9 +67,9 @@ class MetaSliceService:
         """Add the slices to the file, durably and in this order. Their objects must be durable already. `append`: the first one
         is placed at the end of the file, and the others keep their distance to it. After a Refusal none of them is committed;
         after any other error the outcome is unknown. Refusal with EOPNOTSUPP: the data cannot be inline."""
-        sent = [self._send(ino, part, mtime_ns, kill_priv, append, spills) for part in ([slices] if spills else _parts(slices))]
-        if len(sent) == 1:
-            return Attr((await sent[0]).attr)
+        if spills or len(slices) == 1:
+            return Attr((await self._send(ino, slices, mtime_ns, kill_priv, append, spills)).attr)
+        sent = [self._send(ino, part, mtime_ns, kill_priv, append, spills) for part in _parts(slices)]
         answers: list[pb.Response | FsError] = []
         for one in sent:  # in turn: gather() would report the last answer only after the caller of a later change got its own
             try:
@@ -90,15 +90,19 @@ class MetaSliceService:
         self, ino: int, part: Sequence[NewSlice], mtime_ns: int, kill_priv: bool, append: bool, spills: bool
     ) -> Awaitable[pb.Response]:
         """Send a part. It is queued before this returns, so that parts keep their order."""
-        slices = [_wire(one) for one in part]
-        change = pb.CommitSlices(ino=ino, slices=slices, mtime_ns=mtime_ns, kill_priv=kill_priv, append=append, spills=spills)
+        request = pb.Request()
+        change = request.commit_slices  # filled in place: each nested constructor would copy the data again
+        change.ino, change.mtime_ns, change.kill_priv, change.append, change.spills = ino, mtime_ns, kill_priv, append, spills
+        add = change.slices.add
+        for one in part:
+            add(chunk=one.chunk, pos=one.pos, slice=one.slice, size=one.size, off=one.off, len=one.length, data=one.data)
         if self._room is None or not self._room.limited:
-            return self._client.change(pb.Request(commit_slices=change))
+            return self._client.change(request)
         length = sum(one.length for one in part)
         pool, room = self._room.leaves(ino, length)
         if room:
             change.pool, change.room = pool, room
-        return _covered(self._client.change(pb.Request(commit_slices=change)), self._room, ino, length, pool, room)
+        return _covered(self._client.change(request), self._room, ino, length, pool, room)
 
     async def read(self, ino: int, first_chunk: int, chunks: int) -> tuple[Attr, dict[int, ChunkMap]]:
         """The maps of `chunks` (1..64) chunks from `first_chunk`. A chunk without data is absent."""
@@ -172,10 +176,6 @@ def chunk_maps(response: pb.Response) -> dict[int, ChunkMap]:
         if one.inline and slice_id in inline:
             contents.setdefault(chunk, {})[slice_id] = inline[slice_id]
     return {chunk: ChunkMap(tuple(found), contents.get(chunk, {})) for chunk, found in extents.items()}
-
-
-def _wire(one: NewSlice) -> pb.NewSlice:
-    return pb.NewSlice(chunk=one.chunk, pos=one.pos, slice=one.slice, size=one.size, off=one.off, len=one.length, data=one.data)
 
 
 def _parts(slices: Sequence[NewSlice]) -> Iterator[list[NewSlice]]:

@@ -5,6 +5,7 @@ The leader uses it to find the leases in a request's way. A mount uses it to dec
 
 from __future__ import annotations
 
+import stat
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from metaserver.core import codec, keys
@@ -71,6 +72,20 @@ def entries(txn: ReadTxn, kind: str, message: Any) -> list[Dentry]:
         if entry is not None:
             found.append(entry)
     return found
+
+
+def reach(txn: ReadTxn, kind: str, message: Any) -> tuple[list[int], list[int]]:
+    """All of `parents`, `inodes` and `entries` by number, and the directories among the entries. One pass, for speed."""
+    inode_fields, parent_fields, name_fields = FIELDS[kind]
+    named = [getattr(message, field) for field in parent_fields + inode_fields]
+    subdirectories: list[int] = []
+    for at, field in enumerate(name_fields):
+        entry = directory.find(txn, named[at], getattr(message, field)[: NAME_MAX + 1])
+        if entry is not None:
+            named.append(entry.ino)
+            if stat.S_ISDIR(entry.type << 12):
+                subdirectories.append(entry.ino)
+    return named, subdirectories
 
 
 def find(txn: ReadTxn, ino: int) -> Inode | None:

@@ -123,6 +123,9 @@ class LocalMeta:
     def settled(self, ino: int = 0) -> asyncio.Future[None] | None:
         return self.router.journal.settled(ino)
 
+    def is_leased(self, ino: int) -> bool:
+        return False
+
     def drained(self) -> asyncio.Future[None] | None:
         return self.router.journal.reached(self.router.journal.last)
 

@@ -6,6 +6,7 @@ import asyncio
 import os
 import random
 from typing import TYPE_CHECKING, Final
+from unittest import mock
 
 import pytest
 from lease_scene import Mount, Scene, scene
@@ -82,9 +83,23 @@ async def test_a_file_that_is_open_elsewhere_stays_with_the_service(both: Scene)
     await close(both.two.fs, ino, opened.fh)
 
 
-@pytest.mark.parametrize("remover", ["one", "two"])
-async def test_a_file_that_was_opened_under_a_lease_outlives_its_name(both: Scene, remover: str) -> None:
+async def test_a_cached_file_is_opened_without_a_request_only_under_a_lease(both: Scene) -> None:
     await both.one.take("d")
+    await both.one.write("d/new", b"new")
+    with mock.patch.object(both.one.meta, "read", wraps=both.one.meta.read) as asked:
+        assert await both.one.read("d/new") == b"new"
+        assert not any(call.args[0].HasField("open") for call in asked.call_args_list)
+        assert await both.two.read("d/new") == b"new"
+        assert await both.one.read("d/new") == b"new"
+        assert any(call.args[0].HasField("open") for call in asked.call_args_list)
+
+
+@pytest.mark.parametrize("cached", [False, True])
+@pytest.mark.parametrize("remover", ["one", "two"])
+async def test_a_file_that_was_opened_under_a_lease_outlives_its_name(both: Scene, remover: str, cached: bool) -> None:
+    await both.one.take("d")
+    if cached:
+        await both.one.read("d/old")
     ino = await both.one.ino("d/old")
     opened = await answer(both.one.fs.open(ino, os.O_RDONLY, USER))
     await getattr(both, remover).unlink("d/old")
