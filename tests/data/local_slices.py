@@ -61,7 +61,14 @@ class LocalSlices(MetaSliceService):
         super().settled(slice_id)
 
     async def commit(
-        self, ino: int, slices: Sequence[NewSlice], mtime_ns: int, kill_priv: bool, *, append: bool = False
+        self,
+        ino: int,
+        slices: Sequence[NewSlice],
+        mtime_ns: int,
+        kill_priv: bool,
+        *,
+        append: bool = False,
+        spills: bool = False,
     ) -> Attr:
         if self.refuse:
             refused, self.refuse = self.refuse, 0
@@ -70,7 +77,7 @@ class LocalSlices(MetaSliceService):
         if lost != "before":
             seen = {one.slice for one in slices}
             assert not seen & self.committed, "a slice may be gone between two commits"
-            attr = await super().commit(ino, slices, mtime_ns, kill_priv, append=append)
+            attr = await super().commit(ino, slices, mtime_ns, kill_priv, append=append, spills=spills)
             self.committed |= seen
             self.commits.append((ino, list(slices), kill_priv))
         if lost:
