@@ -90,6 +90,7 @@ class Cluster:
         self.plan = LocalPlan(home / "cluster", tuple(self._places[name] for name in hosts.nodes))
         self.disks = {name: Disk(self.data(name)) for name in self._places} if equipment.disks else {}
         self.clocks = {name: Clock(home / f"{name}.clock") for name in self._places} if equipment.clocks else {}
+        self.clock_rate_max = float("inf")
         self.store = ObjectServer(home, lab.prefix(STORE), lab.address[STORE]) if equipment.store else None
         self.programs = {name: self._server(name) for name in self._places}
         self.nodes = {name: self.programs[name] for name in hosts.nodes}

@@ -33,6 +33,7 @@ from jepsen.nemeses import NEMESES
 from jepsen.programs import KEELFS, ProgramError
 from jepsen.workloads import CONSISTENCY, WITH_DATA
 from keelfs import __version__
+from protos.lease_times import CLOCK_RATE_MAX
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
@@ -126,6 +127,8 @@ def run(plan: Plan, results: Path, tell: Callable[[str], None]) -> Path:
         servers = [*names.nodes, *filter(None, (names.spare, names.mirror)), *([STORE] if needs.store else [])]
         with network.Lab(servers, names.clients) as lab, _in_hub(lab):
             cluster = Cluster(home, lab, names, needs, _module(plan))
+            if plan.workload == "coherence" and NEMESES[plan.nemesis].at_once > 1:
+                cluster.clock_rate_max = CLOCK_RATE_MAX  # a faster leader ends the lease of a mount that is cut off too early
             with cluster:
                 tell("starting the cluster")
                 cluster.start()

@@ -587,6 +587,7 @@ class StatusReply(_message.Message):
     MIRRORS_LAPSED_FIELD_NUMBER: _builtins.int
     DIRECTORIES_LEASED_FIELD_NUMBER: _builtins.int
     LEASES_RECALLED_FIELD_NUMBER: _builtins.int
+    INODES_SHARED_FIELD_NUMBER: _builtins.int
     SLOWEST_RECALL_MS_FIELD_NUMBER: _builtins.int
     SLOWEST_RECALL_CLIENT_FIELD_NUMBER: _builtins.int
     version: _builtins.str
@@ -614,6 +615,8 @@ class StatusReply(_message.Message):
     """mounts hold them exclusively; this and the next three only at the leader, since it leads"""
     leases_recalled: _builtins.int
     """because another mount needed the directory"""
+    inodes_shared: _builtins.int
+    """under shared leases, only at the leader; a directory stands for its files"""
     slowest_recall_ms: _builtins.int
     slowest_recall_client: _builtins.str
     """the longest that one took, and the mount that held it"""
@@ -664,12 +667,13 @@ class StatusReply(_message.Message):
         mirrors_lapsed: _abc.Iterable[_builtins.str] | None = ...,
         directories_leased: _builtins.int = ...,
         leases_recalled: _builtins.int = ...,
+        inodes_shared: _builtins.int = ...,
         slowest_recall_ms: _builtins.int = ...,
         slowest_recall_client: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["backups", b"backups", "cluster_id", b"cluster_id", "directories_leased", b"directories_leased", "index_applied", b"index_applied", "index_checkpointed", b"index_checkpointed", "index_committed", b"index_committed", "index_last", b"index_last", "inodes", b"inodes", "leader", b"leader", "leases_recalled", b"leases_recalled", "log_first", b"log_first", "mirrors_lapsed", b"mirrors_lapsed", "name", b"name", "node_id", b"node_id", "orphans", b"orphans", "quarantines", b"quarantines", "read_only", b"read_only", "read_only_reason", b"read_only_reason", "role", b"role", "rss_bytes", b"rss_bytes", "sessions", b"sessions", "slices_doomed", b"slices_doomed", "slowest_recall_client", b"slowest_recall_client", "slowest_recall_ms", b"slowest_recall_ms", "soft_exceeded", b"soft_exceeded", "store_bytes", b"store_bytes", "term", b"term", "uptime_ms", b"uptime_ms", "version", b"version", "wal_bytes", b"wal_bytes"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["backups", b"backups", "cluster_id", b"cluster_id", "directories_leased", b"directories_leased", "index_applied", b"index_applied", "index_checkpointed", b"index_checkpointed", "index_committed", b"index_committed", "index_last", b"index_last", "inodes", b"inodes", "inodes_shared", b"inodes_shared", "leader", b"leader", "leases_recalled", b"leases_recalled", "log_first", b"log_first", "mirrors_lapsed", b"mirrors_lapsed", "name", b"name", "node_id", b"node_id", "orphans", b"orphans", "quarantines", b"quarantines", "read_only", b"read_only", "read_only_reason", b"read_only_reason", "role", b"role", "rss_bytes", b"rss_bytes", "sessions", b"sessions", "slices_doomed", b"slices_doomed", "slowest_recall_client", b"slowest_recall_client", "slowest_recall_ms", b"slowest_recall_ms", "soft_exceeded", b"soft_exceeded", "store_bytes", b"store_bytes", "term", b"term", "uptime_ms", b"uptime_ms", "version", b"version", "wal_bytes", b"wal_bytes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1070,12 +1074,15 @@ class InodeInfoReply(_message.Message):
     SYMLINK_FIELD_NUMBER: _builtins.int
     OPEN_BY_FIELD_NUMBER: _builtins.int
     TRUNCATED_FIELD_NUMBER: _builtins.int
+    SHARED_BY_FIELD_NUMBER: _builtins.int
+    SHARED_WITH_FIELD_NUMBER: _builtins.int
     LEASED_TO_FIELD_NUMBER: _builtins.int
     LEASED_DIRECTORY_FIELD_NUMBER: _builtins.int
     attr: _builtins.bytes
     symlink: _builtins.bytes
     open_by: _builtins.int
     truncated: _builtins.bool
+    shared_by: _builtins.int
     leased_to: _builtins.str
     leased_directory: _builtins.bytes
     """the mount that holds it exclusively, with this directory: itself or one above"""
@@ -1085,6 +1092,10 @@ class InodeInfoReply(_message.Message):
     def chunks(self) -> _containers.RepeatedCompositeFieldContainer[Global___ChunkInfo]: ...
     @_builtins.property
     def xattr_names(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]: ...
+    @_builtins.property
+    def shared_with(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """how many mounts hold a shared lease on it, and the first of them"""
+
     def __init__(
         self,
         *,
@@ -1095,12 +1106,14 @@ class InodeInfoReply(_message.Message):
         symlink: _builtins.bytes = ...,
         open_by: _builtins.int = ...,
         truncated: _builtins.bool = ...,
+        shared_by: _builtins.int = ...,
+        shared_with: _abc.Iterable[_builtins.str] | None = ...,
         leased_to: _builtins.str = ...,
         leased_directory: _builtins.bytes = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["attr", b"attr", "chunks", b"chunks", "leased_directory", b"leased_directory", "leased_to", b"leased_to", "open_by", b"open_by", "paths", b"paths", "symlink", b"symlink", "truncated", b"truncated", "xattr_names", b"xattr_names"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["attr", b"attr", "chunks", b"chunks", "leased_directory", b"leased_directory", "leased_to", b"leased_to", "open_by", b"open_by", "paths", b"paths", "shared_by", b"shared_by", "shared_with", b"shared_with", "symlink", b"symlink", "truncated", b"truncated", "xattr_names", b"xattr_names"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -11,3 +11,5 @@ LEASE_S: Final = 5.0
 TRUSTED_S: Final = 3.5
 #: For so long, a kernel keeps the names and attributes of such an answer by default.
 CACHED_S: Final = 1.0
+#: The leader's clock may run so many times as fast as a mount's.
+CLOCK_RATE_MAX: Final = 1.1

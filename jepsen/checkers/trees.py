@@ -7,16 +7,17 @@ Laws: no change is refused, because each is valid after those before it. A look 
 of the changes, and none that is older than an earlier look has shown. With `coherent`, it shows the state after the last
 change; otherwise, everything up to the last `sync` is there.
 
-A mount that does not respond for as long as a lease may be late until it is back. A call that had to wait for it shows that. So
-with `coherent`, a directory is not judged any more if it is used during such a call or soon after it.
+One exception cannot be avoided: the unsynced changes of an exclusive holder arrive late or never if it is unreachable for
+longer than a lease. So with `coherent`, a directory is no longer judged once a mount uses it while the author of changes that
+nobody else has seen is away. A mount that only reads is never excused.
 """
 
 from __future__ import annotations
 
+import bisect
 import itertools
 import stat
 from collections import defaultdict
-from functools import partial
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from jepsen.checkers.verdict import Violation
@@ -29,10 +30,10 @@ if TYPE_CHECKING:
 
 LOOK: Final = "look"
 SYNC: Final = "sync"
-#: Somewhat less than the 5 s of a lease: a mount may have been silent for a moment before the call.
-LEASE_S: Final = 4.5
-#: The longest that a fault of a mount lasts after others have waited for a lease.
-AWAY_S: Final = 10.0
+#: A call that waits for the end of a lease takes longer than this: the lease was last renewed up to a second before the fault.
+WAITED_S: Final = 3.5
+#: A mount whose lease ends has answered no call for longer than this.
+SILENT_S: Final = 1.0
 DIRECTORY: Final = stat.S_IFDIR | 0o755
 FILE: Final = stat.S_IFREG | 0o644
 
@@ -113,16 +114,15 @@ def _cut(text: tuple[tuple[str, int], ...], size: int) -> Iterator[tuple[str, in
 def check(operations: Iterable[Operation], *, coherent: bool) -> list[Violation]:
     """`operations` by the time of their call."""
     by_key: dict[str, list[Operation]] = defaultdict(list)
-    slow: list[Operation] = []
+    operations = list(operations)
     for operation in operations:
         if operation.kind != FAIL or _is_refused(operation):
             by_key[operation.key].append(operation)
-        if coherent and operation.known and operation.returned - operation.called > LEASE_S:
-            slow.append(operation)
+    outages = _Outages(operations)
     return [
         violation
         for key, history in by_key.items()
-        for violation in _judge(key, list(itertools.takewhile(partial(_is_judged, slow), history)), coherent)
+        for violation in _judge(key, outages.judged(history) if coherent else history, coherent)
     ]
 
 
@@ -131,11 +131,37 @@ def _is_refused(operation: Operation) -> bool:
     return operation.kind == FAIL and operation.op != LOOK and not str(operation.result).startswith("error")
 
 
-def _is_judged(slow: list[Operation], operation: Operation) -> bool:
-    return not any(one.called < operation.returned and operation.called < one.returned + AWAY_S for one in slow)
+class _Outages:
+    """Infers from a whole history when a mount was unreachable for a lease."""
+
+    def __init__(self, operations: list[Operation]) -> None:
+        self._waits = [one for one in operations if one.known and one.returned - one.called > WAITED_S]
+        self._answers: dict[int, list[float]] = defaultdict(list)  # by mount: when calls succeeded, ascending
+        for returned, client in sorted((one.returned, one.client) for one in operations if one.kind == OK):
+            self._answers[client].append(returned)
+
+    def judged(self, history: list[Operation]) -> Iterator[Operation]:
+        """The operations in one directory, up to the first that may miss the changes of a mount that is away."""
+        unseen: dict[int, float] = {}  # by mount: when its last change returned, unless another mount has looked since
+        for operation in history:
+            others = {client: since for client, since in unseen.items() if client != operation.client}
+            if any(self._was_away(client, since, operation.returned) for client, since in others.items()):
+                return
+            yield operation
+            if operation.op == LOOK:
+                unseen = {client: since for client, since in unseen.items() if client not in others}
+            elif operation.kind == OK:
+                unseen[operation.client] = operation.returned
+
+    def _was_away(self, client: int, since: float, until: float) -> bool:
+        """Whether the mount fell silent in that time, while some call waited for a lease."""
+        answers = self._answers[client]
+        times = [since, *answers[bisect.bisect(answers, since) : bisect.bisect(answers, until)], until]
+        silences = [(start, end) for start, end in itertools.pairwise(times) if end - start > SILENT_S]
+        return any(one.called < end and start < one.returned for start, end in silences for one in self._waits)
 
 
-def _judge(key: str, history: list[Operation], coherent: bool) -> Iterator[Violation]:
+def _judge(key: str, history: Iterable[Operation], coherent: bool) -> Iterator[Violation]:
     """The first violation. `states[oldest:]`: those that a look may show."""
     states: list[Tree] = [{}]
     oldest = 0

@@ -32,7 +32,7 @@ def jump_clocks(cluster: Cluster, leader: str, rng: random.Random) -> Fault:
 
 def drift_clocks(cluster: Cluster, leader: str, rng: random.Random) -> Fault:
     """All clocks of all nodes, each at another rate: timeouts too."""
-    rates = {name: rng.choice(_RATES) for name in cluster.nodes}
+    rates = {name: min(rng.choice(_RATES), cluster.clock_rate_max) for name in cluster.nodes}
     before = {name: cluster.clocks[name].off_s for name in rates}
     for name, rate in rates.items():
         cluster.clocks[name].set(0.0, rate)

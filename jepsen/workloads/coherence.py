@@ -33,12 +33,20 @@ class CoherenceWorkload:
         on = {client: (hands.on(client), path) for client, path in mounts(root).items()}
         program, places, home, looks = Program("", rng), dict[int, Place](), hands.client, 0.0
 
+        def leave() -> None:
+            while places:
+                places.popitem()[1].close()
+
         def begin() -> None:
             """In a new directory or among others, on this mount or another one."""
             nonlocal program, places, home, looks
+            leave()
+            keeps_open = rng.random() < 0.5  # not always: an exclusive lease leaves out files that are open elsewhere
             program, home, looks = Program(hands.name(), rng), rng.choice(sorted(on)), rng.choice(_LOOKS)
             shared = _SHARED if rng.random() < 0.3 else ""
-            places = {client: Place(path, program.key, shared=shared) for client, (_, path) in on.items()}
+            places = {
+                client: Place(path, program.key, shared=shared, keeps_open=keeps_open) for client, (_, path) in on.items()
+            }
             if not shared and not program.change(on[home][0], places[home], "mkdir", "").ok:
                 places = {}
 
@@ -49,13 +57,14 @@ class CoherenceWorkload:
             client = home if rng.random() < 0.95 else rng.choice(sorted(on))
             op, value = program.next()
             if not program.change(on[client][0], places[client], op, *value).ok:
-                places.clear()
+                leave()
             elif rng.random() < looks:
                 other = rng.choice([other for other in on if other != client] or [client])
                 touched = [name for name in value if isinstance(name, str) and (name == value[0] or op == "rename")]
                 more = rng.sample(sorted(program.tree), min(1, len(program.tree)))
                 look = partial(places[other].look, list(dict.fromkeys([*reversed(touched), *more])))
-                on[other][0].ask(trees.LOOK, program.key, touched, look, changes=False)
+                if not on[other][0].ask(trees.LOOK, program.key, touched, look, changes=False).ok:
+                    places[other].close()
 
         return step
 

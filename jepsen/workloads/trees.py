@@ -40,8 +40,11 @@ def mounts(root: Path) -> dict[int, Path]:
 class Place:
     """Where a program works: a directory of its own, or names of its own in one that others use, too."""
 
-    def __init__(self, root: Path, key: str, *, shared: str = "") -> None:
-        """`shared`: the name of the shared directory."""
+    def __init__(self, root: Path, key: str, *, shared: str = "", keeps_open: bool = False) -> None:
+        """`shared`: the name of the shared directory. `keeps_open`: files stay open from a look until `close`, and later looks
+        read them through these descriptors, too."""
+        self._keeps_open = keeps_open
+        self._open: dict[int, tuple[int, int]] = {}  # inode -> descriptor, size at the last look
         self._root = root
         self._top = root / (shared or key)
         self._prefix = f"{key}." if shared else ""
@@ -52,11 +55,19 @@ class Place:
 
     def look(self, names: list[str]) -> list[Any]:
         """The result of a look: first these paths in their order, then the list of all. Raises OSError."""
-        found = {name: self._entry(self.path(name)) for name in names}
+        # These reads come first and stay within the old size, so the kernel answers them from its pages if it has any.
+        cached = {ino: os.pread(fd, size, 0) for ino, (fd, size) in self._open.items()}
+        found = {name: self._entry(self.path(name), cached) for name in names}
         listed = sorted(self._listed())
         if not listed:
             self.require_mount()
         return [listed, found]
+
+    def close(self) -> None:
+        """Close the files that looks have left open."""
+        while self._open:
+            with contextlib.suppress(OSError):  # the mount may have died
+                os.close(self._open.popitem()[1][0])
 
     def require_mount(self) -> None:
         """Raises ENOTCONN if names are missing because nothing is mounted."""
@@ -79,22 +90,27 @@ class Place:
             made += [name.removeprefix(self._prefix) for name in names if name.startswith(self._prefix)]
         return made
 
-    def _entry(self, path: Path) -> list[Any] | None:
-        """Attributes by name, as `stat` gives them; then what an `open` shows."""
+    def _entry(self, path: Path, cached: dict[int, bytes]) -> list[Any] | None:
+        """Attributes by name, as `stat` gives them; then what an `open` shows. `cached`: what open descriptors showed."""
         try:
             about = os.stat(path)
             if stat.S_ISDIR(about.st_mode):
                 return [about.st_mode, None, _mark(path), []]
+            fd, former_size = self._open.get(about.st_ino, (None, 0))
+            sizes = {about.st_size} if fd is None else {about.st_size, os.fstat(fd).st_size}
             with open(path, "rb", buffering=0) as file:
-                size = os.fstat(file.fileno()).st_size
+                sizes.add(os.fstat(file.fileno()).st_size)
                 data = file.readall()
+                if self._keeps_open:
+                    self._open[about.st_ino] = (os.dup(file.fileno()) if fd is None else fd, len(data))
         except OSError as error:
             if error.errno in _GONE:
                 return None
             raise
         runs = [[run[1].decode("latin-1"), len(run[0])] for run in _RUNS.finditer(data)]
-        if size != len(data):
-            runs.append([f"but a size of {size}", 0])
+        runs += [[f"but a size of {size}", 0] for size in sorted(sizes - {len(data)})]
+        if cached.get(about.st_ino, b"") != data[:former_size]:
+            runs.append(["but other bytes through an open descriptor", 0])
         return [about.st_mode, int(about.st_mtime), _mark(path), runs]
 
 

@@ -54,6 +54,8 @@ def describe(reply: admin_pb2.InodeInfoReply) -> dict[str, Any]:
         "open_by": reply.open_by,
         "leased_to": reply.leased_to or None,
         "leased_directory": _text(reply.leased_directory) or None,
+        "shared_by": reply.shared_by,
+        "shared_with": list(reply.shared_with),
         "symlink": _text(reply.symlink) or None,
         "xattrs": [_text(name) for name in reply.xattr_names],
         "truncated": reply.truncated,
@@ -71,7 +73,7 @@ def describe(reply: admin_pb2.InodeInfoReply) -> dict[str, Any]:
 
 
 def _show(facts: dict[str, Any]) -> None:
-    hidden = {"chunks", "paths", "truncated", "leased_to", "leased_directory"}
+    hidden = {"chunks", "paths", "truncated", "leased_to", "leased_directory", "shared_by", "shared_with"}
     fields = [("path", path) for path in facts["paths"]]
     for name, value in facts.items():
         if name in hidden or value in (None, []):
@@ -83,6 +85,9 @@ def _show(facts: dict[str, Any]) -> None:
     if (above := facts["leased_directory"]) is not None:
         itself = facts["paths"] == [above]
         fields.append(("exclusive to", facts["leased_to"] if itself else f"{facts['leased_to']}, with the directory {above}"))
+    fields += [("shared with", client) for client in facts["shared_with"]]
+    if more := facts["shared_by"] - len(facts["shared_with"]):
+        fields.append(("", f"... and {more} more"))
     emit_fields(fields)
     rows: list[tuple[object, ...]] = []
     for chunk in facts["chunks"]:

@@ -32,6 +32,7 @@ def describe(reply: admin_pb2.StatusReply) -> dict[str, Any]:
 
 def _leases_text(reply: admin_pb2.StatusReply) -> str:
     held = f"{counted(reply.directories_leased, 'directory', 'directories')} held exclusively; {reply.leases_recalled} recalled"
+    held = f"{counted(reply.inodes_shared, 'inode', 'inodes')} shared; {held}"
     if not reply.leases_recalled:
         return held
     return f"{held}, the slowest in {reply.slowest_recall_ms} ms from {reply.slowest_recall_client}"

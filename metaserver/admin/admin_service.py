@@ -48,6 +48,7 @@ DESTROY_STEP: Final = 1000
 RENEW_S: Final = 0.1  # a large repair has many steps; clients reconnect once, after the last one
 CHUNKS_SHOWN_MAX: Final = 4096
 EXTENTS_SHOWN_MAX: Final = 20_000
+MOUNTS_SHOWN_MAX: Final = 10
 PATHS_SHOWN_MAX: Final = 16
 VIEW_LIFE_S: Final = 900.0
 
@@ -329,6 +330,11 @@ class AdminService(ClusterAdmin):
         if held is not None:
             reply.leased_to = held.client
             reply.leased_directory = next(iter(reads.paths(self._txn, held.directory, 1)), b"")
+        elif leader_state is not None:
+            sessions = filter(None, map(leader_state.sessions.get, leader_state.interest.holders(inode)))
+            clients = sorted(session.client for session in sessions)
+            reply.shared_by = len(clients)
+            reply.shared_with.extend(clients[:MOUNTS_SHOWN_MAX])
         return reply
 
     def _inode(self, request: admin_pb2.InodeInfoRequest | admin_pb2.SummaryRequest) -> Inode:

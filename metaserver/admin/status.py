@@ -112,6 +112,7 @@ def reply(resources: ServerResources, leadership: Leadership) -> admin_pb2.Statu
         told.mirrors_lapsed.extend(leader_state.followed_by.lapsed)
         told.soft_exceeded.extend(leader_state.limit_survey.exceeded())
         _add_leases(told, leader_state.leases)
+        told.inodes_shared = leader_state.interest.watches
         _add_sessions(told, store, leader_state, {volume.id: volume.name for volume in volumes})
     return told
 

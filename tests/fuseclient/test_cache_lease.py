@@ -14,7 +14,7 @@ from fuseclient.session.cache_lease import CacheLease
 from fuseclient.session.meta_client import LOST, MetaClient
 from fuseclient.volume_url import VolumeUrl
 from protos import meta_pb2 as pb
-from protos.lease_times import CACHED_S, LEASE_S, TRUSTED_S
+from protos.lease_times import CACHED_S, CLOCK_RATE_MAX, LEASE_S, TRUSTED_S
 from tests.metaserver.stream_peer import serving
 
 if TYPE_CHECKING:
@@ -59,7 +59,7 @@ def look(client: MetaClient) -> Any:
 
 
 def test_the_kernels_cache_expires_within_the_lease_although_clocks_differ() -> None:
-    assert (TRUSTED_S + CACHED_S) * 1.1 <= LEASE_S
+    assert (TRUSTED_S + CACHED_S) * CLOCK_RATE_MAX <= LEASE_S
 
 
 def test_a_renewal_counts_from_when_it_was_sent() -> None:

@@ -13,6 +13,7 @@ import random
 import signal
 import threading
 import time
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from typing import TYPE_CHECKING
 
@@ -203,3 +204,25 @@ def test_a_server_that_was_frozen_does_not_blame_its_clients(home: Path) -> None
             os.fsync(file.fileno())
         assert sessions(cluster) == before
         assert (cluster.mountpoint / "f").read_bytes() == noise(100_000)
+
+
+def test_a_mount_that_hears_nothing_and_one_that_was_frozen_show_no_old_state(home: Path) -> None:
+    """Both used to answer from their caches for longer than the leader waited."""
+    with Cluster(home) as cluster, ThreadPoolExecutor(3) as programs:
+        here, frozen = cluster.start_mounted(), cluster.mount("frozen")
+        (here / "f").write_bytes(b"old")
+        with through_a_proxy(cluster) as (deaf, proxy), open(deaf / "f", "rb", buffering=0) as reader:
+            assert reader.read() == (frozen / "f").read_bytes() == b"old"
+            proxy.muted = True
+            os.kill(cluster.mounts["frozen"].pid, signal.SIGSTOP)
+            try:
+                (here / "f").write_bytes(b"newer")
+                looks = [programs.submit(os.path.getsize, mount / "f") for mount in (deaf, frozen)]
+                looks.append(programs.submit(os.pread, reader.fileno(), 3, 0))
+                wait_for(lambda: all(look.running() or look.done() for look in looks), "the programs to start")
+            finally:
+                os.kill(cluster.mounts["frozen"].pid, signal.SIGCONT)
+                proxy.off()
+                proxy.muted = False
+                proxy.on()
+            assert [look.result() for look in looks] == [5, 5, b"new"]

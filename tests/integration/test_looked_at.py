@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, Final
 
 import pytest
 
+from metaserver.session.streams import UNHEARD
 from tests.cluster import Cluster
 from tests.integration import slow_steps
 from tests.waiting import wait_for
@@ -270,6 +271,23 @@ def test_a_directory_that_is_found_while_it_is_made(mounts: list[Path]) -> None:
                 assert (two / made / name).exists()
             for look in looks:
                 look.result()
+
+
+def test_mounts_that_change_one_page_at_the_same_time_do_not_wait_for_each_other(mounts: list[Path]) -> None:
+    """A deadlock would last until the leader ends a mount's stream."""
+
+    def change(mount: Path) -> None:
+        with open(os.open(mount / "page", os.O_CREAT | os.O_RDWR | os.O_SYNC), "r+b", buffering=0) as file:
+            for turn in range(15):
+                os.pwrite(file.fileno(), b"x", turn)
+                os.pread(file.fileno(), 100, 0)
+                file.truncate(50 + turn)
+
+    with ThreadPoolExecutor(2 * len(mounts)) as programs:
+        list(programs.map(change, mounts * 2))
+    for mount in mounts:
+        assert (mount / "page").read_bytes() == (b"x" * 15).ljust(64, b"\0")
+        assert UNHEARD.detail not in mount.with_suffix(".log").read_text()
 
 
 @pytest.mark.soak

@@ -14,7 +14,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from jepsen.checkers import trees
-from jepsen.checkers.trees import AWAY_S, LEASE_S, LOOK, SYNC
+from jepsen.checkers.trees import LOOK, SYNC
 from jepsen.history import FAIL, INFO, OK, Operation
 from jepsen.workloads.trees import Place, Program, mounts
 from jepsen.workloads.workload import Hands
@@ -99,14 +99,29 @@ def test_a_change_without_an_answer_may_have_been_made() -> None:
     assert trees.check([*done[:-1], lost, shown(states(MADE)[1])], coherent=True)
 
 
-def test_a_mount_that_was_silent_for_a_lease_may_be_late_until_it_is_back() -> None:
-    """A call that had to wait for it shows that, wherever it was made."""
-    late = shown(states(MADE)[2])
-    assert trees.check([*history(MADE), late], coherent=True)
-    assert trees.check([*history(MADE), replace(late, returned=late.called + LEASE_S + 1)], coherent=True) == []
-    for before_s, excused in ((AWAY_S / 2, True), (AWAY_S * 2, False)):
-        waited = Operation(0, 1, "create", "other", ["a"], None, OK, late.called - before_s - 5, late.called - before_s)
-        assert bool(trees.check([*history(MADE), waited, late], coherent=True)) is not excused
+def test_only_the_unseen_changes_of_a_mount_that_was_away_for_a_lease_may_be_missing() -> None:
+    made, old = history(MADE), shown(states(MADE)[2], 4)
+    waited = replace(old, returned=9)
+    assert trees.check([*made, waited], coherent=True) == []
+    assert trees.check([*made, replace(old, returned=6)], coherent=True), "nobody waited for a lease"
+    assert trees.check([*made, shown(states(MADE)[-1], 3.6), waited], coherent=True), "the changes had arrived"
+    alive = [Operation(0, 1, "create", "other", [str(at)], None, OK, at / 2, at / 2) for at in range(8, 20)]
+    assert trees.check([*made, waited, *alive], coherent=True), "the author was not away"
+
+
+def test_a_reader_that_is_cut_off_may_not_show_an_old_state() -> None:
+    *before, last = history(MADE)
+    assert trees.check([*before, replace(last, returned=8), shown(states(MADE)[2], 8.1)], coherent=True)
+
+
+def test_a_look_reports_old_bytes_behind_an_open_descriptor(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    place = Place(tmp_path, "", keeps_open=True)
+    place.path("a").write_bytes(b"n")
+    right = place.look(["a"])
+    assert place.look(["a"]) == right
+    monkeypatch.setattr(os, "pread", lambda *_: b"o")
+    assert place.look(["a"]) != right
+    place.close()
 
 
 def test_a_valid_change_that_is_refused_is_found() -> None:
@@ -127,7 +142,7 @@ def test_the_calls_do_what_the_checker_expects(tmp_path: Path, shared: str) -> N
     assert mounts(root) == {client: tmp_path / f"client{client}" / "jepsen" for client in (0, 1)}
     file = os.open(tmp_path / "history", os.O_WRONLY | os.O_CREAT)
     hands = Hands(file, 0.0, 0, 0, random.Random(1))
-    program, place = Program("d", random.Random(1)), Place(root, "d", shared=shared)
+    program, place = Program("d", random.Random(1)), Place(root, "d", shared=shared, keeps_open=True)
     operations: list[Operation] = []
     if not shared:
         assert program.change(hands, place, "mkdir", "").ok
@@ -139,4 +154,5 @@ def test_the_calls_do_what_the_checker_expects(tmp_path: Path, shared: str) -> N
         found = hands.on(1).ask(LOOK, "d", None, partial(place.look, sorted(program.tree)), changes=False)
         operations.append(Operation(1, 100, LOOK, "d", None, found.value, found.kind, at + 0.2, at + 0.3))
     os.close(file)
+    place.close()
     assert trees.check(operations, coherent=True) == []

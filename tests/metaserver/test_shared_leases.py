@@ -14,6 +14,7 @@ from stream_peer import Peer, ino_of, serving
 from fuseclient.operations import FATTR_SIZE
 from metaserver.leader.leader_state import LeaderState
 from metaserver.session import session_streams
+from protos import admin_pb2
 from protos import meta_pb2 as pb
 from protos.lease_times import LEASE_S
 from tests.waiting import until
@@ -119,3 +120,24 @@ async def test_a_writer_waits_one_lease_at_most_for_a_thousand_readers_of_which_
         assert not (await removing).errno
         await asyncio.gather(*(one.lookup(b"f") for one in answering))  # they keep their streams
         ino_of(await author.create(b"f"))  # and the silent ones are not waited for again
+
+
+async def test_after_a_failover_a_change_of_contents_still_waits_for_a_mount_that_is_not_back(tmp_path):
+    async with cluster(tmp_path) as nodes:
+        author = await nodes["n1"].peer()
+        await reader(nodes["n1"])
+        nodes.log.lead("n2")
+        back = await nodes["n2"].peer(session=author.attached.session, secret=author.attached.secret)
+        await back.send_requests(pb.Request(id=99, await_heard=pb.AwaitHeard(seq=1)))
+        await back.read(confirm=pb.Confirm())
+        assert "r99" not in back.order
+
+
+async def test_info_and_status_show_shared_leases(tmp_path):
+    async with serving(tmp_path) as harness, harness.admin_stub() as stub:
+        await (await harness.peer(client="author")).create(b"f")
+        await reader(harness, client="reader")
+        await harness.peer(client="idle")
+        info = await stub.InodeInfo(admin_pb2.InodeInfoRequest(volume="vol", path=b"f", at_leader=True))
+        assert (info.shared_by, info.shared_with) == (2, ["author", "reader"])
+        assert (await stub.Status(admin_pb2.StatusRequest())).inodes_shared == 1
