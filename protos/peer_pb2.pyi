@@ -128,8 +128,6 @@ class Frame(_message.Message):
     PRE_VOTE_REPLY_FIELD_NUMBER: _builtins.int
     VOTE_FIELD_NUMBER: _builtins.int
     VOTE_REPLY_FIELD_NUMBER: _builtins.int
-    APPEND_FIELD_NUMBER: _builtins.int
-    APPEND_REPLY_FIELD_NUMBER: _builtins.int
     TIMEOUT_NOW_FIELD_NUMBER: _builtins.int
     READ_INDEX_FIELD_NUMBER: _builtins.int
     READ_INDEX_REPLY_FIELD_NUMBER: _builtins.int
@@ -154,10 +152,6 @@ class Frame(_message.Message):
     def vote(self) -> Global___Vote: ...
     @_builtins.property
     def vote_reply(self) -> Global___VoteReply: ...
-    @_builtins.property
-    def append(self) -> Global___Append: ...
-    @_builtins.property
-    def append_reply(self) -> Global___AppendReply: ...
     @_builtins.property
     def timeout_now(self) -> Global___TimeoutNow: ...
     @_builtins.property
@@ -190,8 +184,6 @@ class Frame(_message.Message):
         pre_vote_reply: Global___PreVoteReply | None = ...,
         vote: Global___Vote | None = ...,
         vote_reply: Global___VoteReply | None = ...,
-        append: Global___Append | None = ...,
-        append_reply: Global___AppendReply | None = ...,
         timeout_now: Global___TimeoutNow | None = ...,
         read_index: Global___ReadIndex | None = ...,
         read_index_reply: Global___ReadIndexReply | None = ...,
@@ -204,11 +196,11 @@ class Frame(_message.Message):
         welcome: Global___Welcome | None = ...,
         state_report: Global___StateReport | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["append", b"append", "append_reply", b"append_reply", "diverged", b"diverged", "hello", b"hello", "kind", b"kind", "ping", b"ping", "pong", b"pong", "pre_vote", b"pre_vote", "pre_vote_reply", b"pre_vote_reply", "read_index", b"read_index", "read_index_reply", b"read_index_reply", "refusal", b"refusal", "snapshot_offer", b"snapshot_offer", "snapshot_piece", b"snapshot_piece", "snapshot_pull", b"snapshot_pull", "state_report", b"state_report", "timeout_now", b"timeout_now", "vote", b"vote", "vote_reply", b"vote_reply", "welcome", b"welcome"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["diverged", b"diverged", "hello", b"hello", "kind", b"kind", "ping", b"ping", "pong", b"pong", "pre_vote", b"pre_vote", "pre_vote_reply", b"pre_vote_reply", "read_index", b"read_index", "read_index_reply", b"read_index_reply", "refusal", b"refusal", "snapshot_offer", b"snapshot_offer", "snapshot_piece", b"snapshot_piece", "snapshot_pull", b"snapshot_pull", "state_report", b"state_report", "timeout_now", b"timeout_now", "vote", b"vote", "vote_reply", b"vote_reply", "welcome", b"welcome"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["append", b"append", "append_reply", b"append_reply", "diverged", b"diverged", "hello", b"hello", "kind", b"kind", "ping", b"ping", "pong", b"pong", "pre_vote", b"pre_vote", "pre_vote_reply", b"pre_vote_reply", "read_index", b"read_index", "read_index_reply", b"read_index_reply", "refusal", b"refusal", "snapshot_offer", b"snapshot_offer", "snapshot_piece", b"snapshot_piece", "snapshot_pull", b"snapshot_pull", "state_report", b"state_report", "term", b"term", "timeout_now", b"timeout_now", "vote", b"vote", "vote_reply", b"vote_reply", "welcome", b"welcome"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["diverged", b"diverged", "hello", b"hello", "kind", b"kind", "ping", b"ping", "pong", b"pong", "pre_vote", b"pre_vote", "pre_vote_reply", b"pre_vote_reply", "read_index", b"read_index", "read_index_reply", b"read_index_reply", "refusal", b"refusal", "snapshot_offer", b"snapshot_offer", "snapshot_piece", b"snapshot_piece", "snapshot_pull", b"snapshot_pull", "state_report", b"state_report", "term", b"term", "timeout_now", b"timeout_now", "vote", b"vote", "vote_reply", b"vote_reply", "welcome", b"welcome"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_kind: _TypeAlias = _typing.Literal["hello", "refusal", "pre_vote", "pre_vote_reply", "vote", "vote_reply", "append", "append_reply", "timeout_now", "read_index", "read_index_reply", "snapshot_offer", "snapshot_pull", "snapshot_piece", "diverged", "ping", "pong", "welcome", "state_report"]  # noqa: Y015
+    _WhichOneofReturnType_kind: _TypeAlias = _typing.Literal["hello", "refusal", "pre_vote", "pre_vote_reply", "vote", "vote_reply", "timeout_now", "read_index", "read_index_reply", "snapshot_offer", "snapshot_pull", "snapshot_piece", "diverged", "ping", "pong", "welcome", "state_report"]  # noqa: Y015
     _WhichOneofArgType_kind: _TypeAlias = _typing.Literal["kind", b"kind"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_kind) -> _WhichOneofReturnType_kind | None: ...
 
@@ -317,102 +309,6 @@ class VoteReply(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___VoteReply: _TypeAlias = VoteReply  # noqa: Y015
-
-@_typing.final
-class Append(_message.Message):
-    """The entries' indexes follow prev_index. Payloads stand in a list of their own, terms and kinds once for as many entries in a row
-    as share them: a message per entry costs three times as much to write and to read.
-    """
-
-    DESCRIPTOR: _descriptor.Descriptor
-
-    PREV_INDEX_FIELD_NUMBER: _builtins.int
-    PREV_TERM_FIELD_NUMBER: _builtins.int
-    COMMIT_FIELD_NUMBER: _builtins.int
-    ROUND_FIELD_NUMBER: _builtins.int
-    RUNS_FIELD_NUMBER: _builtins.int
-    PAYLOADS_FIELD_NUMBER: _builtins.int
-    prev_index: _builtins.int
-    prev_term: _builtins.int
-    commit: _builtins.int
-    round: _builtins.int
-    @_builtins.property
-    def runs(self) -> _containers.RepeatedCompositeFieldContainer[Global___Run]: ...
-    @_builtins.property
-    def payloads(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]: ...
-    def __init__(
-        self,
-        *,
-        prev_index: _builtins.int = ...,
-        prev_term: _builtins.int = ...,
-        commit: _builtins.int = ...,
-        round: _builtins.int = ...,
-        runs: _abc.Iterable[Global___Run] | None = ...,
-        payloads: _abc.Iterable[_builtins.bytes] | None = ...,
-    ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
-    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["commit", b"commit", "payloads", b"payloads", "prev_index", b"prev_index", "prev_term", b"prev_term", "round", b"round", "runs", b"runs"]  # noqa: Y015
-    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
-
-Global___Append: _TypeAlias = Append  # noqa: Y015
-
-@_typing.final
-class Run(_message.Message):
-    DESCRIPTOR: _descriptor.Descriptor
-
-    COUNT_FIELD_NUMBER: _builtins.int
-    TERM_FIELD_NUMBER: _builtins.int
-    KIND_FIELD_NUMBER: _builtins.int
-    count: _builtins.int
-    term: _builtins.int
-    kind: _builtins.int
-    def __init__(
-        self,
-        *,
-        count: _builtins.int = ...,
-        term: _builtins.int = ...,
-        kind: _builtins.int = ...,
-    ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
-    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["count", b"count", "kind", b"kind", "term", b"term"]  # noqa: Y015
-    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
-
-Global___Run: _TypeAlias = Run  # noqa: Y015
-
-@_typing.final
-class AppendReply(_message.Message):
-    DESCRIPTOR: _descriptor.Descriptor
-
-    SUCCESS_FIELD_NUMBER: _builtins.int
-    MATCH_FIELD_NUMBER: _builtins.int
-    ROUND_FIELD_NUMBER: _builtins.int
-    POINT_FIELD_NUMBER: _builtins.int
-    DIGEST_FIELD_NUMBER: _builtins.int
-    success: _builtins.bool
-    match: _builtins.int
-    round: _builtins.int
-    point: _builtins.int
-    digest: _builtins.bytes
-    def __init__(
-        self,
-        *,
-        success: _builtins.bool = ...,
-        match: _builtins.int = ...,
-        round: _builtins.int = ...,
-        point: _builtins.int = ...,
-        digest: _builtins.bytes = ...,
-    ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
-    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["digest", b"digest", "match", b"match", "point", b"point", "round", b"round", "success", b"success"]  # noqa: Y015
-    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
-
-Global___AppendReply: _TypeAlias = AppendReply  # noqa: Y015
 
 @_typing.final
 class TimeoutNow(_message.Message):

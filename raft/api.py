@@ -120,6 +120,9 @@ class Replicator(Protocol):
     def busy(self) -> bool:
         """Whether a thread syncs the log: what is submitted now waits for its end."""
 
+    def confirm(self, done: Done) -> None:
+        """Like `read_barrier`, but it starts at once. `done` gets the index or the error, possibly within this call."""
+
     async def read_barrier(self) -> int:
         """Wait until the state holds everything acknowledged before the call; returns its index. Raises like `propose`."""
 

@@ -5,7 +5,7 @@
 Implements api.Replicator and api.ClusterControl. Everything runs on the event loop that called `start`, except syncs of a slow
 disk (syncer.py) and work on snapshot files. Rules:
 - Inputs for the node wait while a sync runs in its thread. After each input, one flush follows for all inputs of this turn of
-  the loop.
+  the loop. Messages are flushed as soon as their socket is drained, which saves a turn.
 - The node must not be called while it reports events. So events are queued, and handled in their order after each step.
   Applying a long backlog pauses at intervals, so that heartbeats are answered meanwhile.
 - A call is answered exactly once: with the result of applying the entry, or with an error that says what is known about it.
@@ -24,17 +24,17 @@ import errno
 import heapq
 import itertools
 import logging
+import math
 import os
 import random
 import time
 from collections import deque
 from dataclasses import dataclass, field
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final, TypeVar
+from typing import TYPE_CHECKING, Any, Final, TypeVar, TypeVarTuple
 
 from raft.answers import settle
 from raft.api import PeerProgress, ReplicatorStatus
-from raft.consensus.messages import AppendReply
 from raft.consensus.node import RaftNode
 from raft.consensus.timing import Flow, Timing
 from raft.consensus.upstream import LEADER
@@ -64,9 +64,12 @@ if TYPE_CHECKING:
 
 log = logging.getLogger(__name__)
 T = TypeVar("T")
+Ts = TypeVarTuple("Ts")
 
 _BOOK_INTERVAL_S: Final = 1.0
 _OVERLOAD_LOOK_S: Final = 0.02
+_READERS_S: Final = 0.1  # for how long after a read more reads are expected
+_TIMER_MIN_S: Final = 0.001  # uvloop rounds to milliseconds: a shorter timer would spin
 _APPLY_S: Final = 0.001  # how long a backlog of entries is applied before the loop serves others
 
 
@@ -145,6 +148,9 @@ class ClusterReplicator:
         self._relief: asyncio.TimerHandle | None = None  # looks again whether the state machine is overloaded
         self._drained: asyncio.Event | None = None  # for `stop`: all calls are answered
         self._timer: asyncio.TimerHandle | None = None
+        self._batch_timer: asyncio.TimerHandle | None = None  # flushes what the node holds back
+        self._batch_at = math.inf  # when it fires
+        self._read_at = -math.inf
         self._book_at = 0.0
 
     # -- life ----------------------------------------------------------------------------------------------------------------
@@ -210,6 +216,7 @@ class ClusterReplicator:
             hello=lambda: _durable(journal),
             book=self._book,
             on_message=self._on_message,
+            on_drained=self._flush_if_due,
             on_connected=lambda name: self._input(lambda: self._node.connected(name)),
             on_disconnected=self._on_disconnected,
             on_refused=self._on_refused,
@@ -231,8 +238,9 @@ class ClusterReplicator:
 
     async def _close(self) -> None:
         self._closed = True
-        if self._timer is not None:
-            self._timer.cancel()
+        for timer in (self._timer, self._batch_timer):
+            if timer is not None:
+                timer.cancel()
         if hasattr(self, "_transport"):
             await self._transport.close()
         await asyncio.to_thread(self._syncer.close)
@@ -267,13 +275,24 @@ class ClusterReplicator:
         self._flush_due = False
         self._contained(self._begin_flush)
         if self._node.needs_sync:
-            self._syncer.run(self._sync, self._journal.unsynced_bytes, self._synced)
+            idle = len(self._open) <= 1 and time.monotonic() - self._read_at > _READERS_S  # a follower, or a lone writer
+            self._syncer.run(self._sync, self._journal.unsynced_bytes, self._synced, idle=idle)
         else:
             self._synced(None)
 
     @property
     def busy(self) -> bool:
         return self._syncer.busy
+
+    def confirm(self, done: Done) -> None:
+        if self._stopped is not None:
+            done(Stopped(self._stopped))
+            return
+        call = _Call(done)
+        self._open.add(call)
+        self._read_at = time.monotonic()
+        self._call_node(self._node.read, call)
+        self.flush()
 
     async def read_barrier(self) -> int:
         index: int = await self._ask(lambda call: self._node.read(call))
@@ -371,23 +390,47 @@ class ClusterReplicator:
     # -- the node's inputs ---------------------------------------------------------------------------------------------------
 
     def _input(self, step: Callable[[], None]) -> None:
-        """Call the node, at once or after the sync that is running. A flush follows, which all inputs of this turn share."""
-        if self._syncer.busy:
-            self._inputs.append(step)
-            return
-        self._contained(step)
+        """Call the node. A flush follows, which all inputs of this turn share."""
+        self._call_node(step)
         self._flush_soon()
+
+    def _call_node(self, step: Callable[[*Ts], None], *arguments: *Ts) -> None:
+        """Call the node, at once or after the sync that is running. The caller sees to the flush."""
+        if self._syncer.busy:
+            self._inputs.append(partial(step, *arguments))
+        else:
+            self._contained(step, *arguments)
+            self._flush_due = True
 
     def _flush_soon(self) -> None:
         self._flush_due = True
         if not self._flush_scheduled:
             self._flush_scheduled = True
-            self._loop.call_soon(self._flush_if_due)
+            self._loop.call_soon(self._on_turn)
+
+    def _on_turn(self) -> None:
+        self._flush_scheduled = False
+        self._flush_if_due()
 
     def _flush_if_due(self) -> None:
-        self._flush_scheduled = False
         if self._flush_due:
             self.flush()
+
+    def _watch_batch(self) -> None:
+        """Have a timer fire when the node's batch is due, or sooner: moving it for every entry would cost more."""
+        delay = max(self._node.flush_in(), _TIMER_MIN_S)
+        at = time.monotonic() + delay
+        if at + _TIMER_MIN_S < self._batch_at:
+            if self._batch_timer is not None:
+                self._batch_timer.cancel()
+            self._batch_at, self._batch_timer = at, self._loop.call_later(delay, self._on_batch_timer)
+
+    def _on_batch_timer(self) -> None:
+        self._batch_at, self._batch_timer = math.inf, None
+        if self._syncer.busy or self._node.flush_in() <= 0:
+            self._flush_soon()
+        else:
+            self._watch_batch()
 
     def _begin_flush(self) -> None:
         self._report_applied()
@@ -422,7 +465,8 @@ class ClusterReplicator:
     def _synced(self, failure: Exception | None) -> None:
         """The log is durable, or not: finish the flush, then handle what has waited for it."""
         if failure is None or isinstance(failure, ReplicationError):
-            self._contained(lambda: self._node.end_flush(failure))
+            self._contained(self._node.end_flush, failure)
+            self._watch_batch()
         else:
             self._bug(failure)
         if self._inputs:
@@ -436,10 +480,10 @@ class ClusterReplicator:
             self.on_ready()
         self._handle_events()
 
-    def _contained(self, step: Callable[[], None]) -> None:
+    def _contained(self, step: Callable[[*Ts], None], *arguments: *Ts) -> None:
         """Run a step. An unexpected exception is a bug that may leave the node half changed, so the node stops sending."""
         try:
-            step()
+            step(*arguments)
         except Exception as error:
             self._bug(error)
 
@@ -448,12 +492,7 @@ class ClusterReplicator:
         self._node.halt(Stopped(f"the node failed: {error!r}"))
 
     def _on_message(self, name: str, message: Message) -> None:
-        if self._syncer.busy:
-            self._inputs.append(lambda: self._node.receive(name, message))
-            return
-        self._contained(lambda: self._node.receive(name, message))
-        if type(message) is not AppendReply or not self._node.is_settled:  # the last follower's answer changes nothing
-            self._flush_soon()
+        self._call_node(self._node.receive, name, message)  # the transport calls `on_drained` next
 
     def _on_disconnected(self, name: str) -> None:
         self._input(lambda: self._node.disconnected(name))
@@ -515,7 +554,7 @@ class ClusterReplicator:
 
     def _handle_events(self) -> None:
         """Handle the queued events. Handlers may call the replicator, which may add more."""
-        if not self._handling:
+        if self._events and not self._handling:
             self._handling = True
             self._handle_some()
 

@@ -208,6 +208,9 @@ class LocalReplicator:
     def counters(self) -> SyncCounters:
         return self._syncer.counters
 
+    def confirm(self, done: Done) -> None:
+        done(self._state.index_applied if self._stopped is None else Stopped(self._stopped))
+
     async def read_barrier(self) -> int:
         """Returns at once: entries are applied before they are acknowledged, so the state is always current."""
         if self._stopped is not None:

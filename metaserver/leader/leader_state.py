@@ -119,7 +119,7 @@ class LeaderState:
         self._tasks: list[asyncio.Task[None]] = []
         self.barrier: Barrier | None = None
         if resources.in_cluster:
-            self.barrier = Barrier(resources.replicator.read_barrier, resources.on_fatal, wait_max_s=config.wait_max_s)
+            self.barrier = Barrier(resources.replicator.confirm, resources.on_fatal, wait_max_s=config.wait_max_s)
         self.mirrors = mirror.find(store)
         self.follower: Follower | None = None
         self.copying = Copying(store, resources.replicator, resources.config, resources.clock_ns)

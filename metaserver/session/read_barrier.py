@@ -9,14 +9,17 @@ writes.py. A round takes at most `wait_max_s`; after that, its waiters get NoQuo
 from __future__ import annotations
 
 import asyncio
+import itertools
 from functools import partial
 from typing import TYPE_CHECKING, Final
 
 from raft.answers import settle
-from raft.errors import NotLeader, OutcomeUnknown, ReplicationError
+from raft.errors import OutcomeUnknown, ReplicationError
 
 if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable
+    from collections.abc import Callable
+
+    from raft.answers import Done
 
     #: Called with None when the state is current, otherwise with the reason why that is unknown.
     Reached = Callable[[ReplicationError | None], None]
@@ -33,14 +36,18 @@ class Barrier:
     callback."""
 
     def __init__(
-        self, read_barrier: Callable[[], Awaitable[int]], on_fatal: Callable[[BaseException], None], *, wait_max_s: float
+        self, confirm: Callable[[Done], None], on_fatal: Callable[[BaseException], None], *, wait_max_s: float
     ) -> None:
-        self._read_barrier = read_barrier
+        """`confirm`: see Replicator.confirm."""
+        self._confirm = confirm
+        self._loop = asyncio.get_running_loop()
         self._on_fatal = on_fatal
         self._wait_max_s = wait_max_s
         self._waiting: list[Reached] = []
         self._scheduled = False
-        self._rounds: set[asyncio.Task[None]] = set()
+        self._rounds: dict[int, tuple[float, list[Reached]]] = {}  # by number, oldest first: deadline and waiters
+        self._numbers = itertools.count()
+        self._timer: asyncio.TimerHandle | None = None  # one for all rounds
         self._closed: ReplicationError | None = None
 
     @property
@@ -55,54 +62,55 @@ class Barrier:
 
     async def reached(self) -> None:
         """Like `wait`, for a task. Raises ReplicationError."""
-        future: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+        future: asyncio.Future[None] = self._loop.create_future()
         self.wait(partial(settle, future))
         await future
 
     def close(self, error: ReplicationError) -> None:
         """Fail all present and future waiters with `error`."""
         self._closed = error
-        for task in tuple(self._rounds):
-            task.cancel()
+        if self._timer is not None:
+            self._timer.cancel()
+        self._waiting[:0] = [reached for _, waiting in self._rounds.values() for reached in waiting]
+        self._rounds.clear()
         self._schedule()
 
     def _schedule(self) -> None:
-        if self._waiting and not self._scheduled and (self._closed is not None or len(self._rounds) < ROUNDS_MAX):
+        if self._waiting and not self._scheduled and len(self._rounds) < ROUNDS_MAX:
             self._scheduled = True
-            asyncio.get_running_loop().call_soon(self._start)
+            self._loop.call_soon(self._start)
 
     def _start(self) -> None:
         self._scheduled = False
-        if self._closed is None and len(self._rounds) >= ROUNDS_MAX:
-            return  # `_ended` schedules this again
         waiting, self._waiting = self._waiting, []
         if self._closed is not None:
             self._tell(waiting, self._closed)
             return
-        task = asyncio.create_task(self._round(), name="read barrier")
-        self._rounds.add(task)
-        task.add_done_callback(partial(self._ended, waiting))
+        number = next(self._numbers)
+        self._rounds[number] = (self._loop.time() + self._wait_max_s, waiting)
+        if self._timer is None:
+            self._timer = self._loop.call_later(self._wait_max_s, self._expire)
+        try:
+            self._confirm(partial(self._ended, number))
+        except Exception as bug:
+            self._on_fatal(bug)
+            self._ended(number, OutcomeUnknown(f"the server failed: {bug!r}"))
 
-    async def _round(self) -> None:
-        async with asyncio.timeout(self._wait_max_s):
-            await self._read_barrier()
+    def _expire(self) -> None:
+        """End the rounds that are overdue, and wait for the oldest of the others."""
+        self._timer = None
+        for number, (deadline, _) in tuple(self._rounds.items()):
+            if deadline > self._loop.time():
+                self._timer = self._loop.call_at(deadline, self._expire)
+                return
+            self._ended(number, NoQuorum(f"no majority of the cluster has answered for {self._wait_max_s:g} s"))
 
-    def _ended(self, waiting: list[Reached], task: asyncio.Task[None]) -> None:
-        """Start the next round if there are waiters, and notify those of the finished one."""
-        self._rounds.discard(task)
-        self._schedule()
-        self._tell(waiting, self._outcome(task))
-
-    def _outcome(self, task: asyncio.Task[None]) -> ReplicationError | None:
-        if task.cancelled():
-            return self._closed or NotLeader(None)
-        error = task.exception()
-        if error is None or isinstance(error, ReplicationError):
-            return error
-        if isinstance(error, TimeoutError):
-            return NoQuorum(f"no majority of the cluster has answered for {self._wait_max_s:g} s")
-        self._on_fatal(error)
-        return OutcomeUnknown(f"the server failed: {error!r}")
+    def _ended(self, number: int, outcome: object) -> None:
+        """Start the next round if there are waiters, and notify those of the finished one, unless it has expired."""
+        if number in self._rounds:
+            _, waiting = self._rounds.pop(number)
+            self._schedule()
+            self._tell(waiting, outcome if isinstance(outcome, ReplicationError) else None)
 
     def _tell(self, waiting: list[Reached], error: ReplicationError | None) -> None:
         for reached in waiting:

@@ -38,15 +38,12 @@ class Agreement:
     def __init__(self) -> None:
         self._own: OrderedDict[int, bytes] = OrderedDict()
         self._reported: dict[str, _Reported] = {}
-
-    @property
-    def newest(self) -> tuple[int, bytes]:
-        """This node's last index and digest; (0, b"") when there is none."""
-        return next(reversed(self._own.items())) if self._own else (0, b"")
+        self.newest = (0, b"")  # this node's last index and digest, if there is one
 
     def record(self, index: int, digest: bytes) -> None:
         """Record that this node's state has `digest` at `index`."""
         self._own[index] = digest
+        self.newest = (index, digest)
         if len(self._own) > KEPT:
             self._own.popitem(last=False)
 
@@ -54,7 +51,7 @@ class Agreement:
         """This node's state was replaced: nothing before `index` is known."""
         self._own.clear()
         self._reported.clear()
-        self._own[index] = digest
+        self.record(index, digest)
 
     def forget(self, name: str) -> None:
         """Drop the node's reports: its disk or its state was replaced."""
@@ -62,7 +59,9 @@ class Agreement:
 
     def report(self, name: str, index: int, digest: bytes) -> int:
         """Record a report of `name`. Returns the first index at which its digest is known to differ from this node's, or 0."""
-        reported = self._reported.setdefault(name, _Reported())
+        reported = self._reported.get(name)
+        if reported is None:
+            reported = self._reported[name] = _Reported()
         ahead = reported.ahead
         if not ahead or ahead[-1] != (index, digest):
             ahead.append((index, digest))

@@ -57,7 +57,7 @@ class VoteReply:
     granted: bool
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)  # not frozen, which would take five times as long to make
 class Append:
     """Entries after (`prev_index`, `prev_term`); without entries it is a heartbeat. `round` numbers the leader's read
     confirmations.
@@ -71,7 +71,7 @@ class Append:
     entries: tuple[Entry, ...] = ()
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class AppendReply:
     """`success`: the log equals the leader's up to `match`, durably. Otherwise `match` is where the leader may try next.
 

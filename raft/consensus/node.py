@@ -15,7 +15,7 @@ commit index by itself: only a state that a leader vouched for can be installed,
 from __future__ import annotations
 
 import contextlib
-from typing import TYPE_CHECKING, Any, Final, NamedTuple, Protocol
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, Protocol, TypeVarTuple
 
 from raft.consensus import membership as members
 from raft.consensus.agreement import Agreement
@@ -55,6 +55,8 @@ if TYPE_CHECKING:
     from raft.consensus.messages import Message
     from raft.consensus.progress import Progress
     from raft.log.journal import Journal
+
+Ts = TypeVarTuple("Ts")
 
 EAGAIN: Final = 11
 EBUSY: Final = 16
@@ -128,7 +130,7 @@ class RaftNode(Replication):
         """Handle a message of a peer whose identity was checked (peer_transport.py)."""
         if message.term > self.term + TERM_LEAP_MAX:
             return
-        self._guard(lambda: _HANDLERS[type(message)](self, sender, message))
+        self._guard(_HANDLERS[type(message)], self, sender, message)
 
     def connected(self, name: str) -> None:
         super().connected(name)
@@ -196,6 +198,7 @@ class RaftNode(Replication):
         self._transfer_until = self._clock() + self.timing.transfer_s
         self._transfer_told = False
         self._transfer_state = self.commit_index - self.flow.transfer_lag
+        self.batching.hurry()
         self._continue_transfer()
 
     def applied(self, index: int, digest: bytes) -> None:
@@ -211,7 +214,7 @@ class RaftNode(Replication):
             if peer.offered is not None and now - peer.offered[1] < _OFFER_HOLDS_S:
                 index = min(index, peer.offered[0])
         if index > self.journal.base_index:
-            self._guard(lambda: self.journal.trim(min(index, self.handed_index)))
+            self._guard(self.journal.trim, min(index, self.handed_index))
 
     def tick(self) -> float:
         """Do what is due by the clock; returns the seconds until the next call."""
@@ -260,19 +263,11 @@ class RaftNode(Replication):
         """The first part of `flush`: send. If the node then `needs_sync`, call `sync`, and `end_flush` in any case."""
         self._guard(self._begin_flush)
 
-    @property
-    def is_settled(self) -> bool:
-        """Whether this node leads, everything is committed and handed over, and a flush would only repeat heartbeats."""
-        last = self.journal.last_index
-        return (
-            self.role == LEADER
-            and self.commit_index == last == self.handed_index
-            and self.stopped is None
-            and not (self._replies or self._reads.waiting or self._reads.unconfirmed)
-            and self._transfer_to is None
-            and self._change_token is None
-            and all(peer.next > last for peer in self.peers.values())
-        )
+    def flush_in(self) -> float:
+        """After a flush: the seconds until the next one is due even without an input. Infinite if nothing is held back."""
+        if self.role != LEADER or self.stopped is not None:
+            return NEVER
+        return max(self.batching.due_at(self.journal.last_index) - self._clock(), 0.0)
 
     @property
     def needs_sync(self) -> bool:
@@ -288,7 +283,7 @@ class RaftNode(Replication):
 
     def end_flush(self, failure: ReplicationError | None) -> None:
         """The last part of `flush`: answer, commit, hand over. `failure`: what `sync` returned."""
-        self._guard(lambda: self._end_flush(failure))
+        self._guard(self._end_flush, failure)
 
     def _begin_flush(self) -> None:
         if self._settling is not None:
@@ -303,13 +298,16 @@ class RaftNode(Replication):
 
     def _end_flush(self, failure: ReplicationError | None) -> None:
         self._synced(failure)
-        self._send_replies()
+        if self._reply is not None or self._replies:
+            self._send_replies()
         if self.role == LEADER:
             self._count()  # now with this node's own log
+            self._expect_quorum()
             self._settle_change()
         self._tell_role()  # before entries that were committed in this role
         self._tell_acquaintances()
-        self._hand_over()
+        if self.handed_index < self.commit_index:
+            self._hand_over()
         if self.role == LEADER and self._transfer_to is not None:
             self._continue_transfer()
 
@@ -333,14 +331,15 @@ class RaftNode(Replication):
 
     def _count(self) -> None:
         self._advance_commit()
-        self._confirm_reads()
+        if self._confirmed_round < self.round:
+            self._confirm_reads()
 
-    def _guard(self, step: Callable[[], Any]) -> None:
+    def _guard(self, step: Callable[[*Ts], object], *arguments: *Ts) -> None:
         """Run a step. If the disk refuses a write, only this step is undone; any unexplained error stops the node."""
         if self.stopped is not None:
             return
         try:
-            step()
+            step(*arguments)
         except Refused:
             return  # no space for a term, a vote or a truncation: the sender will ask again
         except ReplicationError as error:
@@ -385,6 +384,7 @@ class RaftNode(Replication):
         if peer is not None:
             peer.restart(self.journal.last_index)
             peer.sent_at = -NEVER  # send to it at once
+            self.batching.hurry()
 
     def _membership_moved(self) -> None:
         before = self._told_membership
@@ -442,13 +442,13 @@ class RaftNode(Replication):
     # -- reads ---------------------------------------------------------------------------------------------------------------
 
     def _confirm_reads(self) -> None:
-        if not self._reads.unconfirmed:
-            return
         rounds = sorted(
             (self.round if name == self.name else self.peers[name].round if name in self.peers else 0)
             for name in self.members.voters
         )
         for done in self._reads.confirmed(rounds[len(rounds) - self.members.quorum]):
+            self._confirmed_round = done.number
+            self.batching.quorum_answered()
             for token in done.tokens:
                 self._serve_read(token, done.index)
 
@@ -458,8 +458,13 @@ class RaftNode(Replication):
             return
         self.send(token.sender, ReadIndexReply(self.term, token.id, index))
         peer = self.peers.get(token.sender)
-        if peer is not None and peer.commit_told < index:
-            self._send_sign(token.sender, peer, self._clock())  # it must learn the commit index before it can serve the read
+        if peer is None:
+            return
+        now = self._clock()
+        if self.journal.base_index < peer.next <= index and peer.may_send(self.flow, now):
+            self._send_entries(token.sender, peer, now)  # they were held back
+        if peer.commit_told < index:
+            self._send_sign(token.sender, peer, now)  # it must learn the commit index before it can serve the read
 
     def _reject_read(self, token: object) -> None:
         if isinstance(token, _Remote):

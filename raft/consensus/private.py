@@ -143,10 +143,8 @@ FIELDS: Final = frozenset(
         "__raftCommitIndex",
         "__raftCurrentTerm",
         "__raftLastApplied",
-        "__raftLeader",
         "__raftLog",
         "__raftState",
-        "__transport",
         "__votedForNodeId",
     }
 )

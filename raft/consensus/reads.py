@@ -32,10 +32,6 @@ class Reads:
     def wants_round(self) -> bool:
         return bool(self.waiting) and len(self._rounds) < ROUNDS_MAX
 
-    @property
-    def unconfirmed(self) -> bool:
-        return bool(self._rounds)
-
     def begin(self, number: int, commit_index: int) -> None:
         """Assign all waiting reads to confirmation round `number`."""
         self._rounds.append(Round(number, commit_index, self.waiting))

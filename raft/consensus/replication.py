@@ -17,9 +17,9 @@ One layer of the node, on top of elections.py. node.py adds the external interfa
 
 from __future__ import annotations
 
-from bisect import insort
 from typing import TYPE_CHECKING
 
+from raft.consensus.batching import Batching
 from raft.consensus.elections import Elections
 from raft.consensus.messages import Append, AppendReply
 from raft.consensus.progress import Progress
@@ -53,8 +53,10 @@ class Replication(Elections):
     ) -> None:
         self.flow = flow
         self.peers: dict[str, Progress] = {}  # leader: all other nodes
+        self.batching = Batching(timing, flow)  # leader
         self.noop_index = 0  # leader: the first entry of its term
         self.round = 0  # leader: the newest confirmation round
+        self._confirmed_round = 0  # leader: the newest one that a majority has answered
         self._heard_round = (0, 0)  # follower: a term, and the newest round received in it
         self._learned = 0  # follower: the leader's commit index, as far as it was checked against this log
         self._tokens: dict[int, object] = {}  # leader: the tokens of waiting entries
@@ -69,7 +71,8 @@ class Replication(Elections):
         self._transfer_failed("the node that was to take over was not elected")
         self.set_role(LEADER)
         self.leader = self.name
-        self.round = 0
+        self.round = self._confirmed_round = 0
+        self.batching = Batching(self.timing, self.flow)
         self.peers = {name: Progress(self.journal.last_index + 1, now) for name in self._others}
         self._tokens = {}
         self.noop_index = self.journal.last_index + 1
@@ -79,6 +82,9 @@ class Replication(Elections):
         """Append an entry in this leader's term; returns its index."""
         index = self.journal.last_index + 1
         self.journal.append((Entry(index, self.term, payload, kind),))
+        self.batching.add(record_size(len(payload)))
+        if kind != DATA:
+            self.batching.hurry()
         if kind == MEMBERSHIP:
             self._membership_moved()
         return index
@@ -119,8 +125,14 @@ class Replication(Elections):
     def _send_appends(self) -> None:
         """Send to every peer what it needs: entries, a round to confirm, or a heartbeat."""
         now, last, quiet_s = self._clock(), self.journal.last_index, self.timing.heartbeat_s
+        batching = self.batching
+        if (last > batching.last or self.round > batching.round) and batching.is_due(now):
+            batching.close(now, last, self.round, self.commit_index)
+            able = [name for name in self._other_voters() if self.is_connected(name)]
+            batching.choose(able, self.members.quorum - self.is_voter)
         for name, peer in self.peers.items():
-            if peer.next > last and peer.round_sent >= self.round and now - peer.sent_at < quiet_s:
+            index, round_ = (last, self.round) if name in batching.prompt else (batching.last, batching.round)
+            if peer.next > index and peer.round_sent >= round_ and now - peer.sent_at < quiet_s:
                 continue
             if not self.is_connected(name):
                 continue
@@ -133,14 +145,20 @@ class Replication(Elections):
             if now - peer.sent_at >= quiet_s or peer.round_sent < self.round:
                 self._send_sign(name, peer, now)
 
+    def _expect_quorum(self) -> None:
+        """Start the clock for what only the prompt followers have. It starts after this node's sync: theirs takes as long."""
+        batching, last = self.batching, self.journal.last_index
+        if self.commit_index < last > batching.last or self._confirmed_round < self.round > batching.round:
+            batching.expect_quorum(self._clock())
+
     def _send_entries(self, name: str, peer: Progress, now: float) -> bool:
-        prev = peer.next - 1
+        prev, commit = peer.next - 1, max(self.batching.commit, peer.commit_told)
         entries = self.journal.entries(peer.next, self.flow.append_bytes)
-        message = Append(self.term, prev, self.journal.term_at(prev), self.commit_index, self.round, entries)
+        message = Append(self.term, prev, self.journal.term_at(prev), commit, self.round, entries)
         if not self.send(name, message):
             return False  # its queue is full: the same entries are sent next time
-        peer.sent(entries[-1].index, sum(record_size(len(entry.payload)) for entry in entries))
-        peer.told(now, self.round, self.commit_index)
+        peer.sent(entries[-1].index, sum([record_size(len(entry.payload)) for entry in entries]))
+        peer.told(now, self.round, commit)
         return True
 
     def _send_sign(self, name: str, peer: Progress, now: float) -> None:
@@ -196,7 +214,7 @@ class Replication(Elections):
                 journal.append(fresh)
             except Refused:
                 return fresh[0].index - 1
-            if any(entry.kind == MEMBERSHIP for entry in fresh):
+            if journal.membership is not self._told_membership:
                 self._membership_moved()
         return prev + len(entries)
 
@@ -248,23 +266,29 @@ class Replication(Elections):
             if message.match > self.journal.last_index:
                 return  # it acknowledges entries that were never sent: ignore it
             peer.acknowledged(message.match)
+            if sender not in self.batching.prompt and sender in self.members.voters:
+                self.batching.overtake(sender, self.peers)
         elif message.match < peer.next - 1:
             peer.refused(message.match, self._clock() + self.timing.heartbeat_s)
         self._compare(sender, message)
 
     def _advance_commit(self) -> None:
         """Sections 5.3 and 5.4.2. The leader counts itself only while it is a voter, and only up to its last sync."""
-        journal, peers, members, committed = self.journal, self.peers, self.members, self.commit_index
+        journal, committed = self.journal, self.commit_index
         if journal.last_index == committed:
             return
-        matches = sorted([peers[name].match for name in members.voters if name in peers])
-        if self.name in members.voters:
-            insort(matches, journal.durable_index)
+        members = journal.membership
+        matches = [journal.durable_index] if self.name in members.voters else []
+        for name, peer in self.peers.items():
+            if peer.match > committed and name in members.voters:
+                matches.append(peer.match)
+        matches.sort()
         if len(matches) < members.quorum:
             return
         index = matches[len(matches) - members.quorum]
         if index > committed and journal.term_at(index) == self.term:
             self.commit_index = index
+            self.batching.quorum_answered()
 
     # -- one durable write for all -------------------------------------------------------------------------------------------
 
@@ -275,8 +299,8 @@ class Replication(Elections):
         elif failure is not None:
             raise failure
         self._learned = min(self._learned, self.journal.durable_index)
-        if self.role != LEADER:
-            self.commit_index = max(self.commit_index, self._learned)
+        if self._learned > self.commit_index and self.role != LEADER:
+            self.commit_index = self._learned
 
     def _taken_back(self) -> None:
         """The disk is full, and entries appended since the last sync were removed from the log."""

@@ -41,6 +41,10 @@ class Timing:
     transfer_s: float = 1.0
     #: How long a follower waits for a read index.
     read_s: float = 2.0
+    #: How long entries are held back from followers that the quorum does not need (batching.py).
+    batch_s: float = 0.025
+    #: When the quorum has not answered for this long, all followers are asked.
+    late_s: float = 0.004
 
     def __post_init__(self) -> None:
         if not 0 < self.heartbeat_s * 3 <= self.election_min_s < self.election_max_s:
@@ -54,6 +58,7 @@ class Flow:
     append_bytes: int = 1 << 20  # entries per message; a larger entry is sent alone
     inflight_bytes: int = 8 << 20
     inflight_messages: int = 64
+    batch_bytes: int = 2 << 10  # this much is not held back from any follower (batching.py): about 20 lone changes
     handed_bytes: int = 8 << 20
     handed_entries: int = 4096
     #: A learner may be promoted when it lacks at most this many entries.

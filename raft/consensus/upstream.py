@@ -64,6 +64,10 @@ class Upstream(SyncObj):  # type: ignore[misc]  # pysyncobj is untyped
         """`commit_index`: the last index that the state machine has applied, which is therefore committed."""
         self.name = name  # first: upstream's constructor reads every attribute, including properties
         self.journal = journal
+        #: Sends a message; False when it is certainly lost.
+        self.send = send
+        #: The leader of this term, as far as this node knows.
+        self.leader: str | None = None
         conf = SyncObjConf(autoTick=False, appendEntriesUseBatch=True, commandsQueueSize=1)
         super().__init__(Node(name), [], conf, transport=Port(send))
         self._poller = None  # frees its descriptor: nothing is polled here
@@ -97,22 +101,8 @@ class Upstream(SyncObj):  # type: ignore[misc]  # pysyncobj is untyped
         self.journal.save_vote(term, voted_for)  # first: memory must not hold what the disk does not
         self._SyncObj__setCurrentTerm(term, voted_for or None)
 
-    @property
-    def leader(self) -> str | None:
-        """The leader of this term, as far as this node knows."""
-        node = self._SyncObj__raftLeader
-        return None if node is None else str(node.id)
-
-    @leader.setter
-    def leader(self, name: str | None) -> None:
-        self._SyncObj__raftLeader = None if name is None else self._node(name)
-
     def is_connected(self, name: str) -> bool:
         return self._node(name) in self._SyncObj__connectedNodes
-
-    def send(self, name: str, message: Message) -> bool:
-        """Send a message; False when it is certainly lost."""
-        return bool(self._SyncObj__transport.send(self._node(name), message))
 
     def connected(self, name: str) -> None:
         self._SyncObj__onNodeConnected(self._node(name))

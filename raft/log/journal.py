@@ -263,6 +263,8 @@ class Journal(PySyncObjJournal):  # type: ignore[misc]  # pysyncobj has no types
 
     def term_at(self, index: int) -> int:
         """The term of an entry or of the base, from memory. Raises ValueError for other indexes."""
+        if index == self._last:
+            return self._terms.last
         if not self.base_index <= index <= self._last:
             raise ValueError(f"the log has {self.base_index} to {self._last}, not {index}")
         return self._terms.at(index)

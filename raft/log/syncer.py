@@ -43,11 +43,11 @@ class Syncer:
         self._jobs: queue.SimpleQueue[Callable[[], None] | None] = queue.SimpleQueue()
         self._thread: threading.Thread | None = None
 
-    def run(self, sync: Callable[[], object], size: int, synced: Synced) -> None:
+    def run(self, sync: Callable[[], object], size: int, synced: Synced, *, idle: bool = False) -> None:
         """Call `sync`, which makes `size` bytes durable, then `synced`: before this returns, or later on the loop. The log may
-        not be touched while the syncer is `busy`."""
+        not be touched while the syncer is `busy`. `idle`: see SyncPolicy."""
         assert not self.busy
-        self.in_thread = not self._policy.inline(size)
+        self.in_thread = not self._policy.inline(size, idle=idle)
         if not self.in_thread:
             self.counters.inline += 1
             self._end(synced, *self._measure(sync))

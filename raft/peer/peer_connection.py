@@ -85,6 +85,9 @@ class Owner(Protocol):
 
     def message(self, connection: PeerConnection, message: Message) -> None: ...
 
+    def drained(self) -> None:
+        """All messages of one read from a socket have been passed on."""
+
     def refused(self, connection: PeerConnection, refusal: Refusal) -> None:
         """The other side refused this node."""
 
@@ -207,6 +210,7 @@ class PeerConnection(asyncio.Protocol):
             self._linger(str(failed), deaf=True)
         except WireError as error:
             self.refuse(Refusal(Reason.PROTOCOL, str(error)), deaf=True)
+        self._owner.drained()
 
     def eof_received(self) -> None:
         """The default is what is wanted: what waits is sent, and the connection closed."""
@@ -259,7 +263,7 @@ class PeerConnection(asyncio.Protocol):
         elif self.state is State.OPEN:
             if isinstance(frame, Ping):
                 self.send(encode(Pong(frame.id)))
-            elif isinstance(frame, Hello | Welcome):
+            elif isinstance(frame, (Hello, Welcome)):
                 raise WireError("a second handshake on one connection")
             elif not isinstance(frame, Pong):
                 self._owner.message(self, frame)

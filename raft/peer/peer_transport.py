@@ -101,6 +101,7 @@ class PeerTransport:
         hello: Callable[[], HelloState],
         book: PeerBook,
         on_message: Callable[[str, Message], None],
+        on_drained: Callable[[], None] = lambda: None,
         on_connected: Callable[[str], None],
         on_disconnected: Callable[[str], None],
         clock: Callable[[], float],
@@ -123,6 +124,7 @@ class PeerTransport:
         self._state = hello
         self._book = book
         self._on_message = on_message
+        self._on_drained = on_drained
         self._on_connected = on_connected
         self._on_disconnected = on_disconnected
         self._on_refused = on_refused
@@ -340,6 +342,9 @@ class PeerTransport:
         assert hello is not None
         self.counters.messages_received += 1
         self._on_message(hello.name, message)
+
+    def drained(self) -> None:
+        self._on_drained()
 
     def refused(self, connection: PeerConnection, refusal: Refusal) -> None:
         peer = connection.peer

@@ -4,8 +4,8 @@ Rules:
 - One table row per kind of frame lists its fields and their bounds. They apply in both directions, so a node never sends what
   the other side would refuse.
 - Decoding is total: any bytes give a value or a WireError, and every length is checked against a limit before it is used.
-- Appends are the hot path. Payloads are a separate list and terms are run-length coded, so that entries need no Python code of
-  their own: 0.2 us each to write and 0.4 us to read.
+- Append and AppendReply are sent for every entry. They have fixed layouts, which cost a fraction of what protobuf does. Their
+  first bytes are no valid protobuf tags.
 
 Pure. peer_connection.py decides who may send what when.
 """
@@ -16,9 +16,7 @@ import re
 import struct
 from dataclasses import dataclass
 from functools import partial
-from itertools import groupby, repeat
-from operator import attrgetter
-from typing import TYPE_CHECKING, Any, Final, NamedTuple, cast
+from typing import Any, Final, NamedTuple, cast
 
 from google.protobuf.message import DecodeError
 
@@ -28,10 +26,7 @@ from raft.consensus.membership import NAME
 from raft.errors import ReplicationError
 from raft.log.record import KINDS, PAYLOAD_MAX, Entry
 
-if TYPE_CHECKING:
-    from collections.abc import Sequence
-
-PROTOCOL: Final = 1
+PROTOCOL: Final = 2
 FRAME_BYTES_MAX: Final = PAYLOAD_MAX + (2 << 20)
 STRANGER_BYTES_MAX: Final = 4096  # size limit of a frame during the handshake
 ENTRIES_MAX: Final = 1 << 18  # in one Append
@@ -41,6 +36,12 @@ NONCE_SIZE: Final = 16
 REASON_MAX: Final = 32
 DETAIL_MAX: Final = 1024
 PREFIX: Final = struct.Struct(">I")
+
+_APPEND: Final = b"\x01"
+_APPEND_REPLY: Final = b"\x02"
+_APPEND_HEAD: Final = struct.Struct(">cQQQQQI")  # term, prev_index, prev_term, commit, round, number of entries
+_ENTRY_HEAD: Final = struct.Struct(">QBI")  # term, kind, length of the payload that follows
+_REPLY_HEAD: Final = struct.Struct(">cQ?QQQ")  # term, success, match, round, point; the digest follows
 
 _UUID: Final = re.compile(r"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}", re.ASCII)
 
@@ -137,13 +138,6 @@ _ROWS: Final = (
     _Row(m.PreVoteReply, "pre_vote_reply", _ANY, {"granted": _FLAG}),
     _Row(m.Vote, "vote", _SOME, {"last_index": _ANY, "last_term": _ANY, "transfer": _FLAG}),
     _Row(m.VoteReply, "vote_reply", _ANY, {"granted": _FLAG}),
-    _Row(m.Append, "append", _SOME, {"prev_index": _ANY, "prev_term": _ANY, "commit": _ANY, "round": _ANY}),
-    _Row(
-        m.AppendReply,
-        "append_reply",
-        _ANY,
-        {"success": _FLAG, "match": _ANY, "round": _ANY, "point": _ANY, "digest": _Bytes()},
-    ),
     _Row(m.TimeoutNow, "timeout_now", _SOME, {}),
     _Row(m.ReadIndex, "read_index", _ANY, {"id": _ANY}),
     _Row(m.ReadIndexReply, "read_index_reply", _ANY, {"id": _ANY, "index": _ANY}),
@@ -188,7 +182,6 @@ _BY_VALUE: Final = {row.value: row for row in _ROWS}
 _BY_KIND: Final = {row.kind: row for row in _ROWS}
 
 _new_entry = partial(tuple.__new__, Entry)  # the constructor of a NamedTuple is Python, this one is not
-_term_and_kind = attrgetter("term", "kind")
 
 
 # -- values to bytes -----------------------------------------------------------------------------------------------------
@@ -196,27 +189,17 @@ _term_and_kind = attrgetter("term", "kind")
 
 def encode(value: m.Message | Control) -> bytes:
     """The frame's bytes, without their length. Raises WireError for what `decode` would not give back."""
-    row = _BY_VALUE.get(type(value))
-    if row is None:
-        raise WireError(f"{type(value).__name__} is no message")
-    frame = pb.Frame()
-    body = getattr(frame, row.kind)
-    body.SetInParent()
     try:
-        if row.term is not None:
-            frame.term = _within(row, "term", row.term, value.term)  # type: ignore[union-attr]  # the row says it has one
-        for name, bound in row.fields.items():
-            one = getattr(value, name)
-            if type(bound) is not _Number or not bound.least <= one <= bound.most:
-                _within(row, name, bound, one)
-            setattr(body, name, one)
-        if type(value) is m.Append and value.entries:
-            _encode_entries(value, body)
-        data = frame.SerializeToString()
+        if type(value) is m.Append:
+            data = _encode_append(value)
+        elif type(value) is m.AppendReply:
+            data = _encode_reply(value)
+        else:
+            data = _encode_row(value)
     except (TypeError, ValueError, struct.error) as error:
-        raise WireError(f"{row.kind}: {error}") from error
+        raise WireError(f"{type(value).__name__}: {error}") from error
     if len(data) > FRAME_BYTES_MAX:
-        raise WireError(f"{row.kind}: a frame of {len(data)} bytes; the limit is {FRAME_BYTES_MAX}")
+        raise WireError(f"{type(value).__name__}: a frame of {len(data)} bytes; the limit is {FRAME_BYTES_MAX}")
     return data
 
 
@@ -225,20 +208,34 @@ def framed(data: bytes) -> bytes:
     return PREFIX.pack(len(data)) + data
 
 
-def _encode_entries(append: m.Append, body: pb.Append) -> None:
-    indexes, terms, payloads, kinds = zip(*append.entries, strict=True)
-    first, count = append.prev_index + 1, len(indexes)
-    if indexes[0] != first or indexes[-1] != first + count - 1:
-        raise WireError(f"append: entries {indexes[0]}..{indexes[-1]} ({count}) do not follow {append.prev_index}")
-    runs: list[tuple[int, int, int]]
-    if terms.count(terms[0]) == count and kinds.count(kinds[0]) == count:
-        runs = [(count, terms[0], kinds[0])]
-    else:
-        runs = [(sum(1 for _ in run), term, kind) for (term, kind), run in groupby(append.entries, _term_and_kind)]
-    _check_runs(append.term, append.prev_index, append.prev_term, runs, payloads)
-    for number, term, kind in runs:
-        body.runs.add(count=number, term=term, kind=kind)
-    body.payloads.extend(payloads)
+def _encode_append(append: m.Append) -> bytes:
+    _check_append(append)
+    entries = append.entries
+    parts = [
+        _APPEND_HEAD.pack(_APPEND, append.term, append.prev_index, append.prev_term, append.commit, append.round, len(entries))
+    ]
+    for _, term, payload, kind in entries:
+        parts += (_ENTRY_HEAD.pack(term, kind, len(payload)), payload)
+    return b"".join(parts)
+
+
+def _encode_reply(reply: m.AppendReply) -> bytes:
+    _check_reply(reply)
+    return _REPLY_HEAD.pack(_APPEND_REPLY, reply.term, reply.success, reply.match, reply.round, reply.point) + reply.digest
+
+
+def _encode_row(value: Any) -> bytes:
+    row = _BY_VALUE.get(type(value))
+    if row is None:
+        raise WireError(f"{type(value).__name__} is no message")
+    frame = pb.Frame()
+    body = getattr(frame, row.kind)
+    body.SetInParent()
+    if row.term is not None:
+        frame.term = _within(row, "term", row.term, value.term)
+    for name, bound in row.fields.items():
+        setattr(body, name, _within(row, name, bound, getattr(value, name)))
+    return frame.SerializeToString()
 
 
 # -- bytes to values -----------------------------------------------------------------------------------------------------
@@ -249,52 +246,58 @@ def decode(data: bytes) -> m.Message | Control:
     if len(data) > FRAME_BYTES_MAX:
         raise WireError(f"a frame of {len(data)} bytes; the limit is {FRAME_BYTES_MAX}")
     try:
-        frame = pb.Frame.FromString(data)
-    except (DecodeError, ValueError) as error:  # ValueError: a text that is no UTF-8, in some versions of protobuf
+        if data[:1] == _APPEND:
+            return _decode_append(data)
+        if data[:1] == _APPEND_REPLY:
+            return _decode_reply(data)
+        return _decode_row(pb.Frame.FromString(data))
+    except (DecodeError, struct.error, ValueError) as error:  # ValueError: no UTF-8, in some versions of protobuf
         raise WireError(f"{len(data)} bytes that are no frame") from error
+
+
+def _decode_row(frame: pb.Frame) -> m.Message | Control:
     kind = frame.WhichOneof("kind")
     if kind is None:
         raise WireError("a frame of a kind that this version does not know")
     row = _BY_KIND[kind]
     body = getattr(frame, kind)
-    values = []
-    for name, bound in row.fields.items():
-        value = getattr(body, name)
-        if type(bound) is not _Number or not bound.least <= value <= bound.most:
-            _within(row, name, bound, value)
-        values.append(value)
+    values = [_within(row, name, bound, getattr(body, name)) for name, bound in row.fields.items()]
     if row.term is None:
         if frame.term:
             raise WireError(f"{kind}: it has no term of its own")
         return cast("Control", row.value(*values))
     term = _within(row, "term", row.term, frame.term)
-    if row.value is m.Append:
-        values.append(_decode_entries(term, body))
     return cast("m.Message", row.value(term, *values))
 
 
-def _decode_entries(term: int, body: pb.Append) -> tuple[Entry, ...]:
-    if len(body.payloads) > ENTRIES_MAX or len(body.runs) > len(body.payloads):
-        raise WireError(f"append: {len(body.payloads)} entries in {len(body.runs)} runs; the limit is {ENTRIES_MAX}")
-    payloads = list(body.payloads)
-    runs = [(run.count, run.term, run.kind) for run in body.runs]
-    prev_index = body.prev_index
-    _check_runs(term, prev_index, body.prev_term, runs, payloads)
-    entries: list[Entry] = []
-    at = 0
-    for count, run_term, kind in runs:
-        first = prev_index + 1 + at
-        part = payloads[at : at + count]
-        entries += map(_new_entry, zip(range(first, first + count), repeat(run_term), part, repeat(kind), strict=False))
-        at += count
-    return tuple(entries)
+def _decode_append(data: bytes) -> m.Append:
+    _, term, prev_index, prev_term, commit, round_, count = _APPEND_HEAD.unpack_from(data)
+    if count > ENTRIES_MAX:
+        raise WireError(f"append: {count} entries; the limit is {ENTRIES_MAX}")
+    entries, end = [], _APPEND_HEAD.size
+    for index in range(prev_index + 1, prev_index + 1 + count):
+        entry_term, kind, length = _ENTRY_HEAD.unpack_from(data, end)
+        end += _ENTRY_HEAD.size + length
+        entries.append(_new_entry((index, entry_term, data[end - length : end], kind)))
+    if end != len(data):
+        raise WireError(f"append: its entries cover {end} bytes of a frame of {len(data)}")
+    append = m.Append(term, prev_index, prev_term, commit, round_, tuple(entries))
+    _check_append(append)
+    return append
+
+
+def _decode_reply(data: bytes) -> m.AppendReply:
+    _, term, success, match, round_, point = _REPLY_HEAD.unpack_from(data)
+    reply = m.AppendReply(term, success, match, round_, point, data[_REPLY_HEAD.size :])
+    _check_reply(reply)
+    return reply
 
 
 # -- bounds ----------------------------------------------------------------------------------------------------------------
 
 
 def _within(row: _Row, name: str, bound: _Bound, value: Any) -> Any:
-    """Return the value, or raise WireError. The callers check most numbers themselves, which saves a call for each."""
+    """Return the value, or raise WireError."""
     if type(bound) is _Number:
         if bound.least <= value <= bound.most:
             return value
@@ -309,27 +312,26 @@ def _within(row: _Row, name: str, bound: _Bound, value: Any) -> Any:
     raise WireError(f"{row.kind}: {name} is missing or out of bounds")
 
 
-def _check_runs(
-    term: int, prev_index: int, prev_term: int, runs: Sequence[tuple[int, int, int]], payloads: Sequence[bytes]
-) -> None:
+def _check_append(append: m.Append) -> None:
     """What is true of every log: terms never fall, none is newer than the leader's, kinds are known, payloads fit a record."""
-    if not payloads:
-        if runs:
-            raise WireError("append: runs without entries")
-        return
-    last_term = max(prev_term, 1)
-    for count, run_term, kind in runs:
-        if not count or not last_term <= run_term <= term or kind not in KINDS:
+    last, last_term = append.prev_index, append.prev_term or 1
+    if len(append.entries) > ENTRIES_MAX:
+        raise WireError(f"append: {len(append.entries)} entries; the limit is {ENTRIES_MAX}")
+    for index, term, payload, kind in append.entries:
+        if index != last + 1:
+            raise WireError(f"append: entry {index} does not follow {last}")
+        if not last_term <= term <= append.term or kind not in KINDS:
             raise WireError("append: an entry of no or an impossible term, or of an unknown kind")
-        last_term = run_term
-    if sum(run[0] for run in runs) != len(payloads):
-        raise WireError(f"append: terms do not cover the {len(payloads)} entries")
-    if len(payloads) > ENTRIES_MAX:
-        raise WireError(f"append: {len(payloads)} entries; the limit is {ENTRIES_MAX}")
-    if prev_index + len(payloads) > NUMBER_MAX:
-        raise WireError("append: an index out of bounds")
-    if max(map(len, payloads)) > PAYLOAD_MAX:
-        raise WireError(f"append: an entry of more than {PAYLOAD_MAX} bytes")
+        if len(payload) > PAYLOAD_MAX:
+            raise WireError(f"append: an entry of more than {PAYLOAD_MAX} bytes")
+        last, last_term = index, term
+    if not append.term or append.term | last | last_term | append.commit | append.round > NUMBER_MAX:
+        raise WireError("append: a term, an index or the round is out of bounds")
+
+
+def _check_reply(reply: m.AppendReply) -> None:
+    if reply.term | reply.match | reply.round | reply.point > NUMBER_MAX or len(reply.digest) > DIGEST_MAX:
+        raise WireError("append_reply: a number or the digest is out of bounds")
 
 
 # -- a stream of bytes to frames -------------------------------------------------------------------------------------------

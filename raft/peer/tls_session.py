@@ -18,7 +18,7 @@ from raft.peer.tls import peer_principal
 if TYPE_CHECKING:
     from raft.peer.certificates import Principal
 
-_READ_BYTES: Final = 1 << 18
+_READ_BYTES: Final = 1 << 14  # a read returns one record at most
 _REASONS: Final = {
     "HTTP_REQUEST": "it speaks HTTP",
     "WRONG_VERSION_NUMBER": "it does not speak TLS",

@@ -128,6 +128,10 @@ class FakeReplicator:
 
     def flush(self): ...
 
+    def confirm(self, done):
+        task = asyncio.ensure_future(self.read_barrier())
+        task.add_done_callback(lambda _: task.cancelled() or done(task.exception() or task.result()))
+
     async def read_barrier(self) -> int:
         self.barriers += 1
         if self.log.leader is None:

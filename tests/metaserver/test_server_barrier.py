@@ -18,13 +18,8 @@ class Rounds:
         self.fatal = []
         self.told = []
 
-    async def __call__(self):
-        future = asyncio.get_running_loop().create_future()
-        self.open.append(future)
-        return await future
-
     def make(self, wait_max_s=10.0):
-        return Barrier(self, self.fatal.append, wait_max_s=wait_max_s)
+        return Barrier(self.open.append, self.fatal.append, wait_max_s=wait_max_s)
 
     def tell(self, name):
         return lambda error: self.told.append((name, type(error)))
@@ -47,10 +42,10 @@ async def test_those_of_one_turn_share_a_round_and_later_ones_do_not_join_it():
     barrier.wait(rounds.tell("c"))
     await turns()
     assert len(rounds.open) == 2
-    rounds.open[0].set_result(1)
+    rounds.open[0](1)
     await turns()
     assert rounds.told == [("a", NOTHING), ("b", NOTHING)]
-    rounds.open[1].set_result(1)
+    rounds.open[1](1)
     await turns()
     assert rounds.told[2:] == [("c", NOTHING)]
     assert not barrier.rounds
@@ -63,11 +58,11 @@ async def test_rounds_are_bounded_and_waiting_callers_share_the_next():
         barrier.wait(rounds.tell(number))
         await turns()
     assert len(rounds.open) == ROUNDS_MAX
-    rounds.open[2].set_result(1)
+    rounds.open[2](1)
     await turns()
     assert rounds.told == [(2, NOTHING)]
     assert len(rounds.open) == ROUNDS_MAX + 1
-    rounds.open[-1].set_result(1)
+    rounds.open[-1](1)
     await turns()
     assert [name for name, _ in rounds.told] == [2, ROUNDS_MAX, ROUNDS_MAX + 1, ROUNDS_MAX + 2]
     barrier.close(NotLeader(None))
@@ -82,12 +77,26 @@ async def test_a_round_without_an_answer_ends_in_time():
     assert not barrier.rounds
 
 
+async def test_a_round_expires_after_an_earlier_one_was_answered_and_its_late_answer_is_dropped():
+    rounds = Rounds()
+    barrier = rounds.make(wait_max_s=0.02)
+    barrier.wait(lambda error: None)
+    await turns()
+    rounds.open[0](1)
+    await asyncio.sleep(0.01)  # so that the timer of the first round fires too early for the second
+    barrier.wait(rounds.tell("b"))
+    with pytest.raises(NoQuorum):
+        await barrier.reached()
+    rounds.open[1](1)
+    assert rounds.told == [("b", NoQuorum)]
+
+
 async def test_a_refusal_is_passed_on():
     rounds = Rounds()
     barrier = rounds.make()
     waiting = asyncio.ensure_future(barrier.reached())
     await turns()
-    rounds.open[0].set_exception(NotLeader("n2"))
+    rounds.open[0](NotLeader("n2"))
     with pytest.raises(NotLeader):
         await waiting
 
@@ -115,8 +124,8 @@ async def test_who_is_cancelled_is_passed_over():
     waiting.cancel()
     barrier.wait(rounds.tell("b"))
     await turns()
-    for future in rounds.open:
-        future.set_result(1)
+    for done in rounds.open:
+        done(1)
     await turns()
     assert rounds.told == [("b", NOTHING)]
     assert not rounds.fatal
@@ -124,11 +133,9 @@ async def test_who_is_cancelled_is_passed_over():
 
 async def test_a_bug_below_or_in_a_callback_is_fatal_and_the_others_are_told():
     rounds = Rounds()
-    barrier = rounds.make()
+    barrier = Barrier(lambda done: {}["defect"], rounds.fatal.append, wait_max_s=10.0)
     barrier.wait(lambda error: 1 // 0)
     barrier.wait(rounds.tell("b"))
     await turns()
-    rounds.open[0].set_exception(RuntimeError("defect"))
-    await turns()
-    assert [type(error) for error in rounds.fatal] == [RuntimeError, ZeroDivisionError]
+    assert [type(error) for error in rounds.fatal] == [KeyError, ZeroDivisionError]
     assert [name for name, _ in rounds.told] == ["b"]

@@ -163,6 +163,19 @@ async def test_quick_changes_of_role_leave_one_working_leadership(tmp_path):
         assert not any(one() for one in past), "stopped leaderships are still in memory"
 
 
+async def test_a_leader_logs_further_entries_while_the_first_waits_for_its_majority(tmp_path):
+    async with cluster(tmp_path) as nodes:
+        peers = [await nodes["n1"].peer() for _ in range(4)]
+        nodes.log.quorum = False
+        creates = []
+        for number, peer in enumerate(peers):
+            creates.append(asyncio.ensure_future(peer.create(b"%d" % number)))
+            await until(lambda: len(nodes.log.pending) >= len(creates))
+        assert not any(create.done() for create in creates)
+        nodes.log.heal()
+        assert len({ino_of(answer) for answer in await asyncio.gather(*creates)}) == 4
+
+
 async def test_an_attach_that_waits_while_leadership_goes_is_refused(tmp_path):
     async with cluster(tmp_path) as nodes:
         nodes.log.quorum = False

@@ -31,6 +31,8 @@ if TYPE_CHECKING:
 
 M = TypeVar("M")
 TIMING = Timing()
+#: Every entry fills a batch, so nothing is held back.
+UNBATCHED = Flow(batch_bytes=0)
 #: No new segment in the middle of a test, and little in memory, so that the disk is read.
 ROOMY = JournalOptions(wal=WalOptions(1 << 15, 1 << 15), tail_bytes=2000, retain_bytes=0)
 

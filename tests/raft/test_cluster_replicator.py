@@ -15,6 +15,7 @@ import pytest
 from cluster_in_process import TIMING, Cluster, until
 
 from raft.consensus import membership as members
+from raft.consensus.timing import Timing
 from raft.errors import NotLeader, OutcomeUnknown, Refused, Stopped
 from raft.log.disk import RealDisk
 from raft.log.sync_policy import FixedPolicy
@@ -45,6 +46,23 @@ async def test_what_the_leader_acknowledged_is_applied_everywhere_in_one_order(c
     await cluster.even()
     for node in cluster.nodes.values():
         assert node.machine.items == [str(number) for number in range(300)]
+
+
+async def test_a_silent_prompt_follower_is_replaced_without_a_heartbeat(cluster: Cluster) -> None:
+    leader = cluster.leader().up
+    await leader.propose(b"first")
+    await cluster.even()
+    node, send = leader._node, leader._node.send
+    (silent,) = node.batching.prompt
+    node.send = lambda name, message: name == silent or send(name, message)
+    node.timing = Timing(heartbeat_s=600, election_min_s=1800, election_max_s=3600)
+    for each in cluster.nodes.values():
+        each.up.abstain()
+    assert leader._timer is not None
+    leader._timer.cancel()  # only the batch's timer is left
+    node.batching.close(time.monotonic() + 600, node.journal.last_index, node.round, node.commit_index)
+    assert await asyncio.wait_for(leader.propose(b"second"), 60) == 2
+    assert node.batching.prompt != [silent]
 
 
 async def test_a_follower_refuses_with_the_leaders_address(cluster: Cluster) -> None:

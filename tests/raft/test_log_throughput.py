@@ -45,7 +45,7 @@ class Switch:
     def __init__(self) -> None:
         self.on_loop = True
 
-    def inline(self, batch_bytes: int) -> bool:
+    def inline(self, batch_bytes: int, *, idle: bool = False) -> bool:
         return self.on_loop
 
     def observe(self, seconds: float) -> None:

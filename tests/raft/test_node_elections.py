@@ -114,7 +114,7 @@ def test_a_vote_is_on_the_disk_before_it_is_answered() -> None:
         seen.append((message, saved(lab)))
         return send(name, message)
 
-    lab.node._SyncObj__transport._send = watching
+    lab.node.send = watching
     lab.receive("n2", vote_request(lab, 4))
     assert seen == [(VoteReply(4, True), (4, "n2"))]
 

@@ -8,7 +8,7 @@ import random
 import pytest
 from faulty_disk import Fault
 from journal_harness import OPTIONS
-from node_harness import TIMING, Lab, digest, following, item, leading
+from node_harness import TIMING, UNBATCHED, Lab, digest, following, item, leading
 
 from raft.consensus.messages import Append, AppendReply, Message
 from raft.consensus.timing import Flow
@@ -239,7 +239,7 @@ def test_what_cannot_follow_the_log_stops_the_node() -> None:
 
 
 def test_5_3_entries_go_to_everybody_and_are_committed_by_a_majority() -> None:
-    lab = Lab(1, voters="n1 n2 n3 n4 n5")
+    lab = Lab(1, voters="n1 n2 n3 n4 n5", flow=UNBATCHED)
     term = lab.lead()
     lab.node.propose(b"x", "token")
     lab.flush()
@@ -256,7 +256,7 @@ def test_5_3_entries_go_to_everybody_and_are_committed_by_a_majority() -> None:
 
 
 def test_a_leader_sends_before_it_writes_and_counts_itself_after() -> None:
-    lab = leading(1)
+    lab = leading(1, flow=UNBATCHED)
     seen = []
     send = lab._send
 
@@ -264,7 +264,7 @@ def test_a_leader_sends_before_it_writes_and_counts_itself_after() -> None:
         seen.append(lab.journal.durable_index)
         return send(name, message)
 
-    lab.node._SyncObj__transport._send = watching
+    lab.node.send = watching
     lab.node.propose(b"x", "token")
     lab.flush()
     assert seen == [2, 2]
@@ -273,7 +273,7 @@ def test_a_leader_sends_before_it_writes_and_counts_itself_after() -> None:
 
 def test_followers_learn_of_a_commit_with_the_next_entries() -> None:
     """Acknowledgements and proposals that come together: the entries that go out say what the acknowledgements committed."""
-    lab = Lab(1)
+    lab = Lab(1, flow=UNBATCHED)
     term = lab.lead()
     lab.node.propose(b"x", "token")
     lab.flush()

@@ -24,11 +24,6 @@ GOLDEN = {
     m.PreVoteReply(7, True): "08072a020801",
     m.Vote(7, 99, 6, True): "08073206086310061801",
     m.VoteReply(7, False): "08073a00",
-    m.Append(7, 98, 6, 97, 5): "080742080862100618612005",
-    m.Append(
-        7, 98, 6, 97, 5, (Entry(99, 6, b"ab"), Entry(100, 7, b"", 2))
-    ): "0807421e08621006186120052a060801100618012a06080110071802320261623200",
-    m.AppendReply(7, True, 99, 5, 64, b"\x01\x02"): "08074a0c08011063180520402a020102",
     m.TimeoutNow(7): "08075200",
     m.ReadIndex(7, 4): "08075a020804",
     m.ReadIndexReply(7, 4, 99): "0807620408041063",
@@ -37,12 +32,24 @@ GOLDEN = {
     m.SnapshotPiece(7, 90, 6, 512, b"xyz"): "08077a0c085a1006188004220378797a",
     m.Diverged(7, 99): "08078201020863",
     m.StateReport(7, 99, b"\x01\x02"): "0807a20106086312020102",
-    HELLO: f"126e08011224{UUID_HEX}1a026e312224{UUID_HEX}2803321030313233343536373839616263646566380740634806500c",
+    HELLO: f"126e08021224{UUID_HEX}1a026e312224{UUID_HEX}2803321030313233343536373839616263646566380740634806500c",
     wire.Welcome(2): "9a01020802",
     wire.Refusal("protocol", "no"): "1a0e0a0870726f746f636f6c12026e6f",
     wire.Ping(1): "8a01020801",
     wire.Pong(1): "9201020801",
 }
+HEAD = "01 0000000000000007 0000000000000062 0000000000000006 0000000000000061 0000000000000005"
+FIXED = [
+    (m.Append(7, 98, 6, 97, 5), f"{HEAD} 00000000"),
+    (
+        m.Append(7, 98, 6, 97, 5, (Entry(99, 6, b"ab"), Entry(100, 7, b"", 2))),
+        f"{HEAD} 00000002 0000000000000006 01 00000002 6162 0000000000000007 02 00000000",
+    ),
+    (
+        m.AppendReply(7, True, 99, 5, 64, b"\x01\x02"),
+        "02 0000000000000007 01 0000000000000063 0000000000000005 0000000000000040 0102",
+    ),
+]
 
 number = st.integers(0, wire.NUMBER_MAX)
 positive = st.integers(1, wire.NUMBER_MAX)
@@ -82,18 +89,18 @@ MESSAGES: st.SearchStrategy[Any] = st.one_of(
 )
 
 
-@pytest.mark.parametrize("value", GOLDEN, ids=lambda value: type(value).__name__)
-def test_the_bytes_are_these(value: Any) -> None:
-    assert encode(value).hex() == GOLDEN[value]
-    assert decode(bytes.fromhex(GOLDEN[value])) == value
+@pytest.mark.parametrize(("value", "golden"), [*GOLDEN.items(), *FIXED], ids=lambda value: type(value).__name__)
+def test_the_bytes_are_these(value: Any, golden: str) -> None:
+    assert encode(value) == bytes.fromhex(golden)
+    assert decode(bytes.fromhex(golden)) == value
 
 
 def test_the_table_names_every_message_and_its_fields_in_their_order() -> None:
     rows = {row.value: row for row in wire._ROWS}
-    assert set(rows) == {*get_args(m.Message), *get_args(wire.Control)}
+    assert {*rows, m.Append, m.AppendReply} == {*get_args(m.Message), *get_args(wire.Control)}
     for value, row in rows.items():
         names = [field.name for field in dataclasses.fields(value)]
-        assert names == [*(["term"] if row.term else []), *row.fields, *(["entries"] if value is m.Append else [])]
+        assert names == [*(["term"] if row.term else []), *row.fields]
     assert {row.kind for row in wire._ROWS} == {field.name for field in pb.Frame.DESCRIPTOR.oneofs[0].fields}
 
 
@@ -140,8 +147,10 @@ def frame(term: int = 7, **kind: Any) -> bytes:
     return pb.Frame(term=term, **kind).SerializeToString()
 
 
-def run(count: int, term: int, kind: int = 1) -> pb.Run:
-    return pb.Run(count=count, term=term, kind=kind)
+def append(*terms: int, term: int = 7, prev: int = 0, prev_term: int = 0, kind: int = 1, size: int = 1, more: int = 0) -> bytes:
+    """With one entry of each of `terms`. It announces `more` entries than that."""
+    head = struct.pack(">BQQQQQI", 1, term, prev, prev_term, 0, 0, len(terms) + more)
+    return head + b"".join(struct.pack(">QBI", each, kind, size) + bytes(size) for each in terms)
 
 
 @pytest.mark.parametrize(
@@ -153,10 +162,12 @@ def run(count: int, term: int, kind: int = 1) -> pb.Run:
         (b"\x0a", "no frame"),
         (frame(1 << 63, pre_vote=pb.PreVote()), "term"),
         (frame(0, pre_vote=pb.PreVote()), "term"),
-        (frame(0, append=pb.Append()), "term"),
+        (append(term=0), "term"),
         (frame(7, ping=pb.Ping()), "term"),
         (frame(pre_vote=pb.PreVote(last_index=1 << 63)), "last_index"),
-        (frame(append_reply=pb.AppendReply(digest=bytes(65))), "digest"),
+        (b"\x02" + bytes(33 + 65), "digest"),
+        (b"\x02\x80" + bytes(32), "number"),
+        (b"\x02" + bytes(32), "no frame"),
         (frame(snapshot_offer=pb.SnapshotOffer(index=1, size=1)), "checksum"),
         (frame(snapshot_offer=pb.SnapshotOffer(index=1, checksum=b"x")), "size"),
         (frame(snapshot_pull=pb.SnapshotPull()), "index"),
@@ -167,20 +178,22 @@ def run(count: int, term: int, kind: int = 1) -> pb.Run:
         (frame(0, hello=pb.Hello(protocol=1, cluster_id=UUID, name="n1", incarnation="x" * 37)), "incarnation"),
         (frame(0, hello=pb.Hello(protocol=1, cluster_id=UUID, name="n1", incarnation=UUID, start=1)), "start_nonce"),
         (frame(0, refusal=pb.Refusal(reason="protocol")), "detail"),
-        (frame(append=pb.Append(payloads=[b"a"])), "cover"),
-        (frame(append=pb.Append(runs=[run(1, 7)])), "runs"),
-        (frame(append=pb.Append(payloads=[b"a"], runs=[run(2, 7)])), "cover"),
-        (frame(append=pb.Append(payloads=[b"a", b"b"], runs=[run(1, 7), run(0, 7)])), "term"),
-        (frame(append=pb.Append(payloads=[b"a", b"b"], runs=[run(1, 7), run(1, 6)])), "term"),
-        (frame(append=pb.Append(payloads=[b"a"], runs=[run(1, 8)])), "term"),
-        (frame(append=pb.Append(payloads=[b"a"], runs=[run(1, 0)])), "term"),
-        (frame(append=pb.Append(payloads=[b"a"], runs=[run(1, 5)], prev_term=6)), "term"),
-        (frame(append=pb.Append(payloads=[b"a"], runs=[run(1, 7, 9)])), "kind"),
-        (frame(append=pb.Append(payloads=[b"a"], runs=[run(1, 7)], prev_index=wire.NUMBER_MAX)), "index"),
-        (frame(append=pb.Append(payloads=[bytes(PAYLOAD_MAX + 1)], runs=[run(1, 7)])), "entry of more"),
+        (append(7, more=-1), "cover"),
+        (append(7)[:-1], "cover"),
+        (append(7, more=1), "no frame"),
+        (append()[:-1], "no frame"),
+        (append(7, 6), "term"),
+        (append(8), "term"),
+        (append(0), "term"),
+        (append(5, prev_term=6), "term"),
+        (append(prev_term=1 << 63), "term"),
+        (append(7, kind=9), "kind"),
+        (append(7, prev=wire.NUMBER_MAX), "index"),
+        (append(7, size=PAYLOAD_MAX + 1), "entry of more"),
         (frame(snapshot_piece=pb.SnapshotPiece(index=1, data=bytes(PAYLOAD_MAX + 1))), "data"),
         (bytes(wire.FRAME_BYTES_MAX + 1), "limit"),
     ],
+    ids=lambda value: value[:20],
 )
 def test_what_no_node_may_say_is_refused(data: bytes, why: str) -> None:
     with pytest.raises(WireError, match=why):
@@ -190,7 +203,7 @@ def test_what_no_node_may_say_is_refused(data: bytes, why: str) -> None:
 def test_a_million_empty_entries_are_refused_before_they_are_made() -> None:
     count = wire.ENTRIES_MAX + 1
     with pytest.raises(WireError, match="limit"):
-        decode(frame(append=pb.Append(payloads=[b""] * count, runs=[run(count, 7)])))
+        decode(append(more=count))
 
 
 @pytest.mark.parametrize(

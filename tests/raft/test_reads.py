@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import pytest
-from node_harness import TIMING, Lab, following, leading
+from node_harness import TIMING, UNBATCHED, Lab, following, leading
 
 from raft.consensus.messages import Append, AppendReply, ReadIndex, ReadIndexReply
 from raft.consensus.reads import ROUNDS_MAX, Reads
@@ -21,7 +21,7 @@ def test_what_waits_shares_a_round_and_what_comes_later_the_next() -> None:
     assert [(each.tokens, each.index) for each in reads.confirmed(1)] == [(["a", "b"], 10)]
     assert reads.confirmed(1) == []
     assert [each.tokens for each in reads.confirmed(7)] == [["c"]]
-    assert not reads.unconfirmed
+    assert reads.drop() == []
 
 
 def test_rounds_under_way_are_bounded() -> None:
@@ -220,7 +220,7 @@ def test_a_leader_answers_a_follower_after_a_round_and_tells_it_the_commit_index
 
 def test_a_leader_tells_a_follower_that_cannot_know_the_commit_index_at_once() -> None:
     """It would wait for the next heartbeat with an index in its hands that it cannot reach."""
-    lab = Lab(1)
+    lab = Lab(1, flow=UNBATCHED)
     term = lab.lead()
     lab.receive("n3", ReadIndex(term, 77), flush=False)
     lab.flush()

@@ -50,3 +50,13 @@ def test_a_fixed_policy_is_fixed(inline: bool) -> None:
     policy = FixedPolicy(inline=inline)
     policy.observe(10)
     assert policy.inline(1 << 30) is inline
+
+
+def test_an_idle_loop_takes_longer_syncs_but_not_slow_or_large_ones() -> None:
+    policy = AdaptivePolicy(weight=1)
+    policy.observe(0.003)
+    assert policy.inline(100, idle=True)
+    assert not policy.inline(100)
+    assert not policy.inline(1 << 20, idle=True)
+    policy.observe(0.01)
+    assert not policy.inline(100, idle=True)

@@ -128,6 +128,7 @@ class Process:
                 job()
             self._plan_tick(self.node.tick())
             self.node.flush()
+            self._plan_tick(max(self.node.flush_in(), 0.001))
         except PowerLoss:
             self.seat.crash("power")
             self.seat.restart_after(self.rng.uniform(0.1, 1.0))

@@ -35,6 +35,7 @@ def _small_flow() -> Flow:
         append_bytes=600,
         inflight_bytes=3000,
         inflight_messages=6,
+        batch_bytes=400,
         handed_bytes=3000,
         handed_entries=12,
         promote_lag=8,

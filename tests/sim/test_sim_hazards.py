@@ -307,12 +307,14 @@ def test_e10_an_old_image_of_a_disk_is_refused() -> None:
 def test_e13_every_question_has_one_answer_and_every_command_one_effect() -> None:
     """A leader is cut off between taking a write and answering it; the client asks elsewhere, under the same number."""
     cluster = started()
+    cluster.network.watch = lambda sender, receiver, message: receiver != "n1"  # however fast the followers are
     answers = cluster.ask("n1", ADD, 77, 1)
-    cluster.world.run_until(cluster.world.now + 0.0012)
+    cluster.world.run_until(cluster.world.now + 0.05)
     cluster.network.isolate("n1")
     cluster.world.run_until(cluster.world.now + 6)
     assert len(answers) == 1
-    assert isinstance(answers[0], OutcomeUnknown | int)
+    assert isinstance(answers[0], OutcomeUnknown)
+    cluster.network.watch = lambda *_: True
     again = cluster.ask(cluster.wait_for_leader().name, ADD, 77, 1)
     cluster.world.run_until(cluster.world.now + 1)
     assert again == [2]

@@ -1,0 +1,77 @@
+"""Which followers a leader serves at once, and when the others get a batch. Pure; lives for one leadership.
+
+A small entry costs a follower far less than waking up for it does. So only as many voters as the quorum needs are *prompt*:
+they get every entry and every read round at once. The other followers get their entries when the batch closes. Messages with
+entries announce the commit index of the last close, so all followers apply in batches.
+
+A batch closes when it is large or old, and when the quorum is late. That message goes to all followers together, and one that
+answers before a prompt one takes its place.
+
+This only delays messages, as a network may. No guarantee depends on it.
+"""
+
+from __future__ import annotations
+
+from math import inf
+from typing import TYPE_CHECKING
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping, Sequence
+
+    from raft.consensus.progress import Progress
+    from raft.consensus.timing import Flow, Timing
+
+
+class Batching:
+    """Times are seconds of the node's clock."""
+
+    def __init__(self, timing: Timing, flow: Flow) -> None:
+        self.prompt: list[str] = []
+        self.last = self.round = self.commit = 0  # the leader's at the last close: what every follower is sent
+        self._timing = timing
+        self._flow = flow
+        self._room = 0  # bytes until the batch is full
+        self._old_at = -inf
+        self._late_at = inf  # while the leader waits for the quorum
+
+    def add(self, size: int) -> None:
+        """The leader has appended an entry of `size` bytes."""
+        self._room -= size
+
+    def hurry(self) -> None:
+        """Close the batch with the next flush."""
+        self._room = 0
+
+    def is_due(self, now: float) -> bool:
+        return self._room <= 0 or now >= self._old_at or now >= self._late_at
+
+    def due_at(self, last: int) -> float:
+        """When the batch must close if nothing else happens; `last` is the end of the log. Infinite if nothing is held back."""
+        return min(self._late_at, self._old_at) if last > self.last else self._late_at
+
+    def close(self, now: float, last: int, round_: int, commit: int) -> None:
+        """Release everything up to entry `last` and this round to all followers."""
+        self.last, self.round, self.commit = last, round_, commit
+        self._room = self._flow.batch_bytes
+        self._old_at = now + self._timing.batch_s
+        self._late_at = inf
+
+    def expect_quorum(self, now: float) -> None:
+        """An entry or a round that only the prompt followers have waits for their answers."""
+        if self._late_at == inf:
+            self._late_at = now + self._timing.late_s
+
+    def quorum_answered(self) -> None:
+        self._late_at = inf
+
+    def choose(self, able: Sequence[str], needed: int) -> None:
+        """Make `needed` of the `able` voters prompt, preferably those that are already."""
+        self.prompt = sorted(able, key=lambda name: name not in self.prompt)[:needed]
+
+    def overtake(self, name: str, peers: Mapping[str, Progress]) -> None:
+        """The voter `name`, which is not prompt, has answered. It replaces a prompt one that is behind it."""
+        peer = peers[name]
+        for place, other in enumerate(self.prompt):
+            if other not in peers or (peers[other].match, peers[other].round) < (peer.match, peer.round):
+                self.prompt[place] = name
+                return
