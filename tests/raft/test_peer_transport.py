@@ -19,7 +19,8 @@ from raft.consensus import messages as m
 from raft.log.record import Entry
 from raft.peer import peer_wire as wire
 from raft.peer.peer_connection import ConnectionLimits
-from raft.peer.peer_transport import join_address, split_address
+from raft.peer.peer_dialer import DialTiming
+from raft.peer.peer_transport import PeerLimits, join_address, split_address
 from raft.peer.tls import TlsFiles
 
 if TYPE_CHECKING:
@@ -126,7 +127,8 @@ async def test_order_holds_under_load_in_both_directions(files: Files) -> None:
 
 @on_both_loops
 async def test_the_largest_message_passes(files: Files) -> None:
-    a, b = Node("n1", files["n1"]), Node("n2", files["n2"])
+    waits = PeerLimits(dialing=DialTiming(patience_s=60))  # a second connection would replace the one with the message
+    a, b = Node("n1", files["n1"]), Node("n2", files["n2"], limits=waits)
     await meet(a, b)
     largest = append(5, 16 << 20)
     assert a.transport.send("n2", largest)
