@@ -10,6 +10,7 @@ from __future__ import annotations
 import asyncio
 import os
 import sys
+import time
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Final
 
@@ -198,13 +199,22 @@ def closes_too_early() -> None:
 
 def acknowledges_too_early() -> None:
     """A mount acknowledges the changes of others before its kernel has dropped the old state."""
+    from fuseclient.kernel.notify import KernelNotifier
     from fuseclient.session.acknowledger import Acknowledger
+
+    write = KernelNotifier._write
+
+    def write_late(notifier: Any, message: bytes) -> bool:
+        """Harmless by itself. Without it, the kernel nearly always wins the race against the other mount."""
+        time.sleep(0.02)
+        return write(notifier, message)
 
     def take(acknowledger: Any, frame: Any) -> None:
         acknowledger._pending[frame.notice] = True
         acknowledger._report()
 
     _patch(Acknowledger, take=take)
+    _patch(KernelNotifier, _write=write_late)
 
 
 def returns_too_early() -> None:
