@@ -115,6 +115,7 @@ def test_a_reader_can_follow(name: str, tmp_path: Path) -> None:
             "PATH": f"{Path(sys.executable).parent}:/usr/sbin:/usr/bin:/sbin:/bin",
             "HOME": str(tmp_path / "home"),
             "LANG": os.environ.get("LANG", "C.UTF-8"),
+            "KEELFS_DEFAULT_DURABILITY": os.environ["KEELFS_DEFAULT_DURABILITY"],
         },
         stdin=subprocess.DEVNULL,
         stdout=subprocess.PIPE,

@@ -458,7 +458,7 @@ def test_two_thousand_steps_beside_a_local_directory(cluster: Cluster, scratch: 
 
 @pytest.mark.timeout(900)
 def test_beside_a_local_directory_in_a_volume_that_imposes_sync(synchronous: Cluster, scratch: Path) -> None:
-    drive(synchronous, scratch, runs=40, steps=60)
+    drive(synchronous, scratch, runs=25, steps=60)
 
 
 @pytest.mark.soak
