@@ -378,6 +378,8 @@ class SessionStreams:
         attached.session = session.id
         attached.secret = session.secret
         attached.root = session.root
+        with contextlib.suppress(FsError):  # destroyed meanwhile
+            volume = reads.volume(self._txn, volume.id)  # its settings may have changed while the attach waited
         attached.settings_json = mirror.settings_for_mount(self._txn, volume)
         forwarded = stream.forwarded
         attached.ttl_ms = int((self._sessions.ttl_s if forwarded is None else forwarded.ttl_s) * 1000)

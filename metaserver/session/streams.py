@@ -46,7 +46,7 @@ STARTING: Final = Ending(End.UNAVAILABLE, "starting", "the server is still readi
 STOPPING: Final = Ending(End.UNAVAILABLE, "stopping", "the server is stopping; resume the session")
 FAILED: Final = Ending(End.UNAVAILABLE, "failed", "the server failed and stops")
 GONE: Final = Ending(End.UNAVAILABLE, "failed", "the connection is gone")
-MOVED: Final = Ending(End.UNAVAILABLE, "store-changed", "the volume's store has changed; resume the session")
+MOVED: Final = Ending(End.UNAVAILABLE, "store-changed", "the volume's settings have changed; resume the session")
 UNHEARD: Final = Ending(End.UNAVAILABLE, "failed", "the client does not acknowledge invalidations")
 SLOW: Final = Ending(End.UNAVAILABLE, "failed", "the client does not read its messages")
 

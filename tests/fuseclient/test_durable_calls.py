@@ -21,6 +21,7 @@ from fuseclient.session.meta_client import MetaClient
 from fuseclient.session.slice_service import MetaSliceService
 from fuseclient.volume_url import VolumeUrl
 from metaserver.core import reads
+from metaserver.core.entry import SetVolume
 from metaserver.core.errors import FsError
 from tests.metaserver.stream_peer import serving
 
@@ -129,3 +130,19 @@ async def test_without_leases_each_change_is_there(home: Path, sync: bool) -> No
         assert size_at_server(state, directory) == (5 if sync else 0)
         await answer(fs.flush(ino, fh, 0))
         assert size_at_server(state, directory) == 5
+
+
+async def test_a_setting_that_changes_during_an_attach_reaches_the_mount(home: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    async with serving(home / "data") as harness:
+        leader = harness.server.leader_state
+        assert leader is not None
+        volume, open_session = reads.volume_by_name(harness.server.store, "vol"), leader.sessions.open
+
+        async def change_and_open(*args, **options):
+            await leader.writes.call(SetVolume(volume.id, '{"durability": "sync"}'))
+            return await open_session(*args, **options)
+
+        monkeypatch.setattr(leader.sessions, "open", change_and_open)
+        meta = await MetaClient.connect(VolumeUrl.parse(f"keel://{harness.listen}/vol"), "test")
+        await meta.close()
+        assert meta.settings.durability == "sync"
