@@ -192,12 +192,12 @@ def _encode_inode(inode: Inode) -> bytes:
     use come last and are omitted if empty: the lengths of the attributes' names and of all attributes, then ACLs and flags."""
     # By position here and in decode_inode, because names would double the time (test_core_codec.py guards the order).
     (_, mode, uid, gid, nlink, size, volume, parent, rdev, allocated, cookie, at, mt, ct, bt, version, data) = inode[:17]
-    own = allocated or cookie or rdev
+    own, rare = allocated or cookie or rdev, inode[17:]
     fixed = (VERSION, mode, uid, gid, nlink, size, volume, parent, own, at, mt, ct, bt, version, data)
-    xattrs, acl, default_acl, flags, attributes = rare = inode[17:]
     try:
-        if not (xattrs or acl or default_acl or flags or attributes):
+        if rare == _RARE:
             return _inode_pack(*fixed)
+        xattrs, acl, default_acl, flags, attributes = rare
         if acl or default_acl or flags:
             return _INODE_FULL.pack(*fixed, xattrs, attributes, acl, default_acl, flags)
         return _INODE_XATTR.pack(*fixed, xattrs, attributes)
@@ -342,6 +342,7 @@ def encode_trash(ino: int, days: int) -> bytes:
     return _TRASH.pack(VERSION, ino, days)
 
 
+@lru_cache(1024)  # every new name and every removal reads it
 def decode_trash(value: bytes) -> Trash:
     return Trash._make(_unpack(_TRASH, value, "trash"))
 
@@ -366,6 +367,14 @@ def decode_ranges(value: bytes) -> list[tuple[int, int]]:
     if len(value) % _PAIR.size != 1 or value[0] != VERSION:
         raise _corrupt("lease", value)
     return list(_PAIR.iter_unpack(memoryview(value)[1:]))
+
+
+def without_first(value: bytes, number: int) -> bytes | None:
+    """The encoded ranges without `number`, if the first range begins with it and has more; otherwise None."""
+    if len(value) % _PAIR.size != 1 or len(value) == 1 or value[0] != VERSION:
+        return None
+    first, last = _PAIR.unpack_from(value, 1)
+    return _COUNTER.pack(VERSION, first + 1) + value[_COUNTER.size :] if first == number < last else None
 
 
 def last_range(value: bytes) -> tuple[int, int]:
@@ -499,14 +508,14 @@ _ino_pack: Final = _INO.pack
 
 
 def encode_result(result: Result) -> bytes:
-    errno, detail, *inodes, existed, first, count = result[:9]
+    errno, detail, inode, parent, parent2, other, existed, first, count = result[:9]
     if errno:
         text = detail.encode("utf-8", "replace")[:1024]
         return _HEAD.pack(VERSION, _HAS_ERROR) + _ERROR.pack(errno, len(text)) + text
     mask = _EXISTED if existed else 0
     body = b""
     bit = 1
-    for one in inodes:
+    for one in (inode, parent, parent2, other):
         if one is not None:
             value = encode_inode(one)
             body += _ino_pack(one[0], len(value)) + value

@@ -173,7 +173,7 @@ class Writes:
         if self.space_short is not None and machine.OPS[type(item.op)].needs_space and not self._must_accept(item):
             done(Result(errno=errno.ENOSPC, detail=self.space_short))
             return
-        self._queue.append(_Waiting(item, request, done, volume))
+        self._queue.append(tuple.__new__(_Waiting, (item, request, done, volume)))  # half the time of _Waiting(...)
         self._schedule()
 
     async def call(self, op: ops.Op, *, can_wait: bool = False) -> Result:

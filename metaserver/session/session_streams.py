@@ -585,7 +585,10 @@ class SessionStreams:
 
     def _return_result(self, stream: Stream, request_id: int, item: Item, result: Result) -> None:
         stream.in_flight -= 1
-        wire.encode_result(stream.frame, request_id, result)
+        if item.at_ns and result.inode is not None:  # the mount has computed the rest itself
+            stream.frame.responses.add(id=request_id, attr=wire.encode_attr(result.inode))
+        else:
+            wire.encode_result(stream.frame, request_id, result)
         if type(item.op) is MkDir and result.inode is not None and not result.again:
             self._grants.add_to_answer(stream, result.inode)
         stream.wake()

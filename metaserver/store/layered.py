@@ -19,7 +19,7 @@ Only one thread may use this object, except for `write_frozen`. A `view` may be 
 from __future__ import annotations
 
 from itertools import islice
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Final
 
 from metaserver.core.cluster.chain import fold
 from metaserver.core.write_buffer import merge
@@ -37,6 +37,10 @@ if TYPE_CHECKING:
     from metaserver.store.api import Incoming
     from metaserver.store.lmdb_store import StoreStat
 
+#: Limits of the cache of reads: keys, and bytes of a value. Inodes fit.
+_READS_MAX: Final = 1024
+_READ_BYTES_MAX: Final = 128
+
 
 class LayeredStore:
     """Implements api.Store, and so the core's WriteTxn. `put` and `delete` are the hot layer's own methods."""
@@ -45,6 +49,8 @@ class LayeredStore:
         self._disk = disk
         self._hot = Overlay()
         self._frozen: Overlay | None = None
+        # Recent reads below the hot layer. Most operations ask for the same few keys, often missing ones: fence, trash, ...
+        self._reads: dict[bytes, bytes | None] = {}
         self._index_applied = self._index_frozen = disk.index
         self._digest = self._digest_frozen = disk.digest
         self.put = self._hot.put
@@ -141,6 +147,7 @@ class LayeredStore:
         check_applied(self._index_applied, incoming.index)
         self._disk.adopt(incoming)
         self._hot.detach()
+        self._reads.clear()
         self._frozen = None
         self._index_applied = self._index_frozen = self._disk.index
         self._digest = self._digest_frozen = self._disk.digest
@@ -213,18 +220,26 @@ class LayeredStore:
         return self._disk.stat()
 
     def close(self) -> None:
+        self._reads.clear()
         self._disk.close()
 
     def _below(self, key: bytes) -> bytes | None:
         """The value below the hot layer."""
-        frozen = self._frozen
-        value = ABSENT if frozen is None else frozen.changes.get(key, ABSENT)
-        return self._disk.get(key) if value is ABSENT else value
+        reads, frozen = self._reads, self._frozen
+        if key in reads:
+            return reads[key]
+        value = frozen.changes[key] if frozen is not None and key in frozen.changes else self._disk.get(key)
+        if value is None or len(value) <= _READ_BYTES_MAX:
+            if len(reads) >= _READS_MAX:
+                reads.clear()
+            reads[key] = value
+        return value
 
     def _take_hot(self) -> Overlay:
         self._require_whole()
         self._index_frozen = self._index_applied
         self._digest_frozen = self._digest
+        self._reads.clear()
         return self._hot.detach()
 
     def _require_whole(self) -> None:

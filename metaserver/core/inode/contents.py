@@ -46,7 +46,7 @@ def prepare(txn: ReadTxn, ctx: Context, inode: Inode, *, size: int, more: int, k
     changed = tuple.__new__(Inode, fields)
     if more:
         ctx.accounting.require_change(inode, changed)
-    return Contents(changed, inode)
+    return tuple.__new__(Contents, (changed, inode))
 
 
 def write(txn: WriteTxn, ctx: Context, decided: Contents) -> None:

@@ -39,7 +39,7 @@ class NewInode(NamedTuple):
     parent: Inode
     name: bytes  # empty: the inode gets no name
     cookie: int
-    ranges: list[tuple[int, int]] | None  # the session's lease without the number; None = it comes from the counter
+    lease: bytes | None  # see take_leased; None = the number comes from the counter
     lists: tuple[bytes, ...]  # the inode's ACLs; each gets another reference
 
 
@@ -81,9 +81,9 @@ def prepare(
     is_dir = mode & _TYPE == _DIR
     if is_dir and parent.nlink >= LINK_MAX:
         raise FsError(errno.EMLINK, f"directory {parent.ino} has {parent.nlink} links")
-    ino, ranges = wanted or counter(txn, keys.NEXT_INO), None
+    ino, lease = wanted or counter(txn, keys.NEXT_INO), None
     if wanted:
-        ranges = take_leased(txn, ctx.session, wanted)
+        lease = take_leased(txn, ctx.session, wanted)
     gid = cred.gid
     if parent.mode & S_ISGID:
         gid, mode = parent.gid, _mode_in_setgid_directory(mode, parent.gid, cred)
@@ -104,7 +104,7 @@ def prepare(
     ctx.accounting.require_new_inode(inode, parent.ino if name else 0)
     cookie = parent.next_cookie
     after = directory.touched(parent, ctx, subdirs=is_dir, next_cookie=cookie + 1)
-    return _new(NewInode, (inode, after, name, cookie, ranges, lists.values))
+    return _new(NewInode, (inode, after, name, cookie, lease, lists.values))
 
 
 def new_inode(
@@ -150,13 +150,15 @@ def unnamed(created: NewInode) -> NewInode:
 
 def write(txn: WriteTxn, ctx: Context, created: NewInode) -> Result:
     """Write the inode. Returns the result of an operation that creates one: inode, parent, first (the cookie)."""
-    inode, parent, name, cookie, ranges, lists = created
+    inode, parent, name, cookie, lease, lists = created
     accounting = ctx.accounting
     ino = inode.ino
-    if ranges is None:
+    if lease is None:
         txn.put(keys.NEXT_INO, codec.encode_counter(ino + 1))
+    elif lease:
+        txn.put(keys.lease(ctx.session), lease)
     else:
-        put_lease(txn, ctx.session, ranges)
+        txn.delete(keys.lease(ctx.session))
     for value in lists:
         acl_store.use(txn, inode.volume, value)
     directory.store(txn, inode)
@@ -168,22 +170,17 @@ def write(txn: WriteTxn, ctx: Context, created: NewInode) -> Result:
     accounting.add_inode(inode, parent.ino if name else 0)
     if inode.is_dir:
         accounting.open_tree(ino, parent.ino)
-    return Result(0, "", inode, parent, first=cookie)
+    return Result(0, "", inode, parent, None, None, False, cookie)
 
 
-def take_leased(txn: ReadTxn, session: int, number: int) -> list[tuple[int, int]]:
-    """The session's ranges without `number`; EINVAL if none of them contains it."""
+def take_leased(txn: ReadTxn, session: int, number: int) -> bytes:
+    """The session's encoded ranges without `number`, empty if none is left; EINVAL if none of them contains it."""
     value = txn.get(keys.lease(session))
+    if value and (left := codec.without_first(value, number)):  # numbers are nearly always used in order
+        return left
     ranges = [] if value is None else codec.decode_ranges(value)
     for at, (first, last) in enumerate(ranges):
         if first <= number <= last:
             ranges[at : at + 1] = [one for one in ((first, number - 1), (number + 1, last)) if one[0] <= one[1]]
-            return ranges[-RANGES_MAX:]
+            return codec.encode_ranges(ranges[-RANGES_MAX:]) if ranges else b""
     raise FsError(errno.EINVAL, f"inode number {number} is not leased to the session, or was used")
-
-
-def put_lease(txn: WriteTxn, session: int, ranges: list[tuple[int, int]]) -> None:
-    if ranges:
-        txn.put(keys.lease(session), codec.encode_ranges(ranges))
-    else:
-        txn.delete(keys.lease(session))

@@ -36,7 +36,7 @@ def apply(txn: WriteTxn, ctx: Context, op: LeaseIds) -> Result:
         value = txn.get(keys.lease(ctx.session))
         ranges = [] if value is None else codec.decode_ranges(value)
         ranges.append((first, first + op.count - 1))
-        inode_creation.put_lease(txn, ctx.session, ranges[-inode_creation.RANGES_MAX :])
+        txn.put(keys.lease(ctx.session), codec.encode_ranges(ranges[-inode_creation.RANGES_MAX :]))
     else:
         slice_leases.add(txn, ctx.session, first, first + op.count - 1, op.returned)
     txn.put(counter, codec.encode_counter(first + op.count))

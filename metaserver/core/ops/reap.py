@@ -7,7 +7,7 @@ name, is gone, or never was an orphan is skipped, because the leader's knowledge
 from __future__ import annotations
 
 import errno
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Final
 
 from metaserver.core import codec, keys
 from metaserver.core.entry import Result
@@ -20,17 +20,21 @@ if TYPE_CHECKING:
     from metaserver.core.entry import Reap
     from metaserver.core.txn import WriteTxn
 
+#: From this many inodes on, looking for any lock at all costs less than looking for the locks of each.
+_MANY: Final = 16
+
 
 def apply(txn: WriteTxn, ctx: Context, op: Reap) -> Result:
     if op.chunk_limit < 1:
         raise FsError(errno.EINVAL, "chunk_limit is at least 1")
     removed = waiting = 0
+    locked = len(op.inodes) < _MANY or next(iter(txn.scan(keys.LOCKS)), None) is not None
     for ino in op.inodes:
         value = txn.get(keys.inode(ino))
         if value is None or txn.get(keys.orphan(ino)) is None:
             continue
         inode = codec.decode_inode(ino, value)
-        left, _ = inode_removal.shrink(txn, ctx, inode, op.chunk_limit)
+        left, _ = inode_removal.shrink(txn, ctx, inode, op.chunk_limit, locked=locked)
         if left is None:
             ctx.accounting.remove_inode(inode)
             removed += 1

@@ -30,7 +30,7 @@ from metaserver.core.tree.naming import MAKE, RENAME, refuse_dots, require_name
 
 if TYPE_CHECKING:
     from metaserver.core.context import Context
-    from metaserver.core.entry import Rename
+    from metaserver.core.entry import Arrivals, Rename
     from metaserver.core.model import Dentry, Inode
     from metaserver.core.txn import ReadTxn, WriteTxn
 
@@ -96,7 +96,7 @@ def _find(txn: ReadTxn, ctx: Context, op: Rename) -> _Move:
             number = errno.EINVAL if op.flags == RENAME_EXCHANGE else errno.ENOTEMPTY
             raise FsError(number, f"directory {source.ino} is inside directory {there.ino}")
     victim = None if there is None else load_known(txn, there.ino)
-    return _Move(source, target, entry, load_known(txn, entry.ino), there, victim)
+    return tuple.__new__(_Move, (source, target, entry, load_known(txn, entry.ino), there, victim))
 
 
 def _is_within(txn: ReadTxn, start: Inode, ancestor: int) -> bool:
@@ -175,11 +175,11 @@ def _replace(txn: WriteTxn, ctx: Context, op: Rename, move: _Move, whiteout: ino
     if whiteout is not None:  # before the trash uses inode numbers for its own directories
         inode_creation.write(txn, ctx, whiteout)
         source = whiteout.parent
-    lost = trash.Lost(inode)
+    arrivals: Arrivals = ()
     if victim is not None and there is not None:
         directory.delete_entry(txn, op.parent2, op.name2, there.cookie)
         lost = trash.lose_name(txn, ctx, victim, op.parent2, op.name2)
-        victim, source = lost.inode, source if same else lost.renewed(source)
+        (victim, arrivals), source = lost, source if same else lost.renewed(source)
         directory.store(txn, victim)
     cookie = entry.cookie if same else target.next_cookie
     directory.put_entry(txn, op.parent2, op.name2, inode.ino, entry.type, cookie)
@@ -189,13 +189,13 @@ def _replace(txn: WriteTxn, ctx: Context, op: Rename, move: _Move, whiteout: ino
     if same:
         source = directory.touched(source, ctx, subdirs=fewer)
         directory.store(txn, source)
-        return Result(0, "", inode, source, None, victim, arrivals=lost.arrivals)
+        return Result(0, "", inode, source, None, victim, arrivals=arrivals)
     moved = 1 if inode.is_dir else 0
     source = directory.touched(source, ctx, subdirs=-moved)
     target = directory.touched(target, ctx, subdirs=moved + fewer, next_cookie=cookie + 1)
     directory.store(txn, source)
     directory.store(txn, target)
-    return Result(0, "", inode, source, target, victim, first=cookie, arrivals=lost.arrivals)
+    return Result(0, "", inode, source, target, victim, first=cookie, arrivals=arrivals)
 
 
 def _exchange(txn: WriteTxn, ctx: Context, op: Rename, move: _Move) -> Result:

@@ -42,7 +42,7 @@ DEFAULT_ID: Final = 2**32 - 1
 
 _T = TypeVar("_T")
 _NS: Final = 1_000_000_000
-_LEVELS: Final = range(1 << 20)
+_PATHS_MAX: Final = 64  # per entry; each is as long as its directory is deep
 _new: Final = tuple.__new__
 _WHAT: Final = {keys.USER: "user", keys.GROUP: "group", keys.TREE: "directory"}
 
@@ -61,21 +61,23 @@ class _Account:
         """Whether the account holds nothing and has no limits of its own."""
         return not (self.files or self.dirs) and (self.limits is None or self.inherited)
 
-    def add(self, cost: Cost, sign: int) -> None:
-        more_bytes, files, dirs = cost
-        self.bytes += sign * more_bytes
-        self.files += sign * files
-        self.dirs += sign * dirs
-        if self.bytes < 0 or self.files < 0 or self.dirs < 0:
-            raise CorruptState(f"an account would hold {self.bytes} bytes, {self.files} files, {self.dirs} directories")
-        self.changed = True
-
     def kept(self, now_ns: int) -> KeptAccount:
         """The account as stored. This also determines since when a soft limit is exceeded."""
         limits, since = self.limits, 0
         if limits is not None and exceeds_soft(limits, self.bytes, self.files + self.dirs):
             since = self.since_ns or now_ns
         return _new(codec.KeptAccount, (self.parent, self.bytes, self.files, self.dirs, limits, since, self.inherited))
+
+
+def _add(accounts: Iterable[_Account], cost: Cost, sign: int) -> None:
+    more_bytes, files, dirs = sign * cost.bytes, sign * cost.files, sign * cost.dirs
+    for one in accounts:
+        one.bytes += more_bytes
+        one.files += files
+        one.dirs += dirs
+        if one.bytes < 0 or one.files < 0 or one.dirs < 0:
+            raise CorruptState(f"an account would hold {one.bytes} bytes, {one.files} files, {one.dirs} directories")
+        one.changed = True
 
 
 #: The maximum for any account, limited or not: even the largest files can be allocated at no cost, and their sum must fit 64
@@ -117,6 +119,7 @@ class UsageAccounting:
         self._now_ns = now_ns
         self._volumes: dict[int, _Volume] = {}
         self._trees: dict[int, _Account] = {}
+        self._paths: dict[int, dict[int, _Account]] = {}  # see `_path`; cleared when a directory moves or goes
         self._owners: dict[bytes, _Account] = {}
         self._charged: dict[tuple[int, int, int], tuple[_Volume, _Account, _Account]] = {}
 
@@ -154,30 +157,34 @@ class UsageAccounting:
     def require_change(self, old: Inode, new: Inode) -> None:
         """Check for room for the additional cost of an inode that changes from `old` to `new`, possibly with another owner."""
         more = bytes_of(new) - bytes_of(old)
-        cost = Cost(more)
-        for prefix, before, after in ((keys.USER, old.uid, new.uid), (keys.GROUP, old.gid, new.gid)):
-            if before != after:
-                self._require(self._owner(new.volume, prefix, after), cost_of(new), prefix, after)
-            elif more > 0:
-                self._require(self._owner(new.volume, prefix, after), cost, prefix, after)
+        cost = _new(Cost, (more, 0, 0))
+        if old.uid != new.uid or old.gid != new.gid:
+            self._require_owners(old, new, cost)
+        elif more > 0:
+            _, user, group = self._accounts_of(new)
+            self._require(user, cost, keys.USER, new.uid)
+            self._require(group, cost, keys.GROUP, new.gid)
         if more > 0:
             self._require_volume(new.volume, more, 0)
             self.require_directories([(parent, cost) for parent in parents_of(self._txn, old)])
+
+    def _require_owners(self, old: Inode, new: Inode, more: Cost) -> None:
+        """A new owner or group needs room for the whole inode, one that stays for `more`."""
+        for prefix, before, after in ((keys.USER, old.uid, new.uid), (keys.GROUP, old.gid, new.gid)):
+            if before != after:
+                self._require(self._owner(new.volume, prefix, after), cost_of(new), prefix, after)
+            elif more.bytes > 0:
+                self._require(self._owner(new.volume, prefix, after), more, prefix, after)
 
     def require_directories(self, places: Iterable[tuple[int, Cost]]) -> None:
         """Check for room in these directories and all above them, for the sum of what is added and removed below each."""
         sums: dict[int, Cost] = {}
         more_bytes = held_bytes = 0
-        trees = self._trees
         for place, cost in places:
-            number = place
-            for _ in _LEVELS:
-                if not number:
-                    break
-                account = trees.get(number) or self._tree(number)
+            for number, account in self._path(place).items():
                 if account.limits is not None:
                     sums[number] = sums.get(number, Cost()).plus(cost)
-                number, held_bytes = account.parent, account.bytes
+                held_bytes = account.bytes
             more_bytes += cost.bytes
         if more_bytes > 0 and held_bytes + more_bytes > BYTES_MAX:  # of the root, which no other directory exceeds
             raise FsError(
@@ -251,7 +258,7 @@ class UsageAccounting:
         more = bytes_of(new) - bytes_of(old)
         if not more:
             return
-        cost = Cost(more, 0, 0)
+        cost = _new(Cost, (more, 0, 0))
         if old.uid == new.uid and old.gid == new.gid:
             self._charge(new, cost, 1)
         for parent in parents_of(self._txn, old):
@@ -264,8 +271,7 @@ class UsageAccounting:
         volume.changed = True
         if volume.bytes < 0 or volume.inodes < 0:
             raise CorruptState(f"volume {inode.volume} would hold {volume.bytes} bytes and {volume.inodes} inodes")
-        user.add(cost, sign)
-        group.add(cost, sign)
+        _add((user, group), cost, sign)
 
     def _accounts_of(self, inode: Inode) -> tuple[_Volume, _Account, _Account]:
         """The accounts of the volume, the owner and the group."""
@@ -289,25 +295,26 @@ class UsageAccounting:
 
     def add_to_directory(self, directory: int, cost: Cost, sign: int = 1) -> None:
         """Add a cost to a directory and all above it (-1: subtract it)."""
-        number, trees = directory, self._trees
-        for _ in _LEVELS:
-            if not number:
-                return
-            account = trees.get(number) or self._tree(number)
-            account.add(cost, sign)
-            number = account.parent
-        raise CorruptState(f"directory {directory} is its own ancestor")
+        _add(self._path(directory).values(), cost, sign)
 
     def above(self, directory: int) -> list[int]:
         """The directory and all above it."""
-        found: list[int] = []
-        number, trees = directory, self._trees
-        for _ in _LEVELS:
-            if not number:
-                return found
-            found.append(number)
-            number = (trees.get(number) or self._tree(number)).parent
-        raise CorruptState(f"directory {directory} is its own ancestor")
+        return [*self._path(directory)]
+
+    def _path(self, directory: int) -> dict[int, _Account]:
+        """The accounts of a directory and all above it, upwards, by inode; none for 0."""
+        path = self._paths.get(directory)
+        if path is None:
+            path, number = {}, directory
+            while number:
+                if number in path:
+                    raise CorruptState(f"directory {directory} is its own ancestor")
+                path[number] = account = self._trees.get(number) or self._tree(number)
+                number = account.parent
+            if len(self._paths) >= _PATHS_MAX:
+                self._paths.clear()
+            self._paths[directory] = path
+        return path
 
     def open_tree(self, ino: int, parent: int) -> None:
         """Create the account of a new directory."""
@@ -316,6 +323,7 @@ class UsageAccounting:
     def move_tree(self, ino: int, parent: int) -> None:
         """Move a directory's account to another parent; `place` updates the usage."""
         account = self._tree(ino)
+        self._paths.clear()
         account.parent = parent
         account.changed = True
 
@@ -324,6 +332,7 @@ class UsageAccounting:
         if self._tree(inode.ino).limits is not None:
             self._txn.delete(keys.limited(inode.volume, inode.ino))
         del self._trees[inode.ino]
+        self._paths.clear()
         self._txn.delete(keys.tree(inode.ino))
 
     # --- volumes and limits -------------------------------------------------------------------------------------------
@@ -371,7 +380,7 @@ class UsageAccounting:
         """Write all changes so far and forget all accounts, so that they are read again. For a repair, which changes them in
         the state."""
         self.close()
-        for kept in (self._volumes, self._trees, self._owners, self._charged):
+        for kept in (self._volumes, self._trees, self._paths, self._owners, self._charged):
             kept.clear()
 
     def close(self) -> None:

@@ -22,12 +22,13 @@ UNLINK: Final = (errno.EISDIR, errno.EISDIR)
 RMDIR: Final = (errno.EINVAL, errno.ENOTEMPTY)
 RENAME: Final = (errno.EBUSY, errno.EBUSY)
 
+_SLASH: Final = ord("/")  # `in` finds a number several times as fast as a string of one byte
 _VOLUME_NAME: Final = re.compile(r"[a-z0-9][a-z0-9-]{0,62}", re.ASCII)
 
 
 def require_name(name: bytes, dots: tuple[int, int]) -> None:
     """Refuse an invalid entry name: ENOENT if empty, ENAMETOOLONG, EINVAL for "/" or NUL, `dots` for "." and ".."."""
-    if 0 < len(name) <= NAME_MAX and name not in DOTS and b"/" not in name and b"\0" not in name:
+    if 0 < len(name) <= NAME_MAX and name not in DOTS and _SLASH not in name and 0 not in name:
         return
     if len(name) > NAME_MAX:
         raise FsError(errno.ENAMETOOLONG, f"{len(name)} bytes")

@@ -17,6 +17,7 @@ Rules
 from __future__ import annotations
 
 import errno
+from functools import lru_cache
 from itertools import islice
 from typing import TYPE_CHECKING, Final, NamedTuple
 
@@ -263,7 +264,12 @@ def _end(txn: WriteTxn, ctx: Context, own: Inode) -> Inode:
 
 def hour_name(now_ns: int) -> bytes:
     """The hour of a time as YYYY-MM-DD-HH in UTC. These names sort in order of time."""
-    days, rest = divmod(now_ns // _NS, _DAY_S)
+    return _name_of_hour(now_ns // (_HOUR_S * _NS))
+
+
+@lru_cache(16)  # every removal asks
+def _name_of_hour(hours: int) -> bytes:
+    days, hour = divmod(hours, 24)
     # Years begin in March here, so that a leap day is the last one of its year, and every 400 years are the same.
     era, day = divmod(days + _DAYS_BEFORE_1970, _DAYS_IN_400_YEARS)
     year = (day - day // 1460 + day // 36524 - day // 146096) // 365
@@ -271,4 +277,4 @@ def hour_name(now_ns: int) -> bytes:
     month = (5 * day + 2) // 153
     day -= (153 * month + 2) // 5
     month = month + 3 if month < 10 else month - 9
-    return b"%04d-%02d-%02d-%02d" % (400 * era + year + (month <= 2), month, day + 1, rest // _HOUR_S)
+    return b"%04d-%02d-%02d-%02d" % (400 * era + year + (month <= 2), month, day + 1, hour)
