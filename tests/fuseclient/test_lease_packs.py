@@ -5,13 +5,18 @@ from __future__ import annotations
 import asyncio
 import os
 from typing import TYPE_CHECKING, Final
+from unittest import mock
 
 import pytest
 from lease_scene import Scene, scene
+from local_mount import USER
+from test_filesystem_files import close, write
 
+from fuseclient.cache.attr import times_of
 from fuseclient.errors import FsError
 from fuseclient.lease import local_state, packer
 from fuseclient.objects.object_store import ObjectStoreFull
+from fuseclient.operations import FATTR_MTIME, Changes
 from fuseclient.session.slice_service import MetaSliceService
 from tests.waiting import until
 
@@ -39,6 +44,18 @@ async def test_a_thousand_small_files_are_a_few_objects(both: Scene) -> None:
     assert both.store.puts == 3
     for n in range(0, 1000, 37):
         assert await both.two.read(f"d/{n}") == DATA[n:]
+
+
+async def test_the_commit_of_a_packed_file_carries_the_time_that_tar_sets(both: Scene) -> None:
+    await both.one.write("d/first", DATA)  # waits for slice numbers
+    fs, mtime_ns = both.one.fs, 10**18
+    attr, opened = await fs.create(*await both.one.place("d/f"), 0o644, 0, os.O_WRONLY, USER)
+    await write(fs, attr.ino, opened.fh, 0, DATA)
+    with mock.patch.object(both.one.meta, "change", wraps=both.one.meta.change) as changed:
+        await fs.setattr(attr.ino, Changes(FATTR_MTIME, 0, 0, 0, 0, 0, mtime_ns, 0), opened.fh, USER)
+        await close(fs, attr.ino, opened.fh)
+    assert not any(call.args[0].HasField("setattr") for call in changed.call_args_list)
+    assert times_of(await both.two.find("d/f"))[1] == mtime_ns
 
 
 async def test_a_rename_follows_the_data_that_it_publishes(both: Scene) -> None:
