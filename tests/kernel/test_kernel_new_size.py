@@ -180,6 +180,18 @@ def test_a_stalled_read_keeps_no_old_page_alive_and_returns_the_new_contents(mnt
         assert first.result() == b"n"
 
 
+def test_a_read_that_began_before_an_acknowledged_change_is_repeated(mnt: LiveMount, file: Path) -> None:
+    """Otherwise its old bytes would be in the page cache until the blocked notification continues."""
+    ino, go = file.stat().st_ino, threading.Event()
+    change(mnt, ino, OLD)
+    with open(file, "rb", buffering=0) as reader, delayed(file, lambda: go.wait(DEADLINE_S)):
+        with stalled(mnt, "read", lambda: reader.read(1)) as first:
+            change(mnt, ino, b"new\n")
+            acknowledge(mnt, ino)
+        go.set()
+        assert first.result() == b"n"
+
+
 def test_a_truncation_with_a_dirty_mapped_page_does_not_block_the_acknowledgement(mnt: LiveMount, file: Path) -> None:
     """The other mount may be in the same state, and each would wait for the other."""
     ino = file.stat().st_ino
