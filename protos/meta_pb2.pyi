@@ -1401,7 +1401,7 @@ class CommitSlices(_message.Message):
     append: _builtins.bool
     """the first slice begins at the end of the file, wherever that is; the others keep their distance to it"""
     spills: _builtins.bool
-    """the object store is not available: up to 1 MiB may be inline, within the first 1 MiB of the file"""
+    """the data was meant for a pack, and is not in one (yet): up to 1 MiB may be inline, within the first 1 MiB of the file"""
     @_builtins.property
     def slices(self) -> _containers.RepeatedCompositeFieldContainer[Global___NewSlice]: ...
     def __init__(

@@ -234,7 +234,9 @@ class MetadataCache:
         look up all names again. Their negative entries stay until they expire."""
         doubted, self._doubted = self._doubted, []
         if self.kernel is not None:
-            self.kernel.invalidate_inode(self.root, data=False)  # it was answered from memory
+            # The root was answered from memory. A program reaches its working directory without a lookup.
+            for ino in {self.root, *self.attrs.former.keys()}:
+                self.kernel.invalidate_inode(ino, data=False)
         if self.kernel is not None and doubted:
             self.run_in_background(self._expire(self.kernel, doubted), "invalidating the kernel's cache")
 

@@ -73,17 +73,23 @@ class Router:
         if kind not in footprint.FIELDS:
             return self._link.send(request, change=False)
         ino = request.lookup.parent if kind == "lookup" else getattr(request, kind).ino
-        needed = self.held.gate
-        if ino in self.state.inodes:
-            answer = self._read_here(kind, message)
-            if answer is not None:
-                return answer
-            changed = min(self.state.inode(ino).version, self.journal.last)
-            if kind != "lookup":
-                needed = changed
-            elif request.lookup.name == b"..":  # any other name of an inode that is not here is as old as the gate
-                needed = max(needed, changed)
-        return self.journal.after(needed, partial(self._ask, request))
+        answer = self._read_here(kind, message) if ino in self.state.inodes else None
+        return answer or self.journal.after(self._needed(ino, request), partial(self._ask, request))
+
+    def _needed(self, ino: int, request: pb.Request) -> int:
+        """The change up to which the service must have the journal before it can answer a read of this inode.
+
+        Changes are numbered by the version that they give to inodes. Say change 7 writes `a`, change 8 removes `b`, and change
+        9 creates `c`. To read `a` at the service, 7 must be there. `b` has left the local state, so it needs the gate, which is
+        8. Neither read waits for 9.
+        """
+        if ino not in self.state.inodes:
+            return self.held.gate
+        changed = min(self.state.inode(ino).version, self.journal.last)
+        if not request.HasField("lookup"):
+            return changed
+        # The name leads to an inode that is not here. Only ".." also depends on the directory's newer changes.
+        return max(self.held.gate, changed) if request.lookup.name == b".." else self.held.gate
 
     def _read_here(self, kind: str, message: Any) -> _Answer | None:
         """None: only the service has the answer."""
@@ -227,7 +233,7 @@ class Router:
         else:
             answer = self.journal.send(request)
         self.held.follow(answer, kind, named)
-        return answer
+        return asyncio.shield(answer) if kind == "mkdir" else answer  # its lease must be taken even if the caller is gone
 
     def _pass_through(self, request: pb.Request, kind: str) -> _Answer:
         """Send a change that leaves the local state valid."""

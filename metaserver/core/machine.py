@@ -6,6 +6,8 @@ Rules
    and changes nothing. `acked_seq` drops the results up to it; asking for a dropped one is EINVAL.
  - An item from a session that is not open (never was, closed, expired) is refused with ESTALE and leaves nothing at all. This
    fences off expired clients.
+ - An item with `at_ns` comes from a mount's journal, and later items build on it. If it fails, its session is fenced in the
+   same way, at once. The leader closes the session afterwards.
  - Once another cluster has taken over, operations that would change a file are refused with EROFS (succession.py). They leave
    nothing either.
  - An FsError becomes a Result. Any other exception is a bug or damage and leaves the entry half applied: the caller must roll
@@ -27,6 +29,7 @@ from metaserver.core.cluster import claims, mirror, succession
 from metaserver.core.context import Context
 from metaserver.core.entry import MirrorRecord, Result
 from metaserver.core.errors import DETERMINISTIC, CorruptState, FsError
+from metaserver.core.model import FENCED_SEQ
 from metaserver.core.ops import (
     begin_load,
     clone,
@@ -291,6 +294,8 @@ def _apply_item(
         if value is None:
             return Result(errno.ESTALE, f"session {session} is not open")
         acked, volume = codec.decode_acked(value)
+        if acked == FENCED_SEQ:
+            return Result(errno.ESTALE, f"session {session} is fenced: a change that it made under a lease has failed")
         if item.acked_seq > acked:
             _forget(txn, session, acked, item.acked_seq)
             acked = item.acked_seq
@@ -309,7 +314,10 @@ def _apply_item(
         now_ns = item.at_ns
     ctx = tuple.__new__(Context, (version, now_ns, session, volume, seq, accounting))  # takes half the time of Context(...)
     result = _run(txn, ctx, item.op)
-    if session:
+    if session and item.at_ns and result.errno:
+        _forget(txn, session, acked, FENCED_SEQ)
+        txn.put(keys.session_acked(session), codec.encode_acked(FENCED_SEQ, volume))
+    elif session:
         txn.put(key, codec.encode_result(result))
     return result
 

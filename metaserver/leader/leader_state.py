@@ -273,6 +273,7 @@ class LeaderState:
             self.interest,
             self._may_lease,
             lambda: max(self.writes.now_ns, clock_ns()),
+            self._resources.clock,
         )
 
     def _make_streams(self) -> SessionStreams:
@@ -320,12 +321,12 @@ class LeaderState:
         return Observers(
             self.sessions,
             self.streams,  # before orphans: an inode that is held open must not be reaped
+            self.grants,  # the same
             self.orphans,
             self.sweeper,
             self.deletes,
             self.reservations,
             self.interest,
-            self.grants,
             each_entry=each_entry,
         )
 

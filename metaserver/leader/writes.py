@@ -156,7 +156,7 @@ class Writes:
 
     def _must_accept(self, item: Item) -> bool:
         """Whether the operation may have taken effect, or a mount has answered for it: leases are being recalled."""
-        return (bool(item.at_ns) and self._clock() - self._short_since_s < RECALLED_S) or self.is_again(item)
+        return (bool(item.at_ns) and self._clock() - self._short_since_s < RECALLED_S) or self.is_again(item.session, item.seq)
 
     def not_before(self, now_ns: int) -> None:
         """Never timestamp an entry earlier than `now_ns`, the latest time in the log."""
@@ -210,10 +210,9 @@ class Writes:
         while self.full:
             await self._answered.wait()
 
-    def is_again(self, item: Item) -> bool:
+    def is_again(self, session: int, seq: int) -> bool:
         """Whether the operation was sent before and has taken effect or still may. The state machine must then answer it with
         its first result."""
-        session, seq = item.session, item.seq
         if not session:
             return False
         return self._kept_result(session, seq) is not None or any(
@@ -357,8 +356,13 @@ class Writes:
         self._wake_waiters()
 
     def _refuse(self, batch: list[_Waiting], refused: Refused) -> None:
-        """The log did not take an entry. An operation in it that had been sent before gets its first result."""
-        for waiting in batch:
+        """The log did not take an entry. An operation in it that had been sent before gets its first result. What follows
+        a change from a mount's journal builds on it, and is refused with it."""
+        broken = {one.item.session for one in batch if one.item.at_ns}
+        following = [one for one in self._queue if one.item.session in broken]
+        if following:
+            self._queue = deque([one for one in self._queue if one.item.session not in broken])
+        for waiting in (*batch, *following):
             item = waiting.item
             kept = self._kept_result(item.session, item.seq) if item.session and item.seq else None
             if kept is not None:

@@ -6,7 +6,9 @@
 - A change from a holder's journal never waits, because that would reorder the journal. If it would overwrite what another mount
   has done since, the session is fenced (invariant L4).
 
-Admitted changes are tracked until they are applied, so that no lease is granted on a state that they are about to change.
+A change from a journal has `at_ns`, the time at which the mount made it. It is late if its lease was revoked, or came from an
+earlier leader. Changes that no lease covers, late ones included, are tracked until they are applied. No lease is granted on a
+state that they are about to change.
 """
 
 from __future__ import annotations
@@ -17,7 +19,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from metaserver import wire
-from metaserver.core import reads
+from metaserver.core import machine, reads
 from metaserver.core.errors import CorruptState, FsError
 from metaserver.core.inode import inode_creation
 from metaserver.core.space.accounts import BYTES_MAX
@@ -39,6 +41,8 @@ if TYPE_CHECKING:
 
 _MOVING: Final = frozenset(("rename", "rmdir"))
 
+_Target = int | tuple[int, bytes]
+
 
 class _Charge(NamedTuple):
     """What a change may cost. `rescopes`: it moves a directory to other limits, and with it all leases below."""
@@ -52,11 +56,13 @@ _FREE: Final = _Charge()
 
 
 class _Change(NamedTuple):
-    """A change in progress. `moving`: the directories whose subdirectories it may move or remove."""
+    """A change in progress. `moving`: the directories whose subdirectories it may move or remove. `targets`: the inodes and
+    names that it changes."""
 
     volume: int
     named: list[int]
     moving: list[int]
+    targets: list[_Target]
     charge: _Charge
 
 
@@ -70,6 +76,7 @@ class Admission:
         self._changes: dict[tuple[int, int], _Change] = {}  # by session and seq
         self._named: Counter[int] = Counter()
         self._moving: Counter[int] = Counter()
+        self._authors: dict[_Target, list[int]] = {}  # a session for each change of the target
 
     # --- requests that can wait ---
 
@@ -116,7 +123,7 @@ class Admission:
         if kind == "resolve":
             return self._on_path(session, getattr(message, "from"), message.path)
         if kind == "lookup":  # the name may be ".."
-            return self._on_path(session, message.parent, message.name)
+            return self._on_path(session, message.parent, message.name.partition(b"/")[0])
         if kind not in footprint.FIELDS:
             return []
         reached = footprint.parents(kind, message)
@@ -167,6 +174,8 @@ class Admission:
         is_late = self._table.is_late(session)
         if kind not in footprint.FIELDS or not (is_late or self._table.others_hold(session)):
             return ""
+        if machine.find_result(self._txn, session, request.seq) is not None:
+            return ""  # applied before; the session's own later changes would look like those of others
         message = getattr(request, kind)
         if self._in_the_way(session, kind, message):
             return "another mount holds the directory now"
@@ -178,11 +187,17 @@ class Admission:
     def _overwrites(self, session: int, at_ns: int, kind: str, message: Any) -> str:
         """What a late change would overwrite. Other names that have changed in its directories are no conflict."""
         changed = footprint.inodes(kind, message) + [one.ino for one in footprint.entries(self._txn, kind, message)]
+        targets: list[_Target] = [*changed, *footprint.names(kind, message)]
+        if any(author != session for target in targets for author in set(self._authors.get(target, ()))):
+            return "another mount is changing the same file"
+        overtaken = self._table.overtaken(session)
         for ino in (*changed, *footprint.parents(kind, message)):
             inode = footprint.find(self._txn, ino)
             if inode is None and not self._is_unused(session, ino):
                 return f"inode {ino} was removed after the lease had ended"
-            if inode is not None and ino in changed and inode.ctime_ns > at_ns:
+            if inode is not None and inode.ctime_ns > at_ns:
+                overtaken.add(ino)  # a late change in a directory sets its ctime back
+            if ino in changed and ino in overtaken:
                 return f"inode {ino} was changed after the lease had ended"
         return ""
 
@@ -208,15 +223,25 @@ class Admission:
             return
         message = getattr(request, kind)
         parents = footprint.parents(kind, message)
-        named, moving = parents + footprint.inodes(kind, message), parents if kind in _MOVING else []
-        change = self._changes[key] = _Change(stream.volume, named, moving, self._charge(stream.volume, kind, message))
+        inodes, charge = footprint.inodes(kind, message), self._charge(stream.volume, kind, message)
+        targets: list[_Target] = [*inodes, *footprint.names(kind, message)]
+        change = self._changes[key] = _Change(
+            stream.volume, parents + inodes, parents if kind in _MOVING else [], targets, charge
+        )
         self._count(change, 1)
+        for target in targets:
+            self._authors.setdefault(target, []).append(stream.session)
 
     def end(self, session: int, seq: int) -> None:
         """A change has its result. If the outcome is unknown, it stays in progress until the client has sent it again."""
         change = self._changes.pop((session, seq), None)
-        if change is not None:
-            self._count(change, -1)
+        if change is None:
+            return
+        self._count(change, -1)
+        for target in change.targets:
+            self._authors[target].remove(session)
+            if not self._authors[target]:
+                del self._authors[target]
 
     def drop_session(self, session: int) -> None:
         for key in [key for key in self._changes if key[0] == session]:

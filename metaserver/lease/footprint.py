@@ -64,6 +64,13 @@ def parents(kind: str, message: Any) -> list[int]:
     return [getattr(message, field) for field in FIELDS[kind].parents]
 
 
+def names(kind: str, message: Any) -> list[tuple[int, bytes]]:
+    """The names that a request uses, new ones included, each with its directory."""
+    return [
+        (parent, getattr(message, name, b"")) for parent, name in zip(parents(kind, message), ("name", "name2"), strict=False)
+    ]
+
+
 def entries(txn: ReadTxn, kind: str, message: Any) -> list[Dentry]:
     """The existing entries that a request names."""
     fields, found = FIELDS[kind], []

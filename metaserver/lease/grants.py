@@ -40,11 +40,15 @@ if TYPE_CHECKING:
 HELD_MAX: Final = 40_000
 #: The most invalidations that one grant may cause.
 INVALIDATIONS_MAX: Final = 20_000
+#: Collecting records for one stream takes at most this share of the leader's time, averaged over CREDIT_S.
+SHARE: Final = 0.25
+CREDIT_S: Final = 1.0
 
 
 @dataclass(frozen=True, slots=True)
 class Grants:
-    """`may_grant`: whether a volume allows leases now. `clock_ns`: the time that the next log entry would get."""
+    """`may_grant`: whether a volume allows leases now. `clock_ns`: the time that the next log entry would get. `clock`:
+    monotonic seconds."""
 
     txn: ReadTxn
     table: LeaseTable
@@ -54,6 +58,7 @@ class Grants:
     interest: CacheInterest
     may_grant: Callable[[int], bool]
     clock_ns: Callable[[], int]
+    clock: Callable[[], float]
     _removed: list[int] = field(default_factory=list)  # directories that the current entry has removed
 
     # --- existing directories ---
@@ -66,7 +71,7 @@ class Grants:
             raise FsError(errno.EAGAIN, "the directory cannot be leased now")
         readers = len(self.interest.entry_holders(directory))
         entries_max = min(request.acquire_lease.entries_max, INVALIDATIONS_MAX // max(readers, 1))
-        found, files = records.collect(self.txn, directory, entries_max, partial(self._is_free, stream.session))
+        found, files = self._collect(stream, directory, entries_max)
         self.table.add(directory.ino, lease)
 
         def answer() -> None:
@@ -79,6 +84,16 @@ class Grants:
 
         stream.in_flight += 1
         self.interest.evict(stream, directory, files, answer)
+
+    def _collect(self, stream: Stream, directory: Inode, entries_max: int) -> tuple[dict[bytes, bytes], list[Inode]]:
+        """records.collect, within the stream's share of the leader's time."""
+        began_s = self.clock()
+        if stream.collected_until_s > began_s:
+            raise FsError(errno.EAGAIN, "the session asks for too many leases")
+        try:
+            return records.collect(self.txn, directory, entries_max, partial(self._is_free, stream.session))
+        finally:
+            stream.collected_until_s = max(stream.collected_until_s, began_s - CREDIT_S) + (self.clock() - began_s) / SHARE
 
     def _is_free(self, session: int, ino: int) -> bool:
         """Whether a lease may cover a file: no other session has it open, and no change of it is in progress."""
@@ -124,7 +139,12 @@ class Grants:
 
     @property
     def handlers(self) -> Handlers:
-        return {ops.MkDir: self._on_made, ops.RmDir: self._on_removed, ops.Rename: self._on_renamed}
+        return {
+            ops.MkDir: self._on_made,
+            ops.RmDir: self._on_removed,
+            ops.Rename: self._on_renamed,
+            ops.Unlink: self._keep_open,
+        }
 
     def _on_made(self, item: Item, result: Result) -> None:
         """Lease a new directory to its maker, before any other session can see it."""
@@ -146,8 +166,19 @@ class Grants:
 
     def _on_renamed(self, item: Item, result: Result) -> None:
         assert isinstance(item.op, ops.Rename)
+        self._keep_open(item, result)
         if result.other is not None and item.op.flags != ops.RENAME_EXCHANGE and not result.again:
             self._removed.append(result.other.ino)
+
+    def _keep_open(self, _: Item, result: Result) -> None:
+        """A holder that is away may have opened any file of a revoked directory. Files that leave the directory count as open
+        until the holder is back and lists what it has open."""
+        for directory in filter(None, (result.parent, result.parent2)):
+            for number in self.table.former_holders(directory.ino):
+                session = self.sessions.get(number)
+                if session is not None and session.stream is None and not self.open_files.is_full(number):
+                    for inode in filter(None, (result.inode, result.other)):
+                        self.open_files.add(number, inode.ino)
 
     def observe(self, items: Sequence[Item], _: Sequence[Result]) -> None:
         """After an entry: end the leases of removed directories, and recall holders that have run out of room. The recall

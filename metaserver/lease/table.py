@@ -77,6 +77,15 @@ class _Recall:
     later: list[Callable[[], None]] = field(default_factory=list)
 
 
+@dataclass(slots=True)
+class _Late:
+    """Of a session that may send late changes. `revoked`: the directories that this leader has taken from it; those of an
+    earlier leader are unknown. `overtaken`: inodes that others are known to have changed since."""
+
+    revoked: set[int] = field(default_factory=set)
+    overtaken: set[int] = field(default_factory=set)
+
+
 class LeaseTable:
     """The leases of one leadership."""
 
@@ -88,8 +97,8 @@ class LeaseTable:
         self._leases: dict[int, Lease] = {}  # by directory
         self._held: dict[int, set[int]] = {}  # directories by session
         self._recalls: dict[Wanted, _Recall] = {}
-        self._unheard: dict[int, set[int]] = {}  # volume -> earlier sessions that its grace period waits for
-        self._late: dict[int, set[int]] = {}  # sessions that may still send changes without a lease -> what they have lost
+        self._awaited: dict[int, set[int]] = {}  # volume -> earlier sessions that its grace period waits for
+        self._late: dict[int, _Late] = {}  # by session
         self._barred: Counter[int] = Counter()  # volumes in which no leases are granted now
         self.room = LeaseRoom(txn)
         self.get = self._leases.get
@@ -102,14 +111,14 @@ class LeaseTable:
     def load(self, sessions: Iterable[Session]) -> None:
         """Begin the grace period for these sessions of an earlier leadership."""
         for session in sessions:
-            self._late[session.session] = set()
-            self._unheard.setdefault(session.volume, set()).add(session.session)
-            self.wait([(session.session, EVERYTHING)], partial(self._heard, session))
+            self._late[session.session] = _Late()
+            self._awaited.setdefault(session.volume, set()).add(session.session)
+            self.wait([(session.session, EVERYTHING)], partial(self._is_back, session))
 
-    def _heard(self, session: Session) -> None:
-        self._unheard[session.volume].remove(session.session)
-        if not self._unheard[session.volume]:
-            del self._unheard[session.volume]
+    def _is_back(self, session: Session) -> None:
+        self._awaited[session.volume].remove(session.session)
+        if not self._awaited[session.volume]:
+            del self._awaited[session.volume]
 
     def end(self) -> None:
         """The leadership is over: nobody waits any more."""
@@ -165,9 +174,17 @@ class LeaseTable:
         """Whether the session may send changes that it made under leases which it has lost since."""
         return session in self._late
 
+    def overtaken(self, session: int) -> set[int]:
+        """For a late session: the inodes that others have changed since its lease ended. The caller adds to the set."""
+        return self._late[session].overtaken
+
+    def former_holders(self, ino: int) -> list[int]:
+        """The late sessions whose lease on this directory was revoked."""
+        return [session for session, late in self._late.items() if ino in late.revoked]
+
     def grace(self, volume: int, session: int = 0) -> list[Wanted]:
         """During a volume's grace period: one of the answers that a request of this session has to wait for."""
-        for other in self._unheard.get(volume, ()):
+        for other in self._awaited.get(volume, ()):
             if other != session:
                 return [(other, EVERYTHING)]
         return []
@@ -180,11 +197,11 @@ class LeaseTable:
 
     def is_available(self, session: int, volume: int, ino: int) -> bool:
         """Whether the session may get this directory, as far as leases and recalls are concerned."""
-        if ino in self._leases or volume in self._barred or volume in self._unheard:
+        if ino in self._leases or volume in self._barred or volume in self._awaited:
             return False
         if session in self._late or (session, EVERYTHING) in self._recalls:
             return False
-        return not any(ino in lost for lost in self._late.values())  # late changes would meet the new lease, and be lost
+        return not self.former_holders(ino)  # late changes would meet the new lease, and be lost
 
     def bar(self, volume: int, by: int) -> None:
         """Begin (1) or end (-1) a time without new leases in a volume."""
@@ -247,7 +264,7 @@ class LeaseTable:
 
     def everything(self, volume: int) -> list[Wanted]:
         """All leases of a volume, including those of an earlier leadership."""
-        return [(session, EVERYTHING) for session in (*self.holders(volume), *self._unheard.get(volume, ()))]
+        return [(session, EVERYTHING) for session in (*self.holders(volume), *self._awaited.get(volume, ()))]
 
     async def reported(self) -> None:
         """Return when the state has everything that holders had changed before this call. They keep their leases."""
@@ -303,7 +320,7 @@ class LeaseTable:
         session, held = self._sessions.get(number), self._held.get(number, set())
         lost = set(held) if what == EVERYTHING else held & {what}
         if session is not None:
-            self._late.setdefault(number, set()).update(lost)
+            self._late.setdefault(number, _Late()).revoked.update(lost)
             if session.stream is not None:
                 session.stream.end(_REVOKED)
         if lost:

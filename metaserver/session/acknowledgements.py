@@ -13,7 +13,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import deque
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Final
 
 from protos import lease_times
@@ -29,12 +29,12 @@ _LOOK_S: Final = LEASE_S / 8
 
 @dataclass(eq=False, slots=True)
 class _Change:
-    """An applied change, by session and seq, whose invalidations are not all acknowledged. `answer` is set once its result is
-    known."""
+    """An applied change, by session and seq, whose invalidations are not all acknowledged. `answers` are added once its result
+    is known."""
 
     key: tuple[int, int]
     missing: int
-    answer: Callable[[], None] | None = None
+    answers: list[Callable[[], None]] = field(default_factory=list)
 
 
 class Acknowledgements:
@@ -72,7 +72,7 @@ class Acknowledgements:
         if change is None:
             answer()
         else:
-            change.answer = answer
+            change.answers.append(answer)
 
     def heard(self, stream: Stream, notice: int) -> None:
         """The client acknowledges all invalidations up to that frame."""
@@ -112,5 +112,5 @@ class Acknowledgements:
             return
         if self._changes.get(change.key) is change:  # otherwise it was sent again, and applied a second time without effect
             del self._changes[change.key]
-        if change.answer is not None:
-            change.answer()
+        for answer in change.answers:
+            answer()

@@ -487,7 +487,7 @@ class SessionStreams:
     def _journaled(self, session: LiveSession, stream: Stream, request: meta_pb2.Request, kind: str, raw: bytes) -> None:
         """Take a change that the mount has made under a lease."""
         conflict = self._admission.conflict(session.id, request, kind)
-        if conflict and machine.find_result(self._txn, session.id, request.seq) is None:
+        if conflict and not self._writes.is_again(session.id, request.seq):
             self._fence(session.id, conflict)
         else:
             self._change(session, stream, request, kind, raw)
@@ -519,7 +519,7 @@ class SessionStreams:
             if request.at_ns:
                 self._fence(session.id, str(error))
             return
-        if not item.at_ns:
+        if not item.at_ns or self._leases.is_late(session.id):
             self._admission.begin(stream, request, kind)
         done = partial(self._answer_change, stream, request.id, item)
         if type(op) is CommitSlices and (room := request.commit_slices.room):
@@ -539,7 +539,7 @@ class SessionStreams:
             refusal = too_many_open() if self._open_files.is_full(item.session) else None
         elif type(op) is SetLock and op.type != F_UNLCK:
             refusal = None if self._locks.take(item.session) else too_many_locks()
-        if refusal is not None and not self._writes.is_again(item):
+        if refusal is not None and not self._writes.is_again(item.session, item.seq):
             raise refusal
 
     def _answer_reads(self, session: LiveSession, stream: Stream, waiting: Reads, error: ReplicationError | None) -> None:
@@ -572,9 +572,8 @@ class SessionStreams:
             stream.in_flight -= 1
             stream.end(self.ending_of(outcome))
             return
-        if not item.at_ns:
-            self._admission.end(item.session, item.seq)
-        elif outcome.errno:
+        self._admission.end(item.session, item.seq)
+        if item.at_ns and outcome.errno:
             self._fence(item.session, outcome.detail or os.strerror(outcome.errno))
         answer = partial(self._return_result, stream, request_id, item, outcome)
         if self._acknowledgements.is_unheard(item.session, item.seq) and changes_data(item.op):

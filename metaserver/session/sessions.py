@@ -21,6 +21,7 @@ from typing import TYPE_CHECKING, Final
 import structlog
 
 from metaserver.core import entry as ops
+from metaserver.core.model import FENCED_SEQ
 from metaserver.errors import MetaserverError
 from metaserver.session.streams import DETACHED, EXPIRED, REPLACED, Ending
 from protos.meta_pb2 import End, Notification, SessionExpired
@@ -80,7 +81,7 @@ class LiveSession:
         self.awaited = awaited  # opened before this leadership, and not reconnected yet
         self.used = awaited  # its client has sent, or may have sent, a frame after attaching
         self.closing = False
-        self.fenced = False  # a change of its journal is lost, so it cannot be resumed, even if closing it fails
+        self.fenced = record.acked_seq == FENCED_SEQ  # a change of its journal is lost, so it cannot be resumed
         self.stream: Stream | None = None
 
 

@@ -17,6 +17,7 @@ import grpc
 import pytest
 
 from protos import admin_pb2, admin_pb2_grpc
+from protos.lease_times import LEASE_S
 from tests.cluster import VOLUME
 from tests.integration.direct_reader import DirectReader
 from tests.integration.network_lab import CLIENT, Lab, NetworkCluster, why_not
@@ -126,7 +127,7 @@ def test_a_leader_that_is_cut_off_is_replaced_and_tells_nothing_old(net: Network
         writer.more(50)
     print(f"elected after {elected - began:.2f} s, old one stepped down after {stepped_down - began:.2f} s, gap {gap:.2f} s")
     print("refusals of the old leader:", sorted({reason for _, reason in reader.refusals}))
-    assert gap <= GAP_S
+    assert gap <= GAP_S + LEASE_S  # the reader never reaches the new leader, which has to wait until its lease is over
 
 
 @pytest.mark.parametrize("deaf", [True, False], ids=["hears-nobody", "is-not-heard"])

@@ -15,7 +15,7 @@ from stream_peer import Harness, Peer, ino_of, serving
 from metaserver.core import entry as ops
 from metaserver.core.tree import directory
 from metaserver.leader import leader_state as leader_module
-from metaserver.lease import footprint
+from metaserver.lease import footprint, grants
 from metaserver.lease import table as lease_table
 from metaserver.lease.table import EVERYTHING, REPORT
 from protos import admin_pb2
@@ -321,6 +321,69 @@ async def test_a_late_change_that_would_overwrite_another_fences_the_session(sho
     assert (await back.ending())[1] == "session-expired"
     await until(lambda: held.harness.server.leader_state.sessions.get(back.attached.session) is None)
     assert (await held.theirs.lookup(b"after", held.leased)).errno == errno.ENOENT
+
+
+async def test_nothing_is_applied_after_a_journaled_change_that_fails(held: Scene) -> None:
+    """`ln f x && rm f` in one log entry: without the link, the unlink would remove the file's only name."""
+    await held.mine.create(b"x", held.leased)
+    link = pb.Request(seq=100, at_ns=1, link=pb.Link(ino=held.below, parent=held.leased, name=b"x"))
+    await held.mine.send_requests(link, pb.Request(seq=101, at_ns=1, unlink=pb.Unlink(parent=held.leased, name=b"a file")))
+    assert (await held.mine.ending())[1] == "session-expired"
+    assert ino_of(await held.theirs.lookup(b"a file", held.leased)) == held.below
+
+
+async def test_a_late_change_does_not_hide_a_conflict_from_the_next_one(short_lease: None, held: Scene) -> None:
+    back, (chmod, create) = await late_changes(held, MUST_RECALL["setattr"](held))
+    await back.send_requests(create)
+    await until(lambda: directory.find(held.harness.server.store, held.leased, b"after"))
+    chmod.setattr.ino = held.leased
+    await back.send_requests(chmod)
+    assert (await back.ending())[1] == "session-expired"
+
+
+def in_one_turn(harness: Harness, *sent: tuple[Mount, pb.Request]) -> None:
+    """The leader gets these requests before it applies any of them."""
+    leader = harness.server.leader_state
+    for peer, request in sent:
+        session = leader.sessions.get(peer.attached.session)
+        leader.streams.take(session, session.stream, pb.ClientFrame(requests=[request.SerializeToString()]).SerializeToString())
+
+
+async def test_a_late_change_conflicts_with_one_that_is_not_applied_yet(short_lease: None, held: Scene) -> None:
+    back, (chmod, _) = await late_changes(held, MUST_RECALL["getattr"](held))
+    newer = pb.Request(seq=100, setattr=pb.SetAttr(ino=held.below, valid=1, mode=0o640))
+    in_one_turn(held.harness, (held.theirs, newer), (back, chmod))
+    assert (await back.ending())[1] == "session-expired"
+
+
+async def test_no_lease_is_granted_while_a_late_change_is_not_applied(tmp_path: Path, short_lease: None) -> None:
+    async with scene(tmp_path) as one:
+        mine = one.mine.attached
+    async with serving(tmp_path, volume=False) as harness:
+        other, back = await mount(harness), harness.stranger(Mount)
+        await other.lookup(b"leased")
+        back.frozen = True
+        await back.attach(session=mine.session, secret=mine.secret, leases=True, acknowledges=True)
+        late = pb.Request(seq=100, at_ns=time.time_ns(), create=pb.Create(parent=one.leased, name=b"late", mode=0o644))
+        in_one_turn(harness, (back, late), (other, pb.Request(acquire_lease=pb.AcquireLease(ino=one.leased, entries_max=9))))
+        assert not len(harness.server.leader_state.leases)
+
+
+async def test_a_file_that_an_absent_holder_may_have_open_is_kept_until_it_is_back(short_lease: None, held: Scene) -> None:
+    open_files, attached = held.harness.server.leader_state.open_files, held.mine.attached
+    await held.mine.send(pb.ClientFrame(released=[held.below]))
+    await until(lambda: not open_files.held(held.below))
+    await held.mine.close()
+    await held.theirs.unlink(b"a file", held.leased)
+    assert open_files.held(held.below)
+    await mount(held.harness, session=attached.session, secret=attached.secret)
+    assert not open_files.held(held.below)
+
+
+async def test_requests_for_leases_get_only_a_share_of_the_time(held: Scene, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(grants, "SHARE", 1e-9)
+    answers = await held.mine.ask([pb.Request(acquire_lease=pb.AcquireLease(ino=held.mine.root)) for _ in range(2)])
+    assert ["too many leases" in one.detail for one in answers] == [False, True]
 
 
 async def test_a_timestamp_does_not_get_a_change_past_the_lease_of_another(held: Scene) -> None:
