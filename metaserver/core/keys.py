@@ -70,7 +70,12 @@ TABLE: Final = (
     Kind(DOOMED, "delete queue", "slice u64", "size, volume, time queued"),
     Kind(SLICE_REFS, "further owners of a slice", "slice u64", "how many, u64; absent = one owner"),
     Kind(SESSION, "session", "session u64", "volume, root, secret, client, time opened"),
-    Kind(SESSION_ACKED, "what a session has acknowledged", "session u64", "acked seq u64, volume u32"),
+    Kind(
+        SESSION_ACKED,
+        "what a session has acknowledged",
+        "session u64",
+        "acked seq u64 (2^64 - 1: the session is fenced), volume u32",
+    ),
     Kind(RESULT, "result of an operation", "session u64, seq u64", "the result"),
     Kind(LEASE, "inode numbers leased to a session", "session u64", "pairs of first and last, u64 each"),
     Kind(VOLUME, "volume", "volume u32", "name, root, settings, time created, state"),

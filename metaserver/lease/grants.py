@@ -18,7 +18,7 @@ from metaserver.core import codec, keys, reads
 from metaserver.core import entry as ops
 from metaserver.core.errors import CorruptState, FsError
 from metaserver.core.inode.inode_flags import TRASH
-from metaserver.lease import footprint, records
+from metaserver.lease import records
 from metaserver.lease.table import EVERYTHING, Lease
 from protos import meta_pb2
 
@@ -63,11 +63,10 @@ class Grants:
 
     # --- existing directories ---
 
-    def acquire(self, stream: Stream, request: meta_pb2.Request) -> None:
+    def acquire(self, stream: Stream, request: meta_pb2.Request, directory: Inode) -> None:
         """Answer AcquireLease, now or when the other mounts have acknowledged. Raises FsError(EAGAIN)."""
-        directory = footprint.find(self.txn, request.acquire_lease.ino)
-        lease = None if directory is None else self._offer(stream, directory)
-        if directory is None or lease is None:
+        lease = self._offer(stream, directory)
+        if lease is None:
             raise FsError(errno.EAGAIN, "the directory cannot be leased now")
         readers = len(self.interest.entry_holders(directory))
         entries_max = min(request.acquire_lease.entries_max, INVALIDATIONS_MAX // max(readers, 1))
@@ -103,7 +102,7 @@ class Grants:
     def _offer(self, stream: Stream, directory: Inode) -> Lease | None:
         """A lease on the directory, if the session may have one."""
         session, volume, table = stream.session, stream.volume, self.table
-        if not stream.leases or not directory.is_dir or directory.volume != volume or table.count(session) >= HELD_MAX:
+        if not stream.leases or not directory.is_dir or table.count(session) >= HELD_MAX:
             return None
         if not table.is_available(session, volume, directory.ino) or not self.may_grant(volume):
             return None

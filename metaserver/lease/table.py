@@ -227,10 +227,10 @@ class LeaseTable:
 
     def in_the_way(self, session: int, directories: Iterable[int]) -> list[Wanted]:
         """What other sessions must return before this one uses the directories. Drops leases that their holders do not know."""
-        wanted = []
+        wanted, asking = [], self._sessions.get(session)
         for ino in directories:
             lease = self._leases.get(ino)
-            if lease is None or lease.session == session:
+            if lease is None or lease.session == session or (asking is not None and asking.volume != lease.volume):
                 continue
             if lease.known:
                 wanted.append((lease.session, ino))

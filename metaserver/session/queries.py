@@ -287,7 +287,7 @@ def _confirm(query: Queries, session: LiveSession, stream: Stream, r: meta_pb2.R
 
 
 def _acquire_lease(query: Queries, session: LiveSession, stream: Stream, r: meta_pb2.Request) -> None:
-    query.grants.acquire(stream, r)
+    query.grants.acquire(stream, r, _own(session, reads.getattr(query.txn, r.acquire_lease.ino)))
 
 
 def _clone_progress(query: Queries, session: LiveSession, stream: Stream, r: meta_pb2.Request) -> None:

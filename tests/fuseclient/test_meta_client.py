@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any
 import pytest
 from fake_meta_service import ROOT, FakeMeta, Stream, attr, getattr_of, mkdir, silent, until
 
-from fuseclient.data.slices import Extent, NewSlice
+from fuseclient.data.slices import ChunkMap, Extent, NewSlice
 from fuseclient.errors import ClientError, FsError, Refusal
 from fuseclient.session.id_ranges import IdRanges
 from fuseclient.session.meta_client import HOLD_BACK_S, MetaClient, Timeouts
@@ -543,8 +543,8 @@ async def test_slices_are_read_by_chunk_with_their_inline_contents(service: Fake
     )
     got, chunks = await MetaSliceService(client).read(3, 0, 3)
     assert got.ino == 3
-    assert chunks[0] == ((Extent(0, 4, 8, 0, 4, True),), {8: b"abcd"})
-    assert chunks[2] == ((Extent(10, 5, 9, 1, 6, False), Extent(20, 5, 9, 0, 6, False)), {})
+    assert chunks[0] == ChunkMap((Extent(0, 4, 8, 0, 4, True),), {8: b"abcd"})
+    assert chunks[2] == ChunkMap((Extent(10, 5, 9, 1, 6, False), Extent(20, 5, 9, 0, 6, False)), {})
     assert set(chunks) == {0, 2}
 
 

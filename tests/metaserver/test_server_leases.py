@@ -263,6 +263,13 @@ async def test_a_listing_leaves_out_the_attributes_of_what_others_hold(held: Sce
     assert not held.mine.recalled
 
 
+async def test_a_session_of_another_volume_recalls_nothing(held: Scene) -> None:
+    await held.harness.make_volume("foreign")
+    stranger = await mount(held.harness, volume="foreign")
+    assert (await stranger.read(getattr=pb.GetAttr(ino=held.leased))).errno == errno.ENOENT
+    assert not held.mine.recalled
+
+
 async def test_the_holder_itself_recalls_nothing(held: Scene) -> None:
     for what in MUST_RECALL.values():
         if "clone" not in (operation := what(held)):

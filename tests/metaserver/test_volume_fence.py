@@ -49,6 +49,7 @@ FOREIGN: dict[str, Callable[[There], list[Any]]] = {
     "resolve": lambda t: [pb.ResolvePath(**{"from": t.root}, path=b"file")],
     "get_lock": lambda t: [pb.GetLock(ino=t.file, type=1, last=9)],
     "reserve_room": lambda t: [pb.ReserveRoom(ino=t.file, least=1, wanted=1)],
+    "acquire_lease": lambda t: [pb.AcquireLease(ino=t.root, entries_max=9)],
     "create": lambda t: [pb.Create(parent=t.root, name=b"n", mode=0o644), pb.Create(parent=t.root, name=b"file")],
     "mkdir": lambda t: [pb.MkDir(parent=t.root, name=b"n")],
     "mknod": lambda t: [pb.MkNod(parent=t.root, name=b"n", mode=0o010644)],
