@@ -193,6 +193,8 @@ class Namespace:
         return self._known.unlinked(response.attr, tick)
 
     async def rename(self, parent: int, name: bytes, parent2: int, name2: bytes, flags: int, caller: Caller) -> None:
+        if self._files:
+            await self._store_named(parent, name, caller)
         tick = self._attrs.tick
         moving = pb.Rename(parent=parent, name=name, parent2=parent2, name2=name2, flags=flags, cred=cred_of(caller))
         response, overtaken = await self._change(pb.Request(rename=moving), (parent, name), (parent2, name2))
@@ -212,6 +214,16 @@ class Namespace:
             self._moved((parent, name), (parent2, name2), moved, response, tick)
             if flags & RENAME_WHITEOUT:
                 self._dirs.doubt(parent, name)  # now names a new inode, which the answer does not include
+
+    async def _store_named(self, parent: int, name: bytes, caller: Caller) -> None:
+        """A program may publish a file by a rename before it closes the file. The new name must not come before the data."""
+        found: DirItem | Attr | None = self._dirs.at(parent).names.get(name)
+        if found is None and any(file.dirty for file in self._files.values()):
+            found = await self._ask(parent, name, caller)
+        file = None if found is None else self._files.get(found.ino)
+        if file is not None and file.dirty:
+            async with file.exclusive:
+                await file.data.flush()
 
     def _exchanged(self, place: tuple[int, bytes], place2: tuple[int, bytes], moved: Attr, other: Attr) -> None:
         """Exchange two entries. The cookies stay with the names."""

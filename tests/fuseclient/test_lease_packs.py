@@ -73,6 +73,13 @@ async def test_a_rename_follows_the_data_that_it_publishes(both: Scene) -> None:
     assert await both.two.read("published/final") == DATA
 
 
+async def test_a_rename_of_a_file_that_is_still_open_follows_its_data(both: Scene) -> None:
+    attr, opened = await both.one.fs.create(*await both.one.place("d/draft"), 0o644, 0, os.O_WRONLY, USER)
+    await write(both.one.fs, attr.ino, opened.fh, 0, DATA)
+    await both.one.rename("d/draft", "d/final")
+    assert await both.two.read("d/final") == DATA
+
+
 async def test_a_stalled_store_does_not_stall_a_recall(both: Scene, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(packer, "RECALLED_S", 0.01)
     both.store.open.clear()
