@@ -128,7 +128,7 @@ class MetadataCache:
             self._wrote(ino, attr)
 
     def misplaced(self, ino: int) -> None:
-        """The kernel has cached appended data at a wrong offset."""
+        """The kernel has cached appended data at a wrong offset, or the data of a write that is refused."""
         self.pages.drop(ino)
         if self.kernel is not None:
             self.kernel.invalidate_inode(ino, data=True)

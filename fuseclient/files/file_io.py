@@ -338,9 +338,11 @@ class FileIo:
     async def _write_slowly(self, ino: int, fh: int, offset: int, data: bytes, kill_priv: bool) -> int:
         handle = self._handles.files.get(fh) or await self.handle(ino, fh)
         if handle.fenced:
+            self._known.misplaced(ino)
             raise FsError(errno.EIO, "a lock that was taken through this handle was lost with the session")
         file = await self._current(ino, fh)
         if file.fixed & IMMUTABLE_FL:
+            self._known.misplaced(ino)
             raise FsError(errno.EPERM)
         count = len(data)
         async with file.exclusive:

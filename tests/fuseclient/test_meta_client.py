@@ -543,8 +543,8 @@ async def test_slices_are_read_by_chunk_with_their_inline_contents(service: Fake
     )
     got, chunks = await MetaSliceService(client).read(3, 0, 3)
     assert got.ino == 3
-    assert chunks[0] == ChunkMap((Extent(0, 4, 8, 0, 4, True),), {8: b"abcd"})
-    assert chunks[2] == ChunkMap((Extent(10, 5, 9, 1, 6, False), Extent(20, 5, 9, 0, 6, False)), {})
+    assert chunks[0] == ChunkMap((Extent(0, 4, 8, 0, 4, True),), {8: b"abcd"}, {})
+    assert chunks[2] == ChunkMap((Extent(10, 5, 9, 1, 6, False), Extent(20, 5, 9, 0, 6, False)), {}, {})
     assert set(chunks) == {0, 2}
 
 
