@@ -72,6 +72,7 @@ OPTIONS: Final = {
     "noatime": ("atime", NOATIME),
     "relatime": ("atime", RELATIME),
     "strictatime": ("atime", STRICTATIME),
+    "async": ("sync", False),  # as in mount(8), it does not undo `dirsync`
     "sync": ("sync", True),
     "dirsync": ("dirsync", True),
     "allow_other": ("allow_other", True),

@@ -167,3 +167,9 @@ def byte_progress(description: str, total: int = 0) -> Iterator[Callable[[int, i
     with progress(description, DownloadColumn(binary_units=True)) as bar:
         task = bar.add_task(description, total=total)
         yield lambda count, size: bar.update(task, advance=count, total=size)
+
+
+def advise_fsck(saved: str, url: str) -> None:
+    """Warn that metadata which was loaded from a `saved` ("backup", "dump") may refer to objects that are gone."""
+    say(f"file data was not checked: data that was deleted, overwritten or compacted after the {saved} may be gone (EIO)")
+    say(f"list the affected files with: {command('fsck', url)}")

@@ -18,7 +18,7 @@ from fuseclient.volume_url import SCHEME, VolumeUrl
 from keelfs.admin_client import asked
 from keelfs.backup import backups
 from keelfs.commands.connection import AdminOption, JsonOption, ReachingCommands
-from keelfs.console import byte_progress, command, emit_json, emit_table, say, size_text, time_text
+from keelfs.console import advise_fsck, byte_progress, command, emit_json, emit_table, say, size_text, time_text
 from keelfs.exit_codes import ExitCode
 from keelfs.target import volume_of
 
@@ -157,3 +157,4 @@ def restore(
         when = time_text(int(chosen.created_s) * 10**9)[:19]
         say(f"volume {name} is restored to its state at {when} UTC, with {done.nodes} files and directories")
         say(f"mount it with: {command('mount', url)} MOUNTPOINT")
+    advise_fsck("backup", url)

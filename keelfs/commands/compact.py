@@ -3,15 +3,20 @@
 from __future__ import annotations
 
 import asyncio
+import dataclasses
 import os
+import time
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any
+from typing import TYPE_CHECKING, Annotated, Any, Final
 
 import typer
 
 from fuseclient.errors import ClientError
 from fuseclient.volume_url import SCHEME, VolumeUrl
-from keelfs.console import emit_fields, emit_json, err, fail, size_text
+from keelfs.admin_client import asked
+from keelfs.commands.connection import AdminOption, JsonOption
+from keelfs.commands.trash import EMPTY_TRASH
+from keelfs.console import command, counted, emit_fields, emit_json, err, fail, say, size_text
 from keelfs.exit_codes import ExitCode
 from keelfs.logs import configure_logs
 from keelfs.settings import settings
@@ -20,32 +25,79 @@ from keelfs.target import volume_of
 if TYPE_CHECKING:
     from keelfs.volume.compaction import Report, Start
 
+_OLD_BACKUPS: Final = "older backups lose the data that compaction moves, once the servers' --delete-delay has passed"
+
 
 def compact(
     target: Annotated[
         str, typer.Argument(metavar="PATH", help="A file or directory on a mount, or keel://host[:port]/volume[/path].")
     ],
     dry_run: Annotated[bool, typer.Option("--dry-run", help="Only report how much would be copied and freed.")] = False,
-    as_json: Annotated[bool, typer.Option("--json", help="Write JSON.")] = False,
+    admin_at: AdminOption = "",
+    as_json: JsonOption = False,
 ) -> None:
-    """Defragment a file or directory tree, and free unused space in its objects. Files may be in use."""
-    from keelfs.volume import compaction
+    """Defragment a file or directory tree, and free unused space in its objects. Files may be in use.
 
+    Older backups and dumps lose the data that this moves. If the volume has backups, the command makes a new one.
+    """
     configure_logs("warning", settings().log_format, None)
     start = _start(target)
+    report = _run(start, dry_run)
+    needs_backup = report.affects_backups and not dry_run
+    if not as_json:
+        _show(report, dry_run)
+    if report.affects_backups and dry_run:
+        say(f"warning: {_OLD_BACKUPS}; without --dry-run, the command makes a new backup")
+    backup = _back_up(start.url, admin_at) if needs_backup else None
+    if as_json:
+        emit_json(describe(report, backup))
+    if report.failed or (needs_backup and backup is None):
+        raise typer.Exit(ExitCode.PARTIAL)
+
+
+def _run(start: Start, dry_run: bool) -> Report:
+    from keelfs.volume import compaction
+
+    has_begun = False
     with err.status("looking for files") as status:  # shown on a terminal only
 
         def advance(report: Report) -> None:
+            nonlocal has_begun
+            has_begun = True
             status.update(f"{report.files} files, {size_text(report.gain.copied_bytes)} {'to copy' if dry_run else 'copied'}")
 
-        report = asyncio.run(compaction.compact(start, settings().access(start.url.addresses), advance, dry_run=dry_run))
-    facts = describe(report)
-    if as_json:
-        emit_json(facts)
-    else:
-        _show(report, dry_run)
-    if report.failed:
-        raise typer.Exit(ExitCode.PARTIAL)
+        try:
+            return asyncio.run(compaction.compact(start, settings().access(start.url.addresses), advance, dry_run=dry_run))
+        except BaseException:
+            if has_begun and not dry_run:
+                say(f"warning: {_OLD_BACKUPS}; make a new backup with: {_backup_command(start.url)}")
+            raise
+
+
+def _backup_command(url: VolumeUrl) -> str:
+    return command("backup", "run", dataclasses.replace(url, subdir=b""))
+
+
+def _back_up(url: VolumeUrl, admin_at: str) -> str | None:
+    """Make a backup that refers to the new objects. Returns its name, or None after it has printed the error."""
+    from keelfs.backup import backup_rounds
+
+    say(f"warning: {_OLD_BACKUPS}")
+    why = "the volume no longer exists"
+    try:
+        with asked(str(url), admin_at) as client:
+            if client.mirror_status().mirrors:
+                fail("no new backup was made, because this is a mirror; run 'keelfs backup run' at its source now")
+                return None
+            for done in backup_rounds.run(client, time.time(), names=frozenset({url.volume}), due_only=False):
+                if done.made is not None:
+                    say(f"made a new backup: {done.made.name}")
+                    return done.made.name
+                why = done.error
+    except ClientError as error:
+        why = str(error)
+    fail(f"no new backup was made: {why}\nmake one now with: {_backup_command(url)}")
+    return None
 
 
 def _show(report: Report, dry_run: bool) -> None:
@@ -60,21 +112,24 @@ def _show(report: Report, dry_run: bool) -> None:
     if gain.spilled_bytes:
         fields.append(("to move" if dry_run else "moved", f"{size_text(gain.spilled_bytes)} from the metadata to objects"))
     if report.skipped_packs:
-        fields.append(
-            ("skipped", f"{report.skipped_packs} packs that files outside this path also use, or that changed meanwhile")
-        )
+        packs = counted(report.skipped_packs, "pack", "packs")
+        fields.append(("skipped", f"{packs} also used by removed files or files outside this path, or changed meanwhile"))
     emit_fields(fields)
+    if report.has_trash and (report.skipped_packs or not gain.freed_bytes):
+        say(f"files in the trash keep their space until they expire; to delete them now: {EMPTY_TRASH}")
     for path, why in report.failures:
         fail(f"{os.fsdecode(path)}: {why}")
 
 
-def describe(report: Report) -> dict[str, Any]:
+def describe(report: Report, backup: str | None = None) -> dict[str, Any]:
     """The result as JSON (schema in docs/reference/json.md)."""
     return {
         "files": report.files,
         "compacted": report.compacted,
         **report.gain._asdict(),
         "skipped_packs": report.skipped_packs,
+        "affects_backups": report.affects_backups,
+        "backup": backup,
         "failed": report.failed,
         "failures": [{"path": path, "why": why} for path, why in report.failures],
     }

@@ -14,7 +14,7 @@ from fuseclient.volume_url import VolumeUrl
 from keelfs.admin_client import asked
 from keelfs.backup import dump_file
 from keelfs.commands.connection import AdminOption, JsonOption
-from keelfs.console import byte_progress, command, emit_fields, emit_json, say, size_text, time_text
+from keelfs.console import advise_fsck, byte_progress, command, emit_fields, emit_json, say, size_text, time_text
 from keelfs.exit_codes import ExitCode
 from keelfs.target import volume_path
 
@@ -98,3 +98,4 @@ def load(
             f"volume {name} is ready, with {done.nodes} files and directories; "
             f"mount it with: {command('mount', url)} MOUNTPOINT"
         )
+    advise_fsck("dump", url)

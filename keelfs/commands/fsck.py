@@ -107,7 +107,7 @@ def fsck(
         if as_json:
             emit_json(found.describe())
         else:
-            _show(found, wish.repair, wish.carry_out)
+            _show(found, wish.volume, wish.repair, wish.carry_out)
         raise typer.Exit(int(found.exit_code))
 
 
@@ -125,7 +125,7 @@ def _require_sense(target: str, data: Path | None, deep: bool, metadata_only: bo
         raise ClientError(why, exit_code=CommandExit.USAGE)
 
 
-def _show(found: Findings, repair: bool, carried_out: bool) -> None:
+def _show(found: Findings, volume: str, repair: bool, carried_out: bool) -> None:
     def tell(text: str) -> None:
         show(text)
 
@@ -147,7 +147,8 @@ def _show(found: Findings, repair: bool, carried_out: bool) -> None:
         tell(text)
     for text in found.trouble:
         fail(text)
-    checked = f"index {found.index}: {found.inodes} inodes, {found.objects} objects ({size_text(found.object_bytes)})"
+    objects = f"{found.objects} objects ({size_text(found.object_bytes)})" + (f" in volume {volume}" if volume else "")
+    checked = f"index {found.index}: {found.inodes} inodes{' in all volumes' if volume else ''}, {objects}"
     tell(checked + (f", {size_text(found.read_bytes)} of them read" if found.read_bytes else ""))
     if found.strays:
         tell(f"{found.strays} objects are in no file; `keelfs gc` finds those that are garbage")

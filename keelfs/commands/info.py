@@ -85,7 +85,7 @@ def _show(facts: dict[str, Any]) -> None:
     if (above := facts["leased_directory"]) is not None:
         itself = facts["paths"] == [above]
         fields.append(("exclusive to", facts["leased_to"] if itself else f"{facts['leased_to']}, with the directory {above}"))
-    fields += [("shared with", client) for client in facts["shared_with"]]
+    fields += [("cached by", f"{client} (shared lease)") for client in facts["shared_with"]]
     if more := facts["shared_by"] - len(facts["shared_with"]):
         fields.append(("", f"... and {more} more"))
     emit_fields(fields)

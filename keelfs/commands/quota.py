@@ -30,6 +30,9 @@ app = ReachingCommands(help="Set and show limits of directories and users.", no_
 #: The number for the default limits of users and groups.
 NEW: Final = 2**32 - 1
 KINDS: Final = ("directory", "user", "group")
+#: The free room that a new exclusive lease needs (metaserver/lease/room.py, which is slow to import).
+LEASE_BYTES: Final = 128 << 20
+LEASE_INODES: Final = 24_576
 
 TargetArgument = Annotated[
     str, typer.Argument(metavar="TARGET", help="A path on a mount, or keel://host[:port]/volume[/path].")
@@ -184,6 +187,20 @@ def _change(request: admin_pb2.SetQuotaRequest, cluster: AbstractContextManager[
         emit_json(describe(changed))
     else:
         _show([changed])
+        if not request.unset and (why := _why_no_leases(changed)):
+            say(f"note: {why}, so work on many small files is slower (docs/QUOTAS.md)")
+
+
+def _why_no_leases(quota: admin_pb2.Quota) -> str:
+    """How these limits turn exclusive leases off; "" if they do not."""
+    limits = quota.limits
+    free_bytes = [limit - quota.bytes_used for limit in (limits.bytes, limits.soft_bytes) if limit]
+    free_inodes = [limit - quota.files - quota.dirs for limit in (limits.inodes, limits.soft_inodes) if limit]
+    if quota.kind and (free_bytes or free_inodes):
+        return "a quota for users or groups turns exclusive leases off in the whole volume"
+    if any(free < LEASE_BYTES for free in free_bytes) or any(free < LEASE_INODES for free in free_inodes):
+        return f"with less than {size_text(LEASE_BYTES)} or {LEASE_INODES:,} inodes free, this tree gets no exclusive leases"
+    return ""
 
 
 @app.command("get")

@@ -66,7 +66,7 @@ def status(server: ServerArgument = "", admin_at: AdminOption = "", as_json: Jso
             ("up", f"{reply.uptime_ms / 1000:.0f} s"),
             ("log index", f"{reply.index_applied} applied, {reply.index_checkpointed} checkpointed"),
             ("log", size_text(reply.wal_bytes)),
-            ("store", size_text(reply.store_bytes)),
+            ("metadata", size_text(reply.store_bytes)),
             ("memory", size_text(reply.rss_bytes)),
             ("inodes", reply.inodes),
             ("orphans", reply.orphans),

@@ -18,6 +18,7 @@ from keelfs.exit_codes import ExitCode
 from keelfs.target import volume_path
 from keelfs.volume.trash_view import Outcome, Removed, TrashView, require_directory
 
+EMPTY_TRASH = "find MOUNTPOINT/.trash -mindepth 3 -delete"
 _POLL_S = 0.2
 _FAILURES_SHOWN = 20
 
@@ -38,7 +39,15 @@ def rmr(
     """Remove a directory tree in one request."""
     url, path = volume_path(target)
     with asked(str(url), admin_at) as client:
-        reply = client.remove_tree(url.volume, path, skip_trash=skip_trash)
+        try:
+            reply = client.remove_tree(url.volume, path, skip_trash=skip_trash)
+        except ClientError as error:
+            if error.errno != errno.EPERM or not _is_trash_directory(path):
+                raise
+            raise ClientError(
+                f"cannot remove {target}: only KeelFS removes the trash's own directories; empty the trash with: {EMPTY_TRASH}",
+                exit_code=error.exit_code,
+            ) from error
         if wait and not reply.kept:
             _wait_until_gone(client, url.volume, reply.ino)
     if as_json:
@@ -50,6 +59,12 @@ def rmr(
     )
     held = f"{counted(reply.files, 'file', 'files')} and {counted(reply.directories, 'directory', 'directories')}"
     say(f"{held} ({size_text(reply.bytes)}) {where}")
+
+
+def _is_trash_directory(path: bytes) -> bool:
+    """Whether the path is .trash, .trash/HOUR or .trash/HOUR/OWNER."""
+    parts = path.strip(b"/").split(b"/")
+    return parts[0] == b".trash" and len(parts) <= 3
 
 
 def _wait_until_gone(client: AdminClient, volume: str, ino: int) -> None:

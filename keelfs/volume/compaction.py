@@ -20,11 +20,12 @@ from fuseclient.data.slices import CHUNK_BYTES
 from fuseclient.errors import ClientError, FsError
 from fuseclient.objects import ownership
 from fuseclient.objects.garbage import SliceSet
-from fuseclient.objects.object_store import ObjectMissing, store_errors
+from fuseclient.objects.object_store import ObjectMissing, ObjectStoreError, store_errors
 from fuseclient.objects.ownership import Holder
-from fuseclient.objects.stores import open_volume
+from fuseclient.objects.stores import open_store, open_volume
 from fuseclient.session.meta_client import MetaClient
 from fuseclient.session.slice_service import MetaSliceService
+from keelfs.backup import backups
 from keelfs.volume.pack_survey import PackSurvey
 from keelfs.volume.repacker import Repacker
 from metaserver.core.tree import trash
@@ -36,6 +37,7 @@ if TYPE_CHECKING:
     from fuseclient.data.compactor import Compactor
     from fuseclient.data.slices import ChunkMap
     from fuseclient.tls import Access
+    from fuseclient.volume_settings import VolumeSettings
     from fuseclient.volume_url import VolumeUrl
 
 _FILES_AT_ONCE: Final = 8
@@ -60,6 +62,8 @@ class Report:
         self.failed = 0
         self.failures: list[tuple[bytes, str]] = []
         self.skipped_packs = 0
+        self.has_trash = False
+        self.affects_backups = False  # the volume has backups, and they may refer to objects that this run replaces
         self._changed = SliceSet()  # of inode numbers, which are as dense as those of slices
 
     def add(self, files: set[int], gain: Gain) -> None:
@@ -168,7 +172,20 @@ async def compact(
         meta = await MetaClient.connect(volume, client, access=access)
         stack.push_async_callback(meta.close)
         compaction = await _prepare(volume, meta, stack, dry_run)
-        return await compaction.run(meta, start, advance)
+        compaction.report.has_trash = await _trash(meta) is not None
+        report = await compaction.run(meta, start, advance)
+        if report.gain.copied_bytes:
+            report.affects_backups = await asyncio.to_thread(_may_have_backups, meta.settings, volume.volume)
+        return report
+
+
+def _may_have_backups(settings: VolumeSettings, volume: str) -> bool:
+    """Asks the store, because the user may have no access to the admin port."""
+    try:
+        with contextlib.closing(open_store(settings.store_url)) as store:
+            return bool(backups.find(store, settings.objects(volume).prefix))
+    except ObjectStoreError:
+        return True
 
 
 async def _prepare(volume: VolumeUrl, meta: MetaClient, stack: contextlib.AsyncExitStack, dry_run: bool) -> Compaction:

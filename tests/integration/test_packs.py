@@ -103,3 +103,45 @@ def test_a_thousand_small_files_need_few_objects_and_give_their_space_back(home:
         assert found["live"]["bytes"] < (len(contents) + 1) * size
         assert contents_of(folder) == contents_of(cluster.mount("other") / "d") == contents
         cluster.keelfs("fsck", "--deep", cluster.url)
+
+
+def test_the_newest_backup_survives_compaction(home: Path) -> None:
+    with Cluster(home) as cluster:
+        cluster.start("--trash-days", "1")
+        mount = cluster.mount("mnt", "-o", "async")
+        contents = spilled(cluster, 10, 5000)
+        assert answer(cluster, "compact", cluster.url)["backup"] is None
+        (pack,) = cluster.objects(BLOCKS)
+        for name in list(contents)[5:]:
+            (mount / "d" / name).unlink()
+            del contents[name]
+        assert "files in the trash" in cluster.keelfs("compact", "--dry-run", cluster.url).stderr
+        hour = next((mount / ".trash").iterdir())
+        for own in (hour.parent, hour, next(hour.iterdir())):
+            assert "-mindepth 3 -delete" in cluster.keelfs("rmr", own, "--skip-trash", check=False).stderr
+        subprocess.run(["find", mount / ".trash", "-mindepth", "3", "-delete"], check=True)
+        cluster.keelfs("backup", "run", cluster.url)
+        wait_for(
+            lambda: "older backups" in cluster.keelfs("compact", "--dry-run", cluster.url).stderr, "the files to be reaped"
+        )
+        assert answer(cluster, "compact", cluster.url)["backup"]
+        wait_for(lambda: not pack.exists(), "the old pack to go")
+        with cluster.admin() as client:
+            store = json.loads(client.volumes()[0].settings_json)["store"]
+        copy = cluster.url_of("copy")
+        restored = cluster.keelfs("backup", "restore", store, copy, "--volume", cluster.url.rpartition("/")[2])
+        assert f"keelfs fsck {copy}" in restored.stderr
+        assert contents_of(cluster.mount("copy", url=copy) / "d") == contents
+        assert "inodes in all volumes" in cluster.keelfs("fsck", copy).stdout
+        assert " ago" in cluster.keelfs("status", cluster.url).stdout
+        assert "cached by" in cluster.keelfs("info", mount).stdout
+
+
+def test_compact_says_what_to_run_if_it_cannot_make_a_backup(home: Path) -> None:
+    with Cluster(home) as cluster:
+        cluster.start_mounted()
+        spilled(cluster, 2, 5000)
+        cluster.keelfs("backup", "run", cluster.url)
+        done = cluster.keelfs("compact", cluster.url + "/d", "--admin", "127.0.0.1:1", check=False)
+        assert done.returncode == 3
+        assert done.stderr.endswith(f"make one now with: keelfs backup run {cluster.url}\n")

@@ -210,7 +210,7 @@ def test_garbage_and_compaction(document: Callable[..., Any], cluster: Cluster, 
         "failed",
     )
     done = document("compact", here)
-    assert_shape(done, dict.fromkeys(numbers, int) | {"failures": list})
+    assert_shape(done, dict.fromkeys(numbers, int) | {"failures": list, "affects_backups": bool, "backup": type(None)})
     assert [done[name] for name in numbers] == [1, 1, 2, 2, 30_000, 0, 0, 0, 0]
     kinds = ("live", "queued", "writing", "young", "leaked", "unknown", "removed")
     found = document("gc", here)

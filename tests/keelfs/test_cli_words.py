@@ -6,14 +6,19 @@ import contextlib
 import errno
 import os
 import sys
+from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 
 import pytest
+from typer.testing import CliRunner
 
+from fuseclient.mount import MountConfig
+from fuseclient.volume_url import VolumeUrl
 from keelfs import main
-from keelfs.commands import info, status
+from keelfs.commands import info, quota, status
 from keelfs.exit_codes import ExitCode
+from metaserver.lease import footprint
 from protos import admin_pb2
 from protos.attr_layout import ATTR
 
@@ -69,3 +74,26 @@ def test_status_tells_about_leases(
     monkeypatch.setattr(status, "asked", lambda *_: contextlib.nullcontext(client))
     status.status("host:1")
     assert line in [" ".join(text.split()) for text in capsys.readouterr().out.splitlines()]
+
+
+@pytest.mark.parametrize(
+    ("kind", "limits", "warns"),
+    [
+        (1, {"bytes": 1 << 40}, True),
+        (2, {"grace_s": 1}, False),
+        (0, {"bytes": 2 * footprint.WINDOW_BYTES}, False),
+        (0, {"soft_bytes": 2 * footprint.WINDOW_BYTES - 1}, True),
+        (0, {"inodes": 2 * footprint.WINDOW_CHANGES * footprint.CHANGE_INODES}, False),
+        (0, {"inodes": 2 * footprint.WINDOW_CHANGES * footprint.CHANGE_INODES - 1}, True),
+    ],
+)
+def test_quota_set_says_when_it_turns_leases_off(monkeypatch: pytest.MonkeyPatch, kind: int, limits: Any, warns: bool) -> None:
+    client: Any = SimpleNamespace(set_quota=lambda _: admin_pb2.Quota(kind=kind, limits=limits))
+    monkeypatch.setattr(quota, "asked", lambda *_: contextlib.nullcontext(client))
+    done = CliRunner().invoke(quota.app, ["set", "keel://host/vol", "--grace", "1s"])
+    assert (done.exit_code, "exclusive leases" in done.stderr) == (0, warns)
+
+
+@pytest.mark.parametrize(("options", "sync"), [(("async",), False), (("sync", "async"), False), (("async", "sync"), True)])
+def test_async_is_a_mount_option(options: tuple[str, ...], sync: bool) -> None:
+    assert MountConfig(VolumeUrl.parse("keel://host/vol"), Path(), Path(), options=options).mount_options().sync == sync

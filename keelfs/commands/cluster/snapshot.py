@@ -10,7 +10,7 @@ import typer
 from keelfs.admin_client import asked
 from keelfs.commands.cluster.options import DataOption, NodeAccess, NodeAddresses, settings_given
 from keelfs.commands.connection import AdminOption, JsonOption, ServerArgument, grouped, reaching
-from keelfs.console import byte_progress, command, emit_fields, emit_json, say, size_text, time_text
+from keelfs.console import advise_fsck, byte_progress, command, emit_fields, emit_json, say, size_text, time_text
 
 app = typer.Typer(help="Save, check and restore the metadata of a whole cluster.", no_args_is_help=True)
 
@@ -89,3 +89,4 @@ def restore(file: FileArgument, data: DataOption, at: NodeAddresses, access: Nod
         f"{data} is node {at.name}, the first of a new cluster with everything up to index {header.index}; start it with: "
         f"{command('server', '--data', data)}"
     )
+    advise_fsck("snapshot", "URL")

@@ -63,7 +63,7 @@ def status(server: ServerArgument = "", admin_at: AdminOption = "", as_json: Jso
 def show_backups(backups: Iterable[VolumeBackup]) -> None:
     """The age of each volume's last backup."""
     rows = [
-        (one.volume, age_text(one.age_s) if one.last_s else "none yet", one.error or ("late" if one.late else ""))
+        (one.volume, f"{age_text(one.age_s)} ago" if one.last_s else "none yet", one.error or ("late" if one.late else ""))
         for one in backups
     ]
     if rows:
