@@ -13,7 +13,6 @@ The parts' methods are assigned directly as attributes, with no wrapper call: ev
 
 from __future__ import annotations
 
-import contextlib
 import errno
 import time
 from dataclasses import dataclass
@@ -65,6 +64,8 @@ DEFAULTS: Final = Options()
 
 class FileSystem:
     """Implements Operations. Create it on the event loop that makes all calls. `room`: the quota that data commits draw on."""
+
+    has_lost = False
 
     def __init__(
         self,
@@ -200,14 +201,16 @@ class FileSystem:
             await settled
 
     async def close(self) -> None:
-        """Store dirty data and finish pending operations."""
+        """Store dirty data and finish pending operations. Then `has_lost` tells whether anything could not be stored."""
         self._times.close()
         self._idle.tell()
         await self.known.settled()
-        await self._data.close()
+        self.has_lost = bool(await self._data.close())
         await self.known.settled()
-        with contextlib.suppress(FsError):  # logged when it happened
+        try:
             await self._settle(self.root)
+        except FsError:  # logged when it happened
+            self.has_lost = True
 
     def _reset(self, reason: str) -> None:
         self.known.forget_all()

@@ -82,6 +82,9 @@ OPTIONS: Final = {
 #: Consistency of reads at a mirror (docs/MIRRORS.md). At other clusters the three are the same.
 CONSISTENCY: Final = {"session": pb.SESSION, "local": pb.LOCAL, "strong": pb.STRONG}
 
+#: The exit code if not everything could be stored (keelfs/exit_codes.py).
+EXIT_LOST: Final = 3
+
 log = structlog.get_logger(__name__)
 
 
@@ -163,7 +166,7 @@ async def _serve(config: MountConfig, options: kernel_mount.MountOptions, ready:
         async with _DRIVERS[config.driver](config, options, files) as driver:
             await _serve_driver(driver, announce)
             log.info("unmounted", mountpoint=str(config.mountpoint))
-    return 0
+    return EXIT_LOST if files.has_lost else 0
 
 
 def _follow_settings(meta: MetaClient, store: VolumeStore, files: FileSystem, options: kernel_mount.MountOptions) -> None:

@@ -3,10 +3,10 @@
 It cannot wait for the mount's process to exit, which does not happen while another mount namespace has a copy of the mount. A
 connection flushes all data that is dirty at that moment, and receives a line of JSON every second until that is done:
 
-    {"files": 2, "bytes": 1048576, "connected": true, "done": false, "failed": 0}
+    {"files": 2, "bytes": 1048576, "connected": true, "done": false, "failed": 0, "lost": false}
 
 `files` and `bytes` are still dirty, and `connected` tells whether the metadata service answers. The last line has `done` and
-the number of files that `failed`; other files that it counts were written later.
+the number of files that `failed`; other files that it counts were written later. `lost`: changes under a lease are lost.
 """
 
 from __future__ import annotations
@@ -33,16 +33,15 @@ INTERVAL_S: Final = 1.0
 log = structlog.get_logger(__name__)
 
 
-async def _store(data: StoreDataPath, meta: MetaApi) -> int:
-    """Return when all changes so far are durable, with the number of files that failed."""
+async def _store(data: StoreDataPath, meta: MetaApi) -> tuple[int, bool]:
+    """Wait until all changes so far are durable. Returns the number of files that failed, and whether changes are lost."""
     failed = await data.store()
-    settled = meta.settled()
-    if settled is not None:
-        try:
+    try:
+        if (settled := meta.settled()) is not None:
             await settled
-        except FsError:  # changes under a lease are lost; the log says why
-            return max(failed, 1)
-    return failed
+    except FsError:
+        return failed, True
+    return failed, False
 
 
 @contextlib.asynccontextmanager
@@ -59,8 +58,15 @@ async def storing_status(path: Path | None, data: StoreDataPath, meta: MetaApi) 
             while not done:
                 done = bool((await asyncio.wait({storing}, timeout=INTERVAL_S))[0])
                 files, size = data.unsaved()
-                failed = storing.result() if done else 0
-                line = {"files": files, "bytes": size, "connected": meta.connected, "done": done, "failed": failed}
+                failed, lost = storing.result() if done else (0, False)
+                line = {
+                    "files": files,
+                    "bytes": size,
+                    "connected": meta.connected,
+                    "done": done,
+                    "failed": failed,
+                    "lost": lost,
+                }
                 writer.write(json.dumps(line).encode() + b"\n")
                 await writer.drain()
         writer.close()

@@ -92,7 +92,8 @@ class Runs:
         words = ["run", workload, nemesis, "--seed", seed, "--seconds", self._seconds, *more]
         if (mounts := MOUNTS.get(workload)) is not None:
             words += ["--clients", mounts[seed % len(mounts)]]
-        command = [sys.executable, "-m", "jepsen", *map(str, words), "--results", str(self._results)]
+        # A mount namespace that is made elsewhere meanwhile would keep a copy of the run's disks, which then stay broken.
+        command = ["unshare", "--mount", sys.executable, "-m", "jepsen", *map(str, words), "--results", str(self._results)]
         done = subprocess.run(command, check=False, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True)
         print("python -m jepsen", *words, f"\n{done.stdout}", flush=True)
         return done.returncode

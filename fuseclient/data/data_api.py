@@ -97,5 +97,5 @@ class DataPath(Protocol):
     async def store(self) -> int:
         """Flush all dirty data. Returns how many files failed."""
 
-    async def close(self) -> None:
-        """Flush every file and stop."""
+    async def close(self) -> int:
+        """Flush every file and stop. Returns the number of files whose data is lost."""

@@ -97,8 +97,9 @@ class StoreDataPath:
         self._files[made.ino] = made
         return made
 
-    async def close(self) -> None:
-        """Flush every file and stop. Data that cannot be flushed is discarded, and an error is logged."""
+    async def close(self) -> int:
+        """Flush every file and stop. Data that cannot be flushed is discarded, and an error is logged. Returns the number of
+        such files."""
         if self._timer is not None:
             self._timer.cancel()
         await self._compaction.close()
@@ -107,6 +108,7 @@ class StoreDataPath:
             if file.dirty:
                 self._flush_behind(file)
         await asyncio.gather(*self._flushing.values(), return_exceptions=True)
+        lost = sum(file.dirty for file in files)
         for file in files:
             if file.dirty:
                 _log.error("data was lost: it could not be stored before the mount ended", ino=file.ino)
@@ -122,6 +124,7 @@ class StoreDataPath:
         self._pack_threads.shutdown(wait=False)
         self._upload_threads.shutdown(wait=False)
         self._read_threads.shutdown(wait=False)
+        return lost
 
     async def store(self) -> int:
         """Flush all dirty data. Returns how many files failed. Their data stays dirty; a program's next flush reports it."""

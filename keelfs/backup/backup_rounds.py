@@ -124,7 +124,7 @@ class Rounds:
             child.terminate()
 
     def _run(self) -> None:
-        wait_s = min(self._every_s, FIRST_S)
+        wait_s = soon_s = min(self._every_s, FIRST_S)
         while not self._ended.wait(wait_s):
             wait_s = self._every_s
             try:
@@ -143,5 +143,7 @@ class Rounds:
                 continue
             if self._child.returncode and not self._ended.is_set():
                 _log.warning("the metadata could not be backed up", why=said.strip()[-500:])
+                # A short failure of the store must not leave the cluster unhealthy until the next regular round.
+                wait_s = soon_s
             elif said.strip():
                 _log.info("backups", said=said.strip()[-500:])

@@ -146,7 +146,7 @@ def mount(
     except (ClientError, typer.BadParameter) as error:
         ready.fail(str(error))
         raise
-    finally:
+    if not code:  # otherwise the record tells `keelfs umount` that not everything was stored
         record.remove()
     raise typer.Exit(code)
 

@@ -70,6 +70,13 @@ class MountRecord:
         """Whether the process that served the mountpoint is dead or dying."""
         return self._path.exists() and self.pid() is None
 
+    def is_left_by(self, pid: int) -> bool:
+        """Whether this process has ended without removing its record: it was killed, or could not store everything."""
+        try:
+            return bool(json.loads(self._path.read_text())["pid"] == pid) and self.pid() is None
+        except (OSError, ValueError, KeyError, TypeError):
+            return False
+
     def remove(self) -> None:
         """Remove the record, because this process no longer serves the mountpoint."""
         if self.pid() == os.getpid():

@@ -38,6 +38,7 @@ class Status(NamedTuple):
     connected: bool
     done: bool
     failed: int
+    lost: bool = False
 
     @property
     def stored(self) -> bool:
@@ -74,6 +75,13 @@ def unmount_and_store(mountpoint: Path, *, lazy: bool = False) -> None:
     unmount(mountpoint, lazy=lazy, dead=record.is_abandoned())
     if pid is not None and not lazy:
         wait_until_stored(pid, mountpoint, found.device)
+        require_clean_end(pid, mountpoint)
+
+
+def require_clean_end(pid: int, mountpoint: Path) -> None:
+    """Raise ClientError if the mount's process has ended without storing everything."""
+    if MountRecord(mountpoint).is_left_by(pid):
+        raise _lost(mountpoint)
 
 
 def wait_until_stored(pid: int, mountpoint: Path, device: str) -> None:
@@ -93,6 +101,8 @@ def wait_until_stored(pid: int, mountpoint: Path, device: str) -> None:
             if last is None or status.bytes < last.bytes or status.files < last.files:
                 moved = now
             last = status
+            if status.lost:
+                raise _lost(mountpoint)
             if status.stored or _ends(watched.fileno(), 0):
                 break
             if status.failed or now - moved > STALLED_S:
@@ -132,6 +142,14 @@ def _not_stored(pid: int, mountpoint: Path, status: Status) -> ClientError:
     return ClientError(
         f"{mountpoint} is unmounted, but {what} not stored, because {why}. Process {pid} keeps "
         f"the data and retries: do not kill it{_log_hint(mountpoint)}",
+        exit_code=ExitCode.PARTIAL,
+    )
+
+
+def _lost(mountpoint: Path) -> ClientError:
+    return ClientError(
+        f"{mountpoint} is unmounted, but its process was killed or could not store everything. Mount the volume again and "
+        f"check the files that were not synced{_log_hint(mountpoint)}",
         exit_code=ExitCode.PARTIAL,
     )
 

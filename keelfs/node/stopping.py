@@ -15,7 +15,7 @@ from fuseclient.errors import ClientError
 from fuseclient.volume_url import VolumeUrl
 from keelfs.exit_codes import ExitCode
 from keelfs.mounting.mounted import MountRecord
-from keelfs.mounting.unmounting import unmount_and_store
+from keelfs.mounting.unmounting import require_clean_end, unmount_and_store
 from keelfs.node import cluster_up, local_plan
 from keelfs.node.embedded import META, VOLUME
 from keelfs.target import keelfs_mounts
@@ -38,8 +38,9 @@ def stop(directory: Path) -> list[str]:
     ended = []
     supervisor = local_plan.holder(directory / "up.lock")
     own = _children(supervisor) if supervisor is not None else ()
-    for mountpoint in _left_mounts(directory):  # first: if one is in use, its programs would hang without the server
-        if MountRecord(mountpoint).pid() not in own:
+    mounts = {mountpoint: MountRecord(mountpoint).pid() for mountpoint in _left_mounts(directory)}
+    for mountpoint, pid in mounts.items():  # first: if one is in use, its programs would hang without the server
+        if pid not in own:
             unmount_and_store(mountpoint)
             ended.append(f"the mount on {mountpoint}")
     if supervisor is not None:
@@ -50,6 +51,9 @@ def stop(directory: Path) -> list[str]:
         if server is not None:
             cluster_up.end([server])
             ended.append(f"the server in {place}")
+    for mountpoint, pid in mounts.items():
+        if pid is not None:
+            require_clean_end(pid, mountpoint)
     return ended
 
 

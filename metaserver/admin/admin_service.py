@@ -122,7 +122,8 @@ class AdminService(ClusterAdmin):
         await self._current()
         volume = self._find(request.name)
         check_stores(request.settings_json)
-        async with leader_state.without_leases(volume.id):
+        keeps_leases = _concerns_only_backups(request.settings_json)
+        async with contextlib.nullcontext() if keeps_leases else leader_state.without_leases(volume.id):
             _require(await leader_state.writes.call(ops.SetVolume(volume.id, request.settings_json)), volume.name)
         _log.info("volume settings changed", volume=volume.name, changes=request.settings_json)
         return self._volume(self._find(request.name))
@@ -392,3 +393,12 @@ def object_keys(volume: str, extent: Extent, block: int) -> list[str]:
     prefix = f"{volume}/chunks/{number // 1_000_000}/{number // 1000}/{number}"
     first, last = extent.off // block, (extent.off + extent.length - 1) // block
     return [f"{prefix}_{index}_{min(block, extent.size - index * block)}" for index in range(first, last + 1)]
+
+
+def _concerns_only_backups(settings_json: str) -> bool:
+    """Each backup notes its result in the volume's settings. That is no reason to recall leases."""
+    try:
+        changes = json.loads(settings_json)
+    except (ValueError, RecursionError):
+        return False
+    return isinstance(changes, dict) and all(name.startswith("backup_") for name in changes)

@@ -50,7 +50,7 @@ from metaserver.session.quota_reservations import Reservations
 from metaserver.session.read_barrier import Barrier, NoQuorum
 from metaserver.session.session_streams import SessionStreams
 from metaserver.session.sessions import Sessions
-from metaserver.session.streams import UNHEARD, Ending
+from metaserver.session.streams import UNHEARD, Ending, Stream
 from metaserver.settings import is_synchronous
 from protos.meta_pb2 import End
 
@@ -147,7 +147,7 @@ class LeaderState:
             sessions_max=config.sessions_max,
             is_needed=self._is_needed,
         )
-        self.acknowledgements = Acknowledgements(resources.clock, lambda stream: stream.end(UNHEARD))
+        self.acknowledgements = Acknowledgements(resources.clock, self._too_slow)
         self.leases = LeaseTable(store, self.sessions, resources.clock)
         self.interest = CacheInterest(config.watches_per_stream, self.acknowledgements, self.leases.covers)
         self.followed_by = Mirrors(
@@ -187,6 +187,12 @@ class LeaderState:
         if isinstance(self.writes, MirrorWrites):
             self.writes.handlers = self.sessions.handlers
         self.sessions.on_closed += [self._forget_session, self.deletes.drop_session, self.clones.drop_session]
+
+    def _too_slow(self, stream: Stream) -> None:
+        session = self.sessions.get(stream.session)
+        if session is not None and stream.ending is None:
+            _log.warning("a mount did not acknowledge invalidations in time", session=session.id, client=session.client)
+        stream.end(UNHEARD)
 
     def _is_needed(self, session: LiveSession) -> bool:
         """Whether a session that is silent holds files, locks or results that its client may still ask for."""

@@ -4,12 +4,15 @@ from __future__ import annotations
 
 import json
 import os
+import signal
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import pytest
 
 from tests.cluster import Cluster
+from tests.waiting import wait_for
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -82,3 +85,16 @@ def test_what_was_written_to_a_synchronous_mount_survives_its_death(leasing: Clu
     assert (leasing.mountpoint / "written").read_bytes() == b"contents"
     with pytest.raises(OSError, match="not connected"):
         os.close(writer)
+
+
+def test_umount_fails_if_the_mount_is_killed_before_it_has_stored_everything(home: Path) -> None:
+    with Cluster(home) as cluster, ThreadPoolExecutor(1) as pool:
+        cluster.start_mounted()
+        (cluster.mountpoint / "d").mkdir()
+        cluster.server.tell(signal.SIGSTOP)
+        os.chmod(cluster.mountpoint / "d", 0o700)
+        unmounting = pool.submit(cluster.keelfs, "umount", cluster.mountpoint, check=False)
+        wait_for(lambda: f" {cluster.mountpoint} " not in Path("/proc/self/mountinfo").read_text(), "the unmount")
+        cluster.kill_mount("mnt")
+        cluster.server.tell(signal.SIGCONT)
+        assert unmounting.result().returncode == 3

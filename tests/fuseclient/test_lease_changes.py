@@ -174,6 +174,13 @@ async def test_the_fsync_of_another_program_does_not_hide_a_loss(held: Held) -> 
         assert held.meta.settled(ino) is None
 
 
+async def test_the_end_of_the_mount_reports_a_loss(held: Held) -> None:
+    held.meta.failures["mkdir"] = errno.EIO
+    await held.change(mkdir=pb.MkDir(parent=held.top, name=b"lost", mode=0o755))
+    await held.fs.close()
+    assert held.fs.has_lost
+
+
 async def is_answered(call: Any) -> bool:
     """Whether a caller goes on without an answer of the service, which is silent."""
     done, _ = await asyncio.wait([asyncio.ensure_future(call)], timeout=0.05)

@@ -30,4 +30,4 @@ async def test_all_is_stored_only_when_the_servers_have_every_change(home: Path,
         settled.set_result(None)
         last = json.loads((await reader.read()).splitlines()[-1])
         writer.close()
-    assert last == {"files": 0, "bytes": 0, "connected": True, "done": True, "failed": 0}
+    assert last == {"files": 0, "bytes": 0, "connected": True, "done": True, "failed": 0, "lost": False}

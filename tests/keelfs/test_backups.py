@@ -7,6 +7,7 @@ import json
 from typing import TYPE_CHECKING, Any
 
 import pytest
+from structlog.testing import capture_logs
 
 from fuseclient.errors import ClientError
 from fuseclient.objects import ownership, sharing
@@ -15,8 +16,10 @@ from fuseclient.objects.local_dir import LocalDir
 from fuseclient.objects.object_store import ObjectDenied
 from fuseclient.objects.purge import purge_volume
 from keelfs.backup import backup_rounds, backups, dump_file
+from keelfs.backup.backup_rounds import Rounds
 from protos import admin_pb2, changelog_pb2, dump_frames
 from protos.dump_pb2 import Batch, End, Header, Node
+from tests.waiting import wait_for
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -176,3 +179,14 @@ def test_every_flipped_bit_and_every_missing_frame_is_noticed() -> None:
         list(dump_frames.frames(io.BytesIO(whole[:second] + whole[second + 9 + head :]).read))
     with pytest.raises(dump_frames.DumpDamaged, match="goes on"):
         list(dump_frames.frames(io.BytesIO(data + b"x").read))
+
+
+def test_a_round_that_fails_is_repeated_soon(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("keelfs.backup.backup_rounds.FIRST_S", 0.01)
+    monkeypatch.setattr("sys.executable", "/bin/false")
+    with capture_logs() as logs:
+        rounds = Rounds(3600, "", {})
+        try:
+            wait_for(lambda: len(logs) >= 2, "a second round")
+        finally:
+            rounds.stop()

@@ -393,7 +393,7 @@ def test_a_user_without_permission(cluster: Cluster, home: Path, credentials: di
 def stopped(home: Path) -> Path:
     """The data directory of a server that was killed, with entries that only the log has."""
     with Cluster(home) as running:
-        running.start_mounted()
+        running.start_mounted("-o", "dirsync")
         for number in range(300):
             (running.mountpoint / f"needle-{number:03}").touch()
         running.server.kill()

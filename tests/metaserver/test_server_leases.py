@@ -270,6 +270,12 @@ async def test_a_session_of_another_volume_recalls_nothing(held: Scene) -> None:
     assert not held.mine.recalled
 
 
+async def test_the_note_of_a_backup_recalls_nothing(held: Scene) -> None:
+    async with held.harness.admin_stub() as stub:
+        await stub.SetVolume(admin_pb2.SetVolumeRequest(name="vol", settings_json='{"backup_last_s": 1}'))
+    assert len(held.table) == 1
+
+
 async def test_the_holder_itself_recalls_nothing(held: Scene) -> None:
     for what in MUST_RECALL.values():
         if "clone" not in (operation := what(held)):
