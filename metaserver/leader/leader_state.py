@@ -213,14 +213,16 @@ class LeaderState:
         return self.writes.space_short is None and volume in self.reservations.owners_unlimited
 
     @contextlib.asynccontextmanager
-    async def without_leases(self, volume: int) -> AsyncIterator[None]:
-        """For operations that change what mounts may do in a volume: no mount holds a directory there meanwhile."""
-        self.leases.bar(volume, 1)
+    async def without_leases(self, *numbers: int) -> AsyncIterator[None]:
+        """For operations that change what mounts may do in these volumes: no mount holds a directory there meanwhile."""
+        for volume in numbers:
+            self.leases.bar(volume, 1)
         try:
-            await self.leases.answered(self.leases.everything(volume))
+            await self.leases.answered([wanted for volume in numbers for wanted in self.leases.everything(volume)])
             yield
         finally:
-            self.leases.bar(volume, -1)
+            for volume in numbers:
+                self.leases.bar(volume, -1)
 
     def space_short(self, reason: str | None) -> None:
         """Refuse what consumes space for `reason`; None: accept it again. Mounts may not answer for it either."""

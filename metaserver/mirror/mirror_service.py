@@ -295,7 +295,7 @@ class MirrorService(AdminPortService, changelog_pb2_grpc.MirrorServicer):
 
     @answering
     async def Replace(self, request: changelog_pb2.ReplaceRequest, context: object) -> changelog_pb2.ReplaceReply:
-        self._reign()
+        leader_state = self._reign()
         if request.cluster != self._resources.cluster_id():
             text = f"this is cluster {self._resources.cluster_id()}, not {request.cluster[:64]}"
             raise AdminError(errno.EINVAL, "other-cluster", text)
@@ -303,7 +303,9 @@ class MirrorService(AdminPortService, changelog_pb2_grpc.MirrorServicer):
             raise AdminError(errno.EINVAL, "is-mirror", "this cluster is a mirror, and owns no data")
         if request.owner.cluster == request.cluster:
             raise AdminError(errno.EINVAL, "refused", "a cluster does not replace itself")
-        return changelog_pb2.ReplaceReply(index=(await takeover.fence(self._resources, request.owner)).first)
+        # Afterwards this cluster would refuse the changes that holders have not sent yet.
+        async with leader_state.without_leases(*[volume.id for volume in reads.volumes(self._txn)]):
+            return changelog_pb2.ReplaceReply(index=(await takeover.fence(self._resources, request.owner)).first)
 
 
 def _described(known: Known, newest: int, newest_ns: int) -> changelog_pb2.KnownMirror:

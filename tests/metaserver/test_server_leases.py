@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 from mirrored import until
-from stream_peer import Harness, Peer, ino_of, serving
+from stream_peer import Harness, Peer, channel, ino_of, serving
 
 from metaserver.core import entry as ops
 from metaserver.core.tree import directory
@@ -18,7 +18,7 @@ from metaserver.leader import leader_state as leader_module
 from metaserver.lease import footprint, grants
 from metaserver.lease import table as lease_table
 from metaserver.lease.table import EVERYTHING, REPORT
-from protos import admin_pb2
+from protos import admin_pb2, changelog_pb2, changelog_pb2_grpc
 from protos import meta_pb2 as pb
 from tests import acl_text
 
@@ -274,6 +274,19 @@ async def test_the_note_of_a_backup_recalls_nothing(held: Scene) -> None:
     async with held.harness.admin_stub() as stub:
         await stub.SetVolume(admin_pb2.SetVolumeRequest(name="vol", settings_json='{"backup_last_s": 1}'))
     assert len(held.table) == 1
+
+
+async def test_a_planned_takeover_waits_for_the_changes_of_holders(held: Scene) -> None:
+    held.mine.frozen = True
+    owner = changelog_pb2.StandingReply(epoch=1, cluster="the mirror", source="mirror:7421")
+    async with channel(held.harness.admin, None) as opened:
+        request = changelog_pb2.ReplaceRequest(cluster=held.mine.attached.cluster, owner=owner)
+        replacing = changelog_pb2_grpc.MirrorStub(opened).Replace(request)
+        await held.mine.until(lambda: EVERYTHING in held.mine.recalled)
+        assert not (await held.mine.change(at_ns=1, create=pb.Create(parent=held.leased, name=b"last", mode=0o644))).errno
+        await held.mine.send(pb.ClientFrame(returned=[EVERYTHING]))
+        await replacing
+    assert (await held.mine.create(b"later")).errno == errno.EROFS
 
 
 async def test_the_holder_itself_recalls_nothing(held: Scene) -> None:
