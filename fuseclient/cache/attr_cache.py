@@ -36,9 +36,11 @@ class AttrCache:
 
     def put(self, ino: int, attr: Attr, tick: int) -> Attr:
         """Cache attributes requested at `tick`. Returns the newest known ones, which may differ."""
-        if tick != self.tick and self._overtakes.hit(ino, tick):
-            return attr
         known = self.get(ino)
+        if tick != self.tick and self._overtakes.hit(ino, tick):
+            if known is not None and known.raw != attr.raw and known.version <= attr.version:
+                self.drop(ino)  # the answer may be to this mount's own change, for which no invalidation comes
+            return attr
         if known is not None:
             ahead = known.version - attr.version
             if ahead > 0:

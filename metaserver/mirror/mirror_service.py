@@ -21,6 +21,7 @@ from metaserver.mirror.other_cluster import CallFailed, OtherCluster
 from metaserver.session.streams import Ending
 from metaserver.settings import check_store
 from protos import changelog_pb2, changelog_pb2_grpc
+from protos.lease_times import LEASE_S
 from protos.meta_pb2 import End
 
 if TYPE_CHECKING:
@@ -34,7 +35,7 @@ _log = structlog.get_logger(__name__)
 CATCH_UP_S: Final = 20.0
 #: A mirror further behind than this does not start a planned promotion.
 LATE_MAX_S: Final = 10
-_FENCE_S: Final = 5.0
+_FENCE_S: Final = 5.0 + LEASE_S  # the source may wait for a dead holder
 _LOOK_S: Final = 0.05
 _NEWS_S: Final = 3.0
 #: Mounts learn the location of the data when they attach.

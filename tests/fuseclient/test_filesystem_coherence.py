@@ -12,6 +12,7 @@ from local_mount import USER, Kernel, mount
 from test_filesystem_listing import walk
 from test_filesystem_names import answer, at_once, lookup, make
 
+from fuseclient.cache.staleness import MARKS_MAX
 from fuseclient.errors import FsError
 from fuseclient.operations import Changes
 from protos import meta_pb2 as pb
@@ -225,3 +226,19 @@ async def test_what_a_listing_has_shown_does_not_outlast_the_commit_of_a_file(fs
     await answer(fs.flush(attr.ino, opened.fh, 0))
     fs.release(attr.ino, opened.fh)
     assert (await answer(fs.getattr(attr.ino, None))).fields.size == 7
+
+
+async def test_an_own_change_shows_although_many_invalidations_overtook_its_answer() -> None:
+    """Beyond MARKS_MAX, every answer under way counts as overtaken. The cache kept the attributes from before the change."""
+    meta = LocalMeta()
+    fs = mount(meta)
+    before = (await answer(fs.getattr(ROOT, None))).fields.nlink
+    meta.holding = True
+    making = asyncio.ensure_future(fs.mkdir(ROOT, b"d", 0o755, 0, USER))
+    await asyncio.sleep(0)
+    for ino in range(1000, 1001 + MARKS_MAX):
+        fs.known.notified(pb.Notification(inval_inode=pb.InvalInode(ino=ino)))
+    meta.holding = False
+    meta.deliver()
+    await making
+    assert (await answer(fs.getattr(ROOT, None))).fields.nlink == before + 1
