@@ -232,6 +232,13 @@ def returns_too_early() -> None:
     _patch(MetaClient, change_behind=lambda client, request: asyncio.ensure_future(later(client, request)))
 
 
+def ignores_recalls() -> None:
+    """A mount answers a recall, and goes on using the directory as its own."""
+    from fuseclient.lease.held_directories import HeldDirectories
+
+    _patch(HeldDirectories, recall=HeldDirectories._give_back)
+
+
 def sends_backwards() -> None:
     """A mount sends the changes in its leased directories in the wrong order."""
     from fuseclient.session.session import Session
@@ -278,6 +285,7 @@ _ALL: Final = (
     Defect("closes-too-early", MOUNT, "versions", "none", closes_too_early),
     Defect("acknowledges-too-early", MOUNT, "coherence", "none", acknowledges_too_early),
     Defect("returns-too-early", MOUNT, "coherence", "none", returns_too_early),
+    Defect("ignores-recalls", MOUNT, "coherence", "none", ignores_recalls),
     Defect("sends-backwards", MOUNT, "crash-order", "kill-client", sends_backwards),
 )
 DEFECTS: Final = {defect.name: defect for defect in _ALL}
