@@ -73,6 +73,7 @@ class Locks:
         self._asked: set[Asked] = set()
         #: by seq: True when the lock is granted, False when it never will be
         self._waits: dict[int, asyncio.Future[bool]] = {}
+        self._queued: set[int] = set()  # the waits that the service has confirmed
         self._resets = 0
         known.on_lock_granted = self._granted
 
@@ -153,6 +154,7 @@ class Locks:
         try:
             response = await asyncio.shield(asked)
             if response.count:
+                self._queued.add(seq)
                 if resets != self._resets:
                     self._ask(seq)
                 if not await asyncio.shield(granted):
@@ -162,18 +164,13 @@ class Locks:
             return await self._give_up(asked, seq)
         finally:
             del self._waits[seq]
+            self._queued.discard(seq)
 
     async def _give_up(self, asked: asyncio.Future[pb.Response], seq: int) -> pb.Response:
-        """Cancel the wait. The service answers in order, so its answer tells whether the lock was granted before."""
-        cancelled = self._meta.change(pb.Request(cancel_lock=pb.CancelLock(seq=seq)))
-        answers = await asyncio.gather(asked, cancelled, return_exceptions=True)
-        for answer in answers:
-            if isinstance(answer, BaseException):
-                raise answer
-        response, given_up = answers
-        assert isinstance(response, pb.Response)
-        assert isinstance(given_up, pb.Response)
-        if response.count and not given_up.count:
+        """Cancel the wait, unless the lock was granted before. The request must have its answer first: it may be waiting for
+        a lease, and the cancellation would overtake it."""
+        response = await asked
+        if response.count and not (await self._meta.change(pb.Request(cancel_lock=pb.CancelLock(seq=seq)))).count:
             raise FsError(errno.EINTR)
         return response
 
@@ -247,13 +244,14 @@ class Locks:
             waiting.set_result(True)
 
     def stream_lost(self) -> None:
-        """Grants may have been missed: ask for each waiting lock."""
+        """Grants may have been missed: ask for each queued lock. A request without an answer may not be in the queue yet, which
+        would look like a grant. `_wait` asks for it later."""
         self._resets += 1
-        for seq in self._waits:
+        for seq in self._queued:
             self._ask(seq)
 
     def _ask(self, seq: int) -> None:
-        """Ask whether the lock is still waited for. If the wait has not begun yet, `_wait` asks later."""
+        """Ask whether the lock is still waited for."""
         self._known.run_in_background(self._look(seq), "requesting a lock that others hold")
 
     async def _look(self, seq: int) -> None:

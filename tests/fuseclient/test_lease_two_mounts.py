@@ -16,6 +16,8 @@ from test_filesystem_names import answer
 
 from fuseclient.errors import FsError
 from fuseclient.lease import demand, local_state
+from fuseclient.operations import LockRange
+from fuseclient.session.meta_api import RECONNECTED
 from metaserver.lease import footprint, room
 from metaserver.session.streams import MOVED
 from protos import meta_pb2 as pb
@@ -148,6 +150,30 @@ async def test_the_oldest_directories_are_returned_to_save_memory(both: Scene, m
     for path in ("top", "top/a", "top/b", "top/c"):
         await both.one.mkdir(path)
     assert [await both.one.holds(path) for path in ("top", "top/a", "top/c")] == [True, False, True]
+
+
+@pytest.mark.parametrize("meanwhile", ["reconnect", "signal"])
+async def test_a_lock_request_that_waits_for_a_lease_is_not_taken_for_granted(both: Scene, meanwhile: str) -> None:
+    """LockWait and CancelLock overtook the request, found it in no queue, and the file had two lock holders."""
+    await both.one.take("d")
+    await both.one.sync()
+    ino, lock = await both.one.ino("d/old"), LockRange(7, 1, 1, 0, 2**63 - 1, 0)
+    await answer(both.one.fs.setlk(ino, 0, lock, wait=False))
+    both.store.open.clear()  # delays the recall
+    await both.one.write("d/f", bytes(9000))
+    locking = asyncio.ensure_future(both.two.fs.setlk(ino, 0, lock, wait=True))
+    await until(lambda: ino not in both.one.meta.router.state.inodes, "the recall")
+    if meanwhile == "reconnect":
+        both.two.meta.on_reset(RECONNECTED)
+    else:
+        locking.cancel()
+    await both.two.write("later")
+    both.store.open.set()
+    await both.two.write("d/after the lock request")
+    if meanwhile == "reconnect":
+        locking.cancel()
+    with pytest.raises(FsError, match="EINTR"):
+        await locking
 
 
 # --- quotas -----------------------------------------------------------------------------------------------------------------
