@@ -209,6 +209,8 @@ class Router:
         if spills and (packer is None or not packer.accepts(request.commit_slices)):
             raise errors.FsError(errno.EOPNOTSUPP, "no pack takes the data now")
         now_ns = self.held.now_ns()
+        if kind == "setattr" and request.setattr.ctime_ns > now_ns:
+            request.setattr.ctime_ns = now_ns  # from this machine's clock; a later ctime would look like another mount's change
         result = state.apply(accept(request, kind), now_ns)
         request.at_ns = now_ns
         for inode in (result.inode, result.other):

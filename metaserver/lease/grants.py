@@ -94,10 +94,11 @@ class Grants:
         finally:
             stream.collected_until_s = max(stream.collected_until_s, began_s - CREDIT_S) + (self.clock() - began_s) / SHARE
 
-    def _is_free(self, session: int, ino: int) -> bool:
-        """Whether a lease may cover a file: no other session has it open, and no change of it is in progress."""
-        open_elsewhere = self.open_files.count_of_inode(ino) > self.open_files.is_open(session, ino)
-        return not open_elsewhere and not self.admission.is_changing(ino)
+    def _is_free(self, session: int, file: Inode) -> bool:
+        """Whether a lease may cover a file: no other session has it open, and no change of it is in progress. Its ctime must
+        not be in the future, because the holder's late changes would conflict with it."""
+        open_elsewhere = self.open_files.count_of_inode(file.ino) > self.open_files.is_open(session, file.ino)
+        return not open_elsewhere and not self.admission.is_changing(file.ino) and file.ctime_ns <= self.clock_ns()
 
     def _offer(self, stream: Stream, directory: Inode) -> Lease | None:
         """A lease on the directory, if the session may have one."""
@@ -107,6 +108,8 @@ class Grants:
         if not table.is_available(session, volume, directory.ino) or not self.may_grant(volume):
             return None
         if self.admission.is_changing(directory.ino, directory.parent) or self.txn.get(keys.tree(directory.ino)) is None:
+            return None
+        if directory.ctime_ns > self.clock_ns():
             return None
         if directory.flags & TRASH or reads.is_removed(self.txn, directory._replace(parent=directory.ino)):
             return None

@@ -31,7 +31,7 @@ DIRECTORY: Final = stat.S_IFDIR >> 12
 
 
 def collect(
-    txn: ReadTxn, directory: Inode, entries_max: int, is_free: Callable[[int], bool]
+    txn: ReadTxn, directory: Inode, entries_max: int, is_free: Callable[[Inode], bool]
 ) -> tuple[dict[bytes, bytes], list[Inode]]:
     """The records by key, and the files among them. `is_free`: whether the lease may cover a file. Raises FsError(EAGAIN) if
     the directory has more than `entries_max` entries or more than BYTES_MAX of records."""
@@ -40,8 +40,8 @@ def collect(
     if len(listing) > entries_max:
         raise FsError(errno.EAGAIN, f"the directory has more than {entries_max} entries")
     named = [codec.decode_listing(value) for _, value in listing]
-    loaded = [load_known(txn, ino) for ino, kind, _ in named if kind != DIRECTORY and is_free(ino)]
-    files = [one for one in loaded if one.nlink == 1 and one.size <= _FILE_BYTES_MAX]
+    loaded = [load_known(txn, ino) for ino, kind, _ in named if kind != DIRECTORY]
+    files = [one for one in loaded if one.nlink == 1 and one.size <= _FILE_BYTES_MAX and is_free(one)]
     records, size = dict(listing), sum([len(value) for _, value in listing])
     for inode in (directory, *files):
         for key, value in _of_inode(txn, inode):

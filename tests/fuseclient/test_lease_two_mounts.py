@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import os
 import random
+import time
 from typing import TYPE_CHECKING, Final
 from unittest import mock
 
@@ -16,8 +17,9 @@ from test_filesystem_names import answer
 
 from fuseclient.errors import FsError
 from fuseclient.lease import demand, local_state
-from fuseclient.operations import LockRange
+from fuseclient.operations import FATTR_CTIME, FATTR_MODE, LockRange
 from fuseclient.session.meta_api import RECONNECTED
+from metaserver.core import reads
 from metaserver.lease import footprint, room
 from metaserver.session.streams import MOVED
 from protos import meta_pb2 as pb
@@ -174,6 +176,25 @@ async def test_a_lock_request_that_waits_for_a_lease_is_not_taken_for_granted(bo
         locking.cancel()
     with pytest.raises(FsError, match="EINTR"):
         await locking
+
+
+@pytest.mark.parametrize("leased", [False, True])
+async def test_a_fast_clock_does_not_make_a_mount_conflict_with_itself(both: Scene, leased: bool) -> None:
+    """A chmod without effect sets the ctime by the mount's clock. After a failover, that looked like another mount's change."""
+    if leased:
+        await both.one.take("d")
+    ino = await both.one.ino("d/old")
+    await both.one.meta.change(pb.Request(setattr={"ino": ino, "valid": FATTR_CTIME, "ctime_ns": time.time_ns() + 10**12}))
+    await both.one.take("d")
+    await both.one.sync()
+    both.store.open.clear()  # keeps the following changes in the journal
+    await both.one.write("d/f", bytes(9000))
+    changing = both.one.meta.change(pb.Request(setattr={"ino": ino, "valid": FATTR_MODE, "mode": 0o600}))
+    server = both.harness.server
+    server.leader_state.leases.load(reads.sessions(server.store))  # as a new leader does
+    both.store.open.set()
+    await changing
+    await both.one.sync()
 
 
 # --- quotas -----------------------------------------------------------------------------------------------------------------
