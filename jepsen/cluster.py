@@ -125,7 +125,17 @@ class Cluster:
         module = self._module
         if name in self.clocks:
             module = ("-m", "jepsen.clock", str(self.home / f"{name}.clock"), *module[1:])
-        words = ["server", "--data", self.data(name), "--session-ttl", f"{self._session_ttl_s}s", "--delete-delay", "0s"]
+        words = [
+            "server",
+            "--data",
+            self.data(name),
+            "--session-ttl",
+            f"{self._session_ttl_s}s",
+            "--backup-check",
+            "60s",
+            "--delete-delay",
+            "0s",
+        ]
         return Program(words, self.home / f"{name}.log", prefix=self.lab.prefix(name), module=module)
 
     def _mount(self, client: str, consistency: str) -> Program:
