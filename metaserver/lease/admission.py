@@ -134,7 +134,7 @@ class Admission:
         return self._table.in_the_way(session, reached)
 
     def _inodes(self, kind: str, message: Any) -> list[Inode]:
-        return [inode for ino in footprint.inodes(kind, message) if (inode := footprint.find(self._txn, ino)) is not None]
+        return footprint.find_all(self._txn, footprint.inodes(kind, message))
 
     def _makes_room(self, volume: int, kind: str, message: Any, then: Callable[[], None]) -> bool:
         """Recall the holders that a change displaces, if there are any. Nobody takes their place meanwhile."""

@@ -104,11 +104,11 @@ def find(txn: ReadTxn, ino: int) -> Inode | None:
 def cost_bytes(txn: ReadTxn, kind: str, message: Any) -> int:
     """The most bytes that a change adds to any one account. Not for clones, nor for directories that move to other limits."""
     cost = CHANGE_BYTES
-    for parent in _existing(txn, parents(kind, message)):
+    for parent in find_all(txn, parents(kind, message)):
         cost += 2 * parent.attribute_bytes  # a new directory inherits the default ACL twice
     if kind == "rename" and message.parent != message.parent2:
-        cost += sum(map(bytes_of, _existing(txn, [entry.ino for entry in entries(txn, kind, message)])))
-    named = _existing(txn, inodes(kind, message))
+        cost += sum(map(bytes_of, find_all(txn, [entry.ino for entry in entries(txn, kind, message)])))
+    named = find_all(txn, inodes(kind, message))
     if kind == "link":
         return cost + sum(map(bytes_of, named))
     if kind == "commit_slices":
@@ -122,5 +122,6 @@ def cost_bytes(txn: ReadTxn, kind: str, message: Any) -> int:
     return cost * max([1, *(one.nlink for one in named if not one.is_dir)])  # a file counts in each directory with its name
 
 
-def _existing(txn: ReadTxn, numbers: list[int]) -> list[Inode]:
+def find_all(txn: ReadTxn, numbers: list[int]) -> list[Inode]:
+    """Those of the inodes that exist."""
     return [inode for ino in numbers if (inode := find(txn, ino)) is not None]
