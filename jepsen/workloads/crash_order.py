@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 from functools import partial
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Any, Final
 
 from jepsen.checkers import trees
 from jepsen.workloads.trees import Place, Program, mounts
@@ -68,9 +68,13 @@ class CrashOrderWorkload:
 
 def look(hands: Hands, root: Path, key: str) -> None:
     """At everything in one directory."""
+    hands.ask(trees.LOOK, key, None, partial(snapshot, Place(root, key)), changes=False)
 
-    def whole() -> list[object]:
-        place = Place(root, key)
-        return place.look(place.look([])[0])
 
-    hands.ask(trees.LOOK, key, None, partial(whole), changes=False)
+def snapshot(place: Place) -> list[Any]:
+    """Look until two looks in a row agree. A look takes many calls, and the late changes of a mount that was cut off can arrive
+    between two of them. Raises OSError."""
+    last = place.look([])
+    while (now := place.look(last[0])) != last:
+        last = now
+    return last

@@ -67,6 +67,7 @@ def fill(top: Path) -> None:
 
 def test_a_tree_is_cloned_with_all_it_has_and_both_live_on(cluster: Cluster, here: Path) -> None:
     fill(here / "src")
+    subprocess.run(["sync", here], check=True)  # small files are stored in the background
     before = facts(here / "src")
     objects = cluster.objects()
     told = json.loads(keelfs("clone", here / "src", here / "copy", "--json").stdout)

@@ -16,6 +16,7 @@ from hypothesis import strategies as st
 from jepsen.checkers import trees
 from jepsen.checkers.trees import LOOK, SYNC
 from jepsen.history import FAIL, INFO, OK, Operation
+from jepsen.workloads.crash_order import snapshot
 from jepsen.workloads.trees import Place, Program, mounts
 from jepsen.workloads.workload import Hands
 
@@ -122,6 +123,20 @@ def test_a_look_reports_old_bytes_behind_an_open_descriptor(tmp_path: Path, monk
     monkeypatch.setattr(os, "pread", lambda *_: b"o")
     assert place.look(["a"]) != right
     place.close()
+
+
+def test_a_change_that_arrives_during_a_look_does_not_tear_it(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    place = Place(tmp_path, "")
+    place.path("a").touch()
+
+    def rename_meanwhile(path: Path, _name: str) -> bytes:
+        if path.name == "a":
+            path.rename(place.path("b"))
+        return b""
+
+    monkeypatch.setattr(os, "getxattr", rename_meanwhile)
+    names, entries = snapshot(place)
+    assert names == sorted(entries) == ["", "b"]
 
 
 def test_a_valid_change_that_is_refused_is_found() -> None:
