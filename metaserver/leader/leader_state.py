@@ -28,7 +28,7 @@ from metaserver.leader.orphans import Orphans
 from metaserver.leader.sweeper import Sweeper
 from metaserver.leader.writes import Writes
 from metaserver.lease.admission import Admission
-from metaserver.lease.grants import Grants
+from metaserver.lease.lessor import Lessor
 from metaserver.lease.table import LeaseTable
 from metaserver.mirror import new_source
 from metaserver.mirror.follower import Follower
@@ -168,7 +168,7 @@ class LeaderState:
             ask=lambda session, pool: self.streams.want_room(session, pool),
             announce=lambda volume, limited: self.streams.announce_limits(volume, limited),
         )
-        self.grants = self._make_grants()
+        self.lessor = self._make_lessor()
         self.limit_survey = LimitSurvey(store, resources.clock_ns, self.reservations)
         self.clones = Clones(store, resources.view, self.writes, self.deletes, resources.on_fatal)
         self.streams = self._make_streams()
@@ -240,7 +240,7 @@ class LeaderState:
         self._recall_forbidden()
 
     def _forget_session(self, session: LiveSession) -> None:
-        for table in (self.open_files, self.locks, self.reservations, self.grants.admission, self.leases):
+        for table in (self.open_files, self.locks, self.reservations, self.lessor.admission, self.leases):
             table.drop_session(session.id)
 
     def _make_forwarded_sessions(self, mirrors: mirror.Mirror, follower: Follower, reports: Reports) -> ForwardedSessions:
@@ -270,9 +270,9 @@ class LeaderState:
             shared_s=config.wait_max_s,
         )
 
-    def _make_grants(self) -> Grants:
+    def _make_lessor(self) -> Lessor:
         store, clock_ns = self._resources.store, self._resources.clock_ns
-        return Grants(
+        return Lessor(
             store,
             self.leases,
             Admission(store, self.leases, self.reservations.unlimited),
@@ -294,7 +294,7 @@ class LeaderState:
             self.sweeper,
             self.reservations,
             self.clones,
-            self.grants,
+            self.lessor,
             self._resources.on_damage,
         )
         return SessionStreams(
@@ -323,13 +323,13 @@ class LeaderState:
     @property
     def observers(self) -> Observers:
         """The tables that follow the applied operations, in calling order."""
-        each_entry = [self.followed_by.observe, self.grants.observe]
+        each_entry = [self.followed_by.observe, self.lessor.observe]
         if self.forwarded_sessions is not None:
             each_entry += [self.forwarded_sessions.observe, self.copying.observe]
         return Observers(
             self.sessions,
             self.streams,  # before orphans: an inode that is held open must not be reaped
-            self.grants,  # the same
+            self.lessor,  # the same
             self.orphans,
             self.sweeper,
             self.deletes,

@@ -30,7 +30,7 @@ if TYPE_CHECKING:
     from metaserver.leader.clones import Clones
     from metaserver.leader.orphans import Orphans
     from metaserver.leader.sweeper import Sweeper
-    from metaserver.lease.grants import Grants
+    from metaserver.lease.lessor import Lessor
     from metaserver.session.cache_interest import CacheInterest
     from metaserver.session.delete_leases import Deletes
     from metaserver.session.open_files import OpenFiles
@@ -57,7 +57,7 @@ class Queries:
     sweeper: Sweeper
     reservations: Reservations
     clones: Clones
-    grants: Grants
+    lessor: Lessor
     on_damage: Callable[[], None]
 
     def answer(self, session: LiveSession, stream: Stream, request: meta_pb2.Request, kind: str) -> None:
@@ -154,7 +154,7 @@ def _readdir(query: Queries, session: LiveSession, stream: Stream, r: meta_pb2.R
     interest.watch(stream, ino)
     response = stream.frame.responses.add(id=r.id, attr=wire.encode_attr(directory), eof=page.eof)
     add = response.entries.add
-    size, hidden = 0, query.grants.table.hidden
+    size, hidden = 0, query.lessor.table.hidden
     for name, cookie, dentry, inode in page.entries:
         size += len(name) + 160
         if inode is None or hidden(session.id, dentry.ino):  # the client asks for the attributes if it needs them
@@ -287,7 +287,7 @@ def _confirm(query: Queries, session: LiveSession, stream: Stream, r: meta_pb2.R
 
 
 def _acquire_lease(query: Queries, session: LiveSession, stream: Stream, r: meta_pb2.Request) -> None:
-    query.grants.acquire(stream, r, _own(session, reads.getattr(query.txn, r.acquire_lease.ino)))
+    query.lessor.acquire(stream, r, _own(session, reads.getattr(query.txn, r.acquire_lease.ino)))
 
 
 def _clone_progress(query: Queries, session: LiveSession, stream: Stream, r: meta_pb2.Request) -> None:

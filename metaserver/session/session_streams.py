@@ -109,9 +109,9 @@ class SessionStreams:
         self._sessions = sessions
         self._locks = locks
         self._acknowledgements = acknowledgements
-        self._grants = queries.grants
-        self._leases = queries.grants.table
-        self._admission = queries.grants.admission
+        self._lessor = queries.lessor
+        self._leases = queries.lessor.table
+        self._admission = queries.lessor.admission
         self._barrier = barrier
         self._forwarded_sessions = forwarded_sessions
         self._streams: set[Stream] = set()
@@ -589,5 +589,5 @@ class SessionStreams:
         else:
             wire.encode_result(stream.frame, request_id, result)
         if type(item.op) is MkDir and result.inode is not None and not result.again:
-            self._grants.add_to_answer(stream, result.inode)
+            self._lessor.add_to_answer(stream, result.inode)
         stream.wake()

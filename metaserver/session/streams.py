@@ -75,7 +75,7 @@ class Stream:
         self.lease_ends_s = 0.0  # by the leader's clock: until then, programs may see what the client has cached
         self.acknowledges = False  # the client reports when invalidations are in effect
         self.leases = False  # the client may hold directories exclusively
-        self.collected_until_s = 0.0  # until then, its share of time for granting leases is used up (lease/grants.py)
+        self.collected_until_s = 0.0  # until then, its share of time for granting leases is used up (lease/lessor.py)
         self._notices = 0  # frames with invalidations so far
         self._invalidates = False  # `frame` has some
         self._told: set[int] = set()  # inode notifications in `frame`: (ino << 1) | data

@@ -15,7 +15,7 @@ from stream_peer import Harness, Peer, channel, ino_of, serving
 from metaserver.core import entry as ops
 from metaserver.core.tree import directory
 from metaserver.leader import leader_state as leader_module
-from metaserver.lease import footprint, grants
+from metaserver.lease import footprint, lessor
 from metaserver.lease import table as lease_table
 from metaserver.lease.table import EVERYTHING, REPORT
 from protos import admin_pb2, changelog_pb2, changelog_pb2_grpc
@@ -407,7 +407,7 @@ async def test_a_file_that_an_absent_holder_may_have_open_is_kept_until_it_is_ba
 
 
 async def test_requests_for_leases_get_only_a_share_of_the_time(held: Scene, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(grants, "SHARE", 1e-9)
+    monkeypatch.setattr(lessor, "SHARE", 1e-9)
     answers = await held.mine.ask([pb.Request(acquire_lease=pb.AcquireLease(ino=held.mine.root)) for _ in range(2)])
     assert ["too many leases" in one.detail for one in answers] == [False, True]
 

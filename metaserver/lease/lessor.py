@@ -46,7 +46,7 @@ CREDIT_S: Final = 1.0
 
 
 @dataclass(frozen=True, slots=True)
-class Grants:
+class Lessor:
     """`may_grant`: whether a volume allows leases now. `clock_ns`: the time that the next log entry would get. `clock`:
     monotonic seconds."""
 
