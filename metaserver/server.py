@@ -33,6 +33,7 @@ from typing import TYPE_CHECKING, Final
 import structlog
 import uvloop
 
+from metaserver.access.policy import Policy
 from metaserver.admin.admin_service import AdminService
 from metaserver.changelog.block import Point
 from metaserver.changelog.feed import ChangelogService
@@ -173,6 +174,7 @@ class Server:
             pressure=self._checkpointer,
             clock=time.monotonic,
             on_fatal=self._fatal,
+            policy=Policy(self.store, self._node_names),
             in_cluster=self._cluster is not None,
             is_shared=lambda index: self._cluster is None or self._cluster.shared_index() >= index,
             on_damage=lambda: self._verification.hurry() if self._verification is not None else None,
@@ -291,6 +293,15 @@ class Server:
     def _addresses(self) -> list[str]:
         """The client addresses of the cluster's nodes. Empty on a single node, whose address clients already know."""
         return [member.client for member in self._cluster.membership.members] if self._cluster is not None else []
+
+    def _node_names(self) -> list[str]:
+        """The names in the certificates of this cluster's nodes."""
+        names = [member.name for member in self._cluster.membership.members] if self._cluster is not None else []
+        if self.config.tls is None:
+            return names
+        from raft.peer.tls import contexts_of
+
+        return names + [one.name for one in contexts_of(self.config.tls).speaks_for]
 
     def _members(self) -> Sequence[Member]:
         """The nodes of the cluster. A single node is described as its only member."""

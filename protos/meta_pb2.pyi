@@ -135,6 +135,8 @@ class Attach(_message.Message):
     ACKNOWLEDGES_FIELD_NUMBER: _builtins.int
     LEASES_FIELD_NUMBER: _builtins.int
     NEW_SECRET_FIELD_NUMBER: _builtins.int
+    TOKEN_FIELD_NUMBER: _builtins.int
+    ON_BEHALF_FIELD_NUMBER: _builtins.int
     volume: _builtins.str
     subdir: _builtins.bytes
     """path below the volume's root, without leading '/'; empty = the root"""
@@ -155,9 +157,15 @@ class Attach(_message.Message):
     """this client may hold directories exclusively (docs/WIRE.md, "Leases")"""
     new_secret: _builtins.bytes
     """for a new session: 32 random bytes, its secret. Sent again, they give the same session again"""
+    token: _builtins.str
+    """counts instead of the connection's certificate (docs/GRANTS.md)"""
     @_builtins.property
     def open_inodes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
         """taking up again: inodes this session holds open"""
+
+    @_builtins.property
+    def on_behalf(self) -> Global___OnBehalf:
+        """with `relayed`"""
 
     def __init__(
         self,
@@ -174,14 +182,45 @@ class Attach(_message.Message):
         acknowledges: _builtins.bool = ...,
         leases: _builtins.bool = ...,
         new_secret: _builtins.bytes = ...,
+        token: _builtins.str = ...,
+        on_behalf: Global___OnBehalf | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["on_behalf", b"on_behalf"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["acknowledges", b"acknowledges", "client", b"client", "consistency", b"consistency", "leases", b"leases", "new_secret", b"new_secret", "open_inodes", b"open_inodes", "protocol", b"protocol", "relayed", b"relayed", "secret", b"secret", "session", b"session", "subdir", b"subdir", "volume", b"volume"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["acknowledges", b"acknowledges", "client", b"client", "consistency", b"consistency", "leases", b"leases", "new_secret", b"new_secret", "on_behalf", b"on_behalf", "open_inodes", b"open_inodes", "protocol", b"protocol", "relayed", b"relayed", "secret", b"secret", "session", b"session", "subdir", b"subdir", "token", b"token", "volume", b"volume"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___Attach: _TypeAlias = Attach  # noqa: Y015
+
+@_typing.final
+class OnBehalf(_message.Message):
+    """The client that a mirror has authenticated. The source checks its grants again."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    IDENTITY_FIELD_NUMBER: _builtins.int
+    ADDRESS_FIELD_NUMBER: _builtins.int
+    GRANT_JSON_FIELD_NUMBER: _builtins.int
+    identity: _builtins.str
+    address: _builtins.str
+    """its IP address"""
+    grant_json: _builtins.str
+    """what the mirror allows it; the source allows no more"""
+    def __init__(
+        self,
+        *,
+        identity: _builtins.str = ...,
+        address: _builtins.str = ...,
+        grant_json: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "grant_json", b"grant_json", "identity", b"identity"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___OnBehalf: _TypeAlias = OnBehalf  # noqa: Y015
 
 @_typing.final
 class Attached(_message.Message):
@@ -199,6 +238,7 @@ class Attached(_message.Message):
     LIMITED_FIELD_NUMBER: _builtins.int
     RENEWS_FIELD_NUMBER: _builtins.int
     CLUSTER_FIELD_NUMBER: _builtins.int
+    GRANT_JSON_FIELD_NUMBER: _builtins.int
     session: _builtins.int
     secret: _builtins.bytes
     root: _builtins.int
@@ -216,6 +256,8 @@ class Attached(_message.Message):
     """this stream has a lease, and ClientFrame.renew is answered"""
     cluster: _builtins.str
     """the id of the cluster that owns the data; at a mirror its source's"""
+    grant_json: _builtins.str
+    """what this stream may do (metaserver/core/access/grant.py)"""
     @_builtins.property
     def addresses(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """where the cluster's nodes serve clients, host:port each, this node's own among them"""
@@ -235,10 +277,11 @@ class Attached(_message.Message):
         limited: _builtins.bool = ...,
         renews: _builtins.bool = ...,
         cluster: _builtins.str = ...,
+        grant_json: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["addresses", b"addresses", "cluster", b"cluster", "limited", b"limited", "protocol", b"protocol", "renews", b"renews", "resumed", b"resumed", "root", b"root", "secret", b"secret", "session", b"session", "settings_json", b"settings_json", "ttl_ms", b"ttl_ms", "volume_id", b"volume_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["addresses", b"addresses", "cluster", b"cluster", "grant_json", b"grant_json", "limited", b"limited", "protocol", b"protocol", "renews", b"renews", "resumed", b"resumed", "root", b"root", "secret", b"secret", "session", b"session", "settings_json", b"settings_json", "ttl_ms", b"ttl_ms", "volume_id", b"volume_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1390,6 +1433,7 @@ class CommitSlices(_message.Message):
     ROOM_FIELD_NUMBER: _builtins.int
     APPEND_FIELD_NUMBER: _builtins.int
     SPILLS_FIELD_NUMBER: _builtins.int
+    EXTENDS_FIELD_NUMBER: _builtins.int
     ino: _builtins.int
     mtime_ns: _builtins.int
     """0 = when applied"""
@@ -1402,6 +1446,8 @@ class CommitSlices(_message.Message):
     """the first slice begins at the end of the file, wherever that is; the others keep their distance to it"""
     spills: _builtins.bool
     """the data was meant for a pack, and is not in one (yet): up to 1 MiB may be inline, within the first 1 MiB of the file"""
+    extends: _builtins.bool
+    """EPERM if a slice begins before the end of the file; the leader sets it under an append-only grant"""
     @_builtins.property
     def slices(self) -> _containers.RepeatedCompositeFieldContainer[Global___NewSlice]: ...
     def __init__(
@@ -1415,10 +1461,11 @@ class CommitSlices(_message.Message):
         room: _builtins.int = ...,
         append: _builtins.bool = ...,
         spills: _builtins.bool = ...,
+        extends: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["append", b"append", "ino", b"ino", "kill_priv", b"kill_priv", "mtime_ns", b"mtime_ns", "pool", b"pool", "room", b"room", "slices", b"slices", "spills", b"spills"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["append", b"append", "extends", b"extends", "ino", b"ino", "kill_priv", b"kill_priv", "mtime_ns", b"mtime_ns", "pool", b"pool", "room", b"room", "slices", b"slices", "spills", b"spills"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -24,8 +24,6 @@ VERSION: Final = 1
 #: The format of the whole state (keys.FORMAT). Another number means that an incompatible program wrote it.
 FORMAT_VERSION: Final = 4
 MARK: Final = b"\x01"
-ORPHAN_MARK: Final = MARK
-UNNAMED_MARK: Final = b"\x01\x01"  # it never had a name (O_TMPFILE), and may still get one
 
 _NS: Final = 1_000_000_000
 _TYPE: Final = 0o170000
@@ -433,15 +431,17 @@ _LOAD_ORIGIN: Final = struct.Struct(">HH")
 
 
 def encode_session(session: Session) -> bytes:
-    """The session without its number (the key) and acked_seq (which has its own key)."""
-    client = session.client.encode()
+    """The session without its number (the key) and acked_seq (which has its own key). The identity follows the client's name
+    after a byte that UTF-8 does not use."""
+    client = session.client.encode() + (b"\xff" + session.identity.encode() if session.identity else b"")
     head = _SESSION.pack(VERSION, session.volume, session.root, session.opened_ns, len(session.secret), len(client))
     return head + session.secret + client
 
 
 def decode_session(number: int, value: bytes, acked_seq: int) -> Session:
-    (volume, root, opened_ns), (secret, client) = _with_tails(_SESSION, value, f"session {number}")
-    return Session(number, volume, Ino(root), secret, _text(client), opened_ns, acked_seq)
+    (volume, root, opened_ns), (secret, names) = _with_tails(_SESSION, value, f"session {number}")
+    client, _, identity = names.partition(b"\xff")
+    return Session(number, volume, Ino(root), secret, _text(client), opened_ns, acked_seq, _text(identity))
 
 
 def encode_volume(volume: Volume) -> bytes:

@@ -35,11 +35,16 @@ class Context(NamedTuple):
     accounting: UsageAccounting
 
 
+def gone(ino: int) -> FsError:
+    """The error for an inode that does not exist, and for one that the caller may not know of."""
+    return FsError(errno.ENOENT, f"inode {ino} is gone")
+
+
 def load(txn: ReadTxn, ino: int) -> Inode:
     """The inode; ENOENT if it is gone."""
     value = txn.get(inode_key(ino))
     if value is None:
-        raise FsError(errno.ENOENT, f"inode {ino} is gone")
+        raise gone(ino)
     return decode_inode(ino, value)
 
 
@@ -55,10 +60,10 @@ def load_for(txn: ReadTxn, ctx: Context, ino: int) -> Inode:
     """The inode that an operation names. ENOENT if it is gone or belongs to another volume than the session."""
     value = txn.get(inode_key(ino)) if 0 <= ino < 1 << 64 else None
     if value is None:
-        raise FsError(errno.ENOENT, f"inode {ino} is gone")
+        raise gone(ino)
     inode = decode_inode(ino, value)
     if ctx.volume and inode.volume != ctx.volume:
-        raise FsError(errno.ENOENT, f"inode {ino} is not in the session's volume")
+        raise gone(ino)
     return inode
 
 

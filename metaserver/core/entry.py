@@ -180,6 +180,7 @@ class CommitSlices:
     kill_priv: bool
     append: bool = False  # the first slice begins at the end of the file; the others keep their distance from it
     spills: bool = False  # the limit for inline data is SPILL_MAX
+    extends: bool = False  # refused if it would change a byte before the end of the file
 
 
 @_value
@@ -332,6 +333,22 @@ class OpenSession:
     root: Ino
     secret: bytes
     client: str
+    identity: str = ""
+
+
+@_value
+class AddGrant:
+    grant_json: str
+
+
+@_value
+class RevokeGrant:
+    """The grant of `name` with this subject; without a role, all its grants."""
+
+    name: str
+    role: str = ""
+    volume_name: str = ""
+    path: bytes = b""
 
 
 @_value
@@ -691,6 +708,8 @@ Op = (
     | BeginLoad
     | LoadNodes
     | FinishLoad
+    | AddGrant
+    | RevokeGrant
 )
 
 

@@ -56,6 +56,7 @@ TRASH: Final = b"t"
 CLONE: Final = b"c"
 MIRRORED_BY: Final = b"m"
 QUARANTINE: Final = b"d"
+GRANTS: Final = b"g"
 
 TABLE: Final = (
     Kind(INODE, "inode", "ino u64", "the inode, without its number"),
@@ -66,10 +67,10 @@ TABLE: Final = (
     Kind(XATTR, "extended attribute", "ino u64, name 1..255", "the bytes"),
     Kind(SYMLINK, "target of a symbolic link", "ino u64", "the bytes"),
     Kind(LINK, "names of a file in a directory", "ino u64, parent u64", "count u32; only while nlink > 1"),
-    Kind(ORPHAN, "orphan", "ino u64", "version u8; nlink is 0"),
+    Kind(ORPHAN, "orphan", "ino u64", "version u8, where it was; nlink is 0"),
     Kind(DOOMED, "delete queue", "slice u64", "size, volume, time queued"),
     Kind(SLICE_REFS, "further owners of a slice", "slice u64", "how many, u64; absent = one owner"),
-    Kind(SESSION, "session", "session u64", "volume, root, secret, client, time opened"),
+    Kind(SESSION, "session", "session u64", "volume, root, secret, client, identity, time opened"),
     Kind(
         SESSION_ACKED,
         "what a session has acknowledged",
@@ -104,6 +105,7 @@ TABLE: Final = (
         MIRRORED_BY, "claim of a mirror", "its cluster's id", "index and time up to which it has everything, when heard, where"
     ),
     Kind(QUARANTINE, "damaged volume", "volume u32", "entry and time since which it is read-only, and why"),
+    Kind(GRANTS, "grants of an identity", "name", "version u8, a line of JSON for each"),
 )
 
 #: Counters assign each number once. Inode 1 is the root of a mount in FUSE, so the first real inode is 2.
@@ -200,6 +202,10 @@ def trash(volume: int) -> bytes:
 
 def mirrored_by(cluster: str) -> bytes:
     return MIRRORED_BY + cluster.encode()
+
+
+def grants(name: str) -> bytes:
+    return GRANTS + name.encode()
 
 
 def number_at(key: bytes, offset: int = 1) -> int:

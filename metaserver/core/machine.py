@@ -25,6 +25,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from metaserver.core import codec, entry, keys, quarantine, volumes
+from metaserver.core.access import grant_table
 from metaserver.core.cluster import claims, mirror, succession
 from metaserver.core.context import Context
 from metaserver.core.entry import MirrorRecord, Result
@@ -138,6 +139,8 @@ OPS: Final[dict[type, Operation]] = {
     entry.ForgetMirror: Operation(lambda txn, _, op: claims.forget(txn, op), when_replaced=True),
     entry.Fence: Operation(succession.replace, when_replaced=True),
     entry.MirrorStore: Operation(lambda txn, _, op: mirror.keep(txn, op)),
+    entry.AddGrant: Operation(grant_table.add, when_replaced=True),
+    entry.RevokeGrant: Operation(grant_table.revoke, when_replaced=True),
 }
 
 #: How old a change may be that a client made under a lease. An older one, or one from the future, gets the entry's time.

@@ -125,6 +125,7 @@ class Session(NamedTuple):
     client: str
     opened_ns: int
     acked_seq: int
+    identity: str = ""  # authenticated, unlike `client`; empty on a server without TLS
 
 
 class Volume(NamedTuple):

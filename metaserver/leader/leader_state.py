@@ -18,6 +18,7 @@ from typing import TYPE_CHECKING, Final
 
 import structlog
 
+from metaserver.access.permits import Permits
 from metaserver.core import keys, machine, quarantine, reads, volumes
 from metaserver.core.cluster import mirror, succession
 from metaserver.core.errors import CorruptState, FsError
@@ -41,6 +42,7 @@ from metaserver.mirror.progress_reports import Reports
 from metaserver.mirror.takeover import Predecessor, Siblings
 from metaserver.replica.observers import Observers
 from metaserver.session.acknowledgements import LEASE_S, Acknowledgements
+from metaserver.session.attachments import Attachments
 from metaserver.session.cache_interest import CacheInterest
 from metaserver.session.delete_leases import Deletes
 from metaserver.session.lock_counts import LockCounts
@@ -57,6 +59,7 @@ from protos.meta_pb2 import End
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Sequence
 
+    from metaserver.access.policy import Policy
     from metaserver.config import ServerConfig
     from metaserver.core.entry import Fence
     from metaserver.core.reads import Doomed
@@ -89,6 +92,7 @@ class ServerResources:
     pressure: Checkpointer
     clock: Callable[[], float]
     on_fatal: Callable[[BaseException], None]
+    policy: Policy
     in_cluster: bool = False  # reads then need a barrier, and waits need a time limit
     clock_ns: Callable[[], int] = time.time_ns
     is_shared: Callable[[int], bool] = lambda index: True  # whether a majority is known to have the same state at this index
@@ -137,6 +141,7 @@ class LeaderState:
         record_of = self.writes.session if isinstance(self.writes, MirrorWrites) else partial(reads.session, store)
         self.orphans = Orphans(self.writes, lambda ino: self.open_files.held(ino), self._orphan_of)
         self.open_files = OpenFiles(self.orphans.freed)
+        self.permits = Permits(store, resources.policy, self.open_files)
         self.locks = LockCounts(store, resources.clock)
         self.sweeper = Sweeper(store, self.writes, self.open_files, resources.clock_ns, room=resources.pressure.room_to_spare)
         self.sessions = Sessions(
@@ -172,14 +177,18 @@ class LeaderState:
         self.limit_survey = LimitSurvey(store, resources.clock_ns, self.reservations)
         self.clones = Clones(store, resources.view, self.writes, self.deletes, resources.on_fatal)
         self.streams = self._make_streams()
-        self._space = space.SpaceWatch(
-            free=lambda: space.free_bytes(config.data_dir),
-            reserve_bytes=config.reserve_bytes,
+        self._space = self._make_space_watch()
+        self._connect_sessions()
+
+    def _make_space_watch(self) -> space.SpaceWatch:
+        resources = self._resources
+        return space.SpaceWatch(
+            free=lambda: space.free_bytes(resources.config.data_dir),
+            reserve_bytes=resources.config.reserve_bytes,
             store_full=lambda: resources.pressure.full_reason,
             log_low=lambda: resources.replicator.space_low,
             report=self.space_short,
         )
-        self._connect_sessions()
 
     def _connect_sessions(self) -> None:
         """Tell the tables when sessions are back, or over."""
@@ -297,15 +306,17 @@ class LeaderState:
             self.lessor,
             self._resources.on_damage,
         )
+        attachments = Attachments(
+            self._resources.store,
+            self.permits,
+            self.sessions,
+            self.open_files,
+            self.lessor.admission,
+            self.barrier,
+            self.forwarded_sessions,
+        )
         return SessionStreams(
-            self._resources,
-            queries,
-            writes=self.writes,
-            sessions=self.sessions,
-            locks=self.locks,
-            acknowledgements=self.acknowledgements,
-            barrier=self.barrier,
-            forwarded_sessions=self.forwarded_sessions,
+            self._resources, queries, attachments, writes=self.writes, locks=self.locks, acknowledgements=self.acknowledgements
         )
 
     async def _turn_mirror(self, proposing: asyncio.Lock, fence: Fence) -> bool:
@@ -327,6 +338,7 @@ class LeaderState:
         if self.forwarded_sessions is not None:
             each_entry += [self.forwarded_sessions.observe, self.copying.observe]
         return Observers(
+            self.permits,
             self.sessions,
             self.streams,  # before orphans: an inode that is held open must not be reaped
             self.lessor,  # the same
@@ -366,6 +378,7 @@ class LeaderState:
                 self._start(Siblings(resources).run, "other mirrors")
         self._start(lambda: self._expire_sessions(min(max(ttl_s / 8, 0.05), 5.0)), "expiry")
         self._start(lambda: self._every(_DELETES_INTERVAL_S, lambda: self.deletes.announce(self.sessions)), "deletes")
+        self._start(self.streams.review_sessions, "grants")
         self._start(self.acknowledgements.run, "acknowledgements")
         self._start(lambda: self._every(LEASE_S / 25, self._look_at_leases), "leases")
         self._start(self.limit_survey.run, "limit survey")

@@ -20,8 +20,10 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from metaserver import wire
 from metaserver.core import machine, reads
+from metaserver.core.entry import RENAME_EXCHANGE
 from metaserver.core.errors import CorruptState, FsError
 from metaserver.core.inode import inode_creation
+from metaserver.core.model import NAME_MAX
 from metaserver.core.space.accounts import BYTES_MAX
 from metaserver.core.tree import directory
 from metaserver.lease import footprint
@@ -140,6 +142,8 @@ class Admission:
         """Recall the holders that a change displaces, if there are any. Nobody takes their place meanwhile."""
         table, charge = self._table, self._charge(volume, kind, message)
         displaced = table.holders(volume) if charge.rescopes else table.room.displaced(charge.scope, charge.cost_bytes)
+        if not displaced and kind == "rename" and message.parent != message.parent2:
+            displaced = self._left_behind(volume, message)
         if not displaced:
             return False
 
@@ -150,6 +154,17 @@ class Admission:
         table.bar(volume, 1)
         table.wait([(session, EVERYTHING) for session in displaced], returned)
         return True
+
+    def _left_behind(self, volume: int, rename: meta_pb2.Rename) -> list[int]:
+        """The holders from whose subtrees a rename takes a directory. Their journals would be refused afterwards."""
+        moves = [(rename.parent, rename.name, rename.parent2), (rename.parent2, rename.name2, rename.parent)]
+        found = []
+        with contextlib.suppress(CorruptState):  # the request itself meets the damage
+            for source, name, target in moves[: 2 if rename.flags & RENAME_EXCHANGE else 1]:
+                entry = directory.find(self._txn, source, name[: NAME_MAX + 1])
+                subtrees = self._table.subtrees(volume) if entry is not None and entry.type == DIRECTORY else {}
+                found += [holder for holder, one in subtrees.items() if one.may_enter(source) and not one.may_enter(target)]
+        return found
 
     def _charge(self, volume: int, kind: str, message: Any) -> _Charge:
         try:
@@ -193,7 +208,7 @@ class Admission:
         overtaken = self._table.overtaken(session)
         for ino in (*changed, *footprint.parents(kind, message)):
             inode = footprint.find(self._txn, ino)
-            if inode is None and not self._is_unused(session, ino):
+            if inode is None and not inode_creation.is_leased(self._txn, session, ino):
                 return f"inode {ino} was removed after the lease had ended"
             if inode is not None and inode.ctime_ns > at_ns:
                 overtaken.add(ino)  # a late change in a directory sets its ctime back
@@ -201,18 +216,12 @@ class Admission:
                 return f"inode {ino} was changed after the lease had ended"
         return ""
 
-    def _is_unused(self, session: int, ino: int) -> bool:
-        """Whether the session may still create an inode with this number."""
-        try:
-            inode_creation.take_leased(self._txn, session, ino)
-        except FsError:
-            return False
-        return True
-
     def may_be_open(self, stream: Stream, ino: int) -> bool:
-        """Whether a holder may have opened this inode: it is in the volume, or still in the journal."""
+        """Whether a holder may have opened this inode: it exists for the session, or is still in the journal."""
         inode = footprint.find(self._txn, ino)
-        return self._is_unused(stream.session, ino) if inode is None else inode.volume == stream.volume
+        if inode is None:
+            return inode_creation.is_leased(self._txn, stream.session, ino)
+        return inode.volume == stream.volume if stream.guard is None else stream.guard.sees(inode)
 
     # --- changes in progress ---
 

@@ -45,6 +45,11 @@ SHARE: Final = 0.25
 CREDIT_S: Final = 1.0
 
 
+def _owns(stream: Stream, inode: Inode) -> bool:
+    """A lease shows all of an inode's records, so the stream's grant must have every permission for it."""
+    return stream.guard is None or stream.guard.subtree.owns(inode)
+
+
 @dataclass(frozen=True, slots=True)
 class Lessor:
     """`may_grant`: whether a volume allows leases now. `clock_ns`: the time that the next log entry would get. `clock`:
@@ -90,20 +95,22 @@ class Lessor:
         if stream.collected_until_s > began_s:
             raise FsError(errno.EAGAIN, "the session asks for too many leases")
         try:
-            return records.collect(self.txn, directory, entries_max, partial(self._is_free, stream.session))
+            return records.collect(self.txn, directory, entries_max, partial(self._is_free, stream))
         finally:
             stream.collected_until_s = max(stream.collected_until_s, began_s - CREDIT_S) + (self.clock() - began_s) / SHARE
 
-    def _is_free(self, session: int, file: Inode) -> bool:
+    def _is_free(self, stream: Stream, file: Inode) -> bool:
         """Whether a lease may cover a file: no other session has it open, and no change of it is in progress. Its ctime must
         not be in the future, because the holder's late changes would conflict with it."""
-        open_elsewhere = self.open_files.count_of_inode(file.ino) > self.open_files.is_open(session, file.ino)
+        if not _owns(stream, file):
+            return False
+        open_elsewhere = self.open_files.count_of_inode(file.ino) > self.open_files.is_open(stream.session, file.ino)
         return not open_elsewhere and not self.admission.is_changing(file.ino) and file.ctime_ns <= self.clock_ns()
 
     def _offer(self, stream: Stream, directory: Inode) -> Lease | None:
         """A lease on the directory, if the session may have one."""
         session, volume, table = stream.session, stream.volume, self.table
-        if not stream.leases or not directory.is_dir or table.count(session) >= HELD_MAX:
+        if not stream.leases or not directory.is_dir or not _owns(stream, directory) or table.count(session) >= HELD_MAX:
             return None
         if not table.is_available(session, volume, directory.ino) or not self.may_grant(volume):
             return None

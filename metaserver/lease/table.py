@@ -27,6 +27,7 @@ from raft.answers import settle
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Sequence
 
+    from metaserver.access.subtree import Subtree
     from metaserver.core.entry import Item, Result
     from metaserver.core.model import Inode, Session
     from metaserver.core.txn import ReadTxn
@@ -162,6 +163,11 @@ class LeaseTable:
     def holders(self, volume: int) -> list[int]:
         """The sessions with leases in a volume."""
         return [session for session in self._held if self._volume(session) == volume]
+
+    def subtrees(self, volume: int) -> dict[int, Subtree]:
+        """The holders that see only a part of a volume, each with its part."""
+        sessions = filter(None, map(self._sessions.get, self.holders(volume)))
+        return {one.id: one.permit.subtree for one in sessions if one.permit is not None and not one.permit.subtree.is_whole}
 
     def volumes(self) -> set[int]:
         """The volumes with leases."""

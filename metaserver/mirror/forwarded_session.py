@@ -120,10 +120,12 @@ class ForwardedSession:
     def pass_on(self, frame: meta_pb2.ClientFrame, requests: Sequence[Received]) -> list[Received]:
         """Forward the source's part of a frame with these requests. Returns the requests to answer here."""
         here, expected = [], 0
+        # Only the source knows which removed files the session has open, so it decides on reads that the guard here refuses.
+        guard = self._stream.guard if self._stream is not None and self._source is not None else None
         there = meta_pb2.ClientFrame(acked_seq=frame.acked_seq, released=frame.released, detach=frame.detach)
         for request, raw in requests:
             kind = request.WhichOneof("op")
-            if kind is None or kind in HERE:
+            if kind is None or (kind in HERE and (guard is None or guard.allows(request, kind))):
                 here.append((request, raw))
             else:
                 there.requests.append(raw)

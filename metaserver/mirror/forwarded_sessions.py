@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Final
 import structlog
 
 from metaserver.core import reads
+from metaserver.core.access import grant as grants
 from metaserver.core.cluster import mirror
 from metaserver.core.model import Ino, Session
 from metaserver.mirror.forwarded_session import BACK, ForwardedSession, ending_of
@@ -27,6 +28,7 @@ from protos.meta_pb2 import End
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
+    from metaserver.access.permits import Permit
     from metaserver.core.entry import Item, Result
     from metaserver.core.txn import ReadTxn
     from metaserver.mirror.other_cluster import OtherCluster
@@ -63,23 +65,24 @@ class ForwardedSessions:
         self._stand_ins: set[int] = set()  # local sessions that should be forwarded
         self._due = False
 
-    async def open(self, attach: meta_pb2.Attach, volume: int) -> ForwardedSession | None:
+    async def open(self, attach: meta_pb2.Attach, permit: Permit) -> ForwardedSession | None:
         """Open the forwarded session of a mount that attaches. Returns None if the mount gets, or has, a local session. Raises
         AttachRefused."""
         if attach.consistency == meta_pb2.LOCAL or self._sessions().get(attach.session) is not None:
             return None
         strong = attach.consistency == meta_pb2.STRONG
-        found = await self._reach(attach)
+        volume, identity = permit.subtree.volume, permit.caller.identity
+        found = await self._reach(attach, permit)
         if found is None:
             kept = self._kept(attach, volume)
-            if kept is None:
+            if kept is None or kept.identity != identity:
                 return None
             forwarded = ForwardedSession(
                 kept, None, strong=strong, ttl_s=self._sessions().ttl_s, limited=False, arrived=self._arrived
             )
         else:
             source, attached = found
-            record = Session(attached.session, volume, Ino(attached.root), attached.secret, attach.client, 0, 0)
+            record = Session(attached.session, volume, Ino(attached.root), attached.secret, attach.client, 0, 0, identity)
             forwarded = ForwardedSession(
                 LiveSession(record, self._clock(), awaited=False),
                 source,
@@ -146,11 +149,14 @@ class ForwardedSessions:
             return None
         return LiveSession(record, self._clock(), awaited=False)
 
-    async def _reach(self, attach: meta_pb2.Attach) -> tuple[ClientStream, meta_pb2.Attached] | None:
+    async def _reach(self, attach: meta_pb2.Attach, permit: Permit) -> tuple[ClientStream, meta_pb2.Attached] | None:
         """Attach at the source's leader. Returns None if the source has no leader or is away. Raises AttachRefused."""
         relayed = meta_pb2.Attach()
         relayed.CopyFrom(attach)
-        relayed.relayed = True
+        relayed.relayed, relayed.token = True, ""
+        client = relayed.on_behalf
+        client.identity, client.address = permit.caller.identity, permit.caller.address
+        client.grant_json = grants.encode(permit.grant)
         why = "it does not answer in time"
         try:
             async with asyncio.timeout(_ATTACH_S if self._is_heard() else _ATTACH_S / 3):

@@ -51,7 +51,7 @@ class MirrorWrites(Writes):
         match op:
             case ops.OpenSession():
                 number = next(self._numbers)
-                self._sessions[number] = Session(number, op.volume, op.root, op.secret, op.client, 0, 0)
+                self._sessions[number] = Session(number, op.volume, op.root, op.secret, op.client, 0, 0, op.identity)
                 return self._tell(op, Result(first=number))
             case ops.CloseSession():
                 self._sessions.pop(op.session, None)

@@ -23,6 +23,7 @@ from typing import TYPE_CHECKING, Final, cast
 import structlog
 
 from metaserver import wire
+from metaserver.access import caller
 from metaserver.port import foreign_protocols
 from metaserver.port.listener import LINGER_S, Listener, PortLimits
 from metaserver.session.streams import GONE, Ending, broken
@@ -69,6 +70,7 @@ class _Connection(asyncio.Protocol):
         self._loop = asyncio.get_running_loop()
         self._deframer = Deframer(CLIENT_FRAME_BYTES_MAX)
         self._transport: asyncio.Transport  # since `connection_made`
+        self._caller: caller.Caller  # the same
         self._http2: foreign_protocols.Http2 | None = None  # the client speaks gRPC
         self._streams: SessionStreams | None = None  # that has accepted the client
         self._session: LiveSession | None = None
@@ -85,6 +87,7 @@ class _Connection(asyncio.Protocol):
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport = cast("asyncio.Transport", transport)
         self._transport.set_write_buffer_limits(_WRITE_HIGH_BYTES)
+        self._caller = caller.of_connection(transport)
         self._opening.made(self._transport)
         self._timer = self._loop.call_later(self._opening.limits.opening_s, self._too_slow)
 
@@ -146,7 +149,7 @@ class _Connection(asyncio.Protocol):
 
     async def _attach(self, raw: bytes) -> None:
         streams = self._current()
-        begun = streams if isinstance(streams, Ending) else await streams.begin(raw)
+        begun = streams if isinstance(streams, Ending) else await streams.begin(raw, self._caller)
         self._waiting = None
         if isinstance(begun, Ending):
             self._end(begun)

@@ -231,6 +231,8 @@ SERVICE_OPS: Final = {  # by the name of the item's field
     "note_mirror": _same(ops.NoteMirror),
     "forget_mirror": _same(ops.ForgetMirror),
     "fence": _same(ops.Fence),
+    "add_grant": _same(ops.AddGrant),
+    "revoke_grant": _same(ops.RevokeGrant),
 }
 _FIELDS: Final = {row.kind: name for name, row in SERVICE_OPS.items()}
 

@@ -12,6 +12,10 @@ rename or link watch the inode itself from then on. An inode that gets a second 
 Watches are not removed one by one: a stream keeps them until it ends. When a stream has more than `watches_max`, its watches
 are dropped and it gets all changes of its volume. So memory is bounded and no change is missed.
 
+A stream that sees only a subtree hears nothing about the rest (invariant A2). If an inode leaves its subtree, the next change
+there ends the watch, with one invalidation without names. With too many watches, such a stream ends, and its client starts
+over.
+
 While a volume has a single stream, watches are recorded but no invalidations are sent.
 """
 
@@ -21,6 +25,9 @@ from functools import partial
 from typing import TYPE_CHECKING, Final
 
 from metaserver.core import entry as ops
+from metaserver.core.errors import CorruptState
+from metaserver.core.inode.permission import READ
+from metaserver.session.streams import OVERWATCHED
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
@@ -123,7 +130,11 @@ class CacheInterest:
             return
         self._watches[ino] = bits | bit
         self._counts[bit] += 1
-        if self._counts[bit] > self._watches_max:
+        if self._counts[bit] <= self._watches_max:
+            return
+        if stream.guard is not None and not stream.guard.subtree.is_whole:
+            stream.end(OVERWATCHED)
+        else:
             self._everything[stream.volume] = self._everything.get(stream.volume, 0) | bit
             self._forget_watches(bit)
 
@@ -234,15 +245,37 @@ class CacheInterest:
             bits |= watches.get(via, 0)
         for bit in _bits(bits & others):
             stream = self._streams[bit]
-            stream.notify_inode(inode.ino, data)
+            if stream.guard is None or _sees(stream, inode) or self._has_just_left(stream, via):
+                stream.notify_inode(inode.ino, data)
+            elif not self._end_watches(stream, inode):
+                continue
             self._notified.add(stream)
+
+    def _has_just_left(self, stream: Stream, via: int) -> bool:
+        """Whether an inode has lost a name in `via`, where the stream may have seen it."""
+        return bool(self._watches.get(via, 0) & stream.bit)
+
+    def _end_watches(self, stream: Stream, inode: Inode) -> bool:
+        """End the watches that cover an inode outside the stream's subtree. False if there were none."""
+        watched = [ino for ino in (inode.ino, inode.parent) if self._watches.get(ino, 0) & stream.bit]
+        for ino in watched:
+            if left := self._watches.pop(ino) & ~stream.bit:
+                self._watches[ino] = left
+            self._counts[stream.bit] -= 1
+            if ino != inode.ino or inode.is_dir:
+                stream.notify_directory(ino)
+            stream.notify_inode(ino, True)
+        return bool(watched)
 
     def tell_entry(self, others: int, directory: Inode, name: bytes) -> None:
         """Send invalidations of a name and of its directory."""
         bits = self._watches.get(directory.ino, 0) | self._everything.get(directory.volume, 0)
         for bit in _bits(bits & others):
             stream = self._streams[bit]
-            stream.notify_entry(directory.ino, name)
+            if stream.guard is None or _sees(stream, directory, READ):
+                stream.notify_entry(directory.ino, name)
+            else:
+                stream.notify_directory(directory.ino)
             self._notified.add(stream)
         self.tell_inode(others, directory, data=False)
 
@@ -258,9 +291,20 @@ class CacheInterest:
         """Send an invalidation to all other streams of the volume, which watch the inode itself from now on."""
         for bit in _bits(others):
             stream = self._streams[bit]
+            if not _sees(stream, inode):
+                continue
             stream.notify_inode(inode.ino, False)
             self._notified.add(stream)
             self.watch(stream, inode.ino)
+
+
+def _sees(stream: Stream, inode: Inode, mask: int = 0) -> bool:
+    """Whether the stream's grant shows the inode, with these permissions."""
+    guard = stream.guard
+    try:
+        return guard is None or (guard.sees(inode) and guard.subtree.permits(inode, mask))
+    except CorruptState:  # an observer must not fail
+        return False
 
 
 def _bits(mask: int) -> Iterator[int]:

@@ -14,6 +14,7 @@ import structlog
 
 from metaserver import wire
 from metaserver.core import reads
+from metaserver.core.context import gone
 from metaserver.core.errors import CorruptState, FsError
 from metaserver.core.inode.permission import READ, require
 from metaserver.core.lock.locks import F_UNLCK
@@ -65,15 +66,29 @@ class Queries:
         responses = stream.frame.responses
         before = len(responses)
         try:
-            QUERIES[kind](self, session, stream, request)
+            try:
+                QUERIES[kind](self, session, stream, request)
+            except FsError:
+                _require_own_subject(self, session, getattr(request, kind))
+                raise
         except FsError as error:
             wire.encode_error(stream.frame, request.id, error)
         except CorruptState as damage:
             del responses[before:]
-            self.on_damage()
-            _log.error("a request failed on damaged metadata", request=kind, volume=session.volume, damage=str(damage))
-            text = f"the metadata is damaged: {damage}; repair it with `keelfs fsck --repair`"
-            wire.encode_error(stream.frame, request.id, FsError(errno.EIO, text))
+            wire.encode_error(stream.frame, request.id, self.damaged(session, kind, damage))
+
+    def damaged(self, session: LiveSession, kind: str, damage: CorruptState) -> FsError:
+        """Report damage that a request has met. Returns the error for the client."""
+        self.on_damage()
+        _log.error("a request failed on damaged metadata", request=kind, volume=session.volume, damage=str(damage))
+        return FsError(errno.EIO, f"the metadata is damaged: {damage}; repair it with `keelfs fsck --repair`")
+
+
+def _require_own_subject(query: Queries, session: LiveSession, message: object) -> None:
+    """After a failed read: its error must not tell anything about an inode of another volume."""
+    ino = getattr(message, "parent", 0) or getattr(message, "ino", 0)
+    if ino and not _is_own(query, session, ino):
+        raise gone(ino)
 
 
 def _limits_text(account: KeptAccount) -> bytes:
@@ -93,7 +108,7 @@ _VIRTUAL: Final[dict[bytes, Callable[[KeptAccount], bytes]]] = {
 
 def _own(session: LiveSession, inode: Inode) -> Inode:
     if inode.volume != session.volume:
-        raise FsError(errno.ENOENT, f"inode {inode.ino} is not in the session's volume")
+        raise gone(inode.ino)
     return inode
 
 
@@ -126,6 +141,8 @@ def _lookup(query: Queries, session: LiveSession, stream: Stream, r: meta_pb2.Re
     except FsError as error:
         if error.errno == errno.ENOENT and _is_own(query, session, parent):
             query.interest.saw_entry(stream, parent, None)
+            wire.encode_error(stream.frame, r.id, error)
+            return
         raise
     if m.hold:
         _hold(query, session, inode.ino)

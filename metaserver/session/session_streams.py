@@ -23,9 +23,23 @@ from typing import TYPE_CHECKING, Final
 import structlog
 
 from metaserver import wire
+from metaserver.access.guard import Forbidden
+from metaserver.access.permits import REVIEW_S, Permit
 from metaserver.core import machine, reads
+from metaserver.core.access import grant as grants
 from metaserver.core.cluster import mirror
-from metaserver.core.entry import Clone, CloseSession, CommitSlices, Item, MkDir, Result, SetLock, SetVolume
+from metaserver.core.entry import (
+    AddGrant,
+    Clone,
+    CloseSession,
+    CommitSlices,
+    Item,
+    MkDir,
+    Result,
+    RevokeGrant,
+    SetLock,
+    SetVolume,
+)
 from metaserver.core.errors import CorruptState, FsError
 from metaserver.core.lock.locks import F_UNLCK
 from metaserver.mirror.forwarded_session import SourceAway
@@ -46,17 +60,16 @@ from raft.errors import NotLeader, OutcomeUnknown, ReplicationError, Stopped
 if TYPE_CHECKING:
     from collections.abc import Coroutine, Sequence
 
-    from metaserver.core.model import Ino, Volume
+    from metaserver.access.caller import Caller
+    from metaserver.core.model import Volume
     from metaserver.leader.leader_state import ServerResources
     from metaserver.leader.writes import Done, Writes
-    from metaserver.mirror.forwarded_session import ForwardedSession
-    from metaserver.mirror.forwarded_sessions import ForwardedSessions
     from metaserver.replica.observers import Handlers
     from metaserver.session.acknowledgements import Acknowledgements
+    from metaserver.session.attachments import Attachments
     from metaserver.session.lock_counts import LockCounts
     from metaserver.session.queries import Queries
-    from metaserver.session.read_barrier import Barrier
-    from metaserver.session.sessions import LiveSession, Sessions
+    from metaserver.session.sessions import LiveSession
 
     #: The reads of one frame, each with the name of its operation.
     Reads = list[tuple[meta_pb2.Request, str]]
@@ -64,7 +77,7 @@ if TYPE_CHECKING:
 
 _log = structlog.get_logger(__name__)
 
-_LOOKUPS: Final = 2048  # takes a few milliseconds
+_REVIEWS: Final = 64  # take about a millisecond
 
 
 def _damaged(damage: CorruptState) -> Ending:
@@ -86,16 +99,12 @@ class SessionStreams:
         self,
         resources: ServerResources,
         queries: Queries,
+        attachments: Attachments,
         *,
         writes: Writes,
-        sessions: Sessions,
         locks: LockCounts,
         acknowledgements: Acknowledgements,
-        barrier: Barrier | None,
-        forwarded_sessions: ForwardedSessions | None,
     ) -> None:
-        """`barrier`: reads wait for it; None on a single node, where the state is always current. `forwarded_sessions`: at a
-        mirror only."""
         self._resources = resources
         self._txn = resources.store
         self._pressure = resources.pressure
@@ -106,16 +115,18 @@ class SessionStreams:
         self._interest = queries.interest
         self._reservations = queries.reservations
         self._writes = writes
-        self._sessions = sessions
+        self._attachments = attachments
+        self._permits = attachments.permits
+        self._sessions = attachments.sessions
         self._locks = locks
         self._acknowledgements = acknowledgements
         self._lessor = queries.lessor
         self._leases = queries.lessor.table
         self._admission = queries.lessor.admission
-        self._barrier = barrier
-        self._forwarded_sessions = forwarded_sessions
+        self._barrier = attachments.barrier  # reads wait for it; None on a single node, whose state is always current
+        self._forwarded_sessions = attachments.forwarded_sessions
         self._streams: set[Stream] = set()
-        self._renewals = Renewals(barrier, self.ending_of)
+        self._renewals = Renewals(self._barrier, self.ending_of)
         self._former: dict[int, set[Stream]] = {}  # by session: streams that have ended, but whose leases have not
         self._tasks: set[asyncio.Task[None]] = set()
         self._closed: Ending | None = None
@@ -156,7 +167,8 @@ class SessionStreams:
     @property
     def handlers(self) -> Handlers:
         opening = {kind: self._on_opened for kind, operation in machine.OPS.items() if operation.opens}
-        return opening | {SetLock: self._on_unlocked, CloseSession: self._on_unlocked, SetVolume: self._on_moved}
+        granting = dict.fromkeys((AddGrant, RevokeGrant), self._on_grant_changed)
+        return {**opening, **granting, SetLock: self._on_unlocked, CloseSession: self._on_unlocked, SetVolume: self._on_moved}
 
     def _on_opened(self, item: Item, result: Result) -> None:
         """Record a created file as open in its session."""
@@ -176,6 +188,35 @@ class SessionStreams:
             for stream in [one for one in self._streams if one.volume == item.op.volume]:
                 stream.end(MOVED)
 
+    def _on_grant_changed(self, item: Item, _: Result) -> None:
+        """Apply a new or revoked grant before the administrator gets the answer."""
+        assert isinstance(item.op, AddGrant | RevokeGrant)
+        name = item.op.name if isinstance(item.op, RevokeGrant) else grants.decode(item.op.grant_json).name
+        for session in self._all_sessions():
+            if session.permit is None or session.permit.caller.depends_on(name):
+                self._review(session)
+
+    async def review_sessions(self) -> None:
+        """Check all sessions against their grants, again and again."""
+        while True:
+            await asyncio.sleep(REVIEW_S)
+            for at, session in enumerate(self._all_sessions(), 1):
+                self._review(session)
+                if at % _REVIEWS == 0:
+                    await asyncio.sleep(0)
+
+    def _all_sessions(self) -> list[LiveSession]:
+        return [*self._sessions, *(one.forwarded.session for one in self._streams if one.forwarded is not None)]
+
+    def _review(self, session: LiveSession) -> None:
+        ending = self._permits.review(session)
+        if ending is None:
+            return
+        if session.stream is not None:
+            session.stream.end(ending)
+        if ending.code == End.PERMISSION_DENIED:
+            self._fence(session.id, ending.detail)
+
     def ending_of(self, error: ReplicationError) -> Ending:
         """The ending for a client whose operation was not logged, or may not have been. The client sends it again with the same
         seq."""
@@ -191,23 +232,25 @@ class SessionStreams:
 
     # --- one stream ---
 
-    async def begin(self, raw: bytes) -> tuple[LiveSession, Stream] | Ending:
+    async def begin(self, raw: bytes, caller: Caller) -> tuple[LiveSession, Stream] | Ending:
         """Attach a client with its first frame. Returns the session and its new stream, in which `attached` is already queued,
         or the reason for a refusal."""
         try:
             if (refusal := self._closed) is not None:
                 return refusal
             frame = wire.decode_frame(raw)
-            session, volume, forwarded = await self._attach(frame)
+            session, volume, permit, forwarded = await self._attachments.attach(frame, caller)
             if (refusal := self._closed) is not None:
                 return refusal
             stream = Stream(volume=session.volume, session=session.id)
             stream.forwarded = forwarded
+            stream.guard = self._permits.guard(permit, session.id)
             stream.acknowledges = frame.attach.acknowledges and not frame.attach.relayed
-            stream.leases = frame.attach.leases and stream.acknowledges and forwarded is None
+            stream.leases = frame.attach.leases and stream.acknowledges and forwarded is None and permit.allows_leases
             if frame.attach.relayed:
                 stream.position = self._resources.position
-            self._connect(session, stream, volume, resumed=bool(frame.attach.session))
+            self._connect(session, stream, volume, permit, resumed=bool(frame.attach.session))
+            self._review(session)  # the grant may have changed while the attach waited
         except wire.FrameError as error:
             return broken(str(error))
         except AttachRefused as refused:
@@ -305,76 +348,11 @@ class SessionStreams:
 
     # --- attach ---
 
-    async def _attach(self, frame: meta_pb2.ClientFrame) -> tuple[LiveSession, Volume, ForwardedSession | None]:
-        """Open or resume the session that the first frame asks for. Raises FrameError, AttachRefused, ReplicationError."""
-        attach = frame.attach
-        if not frame.HasField("attach") or frame.requests or frame.released or frame.detach:
-            raise wire.FrameError("the first frame of a stream holds `attach` and nothing else")
-        if attach.protocol != wire.PROTOCOL:
-            detail = f"protocol {attach.protocol} is not supported; this server uses {wire.PROTOCOL}"
-            raise AttachRefused(Ending(End.INVALID_ARGUMENT, "protocol", detail))
-        if self._barrier is not None:
-            await self._barrier.reached()
-        volume = self._volume(attach.volume)
-        forwarded = await self._forwarded_sessions.open(attach, volume.id) if self._forwarded_sessions is not None else None
-        if forwarded is not None:
-            return forwarded.session, volume, forwarded
-        if attach.session:
-            self._sessions.resume(attach.session, attach.secret, volume.id)
-            held = await self._own_inodes(volume.id, attach.open_inodes)
-            session = self._sessions.resume(attach.session, attach.secret, volume.id)  # the session may have ended meanwhile
-            self._open_files.replace(session.id, held)
-        else:
-            if attach.subdir:
-                await self._admission.reach(volume, attach.subdir)
-            root = self._root(volume, attach.subdir)
-            session = await self._sessions.open(volume.id, root, attach.client, attach.new_secret)
-            if self._forwarded_sessions is not None and attach.consistency != meta_pb2.LOCAL:
-                self._forwarded_sessions.stands_in(session)
-        return session, volume, None
-
-    async def _own_inodes(self, volume: int, named: Sequence[int]) -> list[int]:
-        """Filter out inodes of other volumes, which a session cannot hold open. Yields to other clients at intervals."""
-        own = []
-        for at, ino in enumerate(named):
-            if at % _LOOKUPS == _LOOKUPS - 1:
-                await asyncio.sleep(0)
-            try:
-                inode = reads.getattr(self._txn, ino)
-            except (FsError, CorruptState):
-                continue  # the inode is gone, or damaged; a damaged volume takes no changes
-            if inode.volume == volume:
-                own.append(ino)
-        return own
-
-    def _volume(self, name: str) -> Volume:
-        detail = f"there is no volume {name[:80]!r} here"
-        try:
-            volume = reads.volume_by_name(self._txn, name)
-        except FsError as error:
-            raise AttachRefused(Ending(End.NOT_FOUND, "no-volume", detail, errno.ENOENT)) from error
-        if not volume.is_live:
-            detail = f"volume {name!r} is being {'destroyed' if volume.destroyed else 'loaded from a dump'}"
-            raise AttachRefused(Ending(End.NOT_FOUND, "no-volume", detail, errno.ENOENT))
-        return volume
-
-    def _root(self, volume: Volume, subdir: bytes) -> Ino:
-        if len(subdir) > wire.PATH_BYTES_MAX:
-            raise wire.FrameError(f"a subdir of {len(subdir)} bytes; the limit is {wire.PATH_BYTES_MAX}")
-        shown = subdir.decode("utf-8", "backslashreplace")
-        try:
-            inode = reads.resolve(self._txn, volume.root, subdir) if subdir else reads.getattr(self._txn, volume.root)
-        except FsError as error:
-            detail = f"there is no directory {shown!r} in volume {volume.name!r}"
-            raise AttachRefused(Ending(End.NOT_FOUND, "no-subdir", detail, error.errno)) from error
-        if not inode.is_dir:
-            detail = f"{shown!r} in volume {volume.name!r} is not a directory"
-            raise AttachRefused(Ending(End.INVALID_ARGUMENT, "not-a-directory", detail, errno.ENOTDIR))
-        return inode.ino
-
-    def _connect(self, session: LiveSession, stream: Stream, volume: Volume, *, resumed: bool) -> None:
+    def _connect(self, session: LiveSession, stream: Stream, volume: Volume, permit: Permit, *, resumed: bool) -> None:
         """Connect the stream to the session and queue `attached` in a frame of its own."""
+        session.permit = permit
         attached = stream.frame.attached
+        attached.grant_json = grants.encode(permit.grant)
         attached.session = session.id
         attached.secret = session.secret
         attached.root = session.root
@@ -459,10 +437,15 @@ class SessionStreams:
         barrier = forwarded if forwarded is not None and forwarded.strong else self._barrier
         waiting: Reads = []
         may_wait = self._admission.concerns(stream)
-        for request, raw in requests:
+        for request, sent in requests:
             if stream.ending is not None:
                 return  # the client asks again on another stream
             kind = request.WhichOneof("op")
+            raw = sent
+            if stream.guard is not None and kind is not None:
+                if self._is_refused(session, stream, request, kind):
+                    continue
+                raw = request.SerializeToString()  # the guard may have altered it
             if kind in changes and request.at_ns:
                 self._journaled(session, stream, request, kind, raw)
             elif kind and may_wait and self._defers(session, stream, (request, raw), kind, reported):
@@ -484,6 +467,34 @@ class SessionStreams:
             stream.in_flight += len(waiting)
             barrier.wait(partial(self._answer_reads, session, stream, waiting))
 
+    def _is_refused(self, session: LiveSession, stream: Stream, request: meta_pb2.Request, kind: str) -> bool:
+        """Ask the stream's guard, and answer a request that it refuses."""
+        assert stream.guard is not None
+        assert session.permit is not None
+        try:
+            stream.guard.check(request, kind)
+        except FsError as error:
+            first = machine.find_result(self._txn, session.id, request.seq) if kind in wire.CHANGES else None
+            if first is not None:  # sent again: its inodes may be gone by now
+                self._admission.end(session.id, request.seq)
+                wire.encode_result(stream.frame, request.id, first)
+                return True
+            if isinstance(error, Forbidden):
+                why = "an inode is outside the grant" if error.errno == errno.ENOENT else error.detail
+                self._permits.policy.note_refusal(session.permit.caller, kind, why)
+            self._refuse(stream, request, error)
+        except CorruptState as damage:
+            self._refuse(stream, request, self._queries.damaged(session, kind, damage))
+        else:
+            return False
+        return True
+
+    def _refuse(self, stream: Stream, request: meta_pb2.Request, error: FsError) -> None:
+        """Answer a request that is not carried out. Later changes of a journal would build on it."""
+        wire.encode_error(stream.frame, request.id, error)
+        if request.at_ns:
+            self._fence(stream.session, str(error))
+
     def _journaled(self, session: LiveSession, stream: Stream, request: meta_pb2.Request, kind: str, raw: bytes) -> None:
         """Take a change that the mount has made under a lease."""
         conflict = self._admission.conflict(session.id, request, kind)
@@ -493,7 +504,7 @@ class SessionStreams:
             self._change(session, stream, request, kind, raw)
 
     def _fence(self, number: int, why: str) -> None:
-        """End a session because a change of its journal cannot be applied. The changes after it must not be applied either."""
+        """End a session that has lost its grant, or a change of its journal. It takes no further request."""
         session = self._sessions.get(number)
         if session is None or session.fenced:
             return
@@ -515,9 +526,7 @@ class SessionStreams:
             op = item.op
             self._require_room(item)
         except FsError as error:
-            wire.encode_error(stream.frame, request.id, error)
-            if request.at_ns:
-                self._fence(session.id, str(error))
+            self._refuse(stream, request, error)
             return
         if not item.at_ns or self._leases.is_late(session.id):
             self._admission.begin(stream, request, kind)
@@ -552,6 +561,8 @@ class SessionStreams:
             return
         may_wait = self._leases.others_hold(session.id)  # a lease may have begun while the reads waited
         for request, kind in waiting:
+            if stream.guard is not None and self._is_refused(session, stream, request, kind):
+                continue  # the state has changed while the read waited
             if error is None and may_wait and self._defers(session, stream, (request, b""), kind, True):
                 continue
             if error is None:

@@ -30,6 +30,7 @@ from raft.errors import ReplicationError
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator
 
+    from metaserver.access.permits import Permit
     from metaserver.core.entry import Item, Result
     from metaserver.core.model import Ino, Session
     from metaserver.leader.writes import Writes
@@ -63,6 +64,8 @@ class LiveSession:
         "fenced",
         "heard_s",
         "id",
+        "identity",
+        "permit",
         "root",
         "secret",
         "stream",
@@ -76,6 +79,8 @@ class LiveSession:
         self.root = record.root
         self.secret = record.secret
         self.client = record.client
+        self.identity = record.identity
+        self.permit: Permit | None = None  # of its last stream at this leader
         self.acked_seq = record.acked_seq
         self.heard_s = heard_s
         self.awaited = awaited  # opened before this leadership, and not reconnected yet
@@ -146,19 +151,19 @@ class Sessions:
         session.used = True
         session.heard_s = self._clock()
 
-    async def open(self, volume: int, root: Ino, client: str, secret: bytes = b"") -> LiveSession:
+    async def open(self, volume: int, root: Ino, client: str, secret: bytes = b"", identity: str = "") -> LiveSession:
         """Open a session through the log. A client that sends the same `secret` again gets the session it opened before, unless
         that one is in use. Raises AttachRefused, ReplicationError."""
         while (under_way := self._opening.get(secret)) is not None:
             await asyncio.wait([under_way])
         before = self._live.get(self._by_secret.get(secret, 0))
-        if before is not None and not before.used and not before.closing and (before.volume, before.root) == (volume, root):
+        if before is not None and not before.used and not before.closing and (before.root, before.identity) == (root, identity):
             return before
         secret = secret if secret and before is None else self._make_secret()
         self._opening[secret] = done = asyncio.get_running_loop().create_future()
         try:
             await self._make_room()
-            result = await self._writes.call(ops.OpenSession(volume, root, secret, client[:CLIENT_CHARS_MAX]))
+            result = await self._writes.call(ops.OpenSession(volume, root, secret, client[:CLIENT_CHARS_MAX], identity))
         finally:
             del self._opening[secret]
             done.set_result(None)
@@ -207,12 +212,12 @@ class Sessions:
             return  # closed by the same entry
         self._live[number] = LiveSession(record, self._clock(), awaited=False)
         self._by_secret[record.secret] = number
-        _log.info("session opened", session=number, volume=record.volume, client=record.client)
+        _log.info("session opened", session=number, volume=record.volume, identity=record.identity, client=record.client)
 
-    def resume(self, number: int, secret: bytes, volume: int) -> LiveSession:
+    def resume(self, number: int, secret: bytes, volume: int, identity: str = "") -> LiveSession:
         """Resume a session. Raises AttachRefused."""
         live = self._live.get(number)
-        if live is None or live.closing or live.fenced or live.volume != volume:
+        if live is None or live.closing or live.fenced or live.volume != volume or live.identity not in (identity, ""):
             detail = f"session {number} is not open on this volume: it has expired, was closed, or never was"
             raise AttachRefused(Ending(End.NOT_FOUND, "no-session", detail))
         if not hmac.compare_digest(live.secret, secret):

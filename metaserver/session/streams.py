@@ -15,6 +15,7 @@ from protos.meta_pb2 import End
 if TYPE_CHECKING:
     from collections.abc import Callable
 
+    from metaserver.access.guard import Guard
     from metaserver.mirror.forwarded_session import ForwardedSession
 
 FRAME_BYTES_AIM: Final = 1 << 20
@@ -48,6 +49,7 @@ FAILED: Final = Ending(End.UNAVAILABLE, "failed", "the server failed and stops")
 GONE: Final = Ending(End.UNAVAILABLE, "failed", "the connection is gone")
 MOVED: Final = Ending(End.UNAVAILABLE, "store-changed", "the volume's settings have changed; resume the session")
 UNHEARD: Final = Ending(End.UNAVAILABLE, "failed", "the client does not acknowledge invalidations")
+OVERWATCHED: Final = Ending(End.UNAVAILABLE, "failed", "the client has cached too many directories; resume the session")
 SLOW: Final = Ending(End.UNAVAILABLE, "failed", "the client does not read its messages")
 
 
@@ -63,6 +65,7 @@ class Stream:
         self.volume = volume
         self.session = session
         self.bit = 0
+        self.guard: Guard | None = None  # None: the grant allows everything in the volume
         self.forwarded: ForwardedSession | None = None  # at a mirror: the forwarded session at the source
         self.position: Callable[[], int] | None = None  # for a mirror's streams: the index of the changelog's newest record
         self.in_flight = 0  # changes and reads without a result yet

@@ -124,6 +124,11 @@ class Contexts:
         self._trouble = ""
         self._tried_s = clock()
 
+    @property
+    def speaks_for(self) -> tuple[Principal, ...]:
+        """The identities in this process's certificate. A renewal cannot change them."""
+        return self._loaded.speaks_for
+
     def server(self) -> ssl.SSLContext:
         return self._current().server
 

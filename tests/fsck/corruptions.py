@@ -15,6 +15,7 @@ from metaserver.core.data import extents
 from metaserver.core.inode import acl_store
 from metaserver.core.lock import locks
 from metaserver.core.model import Settings, Usage
+from metaserver.core.tree import orphan_mark
 from tests.fsck.scene import ACL
 
 if TYPE_CHECKING:
@@ -208,7 +209,7 @@ def an_orphan_without_its_mark(edit: Editor) -> None:
 @corrupts(8)
 def a_living_file_marked_as_an_orphan(edit: Editor) -> None:
     """It would be reaped."""
-    edit.put(keys.orphan(edit.ino["d/big"]), codec.ORPHAN_MARK)
+    edit.put(keys.orphan(edit.ino["d/big"]), orphan_mark.encode())
 
 
 @corrupts(9)

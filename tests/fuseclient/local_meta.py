@@ -21,6 +21,8 @@ from fuseclient.session.id_ranges import INODES, SLICES, IdRanges
 from fuseclient.session.meta_api import EXPIRED
 from fuseclient.session.session import Limits, Session
 from metaserver import wire
+from metaserver.access.caller import TRUSTED
+from metaserver.access.policy import Policy
 from metaserver.config import ServerConfig
 from metaserver.core import entry as ops
 from metaserver.core import keys, reads
@@ -81,7 +83,10 @@ class LocalMeta:
         state = Applier(self.store)
         pressure = SimpleNamespace(overloaded=False, room_to_spare=None)
         self.leader = _Leader(
-            ServerResources(ServerConfig(Path()), self.store, self.store.view, state, pressure, time.monotonic, _fail), log_ns=0
+            ServerResources(
+                ServerConfig(Path()), self.store, self.store.view, state, pressure, time.monotonic, _fail, Policy(self.store)
+            ),
+            log_ns=0,
         )
         state.observers = self.leader.observers
         self.writes: _Writes = self.leader.writes
@@ -106,7 +111,7 @@ class LocalMeta:
     def _attach(self) -> None:
         attach = self._session.attach("vol", b"", "test")
         attach.leases = self._leases
-        beginning = self.leader.streams.begin(pb.ClientFrame(attach=attach).SerializeToString())
+        beginning = self.leader.streams.begin(pb.ClientFrame(attach=attach).SerializeToString(), TRUSTED)
         self._live, self._stream = _outcome(beginning)
         attached = pb.ServerFrame.FromString(self._stream.gather()[0]).attached
         self._session.id, self._session.secret = attached.session, attached.secret

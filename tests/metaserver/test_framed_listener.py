@@ -44,7 +44,7 @@ class FakeService:
         self.gate: asyncio.Event | None = None
         self._relief = asyncio.Event()
 
-    async def begin(self, raw: bytes) -> tuple[object, Stream] | Ending:
+    async def begin(self, raw: bytes, _caller: object) -> tuple[object, Stream] | Ending:
         if self.gate is not None:
             await self.gate.wait()
         if self.refusal is not None:

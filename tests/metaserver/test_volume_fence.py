@@ -137,7 +137,7 @@ async def test_another_volume_is_out_of_reach(tmp_path: Path, kind: str) -> None
             request = pb.Request(**{kind: message})
             answer = await (peer.change if kind in wire.CHANGES else peer.read)(**{kind: message})
             if kind in FOREIGN:
-                assert answer.errno in (errno.ENOENT, errno.EXDEV), (request, answer)
+                assert answer.errno == errno.ENOENT, (request, answer)
             told = {field.name for field, _ in answer.ListFields()} - {"id", "errno", "detail", "lock"}
             assert not told, answer
         assert state_of(harness, number) == before

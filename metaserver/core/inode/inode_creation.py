@@ -16,7 +16,7 @@ from metaserver.core.inode import acl, acl_store, xattrs
 from metaserver.core.inode.inode_flags import inherited
 from metaserver.core.inode.permission import S_ISGID, keeps_setgid
 from metaserver.core.model import DIRECTORY_SIZE, FIRST_COOKIE, LINK_MAX, Inode
-from metaserver.core.tree import directory
+from metaserver.core.tree import directory, orphan_mark
 
 if TYPE_CHECKING:
     from metaserver.core.context import Context
@@ -166,7 +166,7 @@ def write(txn: WriteTxn, ctx: Context, created: NewInode) -> Result:
         directory.put_entry(txn, parent.ino, name, ino, inode.mode >> 12, cookie)
         directory.store(txn, parent)
     else:
-        txn.put(keys.orphan(ino), codec.UNNAMED_MARK)
+        txn.put(keys.orphan(ino), orphan_mark.encode(accounting.above(parent.ino), unnamed=True))
     accounting.add_inode(inode, parent.ino if name else 0)
     if inode.is_dir:
         accounting.open_tree(ino, parent.ino)
@@ -184,3 +184,9 @@ def take_leased(txn: ReadTxn, session: int, number: int) -> bytes:
             ranges[at : at + 1] = [one for one in ((first, number - 1), (number + 1, last)) if one[0] <= one[1]]
             return codec.encode_ranges(ranges[-RANGES_MAX:]) if ranges else b""
     raise FsError(errno.EINVAL, f"inode number {number} is not leased to the session, or was used")
+
+
+def is_leased(txn: ReadTxn, session: int, number: int) -> bool:
+    """Whether the session may still create an inode with this number."""
+    value = txn.get(keys.lease(session))
+    return value is not None and any(first <= number <= last for first, last in codec.decode_ranges(value))

@@ -9,11 +9,13 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from metaserver.core import codec, keys, quarantine
+from metaserver.core.access import grant, grant_table
 from metaserver.core.cluster import claims, mirror, succession
 from metaserver.core.data import extents
 from metaserver.core.errors import CorruptState
 from metaserver.core.lock import locks
 from metaserver.core.model import NAME_MAX, SYMLINK_MAX, XATTR_NAME_MAX, XATTR_VALUE_MAX
+from metaserver.core.tree import orphan_mark
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -53,12 +55,6 @@ def _session(key: bytes, value: bytes) -> object:
 
 def _volume(key: bytes, value: bytes) -> object:
     return codec.decode_volume(keys.short_at(key, 1), value)
-
-
-def _orphan(_key: bytes, value: bytes) -> object:
-    if value not in (codec.ORPHAN_MARK, codec.UNNAMED_MARK):
-        raise CorruptState("not an orphan's mark")
-    return value
 
 
 def _mark(_key: bytes, value: bytes) -> object:
@@ -111,7 +107,7 @@ KINDS: Final[dict[bytes, Kind]] = {
     keys.XATTR: Kind(_U64 + 1, _U64 + XATTR_NAME_MAX, _plain(XATTR_VALUE_MAX)),
     keys.SYMLINK: _exactly(_U64, _plain(SYMLINK_MAX)),
     keys.LINK: _exactly(2 * _U64, _value(codec.decode_count)),
-    keys.ORPHAN: _exactly(_U64, _orphan),
+    keys.ORPHAN: _exactly(_U64, _value(orphan_mark.decode)),
     keys.DOOMED: _exactly(_U64, _value(codec.decode_doomed)),
     keys.SLICE_REFS: _exactly(_U64, _value(codec.decode_counter)),
     keys.SESSION: _exactly(_U64, _session),
@@ -137,4 +133,5 @@ KINDS: Final[dict[bytes, Kind]] = {
     keys.CLONE: _exactly(2 * _U64, _value(codec.decode_clone)),
     keys.MIRRORED_BY: Kind(1, claims.CLUSTER_MAX, claims.decode),
     keys.QUARANTINE: _exactly(_U32, _value(quarantine.decode)),
+    keys.GRANTS: Kind(1, grant.NAME_BYTES_MAX, grant_table.decode),
 }

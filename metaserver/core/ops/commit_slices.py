@@ -76,6 +76,8 @@ def apply(txn: WriteTxn, ctx: Context, op: CommitSlices) -> Result:
     if new:
         slice_leases.require_new(txn, ctx.session, new, joined)
     slices = _moved_to_end(op.slices, inode.size) if op.append else op.slices
+    if op.extends and any(one.chunk * CHUNK_BYTES + one.pos < inode.size for one in slices):
+        raise FsError(errno.EPERM, f"the grant is append-only, and inode {inode.ino} has {inode.size} bytes already")
     laid = _lay(txn, inode, slices)
     if op.spills or slices is not op.slices:
         _require_inline_room(laid, SPILL_CHUNK_MAX if op.spills else INLINE_CHUNK_MAX)

@@ -10,14 +10,14 @@ from __future__ import annotations
 import errno
 from typing import TYPE_CHECKING
 
-from metaserver.core import codec, keys
+from metaserver.core import keys
 from metaserver.core.context import load_for
 from metaserver.core.entry import Result
 from metaserver.core.errors import FsError
 from metaserver.core.inode.inode_flags import require_free
 from metaserver.core.model import LINK_MAX
 from metaserver.core.space.usage import cost_of
-from metaserver.core.tree import directory
+from metaserver.core.tree import directory, orphan_mark
 from metaserver.core.tree.naming import MAKE, require_name
 
 if TYPE_CHECKING:
@@ -27,7 +27,7 @@ if TYPE_CHECKING:
 
 
 def apply(txn: WriteTxn, ctx: Context, op: Link) -> Result:
-    inode = load_for(txn, ctx._replace(volume=0), op.ino)
+    inode = load_for(txn, ctx, op.ino)
     parent = directory.enter(txn, ctx, op.parent, op.cred)
     require_name(op.name, MAKE)
     if txn.get(keys.dentry(op.parent, op.name)) is not None:
@@ -38,7 +38,7 @@ def apply(txn: WriteTxn, ctx: Context, op: Link) -> Result:
     require_free(inode)
     if inode.is_dir:
         raise FsError(errno.EPERM, "a directory has one name")
-    if not inode.nlink and txn.get(keys.orphan(op.ino)) != codec.UNNAMED_MARK:
+    if not inode.nlink and not orphan_mark.decode(txn.get(keys.orphan(op.ino)) or orphan_mark.encode()).unnamed:
         raise FsError(errno.ENOENT, f"inode {op.ino} has no name any more")
     if inode.nlink >= LINK_MAX:
         raise FsError(errno.EMLINK, f"inode {op.ino} has {inode.nlink} names")

@@ -13,7 +13,7 @@ from metaserver.core import codec, keys
 from metaserver.core.entry import Result
 from metaserver.core.errors import FsError
 from metaserver.core.inode import inode_removal
-from metaserver.core.tree import directory
+from metaserver.core.tree import directory, orphan_mark
 
 if TYPE_CHECKING:
     from metaserver.core.context import Context
@@ -40,6 +40,6 @@ def apply(txn: WriteTxn, ctx: Context, op: Reap) -> Result:
             removed += 1
         else:
             directory.store(txn, left)
-            txn.put(keys.orphan(ino), codec.ORPHAN_MARK)  # a partly deleted file cannot get a name
+            txn.put(keys.orphan(ino), orphan_mark.encode())  # a partly deleted file cannot get a name
             waiting += 1
     return Result(first=waiting, count=removed)

@@ -76,7 +76,7 @@ def _whiteout(txn: ReadTxn, ctx: Context, op: Rename, source: Inode) -> inode_cr
 
 def _find(txn: ReadTxn, ctx: Context, op: Rename) -> _Move:
     source = directory.enter(txn, ctx, op.parent, op.cred)
-    target = source if op.parent2 == op.parent else directory.enter(txn, ctx._replace(volume=0), op.parent2, op.cred)
+    target = source if op.parent2 == op.parent else directory.enter(txn, ctx, op.parent2, op.cred)
     if source.volume != target.volume:
         raise FsError(errno.EXDEV, "the directories are of different volumes")
     refuse_dots(op.name, RENAME)

@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING
 from metaserver.core import codec, keys
 from metaserver.core.invariants.inode_table import DIRECTORY, NOWHERE
 from metaserver.core.invariants.sorting import Sorted
+from metaserver.core.tree import orphan_mark
 
 if TYPE_CHECKING:
     from metaserver.core.invariants import State
@@ -47,7 +48,7 @@ def repair(planned: PlannedChanges, state: State, notes: Notes) -> None:
         if nlink:
             planned.delete(keys.orphan(ino))
         elif ino not in state.orphans:
-            planned.put(keys.orphan(ino), codec.ORPHAN_MARK)
+            planned.put(keys.orphan(ino), orphan_mark.encode())
     for ino in state.orphans:
         if table.find(ino) == NOWHERE:
             planned.delete(keys.orphan(ino))

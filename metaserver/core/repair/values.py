@@ -10,6 +10,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Final
 
 from metaserver.core import keys
+from metaserver.core.access import grant_table
 from metaserver.core.data import extents
 
 if TYPE_CHECKING:
@@ -33,6 +34,7 @@ _LOST: Final = {
     keys.ACL: "an access control list",
     keys.SLICE_LEASE: "the slice numbers of a session; current writes of its client may fail",
     keys.DOOMED: "a slice that was to be deleted; `keelfs gc` deletes its objects",
+    keys.GRANTS: "the grants of an identity; add them again with `keelfs grant add`",
 }
 
 
@@ -45,7 +47,10 @@ def repair(planned: PlannedChanges, state: State, notes: Notes) -> None:
         if prefix == keys.CHUNK and len(key) == 13 and value is not None:
             _repair_chunk(planned, key, value, notes)
             continue
-        planned.delete(key)
+        if key == keys.grants(grant_table.FIRST_ADMIN.name):
+            planned.put(key, grant_table.EMPTY)  # without the key, a revoked administrator would be back
+        else:
+            planned.delete(key)
         if prefix in _LOST:
             notes.lost(f"{_LOST[prefix]} could not be read ({_subject(key)})")
 
@@ -62,4 +67,4 @@ def _repair_chunk(planned: PlannedChanges, key: bytes, value: bytes, notes: Note
 
 
 def _subject(key: bytes) -> str:
-    return f"number {keys.number_at(key)}" if len(key) >= 9 else f"key {key!r}"
+    return f"number {keys.number_at(key)}" if len(key) >= 9 and key[:1] != keys.GRANTS else f"key {key!r}"

@@ -19,6 +19,7 @@ from metaserver.core.inode import inode_flags
 from metaserver.core.inode.permission import EXEC, WRITE, require
 from metaserver.core.model import AT, Inode
 from metaserver.core.space.usage import cost_of
+from metaserver.core.tree import orphan_mark
 from metaserver.core.tree.naming import require_name
 
 if TYPE_CHECKING:
@@ -154,7 +155,7 @@ def lose_name(txn: WriteTxn, ctx: Context, inode: Inode, parent: int) -> Inode:
         ctx.accounting.add_to_directory(parent, cost_of(inode), -1)
     own_parent = 0
     if nlink == 0:
-        txn.put(keys.orphan(inode.ino), codec.ORPHAN_MARK)
+        txn.put(keys.orphan(inode.ino), orphan_mark.encode(ctx.accounting.above(parent)))
     elif nlink == 1:
         own_parent = _last_parent(txn, inode.ino, parent)
     else:
@@ -166,7 +167,7 @@ def lose_directory(txn: WriteTxn, ctx: Context, inode: Inode) -> Inode:
     """Remove the name of an empty directory. Returns the changed inode."""
     ctx.accounting.add_to_directory(inode.parent, cost_of(inode), -1)
     ctx.accounting.close_tree(inode)
-    txn.put(keys.orphan(inode.ino), codec.ORPHAN_MARK)
+    txn.put(keys.orphan(inode.ino), orphan_mark.encode())
     return _named(ctx, inode, 0, 0)
 
 

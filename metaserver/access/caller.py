@@ -1,0 +1,53 @@
+"""The authenticated client at the other end of a connection."""
+
+from __future__ import annotations
+
+import ssl
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Final
+
+from metaserver.core.access.grant import NODE
+
+if TYPE_CHECKING:
+    import asyncio
+
+    from metaserver.core.access.grant import Grant
+
+
+@dataclass(frozen=True, slots=True)
+class Caller:
+    """`identity` is the name in the certificate, NAME/LABEL for a token, and empty for a client without either."""
+
+    identity: str
+    address: str = ""  # its IP address
+    expires_s: float = 0.0  # of its certificate or token, since the epoch; 0: never
+    limit: Grant | None = None  # from a token or a mirror: the caller gets no more than this
+    mirror: Caller | None = None  # that relays its requests
+    trusted: bool = False  # the server runs without TLS, so it cannot tell clients apart
+
+    @property
+    def name(self) -> str:
+        """The name whose grants apply."""
+        return self.identity.partition("/")[0]
+
+    def depends_on(self, name: str) -> bool:
+        """Whether a change of this name's grants concerns the caller."""
+        return name == self.name or (self.mirror is not None and name == self.mirror.name)
+
+
+TRUSTED: Final = Caller("", trusted=True)
+
+
+def of_connection(transport: asyncio.BaseTransport) -> Caller:
+    """The caller of a connection whose TLS handshake, if any, is complete."""
+    address = (transport.get_extra_info("peername") or ("",))[0]
+    if transport.get_extra_info("ssl_object") is None:
+        return Caller("", address, trusted=True)
+    from raft.peer.tls import peer_principal  # slow to import, and a server without TLS does not need it
+
+    certificate = transport.get_extra_info("peercert")
+    principal = peer_principal(certificate)
+    if principal is None:
+        return Caller("", address)
+    name = NODE + principal.name if principal.kind == "node" else principal.name
+    return Caller(name, address, ssl.cert_time_to_seconds(certificate["notAfter"]))

@@ -1,0 +1,283 @@
+"""Checks each request of a stream against its grant, and replaces the user that the client claims to be.
+
+The guard sees a request before anything else does, so a refused request recalls no lease and never enters the log. A stream
+with a plain grant has no guard: the core and the queries keep every session in its volume.
+
+RULES has one row for each request of protos/meta.proto. The guard checks the permissions of reads, and of changes that name no
+user. For the other changes it sets `Cred.enforce`, and the core checks them when it applies them (invariant A3).
+"""
+
+from __future__ import annotations
+
+import errno
+import os
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
+
+from metaserver import wire
+from metaserver.core import reads
+from metaserver.core.access.grant import Mode, components
+from metaserver.core.context import gone
+from metaserver.core.entry import SetAttrValid
+from metaserver.core.errors import FsError
+from metaserver.core.inode import inode_creation
+from metaserver.core.inode.permission import EXEC, READ, WRITE
+from metaserver.core.lock.locks import F_UNLCK
+from metaserver.lease import footprint
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Mapping
+
+    from metaserver.access.subtree import Subtree
+    from metaserver.core.access.grant import Grant
+    from metaserver.core.model import Inode
+    from metaserver.core.txn import ReadTxn
+    from metaserver.session.open_files import OpenFiles
+    from protos import meta_pb2 as pb
+
+#: Running a program reads it.
+_CONTENTS: Final = (READ, EXEC)
+_V: Final = SetAttrValid
+_NOW: Final = int(_V.ATIME_NOW | _V.MTIME_NOW)
+_TOUCH: Final = int(_NOW | _V.ATIME | _V.MTIME)
+_TRUNCATE: Final = int(_V.SIZE | _V.KILL_SUIDGID)
+
+
+class Forbidden(FsError):
+    """The grant does not allow a request. The client sees an ordinary FsError."""
+
+
+@dataclass(frozen=True, slots=True)
+class Guard:
+    """For one stream of `session`."""
+
+    txn: ReadTxn
+    grant: Grant
+    subtree: Subtree
+    session: int
+    open_files: OpenFiles
+
+    def check(self, request: pb.Request, kind: str) -> None:
+        """Raise FsError unless the grant allows the request, which may be altered in place. `kind` is a key of RULES."""
+        rule, message, mode = RULES[kind], getattr(request, kind), self.grant.mode
+        if mode is not Mode.READ_WRITE and not mode.includes(rule.mode):
+            raise self.wrong_mode()
+        for field, masks in rule.inodes.items():
+            ino = getattr(message, field)
+            if masks is not _PARENT or not self.subtree.may_enter(ino):
+                self.require(ino, *masks)
+        if rule.more is not None:
+            rule.more(self, message)
+        if self.grant.users and kind in wire.CHANGES:
+            self._replace_user(kind, message)
+
+    def allows(self, request: pb.Request, kind: str) -> bool:
+        """Whether `check` passes."""
+        try:
+            self.check(request, kind)
+        except FsError:
+            return False
+        return True
+
+    def sees(self, inode: Inode) -> bool:
+        """Whether the inode exists for this session. An open file stays usable when it is removed or moved out."""
+        return (not inode.is_dir and self.open_files.is_open(self.session, inode.ino)) or self.subtree.contains(inode)
+
+    def require(self, ino: int, *masks: int) -> Inode | None:
+        """The inode, if it exists for this session and the grant's users have one of these permissions. None if only this
+        session can create it: the request that does so may be on its way. Raises FsError."""
+        inode = footprint.find(self.txn, ino)
+        if inode is None:
+            if inode_creation.is_leased(self.txn, self.session, ino):
+                return None
+            raise gone(ino)
+        if not self.sees(inode):
+            raise self._hidden(inode)
+        if masks and not self.permits(inode, masks):
+            raise Forbidden(errno.EACCES, f"the grant's users have no permission for inode {ino}")
+        return inode
+
+    def permits(self, inode: Inode, masks: tuple[int, ...]) -> bool:
+        """Whether the grant's users have one of these permissions."""
+        return not self.grant.users or any(self.subtree.permits(inode, mask) for mask in masks)
+
+    def wrong_mode(self) -> Forbidden:
+        """The error for a request that the grant's mode does not allow."""
+        return Forbidden(errno.EROFS if self.grant.mode is Mode.READ_ONLY else errno.EPERM, f"the grant is {self.grant.mode}")
+
+    def _hidden(self, inode: Inode) -> FsError:
+        """Honest mounts ask for files that were just removed, so that does not count as a refusal."""
+        error = gone(inode.ino)
+        return error if reads.is_removed(self.txn, inode) else Forbidden(error.errno, error.detail)
+
+    def _replace_user(self, kind: str, message: Any) -> None:
+        grant = self.grant
+        if hasattr(message, "kill_priv") and 0 not in grant.users:
+            message.kill_priv = True
+        if not hasattr(message, "cred"):
+            return
+        cred = message.cred
+        if grant.squash:
+            cred.uid = grant.users[0]
+        elif cred.uid not in grant.users:
+            raise Forbidden(errno.EACCES, f"the grant does not allow changes as uid {cred.uid}")
+        if grant.squash or cred.gid not in grant.groups:
+            cred.gid = grant.groups[0]
+        cred.groups[:] = grant.groups
+        if kind == "setattr" and _is_truncation(message) and not cred.enforce:
+            # ftruncate works on a read-only file that is open for writing. RULES has checked the owner or write permission.
+            message.valid |= _V.KILL_SUIDGID if cred.uid else 0
+        else:
+            cred.enforce = True
+
+
+def _is_truncation(m: pb.SetAttr) -> bool:
+    return bool(m.valid & _V.SIZE) and m.valid & ~_TRUNCATE in (0, _V.MTIME | _V.MTIME_NOW)
+
+
+# --- what single requests need besides their inodes -------------------------------------------------------------------
+
+
+def _lookup(guard: Guard, m: pb.Lookup) -> None:
+    if b"/" in m.name:
+        raise FsError(errno.EINVAL, "a name holds no /")
+    if m.name == b".." and m.parent == guard.subtree.top:
+        m.name = b"."
+
+
+def _resolve(guard: Guard, m: pb.ResolvePath) -> None:
+    names, ino = components(m.path[: wire.PATH_BYTES_MAX]), getattr(m, "from")
+    if b".." in names:
+        raise Forbidden(errno.EINVAL, "the grant does not allow '..' in a path")
+    for name in names:
+        guard.require(ino, EXEC)
+        try:
+            ino = reads.lookup(guard.txn, ino, name).ino
+        except FsError:
+            return  # the name may be in a holder's journal; the guard is asked again after the recall
+
+
+def _readdir(guard: Guard, m: pb.ReadDir) -> None:
+    m.attrs = m.attrs and guard.subtree.may_enter(m.ino)
+
+
+def _open(guard: Guard, m: pb.Open) -> None:
+    access, mode = m.flags & os.O_ACCMODE, guard.grant.mode
+    writes = access != os.O_RDONLY or m.flags & os.O_TRUNC
+    inode = guard.require(m.ino, WRITE) if writes else guard.require(m.ino, *_CONTENTS)
+    if inode is None:
+        return
+    if writes and not mode.includes(Mode.READ_WRITE if _may_overwrite(inode, m.flags) else Mode.APPEND_ONLY):
+        raise guard.wrong_mode()
+    if access == os.O_WRONLY:
+        m.want_slices = m.want_slices and guard.permits(inode, _CONTENTS)
+    elif writes:
+        guard.require(m.ino, READ)
+
+
+def _may_overwrite(inode: Inode, flags: int) -> bool:
+    return bool(inode.size and (flags & os.O_TRUNC or not flags & os.O_APPEND))
+
+
+def _getxattr(guard: Guard, m: pb.GetXattr) -> None:
+    """As in xattr(7): `trusted` is for root, and `system` and `security` are for everybody."""
+    users = guard.grant.users
+    if m.name.startswith(b"trusted.") and users and 0 not in users:
+        raise FsError(errno.ENODATA, "the attribute does not exist")
+    if users and not m.name.startswith((b"system.", b"security.")):
+        guard.require(m.ino, READ)
+
+
+def _link(guard: Guard, m: pb.Link) -> None:
+    """A file that is only open must not get a name inside again. The core decides about orphans."""
+    inode = guard.require(m.ino)
+    if inode is None:
+        return
+    if inode.nlink and not guard.subtree.contains(inode):
+        raise Forbidden(errno.ENOENT, f"inode {m.ino} has no name any more")
+    if not guard.subtree.permits(inode, READ | WRITE):  # as protected_hardlinks in proc_sys_fs(5)
+        raise Forbidden(errno.EPERM, f"the grant's users neither own inode {m.ino} nor may they write it")
+
+
+def _setattr(guard: Guard, m: pb.SetAttr) -> None:
+    if guard.grant.mode is Mode.APPEND_ONLY and m.valid not in (_NOW, _TOUCH):
+        raise guard.wrong_mode()
+    if guard.grant.users and 0 not in guard.grant.users:
+        m.valid &= ~int(_V.CTIME)
+        if m.valid & _TRUNCATE:  # the core checks the other changes
+            guard.require(m.ino, WRITE)
+
+
+def _commit_slices(guard: Guard, m: pb.CommitSlices) -> None:
+    if guard.grant.mode is Mode.APPEND_ONLY:
+        m.extends, m.mtime_ns = True, 0
+
+
+def _only_read_write(guard: Guard, _: object) -> None:
+    """Programs fall back to write(2) after this error."""
+    if guard.grant.mode is Mode.APPEND_ONLY:
+        raise FsError(errno.EOPNOTSUPP, "the grant is append-only")
+
+
+def _set_lock(guard: Guard, m: pb.SetLock) -> None:
+    if m.type != F_UNLCK:
+        guard.require(m.ino, READ, WRITE)
+
+
+def _note_reads(guard: Guard, m: pb.NoteReads) -> None:
+    found = footprint.find_all(guard.txn, m.inodes[: wire.READS_MAX])
+    m.inodes[:] = [one.ino for one in found if guard.sees(one) and guard.permits(one, _CONTENTS)]
+
+
+def _repack(guard: Guard, m: pb.Repack) -> None:
+    for ino in footprint.inodes("repack", m):
+        _rewrite(guard, ino)
+
+
+def _rewrite(guard: Guard, ino: int) -> None:
+    """The server cannot tell whether a compaction keeps the bytes, and it clears no set-id bits. So only an owner may do it."""
+    inode = guard.require(ino)
+    if inode is not None and not guard.subtree.owns(inode):
+        raise FsError(errno.EPERM, f"only its owner may compact inode {ino}")
+
+
+class Rule(NamedTuple):
+    """What a request needs. `inodes`: the fields that name inodes, each with the permissions of which one is needed; with none,
+    the inode only has to be inside. `more` raises FsError, or alters the message."""
+
+    mode: Mode
+    inodes: Mapping[str, tuple[int, ...]] = {}
+    more: Callable[[Guard, Any], None] | None = None
+
+
+_R, _A, _W = Mode.READ_ONLY, Mode.APPEND_ONLY, Mode.READ_WRITE
+_PARENT: Final = (EXEC,)
+
+RULES: Final[dict[str, Rule]] = {
+    **dict.fromkeys(("lock_wait", "cancel_lock", "return_room", "confirm", "await_heard", "clone_progress"), Rule(_R)),
+    **dict.fromkeys(("getattr", "readlink", "listxattr", "statfs", "access", "acquire_lease"), Rule(_R, {"ino": ()})),
+    "lookup": Rule(_R, {"parent": _PARENT}, _lookup),
+    "resolve": Rule(_R, {"from": ()}, _resolve),
+    "readdir": Rule(_R, {"ino": (READ,)}, _readdir),
+    "open": Rule(_R, more=_open),
+    "read_slices": Rule(_R, {"ino": _CONTENTS}),
+    "getxattr": Rule(_R, {"ino": ()}, _getxattr),
+    "get_lock": Rule(_R, {"ino": (READ, WRITE)}),
+    "set_lock": Rule(_R, {"ino": ()}, _set_lock),
+    **dict.fromkeys(("create", "mkdir", "mknod", "symlink", "tmpfile"), Rule(_A, {"parent": _PARENT})),
+    "link": Rule(_A, {"parent": _PARENT}, _link),
+    "clone": Rule(_A, {"ino": (), "parent": _PARENT}),
+    "setattr": Rule(_A, {"ino": ()}, _setattr),
+    "commit_slices": Rule(_A, {"ino": (WRITE,)}, _commit_slices),
+    "reserve_room": Rule(_A, {"ino": (WRITE,)}),
+    "fallocate": Rule(_A, {"ino": (WRITE,)}, _only_read_write),
+    "copy_range": Rule(_A, {"ino": (READ,), "ino2": (WRITE,)}, _only_read_write),
+    "lease_ids": Rule(_A),
+    "note_reads": Rule(_A, more=_note_reads),
+    **dict.fromkeys(("unlink", "rmdir"), Rule(_W, {"parent": _PARENT})),
+    "rename": Rule(_W, {"parent": _PARENT, "parent2": _PARENT}),
+    **dict.fromkeys(("setxattr", "removexattr", "set_flags"), Rule(_W, {"ino": ()})),
+    "compact_chunk": Rule(_W, more=lambda guard, m: _rewrite(guard, m.ino)),
+    "repack": Rule(_W, more=_repack),
+    **dict.fromkeys(("claim_deletes", "finish_deletes"), Rule(_W)),
+}

@@ -1,0 +1,100 @@
+"""Checks the list of open files that a client sends when it resumes its session.
+
+An open file stays usable outside the grant's subtree, so a false claim would be a way out. The leader that saw the file being
+opened knows the truth. A new leader accepts a file that is inside, that was inside when it was removed, or that the session has
+locked. So a file that was renamed out of the subtree while it was open is gone after a failover.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from itertools import islice
+from typing import TYPE_CHECKING, Final
+
+from metaserver.core import codec, keys
+from metaserver.core.errors import CorruptState
+from metaserver.core.inode.inode_flags import TRASH
+from metaserver.core.inode.permission import EXEC
+from metaserver.core.tree import orphan_mark, trash
+from metaserver.lease import footprint
+from metaserver.lease.records import DIRECTORY
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+    from metaserver.access.guard import Guard
+    from metaserver.core.model import Inode
+    from metaserver.core.txn import ReadTxn
+    from metaserver.session.sessions import LiveSession
+
+_STEP: Final = 1024  # records between two pauses: a few milliseconds
+_LEVELS_MAX: Final = 64  # of removed directories above a removed file
+
+
+async def accepted(txn: ReadTxn, session: LiveSession, guard: Guard | None, claimed: Sequence[int]) -> list[int]:
+    """Those of the claimed inodes that the session can have open. Yields to other clients at intervals."""
+    history = _History(guard, set(claimed)) if guard is not None and session.awaited else None
+    found = []
+    for at, ino in enumerate(claimed, 1):
+        if at % _STEP == 0:
+            await asyncio.sleep(0)
+        with contextlib.suppress(CorruptState):  # a damaged volume takes no changes
+            inode = footprint.find(txn, ino)
+            if inode is None or inode.volume != session.volume:
+                continue
+            if guard is None or guard.sees(inode) or (history is not None and await history.was_inside(inode)):
+                found.append(ino)
+    return found
+
+
+class _History:
+    """Finds out from the state where the claimed files were."""
+
+    def __init__(self, guard: Guard, claimed: set[int]) -> None:
+        self._txn = guard.txn
+        self._subtree = guard.subtree
+        self._claimed = claimed
+        self._locked = {keys.number_at(key, 9) for key, _ in guard.txn.scan(keys.locked_bys(guard.session))}
+        self._listed: set[int] = set()  # directories of the trash
+        self._origins: dict[int, int] = {}  # inode in one of them -> its former directory
+
+    async def was_inside(self, inode: Inode) -> bool:
+        if inode.is_dir:
+            return False
+        if inode.ino in self._locked:
+            return True
+        if inode.nlink:
+            return await self._was_trashed_from_inside(inode)
+        above = orphan_mark.decode(self._txn.get(keys.orphan(inode.ino)) or b"").above
+        if self._subtree.top not in above:
+            return False
+        inside = footprint.find_all(self._txn, list(above[: above.index(self._subtree.top) + 1]))
+        return all(self._subtree.permits(one, EXEC) for one in inside)
+
+    async def _was_trashed_from_inside(self, inode: Inode) -> bool:
+        for _ in range(_LEVELS_MAX):
+            parent = footprint.find(self._txn, inode.parent)
+            if parent is not None and parent.flags & TRASH:
+                await self._list(parent.ino)
+                parent = footprint.find(self._txn, self._origins.get(inode.ino, 0))
+            if parent is None or not self._subtree.permits(parent, EXEC):
+                return False
+            if self._subtree.may_enter(parent.ino):
+                return True
+            inode = parent
+        return False
+
+    async def _list(self, place: int) -> None:
+        """Read the origins in a directory of the trash, once. Only the names there record them."""
+        if place in self._listed:
+            return
+        self._listed.add(place)
+        after = b""
+        while page := list(islice(self._txn.scan(keys.listings(place), after), _STEP)):
+            for ino, kind, label in [codec.decode_listing(value) for _, value in page]:
+                if kind == DIRECTORY or ino in self._claimed:
+                    with contextlib.suppress(ValueError):  # the name is damaged
+                        self._origins[ino] = trash.origin_of(label, None)[0]
+            after = page[-1][0]
+            await asyncio.sleep(0)

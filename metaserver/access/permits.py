@@ -1,0 +1,138 @@
+"""A permit is a grant as it applies to one stream. This module makes their parts, and notices when one is out of date.
+
+Grants, the time and the tree change while a stream lasts. So the leader reviews a name's sessions when its grants change, and
+all sessions every second (invariant A5):
+
+    the grant is revoked or has expired                the session is fenced and closed
+    the grant has other terms, or another directory    the stream ends; the client resumes under the new terms
+    the certificate or token has expired               the stream ends; the client resumes if it has a new one
+"""
+
+from __future__ import annotations
+
+import errno
+import re
+from collections import defaultdict
+from dataclasses import dataclass
+from functools import partial
+from typing import TYPE_CHECKING, Final
+
+from metaserver.access.caller import Caller
+from metaserver.access.guard import Guard
+from metaserver.access.policy import Denied
+from metaserver.access.subtree import Subtree
+from metaserver.core import entry as ops
+from metaserver.core import reads
+from metaserver.core.access import grant as grants
+from metaserver.core.access.grant import Mode
+from metaserver.core.errors import CorruptState, FsError
+from metaserver.session.streams import Ending
+from protos.meta_pb2 import End
+
+if TYPE_CHECKING:
+    from metaserver.access.policy import Policy
+    from metaserver.core.access.grant import Grant
+    from metaserver.core.model import Inode
+    from metaserver.core.txn import ReadTxn
+    from metaserver.replica.observers import Handlers
+    from metaserver.session.open_files import OpenFiles
+    from metaserver.session.sessions import LiveSession
+    from protos import meta_pb2
+
+REVIEW_S: Final = 1.0
+CHANGED: Final = Ending(End.UNAVAILABLE, "grant-changed", "the grant or its directory has changed; resume the session")
+LAPSED: Final = Ending(End.UNAVAILABLE, "credential-expired", "the certificate or token has expired; resume with a new one")
+_IDENTITY: Final = re.compile(r"[!-~]{0,128}")
+_ADDRESS: Final = re.compile(r"[!-~]{0,64}")
+
+
+def denied(refusal: Denied) -> Ending:
+    """The ending for a client without a grant."""
+    return Ending(End.PERMISSION_DENIED, "denied", str(refusal), errno.EACCES)
+
+
+@dataclass(frozen=True, slots=True)
+class Permit:
+    """`volume` and `path` are what the caller has mounted. `grant` includes the limits of its token or mirror."""
+
+    caller: Caller
+    volume: str
+    path: bytes
+    grant: Grant
+    subtree: Subtree
+
+    @property
+    def allows_leases(self) -> bool:
+        """Whether the server will accept every change that the mount accepts. A mount does not check lists of users."""
+        return self.grant.mode is Mode.READ_WRITE and (self.grant.squash or not self.grant.users)
+
+
+class Permits:
+    """For one leadership."""
+
+    def __init__(self, txn: ReadTxn, policy: Policy, open_files: OpenFiles) -> None:
+        self._txn = txn
+        self.policy: Final = policy
+        self._open_files = open_files
+        self._generations: defaultdict[int, int] = defaultdict(int)  # by volume; see Subtree
+
+    def authenticate(self, attach: meta_pb2.Attach, connected: Caller) -> Caller:
+        """The client whose grants apply to a stream. Raises Denied."""
+        if not attach.relayed or connected.trusted:
+            return connected
+        self.policy.mirror_mode(connected)
+        client = attach.on_behalf
+        if not _IDENTITY.fullmatch(client.identity) or not _ADDRESS.fullmatch(client.address):
+            raise Denied("the mirror has sent an invalid identity or address")
+        try:
+            limit = grants.decode(client.grant_json)
+        except FsError as error:
+            raise Denied(f"the mirror must say whom it serves, but {error.detail}; upgrade the mirror") from error
+        return Caller(client.identity, client.address, connected.expires_s, limit, mirror=connected)
+
+    def subtree(self, grant: Grant, top: Inode) -> Subtree:
+        """A subtree that stays valid while this node leads."""
+        return Subtree(self._txn, grant, top, partial(self._generations.__getitem__, top.volume))
+
+    def guard(self, permit: Permit, session: int) -> Guard | None:
+        """The guard of a stream; None if it needs none."""
+        return None if permit.grant.is_plain else Guard(self._txn, permit.grant, permit.subtree, session, self._open_files)
+
+    @property
+    def handlers(self) -> Handlers:
+        changing = (ops.Rename, ops.RmDir, ops.RemoveTree, ops.SetAttr, ops.SetXattr, ops.RemoveXattr)
+        return {**dict.fromkeys(changing, self._on_changed), ops.SetVolume: self._on_volume_set}
+
+    def _on_changed(self, _: ops.Item, result: ops.Result) -> None:
+        inode, other = result.inode, result.other
+        if inode is not None and (inode.is_dir or (other is not None and other.is_dir)):
+            self._generations[inode.volume] += 1
+
+    def _on_volume_set(self, item: ops.Item, _: ops.Result) -> None:
+        """ACLs may have been switched on or off."""
+        assert isinstance(item.op, ops.SetVolume)
+        self._generations[item.op.volume] += 1
+
+    def review(self, session: LiveSession) -> Ending | None:
+        """Why the session's stream must end; None if it may go on. With PERMISSION_DENIED, the session must end too."""
+        permit = session.permit
+        if permit is None:  # its client has not reached this leader yet
+            name = Caller(session.identity).name
+            return denied(Denied(f"{name} has no grant")) if name and not self.policy.grants_of_name(name) else None
+        try:
+            grant = self.policy.mount_grant(permit.caller, permit.volume, permit.path)
+        except Denied as refusal:
+            return denied(refusal)
+        if 0 < permit.caller.expires_s <= self.policy.clock():
+            return LAPSED
+        return CHANGED if grant != permit.grant or self._has_moved(permit) else None
+
+    def _has_moved(self, permit: Permit) -> bool:
+        """Whether the grant's path no longer leads to the same directory."""
+        path, subtree = permit.grant.path, permit.subtree
+        try:
+            return (
+                bool(path) and reads.resolve(self._txn, reads.volume(self._txn, subtree.volume).root, path).ino != subtree.top
+            )
+        except (FsError, CorruptState):
+            return True

@@ -1,0 +1,132 @@
+"""Finds the grants that apply to a caller, and counts refusals. Both ports use it.
+
+A caller without a grant may do nothing (invariant A1). There are two exceptions: the cluster's own nodes have the whole state
+anyway, and a server without TLS cannot tell callers apart. Both count as administrators.
+
+The text of a refusal depends only on the caller and its own grants, never on volumes or files.
+"""
+
+from __future__ import annotations
+
+import time
+from collections import Counter
+from dataclasses import replace
+from typing import TYPE_CHECKING, Final
+
+import structlog
+
+from metaserver.core.access import grant_table
+from metaserver.core.access.grant import NODE, Grant, Mode, Role, intersect
+from metaserver.errors import MetaserverError
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Container
+
+    from metaserver.access.caller import Caller
+    from metaserver.core.txn import ReadTxn
+
+_log = structlog.get_logger(__name__)
+
+#: Refusals are counted for this many names, and for all further ones together.
+NAMES_COUNTED_MAX: Final = 1024
+OTHERS: Final = "(others)"
+UNKNOWN: Final = "(unauthenticated)"
+LOG_WINDOW_S: Final = 60.0
+LINES_MAX: Final = 100  # in one window
+LINES_PER_NAME_MAX: Final = 5
+
+
+class Denied(MetaserverError):
+    """The caller may not do this. The message is for the caller."""
+
+
+class Policy:
+    """For the life of a server. `own_nodes`: the names of this cluster's nodes. `clock`: seconds since the epoch."""
+
+    def __init__(
+        self, txn: ReadTxn, own_nodes: Callable[[], Container[str]] = tuple, clock: Callable[[], float] = time.time
+    ) -> None:
+        self._txn = txn
+        self._own_nodes = own_nodes
+        self.clock: Final = clock
+        self.refusals: Final[Counter[str]] = Counter()  # by name
+        self._window = 0
+        self._logged: Counter[str] = Counter()  # in the window
+
+    def grants_of_name(self, name: str) -> list[Grant]:
+        """The grants of a name that have not expired."""
+        if name.startswith(NODE) and name.removeprefix(NODE) in self._own_nodes():
+            return [Grant(name, Role.ADMIN)]
+        return [one for one in grant_table.of_name(self._txn, name) if not one.has_expired(self.clock())]
+
+    def grants(self, caller: Caller) -> list[Grant]:
+        """The grants that the caller can use now, from its address. `caller.limit` is not applied."""
+        if caller.trusted:
+            return [grant_table.FIRST_ADMIN]
+        return [one for one in self.grants_of_name(caller.name) if one.admits(caller.address)]
+
+    def mount_grant(self, caller: Caller, volume: str, path: bytes) -> Grant:
+        """What the caller may do at a path of a volume. Of several grants, the one with the longest path applies; an
+        administrator may do everything. Raises Denied."""
+        grants = self.grants(caller)
+        covering = [one for one in grants if one.covers(volume, path)]
+        if any(one.role is Role.ADMIN for one in grants):
+            grant = Grant(grants[0].name, Role.MOUNT, volume, quotas=True)
+        elif covering:
+            grant = max(covering, key=lambda one: (len(one.path), one.volume == volume))
+        else:
+            raise Denied(self._why_not(caller, volume, path))
+        if caller.mirror is not None and not (mode := self.mirror_mode(caller.mirror)).includes(grant.mode):
+            grant = replace(grant, mode=mode)
+        return grant if caller.limit is None else _limited(grant, caller.limit, caller.address, volume, path)
+
+    def mirror_mode(self, mirror: Caller) -> Mode:
+        """The most that a mirror may do for its clients. Raises Denied if the caller is not a mirror."""
+        for one in self.grants(mirror):  # sorted by role, so admin comes first
+            if one.role in (Role.ADMIN, Role.MIRROR) and mirror.limit is None:
+                return one.mode
+        raise Denied(
+            f"{mirror.name or 'this client'} does not have the role mirror at the source; add it with `keelfs grant add`"
+        )
+
+    def _why_not(self, caller: Caller, volume: str, path: bytes) -> str:
+        if not caller.name:
+            return (
+                "this client has shown neither a KeelFS certificate nor a token; give --tls-cert and --tls-key, or --token-file"
+            )
+        place = _place(volume, path)
+        for one in grant_table.of_name(self._txn, caller.name):
+            if one.covers(volume, path):
+                why = "has expired" if one.has_expired(self.clock()) else f"does not allow the address {caller.address}"
+                return f"the grant of {caller.name} for {place} {why}; an administrator can replace it with `keelfs grant add`"
+        return f"{caller.name} has no grant for {place}; an administrator can add one with `keelfs grant add`"
+
+    def note_refusal(self, caller: Caller, request: str, why: str) -> None:
+        """Count a refusal, and log it unless there have been too many in the last minute."""
+        name = caller.name or UNKNOWN
+        if name not in self.refusals and len(self.refusals) >= NAMES_COUNTED_MAX:
+            name = OTHERS
+        self.refusals[name] += 1
+        if (window := int(self.clock() // LOG_WINDOW_S)) != self._window:
+            self._window = window
+            self._logged.clear()
+        if self._logged[name] < LINES_PER_NAME_MAX and self._logged.total() < LINES_MAX:
+            self._logged[name] += 1
+            who = {"identity": caller.identity or UNKNOWN, "address": caller.address, "refusals": self.refusals[name]}
+            _log.warning("access denied", request=request, why=why, **who)
+
+
+def _limited(grant: Grant, limit: Grant, address: str, volume: str, path: bytes) -> Grant:
+    """Invariant A4. Raises Denied."""
+    if not limit.covers(volume, path):
+        raise Denied(f"the token is for {_place(limit.volume, limit.path)}; mount that directory, or one below it")
+    if not limit.admits(address):
+        raise Denied(f"the token does not allow the address {address}; create one that does")
+    narrowed = intersect(grant, limit)
+    if narrowed is None:
+        raise Denied(f"the grant of {grant.name} does not allow the token's users and groups; create a token with others")
+    return narrowed
+
+
+def _place(volume: str, path: bytes) -> str:
+    return repr(f"{volume[:80]}/{path[:400].decode('utf-8', 'backslashreplace')}".rstrip("/"))

@@ -1,0 +1,1 @@
+"""Grants: what an identity may do, and how the state stores that."""

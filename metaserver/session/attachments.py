@@ -1,0 +1,132 @@
+"""Handles the first frame of a stream: finds the client's grant, and opens or resumes its session.
+
+The grant is checked before the volume or a path is looked up, so a client without one learns nothing about them.
+"""
+
+from __future__ import annotations
+
+import errno
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, NamedTuple
+
+from metaserver import wire
+from metaserver.access import open_claims
+from metaserver.access.permits import Permit, denied
+from metaserver.access.policy import Denied
+from metaserver.core import reads
+from metaserver.core.access.grant import components
+from metaserver.core.errors import FsError
+from metaserver.session.sessions import AttachRefused
+from metaserver.session.streams import Ending
+from protos import meta_pb2
+from protos.meta_pb2 import End
+
+if TYPE_CHECKING:
+    from metaserver.access.caller import Caller
+    from metaserver.access.permits import Permits
+    from metaserver.access.subtree import Subtree
+    from metaserver.core.model import Inode, Volume
+    from metaserver.core.txn import ReadTxn
+    from metaserver.lease.admission import Admission
+    from metaserver.mirror.forwarded_session import ForwardedSession
+    from metaserver.mirror.forwarded_sessions import ForwardedSessions
+    from metaserver.session.open_files import OpenFiles
+    from metaserver.session.read_barrier import Barrier
+    from metaserver.session.sessions import LiveSession, Sessions
+
+
+class Attachment(NamedTuple):
+    """An accepted client. `forwarded`: at a mirror, its session at the source."""
+
+    session: LiveSession
+    volume: Volume
+    permit: Permit
+    forwarded: ForwardedSession | None
+
+
+@dataclass(frozen=True, slots=True)
+class Attachments:
+    """For one leadership. `barrier`: None on a single node. `forwarded_sessions`: at a mirror only."""
+
+    txn: ReadTxn
+    permits: Permits
+    sessions: Sessions
+    open_files: OpenFiles
+    admission: Admission
+    barrier: Barrier | None
+    forwarded_sessions: ForwardedSessions | None
+
+    async def attach(self, frame: meta_pb2.ClientFrame, caller: Caller) -> Attachment:
+        """`caller`: of the connection. Raises FrameError, AttachRefused, ReplicationError."""
+        attach = frame.attach
+        if not frame.HasField("attach") or frame.requests or frame.released or frame.detach:
+            raise wire.FrameError("the first frame of a stream holds `attach` and nothing else")
+        if attach.protocol != wire.PROTOCOL:
+            detail = f"protocol {attach.protocol} is not supported; this server uses {wire.PROTOCOL}"
+            raise AttachRefused(Ending(End.INVALID_ARGUMENT, "protocol", detail))
+        if len(attach.subdir) > wire.PATH_BYTES_MAX:
+            raise wire.FrameError(f"a subdir of {len(attach.subdir)} bytes; the limit is {wire.PATH_BYTES_MAX}")
+        if self.barrier is not None:
+            await self.barrier.reached()
+        try:
+            caller = self.permits.authenticate(attach, caller)
+            return await self._attach(attach, caller)
+        except Denied as refusal:
+            self.permits.policy.note_refusal(caller, "attach", str(refusal))
+            raise AttachRefused(denied(refusal)) from refusal
+
+    async def _attach(self, attach: meta_pb2.Attach, caller: Caller) -> Attachment:
+        grant = self.permits.policy.mount_grant(caller, attach.volume, attach.subdir)
+        volume = self._volume(attach.volume)
+        if attach.subdir and not attach.session:
+            await self.admission.reach(volume, attach.subdir)
+        subtree = self.permits.subtree(grant, self._directory(volume, grant.path))
+        permit = Permit(caller, volume.name, attach.subdir, grant, subtree)
+        at_source = self.forwarded_sessions
+        forwarded = await at_source.open(attach, permit) if at_source is not None else None
+        if forwarded is not None:
+            session = forwarded.session
+        elif attach.session:
+            session = await self._resume(attach, permit)
+        else:
+            root = self._directory(volume, attach.subdir, subtree)
+            session = await self.sessions.open(volume.id, root.ino, attach.client, attach.new_secret, caller.identity)
+            if at_source is not None and attach.consistency != meta_pb2.LOCAL:
+                at_source.stands_in(session)
+        return Attachment(session, volume, permit, forwarded)
+
+    async def _resume(self, attach: meta_pb2.Attach, permit: Permit) -> LiveSession:
+        proof = attach.session, attach.secret, permit.subtree.volume, permit.caller.identity
+        session = self.sessions.resume(*proof)
+        held = await open_claims.accepted(self.txn, session, self.permits.guard(permit, session.id), attach.open_inodes)
+        self.sessions.resume(*proof)  # the session may have ended meanwhile
+        self.open_files.replace(session.id, held)
+        return session
+
+    def _volume(self, name: str) -> Volume:
+        detail = f"there is no volume {name[:80]!r} here"
+        try:
+            volume = reads.volume_by_name(self.txn, name)
+        except FsError as error:
+            raise AttachRefused(Ending(End.NOT_FOUND, "no-volume", detail, errno.ENOENT)) from error
+        if not volume.is_live:
+            detail = f"volume {name!r} is being {'destroyed' if volume.destroyed else 'loaded from a dump'}"
+            raise AttachRefused(Ending(End.NOT_FOUND, "no-volume", detail, errno.ENOENT))
+        return volume
+
+    def _directory(self, volume: Volume, path: bytes, subtree: Subtree | None = None) -> Inode:
+        """The directory at a path. From the top of `subtree` on, the grant's users need search permission."""
+        shown = path.decode("utf-8", "backslashreplace")
+        try:
+            inode = reads.getattr(self.txn, volume.root)
+            for name in components(path):
+                if subtree is not None and inode.is_dir and subtree.contains(inode) and not subtree.may_enter(inode.ino):
+                    raise Denied(f"the grant's users may not search a directory above {shown!r}; check its mode and owner")
+                inode = reads.lookup(self.txn, inode.ino, name)
+        except FsError as error:
+            detail = f"there is no directory {shown!r} in volume {volume.name!r}"
+            raise AttachRefused(Ending(End.NOT_FOUND, "no-subdir", detail, error.errno)) from error
+        if not inode.is_dir:
+            detail = f"{shown!r} in volume {volume.name!r} is not a directory"
+            raise AttachRefused(Ending(End.INVALID_ARGUMENT, "not-a-directory", detail, errno.ENOTDIR))
+        return inode
