@@ -34,7 +34,6 @@ _SEEN_S: Final = 5.0
 
 _NEXT: Final = {
     errno.EEXIST: "give the clone a new name",
-    errno.EXDEV: "copy it with cp",
     errno.EDQUOT: "the clone is charged as much as its source; raise the limit that it would exceed",
     errno.ENOSPC: "the clone is charged as much as its source; free some space, or raise the volume's capacity",
 }
@@ -80,9 +79,7 @@ def require_one_volume(source: Place, target: Place) -> None:
     """Check that both paths are in one volume, because a clone shares its data with the source. Raises ClientError."""
     one, other = source.url, target.url
     if one.volume != other.volume or not set(one.addresses) & set(other.addresses):
-        raise ClientError(
-            f"{source.text} and {target.text} are in different volumes, which cannot share data; {_NEXT[errno.EXDEV]}"
-        )
+        raise ClientError(f"{source.text} and {target.text} are in different volumes, which cannot share data; copy it with cp")
 
 
 async def clone(source: Place, target: Place, access: Access, on_progress: Callable[[int, int], None]) -> Cloned:

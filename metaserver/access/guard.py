@@ -15,14 +15,14 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from metaserver import wire
-from metaserver.core import reads
+from metaserver.core import keys, reads
 from metaserver.core.access.grant import Mode, components
 from metaserver.core.context import gone
 from metaserver.core.entry import SetAttrValid
 from metaserver.core.errors import FsError
 from metaserver.core.inode import inode_creation
 from metaserver.core.inode.permission import EXEC, READ, WRITE
-from metaserver.core.lock.locks import F_UNLCK
+from metaserver.core.lock.locks import F_UNLCK, KINDS
 from metaserver.lease import footprint
 
 if TYPE_CHECKING:
@@ -220,8 +220,11 @@ def _only_read_write(guard: Guard, _: object) -> None:
 
 
 def _set_lock(guard: Guard, m: pb.SetLock) -> None:
+    """A session can always release its locks."""
     if m.type != F_UNLCK:
         guard.require(m.ino, READ, WRITE)
+    elif m.kind not in KINDS or guard.txn.get(keys.locked_by(guard.session, m.ino, m.kind)) is None:
+        guard.require(m.ino)
 
 
 def _note_reads(guard: Guard, m: pb.NoteReads) -> None:
@@ -263,7 +266,7 @@ RULES: Final[dict[str, Rule]] = {
     "read_slices": Rule(_R, {"ino": _CONTENTS}),
     "getxattr": Rule(_R, {"ino": ()}, _getxattr),
     "get_lock": Rule(_R, {"ino": (READ, WRITE)}),
-    "set_lock": Rule(_R, {"ino": ()}, _set_lock),
+    "set_lock": Rule(_R, more=_set_lock),
     **dict.fromkeys(("create", "mkdir", "mknod", "symlink", "tmpfile"), Rule(_A, {"parent": _PARENT})),
     "link": Rule(_A, {"parent": _PARENT}, _link),
     "clone": Rule(_A, {"ino": (), "parent": _PARENT}),

@@ -1,8 +1,8 @@
 """Checks the list of open files that a client sends when it resumes its session.
 
 An open file stays usable outside the grant's subtree, so a false claim would be a way out. The leader that saw the file being
-opened knows the truth. A new leader accepts a file that is inside, that was inside when it was removed, or that the session has
-locked. So a file that was renamed out of the subtree while it was open is gone after a failover.
+opened knows the truth. A new leader accepts a file that is inside, or was inside when it was removed. So a file that was
+renamed out of the subtree while it was open is gone after a failover.
 """
 
 from __future__ import annotations
@@ -55,15 +55,12 @@ class _History:
         self._txn = guard.txn
         self._subtree = guard.subtree
         self._claimed = claimed
-        self._locked = {keys.number_at(key, 9) for key, _ in guard.txn.scan(keys.locked_bys(guard.session))}
         self._listed: set[int] = set()  # directories of the trash
         self._origins: dict[int, int] = {}  # inode in one of them -> its former directory
 
     async def was_inside(self, inode: Inode) -> bool:
         if inode.is_dir:
             return False
-        if inode.ino in self._locked:
-            return True
         if inode.nlink:
             return await self._was_trashed_from_inside(inode)
         above = orphan_mark.decode(self._txn.get(keys.orphan(inode.ino)) or b"").above

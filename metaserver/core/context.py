@@ -48,6 +48,14 @@ def load(txn: ReadTxn, ino: int) -> Inode:
     return decode_inode(ino, value)
 
 
+def load_in(txn: ReadTxn, volume: int, ino: int) -> Inode:
+    """The inode; ENOENT if it is gone or belongs to another volume."""
+    inode = load(txn, ino)
+    if inode.volume != volume:
+        raise gone(ino)
+    return inode
+
+
 def load_known(txn: ReadTxn, ino: int) -> Inode:
     """An inode that the state refers to. If it is missing, that is damage: CorruptState."""
     value = txn.get(inode_key(ino))

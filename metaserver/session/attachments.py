@@ -100,6 +100,10 @@ class Attachments:
         session = self.sessions.resume(*proof)
         held = await open_claims.accepted(self.txn, session, self.permits.guard(permit, session.id), attach.open_inodes)
         self.sessions.resume(*proof)  # the session may have ended meanwhile
+        if session.permit is not None and session.permit.subtree.top != permit.subtree.top:
+            # Otherwise a client could open a file under a read-only grant, and write it under the grant for another directory.
+            await self.sessions.close(session, expired=True)
+            raise AttachRefused(Ending(End.NOT_FOUND, "no-session", "the session had a grant for another directory"))
         self.open_files.replace(session.id, held)
         return session
 

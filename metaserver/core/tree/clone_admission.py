@@ -7,7 +7,7 @@ from __future__ import annotations
 import errno
 from typing import TYPE_CHECKING, NamedTuple
 
-from metaserver.core.context import load
+from metaserver.core.context import load_in
 from metaserver.core.data import extents
 from metaserver.core.errors import FsError
 from metaserver.core.inode import acl
@@ -35,11 +35,9 @@ class Admitted(NamedTuple):
 
 
 def admit(txn: ReadTxn, volume: int, op: Clone, now_ns: int) -> Admitted:
-    """Check a clone request. ENOENT, EXDEV, EEXIST, EACCES and the other errors of creating a name; EINVAL if the clone would
+    """Check a clone request. ENOENT, EEXIST, EACCES and the other errors of creating a name; EINVAL if the clone would
     be inside its source; EDQUOT."""
-    top, parent = load(txn, op.ino), load(txn, op.parent)
-    if top.volume != volume or parent.volume != volume:
-        raise FsError(errno.EXDEV, "the source and the clone must be in the same volume")
+    top, parent = load_in(txn, volume, op.ino), load_in(txn, volume, op.parent)
     if not top.nlink:
         raise FsError(errno.ENOENT, f"inode {top.ino} has no name any more")
     if not parent.is_dir:
