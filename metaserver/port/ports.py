@@ -1,7 +1,7 @@
 """The two ports: framed streams for clients (client_port.py), gRPC for administration (admin_port.py), with or without TLS.
 
-The admin port answers Admin, Changelog, Mirror, health and reflection. With certificates both ports speak TLS and take only
-callers that show a certificate of the cluster's own CA. Renewed files are used for the next connection.
+The admin port answers Admin, Changelog, Mirror, health and reflection. With certificates both ports speak TLS. Callers show a
+certificate of the cluster's own CA; on the client port a token can replace it. Renewed files are used for the next connection.
 """
 
 from __future__ import annotations
@@ -20,7 +20,6 @@ from protos import admin_pb2_grpc, changelog_pb2_grpc
 from protos.dump_frames import MESSAGE_BYTES_MAX
 
 if TYPE_CHECKING:
-    import ssl
     from collections.abc import Callable
 
     from metaserver.admin.admin_service import AdminService
@@ -29,7 +28,7 @@ if TYPE_CHECKING:
     from metaserver.mirror.mirror_service import MirrorService
     from metaserver.session.session_streams import SessionStreams
     from metaserver.session.streams import Ending
-    from raft.peer.tls import TlsFiles
+    from raft.peer.tls import Contexts, TlsFiles
 
 ADMIN_SERVICE: Final = "keelfs.admin.v1.Admin"
 CHANGELOG_SERVICE: Final = "keelfs.changelog.v1.Changelog"
@@ -76,9 +75,10 @@ class Ports:
 
     async def start(self) -> Ready:
         """Bind both ports, then serve. Raises ServerError."""
-        config, tls = self._config, _tls(self._config.tls)
+        config, contexts = self._config, _contexts(self._config.tls)
+        for_clients, tls = (contexts.client_port, contexts.server) if contexts is not None else (None, None)
         limits = descriptors.shares(config, descriptors.raised())
-        self._clients = FramedListener(self._streams, self._on_fatal, tls, limits.clients)
+        self._clients = FramedListener(self._streams, self._on_fatal, for_clients, limits.clients)
         self._grpc = AdminPort(
             self._make_grpc, config.data_dir / "admin", limits=limits.admin, on_fatal=self._on_fatal, tls=tls
         )
@@ -103,8 +103,8 @@ class Ports:
             await self._grpc.stop(grace_s)
 
 
-def _tls(files: TlsFiles | None) -> Callable[[], ssl.SSLContext] | None:
-    """Returns the TLS context for each new connection; None: plaintext, which the configuration allows. Raises ServerError."""
+def _contexts(files: TlsFiles | None) -> Contexts | None:
+    """The TLS contexts for new connections; None: plaintext, which the configuration allows. Raises ServerError."""
     if files is None:
         return None
     # This import takes a tenth of the startup time, which a plaintext node can save.
@@ -112,7 +112,7 @@ def _tls(files: TlsFiles | None) -> Callable[[], ssl.SSLContext] | None:
     from raft.peer.tls import contexts_of
 
     try:
-        return contexts_of(files).server
+        return contexts_of(files)
     except CertificateError as error:
         raise ServerError(f"the certificates cannot be used: {error}", EXIT_CONFIG) from error
 

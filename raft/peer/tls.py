@@ -76,6 +76,13 @@ def server_context(files: TlsFiles, *, clock: Callable[[], float] = time.time) -
     return _prepare(context, files, clock)
 
 
+def client_port_context(files: TlsFiles, *, clock: Callable[[], float] = time.time) -> ssl.SSLContext:
+    """Like `server_context`, but a client may show no certificate: it may have a token. Raises CertificateError."""
+    context = server_context(files, clock=clock)
+    context.verify_mode = ssl.CERT_OPTIONAL
+    return context
+
+
 def client_context(files: TlsFiles, *, clock: Callable[[], float] = time.time) -> ssl.SSLContext:
     """For the side that connects. The other's certificate is checked, not its host name. Raises CertificateError."""
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
@@ -106,6 +113,7 @@ def peer_principal(certificate: dict[str, Any] | None) -> Principal | None:
 
 class _Loaded(NamedTuple):
     server: ssl.SSLContext
+    client_port: ssl.SSLContext
     client: ssl.SSLContext
     pem: PemBytes
     speaks_for: tuple[Principal, ...]
@@ -131,6 +139,9 @@ class Contexts:
 
     def server(self) -> ssl.SSLContext:
         return self._current().server
+
+    def client_port(self) -> ssl.SSLContext:
+        return self._current().client_port
 
     def client(self) -> ssl.SSLContext:
         return self._current().client
@@ -162,6 +173,7 @@ class Contexts:
         own = load_certificates(Path(files.cert))[0]
         return _Loaded(
             server_context(files, clock=clock),
+            client_port_context(files, clock=clock),
             client_context(files, clock=clock),
             pem_bytes(files, clock=clock),
             principals(alternative_names(own)[1]),
