@@ -175,6 +175,19 @@ class AdminClient:
         request = admin_pb2.SummaryRequest(volume=volume, path=path, ino=ino, depth=depth, entries=entries)
         return self._call("Summary", request, timeout_s=_LONG_S, reads=True)  # type: ignore[no-any-return]
 
+    # grants
+
+    def add_grant(self, grant_json: str) -> admin_pb2.AddGrantReply:
+        return self._call("AddGrant", admin_pb2.AddGrantRequest(grant_json=grant_json))  # type: ignore[no-any-return]
+
+    def grants(self, name: str = "") -> admin_pb2.ListGrantsReply:
+        """All grants, or the grants and sessions of one name."""
+        return self._call("ListGrants", admin_pb2.ListGrantsRequest(name=name), reads=True)  # type: ignore[no-any-return]
+
+    def revoke_grant(self, request: admin_pb2.RevokeGrantRequest) -> list[str]:
+        """Returns the revoked grants."""
+        return list(self._call("RevokeGrant", request).grants_json)
+
     # one node
 
     def status(self) -> admin_pb2.StatusReply:

@@ -54,6 +54,7 @@ COMMANDS: Final = {
     "backup": "backup.app",
     "quota": "quota.app",
     "certs": "certs.app",
+    "grant": "grant.app",
     "cluster": "cluster.app",
     "changelog": "changelog.app",
     "mirror": "mirror.app",

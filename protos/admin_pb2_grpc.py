@@ -115,6 +115,21 @@ class AdminStub:
                 request_serializer=protos_dot_admin__pb2.SlicesInUseRequest.SerializeToString,
                 response_deserializer=protos_dot_admin__pb2.SlicesInUsePiece.FromString,
                 _registered_method=True)
+        self.AddGrant = channel.unary_unary(
+                '/keelfs.admin.v1.Admin/AddGrant',
+                request_serializer=protos_dot_admin__pb2.AddGrantRequest.SerializeToString,
+                response_deserializer=protos_dot_admin__pb2.AddGrantReply.FromString,
+                _registered_method=True)
+        self.ListGrants = channel.unary_unary(
+                '/keelfs.admin.v1.Admin/ListGrants',
+                request_serializer=protos_dot_admin__pb2.ListGrantsRequest.SerializeToString,
+                response_deserializer=protos_dot_admin__pb2.ListGrantsReply.FromString,
+                _registered_method=True)
+        self.RevokeGrant = channel.unary_unary(
+                '/keelfs.admin.v1.Admin/RevokeGrant',
+                request_serializer=protos_dot_admin__pb2.RevokeGrantRequest.SerializeToString,
+                response_deserializer=protos_dot_admin__pb2.RevokeGrantReply.FromString,
+                _registered_method=True)
         self.Dump = channel.unary_stream(
                 '/keelfs.admin.v1.Admin/Dump',
                 request_serializer=protos_dot_admin__pb2.DumpRequest.SerializeToString,
@@ -278,6 +293,26 @@ class AdminServicer:
     def SlicesInUse(self, request, context):
         """of all volumes, as of one moment after the call
         """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def AddGrant(self, request, context):
+        """Grants (docs/GRANTS.md). `grant_json` is as in metaserver/core/access/grant.py.
+        replaces a grant with the same name, role, volume and path
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def ListGrants(self, request, context):
+        """Missing associated documentation comment in .proto file."""
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def RevokeGrant(self, request, context):
+        """Missing associated documentation comment in .proto file."""
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
@@ -452,6 +487,21 @@ def add_AdminServicer_to_server(servicer, server):
                     servicer.SlicesInUse,
                     request_deserializer=protos_dot_admin__pb2.SlicesInUseRequest.FromString,
                     response_serializer=protos_dot_admin__pb2.SlicesInUsePiece.SerializeToString,
+            ),
+            'AddGrant': grpc.unary_unary_rpc_method_handler(
+                    servicer.AddGrant,
+                    request_deserializer=protos_dot_admin__pb2.AddGrantRequest.FromString,
+                    response_serializer=protos_dot_admin__pb2.AddGrantReply.SerializeToString,
+            ),
+            'ListGrants': grpc.unary_unary_rpc_method_handler(
+                    servicer.ListGrants,
+                    request_deserializer=protos_dot_admin__pb2.ListGrantsRequest.FromString,
+                    response_serializer=protos_dot_admin__pb2.ListGrantsReply.SerializeToString,
+            ),
+            'RevokeGrant': grpc.unary_unary_rpc_method_handler(
+                    servicer.RevokeGrant,
+                    request_deserializer=protos_dot_admin__pb2.RevokeGrantRequest.FromString,
+                    response_serializer=protos_dot_admin__pb2.RevokeGrantReply.SerializeToString,
             ),
             'Dump': grpc.unary_stream_rpc_method_handler(
                     servicer.Dump,
@@ -951,6 +1001,87 @@ class Admin:
             '/keelfs.admin.v1.Admin/SlicesInUse',
             protos_dot_admin__pb2.SlicesInUseRequest.SerializeToString,
             protos_dot_admin__pb2.SlicesInUsePiece.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def AddGrant(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/keelfs.admin.v1.Admin/AddGrant',
+            protos_dot_admin__pb2.AddGrantRequest.SerializeToString,
+            protos_dot_admin__pb2.AddGrantReply.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def ListGrants(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/keelfs.admin.v1.Admin/ListGrants',
+            protos_dot_admin__pb2.ListGrantsRequest.SerializeToString,
+            protos_dot_admin__pb2.ListGrantsReply.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def RevokeGrant(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/keelfs.admin.v1.Admin/RevokeGrant',
+            protos_dot_admin__pb2.RevokeGrantRequest.SerializeToString,
+            protos_dot_admin__pb2.RevokeGrantReply.FromString,
             options,
             channel_credentials,
             insecure,

@@ -49,6 +49,12 @@ class AdminStub:
     Checkpoint: _grpc.UnaryUnaryMultiCallable[_admin_pb2.CheckpointRequest, _admin_pb2.CheckpointReply]
     SlicesInUse: _grpc.UnaryStreamMultiCallable[_admin_pb2.SlicesInUseRequest, _admin_pb2.SlicesInUsePiece]
     """of all volumes, as of one moment after the call"""
+    AddGrant: _grpc.UnaryUnaryMultiCallable[_admin_pb2.AddGrantRequest, _admin_pb2.AddGrantReply]
+    """Grants (docs/GRANTS.md). `grant_json` is as in metaserver/core/access/grant.py.
+    replaces a grant with the same name, role, volume and path
+    """
+    ListGrants: _grpc.UnaryUnaryMultiCallable[_admin_pb2.ListGrantsRequest, _admin_pb2.ListGrantsReply]
+    RevokeGrant: _grpc.UnaryUnaryMultiCallable[_admin_pb2.RevokeGrantRequest, _admin_pb2.RevokeGrantReply]
     Dump: _grpc.UnaryStreamMultiCallable[_admin_pb2.DumpRequest, _admin_pb2.DumpPiece]
     """Dumps (protos/dump.proto, docs/DUMPS.md). Any node dumps, the leader loads."""
     BeginLoad: _grpc.UnaryUnaryMultiCallable[_admin_pb2.BeginLoadRequest, _admin_pb2.LoadProgress]
@@ -94,6 +100,12 @@ class AdminAsyncStub(AdminStub):
     Checkpoint: _aio.UnaryUnaryMultiCallable[_admin_pb2.CheckpointRequest, _admin_pb2.CheckpointReply]  # type: ignore[assignment]
     SlicesInUse: _aio.UnaryStreamMultiCallable[_admin_pb2.SlicesInUseRequest, _admin_pb2.SlicesInUsePiece]  # type: ignore[assignment]
     """of all volumes, as of one moment after the call"""
+    AddGrant: _aio.UnaryUnaryMultiCallable[_admin_pb2.AddGrantRequest, _admin_pb2.AddGrantReply]  # type: ignore[assignment]
+    """Grants (docs/GRANTS.md). `grant_json` is as in metaserver/core/access/grant.py.
+    replaces a grant with the same name, role, volume and path
+    """
+    ListGrants: _aio.UnaryUnaryMultiCallable[_admin_pb2.ListGrantsRequest, _admin_pb2.ListGrantsReply]  # type: ignore[assignment]
+    RevokeGrant: _aio.UnaryUnaryMultiCallable[_admin_pb2.RevokeGrantRequest, _admin_pb2.RevokeGrantReply]  # type: ignore[assignment]
     Dump: _aio.UnaryStreamMultiCallable[_admin_pb2.DumpRequest, _admin_pb2.DumpPiece]  # type: ignore[assignment]
     """Dumps (protos/dump.proto, docs/DUMPS.md). Any node dumps, the leader loads."""
     BeginLoad: _aio.UnaryUnaryMultiCallable[_admin_pb2.BeginLoadRequest, _admin_pb2.LoadProgress]  # type: ignore[assignment]
@@ -232,6 +244,30 @@ class AdminServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_abc.Iterator[_admin_pb2.SlicesInUsePiece], _abc.AsyncIterator[_admin_pb2.SlicesInUsePiece]]:
         """of all volumes, as of one moment after the call"""
+
+    @_abc_1.abstractmethod
+    def AddGrant(
+        self,
+        request: _admin_pb2.AddGrantRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_admin_pb2.AddGrantReply, _abc.Awaitable[_admin_pb2.AddGrantReply]]:
+        """Grants (docs/GRANTS.md). `grant_json` is as in metaserver/core/access/grant.py.
+        replaces a grant with the same name, role, volume and path
+        """
+
+    @_abc_1.abstractmethod
+    def ListGrants(
+        self,
+        request: _admin_pb2.ListGrantsRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_admin_pb2.ListGrantsReply, _abc.Awaitable[_admin_pb2.ListGrantsReply]]: ...
+
+    @_abc_1.abstractmethod
+    def RevokeGrant(
+        self,
+        request: _admin_pb2.RevokeGrantRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_admin_pb2.RevokeGrantReply, _abc.Awaitable[_admin_pb2.RevokeGrantReply]]: ...
 
     @_abc_1.abstractmethod
     def Dump(

@@ -82,6 +82,8 @@ def client(
 
     with _refusals():
         _tell(make_client(directory, name, days=days))
+    if name != "admin":  # the first administrator
+        say(f"it allows nothing until {name} has a grant: keelfs grant add {name} keel://HOST/VOLUME[/DIRECTORY]")
 
 
 @app.command("renew")

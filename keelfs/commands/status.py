@@ -12,6 +12,8 @@ from keelfs.console import counted, emit_fields, emit_json, emit_table, say, siz
 from keelfs.node.cluster_view import backups_of
 
 if TYPE_CHECKING:
+    from collections.abc import Sequence
+
     from protos import admin_pb2
 
 
@@ -100,12 +102,25 @@ def status(server: ServerArgument = "", admin_at: AdminOption = "", as_json: Jso
                 for one in reply.soft_exceeded
             ),
         )
-    if reply.sessions:
+    show_sessions(reply.sessions)
+
+
+def show_sessions(sessions: Sequence[admin_pb2.SessionStatus]) -> None:
+    """The server has authenticated `identity`; `client` is how the mount describes itself."""
+    if sessions:
         emit_table(
             "",
-            ("session", "volume", "client", "connected", "silent", "open files"),
+            ("session", "volume", "identity", "client", "connected", "silent", "open files"),
             (
-                (s.session, s.volume, s.client, "yes" if s.connected else "no", f"{s.silent_ms} ms", s.open_files)
-                for s in reply.sessions
+                (
+                    s.session,
+                    s.volume,
+                    s.identity or "-",
+                    s.client,
+                    "yes" if s.connected else "no",
+                    f"{s.silent_ms} ms",
+                    s.open_files,
+                )
+                for s in sessions
             ),
         )

@@ -21,6 +21,7 @@ from metaserver import wire
 from metaserver.admin import quota_admin, status, trash_admin
 from metaserver.admin.cluster_admin import ClusterAdmin
 from metaserver.admin.dumps import Dumps
+from metaserver.admin.grant_admin import GrantAdmin
 from metaserver.admin.refusals import answering, streaming
 from metaserver.core import entry as ops
 from metaserver.core import quarantine, reads
@@ -32,7 +33,7 @@ from metaserver.core.tree import trash
 from metaserver.errors import AdminError
 from metaserver.replica import log_format, slices_in_use
 from metaserver.settings import block_bytes, check_stores, check_volume_name, fill
-from protos import admin_pb2, raft_pb2
+from protos import admin_pb2, admin_pb2_grpc, raft_pb2
 
 if TYPE_CHECKING:
     from collections.abc import AsyncGenerator
@@ -63,7 +64,7 @@ async def _destroy_step(leader_state: LeaderState, volume: Volume) -> int:
     return _require(await leader_state.writes.call(ops.DestroyVolume(volume.id, DESTROY_STEP)), volume.name).count
 
 
-class AdminService(ClusterAdmin):
+class AdminService(ClusterAdmin, GrantAdmin, admin_pb2_grpc.AdminServicer):
     """Implements protos/admin.proto."""
 
     def __init__(self, resources: ServerResources, leadership: Leadership, local: Local) -> None:

@@ -19,7 +19,7 @@ import structlog
 
 from metaserver.admin.refusals import AdminPortService, answering, streaming
 from metaserver.errors import AdminError
-from protos import admin_pb2, admin_pb2_grpc
+from protos import admin_pb2
 from raft.api import PeerProgress
 from raft.consensus import membership
 
@@ -75,7 +75,7 @@ class Local(Protocol):
         """Save a snapshot. Raises OSError, StoreError."""
 
 
-class ClusterAdmin(AdminPortService, admin_pb2_grpc.AdminServicer):
+class ClusterAdmin(AdminPortService):
     """The part of AdminService about the cluster."""
 
     def __init__(self, resources: ServerResources, leadership: Leadership, local: Local) -> None:

@@ -15,11 +15,14 @@ from metaserver.replica import backup_state
 from protos import admin_pb2
 
 if TYPE_CHECKING:
+    from collections.abc import Iterable, Iterator
+
     from metaserver.core.model import Usage, Volume
     from metaserver.core.txn import ReadTxn
     from metaserver.leader.leader_state import LeaderState, ServerResources
     from metaserver.leader.leadership import Leadership
     from metaserver.lease.table import LeaseTable
+    from metaserver.session.sessions import LiveSession
 
 #: The most queue entries counted for a status; a longer queue is reported as at least this.
 _COUNT_MAX: Final = 100_000
@@ -113,7 +116,7 @@ def reply(resources: ServerResources, leadership: Leadership) -> admin_pb2.Statu
         told.soft_exceeded.extend(leader_state.limit_survey.exceeded())
         _add_leases(told, leader_state.leases)
         told.inodes_shared = leader_state.interest.watches
-        _add_sessions(told, store, leader_state, {volume.id: volume.name for volume in volumes})
+        told.sessions.extend(sessions(store, leader_state, leader_state.sessions))
     return told
 
 
@@ -124,10 +127,13 @@ def _add_leases(told: admin_pb2.StatusReply, leases: LeaseTable) -> None:
     told.slowest_recall_client = leases.slowest.client
 
 
-def _add_sessions(told: admin_pb2.StatusReply, txn: ReadTxn, leader_state: LeaderState, names: dict[int, str]) -> None:
-    for session in leader_state.sessions:
-        told.sessions.add(
+def sessions(txn: ReadTxn, leader_state: LeaderState, wanted: Iterable[LiveSession]) -> Iterator[admin_pb2.SessionStatus]:
+    """The status of these sessions."""
+    names = {volume.id: volume.name for volume in reads.volumes(txn)}
+    for session in wanted:
+        yield admin_pb2.SessionStatus(
             session=session.id,
+            identity=session.identity,
             client=session.client,
             volume=names.get(session.volume, str(session.volume)),
             connected=session.stream is not None,

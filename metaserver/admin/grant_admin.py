@@ -1,0 +1,112 @@
+"""The administrative calls that add, list and revoke grants (docs/GRANTS.md)."""
+
+from __future__ import annotations
+
+import asyncio
+import errno
+from typing import TYPE_CHECKING
+
+import structlog
+
+from metaserver.access.caller import Caller
+from metaserver.admin import status
+from metaserver.admin.refusals import AdminPortService, answering
+from metaserver.core import entry as ops
+from metaserver.core import reads
+from metaserver.core.access import grant as grants
+from metaserver.core.access import grant_table
+from metaserver.core.access.grant import ALL_VOLUMES, NODE, Grant, Role
+from metaserver.core.cluster import mirror
+from metaserver.core.errors import FsError
+from metaserver.errors import AdminError
+from protos import admin_pb2
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+
+    from metaserver.leader.leader_state import ServerResources
+    from metaserver.leader.leadership import Leadership
+
+_log = structlog.get_logger(__name__)
+
+
+class GrantAdmin(AdminPortService):
+    """The part of AdminService about grants."""
+
+    def __init__(self, resources: ServerResources, leadership: Leadership) -> None:
+        super().__init__(resources, leadership)
+        self._revoking = asyncio.Lock()  # the last two administrators must not revoke each other
+
+    @answering
+    async def AddGrant(self, request: admin_pb2.AddGrantRequest, context: object) -> admin_pb2.AddGrantReply:
+        await self._require_source()
+        grant = grants.decode(request.grant_json)
+        result = await self._apply(ops.AddGrant(grants.encode(grant)))
+        _log.info("grant added", grant=grants.encode(grant))
+        return admin_pb2.AddGrantReply(replaced=result.existed, warnings=self._warnings(grant))
+
+    @answering
+    async def ListGrants(self, request: admin_pb2.ListGrantsRequest, context: object) -> admin_pb2.ListGrantsReply:
+        await self._current()
+        if not request.name:
+            return admin_pb2.ListGrantsReply(grants_json=map(grants.encode, grant_table.every(self._txn)))
+        leader_state = self._reign()
+        own = [one for one in leader_state.sessions if Caller(one.identity).name == request.name]
+        return admin_pb2.ListGrantsReply(
+            grants_json=map(grants.encode, grant_table.of_name(self._txn, request.name)),
+            sessions=status.sessions(self._txn, leader_state, own),
+        )
+
+    @answering
+    async def RevokeGrant(self, request: admin_pb2.RevokeGrantRequest, context: object) -> admin_pb2.RevokeGrantReply:
+        async with self._revoking:
+            await self._require_source()
+            subject = request.role, request.volume, request.path
+            gone = [one for one in grant_table.of_name(self._txn, request.name) if not request.role or one.subject == subject]
+            if not gone:
+                message = f"{request.name[:80]!r} has no such grant; `keelfs grant list` shows all"
+                raise AdminError(errno.ENOENT, "no-grant", message)
+            if not request.force and any(map(self._administers, gone)):
+                self._require_other_admin(request.name)
+            await self._apply(ops.RevokeGrant(request.name, *subject) if request.role else ops.RevokeGrant(request.name))
+        revoked = list(map(grants.encode, gone))
+        _log.info("grants revoked", grants=revoked)
+        return admin_pb2.RevokeGrantReply(grants_json=revoked)
+
+    async def _require_source(self) -> None:
+        self._reign()
+        await self._current()
+        if (followed := mirror.find(self._txn)) is not None:
+            message = f"this cluster is a mirror, and has the grants of its source; change them at {followed.source}"
+            raise AdminError(errno.EROFS, "mirror", message)
+
+    async def _apply(self, op: ops.Op) -> ops.Result:
+        result = await self._reign().writes.call(op)
+        if result.errno:
+            raise FsError(result.errno, result.detail)
+        return result
+
+    def _administers(self, grant: Grant) -> bool:
+        expired = grant.has_expired(self._resources.policy.clock())
+        return grant.role is Role.ADMIN and not expired and not grant.name.startswith(NODE)
+
+    def _require_other_admin(self, name: str) -> None:
+        if not any(self._administers(one) and one.name != name for one in grant_table.every(self._txn)):
+            message = (
+                f"{name} is the last administrator; add another one first. With --force, only the certificates of the nodes "
+                "can administer the cluster"
+            )
+            raise AdminError(errno.EBUSY, "last-admin", message)
+
+    def _warnings(self, grant: Grant) -> Iterator[str]:
+        if self._resources.config.tls is None:
+            yield "this server runs without TLS, so it cannot tell clients apart and enforces no grants"
+        if grant.role is Role.MOUNT and grant.volume != ALL_VOLUMES and not self._has_directory(grant):
+            place = f"{grant.volume}/{grant.path.decode('utf-8', 'backslashreplace')}"
+            yield f"there is no directory {place}; {grant.name} can mount it once it exists"
+
+    def _has_directory(self, grant: Grant) -> bool:
+        try:
+            return reads.resolve(self._txn, reads.volume_by_name(self._txn, grant.volume).root, grant.path).is_dir
+        except FsError:
+            return False
