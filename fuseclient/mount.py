@@ -43,6 +43,7 @@ from fuseclient.objects.object_store import store_errors
 from fuseclient.objects.ownership import Holder, NotOwner
 from fuseclient.objects.stores import is_local
 from fuseclient.objects.volume_store import VolumeStore
+from fuseclient.session.certificate_watch import CertificateWatch
 from fuseclient.session.meta_client import MetaClient
 from fuseclient.session.slice_service import MetaSliceService
 from fuseclient.squash import Squash, SquashedFileSystem
@@ -108,6 +109,7 @@ class MountConfig:
     driver: str = "kernel"
     access: Access = field(default_factory=Access)
     status_socket: Path | None = None  # storing_status.py
+    metrics: Callable[[MetaClient], contextlib.AbstractAsyncContextManager[object]] = contextlib.nullcontext  # serves them
 
     def mount_options(self) -> kernel_mount.MountOptions:
         """`options` in the form that the kernel mount takes. Raises ClientError."""
@@ -142,6 +144,9 @@ async def _serve(config: MountConfig, options: kernel_mount.MountOptions, ready:
         kind = MetaClient if options.sync or options.dirsync else LeasingClient
         meta = await kind.connect(config.url, client, access=config.access, consistency=CONSISTENCY[config.consistency])
         stack.push_async_callback(meta.close)
+        if config.access.tls is not None:
+            stack.callback(asyncio.create_task(CertificateWatch(meta, config.access.tls).run()).cancel)
+        await stack.enter_async_context(config.metrics(meta))
         _require_outside(config, meta.settings)
         holder = Holder(meta.cluster, meta.settings.uuid)
         prefix = meta.settings.objects(config.url.volume).prefix

@@ -90,11 +90,13 @@ class AdminClient:
         self._timeout_s = timeout_s
         self._access = Access(tls.context() if tls is not None else None, insecure)
         self._channels: dict[str, grpc.Channel] = {}
+        self._made_with: object = None  # the certificates of the channels
+        self._replaced: list[grpc.Channel] = []  # made with older certificates; streams may still use them
         self._leader = ""
         self._served: set[str] = set()  # nodes that have answered, so their certificates are fine
 
     def close(self) -> None:
-        for channel in self._channels.values():
+        for channel in (*self._replaced, *self._channels.values()):
             channel.close()
 
     # volumes
@@ -393,6 +395,10 @@ class AdminClient:
             raise _NotHere(self._nobody(node), None) from error
 
     def _channel(self, node: str) -> grpc.Channel:
+        tls = self._access.tls
+        if tls is not None and (contents := tls.contents()) != self._made_with:
+            self._replaced += self._channels.values()
+            self._channels, self._made_with = {}, contents
         if node not in self._channels:
             options = [
                 ("grpc.max_receive_message_length", _MESSAGE_BYTES_MAX),
@@ -401,7 +407,6 @@ class AdminClient:
                 ("grpc.keepalive_timeout_ms", ALIVE_MS),
                 ("grpc.min_reconnect_backoff_ms", ALIVE_MS),  # this also limits how long connecting may take, including TLS
             ]
-            tls = self._access.tls
             self._channels[node] = (
                 grpc.insecure_channel(node, options=options)
                 if tls is None
@@ -422,7 +427,8 @@ class AdminClient:
         metadata: Any = error.trailing_metadata() or ()
         trailers = {key: str(value) for key, value in metadata}
         if code is grpc.StatusCode.UNAVAILABLE and "keelfs-reason" not in trailers and "keelfs-leader" not in trailers:
-            self._channels.pop(node).close()  # so that the next call checks again whether the node listens
+            if node in self._channels:
+                self._channels.pop(node).close()  # so that the next call checks again whether the node listens
             return _NotHere(self._unreachable(node, details), None)
         if code is grpc.StatusCode.DEADLINE_EXCEEDED:
             late = ClientError(f"the server at {node} did not answer in time", exit_code=ExitCode.UNAVAILABLE)

@@ -33,7 +33,9 @@ from typing import TYPE_CHECKING, Final
 import structlog
 import uvloop
 
+from metaserver.access.permits import REVIEW_S
 from metaserver.access.policy import Policy
+from metaserver.access.trust import Trust
 from metaserver.admin.admin_service import AdminService
 from metaserver.changelog.block import Point
 from metaserver.changelog.feed import ChangelogService
@@ -63,6 +65,9 @@ if TYPE_CHECKING:
     from metaserver.leader.leader_state import LeaderState
     from raft.api import ClusterControl, StateMachine
     from raft.peer.tls import TlsFiles
+
+    #: Serves the metrics of a server while the context lasts.
+    Metrics = Callable[["Server"], contextlib.AbstractAsyncContextManager[object]]
 
 _log = structlog.get_logger(__name__)
 
@@ -128,6 +133,7 @@ class Server:
             on_applied=self._checkpointer.nudge,
         )
         self._replicator, self._cluster = make_replication(config, self._applier)
+        self.policy: Final = Policy(self.store, self._node_names, trust=Trust(config.tls))
         resources = self._resources()
         self._leadership = Leadership(resources, self._applier, self._cluster, self._role_change.set)
         self._verification: SelfVerification | None = None
@@ -174,7 +180,7 @@ class Server:
             pressure=self._checkpointer,
             clock=time.monotonic,
             on_fatal=self._fatal,
-            policy=Policy(self.store, self._node_names),
+            policy=self.policy,
             in_cluster=self._cluster is not None,
             is_shared=lambda index: self._cluster is None or self._cluster.shared_index() >= index,
             on_damage=lambda: self._verification.hurry() if self._verification is not None else None,
@@ -204,6 +210,7 @@ class Server:
         """Bind the ports, recover, serve. Raises exceptions that `_explain` understands."""
         await self._health.tell(clients=False, admin=False)
         self._ready = ready = await self._ports.start()
+        self._start_task(self._watch_certificates, "certificates")
         self._checkpointer.start()
         await self._replicator.start()
         self._recovered = True
@@ -325,6 +332,14 @@ class Server:
     async def _watch_log(self) -> None:
         raise await asyncio.shield(self._replicator.failed)
 
+    async def _watch_certificates(self) -> None:
+        """The peer port and the client streams have their own checks."""
+        trust = self.policy.trust
+        while self.config.tls is not None:
+            trust.refresh()
+            self._ports.review_admin_connections(trust.accepts)
+            await asyncio.sleep(REVIEW_S)
+
     async def _watch_health(self) -> None:
         while True:
             with contextlib.suppress(TimeoutError):
@@ -349,7 +364,9 @@ class Server:
         self._end.set_result(_explain(error if isinstance(error, Exception) else RuntimeError(repr(error)), self.config))
 
 
-async def run_server(config: ServerConfig, ready: Callable[[Ready], None] | None = None) -> int:
+async def run_server(
+    config: ServerConfig, ready: Callable[[Ready], None] | None = None, metrics: Metrics = contextlib.nullcontext
+) -> int:
     """Serve until SIGTERM or SIGINT, and return the exit code. `ready` is called once clients are served. Raises
     ServerError."""
     loop = asyncio.get_running_loop()
@@ -361,9 +378,10 @@ async def run_server(config: ServerConfig, ready: Callable[[Ready], None] | None
         addresses = await server.start()
         gc.collect()
         gc.freeze()  # objects built at startup live as long as the process: exclude them from collection
-        if ready is not None:
-            ready(addresses)
-        await server.wait()
+        async with metrics(server):
+            if ready is not None:
+                ready(addresses)
+            await server.wait()
     except Exception as error:
         raise _explain(error, config) from error
     finally:
@@ -374,11 +392,11 @@ async def run_server(config: ServerConfig, ready: Callable[[Ready], None] | None
     return 0
 
 
-def serve(config: ServerConfig, ready: Callable[[Ready], None] | None = None) -> int:
+def serve(config: ServerConfig, ready: Callable[[Ready], None] | None = None, metrics: Metrics = contextlib.nullcontext) -> int:
     """Run a server in this process, which must do nothing else. Raises ServerError."""
     sys.setswitchinterval(SWITCH_INTERVAL_S)
     gc.set_threshold(20_000, 20, 50)
-    return uvloop.run(run_server(config, ready))
+    return uvloop.run(run_server(config, ready, metrics))
 
 
 def _announce(ready_fd: int | None, addresses: Ready) -> None:

@@ -530,6 +530,9 @@ class SessionStatus(_message.Message):
     OPEN_FILES_FIELD_NUMBER: _builtins.int
     RESULTS_KEPT_FIELD_NUMBER: _builtins.int
     IDENTITY_FIELD_NUMBER: _builtins.int
+    CA_FIELD_NUMBER: _builtins.int
+    CERTIFICATE_EXPIRES_S_FIELD_NUMBER: _builtins.int
+    CERTIFICATE_EXPIRING_FIELD_NUMBER: _builtins.int
     session: _builtins.int
     client: _builtins.str
     volume: _builtins.str
@@ -538,6 +541,10 @@ class SessionStatus(_message.Message):
     open_files: _builtins.int
     results_kept: _builtins.int
     identity: _builtins.str
+    ca: _builtins.str
+    certificate_expires_s: _builtins.int
+    certificate_expiring: _builtins.bool
+    """as in StatusReply; with a token, of its signer"""
     def __init__(
         self,
         *,
@@ -549,10 +556,13 @@ class SessionStatus(_message.Message):
         open_files: _builtins.int = ...,
         results_kept: _builtins.int = ...,
         identity: _builtins.str = ...,
+        ca: _builtins.str = ...,
+        certificate_expires_s: _builtins.int = ...,
+        certificate_expiring: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["client", b"client", "connected", b"connected", "identity", b"identity", "open_files", b"open_files", "results_kept", b"results_kept", "session", b"session", "silent_ms", b"silent_ms", "volume", b"volume"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["ca", b"ca", "certificate_expires_s", b"certificate_expires_s", "certificate_expiring", b"certificate_expiring", "client", b"client", "connected", b"connected", "identity", b"identity", "open_files", b"open_files", "results_kept", b"results_kept", "session", b"session", "silent_ms", b"silent_ms", "volume", b"volume"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -586,6 +596,10 @@ class StatusReply(_message.Message):
     LOG_FIRST_FIELD_NUMBER: _builtins.int
     SOFT_EXCEEDED_FIELD_NUMBER: _builtins.int
     QUARANTINES_FIELD_NUMBER: _builtins.int
+    CA_FIELD_NUMBER: _builtins.int
+    CERTIFICATE_EXPIRES_S_FIELD_NUMBER: _builtins.int
+    CERTIFICATE_EXPIRING_FIELD_NUMBER: _builtins.int
+    CAS_TRUSTED_FIELD_NUMBER: _builtins.int
     BACKUPS_FIELD_NUMBER: _builtins.int
     MIRRORS_LAPSED_FIELD_NUMBER: _builtins.int
     DIRECTORIES_LEASED_FIELD_NUMBER: _builtins.int
@@ -614,6 +628,11 @@ class StatusReply(_message.Message):
     index_last: _builtins.int
     index_committed: _builtins.int
     log_first: _builtins.int
+    ca: _builtins.str
+    """that issued this node's certificate; empty without TLS"""
+    certificate_expires_s: _builtins.int
+    certificate_expiring: _builtins.bool
+    """when it or its CA expires; whether that is within a week"""
     directories_leased: _builtins.int
     """mounts hold them exclusively; this and the next three only at the leader, since it leads"""
     leases_recalled: _builtins.int
@@ -631,6 +650,8 @@ class StatusReply(_message.Message):
 
     @_builtins.property
     def quarantines(self) -> _containers.RepeatedCompositeFieldContainer[Global___Quarantine]: ...
+    @_builtins.property
+    def cas_trusted(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
     @_builtins.property
     def backups(self) -> _containers.RepeatedCompositeFieldContainer[Global___VolumeBackup]:
         """none at a mirror, whose source makes them"""
@@ -666,6 +687,10 @@ class StatusReply(_message.Message):
         log_first: _builtins.int = ...,
         soft_exceeded: _abc.Iterable[Global___Quota] | None = ...,
         quarantines: _abc.Iterable[Global___Quarantine] | None = ...,
+        ca: _builtins.str = ...,
+        certificate_expires_s: _builtins.int = ...,
+        certificate_expiring: _builtins.bool = ...,
+        cas_trusted: _abc.Iterable[_builtins.str] | None = ...,
         backups: _abc.Iterable[Global___VolumeBackup] | None = ...,
         mirrors_lapsed: _abc.Iterable[_builtins.str] | None = ...,
         directories_leased: _builtins.int = ...,
@@ -676,7 +701,7 @@ class StatusReply(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["backups", b"backups", "cluster_id", b"cluster_id", "directories_leased", b"directories_leased", "index_applied", b"index_applied", "index_checkpointed", b"index_checkpointed", "index_committed", b"index_committed", "index_last", b"index_last", "inodes", b"inodes", "inodes_shared", b"inodes_shared", "leader", b"leader", "leases_recalled", b"leases_recalled", "log_first", b"log_first", "mirrors_lapsed", b"mirrors_lapsed", "name", b"name", "node_id", b"node_id", "orphans", b"orphans", "quarantines", b"quarantines", "read_only", b"read_only", "read_only_reason", b"read_only_reason", "role", b"role", "rss_bytes", b"rss_bytes", "sessions", b"sessions", "slices_doomed", b"slices_doomed", "slowest_recall_client", b"slowest_recall_client", "slowest_recall_ms", b"slowest_recall_ms", "soft_exceeded", b"soft_exceeded", "store_bytes", b"store_bytes", "term", b"term", "uptime_ms", b"uptime_ms", "version", b"version", "wal_bytes", b"wal_bytes"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["backups", b"backups", "ca", b"ca", "cas_trusted", b"cas_trusted", "certificate_expires_s", b"certificate_expires_s", "certificate_expiring", b"certificate_expiring", "cluster_id", b"cluster_id", "directories_leased", b"directories_leased", "index_applied", b"index_applied", "index_checkpointed", b"index_checkpointed", "index_committed", b"index_committed", "index_last", b"index_last", "inodes", b"inodes", "inodes_shared", b"inodes_shared", "leader", b"leader", "leases_recalled", b"leases_recalled", "log_first", b"log_first", "mirrors_lapsed", b"mirrors_lapsed", "name", b"name", "node_id", b"node_id", "orphans", b"orphans", "quarantines", b"quarantines", "read_only", b"read_only", "read_only_reason", b"read_only_reason", "role", b"role", "rss_bytes", b"rss_bytes", "sessions", b"sessions", "slices_doomed", b"slices_doomed", "slowest_recall_client", b"slowest_recall_client", "slowest_recall_ms", b"slowest_recall_ms", "soft_exceeded", b"soft_exceeded", "store_bytes", b"store_bytes", "term", b"term", "uptime_ms", b"uptime_ms", "version", b"version", "wal_bytes", b"wal_bytes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

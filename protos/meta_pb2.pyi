@@ -237,6 +237,7 @@ class Attached(_message.Message):
     ADDRESSES_FIELD_NUMBER: _builtins.int
     LIMITED_FIELD_NUMBER: _builtins.int
     RENEWS_FIELD_NUMBER: _builtins.int
+    CERTIFICATE_EXPIRES_S_FIELD_NUMBER: _builtins.int
     CLUSTER_FIELD_NUMBER: _builtins.int
     GRANT_JSON_FIELD_NUMBER: _builtins.int
     session: _builtins.int
@@ -254,6 +255,8 @@ class Attached(_message.Message):
     """something in the volume has a limit on bytes: ask for room before taking data (ReserveRoom)"""
     renews: _builtins.bool
     """this stream has a lease, and ClientFrame.renew is answered"""
+    certificate_expires_s: _builtins.int
+    """when the client's certificate or its CA expires; with a token, the signer's. 0 = it has none"""
     cluster: _builtins.str
     """the id of the cluster that owns the data; at a mirror its source's"""
     grant_json: _builtins.str
@@ -276,12 +279,13 @@ class Attached(_message.Message):
         addresses: _abc.Iterable[_builtins.str] | None = ...,
         limited: _builtins.bool = ...,
         renews: _builtins.bool = ...,
+        certificate_expires_s: _builtins.int = ...,
         cluster: _builtins.str = ...,
         grant_json: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["addresses", b"addresses", "cluster", b"cluster", "grant_json", b"grant_json", "limited", b"limited", "protocol", b"protocol", "renews", b"renews", "resumed", b"resumed", "root", b"root", "secret", b"secret", "session", b"session", "settings_json", b"settings_json", "ttl_ms", b"ttl_ms", "volume_id", b"volume_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["addresses", b"addresses", "certificate_expires_s", b"certificate_expires_s", "cluster", b"cluster", "grant_json", b"grant_json", "limited", b"limited", "protocol", b"protocol", "renews", b"renews", "resumed", b"resumed", "root", b"root", "secret", b"secret", "session", b"session", "settings_json", b"settings_json", "ttl_ms", b"ttl_ms", "volume_id", b"volume_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

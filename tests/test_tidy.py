@@ -40,6 +40,7 @@ ONLY_IN = {
     "boto3": ("fuseclient/objects/",),
     "botocore": ("fuseclient/objects/",),
     "pyfuse3": ("fuseclient/pyfuse3_driver.py",),
+    "prometheus_client": ("keelfs/metrics/",),
     "typer": ("keelfs/",),
     "rich": ("keelfs/", "bench/"),
 }

@@ -93,6 +93,11 @@ class Dialer:
         """Whether there are other nodes besides the one in use."""
         return len(self._endpoints.all) > 1
 
+    @property
+    def current(self) -> Address | None:
+        """The node in use."""
+        return self._current
+
     def recently_abandoned(self) -> bool:
         return self._clock.time() - self._abandoned_at_s < ABANDONED_FOR_S
 

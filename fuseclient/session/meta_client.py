@@ -41,7 +41,7 @@ from fuseclient.session.cache_lease import CacheLease, lease_time
 from fuseclient.session.dialer import STAGGER_S, Dialer, Found, NotFound
 from fuseclient.session.id_ranges import INODES, SLICES, IdRanges
 from fuseclient.session.meta_api import EXPIRED, RECONNECTED
-from fuseclient.session.meta_stream import StreamEnd, StreamEnded, explained
+from fuseclient.session.meta_stream import StreamEnd, StreamEnded, explained, open_stream
 from fuseclient.session.redial import GROWTH, TICK_S, Backoff, Doubt, Pulse
 from fuseclient.session.session import NEVER, Limits, Session
 from fuseclient.session.visibility import Visibility
@@ -65,6 +65,7 @@ RELEASE_TRIES: Final = 10  # and this many times longer for a moment without ope
 COMPLAINT_S: Final = 10.0  # minimum interval between log messages about certificates and similar problems
 HEARTBEATS_PER_TTL: Final = 4
 _LATE_S: Final = 0.01  # callers get this long to use answers that arrive without a lease
+_NO_SESSION: Final = 2**63 - 1  # no session ever has this number
 _RENEW: Final = pb.ClientFrame(renew=True).SerializeToString()
 #: Exit codes of the process (keelfs/exit_codes.py) for problems that the user has to fix.
 _EXIT: Final = {StreamEnd.NO_VOLUME: 10, StreamEnd.LOST: 11, StreamEnd.DENIED: 12}
@@ -114,6 +115,7 @@ class MetaClient:
         self.ttl_s = 0.0
         self.volume_id = 0
         self.limited = False
+        self.certificate_expires_s = 0  # as in Attached
         self.reconnects = 0
         self.connected = False
         self._client_name = client_name
@@ -498,6 +500,25 @@ class MetaClient:
     def _attach(self) -> pb.Attach:
         return self._session.attach(self.url.volume, self.url.subdir, self._client_name, self._consistency)
 
+    def reconnect(self, why: str) -> None:
+        """End the stream, and resume the session on a new one."""
+        if not self._detaching:
+            self._stop_serving(StreamEnded(StreamEnd.LOST, why, hint=self._dialer.current))
+
+    async def try_credentials(self) -> str:
+        """Why the node in use would refuse a new stream; empty if it would not. This asks for a session that does not exist,
+        which the node notices only after it has accepted the certificate and found a grant."""
+        attach, address = self._attach(), self._dialer.current
+        assert address is not None
+        attach.session = _NO_SESSION
+        del attach.open_inodes[:]
+        try:
+            stream, _ = await open_stream(address, attach, self._timeouts.attach_s, self._access)
+        except StreamEnded as ended:
+            return "" if ended.end is StreamEnd.SESSION_OVER else str(ended)
+        await stream.close()
+        return ""
+
     async def _attach_first(self) -> ClientStream:
         found = await self._search_first()
         try:
@@ -622,6 +643,7 @@ class MetaClient:
         self.root = attached.root
         self.volume_id = attached.volume_id
         self.limited = attached.limited
+        self.certificate_expires_s = attached.certificate_expires_s
         self.ttl_s = max(attached.ttl_ms, 1) / 1000
         self._due = False
         self._dialer.learn(attached.addresses)

@@ -1,4 +1,4 @@
-"""`keelfs certs make|init|node|client|renew|show`."""
+"""`keelfs certs make|init|node|client|renew|add-ca|reissue|drop-ca|show`."""
 
 from __future__ import annotations
 
@@ -25,6 +25,7 @@ HostOption = Annotated[
     typer.Option("--host", metavar="ADDR", help="Host name or IP address of the node, without a port. May be repeated."),
 ]
 DaysOption = Annotated[int, typer.Option(min=1, max=36500, help="Days until expiry; at most as long as the CA.")]
+CaArgument = Annotated[Path, typer.Argument(metavar="DIR", help="Directory of the CA and the certificates.")]
 DAYS = 1826
 
 
@@ -103,16 +104,53 @@ def renew(
             say(f"renewed {path} and {path.with_suffix('.key').name}")
 
 
+@app.command("add-ca")
+def add_ca(
+    directory: CaArgument, days: Annotated[int, typer.Option(min=1, max=36500, help="Days until expiry.")] = 3652
+) -> None:
+    """Replace the CA, step 1: trust a new CA beside the old one."""
+    from raft.peer import ca_rotation
+
+    with _refusals():
+        name = ca_rotation.add_ca(directory, days=days)
+    say(f"{directory / 'ca.crt'} holds the old CA and the new one, {name}")
+    say("next: copy ca.crt to every node, mirror and client; 'keelfs cluster status' shows which nodes trust the new CA")
+    say(f"then run: keelfs certs reissue {directory}")
+
+
+@app.command("reissue")
+def reissue(directory: CaArgument, days: DaysOption = DAYS) -> None:
+    """Replace the CA, step 2: renew all certificates with the new CA."""
+    from raft.peer import ca_rotation
+
+    with _refusals():
+        for path in ca_rotation.reissue(directory, days=days):
+            say(f"renewed {path} and {path.with_suffix('.key').name}")
+    say("next: copy each NAME.crt and NAME.key to its node or client, and create new tokens")
+    say(f"when 'keelfs cluster status' shows that nothing uses the old CA, run: keelfs certs drop-ca {directory}")
+
+
+@app.command("drop-ca")
+def drop_ca(directory: CaArgument) -> None:
+    """Replace the CA, step 3: stop trusting the old CA."""
+    from raft.peer import ca_rotation
+
+    with _refusals():
+        name = ca_rotation.drop_ca(directory)
+    say(f"removed {name} from {directory / 'ca.crt'}" if name else f"{directory / 'ca.crt'} holds no CA that was replaced")
+    say("next: copy ca.crt to every node, mirror and client; the nodes then end all connections of the old CA")
+
+
 @app.command("show")
 def show(
     path: Annotated[Path, typer.Argument(help="Certificate file, or a directory of them.")] = Path(),
     as_json: Annotated[bool, typer.Option("--json", help="Write JSON.")] = False,
 ) -> None:
     """Show the names and expiry dates of certificates."""
-    from raft.peer.certificates import describe, describe_all
+    from raft.peer.certificates import describe_all
 
     with _refusals():
-        found = describe_all(path) if path.is_dir() else [describe(path)]
+        found = describe_all(path)
     now = time.time()
     if as_json:
         emit_json([_facts(one, now) for one in found])

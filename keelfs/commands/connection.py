@@ -27,6 +27,9 @@ AdminOption = Annotated[str, typer.Option("--admin", help="Administration addres
 DurabilityOption = Annotated[
     Durability | None, typer.Option(help="Impose this mount option on all mounts; async = each mount chooses.")
 ]
+MetricsOption = Annotated[
+    str, typer.Option(metavar="HOST:PORT", help="Serve Prometheus metrics at this address, without TLS.", show_default="off")
+]
 JsonOption = Annotated[bool, typer.Option("--json", help="Write JSON.")]
 _OPTIONS: Final = {
     "tls_ca": Annotated[str, typer.Option("--tls-ca", help="Certificate of the cluster's CA.")],

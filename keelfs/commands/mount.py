@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import contextlib
 import os
 import sys
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
 
@@ -12,6 +14,7 @@ import typer
 from fuseclient.errors import ClientError
 from fuseclient.volume_url import VolumeUrl
 from keelfs.background import Ready, start_in_background
+from keelfs.commands.connection import MetricsOption
 from keelfs.console import say
 from keelfs.exit_codes import ExitCode
 from keelfs.logs import configure_logs
@@ -20,9 +23,10 @@ from keelfs.quantity import parse_duration, parse_size
 from keelfs.settings import settings
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Sequence
+    from collections.abc import AsyncIterator, Callable, Sequence
 
     from fuseclient.mount import MountConfig
+    from fuseclient.session.meta_client import MetaClient
     from fuseclient.squash import Squash
 
 #: Options of mount(8) and fstab that `-o` accepts besides the kernel's (ro, rw, noexec, ...).
@@ -35,6 +39,9 @@ BackgroundOption = Annotated[
 ]
 KernelOptions = Annotated[
     list[str], typer.Option("-o", help="Mount options, separated by commas, such as ro,noexec. May be repeated.")
+]
+AttrCacheOption = Annotated[
+    str, typer.Option("--attr-cache", "--attr-timeout", help="How long the kernel caches attributes.", show_default="1s")
 ]
 DirCacheOption = Annotated[
     str, typer.Option(help="How long the kernel caches directory listings; 0 = not at all.", show_default="0s")
@@ -88,9 +95,7 @@ def mount(
     cache_dir: Annotated[str, typer.Option(help="Directory of the block cache.", show_default="/var/cache/keelfs")] = "",
     cache_size: Annotated[str, typer.Option(help="Largest size of the block cache; 0 = no cache.", show_default="10GiB")] = "",
     buffer_size: Annotated[str, typer.Option(help="Memory for write buffers and read-ahead.", show_default="300MiB")] = "",
-    attr_cache: Annotated[
-        str, typer.Option("--attr-cache", "--attr-timeout", help="How long the kernel caches attributes.", show_default="1s")
-    ] = "",
+    attr_cache: AttrCacheOption = "",
     entry_cache: Annotated[
         str, typer.Option("--entry-cache", "--entry-timeout", help="How long the kernel caches names.", show_default="1s")
     ] = "",
@@ -101,6 +106,7 @@ def mount(
     anon_uid: Annotated[int, typer.Option(help="User ID of squashed users.", min=0, max=2**32 - 2)] = 65534,
     anon_gid: Annotated[int, typer.Option(help="Group ID of squashed users.", min=0, max=2**32 - 2)] = 65534,
     driver: Annotated[str, typer.Option(help="FUSE driver: kernel (built in) or pyfuse3.", show_default="kernel")] = "",
+    metrics: MetricsOption = "",
     log_level: Annotated[str, typer.Option(help="Log level: debug, info, warning or error.", show_default="info")] = "",
     log_format: Annotated[str, typer.Option(help="Log format: console or json.", show_default="console")] = "",
     ready_fd: Annotated[int, typer.Option(hidden=True)] = -1,
@@ -136,6 +142,7 @@ def mount(
             driver=driver or defaults.driver,
             access=defaults.access(VolumeUrl.parse(url).addresses),
             status_socket=socket_path(mountpoint),
+            metrics=partial(_serving_metrics, metrics) if metrics else contextlib.nullcontext,
         )
 
         def on_ready() -> None:
@@ -149,6 +156,18 @@ def mount(
     if not code:  # otherwise the record tells `keelfs umount` that not everything was stored
         record.remove()
     raise typer.Exit(code)
+
+
+@contextlib.asynccontextmanager
+async def _serving_metrics(address: str, meta: MetaClient) -> AsyncIterator[None]:
+    from keelfs.metrics import catalog, endpoint
+    from metaserver.config import ServerError
+
+    try:
+        async with endpoint.serving(address, catalog.MOUNT, meta):
+            yield
+    except ServerError as error:
+        raise ClientError(str(error), exit_code=ExitCode.USAGE) from error
 
 
 def _run(config: MountConfig, on_ready: Callable[[], None]) -> int:

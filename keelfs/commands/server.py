@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import contextlib
 import os
 import sys
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
 
@@ -14,6 +16,7 @@ from fuseclient.errors import ClientError
 from fuseclient.volume_url import parse_address
 from keelfs import own_certificates
 from keelfs.background import Ready, start_in_background
+from keelfs.commands.connection import MetricsOption
 from keelfs.console import say
 from keelfs.exit_codes import ExitCode
 from keelfs.logs import configure_logs
@@ -24,6 +27,7 @@ from keelfs.target import admin_address
 if TYPE_CHECKING:
     from metaserver.config import ServerConfig
     from metaserver.port.ports import Ready as Addresses
+    from metaserver.server import Metrics
 
 
 BackgroundOption = Annotated[
@@ -36,6 +40,7 @@ BackupOption = Annotated[
     str, typer.Option(help="How often to check whether a backup of a volume's metadata is due; 0 = never.", show_default="10m")
 ]
 
+AdvertiseAdminOption = Annotated[str, typer.Option(help="Administration address announced to others, if it is not --admin.")]
 InsecureOption = Annotated[bool | None, typer.Option(help="Listen without TLS. Anyone who reaches the ports has full access.")]
 RetentionOption = Annotated[str, typer.Option(help="How long deleted data is kept for a mirror that is offline or behind.")]
 VerifyOption = Annotated[
@@ -50,9 +55,7 @@ def server(
     name: Annotated[str, typer.Option(help="Name of the node in its cluster.")] = "",
     peer: Annotated[str, typer.Option(help="Address for the other nodes of the cluster.")] = "",
     advertise_client: Annotated[str, typer.Option(help="Address announced to clients, if it is not --listen.")] = "",
-    advertise_admin: Annotated[
-        str, typer.Option(help="Administration address announced to others, if it is not --admin.")
-    ] = "",
+    advertise_admin: AdvertiseAdminOption = "",
     advertise_peer: Annotated[str, typer.Option(help="Address announced to other nodes, if it is not --peer.")] = "",
     tls_ca: Annotated[str, typer.Option(help="Certificate of the CA that signed the certificates of clients and nodes.")] = "",
     tls_cert: Annotated[str, typer.Option(help="Certificate of this node.")] = "",
@@ -66,6 +69,7 @@ def server(
     mirror_retention: RetentionOption = "1d",
     backup_check: BackupOption = "10m",
     copy_rate: CopyRateOption = "0",
+    metrics: MetricsOption = "",
     background: BackgroundOption = False,
     log_level: Annotated[str, typer.Option(help="Log level: debug, info, warning or error.", show_default="info")] = "",
     log_format: Annotated[str, typer.Option(help="Log format: console or json.", show_default="console")] = "",
@@ -104,7 +108,7 @@ def server(
             log_retain_bytes=log_retain,
         )
         config = _with_own_certificates(replace(config, copy_command=copy_command(copy_rate)))
-        code = _serve(config, ready, parse_duration(backup_check))
+        code = _serve(config, ready, parse_duration(backup_check), _metrics(metrics))
     except ServerError as error:
         ready.fail(str(error))
         raise ClientError(str(error), exit_code=error.exit_code) from error
@@ -139,7 +143,15 @@ def copy_command(rate: str) -> tuple[str, ...]:
     return (sys.executable, "-P", "-m", "keelfs", "mirror", "copy", "--follow", "--rate", rate)
 
 
-def _serve(config: ServerConfig, ready: Ready, backup_check_s: float) -> int:
+def _metrics(address: str) -> Metrics:
+    if not address:
+        return contextlib.nullcontext
+    from keelfs.metrics import catalog, endpoint
+
+    return partial(endpoint.serving, address, catalog.SERVER)
+
+
+def _serve(config: ServerConfig, ready: Ready, backup_check_s: float, metrics: Metrics) -> int:
     """Run the server until it ends, and return its exit code. Raises ServerError."""
     from keelfs.backup.backup_rounds import Rounds
     from metaserver.server import serve
@@ -155,7 +167,7 @@ def _serve(config: ServerConfig, ready: Ready, backup_check_s: float) -> int:
             rounds.append(Rounds(backup_check_s, config.advertise_admin or addresses.admin, environment))
 
     try:
-        return serve(config, serving)
+        return serve(config, serving, metrics)
     finally:
         for one in rounds:
             one.stop()

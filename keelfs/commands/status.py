@@ -6,10 +6,12 @@ from typing import TYPE_CHECKING, Any
 
 from keelfs.admin_client import asked
 from keelfs.commands import quota
-from keelfs.commands.cluster.state import show_backups
+from keelfs.commands.cluster.state import show_backups, show_cas
 from keelfs.commands.connection import AdminOption, JsonOption, ServerArgument
 from keelfs.console import counted, emit_fields, emit_json, emit_table, say, size_text, time_text
+from keelfs.node import certificate_use
 from keelfs.node.cluster_view import backups_of
+from protos.certificate_expiry import date
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -26,6 +28,7 @@ def describe(reply: admin_pb2.StatusReply) -> dict[str, Any]:
     lists = ("sessions", "soft_exceeded", "mirrors_lapsed", "quarantines", "backups")
     facts = {field.name: getattr(reply, field.name) for field in reply.DESCRIPTOR.fields if field.name not in lists}
     facts["mirrors_lapsed"] = list(reply.mirrors_lapsed)
+    facts["cas_trusted"] = list(reply.cas_trusted)
     facts["soft_exceeded"] = [quota.describe(one) for one in reply.soft_exceeded]
     for name in ("sessions", "quarantines", "backups"):
         facts[name] = [{f.name: getattr(one, f.name) for f in one.DESCRIPTOR.fields} for one in getattr(reply, name)]
@@ -38,6 +41,18 @@ def _leases_text(reply: admin_pb2.StatusReply) -> str:
     if not reply.leases_recalled:
         return held
     return f"{held}, the slowest in {reply.slowest_recall_ms} ms from {reply.slowest_recall_client}"
+
+
+def _certificate_text(one: admin_pb2.StatusReply | admin_pb2.SessionStatus) -> str:
+    return f"{'expires soon, on' if one.certificate_expiring else 'valid until'} {date(one.certificate_expires_s)} ({one.ca})"
+
+
+def _show_certificates(reply: admin_pb2.StatusReply) -> None:
+    """The CAs, and the sessions whose certificate expires soon or is of another CA than the node's."""
+    show_cas(certificate_use.of_nodes([reply]))
+    notable = [one for one in reply.sessions if one.certificate_expiring or one.ca not in ("", reply.ca)]
+    if notable:
+        emit_table("", ("session", "identity", "certificate"), ((s.session, s.identity, _certificate_text(s)) for s in notable))
 
 
 def _show_damage(reply: admin_pb2.StatusReply) -> None:
@@ -65,6 +80,7 @@ def status(server: ServerArgument = "", admin_at: AdminOption = "", as_json: Jso
             ("role", f"{reply.role} (term {reply.term})"),
             *((("leader", reply.leader or "none"),) if members else ()),
             ("state", f"read-only: {reply.read_only_reason}" if reply.read_only else "writable"),
+            *((("certificate", _certificate_text(reply)),) if reply.ca else ()),
             ("up", f"{reply.uptime_ms / 1000:.0f} s"),
             ("log index", f"{reply.index_applied} applied, {reply.index_checkpointed} checkpointed"),
             ("log", size_text(reply.wal_bytes)),
@@ -84,6 +100,7 @@ def status(server: ServerArgument = "", admin_at: AdminOption = "", as_json: Jso
             ((m.name, "voter" if m.voter else "learner", "yes" if m.reachable else "no", m.client, m.admin) for m in members),
         )
     _show_damage(reply)
+    _show_certificates(reply)
     show_backups(backups_of(reply))
     if reply.soft_exceeded:
         emit_table(

@@ -31,7 +31,7 @@ CREDENTIALS: Final = "credentials"
 SETTINGS: Final = frozenset(
     (
         *("cache_dir", "cache_size", "buffer_size", "attr_cache", "attr_timeout", "entry_cache", "entry_timeout", "dir_cache"),
-        *("open_cache", "consistency", "squash", "anon_uid", "anon_gid", "driver", "log_level", "log_format"),
+        *("open_cache", "consistency", "squash", "anon_uid", "anon_gid", "driver", "metrics", "log_level", "log_format"),
         *("tls_ca", "tls_cert", "tls_key"),
     )
 )

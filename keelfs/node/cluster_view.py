@@ -6,6 +6,7 @@ of an unhealthy cluster may disagree. Rules:
 - A node is the leader when it says so and no other node that answers claims to lead in a higher term.
 - Learners are shown and do not count, as in the cluster. One that has caught up should be promoted.
 - An overdue backup of a volume's metadata is a problem of the cluster.
+- So is a node's certificate that expires within a week. A session's is only a warning.
 
 `look` asks the nodes; `judge` decides and is pure.
 """
@@ -20,6 +21,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 from fuseclient.errors import ClientError
 from keelfs.console import age_text
 from keelfs.exit_codes import ExitCode
+from keelfs.node import certificate_use
 from protos import admin_pb2
 
 if TYPE_CHECKING:
@@ -58,13 +60,15 @@ class NodeView:
     read_only_reason: str
     version: str
     node_id: str
+    certificate_expires_s: int
+    certificate_expiring: bool
 
 
 #: The fields that are in its MemberStatus, and those in its StatusReply.
 _MEMBER: Final = ("name", "incarnation", "client", "admin", "peer", "voter")
 _STATUS: Final = (
     *("role", "term", "leader", "index_applied", "index_committed", "index_last"),
-    *("read_only", "read_only_reason", "version", "node_id"),
+    *("read_only", "read_only_reason", "version", "node_id", "certificate_expires_s", "certificate_expiring"),
 )
 
 
@@ -87,6 +91,8 @@ class ClusterView:
     nodes: tuple[NodeView, ...]
     damaged: tuple[str, ...] = ()  # volumes in quarantine
     backups: tuple[VolumeBackup, ...] = ()
+    cas: tuple[certificate_use.CaUse, ...] = ()
+    warnings: tuple[str, ...] = ()
 
     @property
     def voters(self) -> tuple[NodeView, ...]:
@@ -173,7 +179,9 @@ def _view(known: admin_pb2.MembersReply, answers: dict[str, _Answer]) -> Cluster
     damaged = sorted({one.volume for quarantines in told for one in quarantines})
     asked = next((one.status for one in answers.values() if one.members is known), None)
     backups = backups_of(asked) if asked is not None else ()
-    return ClusterView(known.cluster_id, known.leader if leads else "", known.term, tuple(nodes), tuple(damaged), backups)
+    ours = [one.status for one in answers.values() if one.status is not None and one.status.cluster_id == known.cluster_id]
+    leader, cas, warnings = known.leader if leads else "", certificate_use.of_nodes(ours), certificate_use.warnings(ours)
+    return ClusterView(known.cluster_id, leader, known.term, tuple(nodes), tuple(damaged), backups, cas, warnings)
 
 
 def backups_of(status: admin_pb2.StatusReply) -> tuple[VolumeBackup, ...]:
@@ -211,6 +219,7 @@ def judge(view: ClusterView, lag_max: int = LAG_MAX) -> Verdict:
     problems += [f"volume {name!r} is damaged and read-only; repair it with: keelfs fsck --repair" for name in view.damaged]
     problems += [_unpromoted(node) for node in view.nodes if not node.voter and _has_caught_up(node, lag_max)]
     problems += [problem for one in view.backups if (problem := _unsaved(one))]
+    problems += [certificate_use.expiry_text(n.name, n.certificate_expires_s) for n in view.nodes if n.certificate_expiring]
     level = Level.DOWN if down else Level.DEGRADED if problems else Level.OK
     return Verdict(level, tuple(problems), max(view.together - view.quorum, 0))
 

@@ -12,6 +12,7 @@ if TYPE_CHECKING:
     import asyncio
 
     from metaserver.core.access.grant import Grant
+    from raft.peer.verified import Verified
 
 
 @dataclass(frozen=True, slots=True)
@@ -24,6 +25,7 @@ class Caller:
     limit: Grant | None = None  # from a token or a mirror: the caller gets no more than this
     mirror: Caller | None = None  # that relays its requests
     trusted: bool = False  # the server runs without TLS, so it cannot tell clients apart
+    certificate: Verified | None = None  # its own, the one that signed its token, or its mirror's
 
     @property
     def name(self) -> str:
@@ -43,11 +45,13 @@ def of_connection(transport: asyncio.BaseTransport) -> Caller:
     address = (transport.get_extra_info("peername") or ("",))[0]
     if transport.get_extra_info("ssl_object") is None:
         return Caller("", address, trusted=True)
-    from raft.peer.tls import peer_principal  # slow to import, and a server without TLS does not need it
+    from raft.peer import verified  # slow to import, and a server without TLS does not need it
+    from raft.peer.tls import peer_principal
 
     certificate = transport.get_extra_info("peercert")
     principal = peer_principal(certificate)
     if principal is None:
         return Caller("", address)
     name = NODE + principal.name if principal.kind == "node" else principal.name
-    return Caller(name, address, ssl.cert_time_to_seconds(certificate["notAfter"]))
+    shown = verified.of_connection(transport.get_extra_info("ssl_object"))
+    return Caller(name, address, ssl.cert_time_to_seconds(certificate["notAfter"]), certificate=shown)

@@ -6,6 +6,7 @@ all sessions every second (invariant A5):
     the grant is revoked or has expired                the session is fenced and closed
     the grant has other terms, or another directory    the stream ends; the client resumes under the new terms
     the certificate or token has expired               the stream ends; the client resumes if it has a new one
+    its CA has expired or was removed                  the same
 """
 
 from __future__ import annotations
@@ -42,6 +43,7 @@ if TYPE_CHECKING:
 REVIEW_S: Final = 1.0
 CHANGED: Final = Ending(End.UNAVAILABLE, "grant-changed", "the grant or its directory has changed; resume the session")
 LAPSED: Final = Ending(End.UNAVAILABLE, "credential-expired", "the certificate or token has expired; resume with a new one")
+UNTRUSTED: Final = Ending(End.UNAVAILABLE, LAPSED.reason, "the CA is no longer trusted; resume with a new certificate or token")
 _IDENTITY: Final = re.compile(r"[!-~]{0,128}")
 _ADDRESS: Final = re.compile(r"[!-~]{0,64}")
 
@@ -88,7 +90,9 @@ class Permits:
             limit = grants.decode(client.grant_json)
         except FsError as error:
             raise Denied(f"the mirror must say whom it serves, but {error.detail}; upgrade the mirror") from error
-        return Caller(client.identity, client.address, connected.expires_s, limit, mirror=connected)
+        return Caller(
+            client.identity, client.address, connected.expires_s, limit, mirror=connected, certificate=connected.certificate
+        )
 
     def subtree(self, grant: Grant, top: Inode) -> Subtree:
         """A subtree that stays valid while this node leads."""
@@ -125,6 +129,8 @@ class Permits:
             return denied(refusal)
         if 0 < permit.caller.expires_s <= self.policy.clock():
             return LAPSED
+        if not self.policy.trust.accepts(permit.caller.certificate):
+            return UNTRUSTED
         return CHANGED if grant != permit.grant or self._has_moved(permit) else None
 
     def _has_moved(self, permit: Permit) -> bool:

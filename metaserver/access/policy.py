@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Final
 
 import structlog
 
+from metaserver.access.trust import Trust
 from metaserver.core.access import grant_table
 from metaserver.core.access.grant import NODE, Grant, Mode, Role, intersect
 from metaserver.errors import MetaserverError
@@ -44,11 +45,17 @@ class Policy:
     """For the life of a server. `own_nodes`: the names of this cluster's nodes. `clock`: seconds since the epoch."""
 
     def __init__(
-        self, txn: ReadTxn, own_nodes: Callable[[], Container[str]] = tuple, clock: Callable[[], float] = time.time
+        self,
+        txn: ReadTxn,
+        own_nodes: Callable[[], Container[str]] = tuple,
+        clock: Callable[[], float] = time.time,
+        *,
+        trust: Trust | None = None,
     ) -> None:
         self._txn = txn
         self._own_nodes = own_nodes
         self.clock: Final = clock
+        self.trust: Final = trust or Trust()
         self.refusals: Final[Counter[str]] = Counter()  # by name
         self._window = 0
         self._logged: Counter[str] = Counter()  # in the window

@@ -5,14 +5,15 @@ from __future__ import annotations
 import importlib.metadata
 import itertools
 import os
+import time
 from pathlib import Path
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Any, Final
 
 from metaserver.core import quarantine, reads
 from metaserver.core.cluster import succession
 from metaserver.core.errors import CorruptState, FsError
 from metaserver.replica import backup_state
-from protos import admin_pb2
+from protos import admin_pb2, certificate_expiry
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator
@@ -23,6 +24,7 @@ if TYPE_CHECKING:
     from metaserver.leader.leadership import Leadership
     from metaserver.lease.table import LeaseTable
     from metaserver.session.sessions import LiveSession
+    from raft.peer.verified import Verified
 
 #: The most queue entries counted for a status; a longer queue is reported as at least this.
 _COUNT_MAX: Final = 100_000
@@ -81,7 +83,8 @@ def reply(resources: ServerResources, leadership: Leadership) -> admin_pb2.Statu
     """The current status. Data that only the leader has is missing on other nodes."""
     store, identity, log = resources.store, resources.replicator.identity, resources.replicator.status()
     leader_state, leader = leadership.leader_state, leadership.leader
-    volumes = list(reads.volumes(store))
+    resources.policy.trust.refresh()
+    volumes, standing = list(reads.volumes(store)), resources.policy.trust.standing
     reason = leader_state.writes.space_short if leader_state is not None else None
     fence = succession.fence(store)
     if fence is not None:
@@ -109,6 +112,8 @@ def reply(resources: ServerResources, leadership: Leadership) -> admin_pb2.Statu
         rss_bytes=rss_bytes(),
         inodes=sum(usage.inodes for volume in volumes if (usage := usage_of(store, volume)) is not None),
         quarantines=quarantines(store),
+        cas_trusted=standing.ca_names if standing is not None else (),
+        **_certificate(standing.own if standing is not None else None),
     )
     told.backups.extend(backup_state.of_volumes(store, int(resources.clock_ns() / 1e9)))
     if leader_state is not None:
@@ -116,8 +121,16 @@ def reply(resources: ServerResources, leadership: Leadership) -> admin_pb2.Statu
         told.soft_exceeded.extend(leader_state.limit_survey.exceeded())
         _add_leases(told, leader_state.leases)
         told.inodes_shared = leader_state.interest.watches
-        told.sessions.extend(sessions(store, leader_state, leader_state.sessions))
+        told.sessions.extend(sessions(store, leader_state, leader_state.streams.all_sessions()))
     return told
+
+
+def _certificate(one: Verified | None) -> dict[str, Any]:
+    """The fields that a node and a session have in common."""
+    if one is None:
+        return {}
+    soon = certificate_expiry.is_near(one.expires_s, time.time())
+    return {"ca": one.ca, "certificate_expires_s": one.expires_s, "certificate_expiring": soon}
 
 
 def _add_leases(told: admin_pb2.StatusReply, leases: LeaseTable) -> None:
@@ -140,4 +153,5 @@ def sessions(txn: ReadTxn, leader_state: LeaderState, wanted: Iterable[LiveSessi
             silent_ms=int(leader_state.sessions.silent_s(session) * 1000),
             open_files=leader_state.open_files.count_of_session(session.id),
             results_kept=reads.results_kept(txn, session.id),
+            **_certificate(session.certificate),
         )

@@ -24,7 +24,7 @@ from metaserver.changelog.block import Damaged, inflate
 from metaserver.core.cluster import mirror
 from metaserver.core.entry import Fence, Item, MirrorRecord
 from metaserver.core.errors import CorruptState, FsError
-from metaserver.mirror.other_cluster import CallFailed, connected
+from metaserver.mirror.other_cluster import CallFailed, certificates, connected
 from metaserver.replica import log_format
 from metaserver.replica.applier import Proposal
 from metaserver.store.errors import StoreFull
@@ -147,14 +147,15 @@ class Follower:
         self.heard = self.heard._replace(trouble=reason, needs_copy=needs_copy)
 
     async def _follow(self, address: str, at: mirror.Mirror) -> None:
-        """Follow one node until another is preferred. Raises the exceptions that `run` handles."""
+        """Follow one node until another is preferred or the certificates change. Raises the exceptions that `run` handles."""
+        used = certificates(self._tls)
         async with connected(address, self._tls) as channel:
             request = changelog_pb2.FollowRequest(after=at.index, digest=at.digest)
             until_s = self._clock() + ASIDE_S if at.through else math.inf
             if address in at.through.split(","):
                 request.of, request.after_ns, until_s = at.cluster, at.now_ns, math.inf
             stream = changelog_pb2_grpc.ChangelogStub(channel).Follow(request)
-            while self._leader in ("", address) and self._clock() < until_s:
+            while self._leader in ("", address) and self._clock() < until_s and certificates(self._tls) is used:
                 async with asyncio.timeout(_SILENT_MAX_S):
                     batch = await stream.read()
                 if not isinstance(batch, changelog_pb2.Batch):

@@ -21,6 +21,7 @@ from metaserver.core.model import Ino, Session
 from metaserver.mirror.forwarded_session import BACK, ForwardedSession, ending_of
 from metaserver.mirror.other_cluster import CallFailed
 from metaserver.session.sessions import AttachRefused, LiveSession
+from metaserver.session.streams import Ending
 from protos import meta_pb2
 from protos.client_stream import Disconnected
 from protos.meta_pb2 import End
@@ -40,6 +41,7 @@ _log = structlog.get_logger(__name__)
 _ATTACH_S: Final = 3.0  # an election at the source takes a second; clients wait for 5
 _AGAIN_S: Final = 0.2
 _LOOK_S: Final = 1.0
+_RENEWED: Final = Ending(End.UNAVAILABLE, "starting", "the mirror reconnects to its source with renewed certificates")
 
 
 class ForwardedSessions:
@@ -64,6 +66,7 @@ class ForwardedSessions:
         self._forwarded_sessions: set[ForwardedSession] = set()
         self._stand_ins: set[int] = set()  # local sessions that should be forwarded
         self._due = False
+        self._credentials = source.credentials()
 
     async def open(self, attach: meta_pb2.Attach, permit: Permit) -> ForwardedSession | None:
         """Open the forwarded session of a mount that attaches. Returns None if the mount gets, or has, a local session. Raises
@@ -118,6 +121,7 @@ class ForwardedSessions:
         again."""
         while True:
             await asyncio.sleep(_LOOK_S)
+            self._follow_renewal()
             for forwarded in tuple(self._forwarded_sessions):
                 forwarded.look()
             if not self._is_heard():
@@ -137,6 +141,14 @@ class ForwardedSessions:
         await self._source.aclose()
 
     # --- internals ---
+
+    def _follow_renewal(self) -> None:
+        """Streams to the source must not outlast the certificates that they were made with."""
+        before, self._credentials = self._credentials, self._source.credentials()
+        if before != self._credentials:
+            for forwarded in tuple(self._forwarded_sessions):
+                if forwarded.session.stream is not None:
+                    forwarded.session.stream.end(_RENEWED)
 
     def _arrived(self) -> int:
         at = mirror.find(self._txn)

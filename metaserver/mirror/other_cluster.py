@@ -44,13 +44,13 @@ class CallFailed(MetaserverError):
 async def connected(address: str, tls: TlsFiles | None) -> AsyncIterator[grpc.aio.Channel]:
     """A channel to one node of another cluster. Its calls raise CallFailed."""
     try:
-        async with _open_channel(address, _certificates(tls)) as channel:
+        async with _open_channel(address, certificates(tls)) as channel:
             yield channel
     except grpc.aio.AioRpcError as error:
         raise CallFailed(error) from error
 
 
-def _certificates(tls: TlsFiles | None) -> PemBytes | None:
+def certificates(tls: TlsFiles | None) -> PemBytes | None:
     """This node's certificates; None: plaintext. A renewal gives another object."""
     if tls is None:
         return None
@@ -82,9 +82,13 @@ class OtherCluster:
         self._open: dict[str, tuple[PemBytes | None, grpc.aio.Channel]] = {}  # by node
         self._replaced: list[grpc.aio.Channel] = []  # made with older certificates; calls may be running
 
+    def credentials(self) -> PemBytes | None:
+        """For new connections. A renewal gives another object."""
+        return certificates(self._tls)
+
     def _to(self, node: str) -> grpc.aio.Channel:
         """The channel to a node; a new one after a renewal of the certificates."""
-        pem = _certificates(self._tls)
+        pem = self.credentials()
         made_with, channel = self._open.get(node, (None, None))
         if channel is not None and made_with is pem:
             return channel

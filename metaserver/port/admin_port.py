@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, Final, cast
 
 import structlog
 
+from metaserver.access.caller import Caller, of_connection
 from metaserver.config import ServerError
 from metaserver.port.listener import LINGER_S, Listener
 from metaserver.port.request_heads import SETTINGS, BadHead, NotHttp2, RequestHeads
@@ -29,6 +30,7 @@ if TYPE_CHECKING:
     import grpc
 
     from metaserver.port.listener import Opening, PortLimits
+    from raft.peer.verified import Verified
 
 _log = structlog.get_logger(__name__)
 
@@ -57,6 +59,7 @@ class AdminPort:
         self._on_fatal = on_fatal
         self._notices = Notices(time.monotonic)
         self._listener = Listener(lambda opening: _Client(opening, self), limits=limits, on_fatal=on_fatal, tls=tls)
+        self.connected: Final[dict[_Client, Caller]] = {}
         self._inside = -1  # the open directory: the path of a Unix socket has to be short
         self._servers: list[grpc.aio.Server] = []  # the last one serves; the others may still have calls in progress
         self._watching: asyncio.Task[None] | None = None
@@ -82,6 +85,13 @@ class AdminPort:
         if self._inside >= 0:
             os.close(self._inside)
             self._inside = -1
+
+    def review(self, accepts: Callable[[Verified | None], bool]) -> None:
+        """End the connections whose certificate is no longer accepted."""
+        for client, shown in tuple(self.connected.items()):
+            if not accepts(shown.certificate):
+                self.refused(shown.address, "its certificate has expired, or its CA is no longer trusted")
+                client.abort()
 
     def counts(self) -> tuple[int, int, int]:
         return self._listener.counts()
@@ -167,6 +177,7 @@ class _Client(_Side):
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         super().connection_made(transport)
+        self._port.connected[self] = of_connection(transport)
         self._opening.made(cast("asyncio.Transport", transport))
         self._timer = self._loop.call_later(self._opening.limits.opening_s, self.abort)
         self._reaching = self._loop.create_task(self._reach())
@@ -218,6 +229,7 @@ class _Client(_Side):
         self._transport = None
         if self._timer is not None:
             self._timer.cancel()
+        self._port.connected.pop(self, None)
         self._opening.gone()
         self._server.close()
 

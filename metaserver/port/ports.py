@@ -29,6 +29,7 @@ if TYPE_CHECKING:
     from metaserver.session.session_streams import SessionStreams
     from metaserver.session.streams import Ending
     from raft.peer.tls import Contexts, TlsFiles
+    from raft.peer.verified import Verified
 
 ADMIN_SERVICE: Final = "keelfs.admin.v1.Admin"
 CHANGELOG_SERVICE: Final = "keelfs.changelog.v1.Changelog"
@@ -94,6 +95,11 @@ class Ports:
         services = (ADMIN_SERVICE, CHANGELOG_SERVICE, MIRROR_SERVICE, health.SERVICE_NAME, reflection.SERVICE_NAME)
         reflection.enable_server_reflection(services, server)
         return server
+
+    def review_admin_connections(self, accepts: Callable[[Verified | None], bool]) -> None:
+        """End those whose certificate is no longer accepted."""
+        if self._grpc is not None:
+            self._grpc.review(accepts)
 
     async def stop(self, grace_s: float) -> None:
         """Accept no new calls; running ones get `grace_s` to finish."""

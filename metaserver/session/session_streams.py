@@ -192,7 +192,7 @@ class SessionStreams:
         """Apply a new or revoked grant before the administrator gets the answer."""
         assert isinstance(item.op, AddGrant | RevokeGrant)
         name = item.op.name if isinstance(item.op, RevokeGrant) else grants.decode(item.op.grant_json).name
-        for session in self._all_sessions():
+        for session in self.all_sessions():
             if session.permit is None or session.permit.caller.depends_on(name):
                 self._review(session)
 
@@ -200,12 +200,13 @@ class SessionStreams:
         """Check all sessions against their grants, again and again."""
         while True:
             await asyncio.sleep(REVIEW_S)
-            for at, session in enumerate(self._all_sessions(), 1):
+            for at, session in enumerate(self.all_sessions(), 1):
                 self._review(session)
                 if at % _REVIEWS == 0:
                     await asyncio.sleep(0)
 
-    def _all_sessions(self) -> list[LiveSession]:
+    def all_sessions(self) -> list[LiveSession]:
+        """At a mirror, this includes the sessions that it forwards."""
         return [*self._sessions, *(one.forwarded.session for one in self._streams if one.forwarded is not None)]
 
     def _review(self, session: LiveSession) -> None:
@@ -353,6 +354,7 @@ class SessionStreams:
         session.permit = permit
         attached = stream.frame.attached
         attached.grant_json = grants.encode(permit.grant)
+        attached.certificate_expires_s = session.certificate.expires_s if session.certificate is not None else 0
         attached.session = session.id
         attached.secret = session.secret
         attached.root = session.root

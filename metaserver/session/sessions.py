@@ -36,6 +36,7 @@ if TYPE_CHECKING:
     from metaserver.leader.writes import Writes
     from metaserver.replica.observers import Handlers
     from metaserver.session.streams import Stream
+    from raft.peer.verified import Verified
 
 _log = structlog.get_logger(__name__)
 
@@ -88,6 +89,11 @@ class LiveSession:
         self.closing = False
         self.fenced = record.acked_seq == FENCED_SEQ  # a change of its journal is lost, so it cannot be resumed
         self.stream: Stream | None = None
+
+    @property
+    def certificate(self) -> Verified | None:
+        """That authenticated its last stream at this leader."""
+        return self.permit.caller.certificate if self.permit is not None else None
 
 
 class Sessions:

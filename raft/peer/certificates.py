@@ -96,6 +96,11 @@ def make_ca(directory: Path, *, days: int = CA_DAYS, clock: Callable[[], float] 
     _make_directory(directory)
     _require_absent(directory, CA_NAME)
     key = ec.generate_private_key(ec.SECP256R1())
+    return _write(directory, CA_NAME, key, self_signed(key, days, clock))
+
+
+def self_signed(key: ec.EllipticCurvePrivateKey, days: int, clock: Callable[[], float] = time.time) -> x509.Certificate:
+    """The certificate of a new CA, with a name of its own."""
     name = x509.Name(
         [
             x509.NameAttribute(NameOID.ORGANIZATION_NAME, "KeelFS"),
@@ -103,14 +108,13 @@ def make_ca(directory: Path, *, days: int = CA_DAYS, clock: Callable[[], float] 
         ]
     )
     usage = _key_usage(signs_certificates=True)
-    certificate = (
+    return (
         _builder(name, name, key.public_key(), days, clock)
         .add_extension(x509.BasicConstraints(ca=True, path_length=0), critical=True)
         .add_extension(usage, critical=True)
         .add_extension(x509.SubjectKeyIdentifier.from_public_key(key.public_key()), critical=False)
         .sign(key, hashes.SHA256())
     )
-    return _write(directory, CA_NAME, key, certificate)
 
 
 def make_node(
@@ -134,8 +138,8 @@ def renew(path: Path, *, days: int = LEAF_DAYS, clock: Callable[[], float] = tim
     directory. Running processes read the files again. Raises CertificateError."""
     old, directory = describe(path), path.parent
     if old.kind not in ("node", "client"):
-        raise CertificateError(f"{path}: it is not the certificate of a node or client; to replace a CA, create a new one")
-    _load_ca(directory)  # its errors name the user's directory, not the temporary one
+        raise CertificateError(f"{path}: it is not the certificate of a node or client; replace a CA with: keelfs certs add-ca")
+    load_ca(directory)  # its errors name the user's directory, not the temporary one
     with tempfile.TemporaryDirectory(prefix=".renewed-", dir=directory) as made:
         draft = Path(made)
         for name in (f"{CA_NAME}.crt", f"{CA_NAME}.key"):
@@ -200,7 +204,7 @@ def _make_leaf(
 ) -> Path:
     _check_name(name)
     _require_absent(directory, name)
-    ca, ca_key = _load_ca(directory)
+    ca, ca_key = load_ca(directory)
     key = ec.generate_private_key(ec.SECP256R1())
     subject = x509.Name(
         [x509.NameAttribute(NameOID.ORGANIZATION_NAME, "KeelFS"), x509.NameAttribute(NameOID.COMMON_NAME, name)]
@@ -277,11 +281,18 @@ def _general_name(host: str) -> x509.GeneralName:
 
 def describe(path: Path) -> Description:
     """Describe the first certificate of a PEM file. Raises CertificateError."""
-    certificate = load_certificates(path)[0]
+    return _description(path, load_certificates(path)[0])
+
+
+def common_name(name: x509.Name) -> str:
+    common = name.get_attributes_for_oid(NameOID.COMMON_NAME)
+    return str(common[0].value) if common else name.rfc4514_string()
+
+
+def _description(path: Path, certificate: x509.Certificate) -> Description:
     names = alternative_names(certificate)
     found = principals(names[1])
-    common = certificate.subject.get_attributes_for_oid(NameOID.COMMON_NAME)
-    name = str(common[0].value) if common else certificate.subject.rfc4514_string()
+    name = common_name(certificate.subject)
     if len(found) == 1:
         kind, name = found[0].kind, found[0].name
     else:
@@ -298,13 +309,13 @@ def describe(path: Path) -> Description:
     )
 
 
-def describe_all(directory: Path) -> list[Description]:
-    """Describe every *.crt file in a directory, sorted by file name. Raises CertificateError."""
+def describe_all(place: Path) -> list[Description]:
+    """Describe every certificate in a file, or in the *.crt files of a directory. Raises CertificateError."""
     try:
-        paths = sorted(path for path in directory.iterdir() if path.suffix == ".crt")
+        paths = sorted(path for path in place.iterdir() if path.suffix == ".crt") if place.is_dir() else [place]
     except OSError as error:
-        raise CertificateError(f"{directory}: {error.strerror}") from error
-    return [describe(path) for path in paths]
+        raise CertificateError(f"{place}: {error.strerror}") from error
+    return [_description(path, one) for path in paths for one in load_certificates(path)]
 
 
 def load_certificates(path: Path) -> list[x509.Certificate]:
@@ -354,20 +365,34 @@ def read_file(path: Path) -> bytes:
     return data
 
 
-def _load_ca(directory: Path) -> tuple[x509.Certificate, ec.EllipticCurvePrivateKey]:
+def load_ca(directory: Path) -> tuple[x509.Certificate, ec.EllipticCurvePrivateKey]:
+    """The CA that signs: the one in ca.crt whose key is ca.key. Raises CertificateError."""
     path, key_path = directory / f"{CA_NAME}.crt", directory / f"{CA_NAME}.key"
     if not path.exists():
         raise CertificateError(f"{path}: there is no CA; make one with: keelfs certs init {directory}")
     if not key_path.exists():
         raise CertificateError(f"{key_path}: the CA's key is not here; run this command in the directory where it is kept")
-    certificate = load_certificates(path)[0]
+    key = load_key(key_path)
+    certificate = certificate_of(key, path)
+    if certificate is None:
+        raise CertificateError(f"{key_path}: not the key of {path}")
+    return certificate, key
+
+
+def certificate_of(key: ec.EllipticCurvePrivateKey, path: Path) -> x509.Certificate | None:
+    """The certificate in a file that belongs to this key. Raises CertificateError."""
+    return next((one for one in load_certificates(path) if one.public_key() == key.public_key()), None)
+
+
+def load_key(key_path: Path) -> ec.EllipticCurvePrivateKey:
+    """Raises CertificateError."""
     try:
         key = serialization.load_pem_private_key(read_file(key_path), password=None)
     except (ValueError, TypeError) as error:
         raise CertificateError(f"{key_path}: not a private key that can be used (PEM, without a password)") from error
-    if not isinstance(key, ec.EllipticCurvePrivateKey) or key.public_key() != certificate.public_key():
-        raise CertificateError(f"{key_path}: not the key of {path}")
-    return certificate, key
+    if not isinstance(key, ec.EllipticCurvePrivateKey):
+        raise CertificateError(f"{key_path}: not an elliptic-curve key; use the tool that made this CA")
+    return key
 
 
 # -- files ------------------------------------------------------------------------------------------------------------------
@@ -393,20 +418,25 @@ def _require_absent(directory: Path, name: str) -> None:
             raise CertificateError(f"{path} exists, and is not overwritten; {_instead(name)}")
 
 
-def _write(directory: Path, name: str, key: ec.EllipticCurvePrivateKey, certificate: x509.Certificate) -> Path:
+def write_key(path: Path, key: ec.EllipticCurvePrivateKey) -> None:
+    """Raises CertificateError."""
     pem = key.private_bytes(serialization.Encoding.PEM, serialization.PrivateFormat.PKCS8, serialization.NoEncryption())
-    _write_new(directory / f"{name}.key", pem, 0o600)
+    write_file(path, pem, 0o600)
+
+
+def _write(directory: Path, name: str, key: ec.EllipticCurvePrivateKey, certificate: x509.Certificate) -> Path:
+    write_key(directory / f"{name}.key", key)
     path = directory / f"{name}.crt"
     try:
-        _write_new(path, certificate.public_bytes(serialization.Encoding.PEM), 0o644)
+        write_file(path, certificate.public_bytes(serialization.Encoding.PEM), 0o644)
     except BaseException:
         (directory / f"{name}.key").unlink(missing_ok=True)  # we created it, and it is useless without its certificate
         raise
     return path
 
 
-def _write_new(path: Path, data: bytes, mode: int) -> None:
-    """Write a new file, atomically and durably; never replaces an existing one."""
+def write_file(path: Path, data: bytes, mode: int, *, replace: bool = False) -> None:
+    """Write a file, atomically and durably. Raises CertificateError."""
     draft = path.with_name(f".{path.name}.{secrets.token_hex(8)}")
     try:
         fd = os.open(draft, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600)
@@ -416,9 +446,9 @@ def _write_new(path: Path, data: bytes, mode: int) -> None:
                 file.flush()
                 os.fchmod(file.fileno(), mode)
                 os.fsync(file.fileno())
-            os.link(draft, path)  # unlike rename, it fails when the name is taken
+            (os.replace if replace else os.link)(draft, path)  # link fails when the name is taken
         finally:
-            os.unlink(draft)
+            draft.unlink(missing_ok=True)
         RealDisk().sync_directory(str(path.parent))
     except FileExistsError as error:
         raise CertificateError(f"{path} exists, and is not overwritten; {_instead(path.stem)}") from error

@@ -45,6 +45,7 @@ if TYPE_CHECKING:
 
     from raft.consensus.messages import Message
     from raft.peer.peer_wire import Control
+    from raft.peer.verified import Verified
 
 LINGER_BYTES_MAX: Final = 64 << 10
 
@@ -111,6 +112,7 @@ class PeerConnection(asyncio.Protocol):
         self.state = State.SECURING
         self.dialed = dialed
         self.proven: str | None = None  # the node in the verified certificate
+        self.certificate: Verified | None = None
         self.secure = context is not None
         self.hello: Hello | None = None  # theirs, once accepted
         self.serial = 0  # assigned by the node with the lower name
@@ -249,7 +251,7 @@ class PeerConnection(asyncio.Protocol):
             text = f"its certificate is that of {who}, not of a node" if who else "its certificate names no node of a cluster"
             self.refuse(Refusal(Reason.CERTIFICATE, text), deaf=True)
             return False
-        self.proven = who.name
+        self.proven, self.certificate = who.name, self._tls.certificate()
         self._greet()
         return True
 

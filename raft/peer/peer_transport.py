@@ -376,7 +376,7 @@ class PeerTransport:
     # -- time --------------------------------------------------------------------------------------------------------------
 
     def _tick(self) -> None:
-        """Ping silent peers and drop those that do not answer."""
+        """Ping silent peers. Drop those that do not answer, or whose certificate is no longer valid."""
         limits, now = self._limits, self._clock()
         self._timer = self._loop.call_later(limits.ping_s / 2, self._tick)
         paused = now - self._ticked_at > limits.ping_s
@@ -385,7 +385,9 @@ class PeerTransport:
             if paused:  # this process was paused: what arrived meanwhile has not been read yet
                 connection.heard_at = now
             silence = now - connection.heard_at
-            if silence >= limits.silence_s:
+            if self._contexts and connection.certificate and not self._contexts.accepts(connection.certificate):
+                connection.abort("its certificate has expired, or its CA is no longer trusted")
+            elif silence >= limits.silence_s:
                 connection.abort(f"no message for {silence:.1f} s")
             elif silence >= limits.ping_s and now - connection.pinged_at >= limits.ping_s:
                 connection.ping(next(self._pings))

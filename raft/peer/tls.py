@@ -21,11 +21,15 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, NoReturn
 
+from cryptography.hazmat.primitives.serialization import Encoding
+
+from raft.peer import verified
 from raft.peer.certificates import (
     CA_NAME,
     CertificateError,
     Principal,
     alternative_names,
+    common_name,
     issued_by,
     load_certificates,
     principals,
@@ -111,12 +115,21 @@ def peer_principal(certificate: dict[str, Any] | None) -> Principal | None:
     return found[0] if len(found) == 1 else None
 
 
+class Standing(NamedTuple):
+    """This process's certificate, and the CAs that it trusts."""
+
+    own: verified.Verified
+    trusted: frozenset[bytes]
+    ca_names: tuple[str, ...]
+
+
 class _Loaded(NamedTuple):
     server: ssl.SSLContext
     client_port: ssl.SSLContext
     client: ssl.SSLContext
     pem: PemBytes
     speaks_for: tuple[Principal, ...]
+    standing: Standing
 
 
 class Contexts:
@@ -146,8 +159,15 @@ class Contexts:
     def client(self) -> ssl.SSLContext:
         return self._current().client
 
+    def accepts(self, certificate: verified.Verified) -> bool:
+        """False if the certificate has expired, or its CA is no longer trusted."""
+        return certificate.holds(self.standing().trusted, self._clock())
+
     def pem(self) -> PemBytes:
         return self._current().pem
+
+    def standing(self) -> Standing:
+        return self._current().standing
 
     def _current(self) -> _Loaded:
         now = self._signature()
@@ -171,12 +191,16 @@ class Contexts:
     def _load(self) -> _Loaded:
         files, clock = self._files, self._clock
         own = load_certificates(Path(files.cert))[0]
+        server = server_context(files, clock=clock)
+        trusted = verified.trusted_by(server)
+        names = tuple(common_name(one.subject) for one in load_certificates(Path(files.ca)))
         return _Loaded(
-            server_context(files, clock=clock),
+            server,
             client_port_context(files, clock=clock),
             client_context(files, clock=clock),
             pem_bytes(files, clock=clock),
             principals(alternative_names(own)[1]),
+            Standing(verified.of_certificate(own.public_bytes(Encoding.DER), trusted), trusted, names),
         )
 
     def _signature(self) -> tuple[tuple[int, int, int] | None, ...]:

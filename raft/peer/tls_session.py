@@ -13,6 +13,7 @@ import ssl
 from typing import TYPE_CHECKING, Final
 
 from raft.errors import ReplicationError
+from raft.peer import verified
 from raft.peer.tls import peer_principal
 
 if TYPE_CHECKING:
@@ -88,6 +89,10 @@ class TlsSession:
             return peer_principal(self._object.getpeercert())
         except (ValueError, ssl.SSLError):  # a name that is no text
             return None
+
+    def certificate(self) -> verified.Verified | None:
+        """The other side's certificate, once the session is established."""
+        return verified.of_connection(self._object)
 
     def _handshake(self) -> bool:
         try:

@@ -1,80 +1,202 @@
-"""Every certificate of a running cluster is replaced, and then its authority, while a program writes on a mount: it notices
-nothing, and every port uses the new ones."""
+"""The CA and all certificates of a running cluster are replaced as docs/guides/replace-the-ca.md says. Programs on two mounts
+notice nothing, and a thief with the old files is locked out."""
 
 from __future__ import annotations
 
+import contextlib
+import http.client
+import json
 import os
-from typing import TYPE_CHECKING
+import shutil
+import socket
+import ssl
+import threading
+from concurrent.futures import ThreadPoolExecutor
+from typing import TYPE_CHECKING, Any
 
+import grpc
 import pytest
 
-from raft.peer.certificates import make_ca, make_client, make_node, renew
-from tests.cluster import Cluster
+from keelfs import changes
+from keelfs.node import local_plan
+from keelfs.node.embedded import free_port_pair
+from protos import changelog_pb2, changelog_pb2_grpc, meta_pb2
+from protos.framing import MAGIC, framed
+from raft.peer.certificates import describe
+from raft.peer.tls import TlsFiles, client_context, pem_bytes
+from tests.cluster import VOLUME, Cluster, Process
 from tests.integration.steady_writer import SteadyWriter
-from tests.waiting import wait_for
+from tests.waiting import DEADLINE_S, wait_for
 
 if TYPE_CHECKING:
+    from collections.abc import Iterator
     from pathlib import Path
 
-
-def put(path: Path, data: bytes) -> None:
-    """As tools renew a file: whole or not at all."""
-    draft = path.with_name(f".{path.name}")
-    draft.write_bytes(data)
-    draft.chmod(path.stat().st_mode)
-    os.replace(draft, path)
+EXPIRY = "keelfs_certificate_expiry_timestamp_seconds"
 
 
-def come_again(cluster: Cluster, writer: SteadyWriter) -> None:
-    """Let the mount and commands connect anew: to another leader."""
-    for _ in range(2):
-        leader = cluster.leader()
-        with cluster.admin(leader) as node:
-            node.transfer()
-        writer.more(20)
+def copy(source: Path, target: Path, *patterns: str) -> None:
+    """As cp(1) does it: not atomically."""
+    for pattern in patterns:
+        for path in source.glob(pattern):
+            shutil.copy(path, target)
 
 
-def meet_again(cluster: Cluster, writer: SteadyWriter) -> None:
-    """Let every node meet the others anew, without a restart."""
-    for name in cluster.nodes:
-        others = [other for other in cluster.nodes if other != name]
-        over = f"the connection to node {name} is over"
-        before = {other: cluster.log(other).count(over) for other in others}
-        cluster.freeze(name)
-        wait_for(lambda: all(cluster.log(other).count(over) > before[other] for other in others), f"the others give {name} up")  # noqa: B023
-        cluster.thaw(name)
-        writer.more(20)
-        cluster.healthy()
+def scrape(address: str) -> dict[str, float]:
+    with contextlib.closing(http.client.HTTPConnection(address, timeout=DEADLINE_S)) as connection:
+        connection.request("GET", "/metrics")
+        lines = connection.getresponse().read().decode().splitlines()
+    return {line.split()[0]: float(line.split()[1]) for line in lines if not line.startswith("#")}
+
+
+def health(cluster: Cluster) -> Any:
+    return json.loads(cluster.keelfs("cluster", "health", cluster.address, "--json", check=False).stdout)
+
+
+def connect(address: str, files: TlsFiles) -> ssl.SSLSocket:
+    host, port = address.split(":")
+    return client_context(files).wrap_socket(socket.create_connection((host, int(port)), DEADLINE_S))
+
+
+def is_answered(address: str, files: TlsFiles) -> bool:
+    """Every port says something to a client whose certificate it accepts."""
+    with contextlib.suppress(ssl.SSLError, ConnectionError), connect(address, files) as line:
+        line.sendall(b"GET / HTTP/1.1\r\nHost: keelfs\r\n\r\n")
+        return bool(line.recv(1))
+    return False
+
+
+@contextlib.contextmanager
+def held_open(cluster: Cluster, files: TlsFiles) -> Iterator[None]:
+    """A session and a changelog stream, which the servers must end. tests/raft/test_ca_rotation.py holds the peer port."""
+    leader, pem = cluster.place(cluster.leader()), pem_bytes(files)
+    credentials = grpc.ssl_channel_credentials(pem.ca, pem.key, pem.cert)
+    with connect(leader.listen, files) as line, grpc.secure_channel(leader.admin, credentials) as channel:
+        attach = meta_pb2.Attach(protocol=1, volume=VOLUME, client="thief")
+        line.sendall(MAGIC + framed(meta_pb2.ClientFrame(attach=attach).SerializeToString()))
+        assert line.recv(1)
+        feed = changelog_pb2_grpc.ChangelogStub(channel).Watch(changelog_pb2.WatchRequest(now=True), timeout=DEADLINE_S)
+        next(feed)
+        yield
+        last = b"".join(iter(line.recv, b""))
+        assert b"no longer trusted" in last or b"not-leader" in last  # the nodes reconnect too, and may elect
+        with pytest.raises(grpc.RpcError) as ended:
+            list(feed)
+        assert ended.value.code() is grpc.StatusCode.UNAVAILABLE
+
+
+@contextlib.contextmanager
+def exchanging(here: Path, there: Path) -> Iterator[None]:
+    """A program that keeps a file open and changes it, and reads it through the other mount."""
+    stop = threading.Event()
+
+    def work() -> None:
+        with here.open("wb", buffering=0) as file:
+            while not stop.is_set():
+                os.pwrite(file.fileno(), data := os.urandom(100_000), 0)
+                os.fsync(file.fileno())
+                assert there.read_bytes() == data
+
+    with ThreadPoolExecutor(1) as pool:
+        working = pool.submit(work)
+        try:
+            yield
+        finally:
+            stop.set()
+        working.result()
+
+
+def replace_the_ca(cluster: Cluster, ca: Path, writer: SteadyWriter) -> None:
+    certs = cluster.plan.certs
+    cluster.keelfs("certs", "add-ca", ca)
+    copy(ca, certs, "ca.crt")
+    stolen = shutil.copytree(certs, cluster.home / "stolen")
+    assert [one["trusted_by"] for one in health(cluster)["cas"][:2]] == [list(cluster.nodes)] * 2
+    writer.more(20)
+
+    cluster.keelfs("certs", "reissue", ca)
+    copy(ca, certs, "n?.*", "admin.*", "ann.*")
+    wanted = [([], 0), (list(cluster.nodes), 2)]
+    wait_for(lambda: [(one["nodes"], one["sessions"]) for one in health(cluster)["cas"]] == wanted, "all use the new CA")
+    writer.more(20)
+
+    ports = [address for node in cluster.plan.nodes for address in (node.listen, node.admin, node.peer)]
+    attempts = [(address, TlsFiles.of(stolen, name)) for address in ports for name in ("n1", "admin")]
+    assert all(is_answered(*one) for one in attempts)
+    cluster.keelfs("certs", "drop-ca", ca)
+    with held_open(cluster, TlsFiles.of(stolen, "admin")):
+        copy(ca, certs, "ca.crt")
+    assert not any(is_answered(*one) for one in attempts)
+    writer.more(20)
 
 
 @pytest.mark.timeout(600)
-def test_all_certificates_and_the_authority_are_replaced_under_load(home: Path) -> None:
+def test_the_ca_and_all_certificates_are_replaced_under_load(home: Path) -> None:
     with Cluster(home, 3) as cluster:
         cluster.start()
-        certs = cluster.plan.certs
-        with SteadyWriter(cluster.mount("mnt", "-o", "dirsync") / "work") as writer:
-            writer.more(20)
-            names = [*cluster.nodes, "admin"]
-            for name in names:
-                renew(certs / f"{name}.crt")
-            come_again(cluster, writer)
+        certs, of_mount = cluster.plan.certs, f"127.0.0.1:{free_port_pair()}"
+        whole = cluster.mount("whole", "-o", "dirsync")
+        (whole / "ann" / "marks").mkdir(parents=True)
+        cluster.keelfs("certs", "client", "ann", "--dir", certs, "--days", 3)
+        cluster.keelfs("certs", "renew", certs / "n2.crt", "--days", 3)
+        cluster.keelfs("grant", "add", "ann", f"{cluster.url}/ann")
+        as_ann = ("--tls-ca", certs / "ca.crt", "--tls-cert", certs / "ann.crt", "--tls-key", certs / "ann.key")
+        part = cluster.mount("part", *as_ann, "--metrics", of_mount, url=f"{cluster.url}/ann")
 
-            make_ca(home / "new")
-            both = (certs / "ca.crt").read_bytes() + (home / "new" / "ca.crt").read_bytes()
-            put(certs / "ca.crt", both)
-            come_again(cluster, writer)
-            for name in names:
-                if name == "admin":
-                    made = make_client(home / "new", name)
-                else:
-                    made = make_node(home / "new", name, ["127.0.0.1", "localhost"])
-                put(certs / f"{name}.key", made.with_suffix(".key").read_bytes())
-                put(certs / f"{name}.crt", made.read_bytes())
-            come_again(cluster, writer)
-            put(certs / "ca.crt", (home / "new" / "ca.crt").read_bytes())
-            come_again(cluster, writer)
-            meet_again(cluster, writer)
-        for name in cluster.nodes:
-            assert "certificates were reloaded" in cluster.log(name), name
+        wait_for(lambda: all("expires on" in cluster.log(name) for name in ("part", "n2")), "warnings in the logs")
+        before = health(cluster)
+        assert "the certificate of n2" in str(before["problems"])
+        assert "the certificate of ann" in str(before["warnings"])
+        assert "ann expires soon" in " ".join(cluster.keelfs("status", cluster.place(cluster.leader()).listen).stdout.split())
+        assert scrape(of_mount)[EXPIRY] == describe(certs / "ann.crt").not_after.timestamp()
+
+        with (
+            SteadyWriter(whole / "work") as writer,
+            exchanging(part / "data", whole / "ann" / "data"),
+            changes.watch(f"{cluster.url}/ann/marks", after=changes.Position(0)) as watched,
+        ):
+            (part / "marks" / "before").mkdir()
+            assert any((change.path or b"").endswith(b"before") for change in watched)
+            replace_the_ca(cluster, shutil.copytree(certs, home / "ca"), writer)
+            (part / "marks" / "after").mkdir()
+            assert any((change.path or b"").endswith(b"after") for change in watched)
+            cluster.kill(leader := cluster.leader())
+            writer.more(20)
+        assert scrape(of_mount)[EXPIRY] == describe(certs / "ann.crt").not_after.timestamp()
+
+        of_node = f"127.0.0.1:{free_port_pair()}"
+        cluster.nodes[leader] = Process(["server", "--data", cluster.data(leader), "--metrics", of_node], home / "again.log")
+        cluster.nodes[leader].start()
+        assert scrape(of_node)[EXPIRY] == describe(certs / f"{leader}.crt").not_after.timestamp()
         cluster.same_state()
-        cluster.unmount("mnt")
+        assert not health(cluster)["warnings"]
+        for name in ("part", "whole"):
+            assert "the session has ended" not in cluster.log(name)
+            cluster.unmount(name)
+
+
+@pytest.mark.soak
+def test_a_mirror_and_its_mount_move_to_the_new_ca(home: Path) -> None:
+    with Cluster(home, plan=local_plan.plan(home, 1)) as source:
+        source.start()
+        certs = source.plan.certs
+        with source.mirror("far", "--certs", certs) as mirror:
+            mirror.server.start()
+            source.keelfs("certs", "add-ca", certs)
+            own = TlsFiles.of(shutil.copytree(certs, home / "own"), "admin")
+            mounted = mirror.mount("mnt", "--tls-ca", own.ca, "--tls-cert", own.cert, "--tls-key", own.key)
+            mirror.env = source.env
+
+            def sessions(cluster: Cluster) -> list[int]:
+                return [one["sessions"] for one in health(cluster)["cas"]]
+
+            with SteadyWriter(mounted / "work") as writer:
+                source.keelfs("certs", "reissue", certs)
+                wait_for(lambda: sessions(source) == [0, 1], "the mirror uses the new CA")
+                assert sessions(mirror) == [1, 0]
+                copy(certs, home / "own", "admin.*")
+                wait_for(lambda: sessions(mirror) == [0, 1], "the mount uses the new CA")
+                source.keelfs("certs", "drop-ca", certs)
+                wait_for(lambda: sessions(source) == sessions(mirror) == [1], "the old CA is gone")
+                writer.more(200)
+            mirror.unmount("mnt")

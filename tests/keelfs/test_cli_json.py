@@ -53,6 +53,10 @@ STATUS = {
     "wal_bytes": int,
     "store_bytes": int,
     "uptime_ms": int,
+    "ca": str,
+    "cas_trusted": list,
+    "certificate_expires_s": int,
+    "certificate_expiring": bool,
     "sessions": list,
     "orphans": int,
     "slices_doomed": int,
@@ -83,6 +87,9 @@ SESSION = {
     "silent_ms": int,
     "open_files": int,
     "results_kept": int,
+    "ca": str,
+    "certificate_expires_s": int,
+    "certificate_expiring": bool,
 }
 INFO = {
     "ino": int,

@@ -409,7 +409,7 @@ def test_renewed_certificates_are_for_the_same_and_are_used(tmp_path: Path) -> N
         assert after.not_after > before.not_after
         assert (tmp_path / f"{name}.key").stat().st_mode & 0o777 == 0o600
     assert contexts.server() is not first
-    with pytest.raises(CertificateError, match="to replace a CA, create a new one"):
+    with pytest.raises(CertificateError, match="replace a CA with: keelfs certs add-ca"):
         renew(tmp_path / "ca.crt")
     assert sorted(path.name for path in tmp_path.iterdir()) == sorted(
         f"{n}.{e}" for n in ("ca", "n1", "ops") for e in ("crt", "key")

@@ -15,8 +15,9 @@ from keelfs.node.cluster_view import ClusterView, NodeView, Verdict
 from keelfs.target import server_admin_addresses
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable
+    from collections.abc import Iterable, Sequence
 
+    from keelfs.node.certificate_use import CaUse
     from keelfs.node.cluster_view import VolumeBackup
 
 
@@ -35,6 +36,8 @@ def describe(view: ClusterView, verdict: Verdict) -> dict[str, Any]:
         "quorum": view.quorum,
         "may_lose": verdict.may_lose,
         "problems": list(verdict.problems),
+        "warnings": list(view.warnings),
+        "cas": [one._asdict() for one in view.cas],
         "backups": [one._asdict() for one in view.backups],
         "nodes": [asdict(node) for node in view.nodes],
     }
@@ -58,6 +61,14 @@ def status(server: ServerArgument = "", admin_at: AdminOption = "", as_json: Jso
     )
     emit_table("", ("node", "role", "term", "applied", "lag", "connected", "clients", "note"), map(_row, view.nodes))
     show_backups(view.backups)
+    show_cas(view.cas)
+
+
+def show_cas(cas: Sequence[CaUse]) -> None:
+    """Who uses which CA, if there are several."""
+    if len(cas) > 1:
+        rows = ((one.name, ", ".join(one.trusted_by) or "none", ", ".join(one.nodes) or "none", one.sessions) for one in cas)
+        emit_table("", ("CA", "trusted by", "used by nodes", "used by sessions"), rows)
 
 
 def show_backups(backups: Iterable[VolumeBackup]) -> None:
@@ -81,7 +92,7 @@ def _row(node: NodeView) -> tuple[object, ...]:
         lag,
         "yes" if node.reachable else "no",
         node.client,
-        note,
+        note or ("its certificate expires soon" if node.certificate_expiring else ""),
     )
 
 
@@ -104,6 +115,8 @@ def health(
         show(f"{verdict.level.value}: {_summary(view, verdict)}")
         for problem in verdict.problems:
             show(f"- {problem}")
+        for warning in view.warnings:
+            show(f"- warning: {warning}")
     raise typer.Exit(verdict.level.exit_code)
 
 

@@ -1,0 +1,1 @@
+"""Metrics in the Prometheus format (docs/reference/metrics.md). Imported only with `--metrics`."""

@@ -1,0 +1,48 @@
+"""The CAs that this node trusts now, and its own certificate. The server calls `refresh` every second."""
+
+from __future__ import annotations
+
+import time
+from typing import TYPE_CHECKING
+
+import structlog
+
+from protos.certificate_expiry import Reminder
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from raft.peer.tls import Standing, TlsFiles
+    from raft.peer.verified import Verified
+
+_log = structlog.get_logger(__name__)
+
+
+class Trust:
+    """`files`: None without TLS. `clock`: seconds since the epoch."""
+
+    def __init__(self, files: TlsFiles | None = None, clock: Callable[[], float] = time.time) -> None:
+        self._files = files
+        self.clock = clock
+        self._reminder = Reminder()
+        self.standing: Standing | None = None
+
+    def refresh(self) -> None:
+        """Notice renewed files, and warn if this node's certificate expires soon."""
+        if self._files is None:
+            return
+        from raft.peer.tls import contexts_of  # slow to import, and a server without TLS does not need it
+
+        self.standing = contexts_of(self._files).standing()
+        if warning := self._reminder.due(self.standing.own.expires_s, self.clock()):
+            _log.warning(warning, certificate=self._files.cert)
+
+    def accepts(self, certificate: Verified | None) -> bool:
+        """False if the certificate has expired, or its CA is no longer trusted."""
+        if certificate is None or self._holds(certificate):
+            return True
+        self.refresh()  # its CA may have been added within the last second
+        return self._holds(certificate)
+
+    def _holds(self, certificate: Verified) -> bool:
+        return self.standing is not None and certificate.holds(self.standing.trusted, self.clock())
