@@ -30,7 +30,7 @@ from fuseclient.files.idle_changes import UNTOLD_MAX, IdleChanges
 from fuseclient.files.listings import PAGE_ENTRIES, Listings
 from fuseclient.files.locks import Locks
 from fuseclient.files.namespace import Namespace
-from fuseclient.session.meta_api import EXPIRED, RECONNECTED
+from fuseclient.session.meta_api import DENIED, EXPIRED, RECONNECTED
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Sequence
@@ -39,6 +39,7 @@ if TYPE_CHECKING:
     from fuseclient.files.quota_reservation import QuotaReservation
     from fuseclient.operations import Caller, KernelCache, Opened
     from fuseclient.session.meta_api import MetaApi
+    from fuseclient.session.terms import Terms
 
 
 @dataclass(frozen=True, slots=True)
@@ -153,6 +154,11 @@ class FileSystem:
         """Choose whether every change is durable when its call returns, as with O_SYNC. Applies to open files too."""
         self._files.sync = self._idle.sync = sync
 
+    def set_terms(self, terms: Terms) -> None:
+        """Refuse at once what the grant does not allow. Applies to open files too."""
+        self._files.terms = None if terms.read_write else terms
+        self._idle.restricted = terms.restricts
+
     def attach_kernel(self, cache: KernelCache) -> None:
         self.known.kernel = cache
 
@@ -213,6 +219,7 @@ class FileSystem:
             self.has_lost = True
 
     def _reset(self, reason: str) -> None:
+        self._files.denied = reason == DENIED
         self.known.forget_all()
         self.known.room.reset(reason)
         if reason == EXPIRED:

@@ -16,7 +16,7 @@ import gc
 import os
 import signal
 import socket
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, Any, Final, Protocol
 from urllib.parse import unquote, urlsplit
 
@@ -57,6 +57,7 @@ if TYPE_CHECKING:
     from pathlib import Path
 
     from fuseclient.objects.object_store import ObjectStore
+    from fuseclient.session.terms import Terms
     from fuseclient.volume_settings import VolumeSettings
     from fuseclient.volume_url import VolumeUrl
 
@@ -111,6 +112,11 @@ class MountConfig:
     status_socket: Path | None = None  # storing_status.py
     metrics: Callable[[MetaClient], contextlib.AbstractAsyncContextManager[object]] = contextlib.nullcontext  # serves them
 
+    def under(self, terms: Terms) -> MountConfig:
+        """With the options that a grant implies."""
+        squash = Squash("all", terms.users[0], terms.groups[0]) if terms.squash else self.squash
+        return replace(self, squash=squash, options=(*self.options, "ro") if terms.read_only else self.options)
+
     def mount_options(self) -> kernel_mount.MountOptions:
         """`options` in the form that the kernel mount takes. Raises ClientError."""
         unknown = [option for option in self.options if option not in OPTIONS]
@@ -147,6 +153,8 @@ async def _serve(config: MountConfig, options: kernel_mount.MountOptions, ready:
         if config.access.tls is not None:
             stack.callback(asyncio.create_task(CertificateWatch(meta, config.access.tls).run()).cancel)
         await stack.enter_async_context(config.metrics(meta))
+        config = config.under(meta.terms)
+        options = config.mount_options()
         _require_outside(config, meta.settings)
         holder = Holder(meta.cluster, meta.settings.uuid)
         prefix = meta.settings.objects(config.url.volume).prefix
@@ -157,9 +165,9 @@ async def _serve(config: MountConfig, options: kernel_mount.MountOptions, ready:
         await stack.enter_async_context(storing_status(config.status_socket, data, meta))
         files = _file_system(config, options, meta, data, room)
         stack.push_async_callback(files.close)
-        _follow_settings(meta, store, files, options)
+        _follow_settings(meta, store, data, files, options)
         await files.learn_root()
-        if not options.read_only:
+        if not options.read_only and meta.terms.read_write:
             stack.push_async_callback(_start_deletes(config, meta, store).close)
 
         def announce() -> None:
@@ -174,12 +182,20 @@ async def _serve(config: MountConfig, options: kernel_mount.MountOptions, ready:
     return EXIT_LOST if files.has_lost else 0
 
 
-def _follow_settings(meta: MetaClient, store: VolumeStore, files: FileSystem, options: kernel_mount.MountOptions) -> None:
-    """Apply the volume's settings, now and when they change. `dirsync` needs nothing here: the leader grants no leases."""
+def _follow_settings(
+    meta: MetaClient, store: VolumeStore, data: StoreDataPath, files: FileSystem, options: kernel_mount.MountOptions
+) -> None:
+    """Apply the volume's settings and the grant's terms, now and when they change. `dirsync` needs nothing here: the leader
+    grants no leases."""
+    first = meta.terms
 
     def follow(settings: VolumeSettings) -> None:
         store.follow(settings)
         files.set_sync(options.sync or settings.durability is Durability.SYNC)
+        files.set_terms(meta.terms)
+        data.compacts = meta.terms.read_write
+        if (first.read_only and not meta.terms.read_only) or first.squash != meta.terms.squash:
+            log.warning("the grant has changed, but the kernel keeps its options; mount again to use the grant fully")
 
     meta.on_settings = follow
     follow(meta.settings)

@@ -76,6 +76,7 @@ class SquashedFileSystem(FileSystem):
             setattr(self, name, self._for_mapped(getattr(self, name)))
         self._plain_lookup, self.lookup = self.lookup, self._lookup
         self._plain_create, self.create = self.create, self._create
+        self._plain_tmpfile, self.tmpfile = self.tmpfile, self._tmpfile
         self._plain_open, self.open = self.open, self._open
         self._plain_opendir, self.opendir = self.opendir, self._opendir  # type: ignore[assignment]
         self._plain_setattr, self.setattr = self.setattr, self._setattr
@@ -124,6 +125,10 @@ class SquashedFileSystem(FileSystem):
 
     async def _create(self, parent: int, name: bytes, mode: int, umask: int, flags: int, caller: Caller) -> tuple[Attr, Opened]:
         attr, opened = await self._plain_create(parent, name, mode, umask, flags, self._map(caller))
+        return attr, self._opened(opened, caller)
+
+    async def _tmpfile(self, parent: int, mode: int, umask: int, flags: int, caller: Caller) -> tuple[Attr, Opened]:
+        attr, opened = await self._plain_tmpfile(parent, mode, umask, flags, self._map(caller))
         return attr, self._opened(opened, caller)
 
     async def _open(self, ino: int, flags: int, caller: Caller) -> Opened:

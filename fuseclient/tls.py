@@ -20,6 +20,7 @@ import structlog
 from fuseclient.errors import ClientError
 
 if TYPE_CHECKING:
+    from fuseclient.session.token_source import TokenSource
     from fuseclient.volume_url import Address
 
 log = structlog.get_logger(__name__)
@@ -118,6 +119,11 @@ class Access:
 
     tls: TlsContext | None = None
     insecure: bool = False  # allow plain text beyond loopback addresses
+    token: TokenSource | None = None
+
+    def __post_init__(self) -> None:
+        if self.token is not None and self.tls is None:
+            raise ClientError("a token is sent only over TLS; give --tls-ca, the cluster's authority", exit_code=_USAGE)
 
     def refusal(self, address: Address) -> str | None:
         """Why the client must not connect to this address, or None if it may."""

@@ -53,6 +53,7 @@ COMMANDS: Final = {
     "volume": "volume.app",
     "backup": "backup.app",
     "quota": "quota.app",
+    "token": "token.app",
     "certs": "certs.app",
     "grant": "grant.app",
     "cluster": "cluster.app",
@@ -61,6 +62,8 @@ COMMANDS: Final = {
 }
 #: Commands that ask no server, or find it without the options that say how to reach one.
 _LOCAL: Final = frozenset(("up", "server", "umount", "stop", "bench", "demo", "version", "install-mount-helper"))
+#: Commands that need only the client port, and so accept a token.
+_WITH_TOKEN: Final = frozenset(("mount", "clone", "compact"))
 #: Commands that are of a class of their own.
 _CLASSES: Final = {"fsck": "FsckCommand"}
 
@@ -86,10 +89,10 @@ def make_app(names: Iterable[str] = COMMANDS) -> typer.Typer:
         elif name in _LOCAL:
             app.command(name)(command)
         else:
-            from keelfs.commands.connection import reaching
+            from keelfs.commands.connection import reaching, with_token
 
             kind = getattr(module, _CLASSES[name]) if name in _CLASSES else None
-            app.command(name, cls=kind)(reaching(command))
+            app.command(name, cls=kind)(reaching(with_token(command) if name in _WITH_TOKEN else command))
     return app
 
 

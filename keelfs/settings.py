@@ -9,12 +9,13 @@ from __future__ import annotations
 import os
 from functools import lru_cache
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Final
 
 from pydantic import ValidationError
 from pydantic_settings import BaseSettings, PydanticBaseSettingsSource, SettingsConfigDict, TomlConfigSettingsSource
 
 from fuseclient.errors import ClientError
+from fuseclient.session.token_source import TokenSource, token_in
 from fuseclient.tls import Access, TlsFiles
 from keelfs import own_certificates
 
@@ -22,6 +23,8 @@ if TYPE_CHECKING:
     from collections.abc import Iterable
 
     from fuseclient.volume_url import Address
+
+TOKEN_VARIABLE: Final = "KEELFS_TOKEN"
 
 
 def config_file() -> Path | None:
@@ -58,6 +61,7 @@ class Settings(BaseSettings):
     tls_ca: str = ""  # PEM files: the cluster's authority, and what this client shows; without any, plain text
     tls_cert: str = ""
     tls_key: str = ""
+    token_file: str = ""  # a token instead of the certificate; KEELFS_TOKEN may hold the token itself
     insecure: bool = False  # plain text to other machines
     log_level: str = "info"
     log_format: str = "console"
@@ -72,8 +76,17 @@ class Settings(BaseSettings):
 
     def access(self, servers: Iterable[Address | str]) -> Access:
         """How this client may talk to these servers. Raises ClientError when the files cannot be used."""
-        files = self.tls_files(servers)
-        return Access(files.context() if files is not None else None, self.insecure)
+        files, token = self.tls_files(servers), self.token()
+        if files is not None and token is not None:
+            files = TlsFiles(files.ca)
+        return Access(files.context() if files is not None else None, self.insecure, token)
+
+    def token(self) -> TokenSource | None:
+        """The token for the client port, if there is one. Raises ClientError, also for an empty variable: a failed
+        `KEELFS_TOKEN=$(...)` must not fall back to a certificate with more rights."""
+        if TOKEN_VARIABLE in os.environ:
+            return TokenSource(token_in(os.fsencode(os.environ[TOKEN_VARIABLE]), TOKEN_VARIABLE))
+        return TokenSource.of_file(Path(self.token_file)) if self.token_file else None
 
     @classmethod
     def settings_customise_sources(

@@ -18,6 +18,7 @@ MAGIC: Final = b"KEELFS1\n"
 LENGTH_BYTES: Final = 4
 PING: Final = bytes(LENGTH_BYTES)
 CLIENT_FRAME_BYTES_MAX: Final = 8 << 20
+TOKEN_BYTES_MAX: Final = 16 << 10
 SERVER_FRAME_BYTES_MAX: Final = 16 << 20
 
 

@@ -41,6 +41,7 @@ ONLY_IN = {
     "botocore": ("fuseclient/objects/",),
     "pyfuse3": ("fuseclient/pyfuse3_driver.py",),
     "prometheus_client": ("keelfs/metrics/",),
+    "jwt": ("metaserver/access/tokens.py",),
     "typer": ("keelfs/",),
     "rich": ("keelfs/", "bench/"),
 }

@@ -78,6 +78,7 @@ class StoreDataPath:
         self._store = store
         self._compaction_threads = threads or ThreadPoolExecutor(1, thread_name_prefix="compact")
         self._compaction_source: BlockSource | None = None
+        self.compacts = True  # in the background
         self._compaction = BackgroundCompaction(self.compactor, self._clock, lambda: self._budget.over, self._compacted)
         self._hooks = FileHooks(self._dirtied, self._pressed, self._committed, self._closed)
         self._files: dict[int, StoredFile] = {}
@@ -172,7 +173,8 @@ class StoreDataPath:
                 return
 
     def _committed(self, attr: Attr, slices: Sequence[NewSlice], replaced_bytes: int, moved: bool) -> None:
-        self._compaction.written(attr.ino, slices, replaced_bytes)
+        if self.compacts:
+            self._compaction.written(attr.ino, slices, replaced_bytes)
         if self.on_commit is not None:
             self.on_commit(attr, moved)
 

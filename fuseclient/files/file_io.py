@@ -41,6 +41,7 @@ if TYPE_CHECKING:
     from fuseclient.files.access_times import AccessTimes
     from fuseclient.files.namespace import Namespace
     from fuseclient.operations import Buffer
+    from fuseclient.session.terms import Terms
 
 _FMODE_EXEC: Final = 0o40  # the kernel adds this to the flags of open(2) to execute a program
 _FLAGS_SENT: Final = os.O_ACCMODE | os.O_APPEND | os.O_TRUNC | _FMODE_EXEC
@@ -63,6 +64,8 @@ class FileIo:
         self._clock = clock
         self._open_cache_s = open_cache_s
         self.sync = False  # every file is written as with O_SYNC
+        self.terms: Terms | None = None  # of a grant that is not read-write
+        self.denied = False  # the server denies all access
         self._asked: Recent[int, float] = Recent(_ASKED_MAX)  # when a file was last opened at the server
         #: Removed files, and the processes that got ESTALE for them.
         self._doubted: Recent[tuple[int, int], bool] = Recent(_DOUBTED_MAX)
@@ -95,13 +98,23 @@ class FileIo:
         """Check permissions on an existing file: the kernel thought that the name was free and checked only the directory."""
         if not stat.S_ISREG(mode_of(attr)):
             raise FsError(errno.EACCES)
-        if not lacks_xattrs(attr):
+        self._require_mode(attr, flags)
+        if caller.enforce or not lacks_xattrs(attr):
             asking = pb.Access(ino=attr.ino, mask=wanted_by(flags), cred=enforced_cred(caller))
             await self._meta.read(pb.Request(access=asking))
         elif not may_open(attr, flags, caller):
             raise FsError(errno.EACCES)
         if not flags_allow(attr, flags):
             raise FsError(errno.EPERM)
+
+    def _require_mode(self, attr: Attr, flags: int) -> None:
+        if self.terms is not None and not self.terms.allows_open(flags, size_of(self._known.local(attr))):
+            raise self.terms.wrong_mode()
+
+    async def _ask_attr(self, ino: int) -> Attr:
+        tick = self._attrs.tick
+        response = await self._meta.read(pb.Request(getattr=pb.GetAttr(ino=ino)))
+        return self._known.learn(response.attr, tick)
 
     async def tmpfile(self, parent: int, mode: int, umask: int, flags: int, caller: Caller) -> tuple[Attr, Opened]:
         """Create a file without a name. Dirty data at its last close is stored only if the file got a name by then."""
@@ -122,6 +135,8 @@ class FileIo:
             asked = self._asked.get(ino)
             if asked is not None and self._clock() - asked < self._open_cache_s:
                 return self._open_on_trust(attr, flags)
+        if self.terms is not None and flags & (os.O_ACCMODE | os.O_TRUNC):
+            self._require_mode(attr or await self._ask_attr(ino), flags)
         file, attr = await self._ask_open(ino, flags, caller)
         try:
             if flags & os.O_TRUNC:
@@ -310,7 +325,7 @@ class FileIo:
 
     def write(self, ino: int, fh: int, offset: int, data: memoryview, kill_priv: bool) -> int | Awaitable[int]:
         handle = self._handles.files.get(fh)
-        if handle is None or handle.sync or self.sync or handle.file.busy or handle.file.fixed:
+        if handle is None or handle.sync or self.sync or handle.file.busy or handle.file.fixed or self.terms is not None:
             return self._write_slowly(ino, fh, offset, bytes(data), kill_priv)
         file, count = handle.file, len(data)
         if file.stale and self._can_refresh(handle):
@@ -324,7 +339,7 @@ class FileIo:
     def _can_refresh(self, handle: Handle) -> bool:
         """Whether a write has to wait for the file's new attributes. While the service is unreachable, only appends wait: a
         process that has written to a mapping cannot exit before the kernel has written its pages back."""
-        return handle.append or self._meta.connected
+        return handle.append or self._meta.connected or self.denied
 
     def _put(self, handle: Handle, offset: int, data: memoryview, kill_priv: bool) -> Awaitable[None] | None:
         file = handle.file
@@ -346,6 +361,9 @@ class FileIo:
             raise FsError(errno.EPERM)
         count = len(data)
         async with file.exclusive:
+            if self.terms is not None and (self.terms.read_only or (not handle.append and offset < file.data.size)):
+                self._known.misplaced(ino)
+                raise self.terms.wrong_mode()
             if file.data.mixes(_place(handle, offset), count, handle.append):
                 await self.store(file)
             if self._room.limited and count:
@@ -419,6 +437,10 @@ class FileIo:
     async def resize(self, file: OpenFile, change: pb.SetAttr) -> Attr:
         """Apply a SetAttr with a size. Before a truncation, dirty data beyond the new size is dropped, so that it need not be
         stored. The rest is stored first, so that no later commit sets the times back."""
+        if self.terms is not None:
+            if self.terms.read_only or change.size != file.data.size:
+                raise self.terms.wrong_mode()
+            return await self._ask_attr(file.ino)  # O_TRUNC of an empty file, for example
         async with file.exclusive:
             if file.fixed and file.stale:
                 await self._refresh(file)

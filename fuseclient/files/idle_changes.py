@@ -31,6 +31,7 @@ _SET_ID: Final = 0o6000
 class IdleChanges:
     def __init__(self, known: MetadataCache, untold_max: int = UNTOLD_MAX) -> None:
         self.sync = False  # no change is kept
+        self.restricted = False  # the same, because the grant may not allow the change
         self._known = known
         self._untold_max = untold_max
         self._kept: dict[int, pb.SetAttr] = {}
@@ -43,7 +44,9 @@ class IdleChanges:
         attrs, ino = self._known.attrs, change.ino
         self._kept.pop(ino, None)
         attr = attrs.get(ino)
-        if self.sync or attr is None or not _is_idle(change, attr) or len(self._kept) + len(self._telling) >= self._untold_max:
+        if self.sync or self.restricted or attr is None:
+            return None
+        if not _is_idle(change, attr) or len(self._kept) + len(self._telling) >= self._untold_max:
             return None
         ctime_ns = max(time.time_ns(), times_of(attr)[2])
         self._kept[ino] = pb.SetAttr(ino=ino, valid=FATTR_CTIME, ctime_ns=ctime_ns, cred=change.cred)

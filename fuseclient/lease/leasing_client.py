@@ -13,6 +13,7 @@ from fuseclient.session.meta_client import MetaClient
 if TYPE_CHECKING:
     import asyncio
 
+    from fuseclient.session.dialer import Found
     from protos import meta_pb2 as pb
 
 
@@ -24,9 +25,13 @@ class LeasingClient(MetaClient):
         self.router = Router(self)
 
     def read(self, request: pb.Request) -> asyncio.Future[pb.Response]:
+        if self.terms.squash:
+            self.terms.map_user(request, change=False)
         return self.router.read(request)
 
     def change(self, request: pb.Request) -> asyncio.Future[pb.Response]:
+        if self.terms.squash:
+            self.terms.map_user(request, change=True)
         return self.router.change(request)
 
     def settled(self, ino: int = 0) -> asyncio.Future[None] | None:
@@ -67,9 +72,13 @@ class LeasingClient(MetaClient):
         attach.leases = True
         return attach
 
-    def _end_session(self, why: str, *, go_on: bool = False) -> None:
-        super()._end_session(why, go_on=go_on)
-        self.router.journal.abandon(FsError(errno.EIO, why))
+    def _adopt(self, found: Found) -> None:
+        super()._adopt(found)
+        self.router.user = self.terms.users[0] if self.terms.squash else 0
+
+    def _end_session(self, error: FsError, *, go_on: bool = False) -> None:
+        super()._end_session(error, go_on=go_on)
+        self.router.journal.abandon(FsError(errno.EIO, error.detail))
 
     def _reset(self, reason: str) -> None:
         self.router.held.reset(connected=reason == RECONNECTED)

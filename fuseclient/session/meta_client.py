@@ -16,6 +16,8 @@
    sent, wait for the new one.
  - `on_reset(reason)`: LOST when a stream ends (caches are no longer kept current), RECONNECTED before the first answer of the
    next one, EXPIRED when the session is over: the server holds nothing open any more, and old handles are invalid.
+ - If the server denies access DENIALS times in a row, the client gives the session up, and all requests fail with EACCES. It
+   keeps asking, slowly, and continues with a new session when the grant, its directory or a valid token is back.
  - Caches are valid under a lease, which the client renews (cache_lease.py). When it lapses, `check_lease` ends the stream and
    reports LOST, perhaps several times.
  - The notifications of a frame go to `on_notification` before its responses are delivered. So code that acts on a response
@@ -40,10 +42,11 @@ from fuseclient.session.acknowledger import Acknowledger
 from fuseclient.session.cache_lease import CacheLease, lease_time
 from fuseclient.session.dialer import STAGGER_S, Dialer, Found, NotFound
 from fuseclient.session.id_ranges import INODES, SLICES, IdRanges
-from fuseclient.session.meta_api import EXPIRED, RECONNECTED
+from fuseclient.session.meta_api import DENIED, EXPIRED, RECONNECTED
 from fuseclient.session.meta_stream import StreamEnd, StreamEnded, explained, open_stream
 from fuseclient.session.redial import GROWTH, TICK_S, Backoff, Doubt, Pulse
 from fuseclient.session.session import NEVER, Limits, Session
+from fuseclient.session.terms import Terms
 from fuseclient.session.visibility import Visibility
 from fuseclient.tls import Access
 from fuseclient.volume_settings import VolumeSettings
@@ -64,13 +67,23 @@ RELEASE_WAIT_S: Final = 0.1  # a release waits this long for a frame that can ca
 RELEASE_TRIES: Final = 10  # and this many times longer for a moment without opens under way
 COMPLAINT_S: Final = 10.0  # minimum interval between log messages about certificates and similar problems
 HEARTBEATS_PER_TTL: Final = 4
+DENIALS: Final = 3  # some two seconds, so that a token that comes slightly late costs no session
+DENIED_WAITS_S: Final = (1.0, 10.0)  # the first and the longest wait after a denial
 _LATE_S: Final = 0.01  # callers get this long to use answers that arrive without a lease
 _NO_SESSION: Final = 2**63 - 1  # no session ever has this number
 _RENEW: Final = pb.ClientFrame(renew=True).SerializeToString()
 #: Exit codes of the process (keelfs/exit_codes.py) for problems that the user has to fix.
-_EXIT: Final = {StreamEnd.NO_VOLUME: 10, StreamEnd.LOST: 11, StreamEnd.DENIED: 12}
+_EXIT: Final = {
+    StreamEnd.NO_VOLUME: 10,
+    StreamEnd.NO_DIRECTORY: 10,
+    StreamEnd.LOST: 11,
+    StreamEnd.DENIED: 12,
+    StreamEnd.NO_GRANT: 12,
+}
 _WHAT_NEXT: Final = {
     StreamEnd.NO_VOLUME: "`keelfs volume list {url}` lists the volumes, and `keelfs format` creates one.",
+    StreamEnd.NO_DIRECTORY: "Check the path, or create the directory on a mount of its parent.",
+    StreamEnd.NO_GRANT: "",
     StreamEnd.LOST: "Is the server running (`keelfs status {url}`), and are the addresses right?",
     StreamEnd.DENIED: "Check the credentials: --tls-cert and --tls-ca must belong to this cluster.",
     StreamEnd.INCOMPATIBLE: "Use the same release of keelfs on both sides, and the server's client port in the URL.",
@@ -130,6 +143,8 @@ class MetaClient:
         self._complained_s = float("-inf")
         self._dialer = Dialer(url.addresses, access, clock, attach_s=timeouts.attach_s, stagger_s=timeouts.stagger_s)
         self._backoff = Backoff(rng, growth=GROWTH)
+        self._denied_backoff = Backoff(rng, *DENIED_WAITS_S, growth=GROWTH, at_once=False)
+        self._denials = 0  # since the last stream
         self._loop = asyncio.get_running_loop()
         self._stream: ClientStream | None = None  # while there is one
         self._outcome: asyncio.Future[StreamEnded | Found] | None = None  # how it ends: by itself, or replaced by another
@@ -157,6 +172,8 @@ class MetaClient:
         self._deadline_timer: Timer | None = None
         self._task: asyncio.Task[None] | None = None
         self.settings = VolumeSettings("")
+        self.terms = Terms()
+        self._restricted = False  # `terms.restricts`, which every request needs
         self.cluster = ""  # id of the cluster that owns the volume's data
         self.on_settings: Callable[[VolumeSettings], None] = lambda settings: None  # at each attach
         self.inode_ids = IdRanges(self, INODES)
@@ -263,7 +280,7 @@ class MetaClient:
                 await asyncio.wait([task], timeout=self._timeouts.close_s)
             task.cancel()
             await asyncio.wait([task])
-        self._end_session("the metadata client is closed")
+        self._end_session(FsError(errno.EIO, "the metadata client is closed"))
         for timer in (self._heartbeat, self._release_timer, self._deadline_timer, self._tick_timer):
             if timer is not None:
                 timer.cancel()
@@ -289,9 +306,14 @@ class MetaClient:
         behind: bool = False,
         answer: asyncio.Future[pb.Response] | None = None,
     ) -> asyncio.Future[pb.Response]:
-        if self._broken is not None:
+        error = self._broken
+        if self._restricted and error is None and not request.at_ns:  # the server must learn of every change under a lease
+            if self.terms.squash:
+                self.terms.map_user(request, change=change)
+            error = self.terms.refusal(request, change=change)
+        if error is not None:
             refused: asyncio.Future[pb.Response] = answer or self._loop.create_future()
-            refused.set_exception(FsError(self._broken.errno, self._broken.detail))
+            refused.set_exception(type(error)(error.errno, error.detail))
             return refused
         deadline_s = NEVER if timeout_s is None else self._deadline(timeout_s)
         future = self._session.submit(request, change=change, deadline_s=deadline_s, answer=answer)
@@ -372,7 +394,7 @@ class MetaClient:
                 stream = await self._redial(outcome) if isinstance(outcome, StreamEnded) else await self._take_over(outcome)
         except ClientError as error:
             _log.error("the volume can no longer be used", url=str(self.url), why=str(error))
-            self._break(str(error))
+            self._break(str(error), errno.EACCES if self._denials else errno.EIO)
         except Exception:
             _log.exception("the metadata client has failed", url=str(self.url))
             self._break("the metadata client has failed; see the log")
@@ -498,7 +520,10 @@ class MetaClient:
     # from stream to stream
 
     def _attach(self) -> pb.Attach:
-        return self._session.attach(self.url.volume, self.url.subdir, self._client_name, self._consistency)
+        attach = self._session.attach(self.url.volume, self.url.subdir, self._client_name, self._consistency)
+        if self._access.token is not None:
+            attach.token = self._access.token.current()
+        return attach
 
     def reconnect(self, why: str) -> None:
         """End the stream, and resume the session on a new one."""
@@ -553,7 +578,10 @@ class MetaClient:
                 found = await self._dialer.search(self._attach(), first=hint)
             except NotFound as failed:
                 hint = None
-                if failed.verdict is not None and session:  # whatever the reason, the session is over
+                if failed.end is StreamEnd.NO_GRANT or (failed.end is StreamEnd.NO_DIRECTORY and self.terms.confined):
+                    self._denied(str(failed.verdict))
+                    await self._clock.sleep(self._denied_backoff.next())
+                elif failed.verdict is not None and session:  # whatever the reason, the session is over
                     self._expire(str(failed.verdict))
                 elif failed.verdict is not None and failed.verdict.end is not StreamEnd.SESSION_OVER:
                     raise self._refusal(failed) from None
@@ -561,6 +589,15 @@ class MetaClient:
                     self._complain(failed)
                 continue
             return await self._take_up(found, session)
+
+    def _denied(self, why: str) -> None:
+        self._denials += 1
+        if self._denials >= DENIALS and why != self._complaint:
+            self._complaint = why
+            _log.error("access is denied; unsaved data and locks are lost, and programs get EACCES", url=str(self.url), why=why)
+        if self._denials == DENIALS:
+            self._break(why, errno.EACCES)
+            self._reset(DENIED)
 
     def _complain(self, failed: NotFound) -> None:
         """Log what has to be fixed before a connection is possible: only when it changes, and not too often."""
@@ -624,7 +661,13 @@ class MetaClient:
     def _resume(self, found: Found) -> None:
         attached = found.attached
         if attached.volume_id != self.volume_id or attached.root != self.root:
-            raise ClientError(f"{self.url} is now another volume than the mounted one. Unmount it, and mount it again.")
+            what = "directory" if attached.volume_id == self.volume_id and self.url.subdir else "volume"
+            raise ClientError(f"{self.url} is now another {what} than the mounted one. Unmount it, and mount it again.")
+        if self._denials >= DENIALS:
+            self._broken = None
+            self._reset(EXPIRED)  # only now can open files be opened again
+        self._denials = 0
+        self._denied_backoff.reset()
         self.reconnects += 1
         self._complaint = ""
         self._adopt(found)
@@ -637,6 +680,8 @@ class MetaClient:
         self._lease = CacheLease(found.asked_s) if attached.renews else CacheLease()
         self.settings = VolumeSettings.parse(attached.settings_json)
         self.cluster = attached.cluster
+        self.terms = Terms.parse(attached.grant_json)
+        self._restricted = self.terms.restricts
         self.on_settings(self.settings)
         self._session.id = attached.session
         self._session.secret = attached.secret
@@ -659,11 +704,11 @@ class MetaClient:
             session=self.session_id,
             why=why,
         )
-        self._end_session(f"the session with the metadata service has ended: {why}", go_on=True)
+        self._end_session(FsError(errno.EIO, f"the session with the metadata service has ended: {why}"), go_on=True)
         self._reset(EXPIRED)
 
-    def _end_session(self, why: str, *, go_on: bool = False) -> None:
-        self._session.end(FsError(errno.EIO, why), go_on=go_on)
+    def _end_session(self, error: FsError, *, go_on: bool = False) -> None:
+        self._session.end(error, go_on=go_on)
         self.inode_ids.clear()
         self.slice_ids.clear()
 
@@ -671,10 +716,10 @@ class MetaClient:
         if self.on_reset is not None:
             self.on_reset(reason)
 
-    def _break(self, why: str) -> None:
+    def _break(self, why: str, number: int = errno.EIO) -> None:
         self._lease = CacheLease()
-        self._broken = FsError(errno.EIO, why)
-        self._end_session(why)
+        self._broken = FsError(number, why)
+        self._end_session(self._broken)
         self._reset(EXPIRED)
 
     def _refusal(self, failed: NotFound) -> ClientError:
@@ -682,4 +727,4 @@ class MetaClient:
         message = f"Cannot attach to {self.url}: {self._why(failed)}."
         if end is not StreamEnd.DENIED or self._access.tls is not None:  # without credentials, there are none to check
             message += " " + _WHAT_NEXT.get(end, _WHAT_NEXT[StreamEnd.LOST]).format(url=self.url)
-        return ClientError(message, exit_code=_EXIT.get(end, 1))
+        return ClientError(message.rstrip(), exit_code=_EXIT.get(end, 1))

@@ -33,7 +33,9 @@ class StreamEnd(enum.Enum):
     SESSION_OVER = "session over"  # attach with a new session
     REPLACED = "replaced"  # another process has the session
     NO_VOLUME = "no volume"
+    NO_DIRECTORY = "no directory"
     DENIED = "denied"
+    NO_GRANT = "no grant"  # or no valid token; the server's text says what to do
     INCOMPATIBLE = "incompatible"  # the two sides do not speak the same protocol
 
 
@@ -43,8 +45,9 @@ _BY_REASON: Final = {
     "bad-frame": StreamEnd.SESSION_OVER,  # a bug of ours: sending the same frame again would fail again
     "replaced": StreamEnd.REPLACED,
     "no-volume": StreamEnd.NO_VOLUME,
-    "no-subdir": StreamEnd.NO_VOLUME,
-    "not-a-directory": StreamEnd.NO_VOLUME,
+    "no-subdir": StreamEnd.NO_DIRECTORY,
+    "not-a-directory": StreamEnd.NO_DIRECTORY,
+    "denied": StreamEnd.NO_GRANT,
     "wrong-secret": StreamEnd.DENIED,
     "protocol": StreamEnd.INCOMPATIBLE,
 }

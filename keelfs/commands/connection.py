@@ -2,7 +2,7 @@
 asks a server has, and which count more than the site's settings of the same names.
 
 They are put where the settings look first, in the environment, before the settings are read; a child inherits them so. They
-name files, and hold no secrets.
+name files, and hold no secrets. Only the token from `--token-fd` is one; other users cannot read the environment.
 """
 
 from __future__ import annotations
@@ -16,8 +16,9 @@ from typing import Annotated, Any, Final, get_type_hints
 
 import typer
 
+from fuseclient.session.token_source import read_token
 from fuseclient.volume_settings import Durability
-from keelfs.settings import settings
+from keelfs.settings import TOKEN_VARIABLE, settings
 
 ServerArgument = Annotated[
     str,
@@ -31,6 +32,8 @@ MetricsOption = Annotated[
     str, typer.Option(metavar="HOST:PORT", help="Serve Prometheus metrics at this address, without TLS.", show_default="off")
 ]
 JsonOption = Annotated[bool, typer.Option("--json", help="Write JSON.")]
+_TokenFile = Annotated[str, typer.Option(help="File with a token, which replaces the client certificate.")]
+_TokenFd = Annotated[int, typer.Option(help="Read the token from this file descriptor.", show_default=False, max=2**31 - 1)]
 _OPTIONS: Final = {
     "tls_ca": Annotated[str, typer.Option("--tls-ca", help="Certificate of the cluster's CA.")],
     "tls_cert": Annotated[str, typer.Option("--tls-cert", help="Certificate of this client.")],
@@ -60,6 +63,25 @@ def reaching(command: Callable[..., None]) -> Callable[..., None]:
     own = inspect.signature(command, eval_str=True).parameters.values()
     added = [option_of(name, option, False if name == "insecure" else "") for name, option in _OPTIONS.items()]
     return with_parameters(run, [*own, *added])
+
+
+def with_token(command: Callable[..., None]) -> Callable[..., None]:
+    """Add the token options to a command that needs only the client port."""
+
+    @functools.wraps(command)
+    def run(token_file: str, token_fd: int, **given: Any) -> None:
+        if token_file and token_fd >= 0:
+            raise typer.BadParameter("give --token-file or --token-fd, not both")
+        if token_fd >= 0:
+            os.environ[TOKEN_VARIABLE] = read_token(token_fd)
+        elif token_file:
+            os.environ.pop(TOKEN_VARIABLE, None)
+            os.environ["KEELFS_TOKEN_FILE"] = os.path.abspath(token_file)
+            settings.cache_clear()
+        command(**given)
+
+    own = inspect.signature(command, eval_str=True).parameters.values()
+    return with_parameters(run, [*own, option_of("token_file", _TokenFile, ""), option_of("token_fd", _TokenFd, -1)])
 
 
 class ReachingCommands(typer.Typer):

@@ -20,7 +20,7 @@ from keelfs.exit_codes import ExitCode
 from keelfs.logs import configure_logs
 from keelfs.mounting.mounted import MountRecord, log_path, socket_path
 from keelfs.quantity import parse_duration, parse_size
-from keelfs.settings import settings
+from keelfs.settings import TOKEN_VARIABLE, settings
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Callable, Sequence
@@ -115,7 +115,8 @@ def mount(
     VolumeUrl.parse(url)
     mountpoint = Path(os.path.abspath(mountpoint))
     if background:
-        mount_in_background(url, mountpoint, sys.argv[1:])
+        # The child does not inherit the descriptor of a token. It finds the token in its environment.
+        mount_in_background(url, mountpoint, [*sys.argv[1:], *(["--token-fd=-1"] if TOKEN_VARIABLE in os.environ else [])])
         return
     defaults = settings()
     configure_logs(log_level or defaults.log_level, log_format or defaults.log_format, None)

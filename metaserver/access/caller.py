@@ -26,6 +26,7 @@ class Caller:
     mirror: Caller | None = None  # that relays its requests
     trusted: bool = False  # the server runs without TLS, so it cannot tell clients apart
     certificate: Verified | None = None  # its own, the one that signed its token, or its mirror's
+    issuer: str = ""  # of its token, if that is another name: it must be an administrator
 
     @property
     def name(self) -> str:
@@ -34,7 +35,7 @@ class Caller:
 
     def depends_on(self, name: str) -> bool:
         """Whether a change of this name's grants concerns the caller."""
-        return name == self.name or (self.mirror is not None and name == self.mirror.name)
+        return name in (self.name, self.issuer) or (self.mirror is not None and name == self.mirror.name)
 
 
 TRUSTED: Final = Caller("", trusted=True)

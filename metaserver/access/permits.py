@@ -14,7 +14,7 @@ from __future__ import annotations
 import errno
 import re
 from collections import defaultdict
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 from typing import TYPE_CHECKING, Final
 
@@ -80,19 +80,44 @@ class Permits:
 
     def authenticate(self, attach: meta_pb2.Attach, connected: Caller) -> Caller:
         """The client whose grants apply to a stream. Raises Denied."""
+        if attach.token:
+            return self._token_holder(attach, connected)
         if not attach.relayed or connected.trusted:
             return connected
         self.policy.mirror_mode(connected)
         client = attach.on_behalf
-        if not _IDENTITY.fullmatch(client.identity) or not _ADDRESS.fullmatch(client.address):
+        if not all(map(_IDENTITY.fullmatch, (client.identity, client.issuer))) or not _ADDRESS.fullmatch(client.address):
             raise Denied("the mirror has sent an invalid identity or address")
         try:
             limit = grants.decode(client.grant_json)
         except FsError as error:
             raise Denied(f"the mirror must say whom it serves, but {error.detail}; upgrade the mirror") from error
         return Caller(
-            client.identity, client.address, connected.expires_s, limit, mirror=connected, certificate=connected.certificate
+            client.identity,
+            client.address,
+            connected.expires_s,
+            limit,
+            mirror=connected,
+            certificate=connected.certificate,
+            issuer=client.issuer,
         )
+
+    def _token_holder(self, attach: meta_pb2.Attach, connected: Caller) -> Caller:
+        if connected.trusted:
+            raise Denied("this server runs without TLS, so it cannot verify a token; connect without the token")
+        if attach.relayed:
+            raise Denied("a token does not allow relaying; a mirror needs a certificate")
+        from metaserver.access import tokens  # slow to import, and many servers never see a token
+
+        return tokens.verify(attach.token, self.policy.trust.authorities(), connected.address, self.policy.clock())
+
+    def beyond_limit(self, caller: Caller, volume: str, path: bytes) -> Grant | None:
+        """The grant that a token narrows, if it names users. They must be able to reach the token's directory: otherwise a
+        token would lead past a directory that they may not search. Raises Denied."""
+        if caller.limit is None:
+            return None
+        grant = self.policy.mount_grant(replace(caller, limit=None), volume, path)
+        return grant if grant.users else None
 
     def subtree(self, grant: Grant, top: Inode) -> Subtree:
         """A subtree that stays valid while this node leads."""
@@ -136,9 +161,11 @@ class Permits:
     def _has_moved(self, permit: Permit) -> bool:
         """Whether the grant's path no longer leads to the same directory."""
         path, subtree = permit.grant.path, permit.subtree
+        if not path:
+            return False
         try:
-            return (
-                bool(path) and reads.resolve(self._txn, reads.volume(self._txn, subtree.volume).root, path).ino != subtree.top
-            )
-        except (FsError, CorruptState):
+            resolve = partial(reads.resolve, self._txn, reads.volume(self._txn, subtree.volume).root)
+            top, outer = resolve(path), self.beyond_limit(permit.caller, permit.volume, permit.path)
+            return top.ino != subtree.top or (outer is not None and not self.subtree(outer, resolve(outer.path)).contains(top))
+        except (FsError, CorruptState, Denied):
             return True

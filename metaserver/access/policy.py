@@ -75,6 +75,8 @@ class Policy:
     def mount_grant(self, caller: Caller, volume: str, path: bytes) -> Grant:
         """What the caller may do at a path of a volume. Of several grants, the one with the longest path applies; an
         administrator may do everything. Raises Denied."""
+        if caller.issuer:
+            self._require_issuer(caller)
         grants = self.grants(caller)
         covering = [one for one in grants if one.covers(volume, path)]
         if any(one.role is Role.ADMIN for one in grants):
@@ -86,6 +88,14 @@ class Policy:
         if caller.mirror is not None and not (mode := self.mirror_mode(caller.mirror)).includes(grant.mode):
             grant = replace(grant, mode=mode)
         return grant if caller.limit is None else _limited(grant, caller.limit, caller.address, volume, path)
+
+    def _require_issuer(self, caller: Caller) -> None:
+        """The issuer's source addresses apply too. Otherwise a stolen key would work from anywhere, through a token."""
+        if not any(one.role is Role.ADMIN and one.admits(caller.address) for one in self.grants_of_name(caller.issuer)):
+            raise Denied(
+                f"{caller.issuer} has issued this token for {caller.name}, but is not an administrator at the address "
+                f"{caller.address}; get a token from an administrator, or from {caller.name}"
+            )
 
     def mirror_mode(self, mirror: Caller) -> Mode:
         """The most that a mirror may do for its clients. Raises Denied if the caller is not a mirror."""

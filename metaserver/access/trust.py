@@ -37,6 +37,11 @@ class Trust:
         if warning := self._reminder.due(self.standing.own.expires_s, self.clock()):
             _log.warning(warning, certificate=self._files.cert)
 
+    def authorities(self) -> frozenset[bytes]:
+        """The certificates of the CAs, as DER."""
+        self.refresh()
+        return self.standing.trusted if self.standing is not None else frozenset()
+
     def accepts(self, certificate: Verified | None) -> bool:
         """False if the certificate has expired, or its CA is no longer trusted."""
         if certificate is None or self._holds(certificate):

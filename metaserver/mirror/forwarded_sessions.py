@@ -168,7 +168,7 @@ class ForwardedSessions:
         relayed.relayed, relayed.token = True, ""
         client = relayed.on_behalf
         client.identity, client.address = permit.caller.identity, permit.caller.address
-        client.grant_json = grants.encode(permit.grant)
+        client.grant_json, client.issuer = grants.encode(permit.grant), permit.caller.issuer
         why = "it does not answer in time"
         try:
             async with asyncio.timeout(_ATTACH_S if self._is_heard() else _ATTACH_S / 3):

@@ -16,6 +16,7 @@ from metaserver.access.policy import Denied
 from metaserver.core import reads
 from metaserver.core.access.grant import components
 from metaserver.core.errors import FsError
+from metaserver.lease import footprint
 from metaserver.session.sessions import AttachRefused
 from metaserver.session.streams import Ending
 from protos import meta_pb2
@@ -80,7 +81,9 @@ class Attachments:
         volume = self._volume(attach.volume)
         if attach.subdir and not attach.session:
             await self.admission.reach(volume, attach.subdir)
-        subtree = self.permits.subtree(grant, self._directory(volume, grant.path))
+        outer = self.permits.beyond_limit(caller, attach.volume, attach.subdir)
+        way = self.permits.subtree(outer, self._directory(volume, outer.path)) if outer is not None else None
+        subtree = self.permits.subtree(grant, self._directory(volume, grant.path, way))
         permit = Permit(caller, volume.name, attach.subdir, grant, subtree)
         at_source = self.forwarded_sessions
         forwarded = await at_source.open(attach, permit) if at_source is not None else None
@@ -98,6 +101,9 @@ class Attachments:
     async def _resume(self, attach: meta_pb2.Attach, permit: Permit) -> LiveSession:
         proof = attach.session, attach.secret, permit.subtree.volume, permit.caller.identity
         session = self.sessions.resume(*proof)
+        root = footprint.find(self.txn, session.root)
+        if permit.grant.path and (root is None or not permit.subtree.contains(root)):
+            raise Denied("the mounted directory was removed, or is no longer inside the grant; put it back, or mount again")
         held = await open_claims.accepted(self.txn, session, self.permits.guard(permit, session.id), attach.open_inodes)
         self.sessions.resume(*proof)  # the session may have ended meanwhile
         if session.permit is not None and session.permit.subtree.top != permit.subtree.top:
