@@ -13,7 +13,6 @@ from fuseclient.session.meta_client import MetaClient
 if TYPE_CHECKING:
     import asyncio
 
-    from fuseclient.session.dialer import Found
     from protos import meta_pb2 as pb
 
 
@@ -71,10 +70,6 @@ class LeasingClient(MetaClient):
         attach = super()._attach()
         attach.leases = True
         return attach
-
-    def _adopt(self, found: Found) -> None:
-        super()._adopt(found)
-        self.router.user = self.terms.users[0] if self.terms.squash else 0
 
     def _end_session(self, error: FsError, *, go_on: bool = False) -> None:
         super()._end_session(error, go_on=go_on)

@@ -41,7 +41,7 @@ _NEXT: Final = {
 
 @dataclass(frozen=True, slots=True)
 class Place:
-    """A path that the user gave. `url` is its volume, without a path."""
+    """A path that the user gave. `url` is that of its mount, or else its volume without a path."""
 
     text: str
     url: VolumeUrl
@@ -85,7 +85,8 @@ def require_one_volume(source: Place, target: Place) -> None:
 async def clone(source: Place, target: Place, access: Access, on_progress: Callable[[int, int], None]) -> Cloned:
     """Create the clone. `on_progress(done, total)` is called from time to time during a long clone. Raises ClientError."""
     name = f"{socket.gethostname()}: keelfs clone (process {os.getpid()})"
-    client = await MetaClient.connect(source.url, name, access=access, timeouts=Timeouts(close_s=1.0))
+    url = source.url if source.url.subdir == target.url.subdir else replace(source.url, subdir=b"")  # a grant may allow no more
+    client = await MetaClient.connect(url, name, access=access, timeouts=Timeouts(close_s=1.0))
     try:
         cred = pb.Cred(uid=os.geteuid(), gid=os.getegid(), groups=os.getgroups(), enforce=True)
         ino = await _find(client, cred, source, source.names)

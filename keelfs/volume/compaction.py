@@ -169,7 +169,7 @@ async def compact(
     async with contextlib.AsyncExitStack() as stack:
         volume = dataclasses.replace(start.url, subdir=b"")
         client = f"{socket.gethostname()}: keelfs compact (process {os.getpid()})"
-        meta = await MetaClient.connect(volume, client, access=access)
+        meta = await MetaClient.connect(start.url if start.ino else volume, client, access=access)  # as its mount does
         stack.push_async_callback(meta.close)
         compaction = await _prepare(volume, meta, stack, dry_run)
         compaction.report.has_trash = await _trash(meta) is not None

@@ -21,7 +21,7 @@ from metaserver.core.access.grant import NODE, Grant, Mode, Role, intersect
 from metaserver.errors import MetaserverError
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Container
+    from collections.abc import Callable, Container, Sequence
 
     from metaserver.access.caller import Caller
     from metaserver.core.txn import ReadTxn
@@ -77,13 +77,8 @@ class Policy:
         administrator may do everything. Raises Denied."""
         if caller.issuer:
             self._require_issuer(caller)
-        grants = self.grants(caller)
-        covering = [one for one in grants if one.covers(volume, path)]
-        if any(one.role is Role.ADMIN for one in grants):
-            grant = Grant(grants[0].name, Role.MOUNT, volume, quotas=True)
-        elif covering:
-            grant = max(covering, key=lambda one: (len(one.path), one.volume == volume))
-        else:
+        grant = covering_grant(self.grants(caller), volume, path)
+        if grant is None:
             raise Denied(self._why_not(caller, volume, path))
         if caller.mirror is not None and not (mode := self.mirror_mode(caller.mirror)).includes(grant.mode):
             grant = replace(grant, mode=mode)
@@ -131,6 +126,14 @@ class Policy:
             self._logged[name] += 1
             who = {"identity": caller.identity or UNKNOWN, "address": caller.address, "refusals": self.refusals[name]}
             _log.warning("access denied", request=request, why=why, **who)
+
+
+def covering_grant(grants: Sequence[Grant], volume: str, path: bytes) -> Grant | None:
+    """The mount grant that the grants of one name give at a path."""
+    if any(one.role is Role.ADMIN for one in grants):
+        return Grant(grants[0].name, Role.MOUNT, volume, quotas=True)
+    covering = [one for one in grants if one.covers(volume, path)]
+    return max(covering, key=lambda one: (len(one.path), one.volume == volume), default=None)
 
 
 def _limited(grant: Grant, limit: Grant, address: str, volume: str, path: bytes) -> Grant:

@@ -16,7 +16,7 @@ import pytest
 
 from raft.peer.certificates import CA_NAME, make_all, make_ca, make_node
 from raft.peer.tls import TlsFiles
-from tests.cluster import Cluster
+from tests.cluster import Cluster, keelfs
 from tests.integration import cluster_bench as bench
 from tests.integration.cluster_bench import Log, Worker
 from tests.waiting import wait_for
@@ -156,7 +156,11 @@ def test_certificates_of_another_cluster_expired_ones_and_none_open_no_port(clus
     with unharmed(cluster):
         for name, kind, address in addresses(cluster):
             for who, files in strangers.items():
-                assert refused(address, a_context(ours, files)), (who, name, kind)
+                if files is not None or kind != "listen":  # there, a token may follow the handshake
+                    assert refused(address, a_context(ours, files)), (who, name, kind)
+        env = {name: value for name, value in cluster.env.items() if not name.startswith("KEELFS_TLS")}
+        done = keelfs("compact", cluster.url, "--tls-ca", ours, check=False, env=env)
+        assert (done.returncode, "neither a KeelFS certificate nor a token" in done.stderr) == (12, True), done.stderr
 
 
 def test_a_client_and_another_node_are_no_peer(cluster: Cluster) -> None:

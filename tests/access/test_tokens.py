@@ -1,0 +1,197 @@
+"""Tokens at a real server, with our own frames and our own JWTs."""
+
+from __future__ import annotations
+
+import base64
+import contextlib
+import errno
+import json
+import random
+import ssl
+import time
+from typing import TYPE_CHECKING, Any
+
+import jwt
+import pytest
+
+from fuseclient.errors import ClientError
+from fuseclient.session import terms
+from fuseclient.session.token_source import TokenSource
+from fuseclient.tls import Access, TlsFiles
+from metaserver.access import tokens
+from metaserver.access.guard import RULES
+from metaserver.access.policy import Denied
+from metaserver.core.access.grant import Mode, Role
+from protos import meta_pb2 as pb
+from protos.client_stream import Disconnected
+from raft.peer.certificates import make_client, make_missing
+from tests.access.granted import secured
+from tests.metaserver.stream_peer import Peer, ino_of
+
+if TYPE_CHECKING:
+    from collections.abc import AsyncIterator
+    from pathlib import Path
+
+    from tests.access.granted import Site
+
+LIMIT = {"name": "team", "role": "mount", "volume": "vol", "path": "team"}
+GARBAGE = (None, True, -1, 10**400, 1.5, float("nan"), "", "\ud800", "a/b", [], [[]], [7], ["AAAA"], {}, {"a": {}})
+
+
+def signed(certs: Path, issuer: str = "team", *, key: str = "", header: Any = None, **claims: Any) -> str:
+    der = ssl.PEM_cert_to_DER_cert((certs / f"{issuer}.crt").read_text())
+    head = {"alg": "ES256", "typ": "keelfs+jwt", "x5c": [base64.b64encode(der).decode()]} | (header or {})
+    body = {"aud": "keelfs", "nbf": int(time.time()), "exp": int(time.time()) + 600, "label": "job", "limit": LIMIT} | claims
+    data = b".".join(jwt.utils.base64url_encode(json.dumps(part).encode()) for part in (head, body))
+    if head["alg"] in ("none", "HS256"):
+        signature = jwt.get_algorithm_by_name(head["alg"]).sign(data, der)
+    else:
+        algorithm = jwt.get_algorithm_by_name("ES256")
+        signature = algorithm.sign(data, algorithm.prepare_key((certs / f"{key or issuer}.key").read_bytes()))
+    return (data + b"." + jwt.utils.base64url_encode(signature)).decode()
+
+
+class Holder:
+    """A client without a certificate. `team` has a grant for the directory `team`, whose inode is `top`."""
+
+    def __init__(self, site: Site, admin: Peer, top: int, stack: contextlib.AsyncExitStack) -> None:
+        self.site, self.certs, self.admin, self.top, self._stack = site, site.certs, admin, top, stack
+        self._tls = TlsFiles(site.certs / "ca.crt").context().current()
+
+    async def attach(self, token: str, subdir: bytes = b"team", **fields: Any) -> Peer:
+        peer = Peer(self.site.admin.listen, self._tls)
+        self._stack.push_async_callback(peer.close)
+        return await peer.attach(token=token, subdir=subdir, **fields)
+
+    async def refusal(self, token: str, subdir: bytes = b"team", **fields: Any) -> str:
+        with pytest.raises(Disconnected) as refused:
+            await self.attach(token, subdir, **fields)
+        end = refused.value.end
+        assert (end.reason, end.errno) == ("denied", errno.EACCES)
+        return end.detail
+
+
+async def mkdir(peer: Peer, parent: int, name: bytes) -> int:
+    return ino_of(await peer.change(mkdir=pb.MkDir(parent=parent, name=name, mode=0o777)))
+
+
+@pytest.fixture
+async def holder(tmp_path: Path) -> AsyncIterator[Holder]:
+    async with secured(tmp_path) as site, contextlib.AsyncExitStack() as stack:
+        await site.admin.make_volume()
+        site.client("team")
+        await site.grant("team", path=b"team")
+        admin = await site.admin.peer()
+        yield Holder(site, admin, await mkdir(admin, admin.root, b"team"), stack)
+
+
+async def test_invalid_tokens_are_refused(holder: Holder, tmp_path: Path) -> None:
+    certs, now = holder.certs, int(time.time())
+    make_missing(tmp_path / "foreign", "team", (), ())
+    make_client(certs, "old", days=1, clock=lambda: now - 2 * 86400)
+    head, _, signature = signed(certs).split(".")
+    limits = ({"name": "admin", "role": "admin"}, {"name": "admin", "role": "mirror"}, LIMIT | {"name": "node:server"})
+    cases = {
+        "neither": [""],
+        "expired": [signed(certs, nbf=now - 100, exp=now), signed(certs, "old")],
+        "not valid yet": [signed(certs, nbf=now + 500)],
+        "lifetime": [signed(certs, nbf=now, exp=now + 86401)],
+        "altered": [
+            f"{head}.{signed(certs, label='other').split('.')[1]}.{signature}",
+            signed(certs, "admin", key="team"),
+            *(signed(certs, header=one) for one in ({"alg": "none"}, {"alg": "HS256"}, {"typ": "JWT"})),
+            *("..", "ü.ü.ü", base64.b64encode(b"[" * 9000).decode() + ".."),
+        ],
+        "longer": [signed(certs, more="x" * 20_000)],
+        "another service": [signed(certs, aud="other")],
+        "does not trust": [signed(tmp_path / "foreign")],
+        "client certificate": [signed(certs, "server"), signed(certs, "ca")],
+        "mount grant": [signed(certs, "admin", limit=one) for one in limits],
+        "not an administrator": [signed(certs, limit=LIMIT | {"name": "admin"})],
+        "the address": [signed(certs, limit=LIMIT | {"networks": ["10.0.0.0/8"]})],
+        "the token is for": [signed(certs, limit=LIMIT | one) for one in ({"path": "team/below"}, {"volume": "other"})],
+    }
+    for why, texts in cases.items():
+        for text in texts:
+            assert why in await holder.refusal(text)
+    assert "relaying" in await holder.refusal(signed(certs, "admin", limit=LIMIT | {"name": "admin"}), relayed=True)
+    assert ino_of(await (await holder.attach(signed(certs))).create(b"file"))
+
+
+def test_garbage_in_any_place_is_only_denied(tmp_path: Path) -> None:
+    make_missing(tmp_path, "team", (), ())
+    texts = [signed(tmp_path, header={name: value}) for name in ("alg", "typ", "x5c", "crit") for value in GARBAGE]
+    texts += [signed(tmp_path, **{name: value}) for name in ("aud", "nbf", "exp", "label", "limit") for value in GARBAGE]
+    texts += [signed(tmp_path, limit=LIMIT | {name: value}) for name in ("name", "role", "volume", "mode") for value in GARBAGE]
+    der, rng = ssl.PEM_cert_to_DER_cert((tmp_path / "team.crt").read_text()), random.Random(1)
+    for at in range(len(der)):  # the token's signature stays valid, so the damage reaches every parser
+        damaged = der[:at] + bytes([der[at] ^ rng.randrange(8, 128)]) + der[at + 1 :]
+        texts.append(signed(tmp_path, header={"x5c": [base64.b64encode(damaged).decode()]}))
+    for text in texts:
+        with pytest.raises(Denied):
+            tokens.verify(text, (tmp_path / "ca.crt").read_bytes(), "127.0.0.1", time.time())
+
+
+async def test_a_token_is_never_wider_than_the_live_grant(holder: Holder) -> None:
+    site, wide = holder.site, signed(holder.certs, limit=LIMIT | {"volume": "*", "path": ""})
+    assert "no grant" in await holder.refusal(wide, b"")
+    await site.grant("team", path=b"team", networks=("10.0.0.0/8",))
+    assert "the address" in await holder.refusal(wide)
+    await site.grant("team", path=b"team", mode=Mode.READ_ONLY, users=(7,), groups=(7,))
+    assert "users" in await holder.refusal(signed(holder.certs, limit=LIMIT | {"users": [0], "groups": [0], "squash": True}))
+    peer = await holder.attach(wide)
+    assert (await peer.create(b"file")).errno == errno.EROFS
+    assert (await peer.read(getattr=pb.GetAttr(ino=holder.admin.root))).errno == errno.ENOENT
+    await site.revoke("team")
+    assert (await peer.ending())[1] == "denied"
+    assert "no grant" in await holder.refusal(wide)
+
+
+async def test_a_token_does_not_lead_past_a_closed_directory(holder: Holder) -> None:
+    closed = await mkdir(holder.admin, holder.top, b"closed")
+    await mkdir(holder.admin, closed, b"open")
+    await holder.site.grant("team", path=b"team", users=(7,), groups=(7,))
+    token = signed(holder.certs, limit=LIMIT | {"path": "team/closed/open"})
+    peer = await holder.attach(token, b"team/closed/open")
+    ino_of(await holder.admin.change(setattr=pb.SetAttr(ino=closed, valid=1, mode=0o700)))
+    assert (await peer.ending())[1] == "grant-changed"
+    for path in ("team/closed/open", "team/closed/missing"):
+        assert "may not search" in await holder.refusal(signed(holder.certs, limit=LIMIT | {"path": path}), path.encode())
+
+
+async def test_a_token_for_another_name_ends_with_the_role_of_its_issuer(holder: Holder) -> None:
+    site = holder.site
+    site.client("boss")
+    token = signed(holder.certs, "boss")
+    await site.grant("boss", Role.ADMIN, networks=("10.0.0.0/8",))
+    assert "not an administrator" in await holder.refusal(token)
+    await site.grant("boss", Role.ADMIN)
+    peer = await holder.attach(token)
+    assert "team/job" in {one.identity for one in site.server.leader_state.sessions}
+    await site.revoke("boss")
+    assert (await peer.ending())[1] == "denied"
+
+
+async def test_a_new_token_resumes_the_session_of_an_expired_one(holder: Holder, monkeypatch: pytest.MonkeyPatch) -> None:
+    peer = await holder.attach(signed(holder.certs))
+    monkeypatch.setattr(holder.site.server.leader_state.permits.policy, "clock", lambda: time.time() + 700)
+    assert (await peer.ending())[1] == "credential-expired"
+    session = {"session": peer.attached.session, "secret": peer.attached.secret}
+    assert "expired" in await holder.refusal(signed(holder.certs), **session)
+    assert (await holder.attach(signed(holder.certs, exp=int(time.time()) + 3600), **session)).attached.resumed
+
+
+def test_a_client_keeps_its_last_token_and_sends_none_without_tls(tmp_path: Path) -> None:
+    path = tmp_path / "token"
+    path.write_text("a.b.c\n")
+    source = TokenSource.of_file(path)
+    for contents, wanted in (("", "a.b.c"), ("d.e.f", "d.e.f"), ("-----BEGIN PRIVATE KEY-----", "d.e.f")):
+        path.write_text(contents)
+        assert source.current() == wanted
+    with pytest.raises(ClientError, match="only over TLS"):
+        Access(None, True, source)
+
+
+def test_mounts_and_the_guard_agree_on_modes() -> None:
+    for mode, kinds in ((Mode.READ_WRITE, terms.REWRITING), (Mode.APPEND_ONLY, terms.ADDING)):
+        assert {kind for kind, rule in RULES.items() if rule.mode is mode} == kinds

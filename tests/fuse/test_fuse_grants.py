@@ -1,0 +1,215 @@
+"""Real mounts under grants, with tokens. Each test has its own name, with a grant for the directory of that name."""
+
+from __future__ import annotations
+
+import contextlib
+import errno
+import json
+import os
+import subprocess
+from typing import TYPE_CHECKING
+
+import pytest
+
+from keelfs.mounting.mount_helper import translate
+from tests.cluster import DURABILITY, Cluster, keelfs
+from tests.fuse.file_calls import name_file
+from tests.fuse.users import User, refusal_to
+from tests.waiting import wait_for
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterator
+    from pathlib import Path
+
+
+class Team:
+    """`whole` is its directory on the administrator's mount."""
+
+    def __init__(self, cluster: Cluster, name: str, *terms: object) -> None:
+        self.cluster, self.name = cluster, name
+        self.url, self.whole, self.token = f"{cluster.url}/{name}", cluster.mountpoint / name, cluster.home / f"{name}.token"
+        self.whole.mkdir()
+        self.whole.chmod(0o777)
+        (self.whole / "old").write_text("old\n")
+        self.grant(*terms)
+        self.said = self.renew()
+
+    def grant(self, *terms: object) -> None:
+        keelfs("grant", "add", self.name, self.url, *terms)
+
+    def renew(self, *options: object) -> str:
+        return keelfs("token", "create", self.url, "--grant", self.name, "--out", self.token, *options).stderr
+
+    def mount(self, suffix: str = "") -> Path:
+        return self.cluster.mount(self.name + suffix, *translate(f"token_file={self.token}").arguments, url=self.url)
+
+    def was_honest(self) -> None:
+        """Unmount. The server logs the first refusals of each name."""
+        self.cluster.unmount(self.name)
+        assert not [one for one in self.cluster.log("n1").splitlines() if "access denied" in one and f"{self.name}/" in one]
+        complaints = [one for one in self.cluster.log(self.name).splitlines() if "[warning" in one or "[error" in one]
+        assert not [one for one in complaints if "metadata service is lost" not in one]
+
+
+@pytest.fixture(scope="module")
+def cluster(module_home: Path) -> Iterator[Cluster]:
+    with Cluster(module_home) as running:
+        running.start("--trash-days", 1)
+        running.mount("mnt")
+        yield running
+
+
+def error_of(act: Callable[[], object]) -> int | None:
+    try:
+        act()
+    except OSError as error:
+        return error.errno
+    return 0
+
+
+def shell(script: str, directory: Path) -> None:
+    done = subprocess.run(["bash", "-ec", script], cwd=directory, capture_output=True, text=True, check=False)
+    assert not done.returncode, done.stderr
+
+
+def test_a_read_only_grant_mounts_read_only(cluster: Cluster) -> None:
+    team = Team(cluster, "readers", "--mode", "read-only")
+    assert "the grant of readers is read-only" in team.said
+    assert team.token.stat().st_mode & 0o777 == 0o600
+    shown = keelfs("token", "show", "--json", env={**os.environ, "KEELFS_TOKEN": team.token.read_text()})
+    assert json.loads(shown.stdout).items() >= {"identity": "readers/token", "issuer": "admin", "expired": False}.items()
+    top = team.mount()
+    assert os.statvfs(top).f_flag & os.ST_RDONLY
+    shell("flock -s old grep old old; ls -la; df .", top)
+    team.was_honest()
+    refused = keelfs("mount", cluster.url, top, "--token-fd", 0, said=team.token.read_text(), check=False)
+    assert (refused.returncode, "readers has no grant for 'test'" in refused.stderr) == (12, True)
+
+
+def test_a_squash_grant_maps_everybody(cluster: Cluster) -> None:
+    team = Team(cluster, "mapped", "--as", "1000:100,200")
+    shell("mkdir -m 770 group; echo text > group/file; chmod 660 group/file; chgrp -R 200 group", team.whole)
+    top = team.mount()
+    shell("cat group/file; echo more >> group/file; mkdir own; cd own; seq 9000 > a; chgrp 200 a; cp -p a b; ln b c", top)
+    shell("chmod 4755 a; truncate -s 5 a; mv c d; rm b; sync .", top / "own")
+    assert (cluster.holder(top / "own") is not None) == (DURABILITY == "async")
+    assert error_of(lambda: os.chown(top / "own/a", 0, 0)) == errno.EPERM
+    assert refusal_to(User(7, 7), (top / "own/new").touch) == 0
+    found = {path.name: (path.stat().st_uid, path.stat().st_gid) for path in (team.whole / "own").iterdir()}
+    assert found == {"a": (1000, 200), "d": (1000, 200), "new": (1000, 100)}
+    assert (team.whole / "own/a").stat().st_mode & 0o7777 == 0o755
+    team.was_honest()
+
+
+def test_only_listed_users_make_changes(cluster: Cluster) -> None:
+    team = Team(cluster, "listed", "--users", "1000,1001", "--groups", "100")
+    top = team.mount()
+    assert refusal_to(User(1001, 100), lambda: shell("mkdir d; seq 9000 > d/a; cp -a d e; echo > e/a; rm -r d", top)) == 0
+    assert (team.whole / "e/a").stat().st_uid == 1001
+    for act in ((top / "new").mkdir, (top / "e/a").unlink, lambda: os.chown(top / "e/a", 1001, 100)):
+        assert error_of(act) == errno.EACCES
+    team.was_honest()
+
+
+def test_an_append_only_grant_adds_and_changes_nothing(cluster: Cluster) -> None:
+    team = Team(cluster, "logs", "--mode", "append-only")
+    top, second = team.mount(), team.mount("2")
+    (cluster.home / "large").write_bytes(os.urandom(1 << 20) * 70)
+    shell("mkdir d; cp ../large old d; cmp ../large ../logs2/d/large; touch empty; echo text > empty", top)
+    for mount in (top, second, top):
+        shell("echo more >> old", mount)
+    old = top / "old"
+    for act in (old.unlink, lambda: old.rename(top / "moved"), lambda: os.truncate(old, 0), lambda: old.chmod(0o644)):
+        assert error_of(act) == errno.EPERM
+    for flags in (os.O_RDWR, os.O_WRONLY | os.O_APPEND | os.O_TRUNC):
+        with pytest.raises(PermissionError, match="not permitted"):
+            os.open(old, flags)
+    with (top / "new").open("wb", buffering=0) as file:
+        file.write(b"buffered")
+        assert error_of(lambda: os.pwrite(file.fileno(), b"x", 0)) == error_of(lambda: file.truncate(1)) == errno.EPERM
+    assert [(team.whole / name).read_text() for name in ("old", "new")] == ["old\n" + "more\n" * 3, "buffered"]
+    team.was_honest()
+
+
+def loses_and_regains(team: Team, top: Path, take: Callable[[], object], give: Callable[[], object], why: str) -> None:
+    fd = os.open(top / "old", os.O_RDWR)
+    try:
+        assert os.pread(fd, 9, 0) == b"old\n"
+        take()
+        for act in (lambda: os.listdir(top), (top / "old").stat, lambda: os.pread(fd, 9, 0), lambda: os.write(fd, b"x")):
+            wait_for(lambda act=act: error_of(act) == errno.EACCES, "EACCES")
+        assert why in team.cluster.log(team.name)
+        give()
+        wait_for(lambda: not error_of((top / "new").touch), "access")
+        assert os.pread(fd, 9, 0) == b"old\n"
+    finally:
+        os.close(fd)
+
+
+def test_a_mount_follows_its_grant(cluster: Cluster) -> None:
+    team = Team(cluster, "revoked")
+    top = team.mount()
+    loses_and_regains(team, top, lambda: keelfs("grant", "revoke", team.name, team.url), team.grant, "has no grant")
+    team.grant("--mode", "read-only")
+    assert error_of((top / "old").unlink) == errno.EROFS
+
+
+@pytest.mark.soak
+def test_a_mount_follows_the_directory_of_its_grant(cluster: Cluster) -> None:
+    team, aside = Team(cluster, "moved"), cluster.mountpoint / "aside"
+    top = team.mount()
+    loses_and_regains(team, top, lambda: team.whole.rename(aside), lambda: aside.rename(team.whole), "no directory")
+    with contextlib.suppress(OSError), (top / "old").open("r+b", buffering=0) as file:
+        file.write(b"never stored")
+        shell("rm -r moved; mkdir moved", cluster.mountpoint)
+        wait_for(lambda: "mount it again" in cluster.log("moved"), "advice")
+    assert error_of(lambda: os.listdir(top)) == errno.EACCES
+    assert keelfs("umount", top, check=False).returncode in (0, 3)
+    cluster.mounts.pop("moved").wait()
+
+
+@pytest.mark.soak
+def test_a_renewed_file_keeps_a_mount_going(cluster: Cluster) -> None:
+    team = Team(cluster, "renewed")
+    team.renew("--ttl", "10s")
+    top = team.mount()
+    team.renew("--ttl", "15s")
+    (top / "d").mkdir()
+    with (top / "d/open").open("wb", buffering=0) as file:
+        wait_for(lambda: file.write(b"x") and (top / "d/f").write_text("x") and "is back" in cluster.log(team.name), "renewal")
+        os.fsync(file.fileno())
+    assert "[error" not in cluster.log(team.name)
+    loses_and_regains(team, top, lambda: None, team.renew, "the token expired")
+
+
+@pytest.mark.soak
+@pytest.mark.parametrize("terms", [(), ("--as", "1000:100")], ids=["any", "squashed"])
+def test_programs_and_removed_files_in_a_subdirectory(cluster: Cluster, terms: tuple[str, ...]) -> None:
+    team = Team(cluster, f"programs{len(terms)}", *terms)
+    top = team.mount()
+    git = "git --git-dir=.git -c user.name=a -c user.email=a@example.org"
+    shell(f"mkdir w; cd w; tar -cC {os.path.dirname(json.__file__)} . | tar -xo; git init -q; {git} add .", top)
+    shell(f"{git} commit -qm one; {git} gc -q; {git} fsck", top / "w")
+    keelfs("clone", top / "w", top / "cloned", "--token-file", team.token)
+    keelfs("compact", top / "w", "--dry-run", "--token-file", team.token)
+    with (top / "w/removed").open("w+b", 0) as removed, open(os.open(top, os.O_RDWR | os.O_TMPFILE), "r+b", 0) as unnamed:
+        shell("rm -r w; sync .", top)
+        for _ in range(2):
+            for file in (removed, unnamed):
+                file.write(b"x" * 9000)
+                os.fsync(file.fileno())
+            cluster.server.kill()
+            cluster.server.start()
+        name_file(unnamed.fileno(), top / "named")
+        assert os.pread(removed.fileno(), 20_000, 0) == (team.whole / "named").read_bytes() == b"x" * 18_000
+    team.was_honest()
+
+
+@pytest.mark.soak
+def test_a_token_works_at_a_mirror(cluster: Cluster) -> None:
+    team = Team(cluster, "far")
+    with cluster.mirror("mirror") as mirror:
+        mirror.server.start()
+        wait_for(lambda: "test/far" in keelfs("grant", "list", mirror.address, check=False).stdout, "the grant")
+        (mirror.mount("far", "--token-file", team.token, url=f"{mirror.url}/far") / "new").write_text("relayed")
+        assert (team.whole / "new").read_text() == "relayed"
