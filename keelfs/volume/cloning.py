@@ -148,7 +148,7 @@ def _canonical(text: str) -> Path:
 
 def _volume(text: str, path: Path) -> VolumeUrl:
     mount = require_mount(path, "name a path on one or a keel:// URL", text)
-    return replace(VolumeUrl.parse(mount.source), subdir=b"")
+    return VolumeUrl.parse(mount.source)
 
 
 def _inode(text: str, path: Path) -> int:

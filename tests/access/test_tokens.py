@@ -127,9 +127,11 @@ def test_garbage_in_any_place_is_only_denied(tmp_path: Path) -> None:
     for at in range(len(der)):  # the token's signature stays valid, so the damage reaches every parser
         damaged = der[:at] + bytes([der[at] ^ rng.randrange(8, 128)]) + der[at + 1 :]
         texts.append(signed(tmp_path, header={"x5c": [base64.b64encode(damaged).decode()]}))
+    trusted = frozenset([ssl.PEM_cert_to_DER_cert((tmp_path / "ca.crt").read_text())])
+    assert tokens.verify(signed(tmp_path), trusted, "127.0.0.1", time.time()).certificate.roots == trusted
     for text in texts:
         with pytest.raises(Denied):
-            tokens.verify(text, (tmp_path / "ca.crt").read_bytes(), "127.0.0.1", time.time())
+            tokens.verify(text, trusted, "127.0.0.1", time.time())
 
 
 async def test_a_token_is_never_wider_than_the_live_grant(holder: Holder) -> None:

@@ -19,21 +19,29 @@ FIRST_CONTENTS: Final = bytes(range(251)) * 80
 
 
 class Stage:
-    """A server, a volume with a trash, and two mounts of it."""
+    """A server, a volume with a trash, and two mounts of it. With a `directory`, all places are in it, and a token confines the
+    first mount to it."""
 
-    def __init__(self, home: Path) -> None:
+    def __init__(self, home: Path, directory: str = "") -> None:
+        self.directory = directory
         self.cluster = Cluster(home)
         self._numbers = itertools.count(1)
         self.held = contextlib.ExitStack()  # what ends before the mounts
 
     def start(self) -> None:
         self.cluster.start("--trash-days", "1")
-        for name in ("one", "two"):
-            self.cluster.mount(name)
+        if not self.directory:
+            for name in ("one", "two"):
+                self.cluster.mount(name)
+            return
+        (self.cluster.mount("two") / self.directory).mkdir()
+        url, token = f"{self.cluster.url}/{self.directory}", self.cluster.home / "token"
+        self.run("token", "create", url, "--out", token)
+        self.cluster.mount("one", "--token-file", token, url=url)
 
     @property
     def tops(self) -> tuple[Path, Path]:
-        return self.cluster.home / "one", self.cluster.home / "two"
+        return self.cluster.home / "one", self.cluster.home / "two" / self.directory
 
     def url(self, volume: str) -> str:
         """Of another volume of the same server."""

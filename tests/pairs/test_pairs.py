@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from tests.pairs.events import EVENTS
+from tests.pairs.events import EVENTS, killed_server
 from tests.pairs.features import FEATURES, NO_PAIRS, seen, small_attributes
 from tests.pairs.place import Stage
 
@@ -64,7 +64,11 @@ def test_a_pair(stage: Stage, first: Feature, second: Feature) -> None:
 
 
 @pytest.fixture(scope="module")
-def in_use(stage: Stage) -> list[list[tuple[Place, Check]]]:
+def in_use(stage: Stage) -> list[tuple[Place, Check]]:
+    return use_all(stage)
+
+
+def use_all(stage: Stage) -> list[tuple[Place, Check]]:
     """Every feature, each in a place of its own, with what it holds open."""
     used = []
     for feature in FEATURES:
@@ -78,7 +82,7 @@ def happen(stage: Stage, event: Event, in_use: list[tuple[Place, Check]]) -> Non
     os.sync()
     wanted = {place.name: seen(place.here) for place, _ in in_use}
     for copy in event(stage):
-        assert {name: seen(copy / name) for name in wanted} == wanted
+        assert {name: seen(copy / stage.directory / name) for name in wanted} == wanted
         stage.cluster.unmount(copy.name)
     for place, check in in_use:
         place.check()
@@ -98,3 +102,15 @@ def test_an_event_while_everything_is_in_use(stage: Stage, in_use: list[tuple[Pl
 def test_an_event_after_another_one(stage: Stage, in_use: list[tuple[Place, Check]], event: Event, after: Event) -> None:
     for one in (event, after):
         happen(stage, one, in_use)
+
+
+@pytest.mark.parametrize(
+    "events", [pytest.param((killed_server,), id="one"), pytest.param(EVENTS, id="all", marks=pytest.mark.soak)]
+)
+def test_events_while_everything_is_in_use_under_a_token(home: Path, events: tuple[Event, ...]) -> None:
+    with Stage(home, "team") as confined:
+        confined.start()
+        in_use = use_all(confined)
+        for event in events:
+            happen(confined, event, in_use)
+        assert [line for line in confined.cluster.log("n1").splitlines() if "access denied" in line] == []
