@@ -18,11 +18,11 @@ from metaserver import wire
 from metaserver.core import keys, reads
 from metaserver.core.access.grant import Mode, components
 from metaserver.core.context import gone
-from metaserver.core.entry import SetAttrValid
+from metaserver.core.entry import LOCK_FLOCK, LOCK_RECORD, SetAttrValid
 from metaserver.core.errors import FsError
 from metaserver.core.inode import inode_creation
 from metaserver.core.inode.permission import EXEC, READ, WRITE
-from metaserver.core.lock.locks import F_UNLCK, KINDS
+from metaserver.core.lock.locks import F_UNLCK
 from metaserver.lease import footprint
 
 if TYPE_CHECKING:
@@ -223,7 +223,7 @@ def _set_lock(guard: Guard, m: pb.SetLock) -> None:
     """A session can always release its locks."""
     if m.type != F_UNLCK:
         guard.require(m.ino, READ, WRITE)
-    elif m.kind not in KINDS or guard.txn.get(keys.locked_by(guard.session, m.ino, m.kind)) is None:
+    elif m.kind not in (LOCK_RECORD, LOCK_FLOCK) or guard.txn.get(keys.locked_by(guard.session, m.ino, m.kind)) is None:
         guard.require(m.ino)
 
 
