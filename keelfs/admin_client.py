@@ -45,7 +45,7 @@ ALIVE_MS: Final = 10_000
 _SERVICES: Final[dict[str, Any]] = {"Changelog": changelog_pb2_grpc.ChangelogStub, "Mirror": changelog_pb2_grpc.MirrorStub}
 
 #: Reasons of a refusal after which the call certainly had no effect, and may soon succeed.
-_NOT_DONE: Final = ("not-leader", "starting")
+_NOT_DONE: Final = ("not-leader", "starting", "grants-unknown", "too-many-calls")
 
 #: Changelog errors that concern one node: it is down, or keeps less than another one.
 _OTHERS_MAY: Final = (grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.OUT_OF_RANGE, grpc.StatusCode.DATA_LOSS)
@@ -99,6 +99,11 @@ class AdminClient:
         for channel in (*self._replaced, *self._channels.values()):
             channel.close()
 
+    def elsewhere(self, addresses: Sequence[str]) -> AdminClient:
+        """A client for another cluster, with the same certificate."""
+        tls = self._access.tls
+        return AdminClient(addresses, self._timeout_s, tls=tls.files if tls else None, insecure=self._access.insecure)
+
     # volumes
 
     def create_volume(self, name: str, settings_json: str, *, uid: int, gid: int, mode: int) -> admin_pb2.Volume:
@@ -125,6 +130,10 @@ class AdminClient:
         """A dump of a volume or of a directory in it, piece by piece."""
         for piece in self._pieces("Dump", admin_pb2.DumpRequest(volume=volume, path=path)):
             yield piece.data
+
+    def run_backup(self, volume: str) -> str:
+        """Let the leader back up a volume; returns the backup as JSON."""
+        return str(self._call("RunBackup", admin_pb2.RunBackupRequest(volume=volume), timeout_s=_LONG_S).backup_json)
 
     def begin_load(self, name: str, header: bytes, store: str, *, take_over: bool) -> admin_pb2.LoadProgress:
         request = admin_pb2.BeginLoadRequest(name=name, header=header, store=store, take_over=take_over)
@@ -271,9 +280,11 @@ class AdminClient:
                 return ""
             raise
 
-    def report_mirror(self, cluster: str, source: str, index: int, now_ns: int) -> None:
+    def report_mirror(self, cluster: str, source: str, index: int, now_ns: int, node: str) -> None:
         """Report that a mirror has everything up to `index` and needs the rest."""
-        self._call("Mirror.Report", changelog_pb2.ReportRequest(cluster=cluster, source=source, index=index, now_ns=now_ns))
+        self._call(
+            "Mirror.Report", changelog_pb2.ReportRequest(cluster=cluster, source=source, index=index, now_ns=now_ns, node=node)
+        )
 
     def set_mirror_store(self, url: str, only: Sequence[str] = ()) -> None:
         """Set the store for the mirror's copies of the data; empty: no copies. `only`: copy these volumes; none = all."""

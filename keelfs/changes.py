@@ -77,6 +77,7 @@ class Change:
     errno: int
     unchanged: bool
     details: dict[str, Any]
+    identity: str = ""  # authenticated by the server; `client` is how the mount describes itself
 
     @classmethod
     def of(cls, told: changelog_pb2.Change) -> Change:
@@ -92,6 +93,7 @@ class Change:
             gid=told.gid if told.has_cred else None,
             session=told.session,
             client=told.client,
+            identity=told.identity,
             errno=told.errno,
             unchanged=told.unchanged,
             details=json.loads(told.details_json or "{}"),
@@ -110,6 +112,7 @@ class Change:
             "uid": self.uid,
             "gid": self.gid,
             "session": self.session or None,
+            "identity": self.identity or None,
             "client": self.client or None,
             "error": _errno.errorcode.get(self.errno, str(self.errno)) if self.errno else None,
             "unchanged": self.unchanged,
@@ -165,7 +168,8 @@ class Changes:
                     yield from self._take(told)
             except ClientError as error:
                 # After a first success, a refused connection means that the node is stopping or starting.
-                passes = error.exit_code == ExitCode.UNAVAILABLE or (heard and error.exit_code == ExitCode.DENIED)
+                unconnected = error.exit_code == ExitCode.DENIED and not error.errno
+                passes = error.exit_code == ExitCode.UNAVAILABLE or (heard and unconnected)
                 if not passes or time.monotonic() > heard_s + self._patience_s:
                     raise
                 time.sleep(_AGAIN_S)

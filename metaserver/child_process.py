@@ -16,6 +16,8 @@ from typing import TYPE_CHECKING
 if TYPE_CHECKING:
     from collections.abc import AsyncGenerator, Mapping, Sequence
 
+    from metaserver.config import ServerConfig
+
 
 class ChildProcess:
     """A running child process, created by `running`."""
@@ -68,3 +70,15 @@ async def running(
 def _start(command: Sequence[str], env: Mapping[str, str] | None, pipe: int | None) -> subprocess.Popen[bytes]:
     """Takes a millisecond or two, during which nothing else runs."""
     return subprocess.Popen(command, bufsize=0, env=env, stdin=subprocess.DEVNULL, stdout=pipe, stderr=pipe)
+
+
+def environment(config: ServerConfig) -> dict[str, str]:
+    """The environment of a `keelfs` command: the server's own, which has the stores' credentials, and how to connect to the
+    server."""
+    variables = dict(os.environ)
+    if config.tls is not None:
+        for name, file in (("CA", config.tls.ca), ("CERT", config.tls.cert), ("KEY", config.tls.key)):
+            variables[f"KEELFS_TLS_{name}"] = os.path.abspath(file)
+    if config.insecure:
+        variables["KEELFS_INSECURE"] = "true"
+    return variables

@@ -63,6 +63,7 @@ class ServerConfig:
     changelog_bytes: int = 1 << 30  # of records on disk, about; 0 = there are none
     changelog_keep_s: float = 7 * 86400.0  # older records go earlier; 0 = only the size counts
     log_retain_bytes: int = 128 << 20  # of entries that the state holds and a node that was away may lack
+    backup_command: tuple[str, ...] = ()  # backs up the volume whose URL is added, and writes JSON
     copy_command: tuple[str, ...] = ()  # fills a mirror's own store, while this node leads; its admin address is added
 
     def validate(self) -> None:

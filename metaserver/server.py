@@ -37,6 +37,7 @@ from metaserver.access.permits import REVIEW_S
 from metaserver.access.policy import Policy
 from metaserver.access.trust import Trust
 from metaserver.admin.admin_service import AdminService
+from metaserver.admin.gate import Gate
 from metaserver.changelog.block import Point
 from metaserver.changelog.feed import ChangelogService
 from metaserver.changelog.log import Changelog
@@ -134,7 +135,7 @@ class Server:
         )
         self._replicator, self._cluster = make_replication(config, self._applier)
         self.policy: Final = Policy(self.store, self._node_names, trust=Trust(config.tls))
-        resources = self._resources()
+        self.resources = resources = self._resources()
         self._leadership = Leadership(resources, self._applier, self._cluster, self._role_change.set)
         self._verification: SelfVerification | None = None
         if self._cluster is not None:
@@ -145,7 +146,10 @@ class Server:
         admin = AdminService(resources, self._leadership, local)
         self._feed = ChangelogService(resources, self._leadership, changelog)
         mirror = MirrorService(resources, self._leadership)
-        self._ports = Ports(config, self._leadership.current, admin, self._feed, mirror, self._health.answers, self._fatal)
+        gate = Gate(resources, self._leadership)
+        self._ports = Ports(
+            config, self._leadership.current, gate, admin, self._feed, mirror, self._health.answers, self._fatal
+        )
 
     @property
     def leader_state(self) -> LeaderState | None:
@@ -303,7 +307,8 @@ class Server:
 
     def _node_names(self) -> list[str]:
         """The names in the certificates of this cluster's nodes."""
-        names = [member.name for member in self._cluster.membership.members] if self._cluster is not None else []
+        members = self._cluster.membership.members if self._cluster is not None and self._recovered else ()
+        names = [member.name for member in members]
         if self.config.tls is None:
             return names
         from raft.peer.tls import contexts_of

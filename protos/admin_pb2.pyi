@@ -572,6 +572,26 @@ Global___SessionStatus: _TypeAlias = SessionStatus  # noqa: Y015
 class StatusReply(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
+    @_typing.final
+    class RefusalsEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        value: _builtins.int
+        def __init__(
+            self,
+            *,
+            key: _builtins.str = ...,
+            value: _builtins.int = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
     VERSION_FIELD_NUMBER: _builtins.int
     CLUSTER_ID_FIELD_NUMBER: _builtins.int
     NODE_ID_FIELD_NUMBER: _builtins.int
@@ -600,6 +620,7 @@ class StatusReply(_message.Message):
     CERTIFICATE_EXPIRES_S_FIELD_NUMBER: _builtins.int
     CERTIFICATE_EXPIRING_FIELD_NUMBER: _builtins.int
     CAS_TRUSTED_FIELD_NUMBER: _builtins.int
+    REFUSALS_FIELD_NUMBER: _builtins.int
     BACKUPS_FIELD_NUMBER: _builtins.int
     MIRRORS_LAPSED_FIELD_NUMBER: _builtins.int
     DIRECTORIES_LEASED_FIELD_NUMBER: _builtins.int
@@ -653,6 +674,10 @@ class StatusReply(_message.Message):
     @_builtins.property
     def cas_trusted(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
     @_builtins.property
+    def refusals(self) -> _containers.ScalarMap[_builtins.str, _builtins.int]:
+        """by name: requests that this node has denied since it started"""
+
+    @_builtins.property
     def backups(self) -> _containers.RepeatedCompositeFieldContainer[Global___VolumeBackup]:
         """none at a mirror, whose source makes them"""
 
@@ -691,6 +716,7 @@ class StatusReply(_message.Message):
         certificate_expires_s: _builtins.int = ...,
         certificate_expiring: _builtins.bool = ...,
         cas_trusted: _abc.Iterable[_builtins.str] | None = ...,
+        refusals: _abc.Mapping[_builtins.str, _builtins.int] | None = ...,
         backups: _abc.Iterable[Global___VolumeBackup] | None = ...,
         mirrors_lapsed: _abc.Iterable[_builtins.str] | None = ...,
         directories_leased: _builtins.int = ...,
@@ -701,7 +727,7 @@ class StatusReply(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["backups", b"backups", "ca", b"ca", "cas_trusted", b"cas_trusted", "certificate_expires_s", b"certificate_expires_s", "certificate_expiring", b"certificate_expiring", "cluster_id", b"cluster_id", "directories_leased", b"directories_leased", "index_applied", b"index_applied", "index_checkpointed", b"index_checkpointed", "index_committed", b"index_committed", "index_last", b"index_last", "inodes", b"inodes", "inodes_shared", b"inodes_shared", "leader", b"leader", "leases_recalled", b"leases_recalled", "log_first", b"log_first", "mirrors_lapsed", b"mirrors_lapsed", "name", b"name", "node_id", b"node_id", "orphans", b"orphans", "quarantines", b"quarantines", "read_only", b"read_only", "read_only_reason", b"read_only_reason", "role", b"role", "rss_bytes", b"rss_bytes", "sessions", b"sessions", "slices_doomed", b"slices_doomed", "slowest_recall_client", b"slowest_recall_client", "slowest_recall_ms", b"slowest_recall_ms", "soft_exceeded", b"soft_exceeded", "store_bytes", b"store_bytes", "term", b"term", "uptime_ms", b"uptime_ms", "version", b"version", "wal_bytes", b"wal_bytes"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["backups", b"backups", "ca", b"ca", "cas_trusted", b"cas_trusted", "certificate_expires_s", b"certificate_expires_s", "certificate_expiring", b"certificate_expiring", "cluster_id", b"cluster_id", "directories_leased", b"directories_leased", "index_applied", b"index_applied", "index_checkpointed", b"index_checkpointed", "index_committed", b"index_committed", "index_last", b"index_last", "inodes", b"inodes", "inodes_shared", b"inodes_shared", "leader", b"leader", "leases_recalled", b"leases_recalled", "log_first", b"log_first", "mirrors_lapsed", b"mirrors_lapsed", "name", b"name", "node_id", b"node_id", "orphans", b"orphans", "quarantines", b"quarantines", "read_only", b"read_only", "read_only_reason", b"read_only_reason", "refusals", b"refusals", "role", b"role", "rss_bytes", b"rss_bytes", "sessions", b"sessions", "slices_doomed", b"slices_doomed", "slowest_recall_client", b"slowest_recall_client", "slowest_recall_ms", b"slowest_recall_ms", "soft_exceeded", b"soft_exceeded", "store_bytes", b"store_bytes", "term", b"term", "uptime_ms", b"uptime_ms", "version", b"version", "wal_bytes", b"wal_bytes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1405,6 +1431,44 @@ class DumpRequest(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___DumpRequest: _TypeAlias = DumpRequest  # noqa: Y015
+
+@_typing.final
+class RunBackupRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    VOLUME_FIELD_NUMBER: _builtins.int
+    volume: _builtins.str
+    def __init__(
+        self,
+        *,
+        volume: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["volume", b"volume"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___RunBackupRequest: _TypeAlias = RunBackupRequest  # noqa: Y015
+
+@_typing.final
+class RunBackupReply(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    BACKUP_JSON_FIELD_NUMBER: _builtins.int
+    backup_json: _builtins.str
+    def __init__(
+        self,
+        *,
+        backup_json: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["backup_json", b"backup_json"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___RunBackupReply: _TypeAlias = RunBackupReply  # noqa: Y015
 
 @_typing.final
 class DumpPiece(_message.Message):

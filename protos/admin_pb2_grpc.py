@@ -135,6 +135,11 @@ class AdminStub:
                 request_serializer=protos_dot_admin__pb2.DumpRequest.SerializeToString,
                 response_deserializer=protos_dot_admin__pb2.DumpPiece.FromString,
                 _registered_method=True)
+        self.RunBackup = channel.unary_unary(
+                '/keelfs.admin.v1.Admin/RunBackup',
+                request_serializer=protos_dot_admin__pb2.RunBackupRequest.SerializeToString,
+                response_deserializer=protos_dot_admin__pb2.RunBackupReply.FromString,
+                _registered_method=True)
         self.BeginLoad = channel.unary_unary(
                 '/keelfs.admin.v1.Admin/BeginLoad',
                 request_serializer=protos_dot_admin__pb2.BeginLoadRequest.SerializeToString,
@@ -324,6 +329,13 @@ class AdminServicer:
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def RunBackup(self, request, context):
+        """the leader writes a dump to the volume's store
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
     def BeginLoad(self, request, context):
         """the same dump again: where it is to go on
         """
@@ -507,6 +519,11 @@ def add_AdminServicer_to_server(servicer, server):
                     servicer.Dump,
                     request_deserializer=protos_dot_admin__pb2.DumpRequest.FromString,
                     response_serializer=protos_dot_admin__pb2.DumpPiece.SerializeToString,
+            ),
+            'RunBackup': grpc.unary_unary_rpc_method_handler(
+                    servicer.RunBackup,
+                    request_deserializer=protos_dot_admin__pb2.RunBackupRequest.FromString,
+                    response_serializer=protos_dot_admin__pb2.RunBackupReply.SerializeToString,
             ),
             'BeginLoad': grpc.unary_unary_rpc_method_handler(
                     servicer.BeginLoad,
@@ -1109,6 +1126,33 @@ class Admin:
             '/keelfs.admin.v1.Admin/Dump',
             protos_dot_admin__pb2.DumpRequest.SerializeToString,
             protos_dot_admin__pb2.DumpPiece.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def RunBackup(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/keelfs.admin.v1.Admin/RunBackup',
+            protos_dot_admin__pb2.RunBackupRequest.SerializeToString,
+            protos_dot_admin__pb2.RunBackupReply.FromString,
             options,
             channel_credentials,
             insecure,

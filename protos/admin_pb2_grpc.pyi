@@ -57,6 +57,8 @@ class AdminStub:
     RevokeGrant: _grpc.UnaryUnaryMultiCallable[_admin_pb2.RevokeGrantRequest, _admin_pb2.RevokeGrantReply]
     Dump: _grpc.UnaryStreamMultiCallable[_admin_pb2.DumpRequest, _admin_pb2.DumpPiece]
     """Dumps (protos/dump.proto, docs/DUMPS.md). Any node dumps, the leader loads."""
+    RunBackup: _grpc.UnaryUnaryMultiCallable[_admin_pb2.RunBackupRequest, _admin_pb2.RunBackupReply]
+    """the leader writes a dump to the volume's store"""
     BeginLoad: _grpc.UnaryUnaryMultiCallable[_admin_pb2.BeginLoadRequest, _admin_pb2.LoadProgress]
     """the same dump again: where it is to go on"""
     LoadNodes: _grpc.UnaryUnaryMultiCallable[_admin_pb2.LoadNodesRequest, _admin_pb2.LoadProgress]
@@ -108,6 +110,8 @@ class AdminAsyncStub(AdminStub):
     RevokeGrant: _aio.UnaryUnaryMultiCallable[_admin_pb2.RevokeGrantRequest, _admin_pb2.RevokeGrantReply]  # type: ignore[assignment]
     Dump: _aio.UnaryStreamMultiCallable[_admin_pb2.DumpRequest, _admin_pb2.DumpPiece]  # type: ignore[assignment]
     """Dumps (protos/dump.proto, docs/DUMPS.md). Any node dumps, the leader loads."""
+    RunBackup: _aio.UnaryUnaryMultiCallable[_admin_pb2.RunBackupRequest, _admin_pb2.RunBackupReply]  # type: ignore[assignment]
+    """the leader writes a dump to the volume's store"""
     BeginLoad: _aio.UnaryUnaryMultiCallable[_admin_pb2.BeginLoadRequest, _admin_pb2.LoadProgress]  # type: ignore[assignment]
     """the same dump again: where it is to go on"""
     LoadNodes: _aio.UnaryUnaryMultiCallable[_admin_pb2.LoadNodesRequest, _admin_pb2.LoadProgress]  # type: ignore[assignment]
@@ -276,6 +280,14 @@ class AdminServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_abc.Iterator[_admin_pb2.DumpPiece], _abc.AsyncIterator[_admin_pb2.DumpPiece]]:
         """Dumps (protos/dump.proto, docs/DUMPS.md). Any node dumps, the leader loads."""
+
+    @_abc_1.abstractmethod
+    def RunBackup(
+        self,
+        request: _admin_pb2.RunBackupRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_admin_pb2.RunBackupReply, _abc.Awaitable[_admin_pb2.RunBackupReply]]:
+        """the leader writes a dump to the volume's store"""
 
     @_abc_1.abstractmethod
     def BeginLoad(

@@ -126,6 +126,7 @@ class Former(_message.Message):
     SESSION_FIELD_NUMBER: _builtins.int
     VOLUME_ID_FIELD_NUMBER: _builtins.int
     CLIENT_FIELD_NUMBER: _builtins.int
+    IDENTITY_FIELD_NUMBER: _builtins.int
     index: _builtins.int
     directory: _builtins.int
     parent: _builtins.int
@@ -133,6 +134,7 @@ class Former(_message.Message):
     session: _builtins.int
     volume_id: _builtins.int
     client: _builtins.str
+    identity: _builtins.str
     def __init__(
         self,
         *,
@@ -143,10 +145,11 @@ class Former(_message.Message):
         session: _builtins.int = ...,
         volume_id: _builtins.int = ...,
         client: _builtins.str = ...,
+        identity: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["client", b"client", "directory", b"directory", "index", b"index", "name", b"name", "parent", b"parent", "session", b"session", "volume_id", b"volume_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["client", b"client", "directory", b"directory", "identity", b"identity", "index", b"index", "name", b"name", "parent", b"parent", "session", b"session", "volume_id", b"volume_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -345,6 +348,7 @@ class Change(_message.Message):
     GID_FIELD_NUMBER: _builtins.int
     SESSION_FIELD_NUMBER: _builtins.int
     CLIENT_FIELD_NUMBER: _builtins.int
+    IDENTITY_FIELD_NUMBER: _builtins.int
     ERRNO_FIELD_NUMBER: _builtins.int
     UNCHANGED_FIELD_NUMBER: _builtins.int
     DETAILS_JSON_FIELD_NUMBER: _builtins.int
@@ -368,6 +372,8 @@ class Change(_message.Message):
     session: _builtins.int
     client: _builtins.str
     """who did it, or whose session it was; 0 = the service itself"""
+    identity: _builtins.str
+    """authenticated: of the session, or of who asked on the admin port. `client` is only a claim"""
     errno: _builtins.int
     """0 = done"""
     unchanged: _builtins.bool
@@ -390,13 +396,14 @@ class Change(_message.Message):
         gid: _builtins.int = ...,
         session: _builtins.int = ...,
         client: _builtins.str = ...,
+        identity: _builtins.str = ...,
         errno: _builtins.int = ...,
         unchanged: _builtins.bool = ...,
         details_json: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["client", b"client", "details_json", b"details_json", "errno", b"errno", "gid", b"gid", "has_cred", b"has_cred", "index", b"index", "ino", b"ino", "item", b"item", "op", b"op", "path", b"path", "path2", b"path2", "session", b"session", "time_ns", b"time_ns", "uid", b"uid", "unchanged", b"unchanged", "volume", b"volume"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["client", b"client", "details_json", b"details_json", "errno", b"errno", "gid", b"gid", "has_cred", b"has_cred", "identity", b"identity", "index", b"index", "ino", b"ino", "item", b"item", "op", b"op", "path", b"path", "path2", b"path2", "session", b"session", "time_ns", b"time_ns", "uid", b"uid", "unchanged", b"unchanged", "volume", b"volume"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -826,6 +833,7 @@ class ReportRequest(_message.Message):
     INDEX_FIELD_NUMBER: _builtins.int
     NOW_NS_FIELD_NUMBER: _builtins.int
     THROUGH_FIELD_NUMBER: _builtins.int
+    NODE_FIELD_NUMBER: _builtins.int
     OF_FIELD_NUMBER: _builtins.int
     cluster: _builtins.str
     source: _builtins.str
@@ -834,6 +842,8 @@ class ReportRequest(_message.Message):
     """as in NoteMirror"""
     through: _builtins.str
     """as in KnownMirror"""
+    node: _builtins.str
+    """the identity of the mirror's node; only admin and read-write mirrors may name another"""
     of: _builtins.str
     """to that mirror, when the source cannot be reached: the source's id, to which it is passed on"""
     def __init__(
@@ -844,11 +854,12 @@ class ReportRequest(_message.Message):
         index: _builtins.int = ...,
         now_ns: _builtins.int = ...,
         through: _builtins.str = ...,
+        node: _builtins.str = ...,
         of: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["cluster", b"cluster", "index", b"index", "now_ns", b"now_ns", "of", b"of", "source", b"source", "through", b"through"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cluster", b"cluster", "index", b"index", "node", b"node", "now_ns", b"now_ns", "of", b"of", "source", b"source", "through", b"through"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

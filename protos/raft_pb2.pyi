@@ -58,6 +58,7 @@ class Item(_message.Message):
     SESSION_FIELD_NUMBER: _builtins.int
     SEQ_FIELD_NUMBER: _builtins.int
     ACKED_SEQ_FIELD_NUMBER: _builtins.int
+    IDENTITY_FIELD_NUMBER: _builtins.int
     CLIENT_FIELD_NUMBER: _builtins.int
     OPEN_SESSION_FIELD_NUMBER: _builtins.int
     CLOSE_SESSION_FIELD_NUMBER: _builtins.int
@@ -89,6 +90,8 @@ class Item(_message.Message):
     """0 = not deduplicated (the service's own, idempotent operations)"""
     acked_seq: _builtins.int
     """results up to here may be forgotten"""
+    identity: _builtins.str
+    """who asked the service for it, on the admin port"""
     client: _builtins.bytes
     """a keelfs.meta.v1.Request, as the client sent it"""
     @_builtins.property
@@ -145,6 +148,7 @@ class Item(_message.Message):
         session: _builtins.int = ...,
         seq: _builtins.int = ...,
         acked_seq: _builtins.int = ...,
+        identity: _builtins.str = ...,
         client: _builtins.bytes = ...,
         open_session: Global___OpenSession | None = ...,
         close_session: Global___CloseSession | None = ...,
@@ -173,7 +177,7 @@ class Item(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["add_grant", b"add_grant", "begin_load", b"begin_load", "client", b"client", "close_session", b"close_session", "create_volume", b"create_volume", "destroy_volume", b"destroy_volume", "drop_clone", b"drop_clone", "end_mirror", b"end_mirror", "fence", b"fence", "finish_load", b"finish_load", "forget_mirror", b"forget_mirror", "grow_clone", b"grow_clone", "load_nodes", b"load_nodes", "mirror_record", b"mirror_record", "mirror_store", b"mirror_store", "note_mirror", b"note_mirror", "op", b"op", "open_session", b"open_session", "reap", b"reap", "remove_tree", b"remove_tree", "repair", b"repair", "revoke_grant", b"revoke_grant", "set_quota", b"set_quota", "set_volume", b"set_volume", "sweep", b"sweep", "turn_mirror", b"turn_mirror"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["acked_seq", b"acked_seq", "add_grant", b"add_grant", "begin_load", b"begin_load", "client", b"client", "close_session", b"close_session", "create_volume", b"create_volume", "destroy_volume", b"destroy_volume", "drop_clone", b"drop_clone", "end_mirror", b"end_mirror", "fence", b"fence", "finish_load", b"finish_load", "forget_mirror", b"forget_mirror", "grow_clone", b"grow_clone", "load_nodes", b"load_nodes", "mirror_record", b"mirror_record", "mirror_store", b"mirror_store", "note_mirror", b"note_mirror", "op", b"op", "open_session", b"open_session", "reap", b"reap", "remove_tree", b"remove_tree", "repair", b"repair", "revoke_grant", b"revoke_grant", "seq", b"seq", "session", b"session", "set_quota", b"set_quota", "set_volume", b"set_volume", "sweep", b"sweep", "turn_mirror", b"turn_mirror"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["acked_seq", b"acked_seq", "add_grant", b"add_grant", "begin_load", b"begin_load", "client", b"client", "close_session", b"close_session", "create_volume", b"create_volume", "destroy_volume", b"destroy_volume", "drop_clone", b"drop_clone", "end_mirror", b"end_mirror", "fence", b"fence", "finish_load", b"finish_load", "forget_mirror", b"forget_mirror", "grow_clone", b"grow_clone", "identity", b"identity", "load_nodes", b"load_nodes", "mirror_record", b"mirror_record", "mirror_store", b"mirror_store", "note_mirror", b"note_mirror", "op", b"op", "open_session", b"open_session", "reap", b"reap", "remove_tree", b"remove_tree", "repair", b"repair", "revoke_grant", b"revoke_grant", "seq", b"seq", "session", b"session", "set_quota", b"set_quota", "set_volume", b"set_volume", "sweep", b"sweep", "turn_mirror", b"turn_mirror"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType_op: _TypeAlias = _typing.Literal["client", "open_session", "close_session", "create_volume", "destroy_volume", "reap", "set_volume", "set_quota", "begin_load", "load_nodes", "finish_load", "grow_clone", "drop_clone", "repair", "mirror_record", "end_mirror", "note_mirror", "forget_mirror", "fence", "turn_mirror", "mirror_store", "remove_tree", "sweep", "add_grant", "revoke_grant"]  # noqa: Y015
     _WhichOneofArgType_op: _TypeAlias = _typing.Literal["op", b"op"]  # noqa: Y015
@@ -737,11 +741,14 @@ class NoteMirror(_message.Message):
     SOURCE_FIELD_NUMBER: _builtins.int
     INDEX_FIELD_NUMBER: _builtins.int
     NOW_NS_FIELD_NUMBER: _builtins.int
+    NODE_FIELD_NUMBER: _builtins.int
     cluster: _builtins.str
     source: _builtins.str
     """its id, and the admin addresses of its nodes"""
     index: _builtins.int
     now_ns: _builtins.int
+    node: _builtins.str
+    """the identity that has reported this"""
     def __init__(
         self,
         *,
@@ -749,10 +756,11 @@ class NoteMirror(_message.Message):
         source: _builtins.str = ...,
         index: _builtins.int = ...,
         now_ns: _builtins.int = ...,
+        node: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["cluster", b"cluster", "index", b"index", "now_ns", b"now_ns", "source", b"source"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cluster", b"cluster", "index", b"index", "node", b"node", "now_ns", b"now_ns", "source", b"source"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

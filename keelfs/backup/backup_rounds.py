@@ -68,6 +68,15 @@ def run(client: AdminClient, now_s: float, *, names: frozenset[str] = frozenset(
             yield done
 
 
+def run_on_server(client: AdminClient, names: frozenset[str]) -> Iterator[Done]:
+    """As `run`, but the leader does the work. The caller needs neither the dumps nor the keys of the stores."""
+    for name in names or [one.name for one in client.volumes() if not one.destroyed and not one.loading]:
+        try:
+            yield Done(name, backups.Backup(**json.loads(client.run_backup(name))), 0, "")
+        except ClientError as error:
+            yield Done(name, None, 0, str(error).removeprefix(f"volume {name} is not backed up: "))
+
+
 def _one(client: AdminClient, volume: admin_pb2.Volume, now_s: float, interval_s: float) -> Done:
     """Back up one volume, unless its store has a backup that is younger than the interval. For a volume without a backup, this
     check also shows early that the store cannot be reached."""

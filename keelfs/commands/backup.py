@@ -51,14 +51,19 @@ def run(
             "--due", help="Only if this node is the leader, and only backups that are due. Servers run this themselves."
         ),
     ] = False,
+    on_server: Annotated[
+        bool, typer.Option("--on-server", help="Let the leader make the backup. The role operator needs this.")
+    ] = False,
     admin_at: AdminOption = "",
     as_json: JsonOption = False,
 ) -> None:
     """Back up the metadata of a volume, or of all volumes, now."""
-    from keelfs.backup.backup_rounds import LEADING
+    from keelfs.backup.backup_rounds import LEADING, run_on_server
     from keelfs.backup.backup_rounds import run as run_round
 
     names = frozenset({VolumeUrl.parse(url).volume}) if url.startswith(SCHEME) and "/" in url[len(SCHEME) :] else frozenset()
+    if due and on_server:
+        raise ClientError("give either --due or --on-server", exit_code=ExitCode.USAGE)
     failed = 0
     made = []
     with asked(url, admin_at) as client:
@@ -67,7 +72,7 @@ def run(
             standing = client.mirror_status()  # the owner of the data makes the backups
             if client.status().role not in LEADING or standing.mirrors or standing.replaced_by:
                 return
-        for done in run_round(client, time.time(), names=names, due_only=due):
+        for done in run_on_server(client, names) if on_server else run_round(client, time.time(), names=names, due_only=due):
             if done.made is None:
                 failed += 1
                 say(f"volume {done.volume} is not backed up: {done.error}")

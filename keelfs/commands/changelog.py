@@ -43,6 +43,8 @@ def line(change: Change) -> str:
     parts.append(" ".join(f"{key}={_detail(key, value)}" for key, value in change.details.items() if not _is_tedious(key)))
     if change.uid is not None:
         parts.append(f"by uid {change.uid}")
+    if change.identity:
+        parts.append(f"as {plain(change.identity)}")
     if change.client:
         parts.append(f"({plain(change.client)})")
     if change.errno:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import dataclasses
+import errno
 import os
 import time
 from pathlib import Path
@@ -50,7 +51,7 @@ def compact(
         say(f"warning: {_OLD_BACKUPS}; without --dry-run, the command makes a new backup")
     backup = _back_up(start.url, admin_at) if needs_backup else None
     if as_json:
-        emit_json(describe(report, backup))
+        emit_json(describe(report, backup or None))
     if report.failed or (needs_backup and backup is None):
         raise typer.Exit(ExitCode.PARTIAL)
 
@@ -79,7 +80,8 @@ def _backup_command(url: VolumeUrl) -> str:
 
 
 def _back_up(url: VolumeUrl, admin_at: str) -> str | None:
-    """Make a backup that refers to the new objects. Returns its name, or None after it has printed the error."""
+    """Make a backup that refers to the new objects. Returns its name, "" if the caller may make none, or None after it has
+    printed the error."""
     from keelfs.backup import backup_rounds
 
     say(f"warning: {_OLD_BACKUPS}")
@@ -95,6 +97,9 @@ def _back_up(url: VolumeUrl, admin_at: str) -> str | None:
                     return done.made.name
                 why = done.error
     except ClientError as error:
+        if error.errno == errno.EACCES:
+            say(f"this grant allows no backups; an operator can make one now with: {_backup_command(url)} --on-server")
+            return ""
         why = str(error)
     fail(f"no new backup was made: {why}\nmake one now with: {_backup_command(url)}")
     return None

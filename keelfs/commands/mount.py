@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import errno
 import os
 import sys
 from functools import partial
@@ -180,12 +181,13 @@ def _run(config: MountConfig, on_ready: Callable[[], None]) -> int:
 
     try:
         return run_mount(config, on_ready)
-    except ForeignObjects:
+    except ForeignObjects as foreign:
         with asked(str(config.url), "") as client:
             try:
                 claim_at(client, client.volume(config.url.volume))
             except ClientError as error:
-                raise ClientError(f"{error}. To mount it read-only, add -o ro", exit_code=error.exit_code) from error
+                why = f"{foreign}. An administrator can run 'keelfs volume claim'" if error.errno == errno.EACCES else error
+                raise ClientError(f"{why}. To mount it read-only, add -o ro", exit_code=error.exit_code) from error
     return run_mount(config, on_ready)
 
 

@@ -106,6 +106,7 @@ def server(
             mirror_retention_s=parse_duration(mirror_retention),
             log_segment_bytes=log_segment,
             log_retain_bytes=log_retain,
+            backup_command=(sys.executable, "-P", "-m", "keelfs", "backup", "run", "--json"),
         )
         config = _with_own_certificates(replace(config, copy_command=copy_command(copy_rate)))
         code = _serve(config, ready, parse_duration(backup_check), _metrics(metrics))

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from typing import TYPE_CHECKING, Any
 
 from keelfs.admin_client import asked
@@ -20,6 +21,7 @@ if TYPE_CHECKING:
 
 
 SINGLE = "single"  # the role of a single server
+_REFUSALS_SHOWN = 10
 _LEADING = (SINGLE, "leader")
 
 
@@ -27,6 +29,7 @@ def describe(reply: admin_pb2.StatusReply) -> dict[str, Any]:
     """A server as JSON (schema in docs/reference/json.md): the reply's own fields, numbers as numbers."""
     lists = ("sessions", "soft_exceeded", "mirrors_lapsed", "quarantines", "backups")
     facts = {field.name: getattr(reply, field.name) for field in reply.DESCRIPTOR.fields if field.name not in lists}
+    facts["refusals"] = dict(reply.refusals)
     facts["mirrors_lapsed"] = list(reply.mirrors_lapsed)
     facts["cas_trusted"] = list(reply.cas_trusted)
     facts["soft_exceeded"] = [quota.describe(one) for one in reply.soft_exceeded]
@@ -119,6 +122,8 @@ def status(server: ServerArgument = "", admin_at: AdminOption = "", as_json: Jso
                 for one in reply.soft_exceeded
             ),
         )
+    if reply.refusals:
+        emit_table("", ("denied most often", "refusals"), Counter(dict(reply.refusals)).most_common(_REFUSALS_SHOWN))
     show_sessions(reply.sessions)
 
 

@@ -12,6 +12,7 @@ A copy of a mirror is another mirror of the same source: that source is told, an
 from __future__ import annotations
 
 import contextlib
+import errno
 import os
 import shutil
 import signal
@@ -19,12 +20,14 @@ import time
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from fuseclient.errors import ClientError
+from keelfs.console import command, say
 from keelfs.exit_codes import ExitCode
-from keelfs.mirror import mirror_store
+from keelfs.mirror import mirror_store, node_grant
 from keelfs.node import node_directory
 from keelfs.node.local_plan import holder
 from keelfs.node.snapshot_download import download
 from metaserver.core import keys, machine
+from metaserver.core.access.grant import NODE
 from metaserver.core.cluster import mirror
 from metaserver.core.volumes import keep_only
 from raft.log.disk import RealDisk
@@ -97,7 +100,10 @@ def create(
     cluster = node_directory.begin_restore(data)
     newest = source.changelog_stat()
     with _owner(source, connect) as owner:
-        owner.report_mirror(cluster, made.told_admin, standing.index if standing.mirrors else newest.last, newest.now_ns)
+        if made.tls is not None:
+            node_grant.add(owner, made.name)
+        index = standing.index if standing.mirrors else newest.last
+        owner.report_mirror(cluster, made.told_admin, index, newest.now_ns, NODE + made.name if made.tls is not None else "")
 
     def become_mirror(store: LayeredStore, header: SnapshotHeader) -> None:
         here, found = ",".join(addresses), mirror.find(store)
@@ -172,7 +178,12 @@ def renew(
     RealDisk().sync_directory(os.fspath(data.parent))
     if before:
         with _owner(source, connect) as owner:
-            owner.forget_mirror(before, missing_ok=True)
+            try:
+                owner.forget_mirror(before, missing_ok=True)
+            except ClientError as error:
+                if error.errno != errno.EACCES:
+                    raise
+                say(f"the source still keeps data for the old mirror; ask for: {command('mirror', 'forget', before)}")
     return Renewed(index, aside)
 
 

@@ -7,10 +7,12 @@ from __future__ import annotations
 
 import errno
 import time
+from contextlib import closing
 from typing import TYPE_CHECKING, Final
 
 from fuseclient.errors import ClientError
 from keelfs.exit_codes import ExitCode
+from keelfs.mirror import node_grant
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -31,6 +33,13 @@ def add(leader: AdminClient, directory: Path, made: NodeSettings) -> None:
 
     When the cluster refuses, the directory is as it was; when its answer is lost, it stays prepared for another attempt.
     """
+    _add_member(leader, directory, made)
+    if made.tls is not None and (standing := leader.mirror_status()).mirrors:
+        with closing(leader.elsewhere(standing.source.split(","))) as source:
+            node_grant.add(source, made.name)
+
+
+def _add_member(leader: AdminClient, directory: Path, made: NodeSettings) -> None:
     from keelfs.node import node_directory  # imports the whole server, which `promote` does not need
 
     cluster = leader.members()

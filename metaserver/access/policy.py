@@ -21,7 +21,7 @@ from metaserver.core.access.grant import NODE, Grant, Mode, Role, intersect
 from metaserver.errors import MetaserverError
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Container, Sequence
+    from collections.abc import Callable, Collection, Sequence
 
     from metaserver.access.caller import Caller
     from metaserver.core.txn import ReadTxn
@@ -47,13 +47,13 @@ class Policy:
     def __init__(
         self,
         txn: ReadTxn,
-        own_nodes: Callable[[], Container[str]] = tuple,
+        own_nodes: Callable[[], Collection[str]] = tuple,
         clock: Callable[[], float] = time.time,
         *,
         trust: Trust | None = None,
     ) -> None:
         self._txn = txn
-        self._own_nodes = own_nodes
+        self.own_nodes: Final = own_nodes
         self.clock: Final = clock
         self.trust: Final = trust or Trust()
         self.refusals: Final[Counter[str]] = Counter()  # by name
@@ -62,7 +62,7 @@ class Policy:
 
     def grants_of_name(self, name: str) -> list[Grant]:
         """The grants of a name that have not expired."""
-        if name.startswith(NODE) and name.removeprefix(NODE) in self._own_nodes():
+        if name.startswith(NODE) and name.removeprefix(NODE) in self.own_nodes():
             return [Grant(name, Role.ADMIN)]
         return [one for one in grant_table.of_name(self._txn, name) if not one.has_expired(self.clock())]
 

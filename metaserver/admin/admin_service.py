@@ -18,7 +18,8 @@ from typing import TYPE_CHECKING, Final
 import structlog
 
 from metaserver import wire
-from metaserver.admin import quota_admin, status, trash_admin
+from metaserver.access.policy import Denied
+from metaserver.admin import inode_info, quota_admin, status, trash_admin
 from metaserver.admin.cluster_admin import ClusterAdmin
 from metaserver.admin.dumps import Dumps
 from metaserver.admin.grant_admin import GrantAdmin
@@ -27,19 +28,20 @@ from metaserver.core import entry as ops
 from metaserver.core import quarantine, reads
 from metaserver.core.cluster import mirror, succession
 from metaserver.core.errors import CorruptState
-from metaserver.core.model import CHUNK_BYTES, ORIGIN_SHIFT
 from metaserver.core.ops.repair import require_sane
 from metaserver.core.tree import trash
 from metaserver.errors import AdminError
 from metaserver.replica import log_format, slices_in_use
-from metaserver.settings import block_bytes, check_stores, check_volume_name, fill
+from metaserver.settings import check_stores, check_volume_name, fill
 from protos import admin_pb2, admin_pb2_grpc, raft_pb2
 
 if TYPE_CHECKING:
     from collections.abc import AsyncGenerator
 
+    from metaserver.access.tenant import Scope
     from metaserver.admin.cluster_admin import Local
-    from metaserver.core.model import Extent, Inode, Volume
+    from metaserver.admin.gate import Call
+    from metaserver.core.model import Inode, Volume
     from metaserver.leader.leader_state import LeaderState, ServerResources
     from metaserver.leader.leadership import Leadership
 
@@ -47,10 +49,6 @@ _log = structlog.get_logger(__name__)
 
 DESTROY_STEP: Final = 1000
 RENEW_S: Final = 0.1  # a large repair has many steps; clients reconnect once, after the last one
-CHUNKS_SHOWN_MAX: Final = 4096
-EXTENTS_SHOWN_MAX: Final = 20_000
-MOUNTS_SHOWN_MAX: Final = 10
-PATHS_SHOWN_MAX: Final = 16
 VIEW_LIFE_S: Final = 900.0
 
 
@@ -60,8 +58,8 @@ def _require(result: ops.Result, name: str) -> ops.Result:
     return result
 
 
-async def _destroy_step(leader_state: LeaderState, volume: Volume) -> int:
-    return _require(await leader_state.writes.call(ops.DestroyVolume(volume.id, DESTROY_STEP)), volume.name).count
+async def _destroy_step(leader_state: LeaderState, volume: Volume, by: str) -> int:
+    return _require(await leader_state.writes.call(ops.DestroyVolume(volume.id, DESTROY_STEP), by=by), volume.name).count
 
 
 class AdminService(ClusterAdmin, GrantAdmin, admin_pb2_grpc.AdminServicer):
@@ -76,13 +74,13 @@ class AdminService(ClusterAdmin, GrantAdmin, admin_pb2_grpc.AdminServicer):
     # --- volumes ---
 
     @answering
-    async def CreateVolume(self, request: admin_pb2.CreateVolumeRequest, context: object) -> admin_pb2.Volume:
+    async def CreateVolume(self, request: admin_pb2.CreateVolumeRequest, call: Call) -> admin_pb2.Volume:
         leader_state = self._reign()
         name = check_volume_name(request.name)
         # Made here, because the state machine must be deterministic.
         settings = fill(request.settings_json, uuid.uuid4().hex)
         made = ops.CreateVolume(name, settings, request.uid, request.gid, request.mode or 0o755)
-        _require(await leader_state.writes.call(made), name)
+        _require(await leader_state.writes.call(made, by=call.identity), name)
         _log.info("volume created", volume=name)
         return self._volume(self._find(name))
 
@@ -97,7 +95,7 @@ class AdminService(ClusterAdmin, GrantAdmin, admin_pb2_grpc.AdminServicer):
         return self._volume(self._find(request.name))
 
     @answering
-    async def DestroyVolume(self, request: admin_pb2.DestroyVolumeRequest, context: object) -> admin_pb2.DestroyVolumeReply:
+    async def DestroyVolume(self, request: admin_pb2.DestroyVolumeRequest, call: Call) -> admin_pb2.DestroyVolumeReply:
         leader_state = self._reign()
         await self._current()
         volume = self._find(request.name)
@@ -106,38 +104,42 @@ class AdminService(ClusterAdmin, GrantAdmin, admin_pb2_grpc.AdminServicer):
             self._require_unused(volume, len(attached))
         if request.check_only:
             return admin_pb2.DestroyVolumeReply()
-        inodes = await _destroy_step(leader_state, volume)  # marks the volume, so that no client can attach any more
+        inodes = await _destroy_step(
+            leader_state, volume, call.identity
+        )  # marks the volume, so that no client can attach any more
         removed = inodes
         for session in attached:
             await leader_state.sessions.close(session, expired=True)
         while inodes:
-            inodes = await _destroy_step(leader_state, volume)
+            inodes = await _destroy_step(leader_state, volume, call.identity)
             removed += inodes
         slices = await self._forget_slices(leader_state, volume)
         _log.info("volume destroyed", volume=volume.name, inodes=removed, slices=slices)
         return admin_pb2.DestroyVolumeReply(inodes=removed, slices=slices)
 
     @answering
-    async def SetVolume(self, request: admin_pb2.SetVolumeRequest, context: object) -> admin_pb2.Volume:
+    async def SetVolume(self, request: admin_pb2.SetVolumeRequest, call: Call) -> admin_pb2.Volume:
         leader_state = self._reign()
         await self._current()
         volume = self._find(request.name)
         check_stores(request.settings_json)
         keeps_leases = _concerns_only_backups(request.settings_json)
         async with contextlib.nullcontext() if keeps_leases else leader_state.without_leases(volume.id):
-            _require(await leader_state.writes.call(ops.SetVolume(volume.id, request.settings_json)), volume.name)
+            change = ops.SetVolume(volume.id, request.settings_json)
+            _require(await leader_state.writes.call(change, by=call.identity), volume.name)
         _log.info("volume settings changed", volume=volume.name, changes=request.settings_json)
         return self._volume(self._find(request.name))
 
     # --- the trash ---
 
     @answering
-    async def RemoveTree(self, request: admin_pb2.RemoveTreeRequest, context: object) -> admin_pb2.RemoveTreeReply:
+    async def RemoveTree(self, request: admin_pb2.RemoveTreeRequest, call: Call) -> admin_pb2.RemoveTreeReply:
         leader_state = self._reign()
         await self._current()
+        trash_admin.remover(request, call)  # a refused call must recall no leases
         volume = self._find(request.volume)
         async with leader_state.without_leases(volume.id):
-            return await trash_admin.remove_tree(self._txn, leader_state.writes, volume, request)
+            return await trash_admin.remove_tree(self._txn, leader_state.writes, volume, request, call)
 
     @streaming
     async def ListTrash(
@@ -148,12 +150,12 @@ class AdminService(ClusterAdmin, GrantAdmin, admin_pb2_grpc.AdminServicer):
             yield page
 
     @answering
-    async def Restore(self, request: admin_pb2.RestoreRequest, context: object) -> admin_pb2.RestoreReply:
+    async def Restore(self, request: admin_pb2.RestoreRequest, call: Call) -> admin_pb2.RestoreReply:
         leader_state = self._reign()
         await self._current()
         volume = self._find(request.volume)
         async with leader_state.without_leases(volume.id):
-            return await trash_admin.restore(self._txn, leader_state.writes, volume, request)
+            return await trash_admin.restore(self._txn, leader_state.writes, volume, request, call.identity)
 
     async def _forget_slices(self, leader_state: LeaderState, volume: Volume) -> int:
         """Remove a destroyed volume's slices from the delete queue, because no session can attach to it to delete them. All
@@ -203,8 +205,14 @@ class AdminService(ClusterAdmin, GrantAdmin, admin_pb2_grpc.AdminServicer):
                 yield piece
 
     @answering
-    async def BeginLoad(self, request: admin_pb2.BeginLoadRequest, context: object) -> admin_pb2.LoadProgress:
-        return await self._dumps.begin(self._reign(), request)
+    async def RunBackup(self, request: admin_pb2.RunBackupRequest, context: object) -> admin_pb2.RunBackupReply:
+        self._reign()
+        await self._current()
+        return admin_pb2.RunBackupReply(backup_json=await self._dumps.back_up(self._find(request.volume).name))
+
+    @answering
+    async def BeginLoad(self, request: admin_pb2.BeginLoadRequest, call: Call) -> admin_pb2.LoadProgress:
+        return await self._dumps.begin(self._reign(), request, call.identity)
 
     @answering
     async def LoadNodes(self, request: admin_pb2.LoadNodesRequest, context: object) -> admin_pb2.LoadProgress:
@@ -217,41 +225,57 @@ class AdminService(ClusterAdmin, GrantAdmin, admin_pb2_grpc.AdminServicer):
     # --- quotas ---
 
     @answering
-    async def SetQuota(self, request: admin_pb2.SetQuotaRequest, context: object) -> admin_pb2.Quota:
+    async def SetQuota(self, request: admin_pb2.SetQuotaRequest, call: Call) -> admin_pb2.Quota:
         leader_state = self._reign()
         await self._current()
-        async with leader_state.without_leases(self._find(request.whose.volume).id):
-            volume, found = self._account(request.whose)
+        volume, _ = self._account(request.whose, call, changes=True)  # a refused call must recall no leases
+        async with leader_state.without_leases(volume.id):
+            volume, found = self._account(request.whose, call, changes=True)
             limits = quota_admin.changed_limits(found.held, request)
-            _require(await leader_state.writes.call(ops.SetQuota(volume.id, found.kind, found.number, limits)), volume.name)
+            change = ops.SetQuota(volume.id, found.kind, found.number, limits)
+            _require(await leader_state.writes.call(change, by=call.identity), volume.name)
         _log.info("quota changed", volume=volume.name, kind=found.kind, number=found.number, limits=limits)
         now = quota_admin.account(self._txn, volume, found.kind, found.number)
-        return (await quota_admin.with_paths(self._txn, volume, [now], leader_state.writes.now_ns))[0]
+        return (await self._quotas(volume, [now], leader_state.writes.now_ns, call))[0]
 
     @answering
-    async def GetQuota(self, request: admin_pb2.QuotaRequest, context: object) -> admin_pb2.Quota:
+    async def GetQuota(self, request: admin_pb2.QuotaRequest, call: Call) -> admin_pb2.Quota:
         await self._current()
-        volume, found = self._account(request)
-        return (await quota_admin.with_paths(self._txn, volume, [found], time.time_ns()))[0]
+        volume, found = self._account(request, call, changes=False)
+        return (await self._quotas(volume, [found], time.time_ns(), call))[0]
 
     @streaming
-    async def ListQuotas(
-        self, request: admin_pb2.ListQuotasRequest, context: object
-    ) -> AsyncGenerator[admin_pb2.QuotaPage, None]:
+    async def ListQuotas(self, request: admin_pb2.ListQuotasRequest, call: Call) -> AsyncGenerator[admin_pb2.QuotaPage, None]:
         await self._current()
+        if call.tenant is not None:
+            call.tenant.scopes(request.volume)  # refuses before the volume is looked up
         volume = self._find(request.volume)
         async for page in quota_admin.limited(self._txn, volume, everybody=request.all):
-            yield admin_pb2.QuotaPage(quotas=await quota_admin.with_paths(self._txn, volume, page, time.time_ns()))
+            if shown := page if call.tenant is None else call.tenant.accounts(volume.name, page):
+                yield admin_pb2.QuotaPage(quotas=await self._quotas(volume, shown, time.time_ns(), call))
+
+    async def _quotas(
+        self, volume: Volume, accounts: list[quota_admin.Account], now_ns: int, call: Call
+    ) -> list[admin_pb2.Quota]:
+        found = await quota_admin.with_paths(self._txn, volume, accounts, now_ns)
+        if call.tenant is not None:
+            scopes = call.tenant.scopes(volume.name)
+            for quota in found:
+                if not any(scope.lists(quota.path) for scope in scopes):
+                    quota.path = b""
+        return found
 
     @answering
-    async def Summary(self, request: admin_pb2.SummaryRequest, context: object) -> admin_pb2.SummaryReply:
+    async def Summary(self, request: admin_pb2.SummaryRequest, call: Call) -> admin_pb2.SummaryReply:
         await self._current()
-        inode = self._inode(request)
+        inode, scope = self._seen(request, call)
+        if scope is not None and scope.limits_users and request.depth:
+            raise Denied("a grant for certain users shows only the total of a directory; give --depth 0")
         return await quota_admin.summary(self._txn, inode.ino, request.depth, request.entries)
 
-    def _account(self, whose: admin_pb2.QuotaRequest) -> tuple[Volume, quota_admin.Account]:
+    def _account(self, whose: admin_pb2.QuotaRequest, call: Call, *, changes: bool) -> tuple[Volume, quota_admin.Account]:
+        number = whose.number if call.tenant is None else call.tenant.account(whose, changes=changes)
         volume = self._find(whose.volume)
-        number = whose.number
         if whose.kind == ops.QUOTA_DIRECTORY and not number:
             number = self._inode(admin_pb2.InodeInfoRequest(volume=whose.volume, path=whose.path)).ino
         return volume, quota_admin.account(self._txn, volume, whose.kind, number)
@@ -294,14 +318,14 @@ class AdminService(ClusterAdmin, GrantAdmin, admin_pb2_grpc.AdminServicer):
                 view.close()
 
     @answering
-    async def Repair(self, request: raft_pb2.Repair, context: object) -> admin_pb2.RepairReply:
+    async def Repair(self, request: raft_pb2.Repair, call: Call) -> admin_pb2.RepairReply:
         # Completed even if the caller disconnects: memory must follow the state.
-        return await asyncio.shield(asyncio.create_task(self._repair(self._reign(), request)))
+        return await asyncio.shield(asyncio.create_task(self._repair(self._reign(), request, call.identity)))
 
-    async def _repair(self, leader_state: LeaderState, request: raft_pb2.Repair) -> admin_pb2.RepairReply:
+    async def _repair(self, leader_state: LeaderState, request: raft_pb2.Repair, by: str) -> admin_pb2.RepairReply:
         op = log_format.decode_repair(request)
         require_sane(op)
-        result = await leader_state.writes.call(op)
+        result = await leader_state.writes.call(op, by=by)
         if result.errno:
             raise AdminError(result.errno, "moved-on", result.detail)
         _log.warning("the state was repaired", changes=len(op.changes), corrections=len(op.corrections))
@@ -313,31 +337,17 @@ class AdminService(ClusterAdmin, GrantAdmin, admin_pb2_grpc.AdminServicer):
     # --- inodes ---
 
     @answering
-    async def InodeInfo(self, request: admin_pb2.InodeInfoRequest, context: object) -> admin_pb2.InodeInfoReply:
+    async def InodeInfo(self, request: admin_pb2.InodeInfoRequest, call: Call) -> admin_pb2.InodeInfoReply:
         await self._current()
         leader_state = self._reign() if request.at_leader else self._leadership.leader_state
-        inode = self._inode(request)
-        volume = reads.volume(self._txn, inode.volume)
-        reply = admin_pb2.InodeInfoReply(
-            attr=wire.encode_attr(inode),
-            paths=reads.paths(self._txn, inode.ino, PATHS_SHOWN_MAX),
-            xattr_names=reads.listxattr(self._txn, inode.ino),
-            open_by=leader_state.open_files.count_of_inode(inode.ino) if leader_state is not None else 0,
-        )
-        if inode.is_symlink:
-            reply.symlink = reads.readlink(self._txn, inode.ino)
-        elif inode.is_reg:
-            self._add_chunks(reply, inode, volume)
-        held = leader_state.leases.holder(inode) if leader_state is not None else None
-        if held is not None:
-            reply.leased_to = held.client
-            reply.leased_directory = next(iter(reads.paths(self._txn, held.directory, 1)), b"")
-        elif leader_state is not None:
-            sessions = filter(None, map(leader_state.sessions.get, leader_state.interest.holders(inode)))
-            clients = sorted(session.client for session in sessions)
-            reply.shared_by = len(clients)
-            reply.shared_with.extend(clients[:MOUNTS_SHOWN_MAX])
-        return reply
+        inode, scope = self._seen(request, call)
+        return inode_info.described(self._txn, inode, leader_state, scope)
+
+    def _seen(self, request: admin_pb2.InodeInfoRequest | admin_pb2.SummaryRequest, call: Call) -> tuple[Inode, Scope | None]:
+        """The inode that a request names and, for a tenant, the grant that shows it."""
+        if call.tenant is None:
+            return self._inode(request), None
+        return call.tenant.find(request.volume, request.path, request.ino)
 
     def _inode(self, request: admin_pb2.InodeInfoRequest | admin_pb2.SummaryRequest) -> Inode:
         if len(request.path) > wire.PATH_BYTES_MAX:
@@ -352,48 +362,6 @@ class AdminService(ClusterAdmin, GrantAdmin, admin_pb2_grpc.AdminServicer):
         root = self._find(request.volume).root
         path = request.path.strip(b"/")
         return reads.resolve(self._txn, root, path) if path else reads.getattr(self._txn, root)
-
-    def _add_chunks(self, reply: admin_pb2.InodeInfoReply, inode: Inode, volume: Volume) -> None:
-        """Add the chunks that have extents, up to a readable number."""
-        size = block_bytes(volume.settings_json)
-        spanned = -(-inode.size // CHUNK_BYTES)
-        shown = extents = first = 0
-        while first < spanned:
-            part = reads.read_slices(self._txn, inode.ino, first, min(64, spanned - first))
-            shared = reads.shared_slices(self._txn, part)
-            for index, found in sorted(part.chunks.items()):
-                shown += 1
-                extents += len(found)
-                if shown > CHUNKS_SHOWN_MAX or extents > EXTENTS_SHOWN_MAX:
-                    reply.truncated = True
-                    return
-                chunk = reply.chunks.add(index=index)
-                for e in found:
-                    objects = [] if e.inline else object_keys(*named(volume, e), size)
-                    added = chunk.extents.add(
-                        pos=e.pos, len=e.length, slice=e.slice, off=e.off, size=e.size, inline=e.inline, objects=objects
-                    )
-                    added.owners = shared.get(e.slice, 1)
-            first += part.covered
-            if first >= 64 * CHUNKS_SHOWN_MAX:  # a file that is nearly all hole
-                reply.truncated = first < spanned
-                return
-
-
-def named(volume: Volume, extent: Extent) -> tuple[str, Extent]:
-    """The prefix of an extent's objects, and the extent with the slice's number there (DUMPS.md)."""
-    settings = json.loads(volume.settings_json or "{}")
-    origin, number = extent.slice >> ORIGIN_SHIFT, extent.slice & (1 << ORIGIN_SHIFT) - 1
-    prefix = settings["origins"][str(origin)]["prefix"] if origin else settings.get("prefix", volume.name)
-    return prefix, extent._replace(slice=number)
-
-
-def object_keys(volume: str, extent: Extent, block: int) -> list[str]:
-    """The objects that hold an extent's bytes (ARCHITECTURE.md, Object data)."""
-    number = extent.slice
-    prefix = f"{volume}/chunks/{number // 1_000_000}/{number // 1000}/{number}"
-    first, last = extent.off // block, (extent.off + extent.length - 1) // block
-    return [f"{prefix}_{index}_{min(block, extent.size - index * block)}" for index in range(first, last + 1)]
 
 
 def _concerns_only_backups(settings_json: str) -> bool:

@@ -18,6 +18,9 @@ from typing import TYPE_CHECKING, Final, Protocol
 import structlog
 
 from metaserver.admin.refusals import AdminPortService, answering, streaming
+from metaserver.core import entry as ops
+from metaserver.core.access import grant_table
+from metaserver.core.access.grant import NODE
 from metaserver.errors import AdminError
 from protos import admin_pb2
 from raft.api import PeerProgress
@@ -27,6 +30,7 @@ if TYPE_CHECKING:
     from collections.abc import AsyncGenerator, Callable
     from pathlib import Path
 
+    from metaserver.admin.gate import Call
     from metaserver.leader.leader_state import ServerResources
     from metaserver.leader.leadership import Leadership
     from raft.api import ClusterControl
@@ -136,9 +140,13 @@ class ClusterAdmin(AdminPortService):
         return await self._change("promoted", request.name, lambda now: membership.promote(now, request.name), request.force)
 
     @answering
-    async def RemoveMember(self, request: admin_pb2.MemberRequest, context: object) -> admin_pb2.MembersReply:
-        self._reign()
-        return await self._change("removed", request.name, lambda now: membership.remove(now, request.name), request.force)
+    async def RemoveMember(self, request: admin_pb2.MemberRequest, call: Call) -> admin_pb2.MembersReply:
+        leader_state, name = self._reign(), NODE + request.name
+        members = self._require_cluster().membership.members
+        async with leader_state.followed_by.granting:
+            if any(one.name == request.name for one in members) and grant_table.of_name(self._txn, name):
+                await leader_state.writes.call(ops.RevokeGrant(name), by=call.identity)  # first: a leader may remove itself
+            return await self._change("removed", request.name, lambda now: membership.remove(now, request.name), request.force)
 
     async def _change(
         self, what: str, name: str, change: Callable[[Membership], Membership], force: bool

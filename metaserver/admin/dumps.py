@@ -49,6 +49,7 @@ class Dumps:
         self._resources = resources
         self._txn = resources.store
         self._running = 0
+        self._backing_up = asyncio.Lock()
 
     async def dump(self, request: admin_pb2.DumpRequest) -> AsyncGenerator[admin_pb2.DumpPiece, None]:
         """A dump of the state as it is now or a little later, at one index. Raises AdminError, FsError."""
@@ -80,11 +81,28 @@ class Dumps:
         finally:
             self._running -= 1
 
-    async def begin(self, leader_state: LeaderState, request: admin_pb2.BeginLoadRequest) -> admin_pb2.LoadProgress:
+    async def back_up(self, volume: str) -> str:
+        """Write a dump to the volume's store with this node's credentials. Returns the backup as JSON. Raises AdminError."""
+        config = self._resources.config
+        if not config.backup_command:
+            raise AdminError(errno.EOPNOTSUPP, "no-backups", "this server makes no backups; start it with `keelfs server`")
+        address = config.advertise_admin or config.admin
+        command = (*config.backup_command, f"keel://{address}/{volume}", "--admin", address)
+        async with (
+            self._backing_up,
+            child_process.running(command, env=child_process.environment(config), piped=True) as process,
+        ):
+            if await process.wait():  # its few lines of output fit into the pipes
+                raise AdminError(errno.EIO, "backup-failed", await process.complaint())
+            for made in json.loads(await process.read(PIECE_BYTES)):
+                return json.dumps(made)
+        raise AdminError(errno.EBUSY, "in-use", f"volume {volume!r} is being loaded or destroyed")
+
+    async def begin(self, leader_state: LeaderState, request: admin_pb2.BeginLoadRequest, by: str) -> admin_pb2.LoadProgress:
         """Create a volume that waits for its nodes, or find the one that was begun with the same dump."""
         name = check_volume_name(request.name)
         op = beginning(name, request.header, request.store, take_over=request.take_over)
-        begun = _require(await leader_state.writes.call(op), f"volume {name!r}")
+        begun = _require(await leader_state.writes.call(op, by=by), f"volume {name!r}")
         volume = reads.volume(self._txn, begun.first)
         _log.info("a volume is being loaded", volume=name, batches=begun.count)
         return admin_pb2.LoadProgress(volume_id=begun.first, batches=begun.count, settings_json=volume.settings_json)

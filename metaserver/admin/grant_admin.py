@@ -24,6 +24,7 @@ from protos import admin_pb2
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
+    from metaserver.admin.gate import Call
     from metaserver.leader.leader_state import ServerResources
     from metaserver.leader.leadership import Leadership
 
@@ -38,10 +39,10 @@ class GrantAdmin(AdminPortService):
         self._revoking = asyncio.Lock()  # the last two administrators must not revoke each other
 
     @answering
-    async def AddGrant(self, request: admin_pb2.AddGrantRequest, context: object) -> admin_pb2.AddGrantReply:
+    async def AddGrant(self, request: admin_pb2.AddGrantRequest, call: Call) -> admin_pb2.AddGrantReply:
         await self._require_source()
         grant = grants.decode(request.grant_json)
-        result = await self._apply(ops.AddGrant(grants.encode(grant)))
+        result = await self._apply(ops.AddGrant(grants.encode(grant)), call)
         _log.info("grant added", grant=grants.encode(grant))
         return admin_pb2.AddGrantReply(replaced=result.existed, warnings=self._warnings(grant))
 
@@ -58,7 +59,7 @@ class GrantAdmin(AdminPortService):
         )
 
     @answering
-    async def RevokeGrant(self, request: admin_pb2.RevokeGrantRequest, context: object) -> admin_pb2.RevokeGrantReply:
+    async def RevokeGrant(self, request: admin_pb2.RevokeGrantRequest, call: Call) -> admin_pb2.RevokeGrantReply:
         async with self._revoking:
             await self._require_source()
             subject = request.role, request.volume, request.path
@@ -68,7 +69,7 @@ class GrantAdmin(AdminPortService):
                 raise AdminError(errno.ENOENT, "no-grant", message)
             if not request.force and any(map(self._administers, gone)):
                 self._require_other_admin(request.name)
-            await self._apply(ops.RevokeGrant(request.name, *subject) if request.role else ops.RevokeGrant(request.name))
+            await self._apply(ops.RevokeGrant(request.name, *subject) if request.role else ops.RevokeGrant(request.name), call)
         revoked = list(map(grants.encode, gone))
         _log.info("grants revoked", grants=revoked)
         return admin_pb2.RevokeGrantReply(grants_json=revoked)
@@ -80,8 +81,8 @@ class GrantAdmin(AdminPortService):
             message = f"this cluster is a mirror, and has the grants of its source; change them at {followed.source}"
             raise AdminError(errno.EROFS, "mirror", message)
 
-    async def _apply(self, op: ops.Op) -> ops.Result:
-        result = await self._reign().writes.call(op)
+    async def _apply(self, op: ops.Op, call: Call) -> ops.Result:
+        result = await self._reign().writes.call(op, by=call.identity)
         if result.errno:
             raise FsError(result.errno, result.detail)
         return result

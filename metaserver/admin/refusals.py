@@ -9,7 +9,7 @@ import asyncio
 import contextlib
 import errno
 import functools
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, NoReturn
 
 import grpc
 
@@ -122,7 +122,8 @@ def _translate(error: Exception, leader: str) -> AdminError:
             return AdminError(errno.ENOSPC, "disk", str(error))
 
 
-async def _abort(error: Exception, service: AdminPortService, context: grpc.aio.ServicerContext[Any, Any]) -> None:
+async def abort(error: Exception, service: AdminPortService, context: grpc.aio.ServicerContext[Any, Any]) -> NoReturn:
+    """End a call with the status for this error."""
     leader = service.leader_admin()
     told = _translate(error, leader)
     trailers = [("keelfs-errno", str(told.errno)), ("keelfs-reason", told.reason), *told.trailers]
@@ -141,7 +142,7 @@ def answering(method: Callable[[Any, Any, Any], Awaitable[Any]]) -> Callable[[An
             self.require_ready()
             return await method(self, request, context)
         except _REFUSALS as error:
-            await _abort(error, self, context)
+            await abort(error, self, context)
 
     return answer
 
@@ -157,6 +158,6 @@ def streaming(method: Callable[[Any, Any, Any], AsyncGenerator[Any, None]]) -> C
                 async for piece in pieces:
                     yield piece
         except _REFUSALS as error:
-            await _abort(error, self, context)
+            await abort(error, self, context)
 
     return answer

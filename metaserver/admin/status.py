@@ -114,6 +114,7 @@ def reply(resources: ServerResources, leadership: Leadership) -> admin_pb2.Statu
         quarantines=quarantines(store),
         cas_trusted=standing.ca_names if standing is not None else (),
         **_certificate(standing.own if standing is not None else None),
+        refusals=resources.policy.refusals,
     )
     told.backups.extend(backup_state.of_volumes(store, int(resources.clock_ns() / 1e9)))
     if leader_state is not None:

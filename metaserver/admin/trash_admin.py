@@ -1,6 +1,6 @@
 """Administration of the trash and of whole trees: remove a tree, list removed files, restore them.
 
-Callers of the admin port may read everything. The caller of RemoveTree names the user, so that `keelfs rmr` can do no more than
+The caller of RemoveTree names the user, so that `keelfs rmr` can do no more than
 that user may. Files are restored by plain renames; the caller decides which ones and in which order.
 """
 
@@ -24,6 +24,7 @@ from protos import admin_pb2
 if TYPE_CHECKING:
     from collections.abc import AsyncGenerator
 
+    from metaserver.admin.gate import Call
     from metaserver.core.model import Volume
     from metaserver.core.reads import DirEntry
     from metaserver.core.txn import ReadTxn
@@ -33,20 +34,26 @@ PAGE: Final = 1000
 MOVES_MAX: Final = 1000
 
 
+def remover(request: admin_pb2.RemoveTreeRequest, call: Call) -> ops.Cred:
+    """The user who removes the tree. Raises AdminError, Denied and FsError."""
+    if len(request.path) > wire.PATH_BYTES_MAX or len(request.groups) > wire.GROUPS_MAX:
+        raise AdminError(errno.ENAMETOOLONG, "bad-path", "the path is too long, or there are too many groups")
+    claimed = ops.Cred(request.uid, request.gid, tuple(request.groups), True)
+    return claimed if call.tenant is None else call.tenant.remover(request, claimed)
+
+
 async def remove_tree(
-    txn: ReadTxn, writes: Writes, volume: Volume, request: admin_pb2.RemoveTreeRequest
+    txn: ReadTxn, writes: Writes, volume: Volume, request: admin_pb2.RemoveTreeRequest, call: Call
 ) -> admin_pb2.RemoveTreeReply:
     """Remove a file or tree by path. Raises AdminError and FsError."""
     above, _, name = request.path.strip(b"/").rpartition(b"/")
     if not name:
         raise AdminError(errno.EBUSY, "root", "this is the root of a volume; `keelfs volume destroy` removes the volume")
-    if len(request.path) > wire.PATH_BYTES_MAX or len(request.groups) > wire.GROUPS_MAX:
-        raise AdminError(errno.ENAMETOOLONG, "bad-path", "the path is too long, or there are too many groups")
+    cred = remover(request, call)
     parent = reads.resolve(txn, volume.root, above)
     inode = reads.lookup(txn, parent.ino, name)
     held = quotas.of_directory(txn, inode.ino) if inode.is_dir else None
-    cred = ops.Cred(request.uid, request.gid, tuple(request.groups), True)
-    result = await writes.call(ops.RemoveTree(parent.ino, name, request.skip_trash, cred))
+    result = await writes.call(ops.RemoveTree(parent.ino, name, request.skip_trash, cred), by=call.identity)
     if result.errno:
         raise FsError(result.errno, result.detail)
     return admin_pb2.RemoveTreeReply(
@@ -99,16 +106,18 @@ def _trashed(txn: ReadTxn, entry: DirEntry) -> admin_pb2.Trashed:
     )
 
 
-async def restore(txn: ReadTxn, writes: Writes, volume: Volume, request: admin_pb2.RestoreRequest) -> admin_pb2.RestoreReply:
+async def restore(
+    txn: ReadTxn, writes: Writes, volume: Volume, request: admin_pb2.RestoreRequest, by: str
+) -> admin_pb2.RestoreReply:
     """Move files out of the trash, or to another directory within it, without replacing anything. Returns one result for
     each."""
     if len(request.moves) > MOVES_MAX:
         raise AdminError(errno.E2BIG, "too-many", f"{len(request.moves)} moves at a time; the limit is {MOVES_MAX}")
-    outcomes = await asyncio.gather(*[_move(txn, writes, volume, move) for move in request.moves])
+    outcomes = await asyncio.gather(*[_move(txn, writes, volume, move, by) for move in request.moves])
     return admin_pb2.RestoreReply(moved=[admin_pb2.Moved(errno=one.errno, detail=one.detail) for one in outcomes])
 
 
-async def _move(txn: ReadTxn, writes: Writes, volume: Volume, move: admin_pb2.Move) -> ops.Result:
+async def _move(txn: ReadTxn, writes: Writes, volume: Volume, move: admin_pb2.Move, by: str) -> ops.Result:
     """One rename. All of a request are submitted before the first is applied, so that they share an entry, in their order."""
     try:
         source, target = reads.getattr(txn, move.directory), reads.getattr(txn, move.parent)
@@ -116,7 +125,7 @@ async def _move(txn: ReadTxn, writes: Writes, volume: Volume, move: admin_pb2.Mo
         return ops.Result(gone.errno, gone.detail)
     if not source.flags & TRASH or {source.volume, target.volume} != {volume.id}:
         return ops.Result(errno.EINVAL, f"directory {move.directory} is not in the volume's trash")
-    result = await writes.call(ops.Rename(source.ino, move.entry, target.ino, move.name, ops.RENAME_NOREPLACE, ops.ROOT))
+    result = await writes.call(ops.Rename(source.ino, move.entry, target.ino, move.name, ops.RENAME_NOREPLACE, ops.ROOT), by=by)
     if not result.errno and len(move.entry) == NAME_MAX and result.inode is not None:
         await writes.call(ops.RemoveXattr(Ino(result.inode.ino), trash.FULL_NAME, ops.ROOT))  # ENODATA: it fitted exactly
     return result

@@ -24,6 +24,7 @@ if TYPE_CHECKING:
 
     from google.protobuf.message import Message
 
+    from metaserver.access.tenant import Scope
     from metaserver.changelog.former import Formers
     from metaserver.changelog.paths import Paths, Trail
     from metaserver.core.txn import ReadTxn
@@ -31,7 +32,7 @@ if TYPE_CHECKING:
 #: Shown elsewhere in a Change, or internal.
 _HIDDEN: Final = frozenset(
     {"parent", "name", "parent2", "name2", "ino", "ino2", "cred", "secret", "data", "value", "volume_id", "session", "client"}
-    | {"digest", "payload"}
+    | {"digest", "payload", "identity"}
 )
 _DETAIL_MAX: Final = 1024
 #: Two fields in the message, one in the details: nanoseconds since the epoch, without a limit.
@@ -47,11 +48,12 @@ _REMOVING: Final = frozenset({"unlink", "rmdir"})
 
 class Wanted(NamedTuple):
     """The changes that a reader asked for. `volume`: 0 means all. `below`: an inode that must be changed or contain the change;
-    0 means anywhere."""
+    0 means anywhere. `scope`: the mount grant that confines the reader."""
 
     volume: int = 0
     below: int = 0
     done: bool = False
+    scope: Scope | None = None
 
 
 class Describer:
@@ -67,27 +69,29 @@ class Describer:
     async def changes(self, record: changelog_pb2.Record) -> AsyncIterator[changelog_pb2.Change]:
         """The requested changes of a record, in order. Raises Damaged."""
         try:
-            operations = [(item.session, *_op_of(item)) for item in raft_pb2.LogEntry.FromString(record.payload).items]
+            entry = raft_pb2.LogEntry.FromString(record.payload)
+            operations = list(map(_op_of, entry.items))
         except DecodeError as error:
             raise Damaged(f"record {record.index} holds no entry") from error
         same = frozenset(record.unchanged)
-        for at, (session, kind, op) in enumerate(operations):
+        for at, (kind, op) in enumerate(operations):
             errno = record.errnos[at] if at < len(record.errnos) else 0
             unchanged = at in same and _is_about_inode(op)
             if self._wanted.done and (errno or unchanged or kind in _HOUSEKEEPING):
                 continue
-            change = await self._change(record, at, session, kind, op)
+            change = await self._change(record, at, entry, kind, op)
             if change is not None:
                 change.errno, change.unchanged = errno, unchanged
                 yield change
 
     async def _change(
-        self, record: changelog_pb2.Record, at: int, session: int, kind: str, op: Any
+        self, record: changelog_pb2.Record, at: int, entry: raft_pb2.LogEntry, kind: str, op: Any
     ) -> changelog_pb2.Change | None:
         number = record.numbers[at] if at < len(record.numbers) else 0
-        session = session or getattr(op, "session", 0)
+        item = entry.items[at]
+        session = item.session or getattr(op, "session", 0)
         who = self._formers.who(session)
-        volume = who.volume if who is not None else getattr(op, "volume_id", 0)
+        volume = who.volume if who is not None else getattr(op, "volume_id", entry.volume if _is_about_inode(op) else 0)
         wanted = self._wanted
         if wanted.volume and volume != wanted.volume:
             return None
@@ -108,12 +112,13 @@ class Describer:
             ino=ino or getattr(op, "ino", 0),
             session=session,
             client=who.client if who is not None else getattr(op, "client", ""),
+            identity=item.identity or (who.identity if who is not None else getattr(op, "identity", "")),
             details_json=json.dumps(_details(op), ensure_ascii=False),
         )
         cred = getattr(op, "cred", None)
         if cred is not None:
             change.has_cred, change.uid, change.gid = True, cred.uid, cred.gid
-        return change
+        return change if wanted.scope is None else _confined(change, one, other, wanted.scope)
 
     async def _where(self, kind: str, op: Any, ino: int, index: int, *, failed: bool) -> tuple[Trail, Trail]:
         """The operation's path, and its second path."""
@@ -158,6 +163,19 @@ class Describer:
                 return f"#{number}"
             self._volumes[number] = name
         return name
+
+
+def _confined(change: changelog_pb2.Change, one: Trail, other: Trail, scope: Scope) -> changelog_pb2.Change | None:
+    """The part of a change that happened inside a mount grant's directory."""
+    if not scope.shows(one):
+        if not scope.shows(other):
+            return None
+        change.path, change.ino, change.details_json = b"", 0, "{}"
+    elif other.through and not scope.shows(other):
+        change.path2, change.ino, change.details_json = b"", 0, "{}"
+    if not scope.is_own(change.identity):
+        change.session, change.client = 0, ""
+    return change
 
 
 def _op_of(item: raft_pb2.Item) -> tuple[str, Any]:

@@ -12,6 +12,7 @@ import errno
 from typing import TYPE_CHECKING, Final
 
 from metaserver import wire
+from metaserver.access.policy import Denied
 from metaserver.admin.refusals import AdminPortService, answering, streaming
 from metaserver.changelog.block import Damaged
 from metaserver.changelog.describe import Describer, Wanted
@@ -27,12 +28,15 @@ from protos import changelog_pb2, changelog_pb2_grpc
 if TYPE_CHECKING:
     from collections.abc import AsyncGenerator
 
+    from metaserver.access.tenant import Tenant
+    from metaserver.admin.gate import Call
     from metaserver.changelog.log import Piece
     from metaserver.leader.leader_state import ServerResources
     from metaserver.leader.leadership import Leadership
 
 #: The limit on concurrent streams: each takes time on the event loop while there are many changes.
 READERS_MAX: Final = 64
+READERS_RESERVED: Final = 16  # of them, for mirrors and administrators
 HEARTBEAT_S: Final = 1.0
 GATHER_S: Final = 0.02
 _CHANGES_MAX: Final = 500
@@ -100,18 +104,18 @@ class ChangelogService(AdminPortService, changelog_pb2_grpc.ChangelogServicer):
             yield batch
 
     @streaming
-    async def Watch(self, request: changelog_pb2.WatchRequest, context: object) -> AsyncGenerator[changelog_pb2.Changes, None]:
+    async def Watch(self, request: changelog_pb2.WatchRequest, call: Call) -> AsyncGenerator[changelog_pb2.Changes, None]:
         log = self._log()
         if request.once or request.now or request.path:
             await self._current()
-        wanted = self._wanted(request)
+        wanted = self._wanted(request) if call.tenant is None else _wanted_by(call.tenant, request)
         describer = Describer(self._txn, log.formers, Paths(self._txn, log.formers), wanted)
         after, digest = (log.last.index, log.last.digest) if request.now else (request.after, request.digest)
         yield self._changes([], after, digest)  # tells the reader the position from which it gets every change
         until = log.last.index if request.once else None
         if until is not None and after >= until:
             return
-        async for piece in self._pieces(after, digest):
+        async for piece in self._pieces(after, digest, 0 if call.tenant is None else READERS_RESERVED):
             if piece is None:
                 yield self._changes([], after, digest)
                 continue
@@ -154,11 +158,11 @@ class ChangelogService(AdminPortService, changelog_pb2_grpc.ChangelogServicer):
         below = reads.resolve(self._txn, volume.root, path).ino if path else 0
         return Wanted(volume.id, below, request.done)
 
-    async def _pieces(self, after: int, digest: bytes) -> AsyncGenerator[Piece | None, None]:
+    async def _pieces(self, after: int, digest: bytes, reserved: int = 0) -> AsyncGenerator[Piece | None, None]:
         """The records after `after`, without end; None at intervals when there are no new ones. Raises AdminError."""
         log = self._log()
-        if self._readers >= READERS_MAX:
-            raise AdminError(errno.EAGAIN, "too-many-readers", f"{READERS_MAX} readers follow this node; ask another one")
+        if self._readers >= READERS_MAX - reserved:
+            raise AdminError(errno.EAGAIN, "too-many-readers", f"{self._readers} readers follow this node; ask another one")
         self._readers += 1
         try:
             while not self._closed:
@@ -175,6 +179,14 @@ class ChangelogService(AdminPortService, changelog_pb2_grpc.ChangelogServicer):
             raise AdminError(errno.EAGAIN, "stopping", "the server is stopping; continue at another node")
         finally:
             self._readers -= 1
+
+
+def _wanted_by(tenant: Tenant, request: changelog_pb2.WatchRequest) -> Wanted:
+    """The filter for a caller with mount grants. Raises Denied, FsError."""
+    below, scope = tenant.find(request.volume, request.path)
+    if scope.limits_users:
+        raise Denied("a grant for certain users may not read changes, because the changelog ignores permissions")
+    return Wanted(below.volume, below.ino, request.done, scope)
 
 
 async def _read(log: Changelog, after: int, digest: bytes) -> Piece | None:

@@ -37,6 +37,7 @@ class Move(NamedTuple):
 class Who(NamedTuple):
     volume: int
     client: str
+    identity: str
 
 
 class Formers:
@@ -50,7 +51,7 @@ class Formers:
 
     def begin(self, sessions: Iterable[Session]) -> None:
         """Load the sessions that are open in the state."""
-        self._open = {one.session: Who(one.volume, one.client) for one in sessions}
+        self._open = {one.session: Who(one.volume, one.client, one.identity) for one in sessions}
 
     def load(self, kept: changelog_pb2.Formers) -> None:
         """Add the facts of a block. Call this in the order of blocks."""
@@ -89,11 +90,13 @@ class Formers:
     def _learn(self, index: int, op: object, result: Result) -> list[changelog_pb2.Former]:
         match op:
             case ops.OpenSession():
-                self._open[result.first] = Who(op.volume, op.client)
+                self._open[result.first] = Who(op.volume, op.client, op.identity)
             case ops.CloseSession():
                 who = self._open.pop(op.session, None)
                 if who is not None:
-                    closed = changelog_pb2.Former(index=index, session=op.session, volume_id=who.volume, client=who.client)
+                    closed = changelog_pb2.Former(
+                        index=index, session=op.session, volume_id=who.volume, client=who.client, identity=who.identity
+                    )
                     return [closed]
             case ops.RmDir() if result.inode is not None:
                 return [_left(index, result.inode.ino, op.parent, op.name)]
@@ -104,7 +107,7 @@ class Formers:
 
     def _add(self, one: changelog_pb2.Former) -> None:
         if one.session:
-            self._closed[one.session] = Who(one.volume_id, one.client)
+            self._closed[one.session] = Who(one.volume_id, one.client, one.identity)
             if len(self._closed) > FACTS_MAX:
                 del self._closed[next(iter(self._closed))]
             return

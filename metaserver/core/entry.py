@@ -516,6 +516,7 @@ class NoteMirror:
     source: str  # the admin addresses of its nodes, separated by commas
     index: int
     now_ns: int
+    node: str = ""  # the identity that has reported this
 
 
 @_value
@@ -722,6 +723,7 @@ class Item(NamedTuple):
     acked_seq: int
     op: Op
     at_ns: int = 0
+    identity: str = ""  # who asked the service for it, on the admin port; only the changelog uses it
 
 
 class Entry(NamedTuple):

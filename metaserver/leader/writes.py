@@ -176,15 +176,15 @@ class Writes:
         self._queue.append(tuple.__new__(_Waiting, (item, request, done, volume)))  # half the time of _Waiting(...)
         self._schedule()
 
-    async def call(self, op: ops.Op, *, can_wait: bool = False) -> Result:
-        """Carry out one of the service's own operations. With `can_wait`, it waits a moment for an entry to join. Raises
-        ReplicationError when it was not logged or its outcome is unknown."""
+    async def call(self, op: ops.Op, *, can_wait: bool = False, by: str = "") -> Result:
+        """Carry out one of the service's own operations. With `can_wait`, it waits a moment for an entry to join. `by`: the
+        identity that asked for it. Raises ReplicationError when it was not logged or its outcome is unknown."""
         try:
             volume = self._volume_of(op)
         except CorruptState as damage:  # an entry without a volume would stop every node
             return Result(errno.EIO, f"the operation needs damaged metadata: {damage}")
         future: asyncio.Future[Result] = asyncio.get_running_loop().create_future()
-        waiting = _Waiting(Item(0, 0, 0, op), None, partial(settle, future), volume)
+        waiting = _Waiting(Item(0, 0, 0, op, 0, by), None, partial(settle, future), volume)
         if can_wait and not self._stopping and not self._queue:
             if not self._deferred:
                 asyncio.get_running_loop().call_later(self._defer_s, self._queue_deferred)

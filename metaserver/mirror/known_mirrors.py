@@ -11,6 +11,7 @@ that mirrors can report after the source itself was away.
 
 from __future__ import annotations
 
+import asyncio
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 import structlog
@@ -79,15 +80,16 @@ class Mirrors:
         self._noted: dict[str, tuple[float, int]] = {}  # when, and after how many changes; -1: it lacked some
         self._late_since: dict[str, float] = {}
         self._lapsed: set[str] = set()
+        self.granting: Final = asyncio.Lock()  # a node that is being removed must not get its grant back (node_grants.py)
 
     def observe(self, items: Sequence[Item], results: Sequence[Result]) -> None:
         """Count the entries that a mirror could lack."""
         self._changes += any(type(item.op) is not ops.NoteMirror for item in items)
 
-    async def report(self, cluster: str, source: str, index: int, now_ns: int, *, through: str = "") -> bool:
+    async def report(self, cluster: str, source: str, index: int, now_ns: int, *, through: str = "", node: str = "") -> bool:
         """Handle a mirror's report that it has everything up to `index`, which has the timestamp `now_ns`. Returns whether its
         claim counts. Raises ReplicationError, FsError."""
-        claims.check(cluster, source)
+        claims.check(cluster, source, node)
         complete = index >= self._last_record()
         # Several entries may have the same timestamp, and the mirror may have only the first of them.
         has_ns = machine.last_time(self._txn) if complete else now_ns - 1
@@ -95,9 +97,9 @@ class Mirrors:
         claim = next((one for one in claims.all_claims(self._txn) if one.cluster == cluster), None)
         at_s, changes = self._noted.get(cluster, (-NOTE_S, -1))
         due = index > claim.index and changes != self._changes and self._clock() - at_s >= NOTE_S if claim is not None else True
-        if claim is None or claim.source != source or due:
+        if claim is None or (claim.source, claim.node) != (source, node) or due:
             self._noted[cluster] = (self._clock(), self._changes if complete else -1)
-            result = await self._writes.call(ops.NoteMirror(cluster, source, index, now_ns), can_wait=claim is not None)
+            result = await self._writes.call(ops.NoteMirror(cluster, source, index, now_ns, node), can_wait=claim is not None)
             if result.errno:
                 self._heard.pop(cluster, None)
                 raise FsError(result.errno, result.detail)

@@ -13,9 +13,10 @@ from metaserver.admin.refusals import AdminPortService, answering
 from metaserver.changelog.block import Damaged
 from metaserver.core import entry as ops
 from metaserver.core import machine, reads
+from metaserver.core.access.grant import Mode
 from metaserver.core.cluster import chosen, claims, mirror, succession
 from metaserver.errors import AdminError
-from metaserver.mirror import new_source, takeover
+from metaserver.mirror import new_source, node_grants, takeover
 from metaserver.mirror.mirror_store import require_data
 from metaserver.mirror.other_cluster import CallFailed, OtherCluster
 from metaserver.session.streams import Ending
@@ -25,6 +26,7 @@ from protos.lease_times import LEASE_S
 from protos.meta_pb2 import End
 
 if TYPE_CHECKING:
+    from metaserver.admin.gate import Call
     from metaserver.leader.leader_state import LeaderState
     from metaserver.mirror.follower import Follower
     from metaserver.mirror.known_mirrors import Known
@@ -93,7 +95,7 @@ class MirrorService(AdminPortService, changelog_pb2_grpc.MirrorServicer):
         return reply
 
     @answering
-    async def Promote(self, request: changelog_pb2.PromoteRequest, context: object) -> changelog_pb2.PromoteReply:
+    async def Promote(self, request: changelog_pb2.PromoteRequest, call: Call) -> changelog_pb2.PromoteReply:
         leader_state, at = self._reign(), mirror.find(self._txn)
         follower = leader_state.follower
         if at is None or follower is None:
@@ -119,7 +121,7 @@ class MirrorService(AdminPortService, changelog_pb2_grpc.MirrorServicer):
             if not request.force:
                 require_data(at)
             end = ops.EndMirror(self._resources.cluster_id(), at.source, at.index, at.digest)
-            result = await leader_state.writes.call(mirror.moving_in(at, end))
+            result = await leader_state.writes.call(mirror.moving_in(at, end), by=call.identity)
         if result.errno:
             raise AdminError(result.errno, "refused", result.detail)
         _log.warning("this cluster has taken over from its source", source=at.source, index=at.index, complete=complete)
@@ -275,13 +277,17 @@ class MirrorService(AdminPortService, changelog_pb2_grpc.MirrorServicer):
     # --- for other clusters ---
 
     @answering
-    async def Report(self, request: changelog_pb2.ReportRequest, context: object) -> changelog_pb2.ReportReply:
+    async def Report(self, request: changelog_pb2.ReportRequest, call: Call) -> changelog_pb2.ReportReply:
         leader_state = self._reign()
+        if not request.node or call.grants[0].mode is not Mode.READ_WRITE:
+            request.node = call.identity
         if leader_state.reports is not None:
             return await leader_state.reports.pass_on(request)
         counts = await leader_state.followed_by.report(
-            request.cluster, request.source, request.index, request.now_ns, through=request.through
+            request.cluster, request.source, request.index, request.now_ns, through=request.through, node=request.node
         )
+        async with leader_state.followed_by.granting:
+            await node_grants.add_own(self._resources, leader_state.writes)
         return changelog_pb2.ReportReply(lapsed=not counts)
 
     @answering

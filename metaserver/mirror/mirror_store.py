@@ -12,7 +12,6 @@ from __future__ import annotations
 
 import asyncio
 import errno
-import os
 from collections import deque
 from itertools import islice
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
@@ -236,7 +235,7 @@ class Copying:
         """Run one copying process until it ends. It logs to the server's own log."""
         config = self._config
         address = config.advertise_admin or config.admin
-        async with child_process.running([*command, "--admin", address], env=_environment(config)) as process:
+        async with child_process.running([*command, "--admin", address], env=child_process.environment(config)) as process:
             return await process.wait()
 
 
@@ -262,15 +261,3 @@ def require_data(at: mirror.Mirror, *, nearly: bool = False) -> None:
             "the source's store can still be read"
         )
         raise AdminError(errno.EBUSY, "data-pending", message)
-
-
-def _environment(config: ServerConfig) -> dict[str, str]:
-    """The environment of the copying process: the server's own, which has the stores' credentials, and how to connect to the
-    server."""
-    environment = dict(os.environ)
-    if config.tls is not None:
-        for name, file in (("CA", config.tls.ca), ("CERT", config.tls.cert), ("KEY", config.tls.key)):
-            environment[f"KEELFS_TLS_{name}"] = os.path.abspath(file)
-    if config.insecure:
-        environment["KEELFS_INSECURE"] = "true"
-    return environment

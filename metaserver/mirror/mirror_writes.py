@@ -47,7 +47,7 @@ class MirrorWrites(Writes):
         else:
             done(self._refusal())
 
-    async def call(self, op: ops.Op, *, can_wait: bool = False) -> Result:
+    async def call(self, op: ops.Op, *, can_wait: bool = False, by: str = "") -> Result:
         match op:
             case ops.OpenSession():
                 number = next(self._numbers)
@@ -57,7 +57,7 @@ class MirrorWrites(Writes):
                 self._sessions.pop(op.session, None)
                 return self._tell(op, Result(count=1))
             case ops.EndMirror():
-                return await super().call(op)
+                return await super().call(op, by=by)
             case _:
                 return self._refusal()
 

@@ -107,7 +107,7 @@ class OtherCluster:
             try:
                 reply = await self.at(node, method, request, timeout_s)
             except CallFailed as error:
-                if error.reason not in ("", "not-leader", "starting"):
+                if error.reason not in ("", "not-leader", "starting", "grants-unknown"):
                     raise
                 if failure is None or error.reason:
                     failure = error

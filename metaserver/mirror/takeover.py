@@ -18,6 +18,7 @@ import structlog
 from metaserver.core import entry as ops
 from metaserver.core.cluster import claims, succession
 from metaserver.core.errors import FsError
+from metaserver.mirror.node_grants import may_take_over
 from metaserver.mirror.other_cluster import CallFailed, OtherCluster
 from metaserver.replica import log_format
 from metaserver.replica.applier import Proposal
@@ -41,7 +42,8 @@ _REFUSED_S: Final = 60.0
 async def successor(resources: ServerResources) -> Any:
     """The StandingReply of a mirror that has taken over from this cluster. None if no mirror that answers in time has."""
     request = changelog_pb2.StandingRequest(cluster=resources.cluster_id())
-    others = [(OtherCluster(claim.source, resources.config.tls), claim.source) for claim in claims.all_claims(resources.store)]
+    trusted = [claim for claim in claims.all_claims(resources.store) if may_take_over(resources.policy, claim)]
+    others = [(OtherCluster(claim.source, resources.config.tls), claim.source) for claim in trusted]
     asked = [
         asyncio.create_task(other.at(node, "Standing", request, ASK_S))
         for other, source in others
@@ -131,7 +133,7 @@ class Siblings:
             async with aclosing(OtherCluster(source, self._resources.config.tls)) as other:
                 await other.call("Follow", request, _TURN_S)
         except CallFailed as error:
-            if error.reason in ("", "unreachable", "not-leader"):
+            if error.reason in ("", "unreachable", "not-leader", "grants-unknown"):
                 return
             _log.warning("a mirror cannot follow this cluster", mirror=cluster, at=source, reason=str(error))
         self._told.add(cluster)

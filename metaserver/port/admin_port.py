@@ -5,14 +5,19 @@
 gRPC for Python does not limit idle connections, reads certificates only at its start, and stops its server at a request that it
 cannot parse. So clients connect to the proxy, which has the same limits as the other ports, uses renewed certificates, and
 forwards only requests that gRPC survives. If the gRPC server stops all the same, a new one is started behind the proxy.
+
+gRPC does not see a client's certificate. So the proxy binds its end of each Unix socket to a random name, which gRPC reports as
+the peer, and keeps the caller under that name. Nothing that a client sends has a part in this.
 """
 
 from __future__ import annotations
 
 import asyncio
 import os
+import secrets
+import socket
 import time
-from typing import TYPE_CHECKING, Final, cast
+from typing import TYPE_CHECKING, Final, NamedTuple, cast
 
 import structlog
 
@@ -36,14 +41,22 @@ _log = structlog.get_logger(__name__)
 
 CALLS_MAX: Final = 4096  # under way at a time
 _WRITE_HIGH_BYTES: Final = 1 << 20
+_ABSTRACT: Final = "unix-abstract:"  # how gRPC writes an abstract address of unix(7)
 _LOOK_S: Final = 0.5
 _ENDS_MAX: Final = 10  # gRPC servers that may stop within _ENDS_S; with one more, the process ends
 _ENDS_S: Final = 60.0
 
 
+class Connection(NamedTuple):
+    """A client's connection."""
+
+    caller: Caller
+    close: Callable[[], None]
+
+
 class AdminPort:
     """The admin port. `make` returns a new gRPC server with its services, not started. `directory` is for this port only. Call
-    `start`, and `stop` in any case."""
+    `start`, and `stop` in any case. The port keeps its `connections` by gRPC's name of the peer."""
 
     def __init__(
         self,
@@ -53,13 +66,14 @@ class AdminPort:
         limits: PortLimits,
         on_fatal: Callable[[BaseException], None],
         tls: Callable[[], ssl.SSLContext] | None = None,
+        connections: dict[str, Connection] | None = None,
     ) -> None:
+        self.connections: Final = {} if connections is None else connections
         self._make = make
         self._directory = directory
         self._on_fatal = on_fatal
         self._notices = Notices(time.monotonic)
         self._listener = Listener(lambda opening: _Client(opening, self), limits=limits, on_fatal=on_fatal, tls=tls)
-        self.connected: Final[dict[_Client, Caller]] = {}
         self._inside = -1  # the open directory: the path of a Unix socket has to be short
         self._servers: list[grpc.aio.Server] = []  # the last one serves; the others may still have calls in progress
         self._watching: asyncio.Task[None] | None = None
@@ -88,10 +102,10 @@ class AdminPort:
 
     def review(self, accepts: Callable[[Verified | None], bool]) -> None:
         """End the connections whose certificate is no longer accepted."""
-        for client, shown in tuple(self.connected.items()):
+        for shown, close in tuple(self.connections.values()):
             if not accepts(shown.certificate):
                 self.refused(shown.address, "its certificate has expired, or its CA is no longer trusted")
-                client.abort()
+                close()
 
     def counts(self) -> tuple[int, int, int]:
         return self._listener.counts()
@@ -168,6 +182,7 @@ class _Client(_Side):
         super().__init__()
         self._opening = opening
         self._port = port
+        self._name = f"keelfs-{secrets.token_hex(16)}"
         self._heads = RequestHeads()
         self._server = _Server(self)
         self._loop = asyncio.get_running_loop()
@@ -177,15 +192,19 @@ class _Client(_Side):
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         super().connection_made(transport)
-        self._port.connected[self] = of_connection(transport)
         self._opening.made(cast("asyncio.Transport", transport))
         self._timer = self._loop.call_later(self._opening.limits.opening_s, self.abort)
+        self._port.connections[_ABSTRACT + self._name] = Connection(of_connection(transport), self.abort)
         self._reaching = self._loop.create_task(self._reach())
 
     async def _reach(self) -> None:
         """Connect to gRPC, then read."""
         try:
-            await self._loop.create_unix_connection(lambda: self._server, self._port.path)
+            with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM | socket.SOCK_NONBLOCK) as own:
+                own.bind(f"\0{self._name}")
+                own.connect(self._port.path)  # a Unix socket connects at once, or fails
+                connected = socket.socket(fileno=own.detach())
+            await self._loop.create_unix_connection(lambda: self._server, sock=connected)
         except OSError as error:
             self._port.refused(self._opening.peer, f"gRPC does not answer: {error}")
             self.abort()
@@ -229,7 +248,7 @@ class _Client(_Side):
         self._transport = None
         if self._timer is not None:
             self._timer.cancel()
-        self._port.connected.pop(self, None)
+        self._port.connections.pop(_ABSTRACT + self._name, None)
         self._opening.gone()
         self._server.close()
 

@@ -23,6 +23,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable
 
     from metaserver.admin.admin_service import AdminService
+    from metaserver.admin.gate import Gate
     from metaserver.changelog.feed import ChangelogService
     from metaserver.config import ServerConfig
     from metaserver.mirror.mirror_service import MirrorService
@@ -58,6 +59,7 @@ class Ports:
         self,
         config: ServerConfig,
         streams: Callable[[], SessionStreams | Ending],
+        gate: Gate,
         admin: AdminService,
         feed: ChangelogService,
         mirror: MirrorService,
@@ -66,6 +68,7 @@ class Ports:
     ) -> None:
         self._config = config
         self._streams = streams
+        self._gate = gate
         self._admin = admin
         self._feed = feed
         self._mirror = mirror
@@ -81,13 +84,18 @@ class Ports:
         limits = descriptors.shares(config, descriptors.raised())
         self._clients = FramedListener(self._streams, self._on_fatal, for_clients, limits.clients)
         self._grpc = AdminPort(
-            self._make_grpc, config.data_dir / "admin", limits=limits.admin, on_fatal=self._on_fatal, tls=tls
+            self._make_grpc,
+            config.data_dir / "admin",
+            limits=limits.admin,
+            on_fatal=self._on_fatal,
+            tls=tls,
+            connections=self._gate.connections,
         )
         listen = await _listen(self._clients, "listen", config.listen)
         return Ready(listen, await _listen(self._grpc, "admin", config.admin))
 
     def _make_grpc(self) -> grpc.aio.Server:
-        server = grpc.aio.server(options=_GRPC_OPTIONS, maximum_concurrent_rpcs=CALLS_MAX)
+        server = grpc.aio.server(interceptors=[self._gate], options=_GRPC_OPTIONS, maximum_concurrent_rpcs=CALLS_MAX)
         admin_pb2_grpc.add_AdminServicer_to_server(self._admin, server)
         changelog_pb2_grpc.add_ChangelogServicer_to_server(self._feed, server)
         changelog_pb2_grpc.add_MirrorServicer_to_server(self._mirror, server)

@@ -277,11 +277,11 @@ def _encode_change(op: ops.Op) -> bytes:
 def _decode_item(item: raft_pb2.Item) -> ops.Item:
     kind = item.WhichOneof("op")
     if kind == "client":
-        return _new(ops.Item, (item.session, item.seq, item.acked_seq, *wire.decode_change(item.client)))
+        return _new(ops.Item, (item.session, item.seq, item.acked_seq, *wire.decode_change(item.client), item.identity))
     own = SERVICE_OPS.get(kind) if kind else None
     if kind is None or own is None:
         raise CorruptState(f"a log item holds no operation that this version knows ({kind})")
-    return ops.Item(item.session, item.seq, item.acked_seq, own.read(getattr(item, kind)))
+    return ops.Item(item.session, item.seq, item.acked_seq, own.read(getattr(item, kind)), 0, item.identity)
 
 
 def decode_entry(index: int, payload: bytes) -> ops.Entry:
@@ -308,5 +308,7 @@ def encode_payload(
         if request is not None:
             add(session=item.session, seq=item.seq, acked_seq=item.acked_seq, client=request)
         else:
-            encode_service_op(add(session=item.session, seq=item.seq, acked_seq=item.acked_seq), item.op)
+            encode_service_op(
+                add(session=item.session, seq=item.seq, acked_seq=item.acked_seq, identity=item.identity), item.op
+            )
     return logged.SerializeToString()

@@ -4,13 +4,12 @@ from __future__ import annotations
 
 import contextlib
 
-from stream_peer import channel, serving
-
 from metaserver.core import keys, machine
 from metaserver.core.cluster import mirror
 from metaserver.core.volumes import keep_only
 from metaserver.store.layered import LayeredStore
 from protos import changelog_pb2, changelog_pb2_grpc
+from tests.metaserver.stream_peer import channel, serving
 from tests.waiting import until
 
 DEADLINE_S = 60.0

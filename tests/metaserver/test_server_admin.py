@@ -11,7 +11,7 @@ from grpc_health.v1 import health_pb2, health_pb2_grpc
 from grpc_reflection.v1alpha import reflection_pb2, reflection_pb2_grpc
 from stream_peer import ino_of, serving
 
-from metaserver.admin.admin_service import object_keys
+from metaserver.admin.inode_info import object_keys
 from metaserver.core import keys
 from metaserver.core.model import Extent
 from metaserver.port.health import CLIENTS

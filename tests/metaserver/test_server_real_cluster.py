@@ -39,7 +39,7 @@ class Node:
         make_node(certs, name, ["127.0.0.1"])
         self.tls = TlsFiles.of(certs, name)
         self.server: Server | None = None
-        self.harness = Harness(None, self.listen, self.admin, TlsFiles.of(certs, "me"))
+        self.harness = Harness(None, self.listen, self.admin, TlsFiles.of(certs, "admin"))
 
     @property
     def member(self) -> Member:
@@ -78,7 +78,7 @@ async def grown(root: Path, names=("n1", "n2", "n3")):
         assert not (await peer.create(b"old")).errno
     certs = root / "certs"
     make_ca(certs)
-    make_client(certs, "me")
+    make_client(certs, "admin")
     nodes = [Node(root, certs, name) for name in names]
     try:
         first = nodes[0]
@@ -161,7 +161,7 @@ async def test_a_directory_does_not_start_under_another_name(tmp_path):
 async def test_who_has_no_certificate_of_the_cluster_is_not_served(tmp_path):
     async with grown(tmp_path, ("n1",)) as (node,):
         make_ca(tmp_path / "other")
-        make_client(tmp_path / "other", "me")
+        make_client(tmp_path / "other", "admin")
         ca = (tmp_path / "certs" / "ca.crt").read_bytes()
         stranger = [(tmp_path / "other" / name).read_bytes() for name in ("me.key", "me.crt")]
         for credentials in (None, grpc.ssl_channel_credentials(ca), grpc.ssl_channel_credentials(ca, *stranger)):

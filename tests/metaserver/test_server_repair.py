@@ -30,7 +30,7 @@ class Log:
         self.ops: list[Op] = []
         self.writes = SimpleNamespace(call=self._call)
 
-    async def _call(self, op: Op) -> Result:
+    async def _call(self, op: Op, by: str) -> Result:
         self.ops.append(op)
         return self.result
 
@@ -46,6 +46,8 @@ class Refused(Exception):
 
 
 class Context:
+    identity = "admin"
+
     async def abort(self, code: grpc.StatusCode, detail: str, trailers: tuple[tuple[str, str], ...]) -> None:
         raise Refused(*[value for _, value in trailers])
 

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import contextlib
-from contextlib import AbstractContextManager
+import errno
+import os
+from collections.abc import Iterator
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Final
@@ -13,7 +15,7 @@ import typer
 from fuseclient.errors import ClientError
 from fuseclient.tls import TlsFiles as ClientTlsFiles
 from fuseclient.volume_url import parse_address
-from keelfs.admin_client import AdminClient, admin
+from keelfs.admin_client import AdminClient
 from keelfs.console import command
 from keelfs.exit_codes import ExitCode
 from keelfs.settings import settings
@@ -55,14 +57,30 @@ class NodeAccess:
 NO_NODE: Final = NodeAddresses("", "")
 
 
-def asked_as(made: NodeSettings, server: str, admin_at: str) -> AbstractContextManager[AdminClient]:
-    """`asked`, with the node's own certificate if no client certificate is configured."""
+@contextlib.contextmanager
+def asked_as(made: NodeSettings, server: str, admin_at: str) -> Iterator[AdminClient]:
+    """`asked`. If no client certificate is configured, it uses admin.crt beside the node's certificate, or else the node's."""
     addresses = server_admin_addresses(server, admin_at)
-    if settings().tls_files(addresses) is not None:
-        return admin(addresses)
-    tls = ClientTlsFiles(Path(made.tls_ca), Path(made.tls_cert), Path(made.tls_key)) if made.tls_ca else None
-    insecure = made.insecure or settings().insecure
-    return contextlib.closing(AdminClient(addresses, tls=tls, insecure=insecure))
+    tls = settings().tls_files(addresses) or _beside_node(made)
+    try:
+        with contextlib.closing(AdminClient(addresses, tls=tls, insecure=made.insecure or settings().insecure)) as client:
+            yield client
+    except ClientError as error:
+        if error.errno != errno.EACCES:
+            raise
+        raise ClientError(
+            f"{error}\nRun as an administrator: set KEELFS_TLS_CA, KEELFS_TLS_CERT and KEELFS_TLS_KEY. To create a mirror, "
+            f"it is enough that an administrator runs: keelfs grant add node:{made.name} SOURCE --role mirror",
+            exit_code=error.exit_code,
+        ) from error
+
+
+def _beside_node(made: NodeSettings) -> ClientTlsFiles | None:
+    if not made.tls_ca:
+        return None
+    of_admin = [Path(made.tls_cert).with_name(name) for name in ("admin.crt", "admin.key")]
+    cert, key = of_admin if all(os.access(path, os.R_OK) for path in of_admin) else (Path(made.tls_cert), Path(made.tls_key))
+    return ClientTlsFiles(Path(made.tls_ca), cert, key)
 
 
 def settings_given(at: NodeAddresses, access: NodeAccess) -> NodeSettings:

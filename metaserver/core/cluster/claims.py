@@ -1,6 +1,6 @@
 """Claims: which clusters mirror this one, and up to which index each has everything it needs.
 
-    MIRRORED_BY   version u8 | index u64 | time i64 | heard i64 | addresses of its nodes, text
+    MIRRORED_BY   version u8 | index u64 | time i64 | heard i64 | addresses of its nodes, text [| 0 | node, text]
 
 Objects of files that were removed after the oldest claim are kept, because a reader at that mirror may still need them
 (delete_leases.py). The leader writes the claims down from time to time; its own knowledge is more recent (known_mirrors.py).
@@ -14,6 +14,7 @@ import struct
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from metaserver.core import keys
+from metaserver.core.access.grant import NAME
 from metaserver.core.entry import Result
 from metaserver.core.errors import CorruptState, FsError
 
@@ -40,10 +41,12 @@ class Claim(NamedTuple):
     index: int  # type: ignore[assignment]  # hides tuple.index, which is not needed here
     now_ns: int
     heard_ns: int
+    node: str = ""  # the identity that has reported this
 
 
 def encode(claim: Claim) -> bytes:
-    return _FIXED.pack(VERSION, claim.index, claim.now_ns, claim.heard_ns) + claim.source.encode()
+    text = f"{claim.source}\0{claim.node}" if claim.node else claim.source
+    return _FIXED.pack(VERSION, claim.index, claim.now_ns, claim.heard_ns) + text.encode()
 
 
 def decode(key: bytes, value: bytes) -> Claim:
@@ -52,7 +55,8 @@ def decode(key: bytes, value: bytes) -> Claim:
         raise CorruptState("the claim of a mirror has an unknown format")
     _, index, now_ns, heard_ns = _FIXED.unpack_from(value)
     try:
-        return Claim(key[1:].decode("ascii"), value[_FIXED.size :].decode(), index, now_ns, heard_ns)
+        source, _, node = value[_FIXED.size :].decode().partition("\0")
+        return Claim(key[1:].decode("ascii"), source, index, now_ns, heard_ns, node)
     except ValueError as error:
         raise CorruptState(f"the claim of a mirror cannot be read: {error}") from error
 
@@ -63,21 +67,23 @@ def all_claims(txn: ReadTxn) -> Iterator[Claim]:
         yield decode(key, value)
 
 
-def check(cluster: str, source: str) -> None:
+def check(cluster: str, source: str, node: str = "") -> None:
     """Check a cluster's id and the addresses of its nodes. Raises FsError if they are invalid."""
     if not 0 < len(cluster) <= CLUSTER_MAX or not cluster.isascii() or not cluster.isprintable():
         raise FsError(errno.EINVAL, f"{cluster[:CLUSTER_MAX]!r} is not a cluster ID")
     if not 0 < len(source.encode()) <= SOURCE_MAX or not source.isprintable():
         raise FsError(errno.EINVAL, "the addresses of a cluster's nodes are missing or invalid")
+    if node and not NAME.fullmatch(node):
+        raise FsError(errno.EINVAL, "the name of the mirror's node is invalid")
 
 
 def note(txn: WriteTxn, ctx: Context, op: NoteMirror) -> Result:
     """Record what a mirror has. The index may go back: a mirror that started again needs more."""
-    check(op.cluster, op.source)
+    check(op.cluster, op.source, op.node)
     key = keys.mirrored_by(op.cluster)
     if txn.get(key) is None and sum(1 for _ in txn.scan(keys.MIRRORED_BY)) >= CLAIMS_MAX:
         raise FsError(errno.ENOSPC, f"{CLAIMS_MAX} clusters mirror this one already; see `keelfs mirror forget`")
-    txn.put(key, encode(Claim(op.cluster, op.source, op.index, min(op.now_ns, ctx.now_ns), ctx.now_ns)))
+    txn.put(key, encode(Claim(op.cluster, op.source, op.index, min(op.now_ns, ctx.now_ns), ctx.now_ns, op.node)))
     return Result(count=1)
 
 

@@ -1,0 +1,120 @@
+"""Which role may make which call of the admin port. A call without a row is refused to everybody (invariant A1).
+
+An administrator may make every call. An operator gets no file names and no data; dumps, snapshots and the changelog contain
+both. A caller with mount grants is confined by the call's handler, which gets a Tenant for it.
+"""
+
+from __future__ import annotations
+
+import json
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
+
+from metaserver.access.policy import Denied
+from metaserver.core.access.grant import NODE, Mode, Role
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Sequence
+
+    from metaserver.core.access.grant import Grant
+    from protos import admin_pb2, changelog_pb2
+
+_SCHEDULE: Final = frozenset({"backup_interval_s", "backup_count"})
+_HIDDEN: Final = "(shown to administrators)"
+
+
+class Rule(NamedTuple):
+    roles: tuple[Role, ...] = ()  # besides admin; the first one that the caller has applies
+    check: Callable[[Grant, Any], None] | None = None  # of these roles' requests; raises Denied
+    hide: Callable[[Any], None] | None = None  # removes file names from the reply to an operator
+    exempt: Callable[[str, Any], bool] | None = None  # whether this name needs no grant for this request
+    logged: bool = False  # the server logs who made the call
+
+
+def authorize(method: str, name: str, grants: Sequence[Grant], request: object) -> tuple[Grant, ...]:
+    """The grants under which a call runs, all of one role; none if it needs none. Raises Denied."""
+    rule = RULES.get(method)
+    if rule is None:
+        raise Denied(f"no role may call {method}")
+    roles = (Role.ADMIN, *rule.roles)
+    for role in roles:
+        if used := tuple([one for one in grants if one.role is role]):
+            if rule.check is not None and role is not Role.ADMIN:
+                rule.check(used[0], request)
+            return used
+    if name and rule.exempt is not None and rule.exempt(name, request):
+        return ()
+    held = " and ".join(dict.fromkeys(one.role for one in grants))
+    has = f"only the role {held}" if held else "no grant that is valid now and from this address"
+    raise Denied(
+        f"{method} needs the role {' or '.join(roles)}, but {name or 'this certificate'} has {has}; "
+        "an administrator can change that with `keelfs grant add`"
+    )
+
+
+def _only_schedule(_: Grant, request: admin_pb2.SetVolumeRequest) -> None:
+    try:
+        changes = json.loads(request.settings_json)
+    except (ValueError, RecursionError):
+        changes = None
+    if not isinstance(changes, dict) or not changes.keys() <= _SCHEDULE:
+        raise Denied("an operator may change only --backup-interval and --backups; ask an administrator")
+
+
+def _may_take_over(grant: Grant, _: object) -> None:
+    if grant.mode is not Mode.READ_WRITE:
+        raise Denied(f"the mirror grant of {grant.name} is {grant.mode}, and this needs a read-write one")
+
+
+def _hide_in_status(reply: admin_pb2.StatusReply) -> None:
+    for quota in reply.soft_exceeded:
+        quota.path = b""
+    for quarantine in reply.quarantines:
+        quarantine.reason = _HIDDEN
+
+
+def _hide_in_volumes(*volumes: admin_pb2.Volume) -> None:
+    for volume in volumes:
+        if volume.HasField("quarantine"):
+            volume.quarantine.reason = _HIDDEN
+
+
+def _hide_in_mirror(reply: changelog_pb2.MirrorStatusReply) -> None:
+    reply.only[:] = [f"{one.partition('/')[0]}/..." if "/" in one else one for one in reply.only]
+
+
+def _rows(service: str, methods: str, rule: Rule) -> dict[str, Rule]:
+    return {f"{service}.{method}": rule for method in methods.split()}
+
+
+_OPERATOR, _MIRROR, _MOUNT = (Role.OPERATOR,), (Role.MIRROR,), (Role.MOUNT,)
+
+RULES: Final[dict[str, Rule]] = {
+    **_rows("Admin", "CreateVolume DestroyVolume Restore Repair AddGrant RevokeGrant", Rule(logged=True)),
+    **_rows("Admin", "Dump BeginLoad FinishLoad AddMember PromoteMember RemoveMember TransferLeadership", Rule(logged=True)),
+    **_rows("Admin", "ListTrash SlicesInUse LoadNodes", Rule()),
+    "Admin.ListGrants": Rule(exempt=lambda name, request: bool(request.name == name)),
+    "Admin.Status": Rule(_OPERATOR, hide=_hide_in_status),
+    **_rows("Admin", "Checkpoint MarkDigest Digest", Rule(_OPERATOR)),
+    "Admin.RunBackup": Rule(_OPERATOR, logged=True),
+    "Admin.SetVolume": Rule(_OPERATOR, _only_schedule, _hide_in_volumes, logged=True),
+    "Admin.Members": Rule(_MIRROR + _OPERATOR),
+    "Admin.GetVolume": Rule(_MIRROR + _OPERATOR, hide=_hide_in_volumes),
+    "Admin.ListVolumes": Rule(_MIRROR + _OPERATOR, hide=lambda reply: _hide_in_volumes(*reply.volumes)),
+    "Admin.SaveSnapshot": Rule(_MIRROR, logged=True),
+    "Admin.InodeInfo": Rule(_MIRROR + _MOUNT),
+    **_rows("Admin", "Summary GetQuota ListQuotas", Rule(_MOUNT)),
+    **_rows("Admin", "SetQuota RemoveTree", Rule(_MOUNT)),
+    "Changelog.Follow": Rule(_MIRROR),
+    "Changelog.Watch": Rule(_MOUNT),
+    "Changelog.Stat": Rule(_MIRROR + _OPERATOR + _MOUNT),
+    **_rows("Mirror", "Promote SetStore", Rule(logged=True)),
+    **_rows("Mirror", "Arrived Copied", Rule()),
+    "Mirror.Status": Rule(_MIRROR + _OPERATOR, hide=_hide_in_mirror),
+    "Mirror.List": Rule(_OPERATOR),
+    "Mirror.Report": Rule(_MIRROR),
+    **_rows("Mirror", "Replace Follow Forget", Rule(_MIRROR, _may_take_over, logged=True)),
+    # A replaced source must learn of its successor even if its grants were revoked. Otherwise both would accept writes.
+    "Mirror.Standing": Rule(_MIRROR, exempt=lambda name, _: name.startswith(NODE)),
+    **_rows("Health", "Check Watch", Rule(_MIRROR + _OPERATOR + _MOUNT)),
+    "ServerReflection.ServerReflectionInfo": Rule(_OPERATOR),
+}

@@ -1,0 +1,166 @@
+"""What a caller with mount grants may see and change through the admin port.
+
+A path is compared with the grants before it is looked up, and an inode outside is reported as gone. So no answer tells what
+exists outside (invariant A2).
+"""
+
+from __future__ import annotations
+
+import errno
+from dataclasses import dataclass, replace
+from typing import TYPE_CHECKING
+
+from metaserver import wire
+from metaserver.access.caller import Caller
+from metaserver.access.policy import Denied
+from metaserver.access.subtree import Subtree
+from metaserver.core import reads
+from metaserver.core.access.grant import ALL_VOLUMES, Mode, components
+from metaserver.core.context import gone
+from metaserver.core.entry import QUOTA_DIRECTORY, Cred
+from metaserver.core.errors import FsError
+from metaserver.core.inode.permission import EXEC, READ
+from metaserver.lease import footprint
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from metaserver.admin.quota_admin import Account
+    from metaserver.changelog.paths import Trail
+    from metaserver.core.access.grant import Grant
+    from metaserver.core.model import Inode
+    from metaserver.core.txn import ReadTxn
+    from protos import admin_pb2
+
+
+@dataclass(frozen=True, slots=True)
+class Scope:
+    """A mount grant, and its directory in one volume."""
+
+    txn: ReadTxn
+    grant: Grant
+    volume: str
+    subtree: Subtree
+
+    @property
+    def limits_users(self) -> bool:
+        """Whether permissions can hide a part of the directory."""
+        return bool(self.grant.users) and 0 not in self.grant.users
+
+    def lists(self, path: bytes) -> bool:
+        """Whether the grant's users could find this path by listing directories."""
+        if not self.grant.covers(self.volume, path):
+            return False
+        inode = reads.getattr(self.txn, self.subtree.top)
+        for name in self._below(path):
+            if not self.subtree.permits(inode, READ | EXEC):
+                return False
+            try:
+                inode = reads.lookup(self.txn, inode.ino, name)
+            except FsError:
+                return False
+        return True
+
+    def is_own(self, identity: str) -> bool:
+        """Whether the identity is the caller, or one of its tokens."""
+        return Caller(identity).name == self.grant.name
+
+    def shows(self, trail: Trail) -> bool:
+        """Whether a place in the changelog was inside at its time."""
+        if self.subtree.top not in trail.through:
+            return False
+        if trail.path:
+            return self.grant.covers(self.volume, trail.path)
+        top = _top(self.txn, self.volume, self.grant)
+        return top is not None and top.ino == self.subtree.top
+
+    def resolve(self, path: bytes) -> Inode:
+        """The inode at a path that the grant covers. Raises FsError, Denied."""
+        inode = reads.getattr(self.txn, self.subtree.top)
+        for name in self._below(path):
+            if inode.is_dir and not self.subtree.may_enter(inode.ino):
+                raise Denied("the grant's users may not search a directory of this path; check its mode and owner")
+            inode = reads.lookup(self.txn, inode.ino, name)
+        return inode
+
+    def _below(self, path: bytes) -> list[bytes]:
+        return components(path)[len(components(self.grant.path)) :]
+
+
+@dataclass(frozen=True, slots=True)
+class Tenant:
+    """A caller and its mount grants. Every method raises Denied or FsError."""
+
+    txn: ReadTxn
+    name: str
+    grants: tuple[Grant, ...]
+
+    def scopes(self, volume: str) -> list[Scope]:
+        """The grants whose directories exist in the volume, the longest path first. Valid for one state only."""
+        grants = self._with(f"for volume {volume[:80]!r}", lambda one: one.volume in (volume, ALL_VOLUMES)).grants
+        tops = {grant: _top(self.txn, volume, grant) for grant in grants}
+        found = [Scope(self.txn, one, volume, Subtree(self.txn, one, top)) for one, top in tops.items() if top is not None]
+        return sorted(found, key=lambda one: (-len(one.grant.path), one.grant.volume != volume))
+
+    def find(self, volume: str, path: bytes, ino: int = 0) -> tuple[Inode, Scope]:
+        """An inode by number, or else by path."""
+        if len(path) > wire.PATH_BYTES_MAX:
+            raise FsError(errno.ENAMETOOLONG, f"the path is longer than {wire.PATH_BYTES_MAX} bytes")
+        if ino:
+            inode = footprint.find(self.txn, ino)
+            for scope in self.scopes(volume):
+                if inode is not None and scope.subtree.contains(inode):
+                    return inode, scope
+            raise gone(ino)
+        for scope in self._with("for this path", lambda one: one.covers(volume, path)).scopes(volume):
+            return scope.resolve(path), scope
+        raise FsError(errno.ENOENT, "the grant's directory does not exist")
+
+    def account(self, whose: admin_pb2.QuotaRequest, *, changes: bool) -> int:
+        """Check a request about an account. Returns its number: an inode, a uid or a gid."""
+        if whose.kind != QUOTA_DIRECTORY:
+            if changes or not any(one.subtree.is_whole for one in self.scopes(whose.volume)):
+                raise Denied("quotas of users and groups apply to the whole volume; ask an administrator")
+            return whose.number
+        inode, _ = self.find(whose.volume, whose.path, whose.number)
+        if changes and not any(
+            one.grant.quotas and one.grant.mode is Mode.READ_WRITE and one.subtree.may_enter(inode.parent)
+            for one in self.scopes(whose.volume)
+        ):
+            raise Denied(f"{self.name} needs a read-write grant with --quotas for a directory above this one")
+        return inode.ino
+
+    def accounts(self, volume: str, accounts: list[Account]) -> list[Account]:
+        """Those that a list of quotas may include."""
+        subtrees = [one.subtree for one in self.scopes(volume)]
+        if any(subtree.is_whole for subtree in subtrees):
+            return accounts
+        directories = [one for one in accounts if one.kind == QUOTA_DIRECTORY]
+        return [one for one in directories if any(subtree.may_enter(one.number) for subtree in subtrees)]
+
+    def remover(self, request: admin_pb2.RemoveTreeRequest, claimed: Cred) -> Cred:
+        """Check a request to remove a tree, and return the user who does it."""
+        volume, above = request.volume, request.path.strip(b"/").rpartition(b"/")[0]
+        writing = self._with("to remove this path", lambda one: one.mode is Mode.READ_WRITE and one.covers(volume, above))
+        grant = writing.find(volume, request.path)[1].grant
+        if request.skip_trash and grant.path:
+            raise Denied("only a grant for the whole volume may bypass the trash; leave out --skip-trash")
+        if not grant.users:
+            return claimed
+        if not grant.squash and request.uid not in grant.users:
+            raise Denied(f"the grant does not allow changes as uid {request.uid}")
+        return Cred(grant.users[0] if grant.squash else request.uid, grant.groups[0], grant.groups, True)
+
+    def _with(self, what: str, fits: Callable[[Grant], bool]) -> Tenant:
+        fitting = tuple(filter(fits, self.grants))
+        if not fitting:
+            raise Denied(f"{self.name} has no grant {what}; `keelfs grant show {self.name}` lists its grants")
+        return replace(self, grants=fitting)
+
+
+def _top(txn: ReadTxn, volume: str, grant: Grant) -> Inode | None:
+    try:
+        top = reads.resolve(txn, reads.volume_by_name(txn, volume).root, grant.path)
+    except FsError:
+        return None
+    return top if top.is_dir else None

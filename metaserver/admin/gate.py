@@ -1,0 +1,159 @@
+"""Authorizes every call of the admin port by the table in access/call_rules.py, and ends streams whose grant is gone.
+
+The gate uses this node's own state, so status works without a majority. Before it refuses a call, it lets the state catch up.
+The port itself closes connections whose certificate has expired.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import errno
+import inspect
+from collections import Counter
+from dataclasses import dataclass
+from functools import partial
+from typing import TYPE_CHECKING, Any, Final
+
+import grpc
+import structlog
+
+from metaserver.access.call_rules import RULES, authorize
+from metaserver.access.policy import Denied
+from metaserver.access.tenant import Tenant
+from metaserver.admin.refusals import AdminPortService, abort
+from metaserver.core.access.grant import Role
+from metaserver.errors import AdminError
+from raft.errors import ReplicationError
+
+if TYPE_CHECKING:
+    from collections.abc import AsyncIterator, Awaitable, Callable
+
+    from metaserver.access.caller import Caller
+    from metaserver.core.access.grant import Grant
+    from metaserver.leader.leader_state import ServerResources
+    from metaserver.leader.leadership import Leadership
+    from metaserver.port.admin_port import Connection
+
+_log = structlog.get_logger(__name__)
+
+REVIEW_S: Final = 1.0
+#: A stream that must end says why with its next message. If it has none within this time, its connection is closed.
+GRACE_S: Final = 3.0
+CATCH_UP_S: Final = 2.0
+#: Calls under way of one name that is neither an administrator nor a mirror.
+CALLS_PER_NAME_MAX: Final = 16
+
+
+@dataclass(slots=True)
+class Call:
+    """An authorized call. Handlers get it in place of gRPC's context, whose `abort` and `write` it has."""
+
+    identity: str
+    grants: tuple[Grant, ...]  # under which it runs
+    tenant: Tenant | None  # if these are mount grants: the handler must confine the call with it
+    abort: Callable[..., Awaitable[Any]]
+    write: Callable[[Any], Awaitable[None]]
+    ended: Denied | AdminError | None = None  # why a stream must end
+
+    @property
+    def role(self) -> Role | None:
+        return self.grants[0].role if self.grants else None
+
+
+class Gate(AdminPortService, grpc.aio.ServerInterceptor):
+    """`connections`: by gRPC's name of the peer. The admin port keeps them."""
+
+    def __init__(self, resources: ServerResources, leadership: Leadership) -> None:
+        super().__init__(resources, leadership)
+        self.connections: Final[dict[str, Connection]] = {}
+        self._policy = resources.policy
+        self._running: Counter[str] = Counter()  # by name
+
+    async def intercept_service(self, continuation: Any, handler_call_details: Any) -> Any:
+        handler = await continuation(handler_call_details)
+        if handler is None:
+            return None
+        method = handler_call_details.method.rpartition(".")[2].replace("/", ".")
+        kind = "_".join("stream" if one else "unary" for one in (handler.request_streaming, handler.response_streaming))
+        inner = getattr(handler, kind)
+        admitted = partial(self._admitted, method, streams=handler.response_streaming)
+
+        async def answer(request: Any, context: Any) -> Any:
+            async with admitted(request, context) as call:
+                reply = await inner(request, call)
+                if call.role is Role.OPERATOR and (hide := RULES[method].hide) is not None:
+                    hide(reply)
+                return reply
+
+        async def stream(request: Any, context: Any) -> None:
+            async with admitted(request, context) as call, contextlib.aclosing(inner(request, call)) as pieces:
+                async for piece in pieces:
+                    if call.ended is not None:
+                        raise call.ended
+                    await context.write(piece)
+
+        return handler._replace(**{kind: stream if inspect.isasyncgenfunction(inner) else answer})
+
+    @contextlib.asynccontextmanager
+    async def _admitted(self, method: str, request: Any, context: Any, *, streams: bool) -> AsyncIterator[Call]:
+        """Aborts the call if the gate or its handler refuses it."""
+        connection = self.connections.get(context.peer())
+        if connection is None:
+            await abort(AdminError(errno.EAGAIN, "unavailable", "the connection is closed"), self, context)
+        caller = connection.caller
+        try:
+            with contextlib.ExitStack() as ending:
+                self._count(caller, ending)
+                grants = await self._authorize(method, caller, request)
+                call = Call(caller.identity, grants, None, context.abort, context.write)
+                if call.role is Role.MOUNT:
+                    call.tenant = Tenant(self._txn, caller.name, grants)
+                if streams and not caller.trusted:
+                    ending.callback(asyncio.create_task(self._review(method, request, call, connection)).cancel)
+                if RULES[method].logged:
+                    _log.info("administrative call", call=method, identity=caller.identity, address=caller.address)
+                yield call
+        except Denied as refusal:
+            self._policy.note_refusal(caller, method, str(refusal))
+            await abort(AdminError(errno.EACCES, "denied", str(refusal)), self, context)
+        except AdminError as error:
+            await abort(error, self, context)
+
+    def _count(self, caller: Caller, ending: contextlib.ExitStack) -> None:
+        if any(one.role in (Role.ADMIN, Role.MIRROR) for one in self._policy.grants(caller)):
+            return
+        if self._running[caller.name] >= CALLS_PER_NAME_MAX:
+            message = f"{caller.name} has {CALLS_PER_NAME_MAX} calls under way at this node, which is the limit; try again"
+            raise AdminError(errno.EAGAIN, "too-many-calls", message)
+        self._running[caller.name] += 1
+        ending.callback(self._running.subtract, [caller.name])
+
+    async def _authorize(self, method: str, caller: Caller, request: object) -> tuple[Grant, ...]:
+        """Raises Denied, or AdminError if this node cannot tell."""
+        with contextlib.suppress(Denied):
+            grants = authorize(method, caller.name, self._policy.grants(caller), request)
+            # A tenant may have a new grant for another directory. Its calls about files need a majority anyway.
+            if not (grants and grants[0].role is Role.MOUNT and Role.OPERATOR not in RULES[method].roles):
+                return grants
+        self.require_ready()
+        try:
+            async with asyncio.timeout(CATCH_UP_S):
+                await self._resources.replicator.read_barrier()
+        except (TimeoutError, ReplicationError) as error:
+            message = f"this node cannot check the grants of {caller.name}, because no majority of the cluster answers"
+            raise AdminError(errno.EAGAIN, "grants-unknown", message) from error
+        return authorize(method, caller.name, self._policy.grants(caller), request)
+
+    async def _review(self, method: str, request: object, call: Call, connection: Connection) -> None:
+        """Runs as long as a stream does."""
+        caller = connection.caller
+        while set(call.grants) <= set(grants := self._policy.grants(caller)):
+            await asyncio.sleep(REVIEW_S)
+        try:
+            authorize(method, caller.name, grants, request)
+            call.ended = AdminError(errno.EAGAIN, "grant-changed", f"the grants of {caller.name} have changed; try again")
+        except Denied as refusal:
+            call.ended = refusal
+        await asyncio.sleep(GRACE_S)
+        connection.close()

@@ -1,0 +1,94 @@
+"""Describes an inode for `keelfs info`: its paths, its objects, and the mounts that hold it."""
+
+from __future__ import annotations
+
+import json
+from typing import TYPE_CHECKING, Final
+
+from metaserver import wire
+from metaserver.core import reads
+from metaserver.core.inode.permission import READ
+from metaserver.core.model import CHUNK_BYTES, ORIGIN_SHIFT
+from metaserver.settings import block_bytes
+from protos import admin_pb2
+
+if TYPE_CHECKING:
+    from metaserver.access.tenant import Scope
+    from metaserver.core.model import Extent, Inode, Volume
+    from metaserver.core.txn import ReadTxn
+    from metaserver.leader.leader_state import LeaderState
+
+CHUNKS_SHOWN_MAX: Final = 4096
+EXTENTS_SHOWN_MAX: Final = 20_000
+MOUNTS_SHOWN_MAX: Final = 10
+PATHS_SHOWN_MAX: Final = 16
+
+
+def described(txn: ReadTxn, inode: Inode, leader_state: LeaderState | None, scope: Scope | None) -> admin_pb2.InodeInfoReply:
+    """With `scope`, only what that mount grant may see."""
+    reply = admin_pb2.InodeInfoReply(
+        attr=wire.encode_attr(inode), paths=_paths(txn, inode.ino, scope), xattr_names=reads.listxattr(txn, inode.ino)
+    )
+    if inode.is_symlink:
+        reply.symlink = reads.readlink(txn, inode.ino)
+    elif inode.is_reg and (scope is None or scope.subtree.permits(inode, READ)):
+        _add_chunks(txn, reply, inode, reads.volume(txn, inode.volume))
+    if leader_state is None:
+        return reply
+    reply.open_by = leader_state.open_files.count_of_inode(inode.ino)
+    if (held := leader_state.leases.holder(inode)) is not None:
+        reply.leased_to = held.client if scope is None else "a mount"
+        reply.leased_directory = next(iter(_paths(txn, held.directory, scope)), b"")
+    else:
+        sessions = list(filter(None, map(leader_state.sessions.get, leader_state.interest.holders(inode))))
+        reply.shared_by = len(sessions)
+        clients = sorted(one.client for one in sessions if scope is None or scope.is_own(one.identity))
+        reply.shared_with.extend(clients[:MOUNTS_SHOWN_MAX])
+    return reply
+
+
+def _paths(txn: ReadTxn, ino: int, scope: Scope | None) -> list[bytes]:
+    return [path for path in reads.paths(txn, ino, PATHS_SHOWN_MAX) if scope is None or scope.lists(path)]
+
+
+def _add_chunks(txn: ReadTxn, reply: admin_pb2.InodeInfoReply, inode: Inode, volume: Volume) -> None:
+    """Add the chunks that have extents, up to a readable number."""
+    size = block_bytes(volume.settings_json)
+    spanned = -(-inode.size // CHUNK_BYTES)
+    shown = extents = first = 0
+    while first < spanned:
+        part = reads.read_slices(txn, inode.ino, first, min(64, spanned - first))
+        shared = reads.shared_slices(txn, part)
+        for index, found in sorted(part.chunks.items()):
+            shown += 1
+            extents += len(found)
+            if shown > CHUNKS_SHOWN_MAX or extents > EXTENTS_SHOWN_MAX:
+                reply.truncated = True
+                return
+            chunk = reply.chunks.add(index=index)
+            for e in found:
+                objects = [] if e.inline else object_keys(*named(volume, e), size)
+                added = chunk.extents.add(
+                    pos=e.pos, len=e.length, slice=e.slice, off=e.off, size=e.size, inline=e.inline, objects=objects
+                )
+                added.owners = shared.get(e.slice, 1)
+        first += part.covered
+        if first >= 64 * CHUNKS_SHOWN_MAX:  # a file that is nearly all hole
+            reply.truncated = first < spanned
+            return
+
+
+def named(volume: Volume, extent: Extent) -> tuple[str, Extent]:
+    """The prefix of an extent's objects, and the extent with the slice's number there (DUMPS.md)."""
+    settings = json.loads(volume.settings_json or "{}")
+    origin, number = extent.slice >> ORIGIN_SHIFT, extent.slice & (1 << ORIGIN_SHIFT) - 1
+    prefix = settings["origins"][str(origin)]["prefix"] if origin else settings.get("prefix", volume.name)
+    return prefix, extent._replace(slice=number)
+
+
+def object_keys(volume: str, extent: Extent, block: int) -> list[str]:
+    """The objects that hold an extent's bytes (ARCHITECTURE.md, Object data)."""
+    number = extent.slice
+    prefix = f"{volume}/chunks/{number // 1_000_000}/{number // 1000}/{number}"
+    first, last = extent.off // block, (extent.off + extent.length - 1) // block
+    return [f"{prefix}_{index}_{min(block, extent.size - index * block)}" for index in range(first, last + 1)]

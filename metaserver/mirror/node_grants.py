@@ -1,0 +1,35 @@
+"""The grants that clusters need at each other.
+
+A mirror has the grants of its source, and does not know the source's nodes. They must be able to follow it after a promotion,
+or to take the data back. So a source with mirrors gives its own nodes the role mirror.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from metaserver.core import entry as ops
+from metaserver.core.access import grant as grants
+from metaserver.core.access import grant_table
+from metaserver.core.access.grant import NODE, Grant, Mode, Role
+from metaserver.core.cluster import succession
+
+if TYPE_CHECKING:
+    from metaserver.access.policy import Policy
+    from metaserver.core.cluster.claims import Claim
+    from metaserver.leader.leader_state import ServerResources
+    from metaserver.leader.writes import Writes
+
+
+async def add_own(resources: ServerResources, writes: Writes) -> None:
+    """Give the role to each node that has no grant. Raises ReplicationError."""
+    if resources.config.tls is not None and succession.fence(resources.store) is None:
+        for name in resources.policy.own_nodes():
+            if not grant_table.of_name(resources.store, NODE + name):
+                await writes.call(ops.AddGrant(grants.encode(Grant(NODE + name, Role.MIRROR))))
+
+
+def may_take_over(policy: Policy, claim: Claim) -> bool:
+    """Whether the source believes this mirror if it says that it was promoted. Without TLS, a claim names no node."""
+    held = policy.grants_of_name(claim.node)
+    return not claim.node or any(one.role in (Role.ADMIN, Role.MIRROR) and one.mode is Mode.READ_WRITE for one in held)

@@ -1,0 +1,49 @@
+"""`keelfs grant`, and other commands under a role, against a real server with TLS."""
+
+from __future__ import annotations
+
+import json
+
+import pytest
+import typer
+
+from keelfs import own_certificates
+from keelfs.commands.grant import expiry
+from raft.peer.certificates import make_client
+from tests.cluster import Cluster, keelfs
+
+
+def test_an_expiry_is_a_duration_or_a_date_in_the_future():
+    assert expiry("2d", 100) == 100 + 2 * 86400
+    assert expiry("1970-01-03", 100) == 2 * 86400
+    for wrong in ("1970-01-01", "0", "2030-13-01", "soon"):
+        with pytest.raises(typer.BadParameter):
+            expiry(wrong, 100)
+
+
+def test_grants_from_the_command_line(tmp_path):
+    def refused(code, text, *words):
+        done = keelfs(*words, check=False)
+        assert (done.returncode, text in done.stderr) == (code, True), done.stderr
+
+    def answer(*words):
+        return json.loads(keelfs(*words, "--json").stdout)
+
+    with Cluster(tmp_path) as cluster:
+        cluster.start()
+        server, place, certs = cluster.address, f"{cluster.url}/team", own_certificates.authority()
+        make_client(certs, "olga")
+        olga = ("--tls-ca", certs / "ca.crt", "--tls-cert", certs / "olga.crt", "--tls-key", certs / "olga.key")
+        refused(12, "olga has no grant", "status", server, *olga)
+        refused(2, "whole cluster", "grant", "add", "olga", place, "--role", "admin")
+        refused(1, "last administrator", "grant", "revoke", "admin", server)
+        added = keelfs("grant", "add", "olga", place, "--as", "7:8", "--from", "127.0.0.0/8", "--expires", "1d")
+        assert "as 7:8; from 127.0.0.0/8; until" in added.stdout
+        assert "there is no directory" in added.stderr
+        keelfs("grant", "add", "olga", server, "--role", "operator")
+        assert [one["role"] for one in answer("grant", "show", "olga", server, *olga)["grants"]] == ["mount", "operator"]
+        assert answer("status", server, *olga)["refusals"] == {"olga": 1}
+        assert answer("backup", "run", server, "--on-server", *olga) == answer("backup", "list", cluster.url) != []
+        assert [one["path"] for one in answer("grant", "revoke", "olga", place)] == ["team"]
+        assert [one["role"] for one in answer("grant", "revoke", "olga", server)] == ["operator"]
+        assert [one["name"] for one in answer("grant", "list", server)] == ["admin"]
