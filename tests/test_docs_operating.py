@@ -80,7 +80,7 @@ def test_every_command_has_a_section_and_no_other_has() -> None:
 
 
 @pytest.mark.parametrize(
-    "group", ["", "backup", "certs", "changelog", "cluster", "cluster snapshot", "mirror", "quota", "volume"]
+    "group", ["", "backup", "certs", "changelog", "cluster", "cluster snapshot", "grant", "mirror", "quota", "volume"]
 )
 def test_a_list_of_commands_cuts_no_description_off(group: str) -> None:
     listed = CliRunner().invoke(make_app(), [*group.split(), "--help"]).output.partition("Commands:")[2]

@@ -148,7 +148,7 @@ class Gate(AdminPortService, grpc.aio.ServerInterceptor):
     async def _review(self, method: str, request: object, call: Call, connection: Connection) -> None:
         """Runs as long as a stream does."""
         caller = connection.caller
-        while set(call.grants) <= set(grants := self._policy.grants(caller)):
+        while set(call.grants) <= set(grants := self._policy.grants(caller)):  # noqa: ASYNC110  # grants also expire
             await asyncio.sleep(REVIEW_S)
         try:
             authorize(method, caller.name, grants, request)

@@ -70,9 +70,12 @@ EXPECTED = {
     "Mirror.Standing": ("mirror reader", {}),
     "Mirror.Replace": ("mirror", {"owner": FAR | {"epoch": 1}}),
     "Health.Check": ("operator mirror reader mount", {}),
+    "Health.List": ("", {}),
     "Health.Watch": ("operator mirror reader mount", {}),
     "ServerReflection.ServerReflectionInfo": ("operator", {"list_services": ""}),
 }
+#: The library does not implement it, so it has no rule: even an administrator is denied.
+WITHOUT_RULE = "Health.List"
 CALLERS = ("none", "expired", "elsewhere", "operator", "reader", "mirror", "mount", "admin")
 
 
@@ -89,7 +92,7 @@ async def site(tmp_path):
 
 
 async def test_no_call_is_forgotten(site):
-    assert EXPECTED.keys() == METHODS.keys() == call_rules.RULES.keys()
+    assert EXPECTED.keys() == METHODS.keys() == call_rules.RULES.keys() | {WITHOUT_RULE}
     async with line(site.admin) as call:
         served = (await call.ok("ServerReflection.ServerReflectionInfo", list_services="")).list_services_response.service
     assert {one.name for one in served} == {one.full_name for one in SERVICES}
@@ -103,6 +106,7 @@ async def test_a_role_makes_its_calls_and_the_others_change_nothing(site, who):
     requests = {method: fields for method, (_, fields) in EXPECTED.items()}
     requests["Mirror.Replace"] = requests["Mirror.Replace"] | {"cluster": site.server.cluster_id}
     allowed = [method for method, (roles, _) in EXPECTED.items() if who in ("admin", *roles.split())]
+    allowed = [method for method in allowed if method != WITHOUT_RULE]
     refused = METHODS.keys() - allowed
     store = site.server.store
     async with line(site.client(who)) as call, line(site.admin) as admin:
@@ -115,12 +119,6 @@ async def test_a_role_makes_its_calls_and_the_others_change_nothing(site, who):
             outcome = await call(method, **requests[method])
             assert not isinstance(outcome, Failure) or outcome.reason not in ("", "denied"), (method, outcome)
         assert len((await call.ok("Admin.ListGrants", name=who)).grants_json) == (who != "none")
-
-
-async def test_a_call_without_a_rule_is_denied_even_to_an_administrator(site, monkeypatch):
-    monkeypatch.delitem(call_rules.RULES, "Admin.Status")
-    async with line(site.admin) as call:
-        assert is_denied(await call("Admin.Status"))
 
 
 async def test_an_operator_sees_no_file_names_and_changes_only_the_schedule(site, monkeypatch):

@@ -71,6 +71,7 @@ STATUS = {
     "log_first": int,
     "soft_exceeded": list,
     "mirrors_lapsed": list,
+    "refusals": dict,
     "inodes_shared": int,
     "directories_leased": int,
     "leases_recalled": int,
@@ -81,6 +82,7 @@ STATUS = {
 }
 SESSION = {
     "session": int,
+    "identity": str,
     "client": str,
     "volume": str,
     "connected": bool,
