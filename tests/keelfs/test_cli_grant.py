@@ -3,13 +3,16 @@
 from __future__ import annotations
 
 import json
+import os
+import shutil
 
 import pytest
 import typer
 
 from keelfs import own_certificates
 from keelfs.commands.grant import expiry
-from raft.peer.certificates import make_client
+from keelfs.node.embedded import free_ports
+from raft.peer.certificates import make_client, make_node
 from tests.cluster import Cluster, keelfs
 
 
@@ -47,3 +50,25 @@ def test_grants_from_the_command_line(tmp_path):
         assert [one["path"] for one in answer("grant", "revoke", "olga", place)] == ["team"]
         assert [one["role"] for one in answer("grant", "revoke", "olga", server)] == ["operator"]
         assert [one["name"] for one in answer("grant", "list", server)] == ["admin"]
+
+
+@pytest.mark.soak
+def test_the_nodes_of_a_mirror_get_their_grants_or_the_command_for_them(tmp_path):
+    with Cluster(tmp_path) as cluster:
+        cluster.start()
+        added, far = (f"127.0.0.1:{port}" for port in free_ports(2, 3))
+        with cluster.mirror("near") as near:
+            near.server.start()
+            keelfs("cluster", "add", near.address, "--data", tmp_path / "m2", "--name", "m2", "--listen", added)
+        names = {one["name"] for one in json.loads(keelfs("grant", "list", cluster.address, "--json").stdout)}
+        assert names == {"admin", "node:server", "node:n1", "node:m2"}
+
+        certs = tmp_path / "far-certs"
+        make_node(own_certificates.authority(), "far", ["127.0.0.1"])
+        shutil.copytree(own_certificates.authority(), certs, ignore=shutil.ignore_patterns("admin.*"))
+        create = ("mirror", "create", "--source", cluster.address, "--data", tmp_path / "far", "--name", "far")
+        create += ("--listen", far, "--certs", certs)
+        elsewhere = os.environ | {"HOME": str(certs)}
+        assert "keelfs grant add node:far" in keelfs(*create, env=elsewhere, check=False).stderr
+        keelfs("grant", "add", "node:far", cluster.address, "--role", "mirror", "--mode", "read-only")
+        assert "warning" not in keelfs(*create, env=elsewhere).stderr

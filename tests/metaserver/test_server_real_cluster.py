@@ -13,6 +13,7 @@ from stream_peer import Harness, channel, ino_of, serving
 
 from keelfs.node.embedded import free_ports
 from metaserver.config import ServerConfig, ServerError
+from metaserver.core.access import grant_table
 from metaserver.server import Server
 from protos import admin_pb2, admin_pb2_grpc, meta_pb2
 from raft.consensus.membership import Member
@@ -21,6 +22,7 @@ from raft.log.identity import load_identity
 from raft.offline.founding import found_cluster, join_cluster
 from raft.peer.certificates import make_ca, make_client, make_node
 from raft.peer.tls import TlsFiles
+from tests.access.admin_calls import line
 from tests.waiting import until
 
 if TYPE_CHECKING:
@@ -163,7 +165,7 @@ async def test_who_has_no_certificate_of_the_cluster_is_not_served(tmp_path):
         make_ca(tmp_path / "other")
         make_client(tmp_path / "other", "admin")
         ca = (tmp_path / "certs" / "ca.crt").read_bytes()
-        stranger = [(tmp_path / "other" / name).read_bytes() for name in ("me.key", "me.crt")]
+        stranger = [(tmp_path / "other" / name).read_bytes() for name in ("admin.key", "admin.crt")]
         for credentials in (None, grpc.ssl_channel_credentials(ca), grpc.ssl_channel_credentials(ca, *stranger)):
             async with channel(node.admin, credentials) as opened:
                 with pytest.raises(grpc.aio.AioRpcError) as caught:
@@ -176,3 +178,12 @@ async def test_who_has_no_certificate_of_the_cluster_is_not_served(tmp_path):
         writer.transport.abort()
         with contextlib.suppress(ssl.SSLError, ConnectionError):
             await writer.wait_closed()
+
+
+async def test_a_removed_node_loses_the_grant_that_it_had_for_mirrors(tmp_path):
+    async with grown(tmp_path, ("n1", "n2")) as (first, _), line(first.harness) as call:
+        await call.ok("Mirror.Report", cluster="far", source="127.0.0.1:1")
+        assert grant_table.of_name(first.server.store, "node:n2")
+        await call.ok("Admin.RemoveMember", name="n2", force=True)
+        await call.ok("Mirror.Report", cluster="far", source="127.0.0.1:1")
+        assert not grant_table.of_name(first.server.store, "node:n2")
