@@ -151,7 +151,7 @@ async def _serve(config: MountConfig, options: kernel_mount.MountOptions, ready:
         meta = await kind.connect(config.url, client, access=config.access, consistency=CONSISTENCY[config.consistency])
         stack.push_async_callback(meta.close)
         if config.access.tls is not None:
-            stack.callback(asyncio.create_task(CertificateWatch(meta, config.access.tls).run()).cancel)
+            stack.callback(asyncio.create_task(CertificateWatch(meta, config.access.tls, config.access.token).run()).cancel)
         await stack.enter_async_context(config.metrics(meta))
         config = config.under(meta.terms)
         options = config.mount_options()

@@ -1,6 +1,7 @@
 """Makes a mount use renewed certificates, and warns before the one in use expires.
 
     a new certificate     reconnect, once the leader has accepted it on a trial connection
+    a new token           the same, if another certificate signed it; otherwise it is used when the old one expires
     a CA was removed      reconnect: the server may be one that only this CA vouched for
     a CA was added        nothing
 
@@ -10,6 +11,8 @@ The mount looks at its files at random intervals of up to half a session's lifet
 from __future__ import annotations
 
 import asyncio
+import base64
+import json
 import random
 import time
 from typing import TYPE_CHECKING
@@ -20,6 +23,7 @@ from protos.certificate_expiry import Reminder
 
 if TYPE_CHECKING:
     from fuseclient.session.meta_client import MetaClient
+    from fuseclient.session.token_source import TokenSource
     from fuseclient.tls import TlsContext
 
 _log = structlog.get_logger(__name__)
@@ -28,10 +32,11 @@ _log = structlog.get_logger(__name__)
 class CertificateWatch:
     """For a client that has just connected with `tls`. `run` lasts until cancelled."""
 
-    def __init__(self, meta: MetaClient, tls: TlsContext) -> None:
+    def __init__(self, meta: MetaClient, tls: TlsContext, token: TokenSource | None = None) -> None:
         self._meta = meta
         self._tls = tls
-        self._trusted, self._certificate = self._read()
+        self._token = token
+        self._trusted, self._credential = self._read()
         self._reminder = Reminder()
         self._obstacle = ""
 
@@ -42,29 +47,45 @@ class CertificateWatch:
 
     async def look(self, now_s: float) -> None:
         """Check the files once. `now_s`: since the epoch."""
-        trusted, certificate = await asyncio.to_thread(self._read)
+        trusted, credential = await asyncio.to_thread(self._read)
         dropped, self._trusted = self._trusted - trusted, trusted
-        if dropped or (certificate != self._certificate and await self._is_usable(certificate)):
-            self._certificate = certificate
+        if dropped or (self._is_renewed(credential) and await self._is_usable(credential)):
+            self._credential = credential
             self._meta.reconnect("reconnecting with the renewed certificates")
         elif warning := self._reminder.due(self._meta.certificate_expires_s, now_s):
             _log.warning(warning, certificate=str(self._tls.files.cert or "the one that signed the token"))
 
     def _read(self) -> tuple[set[bytes], bytes]:
-        return set(self._tls.current().get_ca_certs(binary_form=True)), self._tls.contents()[2] or b""
+        """The CAs, and the token or certificate."""
+        credential = self._token.current().encode() if self._token is not None else self._tls.contents()[2]
+        return set(self._tls.current().get_ca_certs(binary_form=True)), credential or b""
 
-    async def _is_usable(self, certificate: bytes) -> bool:
-        if await asyncio.to_thread(lambda: _names(certificate) == _names(self._certificate)):
+    def _is_renewed(self, credential: bytes) -> bool:
+        if self._token is None:
+            return credential != self._credential
+        return credential.partition(b".")[0] != self._credential.partition(b".")[0]  # the header holds the signer's certificate
+
+    async def _is_usable(self, credential: bytes) -> bool:
+        names = _certificate_names if self._token is None else _token_names
+        if await asyncio.to_thread(lambda: names(credential) == names(self._credential)):
             obstacle = await self._meta.try_credentials()
         else:
             obstacle = "it has another name, and a session cannot change its name; mount again, or put the old files back"
         if obstacle and obstacle != self._obstacle:
-            _log.warning("the new certificate cannot be used; keeping the connection", why=obstacle)
+            _log.warning("the new certificate or token cannot be used; keeping the connection", why=obstacle)
         self._obstacle = obstacle
         return not obstacle
 
 
-def _names(certificate: bytes) -> list[str]:
+def _token_names(token: bytes) -> list[str]:
+    try:
+        claims = json.loads(base64.urlsafe_b64decode(token.split(b".")[1] + b"=="))
+        return [claims["limit"]["name"], claims["label"]]
+    except (ValueError, LookupError, TypeError):
+        return []
+
+
+def _certificate_names(certificate: bytes) -> list[str]:
     from cryptography import x509  # here, because it loads slowly and is needed only after a renewal
 
     try:

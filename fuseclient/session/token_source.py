@@ -1,4 +1,4 @@
-"""The token that a client shows instead of a certificate. The client does not look inside it, and no message quotes it."""
+"""The token that a client shows instead of a certificate. The client does not verify it, and no message quotes it."""
 
 from __future__ import annotations
 

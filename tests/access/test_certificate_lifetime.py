@@ -12,17 +12,21 @@ from structlog.testing import capture_logs
 
 from fuseclient.session.certificate_watch import CertificateWatch
 from fuseclient.session.meta_client import MetaClient
+from fuseclient.session.token_source import TokenSource
 from fuseclient.tls import Access, TlsFiles
 from fuseclient.volume_url import VolumeUrl
 from keelfs.admin_client import AdminClient
 from keelfs.metrics import catalog, endpoint
+from metaserver.access import tokens
 from metaserver.config import ServerError
+from metaserver.core.access.grant import Grant, Role
 from protos import admin_pb2
 from protos.certificate_expiry import REMIND_S
 from protos.client_stream import Disconnected
 from raft.peer.ca_rotation import add_ca, drop_ca, reissue
-from raft.peer.certificates import make_ca, make_client, renew
+from raft.peer.certificates import load_certificates, make_ca, make_client, renew
 from tests.access.granted import Site, secured
+from tests.metaserver.stream_peer import Peer
 from tests.waiting import until
 
 if TYPE_CHECKING:
@@ -111,6 +115,33 @@ async def test_connections_end_when_their_certificate_expires(site: Site) -> Non
     writer.transport.abort()
     assert (await expiring.ending())[1] == "credential-expired"
     assert not (await other.create(b"file")).errno
+
+
+def token(site: Site) -> str:
+    chain, key = load_certificates(site.certs / "admin.crt"), (site.certs / "admin.key").read_bytes()
+    return tokens.create(Grant("ann", Role.MOUNT, "vol"), "job", time.time(), 600, chain, key)
+
+
+async def test_tokens_cause_no_warning_and_end_with_their_ca(site: Site, tmp_path: Path) -> None:
+    new, tls, file = add_ca(site.certs), TlsFiles(site.certs / "ca.crt").context(), tmp_path / "token"
+    file.touch(0o600)
+    file.write_text(token(site))
+    access = Access(tls, token=TokenSource.of_file(file))
+    meta = await MetaClient.connect(VolumeUrl.parse(f"keel://{site.admin.listen}/vol"), "test", access=access)
+    watch = CertificateWatch(meta, tls, access.token)
+    thieves = [await Peer(site.admin.listen, tls.current()).attach(token=token(site)), await site.admin.peer()]
+    assert "expires on" not in await logged(watch)
+    assert not any(one.certificate_expiring for one in (await status(site)).sessions)
+    reissue(site.certs)
+    file.write_text(token(site))
+    await logged(watch)
+    await until(lambda: meta.reconnects)
+    assert [one.certificate.ca for one in site.server.leader_state.sessions].count(new) == 1
+    drop_ca(site.certs)
+    for thief in thieves:
+        assert "no longer trusted" in (await thief.ending())[2]
+    assert (meta.connected, meta.reconnects) == (True, 1)
+    await meta.close()
 
 
 async def test_a_command_that_runs_for_long_uses_the_new_ca(site: Site) -> None:

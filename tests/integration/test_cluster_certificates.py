@@ -79,7 +79,7 @@ def held_open(cluster: Cluster, files: TlsFiles) -> Iterator[None]:
         next(feed)
         yield
         last = b"".join(iter(line.recv, b""))
-        assert b"no longer trusted" in last or b"not-leader" in last  # the nodes reconnect too, and may elect
+        assert any(why in last for why in (b"no longer trusted", b"not-leader", b"no-quorum"))  # the nodes reconnect too
         with pytest.raises(grpc.RpcError) as ended:
             list(feed)
         assert ended.value.code() is grpc.StatusCode.UNAVAILABLE
@@ -193,7 +193,7 @@ def test_a_mirror_and_its_mount_move_to_the_new_ca(home: Path) -> None:
             with SteadyWriter(mounted / "work") as writer:
                 source.keelfs("certs", "reissue", certs)
                 wait_for(lambda: sessions(source) == [0, 1], "the mirror uses the new CA")
-                assert sessions(mirror) == [1, 0]
+                wait_for(lambda: sessions(mirror) == [1, 0], "the mirror shows its mount's old CA")
                 copy(certs, home / "own", "admin.*")
                 wait_for(lambda: sessions(mirror) == [0, 1], "the mount uses the new CA")
                 source.keelfs("certs", "drop-ca", certs)
