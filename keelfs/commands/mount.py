@@ -44,6 +44,9 @@ KernelOptions = Annotated[
 AttrCacheOption = Annotated[
     str, typer.Option("--attr-cache", "--attr-timeout", help="How long the kernel caches attributes.", show_default="1s")
 ]
+EntryCacheOption = Annotated[
+    str, typer.Option("--entry-cache", "--entry-timeout", help="How long the kernel caches names.", show_default="1s")
+]
 DirCacheOption = Annotated[
     str, typer.Option(help="How long the kernel caches directory listings; 0 = not at all.", show_default="0s")
 ]
@@ -97,9 +100,7 @@ def mount(
     cache_size: Annotated[str, typer.Option(help="Largest size of the block cache; 0 = no cache.", show_default="10GiB")] = "",
     buffer_size: Annotated[str, typer.Option(help="Memory for write buffers and read-ahead.", show_default="300MiB")] = "",
     attr_cache: AttrCacheOption = "",
-    entry_cache: Annotated[
-        str, typer.Option("--entry-cache", "--entry-timeout", help="How long the kernel caches names.", show_default="1s")
-    ] = "",
+    entry_cache: EntryCacheOption = "",
     dir_cache: DirCacheOption = "",
     open_cache: OpenCacheOption = "",
     consistency: ConsistencyOption = "",
