@@ -16,6 +16,14 @@ from raft.peer.certificates import make_client, make_node
 from tests.cluster import Cluster, keelfs
 
 
+def authority_in(directory):
+    """A copy of this user's CA, which other tests share."""
+    directory.mkdir()
+    for name in ("ca.crt", "ca.key"):
+        shutil.copy(own_certificates.authority() / name, directory)
+    return directory
+
+
 def test_an_expiry_is_a_duration_or_a_date_in_the_future():
     assert expiry("2d", 100) == 100 + 2 * 86400
     assert expiry("1970-01-03", 100) == 2 * 86400
@@ -34,7 +42,7 @@ def test_grants_from_the_command_line(tmp_path):
 
     with Cluster(tmp_path) as cluster:
         cluster.start()
-        server, place, certs = cluster.address, f"{cluster.url}/team", own_certificates.authority()
+        server, place, certs = cluster.address, f"{cluster.url}/team", authority_in(tmp_path / "olga")
         make_client(certs, "olga")
         olga = ("--tls-ca", certs / "ca.crt", "--tls-cert", certs / "olga.crt", "--tls-key", certs / "olga.key")
         refused(12, "olga has no grant", "status", server, *olga)
@@ -46,6 +54,7 @@ def test_grants_from_the_command_line(tmp_path):
         keelfs("grant", "add", "olga", server, "--role", "operator")
         assert [one["role"] for one in answer("grant", "show", "olga", server, *olga)["grants"]] == ["mount", "operator"]
         assert answer("status", server, *olga)["refusals"] == {"olga": 1}
+        keelfs("cluster", "health", server, *olga)
         assert answer("backup", "run", server, "--on-server", *olga) == answer("backup", "list", cluster.url) != []
         assert [one["path"] for one in answer("grant", "revoke", "olga", place)] == ["team"]
         assert [one["role"] for one in answer("grant", "revoke", "olga", server)] == ["operator"]
@@ -63,9 +72,8 @@ def test_the_nodes_of_a_mirror_get_their_grants_or_the_command_for_them(tmp_path
         names = {one["name"] for one in json.loads(keelfs("grant", "list", cluster.address, "--json").stdout)}
         assert names == {"admin", "node:server", "node:n1", "node:m2"}
 
-        certs = tmp_path / "far-certs"
-        make_node(own_certificates.authority(), "far", ["127.0.0.1"])
-        shutil.copytree(own_certificates.authority(), certs, ignore=shutil.ignore_patterns("admin.*"))
+        certs = authority_in(tmp_path / "far-certs")
+        make_node(certs, "far", ["127.0.0.1"])
         create = ("mirror", "create", "--source", cluster.address, "--data", tmp_path / "far", "--name", "far")
         create += ("--listen", far, "--certs", certs)
         elsewhere = os.environ | {"HOME": str(certs)}
