@@ -52,6 +52,7 @@ OWNER: Final = b"u"
 LIMITED: Final = b"q"
 LOAD: Final = b"l"
 SLICE_LEASE: Final = b"s"
+SLICE_USES: Final = b"b"
 TRASH: Final = b"t"
 CLONE: Final = b"c"
 MIRRORED_BY: Final = b"m"
@@ -99,6 +100,7 @@ TABLE: Final = (
     Kind(LIMITED, "directory with limits", "volume u32, ino u64", "version u8"),
     Kind(LOAD, "load of a dump", "volume u32", "dump, first ino, numbers kept, next node and batch, origins"),
     Kind(SLICE_LEASE, "slice numbers leased to a session", "session u64", "pairs of first and last, u64 each, ascending"),
+    Kind(SLICE_USES, "slice numbers that a session has used", "last slice of a page u64", "session u64, 256 bits, open packs"),
     Kind(TRASH, "trash; tree being removed", "volume u32, 0 u64; volume u32, ino u64", "`.trash` and its days; how far"),
     Kind(CLONE, "copy without a place yet", "session u64, seq u64", "volume, first ino, numbers kept, numbers used"),
     Kind(
@@ -160,6 +162,7 @@ result: Final = partial(_TWO, RESULT)
 results: Final = partial(_ONE, RESULT)
 lease: Final = partial(_ONE, LEASE)
 slice_lease: Final = partial(_ONE, SLICE_LEASE)
+slice_uses: Final = partial(_ONE, SLICE_USES)
 volume: Final = partial(_VOLUME, VOLUME)
 ledger: Final = partial(_VOLUME, LEDGER)
 load: Final = partial(_VOLUME, LOAD)

@@ -22,6 +22,7 @@ from __future__ import annotations
 
 import errno
 from functools import partial
+from itertools import takewhile
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from metaserver.core import codec, entry, keys, quarantine, volumes
@@ -339,5 +340,5 @@ def _forget(txn: WriteTxn, session: int, acked: int, now_acked: int) -> None:
             txn.delete(keys.result(session, seq))
         return
     last = keys.result(session, now_acked)
-    for key in [key for key, _ in txn.scan(keys.results(session)) if key <= last]:
+    for key, _ in list(takewhile(lambda pair: pair[0] <= last, txn.scan(keys.results(session)))):
         txn.delete(key)

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from metaserver.core import codec, keys
 from metaserver.core import entry as ops
-from metaserver.core.data import extents
+from metaserver.core.data import extents, slice_uses
 from metaserver.core.errors import CorruptState
 from metaserver.core.inode import inode_creation
 
@@ -144,6 +144,7 @@ _OWNERS: Final[dict[bytes, Callable[[ReadTxn, bytes, bytes], int]]] = {
     keys.RESULT: _sessions,
     keys.LEASE: _sessions,
     keys.SLICE_LEASE: _sessions,
+    keys.SLICE_USES: lambda txn, key, value: _of_session(txn, slice_uses.session_of(value)),
     keys.LOCKED_BY: _sessions,
     keys.LOCK_WAIT: _sessions,
     keys.CLONE: lambda txn, key, value: codec.decode_clone(value).volume,

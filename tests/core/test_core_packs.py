@@ -110,6 +110,47 @@ def test_what_cannot_be_joined(s: Scene) -> None:
     assert s.commit(s.b, s.part(100)) == errno.EINVAL
 
 
+def test_a_number_is_new_only_once(s: Scene) -> None:
+    first, inline = s.part(0, joins=False), s.inline(100, 10)
+    assert s.commit(s.a, first, inline) == 0
+    assert s.commit(s.b, first) == errno.EINVAL
+    assert s.commit(s.b, replace(inline, data=b"y" * 10)) == errno.EINVAL
+    assert s.commit(s.b, s.part(100)) == 0
+    s.last = inline.slice - 1
+    assert repack(s, s.b).errno == errno.EINVAL
+    assert repack(s, s.b).errno == 0
+    assert s.commit(s.c, replace(first, slice=s.last)) == errno.EINVAL
+
+
+def test_a_repeated_commit_adds_only_its_new_slices(s: Scene) -> None:
+    first, second = s.inline(0, 10), s.inline(10, 5)
+    assert s.commit(s.a, first) == s.commit(s.a, replace(first, data=b"y" * 10), second) == 0
+    assert reads.read_slices(s.world.txn, s.a, 0, 1).inline == {first.slice: first.data, second.slice: second.data}
+
+
+def test_a_join_needs_an_owner_the_right_size_and_unused_bytes(s: Scene) -> None:
+    assert s.commit(s.b, s.part(100)) == errno.EINVAL
+    assert s.commit(s.a, s.part(100, joins=False), s.part(0, 100, joins=False)) == 0
+    assert s.commit(s.b, replace(s.part(200), size=PACK_BYTES + 1)) == errno.EINVAL
+    assert s.commit(s.b, s.part(199), s.part(500, 100)) == errno.EINVAL
+    s.resize(s.a, 0)
+    assert s.world.do(e.FinishDeletes((s.pack,))).count == 1
+    assert s.commit(s.b, s.part(200)) == s.commit(s.b, s.part(200, joins=False)) == errno.EINVAL
+
+
+@pytest.mark.parametrize("returns", [False, True])
+def test_used_numbers_are_forgotten_with_their_lease(s: Scene, returns: bool) -> None:
+    s.fill()
+    (page,) = s.world.txn.scan(keys.SLICE_USES)
+    for _ in range(2):
+        s.world.do(e.LeaseIds(e.LEASE_SLICES, 1, (s.pack,)) if returns else e.LeaseIds(e.LEASE_SLICES, 1 << 20))
+    assert not list(s.world.txn.scan(keys.SLICE_USES))
+    s.world.txn.put(*page)
+    assert len(invariants.check(s.world.txn)) == 1
+    for op in steps(plan(s.world.txn).changes):
+        s.world.serve(op)
+
+
 def test_the_limits_of_a_spill(s: Scene) -> None:
     assert s.commit(s.a, s.inline(0, SPILL_MAX)) == errno.EINVAL
     assert s.commit(s.a, s.inline(1, SPILL_MAX), spills=True) == errno.EINVAL
@@ -122,18 +163,18 @@ def test_the_limits_of_a_spill(s: Scene) -> None:
 
 
 def repack(s: Scene, *files: Ino) -> e.Result:
-    """Move bytes 100 to 300 of the pack to a new slice."""
-    return s.world.send(e.Repack(s.number(), 200, (e.CopiedRange(s.pack, 100, 200, 0),), tuple((ino, 0) for ino in files)))
+    """Move bytes 100 to 350 of the pack to a new slice."""
+    return s.world.send(e.Repack(s.number(), 250, (e.CopiedRange(s.pack, 100, 250, 0),), tuple((ino, 0) for ino in files)))
 
 
 def test_repacking_changes_only_the_place_of_the_copied_bytes(s: Scene) -> None:
     s.fill()
-    s.commit(s.a, s.part(250, 100))  # only partly copied
+    assert s.commit(s.a, s.part(300, 100)) == 0  # only partly copied
     s.resize(s.c, 40)
     before = [reads.getattr(s.world.txn, ino) for ino in (s.a, s.b, s.c)]
     assert repack(s, s.a, s.b, s.c, s.b, s.world.root, Ino(999)).count == 2
     assert [reads.getattr(s.world.txn, ino) for ino in (s.a, s.b, s.c)] == before
-    assert reads.read_slices(s.world.txn, s.c, 0, 1).chunks == {0: [(0, 40, s.last, 100, 200, False)]}
+    assert reads.read_slices(s.world.txn, s.c, 0, 1).chunks == {0: [(0, 40, s.last, 100, 250, False)]}
     s.resize(s.a, 0)
     assert s.queued() == [s.pack]
 

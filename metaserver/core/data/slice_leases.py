@@ -10,22 +10,26 @@ few. If a client never returns any, its oldest ranges are revoked.
 
 from __future__ import annotations
 
+import contextlib
 import errno
 from bisect import bisect_left
 from operator import itemgetter
 from typing import TYPE_CHECKING, Final
 
 from metaserver.core import codec, keys
-from metaserver.core.errors import FsError
+from metaserver.core.data import slice_uses
+from metaserver.core.errors import CorruptState, FsError
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterable, Sequence
 
+    from metaserver.core.data.slice_uses import Use
     from metaserver.core.txn import ReadTxn, WriteTxn
 
     Ranges = Sequence[tuple[int, int]]
 
 RANGES_MAX: Final = 256
+NUMBERS_MAX: Final = 1 << 21  # in all ranges of a session; this bounds its pages (slice_uses.py)
 
 _last: Final = itemgetter(1)
 
@@ -36,30 +40,58 @@ def of_session(txn: ReadTxn, session: int) -> Ranges:
     return () if value is None else codec.decode_ranges(value)
 
 
-def require_new(txn: ReadTxn, session: int, slices: Iterable[int], joined: Collection[int] = ()) -> None:
-    """EINVAL unless all `slices` are leased to the session and, as far as the state shows, unused. Those in `joined`
-    are in use and must be stored in objects."""
+def prepare(txn: ReadTxn, session: int, uses: Iterable[Use]) -> dict[bytes, bytes]:
+    """The pages that record these uses, for `write`. EINVAL unless each slice is leased to the session, and is new or an open
+    pack."""
     value = txn.get(keys.slice_lease(session))
     if value is None:
         raise FsError(errno.EINVAL, f"session {session} has no slices")
     first, last = codec.last_range(value)  # nearly always the right one, because numbers are used in order
-    for number in slices:
-        if not first <= number <= last and not _has(codec.decode_ranges(value), number):
-            raise FsError(errno.EINVAL, f"slice {number} is not leased to the session")
-        if number in joined:
-            if txn.get(keys.doomed(number)) is not None or txn.get(keys.inline(number)) is not None:
-                raise FsError(errno.EINVAL, f"slice {number} cannot be joined: it was deleted or is inline")
-        elif txn.get(keys.doomed(number)) is not None or txn.get(keys.slice_refs(number)) is not None:
-            raise FsError(errno.EINVAL, f"slice {number} was deleted or is shared")
+    pages: dict[bytes, bytes] = {}
+    for use in uses:
+        number = use.slice
+        if not first <= number <= last:
+            found = range_of(codec.decode_ranges(value), number)
+            if found is None:
+                raise FsError(errno.EINVAL, f"slice {number} is not leased to the session")
+            first, last = found
+        if use.joins and txn.get(keys.doomed(number)) is not None:
+            raise FsError(errno.EINVAL, f"slice {number} cannot be joined: it was deleted")
+        key = keys.slice_uses(slice_uses.page_of(number, first, last))
+        pages[key] = slice_uses.added(pages.get(key) or txn.get(key), session, use)
+    return pages
 
 
-def _has(ranges: Ranges, number: int) -> bool:
+def write(txn: WriteTxn, pages: dict[bytes, bytes]) -> None:
+    for key, page in pages.items():
+        txn.put(key, page)
+
+
+def has_page(ranges: Ranges, last: int) -> bool:
+    """Whether a page of one of these ranges ends with this number."""
+    found = range_of(ranges, last)
+    return found is not None and slice_uses.page_of(last, *found) == last
+
+
+def range_of(ranges: Ranges, number: int) -> tuple[int, int] | None:
     at = bisect_left(ranges, number, key=_last)
-    return at < len(ranges) and ranges[at][0] <= number
+    return ranges[at] if at < len(ranges) and ranges[at][0] <= number else None
 
 
 def add(txn: WriteTxn, session: int, first: int, last: int, returned: Collection[int]) -> None:
-    """Lease a new range, and remove the ranges that begin with one of `returned`."""
-    left = [one for one in of_session(txn, session) if one[0] not in returned]
-    left.append((first, last))
-    txn.put(keys.slice_lease(session), codec.encode_ranges(left[-RANGES_MAX:]))
+    """Lease a new range. Remove the ranges that begin with one of `returned`, and old ones beyond the limits."""
+    kept, numbers = [(first, last)], last - first + 1
+    for begin, end in reversed(of_session(txn, session)):
+        if begin in returned or len(kept) >= RANGES_MAX or numbers + end - begin >= NUMBERS_MAX:
+            slice_uses.forget(txn, begin, end)
+        else:
+            kept.append((begin, end))
+            numbers += end - begin + 1
+    txn.put(keys.slice_lease(session), codec.encode_ranges(kept[::-1]))
+
+
+def drop_session(txn: WriteTxn, session: int) -> None:
+    with contextlib.suppress(CorruptState):  # the session must close; a repair removes its pages
+        for first, last in of_session(txn, session):
+            slice_uses.forget(txn, first, last)
+    txn.delete(keys.slice_lease(session))

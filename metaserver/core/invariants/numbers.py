@@ -6,6 +6,7 @@ from itertools import pairwise
 from typing import TYPE_CHECKING
 
 from metaserver.core import codec, keys
+from metaserver.core.data import slice_leases, slice_uses
 from metaserver.core.invariants.state import Violation
 
 if TYPE_CHECKING:
@@ -66,3 +67,7 @@ def _slice_leases(state: State) -> Iterator[Violation]:
             yield Violation(36, f"session {number} has a lease of slice numbers {ranges} and is not open, or needs none")
         if ranges != sorted(ranges) or any(first > last for first, last in ranges):
             yield Violation(36, f"the slice numbers of session {number} are not in order: {ranges}")
+    for key, page in state.pairs(keys.SLICE_USES):
+        number, last = slice_uses.session_of(page), keys.number_at(key)
+        if not slice_leases.has_page(leases.get(number, ()), last):
+            yield Violation(36, f"session {number} has a page of used slice numbers up to {last}, and no lease for it")

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 from metaserver.core import codec, keys, quarantine
 from metaserver.core.access import grant, grant_table
 from metaserver.core.cluster import claims, mirror, succession
-from metaserver.core.data import extents
+from metaserver.core.data import extents, slice_uses
 from metaserver.core.errors import CorruptState
 from metaserver.core.lock import locks
 from metaserver.core.model import NAME_MAX, SYMLINK_MAX, XATTR_NAME_MAX, XATTR_VALUE_MAX
@@ -129,6 +129,7 @@ KINDS: Final[dict[bytes, Kind]] = {
     keys.OWNER: _exactly(2 * _U32 + 1, _value(codec.decode_account)),
     keys.LIMITED: _exactly(_U32 + _U64, _mark),
     keys.SLICE_LEASE: _exactly(_U64, _value(codec.decode_ranges)),
+    keys.SLICE_USES: _exactly(_U64, _value(slice_uses.session_of)),
     keys.TRASH: _exactly(_U32 + _U64, _trash),
     keys.CLONE: _exactly(2 * _U64, _value(codec.decode_clone)),
     keys.MIRRORED_BY: Kind(1, claims.CLUSTER_MAX, claims.decode),

@@ -1,7 +1,7 @@
 """commit_slices: add written data to a file. Result: inode.
 
-The slices are written over the file in order. Their numbers are leased to the session (EINVAL for a number that is not, that is
-in the delete queue, or that several chunks already share), and their objects are durable. One slice may supply several ranges
+The slices are written over the file in order. Their numbers are leased to the session (EINVAL for a number that is not, or that
+was committed elsewhere), and their objects are durable. One slice may supply several ranges
 of a chunk, because small writes share an object. Slice 0 makes a hole; a hole also extends the file to its end. Orphans accept
 writes, since a client has them open. Immutable files do not (EPERM), even through descriptors opened before.
 
@@ -11,7 +11,7 @@ may thereby lie beyond the part of the file meant for them, up to INLINE_CHUNK_M
 objects).
 
 A pack is a slice that holds the data of several files. The first commit of a pack is an ordinary one. The others set `joins`,
-and their chunk becomes a further owner. The state does not record first owners, so the client must know that one still exists.
+and their chunk becomes a further owner. EINVAL unless the pack has an owner, and the bytes follow all that were committed.
 
 With `spills`, a client that cannot reach the object store commits up to SPILL_MAX bytes inline (EINVAL in a volume without
 inline data; EOPNOTSUPP beyond SPILL_CHUNK_MAX bytes per chunk).
@@ -28,6 +28,7 @@ from metaserver.core.context import load_for
 from metaserver.core.data import extents, slice_leases
 from metaserver.core.data.extents import Held
 from metaserver.core.data.ranges import INLINE_CHUNK_MAX
+from metaserver.core.data.slice_uses import Use
 from metaserver.core.data.slices import chunk_at, put_chunk, release, share
 from metaserver.core.entry import Result
 from metaserver.core.errors import FsError
@@ -45,7 +46,7 @@ from metaserver.core.model import (
 )
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Sequence
+    from collections.abc import Collection, Sequence
 
     from metaserver.core.context import Context
     from metaserver.core.entry import CommitSlices, NewSlice
@@ -72,9 +73,14 @@ def apply(txn: WriteTxn, ctx: Context, op: CommitSlices) -> Result:
         require_mutable(inode)
     new = _require_slices(op.slices)
     _require_inline_limits(op, ctx.accounting.settings(inode.volume))
-    joined = {one.slice for one in op.slices if one.joins}
-    if new:
-        slice_leases.require_new(txn, ctx.session, new, joined)
+    joined = [one for one in new if one.joins]
+    try:
+        pages = slice_leases.prepare(txn, ctx.session, new) if new else {}
+    except FsError:
+        rest = _without_repeated(txn, ctx, inode, op.slices)
+        if op.append or len(rest) == len(op.slices):
+            raise
+        return apply(txn, ctx, replace(op, slices=rest))
     slices = _moved_to_end(op.slices, inode.size) if op.append else op.slices
     if op.extends and any(one.chunk * CHUNK_BYTES + one.pos < inode.size for one in slices):
         raise FsError(errno.EPERM, f"the grant is append-only, and inode {inode.ino} has {inode.size} bytes already")
@@ -87,6 +93,7 @@ def apply(txn: WriteTxn, ctx: Context, op: CommitSlices) -> Result:
     )
     for slice_id, data in laid.inline.items():
         txn.put(keys.inline(slice_id), data)
+    slice_leases.write(txn, pages)
     share(txn, gained)
     release(txn, ctx, inode.volume, laid.freed)
     for index, value in laid.chunks.items():
@@ -95,9 +102,24 @@ def apply(txn: WriteTxn, ctx: Context, op: CommitSlices) -> Result:
     return Result(0, "", decided.inode)
 
 
-def _require_slices(slices: tuple[NewSlice, ...]) -> Iterable[int]:
-    """The numbers of the slices, each once. EINVAL for invalid slices, EFBIG beyond the largest file size."""
+def _without_repeated(txn: ReadTxn, ctx: Context, inode: Inode, slices: tuple[NewSlice, ...]) -> tuple[NewSlice, ...]:
+    """A client that has given up waiting for a commit sends its slices again, perhaps with further ones. Leave out those that
+    their chunks have already, and the holes before them."""
+    leased = slice_leases.of_session(txn, ctx.session)
+    rest: list[NewSlice] = []
+    for new in slices:
+        is_own = not new.joins and slice_leases.range_of(leased, new.slice) is not None
+        if is_own and extents.holds(chunk_at(txn, inode, new.chunk), new.slice):
+            rest = [one for one in rest if one.slice]
+        else:
+            rest.append(new)
+    return tuple(rest)
+
+
+def _require_slices(slices: tuple[NewSlice, ...]) -> Collection[Use]:
+    """The use of each slice. EINVAL for invalid slices, EFBIG beyond the largest file size."""
     seen: dict[int, NewSlice] = {}
+    uses: dict[int, Use] = {}
     for new in slices:
         if new.chunk >= _CHUNKS_MAX:
             raise FsError(errno.EFBIG, f"a file has at most {FILE_SIZE_MAX} bytes")
@@ -114,7 +136,11 @@ def _require_slices(slices: tuple[NewSlice, ...]) -> Iterable[int]:
             raise FsError(errno.EINVAL, f"slice {new.slice} comes twice: inline, or with another chunk, size or `joins`")
         if new.size > CHUNK_BYTES or new.off + new.length > new.size:
             raise FsError(errno.EINVAL, f"slice {new.slice} of {new.size} bytes has no {new.length} at {new.off}")
-    return seen
+        start, end = new.off, new.size if new.data else new.off + new.length  # an inline slice is never a pack
+        if first is not None:
+            start, end = min(start, uses[new.slice].start), max(end, uses[new.slice].end)
+        uses[new.slice] = tuple.__new__(Use, (new.slice, new.size, start, end, new.joins))  # half the time of Use(...)
+    return uses.values()
 
 
 def _require_inline_limits(op: CommitSlices, settings: Settings) -> None:
@@ -159,12 +185,9 @@ def _further_owners(txn: ReadTxn, inode: Inode, slices: Sequence[NewSlice]) -> l
     gained: list[Held] = []
     owned: set[int] = set()
     for new in {(one.chunk, one.slice): one for one in slices if one.slice}.values():
-        held = Held(new.slice, new.size, bool(new.data))
-        if new.joins and extents.holds(value := chunk_at(txn, inode, new.chunk), new.slice):
-            if held not in extents.slices(value):
-                raise FsError(errno.EINVAL, f"slice {new.slice} is in the file with another size than {new.size}")
-        elif new.joins or new.slice in owned:
-            gained.append(held)
+        is_further = not extents.holds(chunk_at(txn, inode, new.chunk), new.slice) if new.joins else new.slice in owned
+        if is_further:
+            gained.append(Held(new.slice, new.size, bool(new.data)))
         owned.add(new.slice)
     return gained
 

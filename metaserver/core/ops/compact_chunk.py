@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING, Final
 
 from metaserver.core.context import load_for
 from metaserver.core.data import extents, slice_leases
+from metaserver.core.data.slice_uses import Use
 from metaserver.core.data.slices import chunk_at, put_chunk, release
 from metaserver.core.entry import Result
 from metaserver.core.errors import FsError
@@ -43,12 +44,11 @@ def apply(txn: WriteTxn, ctx: Context, op: CompactChunk) -> Result:
     if digest(old) != op.digest:
         raise FsError(errno.EAGAIN, f"chunk {op.chunk} of inode {op.ino} has changed")
     row = _laid(old, op)
-    slice_leases.require_new(txn, ctx.session, (op.slice,))
-    if extents.holds(value, op.slice):
-        raise FsError(errno.EINVAL, f"slice {op.slice} is in use")
+    pages = slice_leases.prepare(txn, ctx.session, [Use(op.slice)])
     after = extents.replace(value, start, end, row)
     if after.allocated or len(after.value) > len(value):
         raise FsError(errno.EINVAL, f"chunk {op.chunk} of inode {op.ino} would have more extents than before")
+    slice_leases.write(txn, pages)
     release(txn, ctx, inode.volume, after.freed)
     put_chunk(txn, inode, op.chunk, after.value)
     return Result(count=(len(value) - len(after.value)) // extents.RECORD_BYTES)

@@ -8,6 +8,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from metaserver.core import codec, keys
+from metaserver.core.data import slice_uses
 from metaserver.core.entry import Result
 
 if TYPE_CHECKING:
@@ -20,6 +21,7 @@ def apply(txn: WriteTxn, ctx: Context, op: FinishDeletes) -> Result:
     known = [key for key in map(keys.doomed, dict.fromkeys(op.slices)) if _is_known(txn, ctx, key)]
     for key in known:
         txn.delete(key)
+    slice_uses.close_packs(txn, set(map(keys.number_at, known)))
     return Result(count=len(known))
 
 

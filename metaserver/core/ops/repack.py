@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING, Final
 from metaserver.core.context import load_for
 from metaserver.core.data import extents, slice_leases
 from metaserver.core.data.extents import Held
+from metaserver.core.data.slice_uses import Use
 from metaserver.core.data.slices import chunk_at, put_chunk, release, share
 from metaserver.core.entry import Result
 from metaserver.core.errors import FsError
@@ -48,7 +49,7 @@ def apply(txn: WriteTxn, ctx: Context, op: Repack) -> Result:
             changes.append((inode, index, new, extents.unheld(new, extents.distinct(row))))
     if not changes:
         raise FsError(errno.ENOENT, "none of the files uses the copied data any more")
-    slice_leases.require_new(txn, ctx.session, (op.slice,))
+    slice_leases.write(txn, slice_leases.prepare(txn, ctx.session, [Use(op.slice)]))
     share(txn, [Held(op.slice, op.size, False)] * (len(changes) - 1))
     for inode, index, new, freed in changes:
         release(txn, ctx, inode.volume, freed)

@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Final
 
 from metaserver.core import codec, keys
 from metaserver.core.context import load, load_volume
+from metaserver.core.data import slice_leases
 from metaserver.core.entry import Result
 from metaserver.core.errors import FsError
 from metaserver.core.inode import inode_creation
@@ -65,6 +66,6 @@ def _forget(txn: WriteTxn, number: int) -> None:
     for key in [key for key, _ in txn.scan(keys.results(number))]:
         txn.delete(key)
     txn.delete(keys.lease(number))
-    txn.delete(keys.slice_lease(number))
+    slice_leases.drop_session(txn, number)
     txn.delete(keys.session_acked(number))
     txn.delete(keys.session(number))

@@ -10,6 +10,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from metaserver.core import codec, keys
+from metaserver.core.data import slice_leases, slice_uses
 from metaserver.core.invariants.inode_table import NOWHERE, REGULAR
 from metaserver.core.lock import locks
 from metaserver.core.lock.locks import LockSet
@@ -79,6 +80,9 @@ def _repair_slice_leases(planned: PlannedChanges, state: State, whole: set[int],
         )
         if number in whole:
             notes.lost(f"some slice numbers of session {number}; current writes of its client may fail")
+    for key, page in state.pairs(keys.SLICE_USES):
+        if not slice_leases.has_page(kept.get(slice_uses.session_of(page), ()), keys.number_at(key)):
+            planned.delete(key)
 
 
 def _repair_locks(planned: PlannedChanges, state: State, whole: set[int], notes: Notes) -> None:
