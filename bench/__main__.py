@@ -13,7 +13,7 @@ import sys
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Protocol
 
-from bench import capacity, data, engine, etcd, metadata, modes, profile, report, scenario
+from bench import capacity, data, engine, etcd, fairness, metadata, modes, profile, report, scenario
 from bench.nodes import OneNode, ThreeNodes
 from bench.programs import BenchError
 from bench.systems import SYSTEMS, KeelFS, Setup, System, with_juicefs
@@ -32,7 +32,7 @@ COMPARED = {
     "s3": {"keelfs", "keelfs3", "juicefs"},
 }
 ENGINES = ("engine", "cluster", "etcd")
-PARTS = (*COMPARED, *ENGINES, "profile", "capacity", "report")
+PARTS = (*COMPARED, *ENGINES, "fairness", "profile", "capacity", "report")
 
 Row = dict[str, Any]
 
@@ -106,6 +106,9 @@ def run_parts(options: argparse.Namespace, emit: Callable[[Row], None]) -> None:
         else:
             nodes = OneNode(options.home) if name == "engine" else ThreeNodes(options.home)
             running(nodes, engine.measure(nodes, number, options.home, options.scale), emit)
+    if "fairness" in options.parts:
+        nodes = ThreeNodes(options.home)
+        running(nodes, fairness.measure(nodes, options.home, options.scale), emit)
     if "profile" in options.parts:
         nodes = ThreeNodes(options.home)
         running(nodes, profile.measure(nodes, options.home, options.docs, options.scale), emit)

@@ -75,9 +75,12 @@ def decode_frame(raw: bytes) -> meta_pb2.ClientFrame:
         raise FrameError(f"not a ClientFrame ({len(raw)} bytes)") from error
     if len(frame.requests) > REQUESTS_MAX:
         raise FrameError(f"{len(frame.requests)} requests in one frame; the limit is {REQUESTS_MAX}")
-    for what, inodes in (("released", frame.released), ("opened", frame.opened), ("returned", frame.returned)):
-        if len(inodes) > RELEASED_MAX:
-            raise FrameError(f"{len(inodes)} {what} inodes in one frame; the limit is {RELEASED_MAX}")
+    if len(raw) > RELEASED_MAX:  # most frames are too short for that
+        for what, inodes in (("released", frame.released), ("opened", frame.opened), ("returned", frame.returned)):
+            if len(inodes) > RELEASED_MAX:
+                raise FrameError(f"{len(inodes)} {what} inodes in one frame; the limit is {RELEASED_MAX}")
+    if not frame.HasField("attach"):
+        return frame
     if len(frame.attach.open_inodes) > OPEN_INODES_MAX:
         raise FrameError(f"{len(frame.attach.open_inodes)} open inodes in one attach; the limit is {OPEN_INODES_MAX}")
     if len(frame.attach.new_secret) not in (0, SECRET_BYTES):

@@ -26,19 +26,18 @@ if TYPE_CHECKING:
     from metaserver.access.guard import Guard
     from metaserver.core.model import Inode
     from metaserver.core.txn import ReadTxn
+    from metaserver.limits.turns import Share
     from metaserver.session.sessions import LiveSession
 
 _STEP: Final = 1024  # records between two pauses: a few milliseconds
 _LEVELS_MAX: Final = 64  # of removed directories above a removed file
 
 
-async def accepted(txn: ReadTxn, session: LiveSession, guard: Guard | None, claimed: Sequence[int]) -> list[int]:
+async def accepted(txn: ReadTxn, session: LiveSession, guard: Guard | None, claimed: Sequence[int], share: Share) -> list[int]:
     """Those of the claimed inodes that the session can have open. Yields to other clients at intervals."""
     history = _History(guard, set(claimed)) if guard is not None and session.awaited else None
     found = []
-    for at, ino in enumerate(claimed, 1):
-        if at % _STEP == 0:
-            await asyncio.sleep(0)
+    async for ino in share.paced(claimed):
         with contextlib.suppress(CorruptState):  # a damaged volume takes no changes
             inode = footprint.find(txn, ino)
             if inode is None or inode.volume != session.volume:

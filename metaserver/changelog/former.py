@@ -69,7 +69,7 @@ class Formers:
     def _learn_all(self, index: int, items: Sequence[Item], results: Sequence[Result]) -> list[changelog_pb2.Former]:
         found: list[changelog_pb2.Former] = []
         for item, result in zip(items, results, strict=True):
-            if not result.errno:
+            if not result.errno and not result.again:
                 found += self._learn(index, item.op, result)
         for one in found:
             self._add(one)

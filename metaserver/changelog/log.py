@@ -145,11 +145,13 @@ class Changelog:
         for result in results:
             inode: Any = result[_INODE]
             if inode is None:
+                if result.again:  # the operation need not even be the one that had this result
+                    unchanged.append(len(numbers))
                 numbers.append(result.first)
                 if result.errno and not errnos:
                     errnos = [one.errno for one in results]
             else:
-                if inode[_VERSION] != index:
+                if inode[_VERSION] != index or result.again:
                     unchanged.append(len(numbers))
                 numbers.append(inode[_INO])
         self._pending.append(

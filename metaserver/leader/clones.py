@@ -70,7 +70,8 @@ class Progress(NamedTuple):
 class _Clone:
     """One clone request and its waiting callers."""
 
-    def __init__(self, item: Item, request: bytes, volume: int, done: Done) -> None:
+    def __init__(self, item: Item, request: bytes, volume: int, done: Done, turns: asyncio.Semaphore) -> None:
+        self.turns = turns
         self.item = item
         self.request = request
         self.volume = volume
@@ -116,15 +117,18 @@ class Clones:
         self._turns = asyncio.Semaphore(CLONES_MAX)
         self._cleared = asyncio.Event()
 
-    def submit(self, item: Item, request: bytes, volume: int, done: Done) -> None:
-        """Carry out a client's Clone. `done` is called as described in Writes.submit."""
+    def submit(self, item: Item, request: bytes, volume: int, done: Done, turns: asyncio.Semaphore) -> None:
+        """Carry out a client's Clone. `done` is called as described in Writes.submit. `turns`: those of its identity."""
         before = self._under_way.get((item.session, item.seq))
         if before is not None and not before.answered:
             before.waiting.append(done)
             return
-        clone = _Clone(item, request, volume, done)
+        clone = _Clone(item, request, volume, done, turns)
         self._under_way[clone.key] = clone
         clone.task = asyncio.create_task(self._guarded(clone, before), name="clone")
+
+    def is_running(self, session: int, seq: int) -> bool:
+        return (session, seq) in self._under_way
 
     def progress(self, session: int, seq: int) -> Progress:
         """The progress of a clone; (0, 0) if there is none."""
@@ -171,7 +175,7 @@ class Clones:
 
     async def _run(self, clone: _Clone) -> None:
         await self._cleared.wait()
-        async with self._turns:
+        async with clone.turns, self._turns:
             kept = machine.find_result(self._txn, *clone.key)
             if kept is not None:
                 clone.answer(kept)

@@ -70,6 +70,8 @@ class Orphans:
 
     def _on_named(self, _: Item, result: Result) -> None:
         """Update the set with the inodes that lost their last name, or got one again."""
+        if result.again:  # its inodes are out of date
+            return
         for inode in (result.inode, result.other, *[survivor for survivor, _ in result.survivors]):
             if inode is None:
                 continue

@@ -185,7 +185,7 @@ class Lessor:
         for directory in filter(None, (result.parent, result.parent2)):
             for number in self.table.former_holders(directory.ino):
                 session = self.sessions.get(number)
-                if session is not None and session.stream is None and not self.open_files.is_full(number):
+                if session is not None and session.stream is None and not self.open_files.is_full(number, leased=True):
                     for inode in filter(None, (result.inode, result.other)):
                         self.open_files.add(number, inode.ino)
 

@@ -287,6 +287,7 @@ class LeaseTable:
     def _tell(self, key: Wanted) -> None:
         session = self._sessions.get(key[0])
         if session is not None and session.stream is not None:
+            session.stream.recalls += 1
             session.stream.notify(meta_pb2.Notification(recall=meta_pb2.Recall(ino=key[1])))
 
     def connected(self, session: int, *, leases: bool) -> None:

@@ -80,7 +80,7 @@ class Copying:
         wanted = Chosen(self._txn, at.store.only)
         for item, result in zip(items, results, strict=True):
             op = item.op
-            if result.errno:
+            if result.errno or result.again:
                 continue
             if isinstance(op, ops.CommitSlices) and result.inode is not None:
                 if (inode := self._inode(op.ino)) is None or wanted.has(inode):

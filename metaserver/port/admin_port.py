@@ -195,6 +195,10 @@ class _Client(_Side):
         self._opening.made(cast("asyncio.Transport", transport))
         self._timer = self._loop.call_later(self._opening.limits.opening_s, self.abort)
         self._port.connections[_ABSTRACT + self._name] = Connection(of_connection(transport), self.abort)
+        if (name := of_connection(transport).name) and not self._opening.claim(name):
+            self._port.refused(self._opening.peer, f"{name} has half of the port's connections, which is the limit")
+            self.abort()
+            return
         self._reaching = self._loop.create_task(self._reach())
 
     async def _reach(self) -> None:

@@ -80,6 +80,7 @@ class _Connection(asyncio.Protocol):
         self._flush_due = False
         self._blocked = False  # the client does not read
         self._ended = False
+        self._lingers = False
         self._timer: asyncio.TimerHandle | None = None
 
     # the transport's calls
@@ -268,6 +269,9 @@ class _Connection(asyncio.Protocol):
 
     def _linger(self) -> None:
         """Give unsent data a limited time to be sent."""
+        if self._lingers:
+            return
+        self._lingers = True
         if self._timer is not None:
             self._timer.cancel()
         self._timer = self._loop.call_later(LINGER_S, self.abort)

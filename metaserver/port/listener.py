@@ -2,7 +2,8 @@
 
 - A new connection is an *opening* until its protocol reports it as settled. The number of openings is limited; a new one
   replaces the oldest. So clients that connect and stay silent use a bounded number of descriptors and cannot block others.
-- Settled connections have a limit of their own. Beyond it, new connections are closed at once.
+- Settled connections have a limit of their own. Beyond it, new connections are closed at once. A protocol can limit a name to
+  half.
 - When the process has no file descriptors left, the port pauses and tries again.
 - The TLS context is requested for every connection, so renewed certificates take effect.
 - An unexpected exception while accepting is reported to `on_fatal`, so that the port does not die unnoticed.
@@ -12,6 +13,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import operator
 import socket
 import time
 from dataclasses import dataclass
@@ -59,6 +61,7 @@ class Listener:
         self._sockets: list[socket.socket] = []
         self._accepted = 0  # sockets that are not closed yet
         self._openings: dict[Opening, None] = {}  # the oldest first
+        self._names: dict[Opening, str] = {}
         self._opening_bytes = 0
         self._shaking: set[asyncio.Task[None]] = set()
         self._transports: set[asyncio.Transport] = set()
@@ -172,11 +175,18 @@ class Listener:
     def made(self, transport: asyncio.Transport) -> None:
         self._transports.add(transport)
 
+    def claim(self, opening: Opening, name: str) -> bool:
+        if 2 * operator.countOf(self._names.values(), name) >= self.limits.settled:
+            return False
+        self._names[opening] = name
+        return True
+
     def settled(self, opening: Opening) -> None:
         self._openings.pop(opening, None)
 
     def gone(self, opening: Opening, transport: asyncio.Transport | None) -> None:
         self._openings.pop(opening, None)
+        self._names.pop(opening, None)
         self._accepted -= 1
         if transport is not None:
             self._transports.discard(transport)
@@ -205,6 +215,10 @@ class Opening:
         much."""
         grown, self._held = size - self._held, size
         return self._listener.hold(grown)
+
+    def claim(self, name: str) -> bool:
+        """Count the connection for a caller's name. False if the name has half of the port's connections already."""
+        return self._listener.claim(self, name)
 
     def settled(self) -> None:
         """The connection is not an opening any more."""

@@ -7,16 +7,17 @@ from __future__ import annotations
 
 import errno
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, NamedTuple
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 from metaserver import wire
 from metaserver.access import open_claims
 from metaserver.access.permits import Permit, denied
 from metaserver.access.policy import Denied
 from metaserver.core import reads
-from metaserver.core.access.grant import components
+from metaserver.core.access.grant import Role, components
 from metaserver.core.errors import FsError
 from metaserver.lease import footprint
+from metaserver.limits import session_limits
 from metaserver.session.sessions import AttachRefused
 from metaserver.session.streams import Ending
 from protos import meta_pb2
@@ -26,14 +27,22 @@ if TYPE_CHECKING:
     from metaserver.access.caller import Caller
     from metaserver.access.permits import Permits
     from metaserver.access.subtree import Subtree
+    from metaserver.core.access.grant import Grant
     from metaserver.core.model import Inode, Volume
     from metaserver.core.txn import ReadTxn
     from metaserver.lease.admission import Admission
+    from metaserver.limits.identities import Identities
     from metaserver.mirror.forwarded_session import ForwardedSession
     from metaserver.mirror.forwarded_sessions import ForwardedSessions
     from metaserver.session.open_files import OpenFiles
     from metaserver.session.read_barrier import Barrier
     from metaserver.session.sessions import LiveSession, Sessions
+
+#: An identity may have two streams for each session that it is allowed, and so many more. Those that have just ended count.
+SPARE_STREAMS: Final = 64
+ATTACHING_MAX: Final = 256  # of one identity: half of the port's openings
+ATTACH_S: Final = 0.002  # the leader's time for a TLS handshake and an attach, about
+_TOO_OFTEN: Final = Ending(End.UNAVAILABLE, "failed", "this identity connects too often; try again in a few seconds")
 
 
 class Attachment(NamedTuple):
@@ -52,6 +61,7 @@ class Attachments:
     txn: ReadTxn
     permits: Permits
     sessions: Sessions
+    identities: Identities
     open_files: OpenFiles
     admission: Admission
     barrier: Barrier | None
@@ -71,13 +81,29 @@ class Attachments:
             await self.barrier.reached()
         try:
             caller = self.permits.authenticate(attach, caller)
-            return await self._attach(attach, caller)
+            return await self._admit(attach, caller)
         except Denied as refusal:
             self.permits.policy.note_refusal(caller, "attach", str(refusal))
             raise AttachRefused(denied(refusal)) from refusal
 
-    async def _attach(self, attach: meta_pb2.Attach, caller: Caller) -> Attachment:
-        grant = self.permits.policy.mount_grant(caller, attach.volume, attach.subdir)
+    async def _admit(self, attach: meta_pb2.Attach, caller: Caller) -> Attachment:
+        """Attach within the limits of the caller's identity, and in its turn."""
+        policy = self.permits.policy
+        grant = policy.mount_grant(caller, attach.volume, attach.subdir)
+        identity = self.identities.of(caller)
+        identity.is_admin = any(one.role is Role.ADMIN for one in policy.grants(caller))
+        most = 0 if identity.is_admin else session_limits.of_name(policy, caller.name, self.sessions.sessions_max)
+        if most and identity.attaching >= min(ATTACHING_MAX, 2 * most + SPARE_STREAMS - len(identity.streams)):
+            raise AttachRefused(_TOO_OFTEN)
+        identity.attaching += 1
+        try:
+            await identity.share.turn()
+            identity.share.charge(ATTACH_S)
+            return await self._attach(attach, caller, grant, most)
+        finally:
+            identity.attaching -= 1
+
+    async def _attach(self, attach: meta_pb2.Attach, caller: Caller, grant: Grant, sessions_max: int) -> Attachment:
         volume = self._volume(attach.volume)
         if attach.subdir and not attach.session:
             await self.admission.reach(volume, attach.subdir)
@@ -93,7 +119,8 @@ class Attachments:
             session = await self._resume(attach, permit)
         else:
             root = self._directory(volume, attach.subdir, subtree)
-            session = await self.sessions.open(volume.id, root.ino, attach.client, attach.new_secret, caller.identity)
+            limits = session_limits.of_permit(self.permits.policy, permit, sessions_max)
+            session = await self.sessions.open(volume.id, root.ino, attach.client, attach.new_secret, permit, limits)
             if at_source is not None and attach.consistency != meta_pb2.LOCAL:
                 at_source.stands_in(session)
         return Attachment(session, volume, permit, forwarded)
@@ -104,7 +131,8 @@ class Attachments:
         root = footprint.find(self.txn, session.root)
         if permit.grant.path and (root is None or not permit.subtree.contains(root)):
             raise Denied("the mounted directory was removed, or is no longer inside the grant; put it back, or mount again")
-        held = await open_claims.accepted(self.txn, session, self.permits.guard(permit, session.id), attach.open_inodes)
+        share = self.identities.of(permit.caller).share
+        held = await open_claims.accepted(self.txn, session, self.permits.guard(permit, session.id), attach.open_inodes, share)
         self.sessions.resume(*proof)  # the session may have ended meanwhile
         if session.permit is not None and session.permit.subtree.top != permit.subtree.top:
             # Otherwise a client could open a file under a read-only grant, and write it under the grant for another directory.

@@ -69,6 +69,9 @@ class CacheInterest:
         """How many inodes are watched by at least one stream."""
         return len(self._watches)
 
+    def count(self, stream: Stream) -> int:
+        return self._counts.get(stream.bit, 0)
+
     def holders(self, inode: Inode) -> set[int]:
         """The sessions with a shared lease on an inode: they may have cached its attributes, contents or entries."""
         watches = self._watches
@@ -172,7 +175,8 @@ class CacheInterest:
             bit = author.bit
             self._shown(author, item.op, result)
         others = self._volumes.get(inode.volume, 0) & ~bit
-        if others and not self._is_leased(item, result):
+        # A repeated seq changes nothing, and nobody has checked that its operation is that of the result.
+        if others and not result.again and not self._is_leased(item, result):
             touch(self, others, item.op, result)
         if self._notified:
             if author is not None:

@@ -15,10 +15,12 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
 
 HELD_MAX: Final = 1 << 18
+#: What a session may still have while its identity is at its limit.
+RESTRICTED_MAX: Final = 1024
 
 
 def too_many_open() -> FsError:
-    return FsError(errno.ENFILE, f"the session has {HELD_MAX} files open, which is the limit")
+    return FsError(errno.ENFILE, f"the session has {HELD_MAX} files open, or its identity is at its limit; close some")
 
 
 class OpenFiles:
@@ -27,6 +29,7 @@ class OpenFiles:
     def __init__(self, on_free: Callable[[int], None]) -> None:
         self._on_free = on_free
         self._by_session: dict[int, set[int]] = {}
+        self._restricted: set[int] = set()
         #: inode -> its only session, or a set of sessions. Nearly every open file has one.
         self._holders: dict[int, int | set[int]] = {}
 
@@ -49,9 +52,17 @@ class OpenFiles:
     def count_of_session(self, session: int) -> int:
         return len(self._by_session.get(session, ()))
 
-    def is_full(self, session: int) -> bool:
-        """Whether the session has reached its limit."""
-        return len(self._by_session.get(session, ())) >= HELD_MAX
+    def is_full(self, session: int, *, leased: bool = False) -> bool:
+        """Whether the session has reached its limit. `leased`: the mount has opened the file already, under a lease."""
+        limit = RESTRICTED_MAX if session in self._restricted and not leased else HELD_MAX
+        return len(self._by_session.get(session, ())) >= limit
+
+    def restrict(self, sessions: Iterable[int], restricted: bool) -> None:
+        """Note whether the identity of these sessions is at its limit."""
+        if restricted:
+            self._restricted.update(self._by_session.keys() & sessions)
+        else:
+            self._restricted.difference_update(sessions)
 
     def is_open(self, session: int, ino: int) -> bool:
         return ino in self._by_session.get(session, ())
@@ -89,6 +100,7 @@ class OpenFiles:
             self.add(session, ino)
 
     def drop_session(self, session: int) -> None:
+        self._restricted.discard(session)
         for ino in self._by_session.pop(session, ()):
             self._free(session, ino)
 

@@ -42,7 +42,6 @@ if TYPE_CHECKING:
 
 _log = structlog.get_logger(__name__)
 
-READDIR_MAX: Final = 4096
 CHUNKS_MAX: Final = 64
 
 
@@ -163,7 +162,7 @@ def _readlink(query: Queries, session: LiveSession, stream: Stream, r: meta_pb2.
 
 def _readdir(query: Queries, session: LiveSession, stream: Stream, r: meta_pb2.Request) -> None:
     m = r.readdir
-    limit = min(m.limit, READDIR_MAX) or wire.READDIR_DEFAULT
+    limit = min(m.limit or wire.READDIR_DEFAULT, stream.lane.share.terms.entries)
     page = reads.readdir(query.txn, m.ino, m.after, limit, m.attrs, wire.decode_cred(m.cred))
     directory = _own(session, page.directory)
     interest, ino = query.interest, directory.ino

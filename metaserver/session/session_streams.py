@@ -5,7 +5,8 @@ Each request of a frame goes to queries or writes, and the answer goes to the st
 
 Frames are decoded here, so that an invalid one ends its own stream with a clear status. There is no task per frame or request.
 Changes are answered by a callback when their entry is applied. Reads are answered while the frame is processed; in a cluster,
-all reads of a frame share one callback, which runs once the state is known to be current.
+all reads of a frame share one callback, which runs once the state is known to be current. Work beyond an identity's
+turn waits in the stream's lane (limits/turns.py).
 
 Damaged metadata fails a request (queries.py) or the stream. An unexpected exception stops the server (`on_fatal`), because it
 must not be reported as a client error.
@@ -34,6 +35,7 @@ from metaserver.core.entry import (
     CloseSession,
     CommitSlices,
     Item,
+    LeaseIds,
     MkDir,
     Result,
     RevokeGrant,
@@ -42,6 +44,10 @@ from metaserver.core.entry import (
 )
 from metaserver.core.errors import CorruptState, FsError
 from metaserver.core.lock.locks import F_UNLCK
+from metaserver.core.model import FENCED_SEQ
+from metaserver.lease import footprint
+from metaserver.limits.turns import Lane
+from metaserver.limits.weights import EXTRA, UNIT_BYTES, UNIT_S
 from metaserver.mirror.forwarded_session import SourceAway
 from metaserver.session.cache_interest import changes_data
 from metaserver.session.lock_counts import too_many_locks
@@ -50,7 +56,7 @@ from metaserver.session.queries import QUERIES
 from metaserver.session.read_barrier import NoQuorum
 from metaserver.session.renewals import Renewals
 from metaserver.session.sessions import AttachRefused
-from metaserver.session.streams import DETACHED, FAILED, FENCED, GONE, MOVED, STOPPING, Ending, Stream, broken
+from metaserver.session.streams import DETACHED, FAILED, FENCED, GONE, MOVED, STOPPING, UNACKNOWLEDGED, Ending, Stream, broken
 from metaserver.store.errors import StoreFull
 from protos import meta_pb2
 from protos.lease_times import CACHED_S, LEASE_S
@@ -58,7 +64,7 @@ from protos.meta_pb2 import End, Notification
 from raft.errors import NotLeader, OutcomeUnknown, ReplicationError, Stopped
 
 if TYPE_CHECKING:
-    from collections.abc import Coroutine, Sequence
+    from collections.abc import Coroutine, MutableSequence
 
     from metaserver.access.caller import Caller
     from metaserver.core.model import Volume
@@ -78,6 +84,15 @@ if TYPE_CHECKING:
 _log = structlog.get_logger(__name__)
 
 _REVIEWS: Final = 64  # take about a millisecond
+#: How far a seq may be ahead of the acknowledged one. The state keeps the results in between.
+RESULTS_MAX: Final = 1 << 18
+#: Memory beyond the bytes on the wire: of a decoded message that waits, and of a request within its frame.
+_WAITING_BYTES: Final = 1024
+_ENCODED_BYTES: Final = 32
+
+
+def _waiting_bytes(received: wire.Received) -> int:
+    return _WAITING_BYTES + received[0].ByteSize()
 
 
 def _damaged(damage: CorruptState) -> Ending:
@@ -107,6 +122,8 @@ class SessionStreams:
     ) -> None:
         self._resources = resources
         self._txn = resources.store
+        self._clock = resources.clock
+        self._identities = attachments.identities
         self._pressure = resources.pressure
         self._on_fatal = resources.on_fatal
         self._in_flight_max = resources.config.in_flight_max
@@ -172,8 +189,19 @@ class SessionStreams:
 
     def _on_opened(self, item: Item, result: Result) -> None:
         """Record a created file as open in its session."""
-        if result.inode is not None and self._sessions.get(item.session) is not None:
-            self._open_files.add(item.session, result.inode.ino)
+        session, inode = self._sessions.get(item.session), result.inode
+        if inode is not None and session is not None and (not result.again or self._may_reopen(session, inode.ino)):
+            self._open_files.add(item.session, inode.ino)
+
+    def _may_reopen(self, session: LiveSession, ino: int) -> bool:
+        """An old seq must not open a file that is outside the session's subtree by now."""
+        try:
+            inode = footprint.find(self._txn, ino)
+            if inode is None or session.permit is None:
+                return False
+            return reads.is_removed(self._txn, inode) or session.permit.subtree.contains(inode)
+        except CorruptState:  # an observer must not fail
+            return False
 
     def _on_unlocked(self, _: Item, result: Result) -> None:
         """Notify sessions of granted locks. A session without a stream asks for its locks when it reconnects."""
@@ -216,7 +244,7 @@ class SessionStreams:
         if session.stream is not None:
             session.stream.end(ending)
         if ending.code == End.PERMISSION_DENIED:
-            self._fence(session.id, ending.detail)
+            self.fence(session.id, ending.detail)
 
     def ending_of(self, error: ReplicationError) -> Ending:
         """The ending for a client whose operation was not logged, or may not have been. The client sends it again with the same
@@ -272,28 +300,44 @@ class SessionStreams:
         try:
             if stream.detaching:
                 raise wire.FrameError("nothing may follow `detach`")
+            self._sessions.spoke(session)
+            lane, began_s = stream.lane, session.heard_s
             frame = wire.decode_frame(raw)
-            self._handle(session, stream, frame)
+            self._hear(session, stream, frame)
+            if lane.begin(began_s):
+                self._handle(session, stream, frame)
+                lane.finish(began_s)
+            else:
+                if frame.requests or frame.released or frame.opened or frame.returned or stream.forwarded is not None:
+                    size = len(raw) + _WAITING_BYTES + _ENCODED_BYTES * len(frame.requests)
+                    lane.put_off(partial(self._handle, session, stream, frame), size)
+                lane.received(began_s)
             if frame.detach:
                 stream.detaching = True
                 if stream.forwarded is None:  # otherwise the source ends the session
-                    self._start(self._detach(session, stream))
-        except wire.FrameError as error:
-            stream.end(broken(str(error)))
-        except CorruptState as damage:
-            stream.end(_damaged(damage))
+                    lane.put_off(lambda: self._start(self._detach(session, stream)))
         except Exception as error:
+            self._fail(stream, error)
+
+    def _fail(self, stream: Stream, error: Exception) -> None:
+        """End a stream whose work has raised an exception."""
+        if isinstance(error, wire.FrameError):
+            stream.end(broken(str(error)))
+        elif isinstance(error, CorruptState):
+            stream.end(_damaged(error))
+        else:
             self._on_fatal(error)
             stream.end(FAILED)
 
     def busy(self, stream: Stream) -> bool:
         """Whether `room` would wait: the caller should not take the next frame yet."""
-        return self._writes.full or stream.full(self._in_flight_max) or self._pressure.overloaded
+        return self._writes.full or stream.full(self._in_flight_max) or stream.lane.is_full or self._pressure.overloaded
 
     async def room(self, stream: Stream) -> None:
         """Return when there is room for more requests or the stream ends."""
         try:
             await self._writes.room()
+            await stream.lane.room()
             await stream.pause(self._in_flight_max)
             if self._pressure.overloaded:
                 with contextlib.suppress(StoreFull):  # operations that free space are still accepted, and must not wait
@@ -306,6 +350,7 @@ class SessionStreams:
         """Clean up after a stream that has ended for any reason. The session continues until it expires."""
         stream.end(GONE)  # late answers must not touch tables that the stream has left
         self._streams.discard(stream)
+        self._identities.leave(stream)
         left_s = stream.lease_ends_s - self._resources.clock()
         if stream.acknowledges and left_s > 0 and not stream.detaching:
             self._former.setdefault(session.id, set()).add(stream)
@@ -318,7 +363,9 @@ class SessionStreams:
 
     def _forget(self, stream: Stream) -> None:
         """Nobody waits any more for what this stream's client may have cached."""
+        began_s = self._clock()
         self._interest.leave(stream)
+        stream.lane.share.charge(self._clock() - began_s)
         self._acknowledgements.leave(stream)
         former = self._former.get(stream.session, set())
         former.discard(stream)
@@ -374,6 +421,9 @@ class SessionStreams:
         attached.limited = self._reservations.limited(volume.id) if forwarded is None else forwarded.limited
         self._reservations.drop_session(session.id)
         stream.cut()
+        stream.identity = self._identities.of(permit.caller)
+        stream.lane = Lane(stream.identity.share, stream, self._in_flight_max, partial(self._fail, stream))
+        self._identities.join(stream.identity, stream)
         self._streams.add(stream)
         self._interest.join(stream)
         self._sessions.connect(session, stream)
@@ -383,24 +433,31 @@ class SessionStreams:
 
     # --- frames and requests ---
 
-    def _handle(self, session: LiveSession, stream: Stream, frame: meta_pb2.ClientFrame) -> None:
-        """Handle one frame: acknowledgement, released inodes, requests. Raises FrameError."""
+    def _hear(self, session: LiveSession, stream: Stream, frame: meta_pb2.ClientFrame) -> None:
+        """Handle the part of a frame that must not wait for a turn: renewal and acknowledgements. Raises FrameError."""
         if frame.HasField("attach"):
             raise wire.FrameError("`attach` is for the first frame of a stream only")
-        requests = wire.decode_requests(frame)
-        self._sessions.spoke(session)
         stream.lease_ends_s = session.heard_s + LEASE_S
         if frame.renew:
             self._renew(stream)
-        if frame.acked_seq > session.acked_seq:
-            session.acked_seq = frame.acked_seq
+        if (acked_seq := frame.acked_seq) > session.acked_seq:
+            if acked_seq == FENCED_SEQ:
+                raise wire.FrameError(f"an `acked_seq` of {FENCED_SEQ} is reserved")
+            session.acked_seq = acked_seq
         if frame.heard:
             self._acknowledgements.heard(stream, frame.heard)
+
+    def _handle(self, session: LiveSession, stream: Stream, frame: meta_pb2.ClientFrame) -> None:
+        """Handle the rest of a frame: released and opened inodes, returned leases, requests. Raises FrameError."""
         if frame.released:
             self._open_files.release(session.id, frame.released)
-        if frame.opened and stream.leases:
-            self._note_open(stream, frame.opened)
+        if stream.leases and frame.opened and not self._note_open(stream, frame.opened):
+            frame.ClearField("released")
+            stream.lane.interrupt(partial(self._handle, session, stream, frame))
+            return
+        requests = wire.decode_requests(frame)
         if frame.returned:
+            stream.recalls = max(stream.recalls - len(frame.returned), 0)
             self._leases.returned(session.id, frame.returned)
         forwarded = stream.forwarded
         if forwarded is not None:
@@ -408,29 +465,27 @@ class SessionStreams:
         if requests:
             self._carry_out(session, stream, requests)
 
-    def _note_open(self, stream: Stream, inodes: Sequence[int]) -> None:
-        """Record files that a mount has opened under a lease."""
-        for ino in inodes:
-            if not self._open_files.is_full(stream.session) and self._admission.may_be_open(stream, ino):
+    def _note_open(self, stream: Stream, inodes: MutableSequence[int]) -> bool:
+        """Record files that a mount has opened under a lease, and take them off the list. False if the turn ends first."""
+        while inodes and self._clock() <= stream.lane.ends_s:
+            ino = inodes.pop()
+            if not self._open_files.is_full(stream.session, leased=True) and self._admission.may_be_open(stream, ino):
                 self._open_files.add(stream.session, ino)
+        return not inodes
 
     def _defers(self, session: LiveSession, stream: Stream, received: wire.Received, kind: str, reported: bool) -> bool:
         """Put off a request if a lease is in its way. `reported`: see Admission.defers."""
         again = partial(self._resume, session, stream, received)
         deferred = self._admission.defers(stream, received[0], kind, again, reported=reported)
-        stream.in_flight += deferred
+        if deferred:
+            stream.in_flight += 1
+            stream.lane.hold(_waiting_bytes(received))
         return deferred
 
     def _resume(self, session: LiveSession, stream: Stream, received: wire.Received, reported: bool) -> None:
         """The leases in a request's way were returned. Others may be in its way by now."""
         stream.in_flight -= 1
-        try:
-            self._carry_out(session, stream, [received], reported=reported)
-        except CorruptState as damage:
-            stream.end(_damaged(damage))
-        except Exception as error:
-            self._on_fatal(error)
-            stream.end(FAILED)
+        stream.lane.resume(partial(self._carry_out, session, stream, [received], reported=reported), _waiting_bytes(received))
 
     def _carry_out(
         self, session: LiveSession, stream: Stream, requests: list[wire.Received], *, reported: bool = False
@@ -439,10 +494,16 @@ class SessionStreams:
         barrier = forwarded if forwarded is not None and forwarded.strong else self._barrier
         waiting: Reads = []
         may_wait = self._admission.concerns(stream)
-        for request, sent in requests:
+        lane, clock, pending = stream.lane, stream.lane.share.clock, iter(requests)
+        share = lane.share
+        for request, sent in pending:
             if stream.ending is not None:
                 return  # the client asks again on another stream
             kind = request.WhichOneof("op")
+            if clock() > lane.ends_s or (kind in changes and share.writes >= share.terms.writes):
+                rest = partial(self._carry_out, session, stream, [(request, sent), *pending], reported=reported)
+                lane.interrupt(rest, writes=kind in changes)
+                break
             raw = sent
             if stream.guard is not None and kind is not None:
                 if self._is_refused(session, stream, request, kind):
@@ -467,7 +528,7 @@ class SessionStreams:
             stream.wake()
         if waiting and barrier is not None:
             stream.in_flight += len(waiting)
-            barrier.wait(partial(self._answer_reads, session, stream, waiting))
+            barrier.wait(lambda error: lane.resume(partial(self._answer_reads, session, stream, waiting, error)))
 
     def _is_refused(self, session: LiveSession, stream: Stream, request: meta_pb2.Request, kind: str) -> bool:
         """Ask the stream's guard, and answer a request that it refuses."""
@@ -495,17 +556,17 @@ class SessionStreams:
         """Answer a request that is not carried out. Later changes of a journal would build on it."""
         wire.encode_error(stream.frame, request.id, error)
         if request.at_ns:
-            self._fence(stream.session, str(error))
+            self.fence(stream.session, str(error))
 
     def _journaled(self, session: LiveSession, stream: Stream, request: meta_pb2.Request, kind: str, raw: bytes) -> None:
         """Take a change that the mount has made under a lease."""
         conflict = self._admission.conflict(session.id, request, kind)
         if conflict and not self._writes.is_again(session.id, request.seq):
-            self._fence(session.id, conflict)
+            self.fence(session.id, conflict)
         else:
             self._change(session, stream, request, kind, raw)
 
-    def _fence(self, number: int, why: str) -> None:
+    def fence(self, number: int, why: str) -> None:
         """End a session that has lost its grant, or a change of its journal. It takes no further request."""
         session = self._sessions.get(number)
         if session is None or session.fenced:
@@ -521,48 +582,60 @@ class SessionStreams:
             await self._sessions.close(session, expired=True)
 
     def _change(self, session: LiveSession, stream: Stream, request: meta_pb2.Request, kind: str, raw: bytes) -> None:
+        seq, acked_seq = request.seq, session.acked_seq
+        if seq - acked_seq > RESULTS_MAX and not self._queries.clones.is_running(session.id, acked_seq + 1):
+            stream.end(UNACKNOWLEDGED)
+            return
         try:
-            if not request.seq:
+            if not seq:
                 raise FsError(errno.EINVAL, f"{kind} without seq")
-            item = Item(session.id, request.seq, session.acked_seq, wire.accept(request, kind), request.at_ns)
+            item = Item(session.id, seq, acked_seq, wire.accept(request, kind), request.at_ns)
             op = item.op
-            self._require_room(item)
+            self._require_room(stream, item)
         except FsError as error:
             self._refuse(stream, request, error)
             return
         if not item.at_ns or self._leases.is_late(session.id):
             self._admission.begin(stream, request, kind)
-        done = partial(self._answer_change, stream, request.id, item)
+        share, extra = stream.lane.share, EXTRA.get(type(op))
+        weight = 1 + len(raw) // UNIT_BYTES + (extra(op) if extra else 0)
+        share.writes += weight
+        share.debt_s += weight * UNIT_S
+        done = partial(self._answer_change, stream, request.id, item, weight)
         if type(op) is CommitSlices and (room := request.commit_slices.room):
             self._reservations.leaves_with(session.id, request.seq, request.commit_slices.pool, room)
             done = partial(self._answer_commit, item, done)
         stream.in_flight += 1
         if type(op) is Clone:
-            self._queries.clones.submit(item, raw, session.volume, done)
+            self._queries.clones.submit(item, raw, session.volume, done, share.clones)
         else:
             self._writes.submit(item, raw, done, session.volume)
 
-    def _require_room(self, item: Item) -> None:
-        """Raise FsError when the session has reached its limit of open files or locks, unless the operation was done
+    def _require_room(self, stream: Stream, item: Item) -> None:
+        """Raise FsError when the session has reached its limit of open files, locks or numbers, unless the operation was done
         already."""
         op, refusal = item.op, None
         if machine.OPS[type(op)].opens:
-            refusal = too_many_open() if self._open_files.is_full(item.session) else None
+            refusal = too_many_open() if self._open_files.is_full(item.session, leased=item.at_ns != 0) else None
         elif type(op) is SetLock and op.type != F_UNLCK:
             refusal = None if self._locks.take(item.session) else too_many_locks()
+        elif type(op) is LeaseIds:
+            refusal = stream.identity.take_numbers(op.count)
         if refusal is not None and not self._writes.is_again(item.session, item.seq):
             raise refusal
 
     def _answer_reads(self, session: LiveSession, stream: Stream, waiting: Reads, error: ReplicationError | None) -> None:
         """Answer reads once the state is known to be current, or fail them with `error`."""
-        stream.in_flight -= len(waiting)
-        if stream.ending is not None:
-            return  # the client asks again on another stream; a file recorded as open here would never be released
         if error is not None and not isinstance(error, SourceAway):
             stream.end(self.ending_of(error))
             return
         may_wait = self._leases.others_hold(session.id)  # a lease may have begun while the reads waited
-        for request, kind in waiting:
+        lane, clock, pending = stream.lane, stream.lane.share.clock, iter(waiting)
+        for request, kind in pending:
+            if clock() > lane.ends_s:
+                lane.interrupt(partial(self._answer_reads, session, stream, [(request, kind), *pending], error))
+                break
+            stream.in_flight -= 1
             if stream.guard is not None and self._is_refused(session, stream, request, kind):
                 continue  # the state has changed while the read waited
             if error is None and may_wait and self._defers(session, stream, (request, b""), kind, True):
@@ -578,16 +651,22 @@ class SessionStreams:
         self._reservations.stays(item.session, item.seq)
         done(outcome)
 
-    def _answer_change(self, stream: Stream, request_id: int, item: Item, outcome: Result | ReplicationError) -> None:
+    def _answer_change(
+        self, stream: Stream, request_id: int, item: Item, weight: int, outcome: Result | ReplicationError
+    ) -> None:
         """Queue the result of a change for the next frame, as soon as no other mount shows the old state. The author of a
         change of contents waits for that by itself."""
+        share = stream.lane.share
+        share.writes -= weight
+        if share.waiting:
+            share.wake()
         if not isinstance(outcome, Result):
             stream.in_flight -= 1
             stream.end(self.ending_of(outcome))
             return
         self._admission.end(item.session, item.seq)
         if item.at_ns and outcome.errno:
-            self._fence(item.session, outcome.detail or os.strerror(outcome.errno))
+            self.fence(item.session, outcome.detail or os.strerror(outcome.errno))
         answer = partial(self._return_result, stream, request_id, item, outcome)
         if self._acknowledgements.is_unheard(item.session, item.seq) and changes_data(item.op):
             answer()

@@ -9,6 +9,7 @@ Abandoned sessions do not lock new clients out:
  - A client that got no answer asks again with the same secret and gets the same session.
  - A session whose client has sent nothing after attaching expires early.
  - When the table is full, the session that has been silent longest is closed, unless its client would lose something.
+ - At the limit of a grant or name, its own abandoned session is closed even then, because a new mount usually replaces it.
 """
 
 from __future__ import annotations
@@ -23,17 +24,19 @@ import structlog
 from metaserver.core import entry as ops
 from metaserver.core.model import FENCED_SEQ
 from metaserver.errors import MetaserverError
+from metaserver.limits.session_limits import Occupant
 from metaserver.session.streams import DETACHED, EXPIRED, REPLACED, Ending
 from protos.meta_pb2 import End, Notification, SessionExpired
 from raft.errors import ReplicationError
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Iterator
+    from collections.abc import Callable, Iterable, Iterator, Sequence
 
     from metaserver.access.permits import Permit
     from metaserver.core.entry import Item, Result
     from metaserver.core.model import Ino, Session
     from metaserver.leader.writes import Writes
+    from metaserver.limits.session_limits import SessionLimit
     from metaserver.replica.observers import Handlers
     from metaserver.session.streams import Stream
     from raft.peer.verified import Verified
@@ -115,12 +118,13 @@ class Sessions:
         self._writes = writes
         self._record_of = record_of
         self._clock = clock
-        self._sessions_max = sessions_max
+        self.sessions_max = sessions_max
         self._make_secret = make_secret
         self._live: dict[int, LiveSession] = {}
         self._is_needed = is_needed
         self._by_secret: dict[bytes, int] = {}
         self._opening: dict[bytes, asyncio.Future[None]] = {}
+        self._admitted: dict[bytes, Occupant] = {}  # those of `_opening` that are within their limits, and not open yet
         self._awaited = 0
         self.ttl_s = ttl_s
         self.on_closed: list[Callable[[LiveSession], None]] = []
@@ -157,9 +161,18 @@ class Sessions:
         session.used = True
         session.heard_s = self._clock()
 
-    async def open(self, volume: int, root: Ino, client: str, secret: bytes = b"", identity: str = "") -> LiveSession:
+    async def open(
+        self,
+        volume: int,
+        root: Ino,
+        client: str,
+        secret: bytes = b"",
+        permit: Permit | None = None,
+        limits: Sequence[SessionLimit] = (),
+    ) -> LiveSession:
         """Open a session through the log. A client that sends the same `secret` again gets the session it opened before, unless
         that one is in use. Raises AttachRefused, ReplicationError."""
+        identity = permit.caller.identity if permit is not None else ""
         while (under_way := self._opening.get(secret)) is not None:
             await asyncio.wait([under_way])
         before = self._live.get(self._by_secret.get(secret, 0))
@@ -168,10 +181,15 @@ class Sessions:
         secret = secret if secret and before is None else self._make_secret()
         self._opening[secret] = done = asyncio.get_running_loop().create_future()
         try:
+            while (abandoned := self._in_the_way(limits)) is not None:
+                _log.warning("closing an abandoned session, because its identity needs a new one", session=abandoned.id)
+                await self.close(abandoned, expired=True)
+            self._admitted[secret] = Occupant(identity, volume, permit)
             await self._make_room()
             result = await self._writes.call(ops.OpenSession(volume, root, secret, client[:CLIENT_CHARS_MAX], identity))
         finally:
             del self._opening[secret]
+            self._admitted.pop(secret, None)
             done.set_result(None)
         if result.errno:
             detail = result.detail or "the session was refused"
@@ -181,12 +199,27 @@ class Sessions:
             raise AttachRefused(Ending(End.ABORTED, "session-expired", "the session was closed at once"))
         return live
 
+    def _in_the_way(self, limits: Sequence[SessionLimit]) -> LiveSession | None:
+        """An abandoned session that must be closed before one more fits. Raises AttachRefused if a limit has none."""
+        for most, counts, holder in limits:
+            own = [one for one in self if not one.closing and counts(Occupant(one.identity, one.volume, one.permit))]
+            if len(own) + sum(map(counts, self._admitted.values())) < most:
+                continue
+            if abandoned := [one for one in own if one.stream is None and self.silent_s(one) > IDLE_S]:
+                return min(abandoned, key=lambda one: (self._is_needed(one), one.heard_s))
+            detail = (
+                f"{holder} has reached its limit of {most} sessions; unmount one, wait {IDLE_S:g} s if one has crashed, "
+                "or raise the limit with `keelfs grant add --sessions`"
+            )
+            raise AttachRefused(Ending(End.RESOURCE_EXHAUSTED, "too-many-sessions", detail))
+        return None
+
     async def _make_room(self) -> None:
         """Close abandoned sessions while there are too many. Raises AttachRefused when none can be closed."""
-        while len(self._live) + len(self._opening) > self._sessions_max:
+        while len(self._live) + len(self._opening) > self.sessions_max:
             gone = self._dispensable()
             if gone is None:
-                detail = f"{self._sessions_max} sessions are open, which is the limit"
+                detail = f"{self.sessions_max} sessions are open, which is the limit"
                 raise AttachRefused(Ending(End.RESOURCE_EXHAUSTED, "too-many-sessions", detail))
             _log.warning("closing an abandoned session, because too many are open", session=gone.id, client=gone.client)
             await self.close(gone, expired=True)
@@ -218,6 +251,8 @@ class Sessions:
             return  # closed by the same entry
         self._live[number] = LiveSession(record, self._clock(), awaited=False)
         self._by_secret[record.secret] = number
+        if (admitted := self._admitted.pop(record.secret, None)) is not None:
+            self._live[number].permit = admitted.permit
         _log.info("session opened", session=number, volume=record.volume, identity=record.identity, client=record.client)
 
     def resume(self, number: int, secret: bytes, volume: int, identity: str = "") -> LiveSession:

@@ -16,6 +16,8 @@ if TYPE_CHECKING:
     from collections.abc import Callable
 
     from metaserver.access.guard import Guard
+    from metaserver.limits.identities import Identity
+    from metaserver.limits.turns import Lane
     from metaserver.mirror.forwarded_session import ForwardedSession
 
 FRAME_BYTES_AIM: Final = 1 << 20
@@ -50,6 +52,7 @@ GONE: Final = Ending(End.UNAVAILABLE, "failed", "the connection is gone")
 MOVED: Final = Ending(End.UNAVAILABLE, "store-changed", "the volume's settings have changed; resume the session")
 UNHEARD: Final = Ending(End.UNAVAILABLE, "failed", "the client does not acknowledge invalidations")
 OVERWATCHED: Final = Ending(End.UNAVAILABLE, "failed", "the client has cached too many directories; resume the session")
+UNACKNOWLEDGED: Final = Ending(End.UNAVAILABLE, "failed", "the client does not acknowledge its results; resume the session")
 SLOW: Final = Ending(End.UNAVAILABLE, "failed", "the client does not read its messages")
 
 
@@ -65,6 +68,9 @@ class Stream:
         self.volume = volume
         self.session = session
         self.bit = 0
+        self.identity: Identity  # set when the stream is connected
+        self.lane: Lane  # the same
+        self.recalls = 0  # that the client has not answered, about
         self.guard: Guard | None = None  # None: the grant allows everything in the volume
         self.forwarded: ForwardedSession | None = None  # at a mirror: the forwarded session at the source
         self.position: Callable[[], int] | None = None  # for a mirror's streams: the index of the changelog's newest record
@@ -84,7 +90,11 @@ class Stream:
         self._told: set[int] = set()  # inode notifications in `frame`: (ino << 1) | data
         #: Set by the sender, and called when something was added to `frame` or the stream must end.
         self.wake: Callable[[], None] = lambda: None
+        #: Called when answers were sent or the stream has ended, and when too much is unsent.
+        self.on_relief: Callable[[], None] = lambda: None
+        self.on_backlog: Callable[[], None] = lambda: None
         self._relief = asyncio.Event()  # never stays set
+        self._is_paused = False
 
     @property
     def next_notice(self) -> int:
@@ -107,6 +117,8 @@ class Stream:
         self._extra_bytes += size
         if self._extra_bytes >= FRAME_BYTES_AIM or len(self.frame.responses) >= FRAME_RESPONSES_MAX:
             self.cut()
+            if self._ready_bytes >= BACKLOG_PAUSE_BYTES:
+                self.on_backlog()
 
     def notify_inode(self, ino: int, data: bool) -> None:
         """Queue InvalInode, once per frame. A notification with `data` covers one without."""
@@ -144,8 +156,11 @@ class Stream:
 
     def relieve(self) -> None:
         """Wake `pause` to check its condition again."""
-        self._relief.set()
-        self._relief.clear()
+        if self._is_paused:
+            self._is_paused = False
+            self._relief.set()
+            self._relief.clear()
+        self.on_relief()
 
     def full(self, in_flight_max: int) -> bool:
         """Whether too many requests are in flight or too much is unsent."""
@@ -154,6 +169,7 @@ class Stream:
     async def pause(self, in_flight_max: int) -> None:
         """Wait while too many requests are in flight or too much is unsent, unless the stream ends."""
         while self.ending is None and self.full(in_flight_max):
+            self._is_paused = True
             await self._relief.wait()
 
     def gather(self) -> list[bytes]:
@@ -166,7 +182,7 @@ class Stream:
     def _notified(self) -> None:
         self._invalidates = True
         if len(self.frame.notifications) & 0xFFF == 0 and self.backlog_bytes > BACKLOG_END_BYTES:
-            self._drop_all()
+            self.drop_unsent()
             self.end(SLOW)
             return
         self.wake()
@@ -190,7 +206,7 @@ class Stream:
         self._extra_bytes = 0
         self._told.clear()
 
-    def _drop_all(self) -> None:
+    def drop_unsent(self) -> None:
         self._ready.clear()
         self._ready_bytes = 0
         self.frame = meta_pb2.ServerFrame()

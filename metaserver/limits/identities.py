@@ -1,0 +1,149 @@
+"""What all sessions of one identity may have together. Tokens count towards their grant's name.
+
+Memory is summed up once a second instead of with each request, so an identity can exceed those limits by a second's worth.
+Administrators have a share of the time like others, but no limits on their sums.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import errno
+import math
+from collections import deque
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING, Final, TypeVar
+
+from metaserver.core.errors import FsError
+from metaserver.limits.turns import ALONE, SHARED, UNLIMITED, Share
+from metaserver.session.streams import OVERWATCHED, SLOW
+from protos.lease_times import LEASE_S
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterable, Iterator
+
+    from metaserver.access.caller import Caller
+    from metaserver.session.cache_interest import CacheInterest
+    from metaserver.session.lock_counts import LockCounts
+    from metaserver.session.open_files import OpenFiles
+    from metaserver.session.sessions import Sessions
+    from metaserver.session.streams import Stream
+
+_T = TypeVar("_T")
+
+UNSENT_BYTES_MAX: Final = 256 << 20
+WATCHES_MAX: Final = 1 << 23
+OPEN_MAX: Final = 1 << 20
+LOCKS_MAX: Final = 1 << 18
+#: Journals and resumed sessions cannot be refused. Above this number of open files, sessions are closed.
+OPEN_FENCED: Final = 2 * OPEN_MAX
+#: At this rate, one identity needs eight years to use up the slice numbers.
+NUMBERS_PER_S: Final = 1 << 20
+NUMBERS_CREDIT_S: Final = 64.0
+SURVEY_S: Final = 1.0
+_RECOUNT_S: Final = 10.0  # counting locks is slow
+
+
+@dataclass(slots=True, eq=False)
+class Identity:
+    share: Share
+    is_admin: bool = False
+    streams: set[Stream] = field(default_factory=set)  # including those that ended less than a lease period ago
+    attaching: int = 0
+    numbers_until_s: float = -math.inf
+    locks_counted_s: float = -math.inf
+
+    def take_numbers(self, count: int) -> FsError | None:
+        """Count leased inode or slice numbers. Above the rate, returns the refusal instead."""
+        now_s = self.share.clock()
+        if self.numbers_until_s > now_s and not self.is_admin:
+            return FsError(errno.EAGAIN, f"this identity leases more than {NUMBERS_PER_S} numbers a second; try again later")
+        self.numbers_until_s = max(self.numbers_until_s, now_s - NUMBERS_CREDIT_S) + count / NUMBERS_PER_S
+        return None
+
+
+@dataclass(frozen=True, slots=True)
+class Identities:
+    """For one leadership. Only names with a grant get an entry."""
+
+    clock: Callable[[], float]
+    sessions: Sessions
+    open_files: OpenFiles
+    locks: LockCounts
+    interest: CacheInterest
+    _by_name: dict[str, Identity] = field(default_factory=dict)
+    _connected: set[Identity] = field(default_factory=set)
+    _ended: deque[tuple[float, Stream]] = field(default_factory=deque)
+
+    def of(self, caller: Caller) -> Identity:
+        if caller.name not in self._by_name:
+            self._by_name[caller.name] = Identity(Share(self.clock, UNLIMITED if caller.trusted else SHARED))
+        return self._by_name[caller.name]
+
+    def join(self, identity: Identity, stream: Stream) -> None:
+        identity.streams.add(stream)
+        self._connected.add(identity)
+        self._set_terms()
+
+    def leave(self, stream: Stream) -> None:
+        """A stream has ended. Its connection and its watches may last for another lease period."""
+        self._ended.append((self.clock() + LEASE_S, stream))
+
+    def _forget_ended(self) -> None:
+        while self._ended and self._ended[0][0] <= self.clock():
+            _, stream = self._ended.popleft()
+            stream.identity.streams.discard(stream)
+            if not stream.identity.streams:
+                self._connected.discard(stream.identity)
+        self._set_terms()
+
+    def _set_terms(self) -> None:
+        for one in self._connected:
+            if one.share.terms is not UNLIMITED:
+                one.share.terms = ALONE if len(self._connected) == 1 else SHARED
+
+    async def run(self, fence: Callable[[int, str], None]) -> None:
+        while True:
+            await asyncio.sleep(SURVEY_S)
+            await self.survey(fence)
+
+    async def survey(self, fence: Callable[[int, str], None]) -> None:
+        """Enforce the limits on sums. `fence(session, why)` closes a session."""
+        self._forget_ended()
+        sessions: dict[Identity, list[int]] = {}
+        for session in self.sessions:
+            if session.permit is not None:
+                sessions.setdefault(self.of(session.permit.caller), []).append(session.id)
+        for identity in self._connected:
+            if not identity.is_admin:
+                self._limit_streams([one for one in identity.streams if one.ending is None])
+        for identity, numbers in sessions.items():
+            if not identity.is_admin:
+                count = self.open_files.count_of_session
+                self.open_files.restrict(numbers, sum(map(count, numbers)) >= OPEN_MAX)
+                for number in _largest(numbers, count, OPEN_FENCED):
+                    fence(number, f"the sessions of its identity have more than {OPEN_FENCED} files open")
+                await self._limit_locks(identity, numbers)
+
+    def _limit_streams(self, streams: list[Stream]) -> None:
+        for stream in _largest(streams, lambda one: one.backlog_bytes, UNSENT_BYTES_MAX):
+            stream.drop_unsent()
+            stream.end(SLOW)
+        for stream in _largest(streams, self.interest.count, WATCHES_MAX):
+            stream.end(OVERWATCHED)
+
+    async def _limit_locks(self, identity: Identity, sessions: list[int]) -> None:
+        if sum(map(self.locks.estimate, sessions)) < LOCKS_MAX:
+            self.locks.restrict(sessions, False)
+        elif self.clock() >= identity.locks_counted_s + _RECOUNT_S:
+            identity.locks_counted_s = self.clock()
+            counts = [self.locks.recount(one) async for one in identity.share.paced(sessions)]
+            self.locks.restrict(sessions, sum(counts) >= LOCKS_MAX)
+
+
+def _largest(holders: Iterable[_T], size: Callable[[_T], int], limit: int) -> Iterator[_T]:
+    """The largest holders, until the others together are within the limit."""
+    sizes = {one: size(one) for one in holders}
+    while sum(sizes.values()) > limit:
+        largest = max(sizes, key=sizes.__getitem__)
+        del sizes[largest]
+        yield largest

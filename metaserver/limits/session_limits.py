@@ -1,0 +1,55 @@
+"""How many sessions a caller may have: by its name, by its grant, and by its token."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import TYPE_CHECKING, NamedTuple
+
+from metaserver.core.access.grant import ALL_VOLUMES
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from metaserver.access.permits import Permit
+    from metaserver.access.policy import Policy
+
+
+class Occupant(NamedTuple):
+    """A session that is open or being opened. `permit` is None until its client has reached this leader."""
+
+    identity: str
+    volume: int
+    permit: Permit | None
+
+
+class SessionLimit(NamedTuple):
+    """At most `most` of the sessions for which `counts` is true. `holder`: whose limit it is, for messages."""
+
+    most: int
+    counts: Callable[[Occupant], bool]
+    holder: str
+
+
+def of_name(policy: Policy, name: str, sessions_max: int) -> int:
+    """Half of the server's sessions, unless the name's grants state more."""
+    return max(sessions_max // 2, sum([one.sessions for one in policy.grants_of_name(name)]), 1)
+
+
+def of_permit(policy: Policy, permit: Permit, name_max: int) -> list[SessionLimit]:
+    """The limits for one more session, the narrowest first. `name_max` 0: the name has none."""
+    caller = permit.caller
+    grant = policy.mount_grant(replace(caller, limit=None), permit.volume, permit.path)
+
+    def has_name(one: Occupant) -> bool:
+        return one.identity.partition("/")[0] == caller.name
+
+    def has_grant(one: Occupant) -> bool:
+        is_in_volume = grant.volume == ALL_VOLUMES or one.volume == permit.subtree.volume
+        return is_in_volume and has_name(one) and (one.permit is None or grant.covers(one.permit.volume, one.permit.path))
+
+    limits = (
+        SessionLimit(permit.grant.sessions, lambda one: one.identity == caller.identity and has_grant(one), caller.identity),
+        SessionLimit(grant.sessions, has_grant, caller.name),
+        SessionLimit(name_max, has_name, caller.name),
+    )
+    return [one for one in limits if one.most]

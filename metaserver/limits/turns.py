@@ -1,0 +1,253 @@
+"""Divides the leader's time and its write queue between identities, by deficit round robin.
+
+Each identity has a share, and each of its streams has a lane in that share. Work runs at once until the share has used a turn.
+Then it waits in its lane. Every iteration of the event loop pays off a part of each share's debt. An iteration without work
+takes microseconds, so an identity loses time only to others that have work.
+
+Nothing is refused or reordered here. Renewals and acknowledgements never enter a lane.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import math
+from collections import deque
+from typing import TYPE_CHECKING, Final, NamedTuple, TypeVar
+
+from metaserver.session.streams import BACKLOG_PAUSE_BYTES
+
+if TYPE_CHECKING:
+    from collections.abc import AsyncIterator, Callable, Iterable
+
+    from metaserver.session.streams import Stream
+
+_T = TypeVar("_T")
+
+
+class Terms(NamedTuple):
+    """What a share gets at a time."""
+
+    turn_s: float
+    writes: float  # the weight of its changes without a result (weights.py)
+    entries: int  # in one page of a listing
+
+
+SHARED: Final = Terms(0.001, 128, 512)
+ALONE: Final = Terms(0.02, 4096, 4096)  # no other identity is connected
+UNLIMITED: Final = Terms(math.inf, math.inf, 4096)  # a server without TLS knows no identities
+
+#: Iterations of the event loop that pay for one turn. Another identity's request needs about as many.
+ROUNDS: Final = 4
+#: Memory for requests that wait. A mount never sends as much as LANE_BYTES_MAX.
+LANE_BYTES_MAX: Final = 40 << 20
+SHARE_BYTES_MAX: Final = 256 << 20
+#: What each lane may still have while its share is above SHARE_BYTES_MAX.
+LANE_BYTES_MIN: Final = 256 << 10
+IN_FLIGHT_MIN: Final = 256
+CLONES_MAX: Final = 3  # one less than the leader runs at a time
+
+
+class Share:
+    """Of one identity. `clock`: monotonic seconds."""
+
+    def __init__(self, clock: Callable[[], float], terms: Terms) -> None:
+        self.clock: Final = clock
+        self.terms = terms
+        self.debt_s = 0.0
+        self.intake_s = 0.0  # spent on receiving frames since its last turn
+        self.writes = 0
+        self.held_bytes = 0
+        self.is_due = False  # a round is scheduled, and new work waits for it
+        self.waiting: Final[dict[Lane, None]] = {}  # lanes with work, the next one first
+        self.served: Final = asyncio.Event()  # never stays set
+        self.clones: Final = asyncio.Semaphore(CLONES_MAX)
+        self._tasks: deque[asyncio.Future[None]] = deque()
+
+    def charge(self, seconds: float) -> None:
+        self.debt_s += seconds
+        if self.debt_s >= self.terms.turn_s:
+            self.wake()
+
+    def wake(self) -> None:
+        """Schedule a round."""
+        if not self.is_due:
+            self.is_due = True
+            asyncio.get_running_loop().call_soon(self._round)
+
+    async def turn(self) -> None:
+        """Wait until a task may work for this identity. It must charge its time."""
+        if self.is_due:
+            self._tasks.append(asyncio.get_running_loop().create_future())
+            await self._tasks[-1]
+
+    async def paced(self, items: Iterable[_T]) -> AsyncIterator[_T]:
+        """Yield the items in this identity's turns, and charge the caller's work on them."""
+        began_s = self.clock()
+        for item in items:
+            if (spent_s := self.clock() - began_s) >= SHARED.turn_s:
+                self.charge(spent_s)
+                self.wake()
+                await self.turn()
+                began_s = self.clock()
+            yield item
+
+    def _round(self) -> None:
+        """Rounds go on until a turn finds no work."""
+        self.debt_s = max(self.debt_s - self.terms.turn_s / ROUNDS, 0.0)
+        if not self.debt_s:
+            self._serve()
+        self.is_due = False
+        if self.debt_s or self._tasks:
+            self.wake()
+
+    def _serve(self) -> None:
+        """One turn."""
+        self.intake_s = 0.0
+        if self._tasks and not (task := self._tasks.popleft()).done():
+            task.set_result(None)
+        while self.debt_s < self.terms.turn_s and (lane := self._next_lane()) is not None:
+            del self.waiting[lane]
+            lane.serve()
+        self.served.set()
+        self.served.clear()
+
+    def _next_lane(self) -> Lane | None:
+        """A mount that must answer a recall goes first."""
+        recalled = [lane for lane in self.waiting if lane.stream.recalls]
+        return next((lane for lane in (*recalled, *self.waiting) if lane.is_ready), None)
+
+
+class _Job(NamedTuple):
+    work: Callable[[], None]
+    size: int = 0
+    writes: bool = False  # it begins with a change
+
+
+class Lane:
+    """The work of one stream. Work that runs must watch `ends_s`, and hand its rest to `interrupt`. `on_error` gets its
+    exceptions."""
+
+    def __init__(self, share: Share, stream: Stream, in_flight_max: int, on_error: Callable[[Exception], None]) -> None:
+        self.share: Final = share
+        self.stream: Final = stream
+        self.ends_s = 0.0
+        self.held_bytes = 0
+        self._in_flight_max = in_flight_max
+        self._on_error = on_error
+        self._frames: deque[_Job] = deque()
+        self._resumed: deque[_Job] = deque()  # requests that have waited for something else; they go first
+        self._running: deque[_Job] | None = None  # the queue to which the running work belongs
+        stream.on_relief, stream.on_backlog = self._look, self._end_turn
+
+    def begin(self, now_s: float) -> bool:
+        """Whether a new frame may be handled at once. If so, call `finish` afterwards; otherwise `put_off`."""
+        share = self.share
+        if share.is_due or self._frames or self._resumed or share.held_bytes > SHARE_BYTES_MAX:
+            return False
+        self._running, self.ends_s = self._frames, now_s + share.terms.turn_s
+        return True
+
+    def finish(self, began_s: float) -> None:
+        self._running = None
+        share = self.share
+        share.debt_s += share.clock() - began_s  # Share.charge, without the cost of a call
+        if share.debt_s >= share.terms.turn_s:
+            share.wake()
+
+    def received(self, began_s: float) -> None:
+        """Charge the decoding of a frame that was not handled at once."""
+        spent_s = self.share.clock() - began_s
+        self.share.intake_s += spent_s
+        self.share.charge(spent_s)
+        self.share.wake()
+
+    def put_off(self, work: Callable[[], None], size: int = 0) -> None:
+        """Run `work` after all earlier frames."""
+        self.hold(size)
+        self._frames.append(_Job(work, size))
+        self._wait()
+
+    def interrupt(self, rest: Callable[[], None], *, writes: bool = False) -> None:
+        """The running work continues with `rest` in a later turn. `writes`: it needs room in the write queue."""
+        assert self._running is not None
+        self._running.appendleft(_Job(rest, 0, writes))
+        self._wait()
+
+    def resume(self, work: Callable[[], None], size: int = 0) -> None:
+        """Run `work` before all frames, at once if possible. Until then, `size` bytes stay held."""
+        if self.stream.ending is not None:
+            self.hold(-size)
+        elif self.share.is_due or self._running is not None or self._resumed or self._is_backed_up:
+            self._resumed.append(_Job(work, size))
+            self._end_turn()
+            self._wait()
+        else:
+            self._run(self._resumed, work, size)
+
+    def hold(self, size: int) -> None:
+        """Count the memory of requests that wait."""
+        self.held_bytes += size
+        self.share.held_bytes += size
+
+    @property
+    def is_full(self) -> bool:
+        """Whether the connection should wait before it reads another frame."""
+        share = self.share
+        limit = LANE_BYTES_MAX if share.held_bytes <= SHARE_BYTES_MAX else LANE_BYTES_MIN
+        return self.held_bytes > limit or share.intake_s > share.terms.turn_s
+
+    async def room(self) -> None:
+        while self.is_full and self.stream.ending is None:
+            await self.share.served.wait()
+
+    def _end_turn(self) -> None:
+        self.ends_s = -math.inf
+
+    def _look(self) -> None:
+        """The stream has sent answers, or has ended."""
+        if self._frames or self._resumed:
+            self.share.wake()
+
+    @property
+    def is_ready(self) -> bool:
+        queue, share, stream = self._resumed or self._frames, self.share, self.stream
+        if not queue or stream.ending is not None:
+            return bool(queue)
+        if (queue[0].writes and share.writes >= share.terms.writes) or self._is_backed_up:
+            return False
+        in_flight_max = self._in_flight_max if share.held_bytes <= SHARE_BYTES_MAX else IN_FLIGHT_MIN
+        return queue is self._resumed or stream.in_flight < in_flight_max
+
+    def serve(self) -> None:
+        """Work until the share's turn is over."""
+        share = self.share
+        while self.is_ready and share.debt_s < share.terms.turn_s:
+            queue = self._resumed or self._frames
+            self._run(queue, *queue.popleft()[:2])
+        if self._frames or self._resumed:
+            self._wait()
+        else:
+            share.waiting.pop(self, None)
+
+    @property
+    def _is_backed_up(self) -> bool:
+        return self.stream.backlog_bytes >= BACKLOG_PAUSE_BYTES
+
+    def _wait(self) -> None:
+        self.share.waiting[self] = None
+        self.share.wake()
+
+    def _run(self, queue: deque[_Job], work: Callable[[], None], size: int) -> None:
+        if size:
+            if self.held_bytes > LANE_BYTES_MIN:
+                self.share.wake()  # for `room`
+            self.hold(-size)
+        if self.stream.ending is not None:
+            return  # the client asks again on another stream
+        began_s = self.share.clock()
+        self._running, self.ends_s = queue, began_s + self.share.terms.turn_s
+        try:
+            work()
+        except Exception as error:
+            self._on_error(error)
+        self.finish(began_s)

@@ -1,0 +1,29 @@
+"""Estimates what a change costs the leader, in units of a create.
+
+An entry has changes of many identities, and timing each one would slow them all. A change weighs 1, plus its size, plus its row
+here.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any, Final
+
+from metaserver.core import entry as ops
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+UNIT_S: Final = 30e-6
+UNIT_BYTES: Final = 8192
+
+EXTRA: Final[dict[type, Callable[[Any], int]]] = {
+    ops.CommitSlices: lambda op: len(op.slices) // 2,
+    ops.NoteReads: lambda op: len(op.inodes) // 4,
+    ops.FinishDeletes: lambda op: len(op.slices) // 4,
+    ops.CompactChunk: lambda op: 32 + len(op.ranges) // 8,
+    ops.Repack: lambda op: 32 + len(op.chunks) + len(op.copies) // 8,
+    ops.CopyRange: lambda op: min(op.length >> 16, 32),
+    ops.Fallocate: lambda op: min(op.length >> 20, 32),
+    ops.LeaseIds: lambda op: 4 + len(op.returned) // 16,
+    ops.Clone: lambda _: -1,  # it waits outside the write queue, perhaps for minutes
+}

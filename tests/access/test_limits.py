@@ -1,0 +1,237 @@
+"""Limits per identity, and fair shares of the leader. Time is counted in clock readings or set by the test."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import errno
+import itertools
+from functools import partial
+from typing import TYPE_CHECKING, Any
+
+import grpc
+import pytest
+from grpc_health.v1 import health_pb2, health_pb2_grpc
+
+from metaserver import wire
+from metaserver.core import invariants
+from metaserver.core.lock.locks import F_WRLCK
+from metaserver.limits import identities, turns
+from metaserver.limits.turns import SHARED, Lane, Share
+from metaserver.port.listener import PortLimits
+from metaserver.session import attachments, lock_counts, open_files, session_streams, sessions
+from metaserver.session.streams import BACKLOG_PAUSE_BYTES, OVERWATCHED, SLOW, UNACKNOWLEDGED, Stream
+from protos import meta_pb2 as pb
+from protos.client_stream import Disconnected
+from tests.access.granted import secured
+from tests.metaserver.stream_peer import Peer, channel, ino_of
+
+if TYPE_CHECKING:
+    from collections.abc import AsyncIterator, Callable
+    from pathlib import Path
+
+    from tests.access.granted import Site
+
+
+@pytest.fixture
+async def site(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Site]:
+    monkeypatch.setattr(identities, "SURVEY_S", 1000)  # the tests call it
+    async with secured(tmp_path, sessions_max=8) as made:
+        await made.admin.make_volume()
+        yield made
+
+
+async def until(condition: Callable[[], Any]) -> None:
+    async with asyncio.timeout(60):
+        while not condition():  # noqa: ASYNC110
+            await asyncio.sleep(0)
+
+
+def live(site: Site, peer: Peer) -> sessions.LiveSession:
+    return site.server.leader_state.sessions.get(peer.attached.session)
+
+
+def deliver(site: Site, peer: Peer, requests: list[pb.Request], **fields: Any) -> Stream:
+    """Hand a frame to the leader within this step of the event loop."""
+    session, frame = live(site, peer), pb.ClientFrame(requests=[one.SerializeToString() for one in requests], **fields)
+    site.server.leader_state.streams.take(session, session.stream, frame.SerializeToString())
+    return session.stream
+
+
+async def survey(site: Site) -> None:
+    await site.server.leader_state.identities.survey(site.server.leader_state.streams.fence)
+
+
+async def attach_many(site: Site, name: str, count: int) -> list[Peer]:
+    outcomes = await asyncio.gather(*[site.client(name).peer() for _ in range(count)], return_exceptions=True)
+    assert all(isinstance(one, Peer) or one.end.reason == "too-many-sessions" for one in outcomes)
+    return [one for one in outcomes if isinstance(one, Peer)]
+
+
+async def test_identities_get_equal_time_and_a_recalled_mount_goes_first() -> None:
+    done: list[tuple[Lane, float]] = []
+    many, one = (Share(lambda: sum(cost_s for _, cost_s in done), SHARED) for _ in range(2))
+    lanes = [Lane(share, Stream(), 1, pytest.fail) for share in [many] * 20 + [one]]
+    lanes[7].stream.recalls = 1
+    for lane in lanes:
+        for _ in range(2 if lane.share is many else 100):
+            lane.put_off(partial(done.append, (lane, 0.01 if lane.share is many else 0.001)))
+    await until(lambda: not one.waiting)
+    served = [lane for lane, _ in done if lane.share is many]
+    assert 9 <= len(served) <= 13
+    assert served[:4] == [lanes[7], lanes[7], lanes[0], lanes[1]]
+    await until(lambda: len(done) == 140)
+
+
+async def test_a_flood_waits_for_its_turns_but_renewals_do_not(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
+    flooder, victim = await site.mounted("flooder"), await site.mounted("victim")
+    ticks = itertools.count()
+    session = live(site, flooder)
+    stream = session.stream
+    stream.lane.share.clock = lambda: session.heard_s + next(ticks) * SHARED.turn_s / 4
+    flood = [pb.Request(id=at, getattr=pb.GetAttr(ino=flooder.root)) for at in range(2000)]
+    deliver(site, flooder, flood[:1000])
+    deliver(site, flooder, flood[1000:], renew=True)
+    assert len(stream.frame.responses) <= 5
+    assert stream.frame.renewed
+    monkeypatch.setattr(turns, "LANE_BYTES_MAX", 1000)
+    assert site.server.leader_state.streams.busy(stream)
+    await victim.lookup(b"name")
+    assert len(flooder.order) < len(flood)
+    await flooder.until(lambda: len(flooder.order) == len(flood))
+    assert flooder.order == [f"r{one.id}" for one in flood]
+    assert stream.lane.share.held_bytes == 0
+
+
+async def test_a_frame_fills_neither_the_write_queue_nor_the_memory(site: Site) -> None:
+    flooder, _ = await site.mounted("flooder"), await site.mounted("victim")
+    share = live(site, flooder).stream.lane.share
+    assert share.terms == SHARED
+    share.terms = SHARED._replace(turn_s=1000)
+    await until(lambda: not share.is_due)
+    journal = [pb.Request(seq=at, at_ns=1, mkdir=pb.MkDir(parent=flooder.root, name=b"%d" % at)) for at in range(1, 301)]
+    assert deliver(site, flooder, journal).in_flight == SHARED.writes
+    attribute = {
+        "ino": ino_of(await flooder.change(seq=301, create=pb.Create(parent=flooder.root, name=b"f"))),
+        "name": b"user.a",
+    }
+    assert not (await flooder.lookup(b"300")).errno
+    assert not (await flooder.change(seq=302, setxattr=pb.SetXattr(value=bytes(60_000), **attribute))).errno
+    await until(lambda: not share.is_due)
+    stream = deliver(site, flooder, [pb.Request(getxattr=pb.GetXattr(**attribute))] * 200)
+    assert BACKLOG_PAUSE_BYTES <= stream.backlog_bytes < 2 * BACKLOG_PAUSE_BYTES
+    assert not (await flooder.lookup(b"f")).errno
+    assert share.writes == 0
+
+
+async def test_the_sessions_of_a_grant(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(sessions, "IDLE_S", 1000)
+    async with secured(tmp_path) as site:
+        await site.admin.make_volume()
+        await site.grant("two", sessions=2)
+        first, second = await attach_many(site, "two", 5)
+        await first.create(b"open")
+    async with secured(tmp_path) as site:  # like a new leader
+        assert not await attach_many(site, "two", 1)
+        await site.client("two").peer(session=second.attached.session, secret=second.attached.secret)
+        monkeypatch.setattr(sessions, "IDLE_S", 0)
+        assert await attach_many(site, "two", 1)
+        assert live(site, first) is None
+        assert not await attach_many(site, "two", 1)
+
+
+async def test_an_identity_gets_half_of_the_sessions_and_few_streams(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(attachments, "SPARE_STREAMS", 0)
+    monkeypatch.setattr(identities, "LEASE_S", 0)
+    await site.grant("greedy")
+    peer, *others = await attach_many(site, "greedy", 6)
+    assert len(others) == 3
+    resume = partial(site.client("greedy").peer, session=peer.attached.session, secret=peer.attached.secret)
+    for _ in range(4):
+        await resume()
+    with pytest.raises(Disconnected, match="too often"):
+        await resume()
+    await site.mounted("other")
+    await survey(site)
+    await resume()
+
+
+async def test_open_files_and_locks_are_summed_up(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
+    for module, name in ((identities, "OPEN_MAX"), (identities, "LOCKS_MAX")):
+        monkeypatch.setattr(module, name, 4)
+    for module in (open_files, lock_counts):
+        monkeypatch.setattr(module, "RESTRICTED_MAX", 2)
+    first, second, other = await site.mounted("a"), await site.client("a").peer(), await site.mounted("b")
+    numbers = itertools.count()
+
+    async def lock(peer: Peer, ino: int) -> int:
+        at = 2 * next(numbers)
+        return (await peer.change(set_lock=pb.SetLock(ino=ino, type=F_WRLCK, first=at, last=at))).errno
+
+    for peer in (first, second, other) * 2:
+        ino = ino_of(await peer.create(b"%d" % next(numbers)))
+        assert not await lock(peer, ino)
+    await survey(site)
+    assert [(await peer.create(b"more")).errno for peer in (first, other)] == [errno.ENFILE, 0]
+    assert [await lock(peer, ino) for peer in (first, other)] == [errno.ENOLCK, 0]
+    assert not (await first.change(at_ns=1, create=pb.Create(parent=first.root, name=b"journal"))).errno
+    monkeypatch.setattr(identities, "OPEN_FENCED", 4)
+    await survey(site)
+    await until(lambda: live(site, first) is None)
+    await survey(site)
+    assert not (await second.create(b"again")).errno
+
+
+async def test_the_largest_stream_of_an_identity_ends(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
+    watching, deaf, modest = await site.mounted("a"), await site.client("a").peer(), await site.client("a").peer()
+    await watching.change(mkdir=pb.MkDir(parent=watching.root, name=b"d"))
+    await modest.lookup(b"none")
+    monkeypatch.setattr(identities, "WATCHES_MAX", 2)
+    monkeypatch.setattr(identities, "UNSENT_BYTES_MAX", 1000)
+    live(site, deaf).stream.account(2000)
+    await survey(site)
+    assert [(await one.ending())[2] for one in (watching, deaf)] == [OVERWATCHED.detail, SLOW.detail]
+    assert not (await modest.lookup(b"d")).errno
+
+
+async def test_numbers_and_seqs_are_limited(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(identities, "NUMBERS_PER_S", 1)
+    first, second, other = await site.mounted("a"), await site.client("a").peer(), await site.mounted("b")
+    lease = pb.LeaseIds(kind=2, count=wire.LEASE_MAX)
+    assert [(await one.change(lease_ids=lease)).errno for one in (first, second, other)] == [0, errno.EAGAIN, 0]
+    await first.send_requests(pb.Request(seq=session_streams.RESULTS_MAX + 1, lease_ids=lease))
+    assert (await first.ending())[2] == UNACKNOWLEDGED.detail
+    await second.send_requests(acked_seq=2**64 - 1)
+    assert (await second.ending())[1] == "bad-frame"
+
+
+async def test_an_old_seq_with_another_operation_has_no_effect(site: Site) -> None:
+    other = await site.admin.peer()
+    await other.change(mkdir=pb.MkDir(parent=other.root, name=b"in", mode=0o777))
+    plain, confined = await site.mounted("plain"), await site.mounted("confined", path=b"in")
+    ino = ino_of(await confined.create(b"f"))
+    await confined.ask([pb.Request(getattr=pb.GetAttr(ino=ino))], released=[ino])
+    await plain.change(rename=pb.Rename(parent=confined.root, name=b"f", parent2=plain.root, name2=b"f"))
+    await plain.change(lease_ids=pb.LeaseIds(kind=2, count=1))
+    await plain.change(setattr=pb.SetAttr(ino=ino, valid=1, mode=0o666))
+    await other.lookup(b"f")
+    other.notes.clear()
+    await plain.ask([pb.Request(seq=seq, **{kind: {}}) for seq in (1, 2, 3) for kind in wire.CHANGES])
+    await confined.change(seq=1, create=pb.Create(parent=confined.root, name=b"g"))
+    assert (await confined.read(getattr=pb.GetAttr(ino=ino))).errno == errno.ENOENT
+    assert ino_of(await other.lookup(b"f")) == ino
+    assert not other.notes
+    assert not invariants.check(site.server.leader_state.lessor.txn)
+
+
+async def test_a_name_gets_half_of_the_admin_port(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("metaserver.port.descriptors._ADMIN", PortLimits(settled=4))
+    async with secured(tmp_path) as site, contextlib.AsyncExitStack() as stack:
+        await site.grant("greedy")
+
+        async def connects(name: str) -> bool:
+            own = channel(site.admin.admin, site.client(name).credentials, [("grpc.use_local_subchannel_pool", 1)])
+            call = health_pb2_grpc.HealthStub(await stack.enter_async_context(own)).Check(health_pb2.HealthCheckRequest())
+            return await call.code() != grpc.StatusCode.UNAVAILABLE
+
+        assert [await connects(name) for name in ("greedy", "greedy", "greedy", "admin")] == [True, True, False, True]
