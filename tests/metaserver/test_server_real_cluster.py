@@ -2,20 +2,20 @@
 
 from __future__ import annotations
 
-import asyncio
 import contextlib
 import ssl
 from typing import TYPE_CHECKING
 
 import grpc
 import pytest
-from stream_peer import Harness, channel, ino_of, serving
+from stream_peer import Harness, Peer, channel, ino_of, serving
 
 from keelfs.node.embedded import free_ports
 from metaserver.config import ServerConfig, ServerError
 from metaserver.core.access import grant_table
 from metaserver.server import Server
 from protos import admin_pb2, admin_pb2_grpc, meta_pb2
+from protos.client_stream import Disconnected
 from raft.consensus.membership import Member
 from raft.log.disk import RealDisk
 from raft.log.identity import load_identity
@@ -172,12 +172,10 @@ async def test_who_has_no_certificate_of_the_cluster_is_not_served(tmp_path):
                     await admin_pb2_grpc.AdminStub(opened).Status(admin_pb2.StatusRequest(), timeout=10)
                 assert caught.value.code() is grpc.StatusCode.UNAVAILABLE
         context = ssl.create_default_context(cafile=str(tmp_path / "certs" / "ca.crt"))
-        reader, writer = await asyncio.open_connection(*node.listen.split(":"), ssl=context)
-        with pytest.raises((ssl.SSLError, ConnectionError, asyncio.IncompleteReadError)):
-            await asyncio.wait_for(reader.readexactly(1), 10)
-        writer.transport.abort()
-        with contextlib.suppress(ssl.SSLError, ConnectionError):
-            await writer.wait_closed()
+        peer = Peer(node.listen, context)  # the handshake succeeds, because a token may follow
+        with pytest.raises(Disconnected, match="neither a KeelFS certificate nor a token"):
+            await peer.attach()
+        await peer.close()
 
 
 async def test_a_removed_node_loses_the_grant_that_it_had_for_mirrors(tmp_path):
