@@ -61,8 +61,8 @@ class Settings(BaseSettings):
     tls_ca: str = ""  # PEM files: the cluster's authority, and what this client shows; without any, plain text
     tls_cert: str = ""
     tls_key: str = ""
-    token_file: str = ""  # a token instead of the certificate; KEELFS_TOKEN may hold the token itself
     insecure: bool = False  # plain text to other machines
+    token_file: str = ""  # a token instead of the certificate; KEELFS_TOKEN may hold the token itself
     log_level: str = "info"
     log_format: str = "console"
 

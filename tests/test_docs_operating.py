@@ -97,6 +97,7 @@ def options(name: str) -> set[str]:
 #: Tables that sections of commands refer to with a line "Also: ...", by the link or the option that stands there.
 SHARED = {
     "[connection options](#connection-options)": "### Connection options",
+    "[token options](#token-options)": "### Token options",
     "[node options](#node-options)": "### Node options",
 }
 

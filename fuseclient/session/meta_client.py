@@ -578,8 +578,8 @@ class MetaClient:
                 found = await self._dialer.search(self._attach(), first=hint)
             except NotFound as failed:
                 hint = None
-                if failed.end is StreamEnd.NO_GRANT or (failed.end is StreamEnd.NO_DIRECTORY and self.terms.confined):
-                    self._denied(str(failed.verdict))
+                if why := self._denial(failed):
+                    self._denied(why)
                     await self._clock.sleep(self._denied_backoff.next())
                 elif failed.verdict is not None and session:  # whatever the reason, the session is over
                     self._expire(str(failed.verdict))
@@ -589,6 +589,16 @@ class MetaClient:
                     self._complain(failed)
                 continue
             return await self._take_up(found, session)
+
+    def _denial(self, failed: NotFound) -> str:
+        """Why this client has lost its access; empty if the search has failed for another reason."""
+        if failed.end is StreamEnd.NO_GRANT or (failed.end is StreamEnd.NO_DIRECTORY and self.terms.confined):
+            return str(failed.verdict)
+        return self._expired(failed)
+
+    def _expired(self, failed: NotFound) -> str:
+        tls = self._access.tls
+        return tls.files.expired() if tls is not None and failed.end is StreamEnd.DENIED else ""
 
     def _denied(self, why: str) -> None:
         self._denials += 1
@@ -612,8 +622,7 @@ class MetaClient:
     def _why(self, failed: NotFound) -> str:
         """The nodes' errors, in an order that is the same for every attempt, and any certificate of ours that has expired."""
         said = "; ".join(sorted({f"{address}: {ended}" for address, ended in failed.failures}))
-        tls = self._access.tls
-        expired = tls.files.expired() if tls is not None and failed.end is StreamEnd.DENIED else ""
+        expired = self._expired(failed)
         return f"{said}. {expired}" if expired else said
 
     async def _ask_others(self) -> None:

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any
 import pytest
 from structlog.testing import capture_logs
 
+from fuseclient.errors import FsError
 from fuseclient.session.certificate_watch import CertificateWatch
 from fuseclient.session.meta_client import MetaClient
 from fuseclient.session.token_source import TokenSource
@@ -20,7 +21,7 @@ from keelfs.metrics import catalog, endpoint
 from metaserver.access import tokens
 from metaserver.config import ServerError
 from metaserver.core.access.grant import Grant, Role
-from protos import admin_pb2
+from protos import admin_pb2, meta_pb2
 from protos.certificate_expiry import REMIND_S
 from protos.client_stream import Disconnected
 from raft.peer.ca_rotation import add_ca, drop_ca, reissue
@@ -115,6 +116,19 @@ async def test_connections_end_when_their_certificate_expires(site: Site) -> Non
     writer.transport.abort()
     assert (await expiring.ending())[1] == "credential-expired"
     assert not (await other.create(b"file")).errno
+
+
+async def test_requests_fail_from_the_expiry_to_the_renewal(site: Site, ann: Watched, monkeypatch: pytest.MonkeyPatch) -> None:
+    meta, _ = ann
+    monkeypatch.setattr("fuseclient.session.meta_client.DENIALS", 1)
+    renew(site.certs / "ann.crt", days=1, clock=lambda: time.time() - 2 * 86400)
+    meta.reconnect("the certificate has expired")
+    request = meta_pb2.Request(getattr=meta_pb2.GetAttr(ino=meta.root))
+    with pytest.raises(FsError, match=r"EACCES.*expired on"):
+        await meta.read(request)
+    renew(site.certs / "ann.crt")
+    await until(lambda: meta.connected)
+    assert (await meta.read(request)).attr
 
 
 def token(site: Site) -> str:

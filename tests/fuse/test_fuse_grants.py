@@ -146,6 +146,7 @@ def loses_and_regains(team: Team, top: Path, take: Callable[[], object], give: C
         os.close(fd)
 
 
+@pytest.mark.soak
 def test_a_mount_follows_its_grant(cluster: Cluster) -> None:
     team = Team(cluster, "revoked")
     top = team.mount()

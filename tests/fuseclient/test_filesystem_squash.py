@@ -53,6 +53,8 @@ async def test_changes_of_mapped_callers_are_enforced_and_of_others_not(meta: Lo
     assert last(meta, "mkdir") == (USER.uid, USER.gid, False)
     await fs.unlink(ROOT, b"f", SUPERUSER)
     assert last(meta, "unlink") == (99, 98, True)
+    await fs.tmpfile(ROOT, 0o644, 0, os.O_RDWR, SUPERUSER)
+    assert last(meta, "tmpfile") == (99, 98, True)
 
 
 async def test_what_is_known_is_not_told_to_a_mapped_caller_unasked(meta: LocalMeta) -> None:
