@@ -33,7 +33,7 @@ MetricsOption = Annotated[
 ]
 JsonOption = Annotated[bool, typer.Option("--json", help="Write JSON.")]
 _TokenFile = Annotated[str, typer.Option(help="File with a token, which replaces the client certificate.")]
-_TokenFd = Annotated[int, typer.Option(help="Read the token from this file descriptor.", show_default=False, max=2**31 - 1)]
+_TokenFd = Annotated[int, typer.Option(help="Read the token from this file descriptor; -1 = none.", max=2**31 - 1)]
 _OPTIONS: Final = {
     "tls_ca": Annotated[str, typer.Option("--tls-ca", help="Certificate of the cluster's CA.")],
     "tls_cert": Annotated[str, typer.Option("--tls-cert", help="Certificate of this client.")],
