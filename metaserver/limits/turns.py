@@ -38,6 +38,8 @@ UNLIMITED: Final = Terms(math.inf, math.inf, 4096)  # a server without TLS knows
 
 #: Iterations of the event loop that pay for one turn. Another identity's request needs about as many.
 ROUNDS: Final = 4
+#: Turns that a new frame may use at once, on credit. Splitting an ordinary frame would cost a further log entry.
+BURST: Final = 3
 #: Memory for requests that wait. A mount never sends as much as LANE_BYTES_MAX.
 LANE_BYTES_MAX: Final = 40 << 20
 SHARE_BYTES_MAX: Final = 256 << 20
@@ -144,7 +146,7 @@ class Lane:
         share = self.share
         if share.is_due or self._frames or self._resumed or share.held_bytes > SHARE_BYTES_MAX:
             return False
-        self._running, self.ends_s = self._frames, now_s + share.terms.turn_s
+        self._running, self.ends_s = self._frames, now_s + BURST * share.terms.turn_s
         return True
 
     def finish(self, began_s: float) -> None:

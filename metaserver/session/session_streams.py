@@ -499,21 +499,22 @@ class SessionStreams:
         for request, sent in pending:
             if stream.ending is not None:
                 return  # the client asks again on another stream
-            kind = request.WhichOneof("op")
-            if clock() > lane.ends_s or (kind in changes and share.writes >= share.terms.writes):
+            kind = request.WhichOneof("op") or ""
+            is_change = kind in changes
+            if clock() > lane.ends_s or (is_change and share.writes >= share.terms.writes):
                 rest = partial(self._carry_out, session, stream, [(request, sent), *pending], reported=reported)
-                lane.interrupt(rest, writes=kind in changes)
+                lane.interrupt(rest, writes=is_change)
                 break
             raw = sent
-            if stream.guard is not None and kind is not None:
+            if stream.guard is not None and kind:
                 if self._is_refused(session, stream, request, kind):
                     continue
                 raw = request.SerializeToString()  # the guard may have altered it
-            if kind in changes and request.at_ns:
+            if is_change and request.at_ns:
                 self._journaled(session, stream, request, kind, raw)
             elif kind and may_wait and self._defers(session, stream, (request, raw), kind, reported):
                 continue
-            elif kind in changes:
+            elif is_change:
                 self._change(session, stream, request, kind, raw)
             elif kind == "await_heard":  # it reads no state, so it needs no barrier
                 stream.in_flight += 1
@@ -589,8 +590,8 @@ class SessionStreams:
         try:
             if not seq:
                 raise FsError(errno.EINVAL, f"{kind} without seq")
-            item = Item(session.id, seq, acked_seq, wire.accept(request, kind), request.at_ns)
-            op = item.op
+            op = wire.accept(request, kind)
+            item = tuple.__new__(Item, (session.id, seq, acked_seq, op, request.at_ns, ""))  # half the time of Item(...)
             self._require_room(stream, item)
         except FsError as error:
             self._refuse(stream, request, error)
@@ -667,12 +668,15 @@ class SessionStreams:
         self._admission.end(item.session, item.seq)
         if item.at_ns and outcome.errno:
             self.fence(item.session, outcome.detail or os.strerror(outcome.errno))
-        answer = partial(self._return_result, stream, request_id, item, outcome)
-        if self._acknowledgements.is_unheard(item.session, item.seq) and changes_data(item.op):
-            answer()
+        if not self._acknowledgements.is_unheard(item.session, item.seq):
+            self._return_result(stream, request_id, item, outcome)
+        elif changes_data(item.op):
+            self._return_result(stream, request_id, item, outcome)
             stream.frame.responses[-1].unheard = True
         else:
-            self._acknowledgements.answer(item.session, item.seq, answer)
+            self._acknowledgements.answer(
+                item.session, item.seq, partial(self._return_result, stream, request_id, item, outcome)
+            )
 
     def _return_result(self, stream: Stream, request_id: int, item: Item, result: Result) -> None:
         stream.in_flight -= 1

@@ -92,7 +92,7 @@ async def test_a_flood_waits_for_its_turns_but_renewals_do_not(site: Site, monke
     flood = [pb.Request(id=at, getattr=pb.GetAttr(ino=flooder.root)) for at in range(2000)]
     deliver(site, flooder, flood[:1000])
     deliver(site, flooder, flood[1000:], renew=True)
-    assert len(stream.frame.responses) <= 5
+    assert len(stream.frame.responses) <= 4 * turns.BURST + 1
     assert stream.frame.renewed
     monkeypatch.setattr(turns, "LANE_BYTES_MAX", 1000)
     assert site.server.leader_state.streams.busy(stream)

@@ -71,9 +71,8 @@ def apply(txn: WriteTxn, ctx: Context, op: CommitSlices) -> Result:
     contents.require_regular(inode)
     if inode.flags:
         require_mutable(inode)
-    new = _require_slices(op.slices)
+    new, joined = _require_slices(op.slices)
     _require_inline_limits(op, ctx.accounting.settings(inode.volume))
-    joined = [one for one in new if one.joins]
     try:
         pages = slice_leases.prepare(txn, ctx.session, new) if new else {}
     except FsError:
@@ -94,8 +93,9 @@ def apply(txn: WriteTxn, ctx: Context, op: CommitSlices) -> Result:
     for slice_id, data in laid.inline.items():
         txn.put(keys.inline(slice_id), data)
     slice_leases.write(txn, pages)
-    share(txn, gained)
-    release(txn, ctx, inode.volume, laid.freed)
+    if gained or laid.freed:
+        share(txn, gained)
+        release(txn, ctx, inode.volume, laid.freed)
     for index, value in laid.chunks.items():
         put_chunk(txn, inode, index, value)
     contents.write(txn, ctx, decided)
@@ -116,10 +116,11 @@ def _without_repeated(txn: ReadTxn, ctx: Context, inode: Inode, slices: tuple[Ne
     return tuple(rest)
 
 
-def _require_slices(slices: tuple[NewSlice, ...]) -> Collection[Use]:
-    """The use of each slice. EINVAL for invalid slices, EFBIG beyond the largest file size."""
+def _require_slices(slices: tuple[NewSlice, ...]) -> tuple[Collection[Use], bool]:
+    """The use of each slice, and whether any is a join. EINVAL for invalid slices, EFBIG beyond the largest file size."""
     seen: dict[int, NewSlice] = {}
     uses: dict[int, Use] = {}
+    joined = False
     for new in slices:
         if new.chunk >= _CHUNKS_MAX:
             raise FsError(errno.EFBIG, f"a file has at most {FILE_SIZE_MAX} bytes")
@@ -140,7 +141,8 @@ def _require_slices(slices: tuple[NewSlice, ...]) -> Collection[Use]:
         if first is not None:
             start, end = min(start, uses[new.slice].start), max(end, uses[new.slice].end)
         uses[new.slice] = tuple.__new__(Use, (new.slice, new.size, start, end, new.joins))  # half the time of Use(...)
-    return uses.values()
+        joined |= new.joins
+    return uses.values(), joined
 
 
 def _require_inline_limits(op: CommitSlices, settings: Settings) -> None:
