@@ -13,10 +13,10 @@ import sys
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Protocol
 
-from bench import capacity, data, engine, etcd, fairness, metadata, modes, profile, report, scenario
+from bench import capacity, data, engine, etcd, fairness, metadata, modes, presigned, profile, report, scenario
 from bench.nodes import OneNode, ThreeNodes
 from bench.programs import BenchError
-from bench.systems import SYSTEMS, KeelFS, Setup, System, with_juicefs
+from bench.systems import SYSTEMS, KeelFS, KeelFSAccess, Setup, System, with_juicefs
 from fuseclient.errors import ClientError
 
 if TYPE_CHECKING:
@@ -32,7 +32,7 @@ COMPARED = {
     "s3": {"keelfs", "keelfs3", "juicefs"},
 }
 ENGINES = ("engine", "cluster", "etcd")
-PARTS = (*COMPARED, *ENGINES, "fairness", "profile", "capacity", "report")
+PARTS = (*COMPARED, *ENGINES, "fairness", "presigned", "profile", "capacity", "report")
 
 Row = dict[str, Any]
 
@@ -59,7 +59,7 @@ def options_from(argv: Sequence[str] | None) -> argparse.Namespace:
     options.systems = options.systems.split(",")
     if unknown := set(options.systems) - set(SYSTEMS):
         parser.error(f"no such system: {', '.join(sorted(unknown))}; there are {', '.join(SYSTEMS)}")
-    if os.geteuid() != 0 and set(options.parts) & {*COMPARED, "profile"}:
+    if os.geteuid() != 0 and set(options.parts) & {*COMPARED, "presigned", "profile"}:
         parser.error("dropping the kernel's caches and looking into processes needs root")
     return options
 
@@ -109,6 +109,9 @@ def run_parts(options: argparse.Namespace, emit: Callable[[Row], None]) -> None:
     if "fairness" in options.parts:
         nodes = ThreeNodes(options.home)
         running(nodes, fairness.measure(nodes, options.home, options.scale), emit)
+    if "presigned" in options.parts:
+        system = KeelFSAccess("access", Setup(options.home, s3=True))
+        running(system, presigned.measure(system, interleaved(system.WAYS, options.rounds), options.scale), emit)
     if "profile" in options.parts:
         nodes = ThreeNodes(options.home)
         running(nodes, profile.measure(nodes, options.home, options.docs, options.scale), emit)

@@ -60,6 +60,7 @@ GOALS = (
 #: Phase, threads, and the most CPU-s per 1000 operations, for the mount and one server together.
 CPU_GOALS = (("create", 1, 0.25), ("create", 16, 0.25), ("stat_cold", 16, 0.06))
 CLUSTER_CPU_GOAL = 2.0  # CPU time of a lone durable create: three nodes / one node
+PRESIGNED_GOAL = 0.9
 SYSTEMS = ("local", "passthrough", "juicefs", "juicefs-always", "keelfs", "keelfs3")
 #: The parts that compare file systems: title, unit, and the field and heading of the cost that is shown.
 TABLES = {
@@ -167,6 +168,16 @@ def _barrier_ms(rows: dict[int, dict[str, Any]]) -> str:
     return f"{statistics.median(waits_s) * 1000:,.0f}" if waits_s else "-"
 
 
+def presigned_table(rows: list[dict[str, Any]]) -> list[str]:
+    """The speed of each phase compared with direct keys, as bench/presigned.py has computed it."""
+    found = {(row["system"], row["phase"]): row["of_direct"] for row in rows if "of_direct" in row}
+    lines = [
+        f"| {way} / direct: {phase} | {PRESIGNED_GOAL} | {_verdict(value, PRESIGNED_GOAL)} |"
+        for (way, phase), value in found.items()
+    ]
+    return ["| goal | wanted | measured | reached |", "|---" * 4 + "|", *lines]
+
+
 def engines_table(rows: list[dict[str, Any]]) -> list[str]:
     """Every operation and load of the engines alone: medians over rounds."""
     groups: dict[tuple[str, str, int], list[dict[str, Any]]] = defaultdict(list)
@@ -252,6 +263,7 @@ def render(rows: list[dict[str, Any]]) -> str:
     groups = grouped(rows)
     sections = {part: (TABLES[part][0], [*goals_table(groups, part), "", *systems_table(groups, part)]) for part in TABLES}
     sections["engine"] = ("Engines alone", [*cluster_goals(rows), "", *engines_table(rows)])
+    sections["presigned"] = ("Presigned URLs", presigned_table(rows))
     sections["profile"] = ("Where nodes spend their time", stages_table(rows))
     sections["capacity"] = ("Capacity", facts_table(rows))
     setup, setups = None, {}

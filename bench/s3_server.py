@@ -38,7 +38,7 @@ class Bucket:
         self._objects: dict[str, bytes] = {}
         self._puts = 0
 
-    def answer(self, method: str, target: str, byte_range: str, body: bytes) -> Answer:
+    def answer(self, method: str, target: str, headers: dict[str, str], body: bytes) -> Answer:
         url = urlsplit(target)
         key = unquote(url.path[1:].partition("/")[2])
         if url.path == "/puts":
@@ -46,13 +46,15 @@ class Bucket:
         if not key:
             return self._whole(method, dict(parse_qsl(url.query)).get("prefix", ""), body)
         if method == "PUT":
+            if "if-none-match" in headers and key in self._objects:
+                return Answer(HTTPStatus.PRECONDITION_FAILED, b"<Error><Code>PreconditionFailed</Code></Error>")
             self._objects[key] = body
             self._puts += 1
             return Answer()
         if method == "DELETE":
             self._objects.pop(key, None)
             return Answer(HTTPStatus.NO_CONTENT)
-        return self._get(key, byte_range) if method in ("GET", "HEAD") else Answer(HTTPStatus.NOT_IMPLEMENTED)
+        return self._get(key, headers.get("range", "")) if method in ("GET", "HEAD") else Answer(HTTPStatus.NOT_IMPLEMENTED)
 
     def _get(self, key: str, byte_range: str) -> Answer:
         data = self._objects.get(key)
@@ -94,7 +96,7 @@ class Bucket:
                 if "expect" in headers:
                     await asyncio.sleep(DELAY_S)  # a round trip of its own
                     writer.write(b"HTTP/1.1 100 Continue\r\n\r\n")
-                status, body, more = self.answer(method, target, headers.get("range", ""), await reader.readexactly(length))
+                status, body, more = self.answer(method, target, headers, await reader.readexactly(length))
                 await asyncio.sleep(DELAY_S)
                 head = f"HTTP/1.1 {status.value} {status.phrase}\r\nContent-Length: {len(body)}\r\n{_HEADERS}{more}\r\n"
                 writer.writelines((head.encode(), b"" if method == "HEAD" else body))

@@ -28,9 +28,11 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 from bench.nodes import ThreeNodes
 from bench.processes import with_descendants
 from bench.programs import BenchError, answers, run, spawn, stop, wait_until
+from keelfs import own_certificates
 from keelfs.admin_client import asked
 from keelfs.node.embedded import Embedded, free_ports
 from keelfs.volume.formatting import create_volume
+from raft.peer.certificates import make_missing
 
 if TYPE_CHECKING:
     import subprocess
@@ -200,6 +202,30 @@ class KeelFS3(KeelFS):
         nodes.start()
         self._pids += nodes.pids().values()
         return nodes.address()
+
+
+class KeelFSAccess(KeelFS):
+    """One server, and two mounts for each way to reach the S3 server. The mounts have no cache on disk."""
+
+    WAYS: Final = ("direct", "presigned", "subdirectory")
+
+    def _start(self) -> None:
+        address, keelfs = self._start_servers(), [sys.executable, "-m", "keelfs"]
+        settings = {"store": f"s3://bench?endpoint=http://{self._s3}", "backup_interval_s": 0}
+        certs = own_certificates.authority()
+        make_missing(certs, "bench", (), ())
+        as_bench = ["--tls-ca", f"{certs}/ca.crt", "--tls-cert", f"{certs}/bench.crt", "--tls-key", f"{certs}/bench.key"]
+        with asked(address, "") as client:
+            for name in ("direct", "presigned"):
+                create_volume(client, name, settings | {"data_access": name})
+        for way in self.WAYS:
+            url, options = f"keel://{address}/{way}", []
+            if way == "subdirectory":
+                (self.home / "presigned.writer/home").mkdir()
+                url, options = f"keel://{address}/presigned/home", as_bench
+                run([*keelfs, "grant", "add", "bench", url])
+            for role in ("writer", "reader"):
+                self._mount(self.home / f"{way}.{role}", [*keelfs, "mount", "--cache-size", "0", *options, url])
 
 
 class JuiceFS(System):

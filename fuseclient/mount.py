@@ -16,6 +16,7 @@ import gc
 import os
 import signal
 import socket
+import time
 from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, Any, Final, Protocol
 from urllib.parse import unquote, urlsplit
@@ -28,6 +29,7 @@ from fuseclient.data.block_cache import BlockCache
 from fuseclient.data.data_path import StoreDataPath
 from fuseclient.data.delete_worker import DeleteWorker
 from fuseclient.data.settings import DataSettings
+from fuseclient.data.url_source import UrlSource
 from fuseclient.errors import ClientError
 from fuseclient.files.access_times import NOATIME, RELATIME, STRICTATIME
 from fuseclient.files.quota_reservation import QuotaReservation
@@ -158,7 +160,7 @@ async def _serve(config: MountConfig, options: kernel_mount.MountOptions, ready:
         _require_outside(config, meta.settings)
         holder = Holder(meta.cluster, meta.settings.uuid)
         prefix = meta.settings.objects(config.url.volume).prefix
-        store = await asyncio.to_thread(_open_store, meta.settings, prefix, None if options.read_only else holder)
+        store = await _open_store(meta, prefix, None if options.read_only else holder)
         stack.callback(store.close)
         room = QuotaReservation(meta)
         data = _data_path(config, meta, store, stack, room)
@@ -256,10 +258,21 @@ class ForeignObjects(ClientError):
     """According to the store, another cluster owns the volume's objects, so this mount must not write."""
 
 
-def _open_store(settings: VolumeSettings, prefix: str, writer: Holder | None) -> VolumeStore:
+async def _open_store(meta: MetaClient, prefix: str, writer: Holder | None) -> VolumeStore:
+    """With presigned URLs, the server checks the ownership record, and the mount that it can reach the store."""
+    urls = UrlSource(meta, time.monotonic)
+    if not urls.is_used:
+        return await asyncio.to_thread(_open_with_keys, meta.settings, urls, prefix, writer)
+    with store_errors("the volume's object store does not work"):
+        store = await asyncio.to_thread(VolumeStore, meta.settings, urls)
+        await asyncio.to_thread(store.probe, await urls.for_probe(writing=writer is not None))
+    return store
+
+
+def _open_with_keys(settings: VolumeSettings, urls: UrlSource, prefix: str, writer: Holder | None) -> VolumeStore:
     """Open the store and check that it works. Without a `writer` it is only read: the access keys may allow no more."""
     with store_errors("the volume's object store does not work"):
-        store = VolumeStore(settings)
+        store = VolumeStore(settings, urls)
         store.probe(ownership.record_key(prefix) if writer is None else "")
         if writer is not None and not settings.mirror_store:  # the store of a mirror's source may be away
             try:
@@ -270,7 +283,7 @@ def _open_store(settings: VolumeSettings, prefix: str, writer: Holder | None) ->
 
 
 def _data_path(
-    config: MountConfig, meta: MetaClient, store: ObjectStore, stack: contextlib.AsyncExitStack, room: QuotaReservation
+    config: MountConfig, meta: MetaClient, store: VolumeStore, stack: contextlib.AsyncExitStack, room: QuotaReservation
 ) -> StoreDataPath:
     try:
         settings = DataSettings(
@@ -290,7 +303,7 @@ def _data_path(
         except OSError as error:
             raise ClientError(f"cannot use the cache directory {config.cache_dir}: {error.strerror}") from error
         stack.callback(cache.close)
-    data = StoreDataPath(store, MetaSliceService(meta, room), settings, cache=cache)
+    data = StoreDataPath(store, MetaSliceService(meta, room), settings, cache=cache, urls=store.urls)
     if isinstance(meta, LeasingClient):
         meta.router.journal.use(Packer(data.pack_uploader, meta.slice_ids, LoopClock(), settings))
     return data

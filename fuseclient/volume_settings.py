@@ -8,7 +8,7 @@ from __future__ import annotations
 import json
 from dataclasses import dataclass, field
 from enum import StrEnum
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Final, TypeVar
 
 from fuseclient.errors import ClientError
 from fuseclient.objects.layout import ObjectNames, Origin
@@ -22,6 +22,8 @@ BLOCK_BYTES_MAX: Final = 64 << 20
 INLINE_BYTES_MAX: Final = 64 << 10
 UUID_MAX: Final = 64
 
+_Choice = TypeVar("_Choice", bound=StrEnum)
+
 
 class Durability(StrEnum):
     """The mount option that a volume imposes on all its mounts."""
@@ -29,6 +31,13 @@ class Durability(StrEnum):
     ASYNC = "async"  # none: each mount chooses
     DIRSYNC = "dirsync"
     SYNC = "sync"
+
+
+class DataAccess(StrEnum):
+    """How mounts reach the object store."""
+
+    DIRECT = "direct"  # with their own keys
+    PRESIGNED = "presigned"  # with URLs from the leader
 
 
 @dataclass(frozen=True, slots=True)
@@ -44,6 +53,7 @@ class VolumeSettings:
     mirror_store: str = ""  # a mirror's own store, with copies of the objects (`near_store` in the JSON)
     previous_store: str = ""  # the store before a move or promotion, for objects not copied yet (`far_store` in the JSON)
     durability: Durability = Durability.ASYNC
+    data_access: DataAccess = DataAccess.DIRECT
 
     def objects(self, volume: str) -> ObjectNames:
         """The names of the volume's objects. `volume`: its name."""
@@ -79,15 +89,17 @@ class VolumeSettings:
         mirror, previous = found.pop("near_store", ""), found.pop("far_store", "")
         if not isinstance(mirror, str) or not isinstance(previous, str):
             raise _wrong("'near_store' or 'far_store' is not a string")
-        durability = _durability(found.pop("durability", Durability.ASYNC))
-        return cls(store, block, inline, acl, uuid, found, prefix, origins, mirror, previous, durability)
+        durability = _choice(found, "durability", Durability.ASYNC)
+        access = _choice(found, "data_access", DataAccess.DIRECT)
+        return cls(store, block, inline, acl, uuid, found, prefix, origins, mirror, previous, durability, access)
 
 
-def _durability(found: object) -> Durability:
+def _choice(found: dict[str, object], key: str, default: _Choice) -> _Choice:
+    kind, value = type(default), found.pop(key, default)
     try:
-        return Durability(str(found))
+        return kind(str(value))
     except ValueError:
-        raise _wrong(f"'durability' is {found!r}, not one of {', '.join(Durability)}") from None
+        raise _wrong(f"{key!r} is {value!r}, not one of {', '.join(kind)}") from None
 
 
 def _origins(found: object) -> dict[int, Origin]:

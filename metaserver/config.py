@@ -11,6 +11,7 @@ from metaserver.errors import MetaserverError
 if TYPE_CHECKING:
     from pathlib import Path
 
+    from metaserver.data.buckets import Buckets
     from raft.peer.tls import TlsFiles
 
 EXIT_FAILURE: Final = 1
@@ -65,6 +66,7 @@ class ServerConfig:
     log_retain_bytes: int = 128 << 20  # of entries that the state holds and a node that was away may lack
     backup_command: tuple[str, ...] = ()  # backs up the volume whose URL is added, and writes JSON
     copy_command: tuple[str, ...] = ()  # fills a mirror's own store, while this node leads; its admin address is added
+    buckets: Buckets | None = None  # for volumes with presigned URLs
 
     def validate(self) -> None:
         """Reject a configuration that cannot work or is not safe. Raises ServerError."""

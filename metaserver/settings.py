@@ -9,6 +9,7 @@ acl              whether POSIX ACLs are in force
 backup_interval_s, backup_count   how often the metadata is saved to the store (0 = never), and how many of these are kept
 trash_days       for how many days what is removed can be had back, 0 = not at all
 durability       the mount option that applies to all mounts: dirsync or sync; with async each mount chooses
+data_access      direct: mounts have keys of the store; presigned: they get URLs from the leader
 
 backup_last_s and backup_error are noted with them: when the last backup was made, and why the last attempt failed.
 The server adds `uuid`, which nobody gives: it tells a volume from another that had the same name, store and slice numbers,
@@ -114,6 +115,32 @@ def _durability(value: Any) -> str:
     return str(value)
 
 
+def _data_access(value: Any) -> str:
+    if value not in ("direct", "presigned"):
+        raise SettingsError(f"data_access must be direct or presigned, not {value!r}")
+    return str(value)
+
+
+def _presigned_store(settings: dict[str, Any]) -> str:
+    if _data_access(settings.get("data_access", "direct")) == "direct":
+        return ""
+    for store in (settings["store"], settings.get("far_store")):
+        if store and urlsplit(store).scheme != "s3":
+            raise SettingsError(f"presigned URLs need s3:// stores, not {store}; use a bucket, or --data-access direct")
+    return str(settings["store"])
+
+
+def store_to_sign_for(settings_json: str, changes_json: str) -> str:
+    """The store for which the server must be able to sign URLs because of these changes, or "". Raises SettingsError."""
+    try:
+        changes = json.loads(changes_json)
+    except (ValueError, RecursionError):
+        return ""
+    if not isinstance(changes, dict) or changes.keys().isdisjoint(("data_access", "store")):
+        return ""
+    return _presigned_store(json.loads(settings_json or "{}") | changes)
+
+
 def _block_bytes(value: Any) -> int:
     size = _number("block_bytes", 64 << 10, CHUNK_BYTES)(value)
     if size & (size - 1):
@@ -132,6 +159,7 @@ _FIELDS: Final[dict[str, tuple[Any, Callable[[Any], Any]]]] = {
     "backup_count": (24, _number("backup_count", 1, 100_000)),
     "trash_days": (0, _number("trash_days", 0, TRASH_DAYS_MAX)),
     "durability": ("async", _durability),
+    "data_access": ("direct", _data_access),
 }
 
 
@@ -149,6 +177,7 @@ def fill(settings_json: str, uuid: str) -> str:
     if unknown:
         raise SettingsError(f"unknown settings: {', '.join(unknown)[:200]}; known are {', '.join(_FIELDS)}")
     filled = {name: check(given.get(name, default)) for name, (default, check) in _FIELDS.items()}
+    _presigned_store(filled)
     return json.dumps(filled | {"uuid": uuid}, sort_keys=True, separators=(",", ":"))
 
 
@@ -161,3 +190,12 @@ def block_bytes(settings_json: str) -> int:
 def is_synchronous(settings_json: str) -> bool:
     """Whether a stored volume imposes `dirsync` or `sync` on its mounts."""
     return bool(json.loads(settings_json or "{}").get("durability", "async") != "async")
+
+
+@functools.lru_cache(maxsize=1024)
+def is_presigned(settings_json: str) -> bool:
+    """Whether the mounts of a stored volume use presigned URLs. False if the settings are damaged."""
+    try:
+        return bool(json.loads(settings_json).get("data_access") == "presigned")
+    except (ValueError, AttributeError):
+        return False

@@ -39,6 +39,7 @@ ONLY_IN = {
     "lmdb": ("metaserver/store/lmdb_store.py", "metaserver/store/"),
     "boto3": ("fuseclient/objects/",),
     "botocore": ("fuseclient/objects/",),
+    "urllib3": ("fuseclient/objects/url_client.py",),
     "pyfuse3": ("fuseclient/pyfuse3_driver.py",),
     "prometheus_client": ("keelfs/metrics/",),
     "jwt": ("metaserver/access/tokens.py",),

@@ -8,6 +8,8 @@ Rules
    the store has one, because the damage may have happened in transit. If that fails too, the error is EIO.
  - Temporary errors of the store are retried until the deadline, then the error is EIO. A missing object is reported as
    ObjectMissing: only the reader knows whether its chunk map is still valid.
+ - A presigned URL is requested when a fetch finds that it needs one, so cached blocks need none. Each reader asks for its own
+   file, because files share blocks.
 """
 
 from __future__ import annotations
@@ -16,17 +18,19 @@ import asyncio
 import errno
 import random
 from collections import deque
-from typing import TYPE_CHECKING, Final, TypeVar, TypeVarTuple, Unpack
+from functools import partial
+from typing import TYPE_CHECKING, Final, TypeVar
 
 import structlog
 
+from fuseclient.data.url_source import RENEWALS_MAX, Place, UrlSource
 from fuseclient.errors import FsError
 from fuseclient.objects import block
 from fuseclient.objects.block import SEGMENT_BYTES, BlockCorrupt, Trailer
-from fuseclient.objects.object_store import NowaitReads, ObjectMissing, ObjectStoreError, SecondCopies
+from fuseclient.objects.object_store import NowaitReads, ObjectMissing, ObjectStoreError, SecondCopies, UrlNeeded
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Sequence
+    from collections.abc import Awaitable, Callable, Sequence
     from concurrent.futures import Executor
 
     from fuseclient.clock import Clock
@@ -55,7 +59,6 @@ _MASK: Final = SEGMENT_BYTES - 1
 assert 1 << _SHIFT == SEGMENT_BYTES
 
 Loaded = TypeVar("Loaded")
-Args = TypeVarTuple("Args")
 
 _log = structlog.get_logger(__name__)
 
@@ -71,7 +74,10 @@ class BlockSource:
         cache: BlockCache | None,
         read_threads: Executor,
         clock: Clock,
+        urls: UrlSource | None = None,
     ) -> None:
+        self._urls = urls
+        self._asking_ahead: dict[BlockRef, asyncio.Task[None]] = {}
         self._store = store
         self._settings = settings
         self._objects = settings.objects
@@ -99,9 +105,33 @@ class BlockSource:
         fresh = self._from_page_cache(ref, first, last - first + 1)
         return None if fresh is None else cut(fresh, start & _MASK, length)
 
-    async def read(self, ref: BlockRef, start: int, length: int, packed: Extent | None = None, *, whole: bool) -> list[Buffer]:
+    async def read(
+        self, ref: BlockRef, start: int, length: int, packed: Extent | None = None, place: Place | None = None, *, whole: bool
+    ) -> list[Buffer]:
         """Return `length` bytes at `start` of a block. `whole`: more of the block will be needed soon, so fetch all of it. If
-        the block is a pack of small files, `packed` is the file's extent in it, and `whole` means only that."""
+        the block is a pack of small files, `packed` is the file's extent in it, and `whole` means only that. `place`: of
+        the extent, if it is committed."""
+        renewals = 0
+        while True:
+            try:
+                return await self._read(ref, start, length, packed, whole=whole)
+            except UrlNeeded as error:
+                renewals += 1
+                if renewals > RENEWALS_MAX:
+                    raise _failed(ref, error) from error
+                if packed is not None and ref in self._recent_packs:
+                    self._recent_packs.remove(ref)  # nothing was fetched
+            if relayed := await self._insist(ref, partial(self._ask_server, ref, start, length, place)):
+                return list(relayed)
+
+    async def _ask_server(self, ref: BlockRef, start: int, length: int, place: Place | None) -> list[bytes]:
+        """Get the block's URLs. If this mount may have none, return the bytes."""
+        assert self._urls is not None
+        if not self._urls.is_used or await self._urls.for_reading(ref, place) or place is None:
+            return []
+        return await self._urls.read(ref, place, start, length)
+
+    async def _read(self, ref: BlockRef, start: int, length: int, packed: Extent | None, *, whole: bool) -> list[Buffer]:
         known = self._from_memory(ref, start, length)
         if known is not None:
             return known
@@ -123,20 +153,32 @@ class BlockSource:
             _log.error("a block in the object store is damaged", key=self._key(ref), error=str(error))
             raise FsError(errno.EIO, f"{self._key(ref)}: {error}") from error
 
-    def prefetch(self, ref: BlockRef) -> bool:
+    def prefetch(self, ref: BlockRef, place: Place | None = None) -> bool:
         """Start to fetch a block that will be needed; reading it reports errors. False: it is cached or being fetched."""
-        if self._memory.holds(ref) or (ref, 0, 0) in self._fetching:
+        if self._memory.holds(ref) or (ref, 0, 0) in self._fetching or ref in self._asking_ahead:
             return False
-        self._fetch(ref, 0, 0).add_done_callback(_unheard)
+        if place is not None and self._urls is not None and self._urls.is_used:
+            self._asking_ahead[ref] = asyncio.create_task(self._ask_ahead(self._urls, ref, place))
+            self._asking_ahead[ref].add_done_callback(_unheard)
+        else:
+            self._fetch(ref, 0, 0).add_done_callback(_unheard)
         self.prefetches += 1
         return True
 
     async def close(self) -> None:
-        for task in list(self._fetching.values()):
+        tasks = [*self._asking_ahead.values(), *self._fetching.values()]
+        for task in tasks:
             task.cancel()
-        await asyncio.gather(*self._fetching.values(), return_exceptions=True)
+        await asyncio.gather(*tasks, return_exceptions=True)
 
     # on the event loop
+
+    async def _ask_ahead(self, urls: UrlSource, ref: BlockRef, place: Place) -> None:
+        try:
+            if await urls.for_reading(ref, place) and not self._memory.holds(ref):
+                self._fetch(ref, 0, 0).add_done_callback(_unheard)
+        finally:
+            del self._asking_ahead[ref]
 
     def _of_pack(self, ref: BlockRef, extent: Extent) -> tuple[int, int]:
         """The segments to fetch for one file of a pack: its own, or all if several recent fetches were from this pack."""
@@ -188,13 +230,14 @@ class BlockSource:
 
     async def _run(self, wanted: tuple[BlockRef, int, int]) -> list[bytes]:
         ref, first, count = wanted
+        run = asyncio.get_running_loop().run_in_executor
         try:
             if count:
-                segments, trailer = await self._insist(self._load_range, ref, first, count)
+                segments, trailer = await self._insist(ref, lambda: run(self._threads, self._load_range, ref, first, count))
                 self._remember(ref, trailer)
                 self._promote(ref)
             else:
-                segments = await self._insist(self._load_whole, ref)
+                segments = await self._insist(ref, lambda: run(self._threads, self._load_whole, ref))
             self._memory.add(ref, first, segments)
             return segments
         finally:
@@ -217,20 +260,18 @@ class BlockSource:
         if len(self._trailers) > _TRAILERS_MAX:
             del self._trailers[next(iter(self._trailers))]
 
-    async def _insist(self, load: Callable[[Unpack[Args]], Loaded], *args: *Args) -> Loaded:
-        """Run `load` in a thread, and retry until it succeeds, fails permanently, or the deadline has passed."""
-        loop = asyncio.get_running_loop()
+    async def _insist(self, ref: BlockRef, load: Callable[[], Awaitable[Loaded]]) -> Loaded:
+        """Repeat `load` until it succeeds, fails permanently, or the deadline has passed."""
         deadline_s = self._clock.time() + self._settings.read_deadline_s
         delay_s = _BACKOFF_FIRST_S
         while True:
             try:
-                return await loop.run_in_executor(self._threads, load, *args)
-            except ObjectMissing:
+                return await load()
+            except (ObjectMissing, UrlNeeded):
                 raise
             except ObjectStoreError as error:
                 if not error.transient or self._clock.time() + delay_s > deadline_s:
-                    _log.error("cannot read from the object store", wanted=str(args), error=str(error))
-                    raise FsError(errno.EIO, str(error)) from error
+                    raise _failed(ref, error) from error
                 await self._clock.sleep(delay_s * random.uniform(0.5, 1.0))
                 delay_s = min(2 * delay_s, _BACKOFF_MAX_S)
 
@@ -279,6 +320,11 @@ class BlockSource:
         return self._objects.key(ref.slice, ref.number, ref.size)
 
 
+def _failed(ref: BlockRef, error: ObjectStoreError) -> FsError:
+    _log.error("cannot read from the object store", wanted=str(ref), error=str(error))
+    return FsError(errno.EIO, str(error))
+
+
 def _ranged(
     get: Callable[[str, int, int], bytes | None],
     block_id: BlockId,
@@ -313,7 +359,7 @@ def cut(segments: Sequence[bytes], start: int, length: int) -> list[Buffer]:
     return parts
 
 
-def _unheard(task: asyncio.Task[list[bytes]]) -> None:
+def _unheard(task: asyncio.Task[object]) -> None:
     """Retrieve the error of a prefetch, so that asyncio does not log it as unhandled."""
     if not task.cancelled():
         task.exception()

@@ -16,6 +16,8 @@ import structlog
 
 from fuseclient.data import compaction
 from fuseclient.data.memory import BlockRef
+from fuseclient.data.slices import CHUNK_BYTES
+from fuseclient.data.url_source import Place
 from fuseclient.errors import FsError, Refusal
 from fuseclient.objects.layout import block_ranges
 from fuseclient.objects.object_store import ObjectMissing
@@ -106,7 +108,7 @@ class Compactor:
     async def _carry_out(self, ino: int, chunk: int, plan: Plan, known: ChunkMap) -> Gain:
         fewer = await self._new_slice(
             plan.size,
-            lambda number: self._copy(number, plan, known),
+            lambda number: self._copy(ino, chunk, number, plan, known),
             lambda number: self._service.compact(ino, chunk, number, plan.ranges, compaction.digest(plan.seen)),
         )
         _log.debug("a chunk was compacted", ino=ino, chunk=chunk, fewer=fewer, copied=plan.size)
@@ -131,13 +133,13 @@ class Compactor:
         self._service.settled(number)
         return count
 
-    async def _copy(self, number: int, plan: Plan, known: ChunkMap) -> None:
+    async def _copy(self, ino: int, chunk: int, number: int, plan: Plan, known: ChunkMap) -> None:
         """Upload the new slice, block by block."""
         block = bytearray()
         index = 0
         for one in _copied_extents(plan):
             for part in self._parts(one):
-                block += await self.read(part, known)
+                block += await self.read(part, known, Place(ino, chunk * CHUNK_BYTES + one.pos))
                 if len(block) >= self._block_bytes:
                     await self._put(number, index, bytes(block[: self._block_bytes]))
                     del block[: self._block_bytes]
@@ -155,8 +157,8 @@ class Compactor:
         for at in range(0, one.length, self._block_bytes):
             yield one._replace(off=one.off + at, length=min(self._block_bytes, one.length - at))
 
-    async def read(self, one: Extent, known: ChunkMap) -> bytes:
-        """The verified bytes of an extent. Raises FsError, ObjectMissing."""
+    async def read(self, one: Extent, known: ChunkMap, place: Place | None = None) -> bytes:
+        """The verified bytes of an extent. Presigned URLs need its `place`. Raises FsError, ObjectMissing."""
         if one.inline:
             data = known.inline.get(one.slice, b"")[one.off : one.off + one.length]
             if len(data) != one.length:
@@ -166,7 +168,7 @@ class Compactor:
         for index, start, length, size in block_ranges(one.size, one.off, one.length, self._block_bytes):
             ref = BlockRef(one.slice, index, size)
             here = self._source.read_now(ref, start, length)
-            found += b"".join(await self._source.read(ref, start, length, whole=True) if here is None else here)
+            found += b"".join(await self._source.read(ref, start, length, place=place, whole=True) if here is None else here)
         return found
 
     async def _give_up(self, number: int, size: int) -> None:

@@ -33,6 +33,7 @@ if TYPE_CHECKING:
     from fuseclient.data.block_cache import BlockCache
     from fuseclient.data.settings import DataSettings
     from fuseclient.data.slices import NewSlice
+    from fuseclient.data.url_source import UrlSource
     from fuseclient.objects.object_store import ObjectStore
     from fuseclient.session.slice_service import MetaSliceService
 
@@ -56,8 +57,9 @@ class StoreDataPath:
         clock: Clock | None = None,
         now_ns: Callable[[], int] = time.time_ns,
         threads: Executor | None = None,
+        urls: UrlSource | None = None,
     ) -> None:
-        """`threads` replaces all thread pools."""
+        """`threads` replaces all thread pools. `urls`: those that `store` uses."""
         if not checksums_are_fast():
             _log.warning("checksums are computed in Python: reading and writing will be very slow")
         self.on_commit: Callable[[Attr, bool], None] | None = None
@@ -66,15 +68,16 @@ class StoreDataPath:
         self._clock = clock or LoopClock()
         self._now_ns = now_ns
         self._cache = cache
+        self._urls = urls
         self._budget = WriteBudget(settings.dirty_bytes_max)
         self._memory = BlockMemory(settings.cached_bytes_max)
         self._upload_threads = threads or ThreadPoolExecutor(settings.upload_threads, thread_name_prefix="upload")
         self._read_threads = threads or ThreadPoolExecutor(settings.read_threads, thread_name_prefix="fetch")
-        self._source = BlockSource(store, settings, self._memory, cache, self._read_threads, self._clock)
-        self._uploader = Uploader(store, settings, cache, self._upload_threads, self._clock)
+        self._source = BlockSource(store, settings, self._memory, cache, self._read_threads, self._clock, self._urls)
+        self._uploader = Uploader(store, settings, cache, self._upload_threads, self._clock, self._urls)
         self._pack_threads = threads or ThreadPoolExecutor(_PACK_THREADS, thread_name_prefix="pack")
         #: For the packs of small files. Other mounts may wait for them, so they must not queue behind large files.
-        self.pack_uploader = Uploader(store, settings, cache, self._pack_threads, self._clock)
+        self.pack_uploader = Uploader(store, settings, cache, self._pack_threads, self._clock, self._urls)
         self._store = store
         self._compaction_threads = threads or ThreadPoolExecutor(1, thread_name_prefix="compact")
         self._compaction_source: BlockSource | None = None
@@ -191,9 +194,9 @@ class StoreDataPath:
         if self._compaction_source is None:
             memory = BlockMemory(2 * self._settings.block_bytes)
             self._compaction_source = BlockSource(
-                self._store, self._settings, memory, self._cache, self._compaction_threads, self._clock
+                self._store, self._settings, memory, self._cache, self._compaction_threads, self._clock, self._urls
             )
-        uploader = Uploader(self._store, self._settings, self._cache, self._compaction_threads, self._clock)
+        uploader = Uploader(self._store, self._settings, self._cache, self._compaction_threads, self._clock, self._urls)
         return Compactor(self._service, self._compaction_source, uploader, self._settings, pace)
 
     def _compacted(self, ino: int) -> None:

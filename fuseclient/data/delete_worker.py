@@ -118,7 +118,9 @@ class DeleteWorker:
         refused = len(claimed.doomed) - len(doomed)
         if not doomed:
             return 0, refused
-        gone = await self._delete(doomed)
+        gone = await asyncio.get_running_loop().run_in_executor(
+            self._thread, delete_slices, self._store, self._objects, self._block_bytes, self._holder(), doomed
+        )
         if gone:
             await self._client.change(pb.Request(finish_deletes=pb.FinishDeletes(slices=gone)))
             self.deleted += len(gone)
@@ -131,29 +133,35 @@ class DeleteWorker:
         _log.error("not deleting an invalid slice", slice=doomed.slice, size=doomed.size, volume_id=doomed.volume_id)
         return False
 
-    async def _delete(self, doomed: Sequence[tuple[int, int]]) -> list[int]:
-        """Delete the objects and return the slices whose objects are gone. Deletes all at once, which is a single call if the
-        store supports that. After a permanent error, deletes slice by slice, so that one bad object does not block the rest."""
-        try:
-            await asyncio.get_running_loop().run_in_executor(self._thread, self._delete_own, doomed)
-        except ObjectStoreError as error:
-            _log.warning("objects could not be deleted", slices=len(doomed), store=self._store.url, why=str(error))
-            if error.transient or len(doomed) == 1:
-                return []
-            return [slice_id for one in doomed for slice_id in await self._delete([one])]
-        return [slice_id for slice_id, _ in doomed]
 
-    def _delete_own(self, doomed: Sequence[tuple[int, int]]) -> None:
-        """Delete the objects, except those that another volume owns or needs (ownership.py, sharing.py in objects/)."""
-        shared: dict[str, int] = {}
-        keys: list[str] = []
-        for slice_id, size in doomed:
-            origin, number = self._objects.place(slice_id)
-            if not origin.owned:
-                continue
-            if origin.prefix not in shared:
-                shared[origin.prefix] = ownership.deletable_above(self._store, origin.prefix, self._holder())
-            if number > shared[origin.prefix]:
-                keys += object_keys(origin.prefix, number, size, self._block_bytes)
-        if keys:
-            self._store.delete(keys)
+def delete_slices(
+    store: ObjectStore, objects: ObjectNames, block_bytes: int, holder: Holder, doomed: Sequence[tuple[int, int]]
+) -> list[int]:
+    """Delete the objects and return the slices whose objects are gone. Deletes all at once, which is a single call if the store
+    supports that. After a permanent error, deletes slice by slice, so that one bad object does not block the rest."""
+    try:
+        if keys := _own_keys(store, objects, block_bytes, holder, doomed):
+            store.delete(keys)
+    except ObjectStoreError as error:
+        _log.warning("objects could not be deleted", slices=len(doomed), store=store.url, why=str(error))
+        if error.transient or len(doomed) == 1:
+            return []
+        return [slice_id for one in doomed for slice_id in delete_slices(store, objects, block_bytes, holder, [one])]
+    return [slice_id for slice_id, _ in doomed]
+
+
+def _own_keys(
+    store: ObjectStore, objects: ObjectNames, block_bytes: int, holder: Holder, doomed: Sequence[tuple[int, int]]
+) -> list[str]:
+    """The slices' objects, except those that another volume owns or needs (ownership.py, sharing.py in objects/)."""
+    shared: dict[str, int] = {}
+    keys: list[str] = []
+    for slice_id, size in doomed:
+        origin, number = objects.place(slice_id)
+        if not origin.owned:
+            continue
+        if origin.prefix not in shared:
+            shared[origin.prefix] = ownership.deletable_above(store, origin.prefix, holder)
+        if number > shared[origin.prefix]:
+            keys += object_keys(origin.prefix, number, size, block_bytes)
+    return keys

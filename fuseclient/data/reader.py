@@ -21,6 +21,7 @@ import structlog
 from fuseclient.data.memory import BlockRef
 from fuseclient.data.readahead import ReadAhead
 from fuseclient.data.slices import CHUNK_BYTES, ZEROS
+from fuseclient.data.url_source import Place
 from fuseclient.errors import FsError
 from fuseclient.objects.block import SEGMENT_BYTES
 from fuseclient.objects.layout import block_ranges, chunk_ranges, extent_ranges
@@ -52,6 +53,7 @@ class _Wanted(NamedTuple):
     start: int
     length: int
     packed: Extent | None  # the extent that it is part of, if the block is a pack of small files
+    place: Place | None  # of its first byte; None for dirty data
 
 
 class _MapUnknown(Exception):
@@ -183,18 +185,28 @@ class Reader:
                     raise FsError(errno.EIO, f"inline slice {extent.slice} has {len(data)} bytes of {off + amount}")
                 parts.append(memoryview(data)[off : off + amount])
             else:
-                self._of_slice(parts, extent.slice, extent.size, off, amount, extent)
+                self._of_slice(parts, extent.slice, extent.size, off, amount, extent, chunk)
 
     def _of_slice(
-        self, parts: list[Buffer | _Wanted], slice_id: int, size: int, off: int, length: int, extent: Extent | None = None
+        self,
+        parts: list[Buffer | _Wanted],
+        slice_id: int,
+        size: int,
+        off: int,
+        length: int,
+        extent: Extent | None = None,
+        chunk: int = 0,
     ) -> None:
         for number, start, amount, whole in block_ranges(size, off, length, self._block_bytes):
             ref = BlockRef(slice_id, number, whole)
             here = self._source.read_now(ref, start, amount)
-            if here is None:
-                parts.append(_Wanted(ref, start, amount, extent if extent is not None and self._is_packed(extent) else None))
-            else:
+            if here is not None:
                 parts += here
+            elif extent is None:
+                parts.append(_Wanted(ref, start, amount, None, None))
+            else:
+                place = Place(self._ino, chunk * CHUNK_BYTES + extent.pos + number * self._block_bytes + start - extent.off)
+                parts.append(_Wanted(ref, start, amount, extent if self._is_packed(extent) else None, place))
 
     def _is_packed(self, extent: Extent) -> bool:
         """Whether the extent is in one block that mostly holds other data than this file's."""
@@ -220,11 +232,11 @@ class Reader:
             known = self._maps.get(chunk)
             if known is None:
                 return  # the first read of the chunk fetches the map, and prefetching continues then
-            for _, amount, extent, off in extent_ranges(known.extents, pos, length):
+            for at, amount, extent, off in extent_ranges(known.extents, pos, length):
                 if extent is None or extent.inline or extent.slice == ZEROS or self._is_packed(extent):
                     continue
                 for number, _, _, whole in block_ranges(extent.size, off, amount, self._block_bytes):
-                    self._source.prefetch(BlockRef(extent.slice, number, whole))
+                    self._source.prefetch(BlockRef(extent.slice, number, whole), Place(self._ino, chunk * CHUNK_BYTES + at))
 
 
 def _zeros(parts: list[Buffer | _Wanted], length: int) -> None:

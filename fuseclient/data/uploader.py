@@ -13,11 +13,13 @@ from typing import TYPE_CHECKING, Any, Final
 
 import structlog
 
+from fuseclient.data.memory import BlockRef
+from fuseclient.data.url_source import RENEWALS_MAX, UrlSource
 from fuseclient.errors import FsError
 from fuseclient.objects import block
 from fuseclient.objects.block import BlockId
 from fuseclient.objects.layout import object_key, object_keys
-from fuseclient.objects.object_store import ObjectDenied, ObjectStoreError, ObjectStoreFull
+from fuseclient.objects.object_store import ObjectDenied, ObjectStoreError, ObjectStoreFull, UrlNeeded
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Coroutine
@@ -31,7 +33,11 @@ if TYPE_CHECKING:
 
 _BACKOFF_FIRST_S: Final = 0.1
 _BACKOFF_MAX_S: Final = 5.0
-_ERRNO: Final[dict[type[ObjectStoreError], int]] = {ObjectStoreFull: errno.ENOSPC, ObjectDenied: errno.EACCES}
+_ERRNO: Final[dict[type[ObjectStoreError], int]] = {
+    ObjectStoreFull: errno.ENOSPC,
+    ObjectDenied: errno.EACCES,
+    UrlNeeded: errno.EACCES,
+}
 
 _log = structlog.get_logger(__name__)
 
@@ -44,7 +50,9 @@ class Uploader:
         cache: BlockCache | None,
         threads: Executor,
         clock: Clock,
+        urls: UrlSource | None = None,
     ) -> None:
+        self._urls = urls
         self._store = store
         self._settings = settings
         self._cache = cache
@@ -58,12 +66,11 @@ class Uploader:
         """Make a block durable. Raises FsError if the store refuses, the deadline has passed, or `given_up` returns true."""
         key = object_key(self._settings.volume, slice_id, number, len(payload))
         block_id = BlockId(self._settings.uuid, slice_id, number, len(payload))
-        loop = asyncio.get_running_loop()
         deadline_s = self._clock.time() + self._settings.upload_deadline_s
         delay_s = _BACKOFF_FIRST_S
         while True:
             try:
-                await loop.run_in_executor(self._threads, self._put, key, payload, block_id)
+                await self._attempt(key, payload, block_id)
                 self.uploaded_bytes += len(payload)
                 return
             except ObjectStoreError as error:
@@ -87,6 +94,18 @@ class Uploader:
         """Wait for all background tasks."""
         while self._behind:
             await asyncio.wait(self._behind)
+
+    async def _attempt(self, key: str, payload: Buffer, block_id: BlockId) -> None:
+        """Raises ObjectStoreError."""
+        for left in reversed(range(RENEWALS_MAX)):
+            if self._urls is not None and self._urls.is_used:
+                await self._urls.for_writing(BlockRef(block_id.slice, block_id.number, block_id.size))
+            try:
+                await asyncio.get_running_loop().run_in_executor(self._threads, self._put, key, payload, block_id)
+                return
+            except UrlNeeded:
+                if not left:
+                    raise
 
     def _put(self, key: str, payload: Buffer, block_id: BlockId) -> None:
         parts = block.encode(payload, block_id)

@@ -50,6 +50,10 @@ class ObjectDenied(ObjectStoreError):
         super().__init__(message, transient=False, exit_code=_DENIED)
 
 
+class UrlNeeded(ObjectDenied):
+    """The call may succeed with a new presigned URL."""
+
+
 class ObjectStoreFull(ObjectStoreError):
     """The disk is full, or the bucket's quota is reached."""
 

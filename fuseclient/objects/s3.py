@@ -15,7 +15,7 @@ from __future__ import annotations
 
 import contextlib
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
-from urllib.parse import parse_qsl, urlsplit
+from urllib.parse import parse_qsl, quote, urlsplit
 
 import boto3
 from botocore.config import Config
@@ -30,6 +30,7 @@ from fuseclient.objects.object_store import (
     StoreUrlError,
     probe,
 )
+from fuseclient.objects.signing import Signer
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator, Sequence
@@ -54,6 +55,7 @@ _DENIED: Final = frozenset(
 _FULL: Final = frozenset({"QuotaExceeded", "InsufficientStorage", "EntityTooLarge", "XMinioStorageFull", "507"})
 _TRANSIENT: Final = frozenset(
     {
+        "ConditionalRequestConflict",
         "InternalError",
         "OperationAborted",
         "RequestTimeout",
@@ -116,6 +118,7 @@ class S3Store:
         config = Config(
             region_name=bucket.region or (None if bucket.endpoint is None else "us-east-1"),
             s3={"addressing_style": "path" if bucket.path_style else "auto"},
+            signature_version="s3v4",  # also for presigned URLs
             max_pool_connections=pool,
             connect_timeout=connect_s,
             read_timeout=read_s,
@@ -125,7 +128,8 @@ class S3Store:
             response_checksum_validation="when_required",
         )
         with _errors("set up the S3 client"):
-            self._s3: S3Client = boto3.session.Session().client("s3", endpoint_url=bucket.endpoint, config=config)
+            self._session = boto3.session.Session()
+            self._s3: S3Client = self._session.client("s3", endpoint_url=bucket.endpoint, config=config)
 
     @property
     def url(self) -> str:
@@ -241,6 +245,18 @@ class S3Store:
                 raise
         return True
 
+    def signer(self) -> Signer:
+        """A signer with the present keys. Those of a role are valid for at least ten more minutes."""
+        with _errors("sign URLs"):
+            sample = self._s3.generate_presigned_url("get_object", {"Bucket": self._bucket.bucket, "Key": self._name("sample")})
+            found: Any = self._session.get_credentials()
+            keys = found.get_frozen_credentials()
+        return Signer(sample, keys.access_key, keys.secret_key, keys.token)
+
+    def path(self, key: str) -> str:
+        """The object as the source of a copy."""
+        return quote(f"/{self._bucket.bucket}/{self._name(key)}")
+
     def close(self) -> None:
         self._s3.close()
 
@@ -272,12 +288,16 @@ def _translated(error: Exception, doing: str, key: str | None) -> ObjectStoreErr
             return ObjectDenied(f"{text} (set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, or a profile)")
         # botocore's own errors concern connections and time-outs, except those for bad parameters, which are our bug.
         return ObjectStoreError(text, transient=isinstance(error, BotoCoreError) and not isinstance(error, ValueError))
-    code, status = _code(error), _status(error)
+    return answered_error(_code(error), _status(error), error.response.get("Error", {}).get("Message", ""), doing, key)
+
+
+def answered_error(code: str, status: int, message: str, doing: str, key: str | None) -> ObjectStoreError:
+    """The error for a store's answer with this S3 code and HTTP status."""
     if code == "NoSuchBucket":
         return ObjectStoreError(f"cannot {doing}: there is no such bucket", transient=False)
     if key is not None and code in _MISSING:
         return ObjectMissing(key)
-    text = f"cannot {doing}: {code} {error.response.get('Error', {}).get('Message', '')}".rstrip()
+    text = f"cannot {doing}: {code} {message}".rstrip()
     if code in _FULL or status == 507:
         return ObjectStoreFull(text)
     if code in _DENIED or status in (401, 403):

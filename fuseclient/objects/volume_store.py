@@ -14,10 +14,12 @@ import structlog
 
 from fuseclient.objects.object_store import NowaitReads, SecondCopies
 from fuseclient.objects.stores import open_volume
+from fuseclient.volume_settings import DataAccess
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator
 
+    from fuseclient.data.url_source import UrlSource
     from fuseclient.objects.object_store import ObjectInfo, ObjectStore
     from fuseclient.volume_settings import VolumeSettings
 
@@ -27,10 +29,12 @@ _log = structlog.get_logger(__name__)
 class VolumeStore:
     """An ObjectStore, with NowaitReads and SecondCopies. The first store is opened here. Raises ObjectStoreError."""
 
-    def __init__(self, settings: VolumeSettings) -> None:
+    def __init__(self, settings: VolumeSettings, urls: UrlSource | None = None) -> None:
+        """`urls`: used instead of keys while the settings say so."""
+        self.urls = urls
         self._settings = settings
         self._opened = _places(settings)
-        self._now = _open(settings)
+        self._now = _open(settings, urls)
         self._nowait = self._now if isinstance(self._now, NowaitReads) else None  # isinstance is slower than the read
         self._past: list[ObjectStore] = []
         self._lock = threading.Lock()
@@ -38,6 +42,8 @@ class VolumeStore:
     def follow(self, settings: VolumeSettings) -> None:
         """Use these settings from now on. Never blocks."""
         self._settings = settings
+        if self.urls is not None:
+            self.urls.clear()
 
     def _store(self) -> ObjectStore:
         """Raises ObjectStoreError."""
@@ -45,7 +51,7 @@ class VolumeStore:
             with self._lock:
                 settings = self._settings
                 if self._opened != (wanted := _places(settings)):
-                    opened = _open(settings)
+                    opened = _open(settings, self.urls)
                     _log.info("the volume's store has changed", store=wanted[0])
                     self._past.append(self._now)
                     self._now, self._opened = opened, wanted
@@ -88,10 +94,14 @@ class VolumeStore:
             store.close()
 
 
-def _places(settings: VolumeSettings) -> tuple[str, str, str]:
-    return settings.store_url, settings.mirror_store, settings.previous_store
+def _places(settings: VolumeSettings) -> tuple[str, ...]:
+    return settings.store_url, settings.mirror_store, settings.previous_store, settings.data_access
 
 
-def _open(settings: VolumeSettings) -> ObjectStore:
+def _open(settings: VolumeSettings, urls: UrlSource | None) -> ObjectStore:
+    if urls is not None and settings.data_access is DataAccess.PRESIGNED:
+        from fuseclient.objects.presigned import PresignedStore  # here: it imports boto3, which is slow
+
+        return PresignedStore(settings.store_url, urls)
     block_of = settings.objects("").block  # the volume's own prefix does not matter here
     return open_volume(settings.store_url, block_of, mirror=settings.mirror_store, previous=settings.previous_store)

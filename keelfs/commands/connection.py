@@ -17,7 +17,7 @@ from typing import Annotated, Any, Final, get_type_hints
 import typer
 
 from fuseclient.session.token_source import read_token
-from fuseclient.volume_settings import Durability
+from fuseclient.volume_settings import DataAccess, Durability
 from keelfs.settings import TOKEN_VARIABLE, settings
 
 ServerArgument = Annotated[
@@ -25,6 +25,9 @@ ServerArgument = Annotated[
     typer.Argument(help="A node: keel:// URL, host:port, or a path on a mount. Default: the configured server."),
 ]
 AdminOption = Annotated[str, typer.Option("--admin", help="Administration address, if it is not the server's port + 1.")]
+DataAccessOption = Annotated[
+    DataAccess | None, typer.Option(help="How mounts reach an s3:// store: with their own keys, or with URLs from the server.")
+]
 DurabilityOption = Annotated[
     Durability | None, typer.Option(help="Impose this mount option on all mounts; async = each mount chooses.")
 ]

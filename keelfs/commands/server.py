@@ -155,6 +155,7 @@ def _metrics(address: str) -> Metrics:
 def _serve(config: ServerConfig, ready: Ready, backup_check_s: float, metrics: Metrics) -> int:
     """Run the server until it ends, and return its exit code. Raises ServerError."""
     from keelfs.backup.backup_rounds import Rounds
+    from keelfs.node.bucket_keys import BucketKeys
     from metaserver.server import serve
 
     rounds: list[Rounds] = []
@@ -168,7 +169,7 @@ def _serve(config: ServerConfig, ready: Ready, backup_check_s: float, metrics: M
             rounds.append(Rounds(backup_check_s, config.advertise_admin or addresses.admin, environment))
 
     try:
-        return serve(config, serving, metrics)
+        return serve(replace(config, buckets=BucketKeys()), serving, metrics)
     finally:
         for one in rounds:
             one.stop()

@@ -11,7 +11,7 @@ import typer
 
 from fuseclient.errors import ClientError
 from keelfs.background import Ready, start_in_background
-from keelfs.commands.connection import DurabilityOption
+from keelfs.commands.connection import DataAccessOption, DurabilityOption
 from keelfs.console import command, say
 from keelfs.node.embedded import META, Embedded
 from keelfs.node.local_plan import holder, locked, require_no_cluster
@@ -33,6 +33,7 @@ def up(
         str, typer.Option(help="Object store of a new volume: s3://... or file:///...", show_default="in DIR")
     ] = "",
     durability: DurabilityOption = None,
+    data_access: DataAccessOption = None,
     background: Annotated[
         bool, typer.Option("-d", "--background", help="Run in the background. Return when the volume is mounted.")
     ] = False,
@@ -47,7 +48,10 @@ def up(
         return
     ready = Ready(ready_fd)
     try:
-        with locked(directory), Embedded(directory, mountpoint, store, durability) as running:
+        with (
+            locked(directory),
+            Embedded(directory, mountpoint, store, durability=durability, data_access=data_access) as running,
+        ):
             _require_ended(directory)
             running.start()
             ready.tell()

@@ -12,7 +12,14 @@ from fuseclient.errors import ClientError
 from fuseclient.volume_settings import VolumeSettings
 from fuseclient.volume_url import VolumeUrl
 from keelfs.admin_client import asked
-from keelfs.commands.connection import AdminOption, DurabilityOption, JsonOption, ReachingCommands, ServerArgument
+from keelfs.commands.connection import (
+    AdminOption,
+    DataAccessOption,
+    DurabilityOption,
+    JsonOption,
+    ReachingCommands,
+    ServerArgument,
+)
 from keelfs.console import command, confirm, counted, emit_fields, emit_json, emit_table, say, size_text, time_text
 from keelfs.exit_codes import ExitCode
 from keelfs.logs import configure_logs
@@ -75,6 +82,7 @@ def format_volume(
     acl: AclOption = True,
     trash_days: TrashOption = 1,
     durability: DurabilityOption = None,
+    data_access: DataAccessOption = None,
     admin_at: AdminOption = "",
     as_json: JsonOption = False,
 ) -> None:
@@ -91,6 +99,7 @@ def format_volume(
         "acl": acl,
         "trash_days": trash_days,
         "durability": durability,
+        "data_access": data_access or "direct",
     }
     with asked(url, admin_at) as client:
         made = create_volume(client, target.volume, wanted)
@@ -142,6 +151,7 @@ def set_volume(
     backups: Annotated[int | None, typer.Option(min=1, help="Number of backups to keep.")] = None,
     trash_days: Annotated[int | None, typer.Option(min=0, max=36500, help=_TRASH_HELP)] = None,
     durability: DurabilityOption = None,
+    data_access: DataAccessOption = None,
     store: Annotated[str, typer.Option(help="Move the data to this object store while the volume is in use.")] = "",
     admin_at: AdminOption = "",
     as_json: JsonOption = False,
@@ -157,6 +167,7 @@ def set_volume(
         "backup_count": backups,
         "trash_days": trash_days,
         "durability": durability,
+        "data_access": data_access,
     }
     changes = {name: value for name, value in wanted.items() if value is not None}
     if not changes and not store:

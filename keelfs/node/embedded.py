@@ -64,9 +64,9 @@ def free_ports(count: int, run: int) -> list[int]:
 class Embedded:
     """Owns the two children; leaving the context unmounts and stops them."""
 
-    def __init__(self, directory: Path, mountpoint: Path, store: str = "", durability: str | None = None) -> None:
-        """`store`: the object store of a new volume; empty = in the directory. `durability`: None keeps the volume's."""
-        self.durability = durability
+    def __init__(self, directory: Path, mountpoint: Path, store: str = "", **settings: str | None) -> None:
+        """`store`: the object store of a new volume; empty = in the directory. `settings`: of the volume; None keeps one."""
+        self._settings = {name: value for name, value in settings.items() if value is not None}
         self.store = store
         self.directory = directory
         self.mountpoint = mountpoint
@@ -99,7 +99,7 @@ class Embedded:
             if not self.store:
                 objects.mkdir(mode=0o700, exist_ok=True)
             store = self.store or f"file://{objects}"
-            create_volume(client, VOLUME, {"store": store, "trash_days": TRASH_DAYS, "durability": self.durability})
+            create_volume(client, VOLUME, {"store": store, "trash_days": TRASH_DAYS, **self._settings})
             return
         has = VolumeSettings.parse(found.settings_json).store_url
         if self.store not in ("", has):
@@ -108,8 +108,8 @@ class Embedded:
                 f"{command('volume', 'set', self.url, '--store', self.store)}",
                 exit_code=ExitCode.USAGE,
             )
-        if self.durability is not None:
-            client.set_volume(VOLUME, json.dumps({"durability": self.durability}))
+        if self._settings:
+            client.set_volume(VOLUME, json.dumps(self._settings))
 
     def start_server(self) -> None:
         """Start the metadata server, on its previous address if it had one."""

@@ -13,6 +13,7 @@ So a restore after a total loss needs no extra steps, and a running cluster does
 from __future__ import annotations
 
 import enum
+import json
 import socket
 import time
 from contextlib import closing
@@ -24,7 +25,7 @@ from fuseclient.objects import ownership
 from fuseclient.objects.object_store import ObjectStoreError, store_errors
 from fuseclient.objects.ownership import Holder, NotOwner, Owner
 from fuseclient.objects.stores import open_store
-from fuseclient.volume_settings import VolumeSettings
+from fuseclient.volume_settings import DataAccess, VolumeSettings
 from keelfs.admin_client import admin
 from keelfs.exit_codes import ExitCode
 
@@ -80,9 +81,17 @@ def claim(client: AdminClient, volume: admin_pb2.Volume, store: ObjectStore, eff
         if found is None or not found.is_held_by(Holder(owner.cluster, owner.volume)):
             if found is not None:
                 _require_gone(found, prefix, store, effort)
+                if found.volume == owner.volume:
+                    _skip_used_slices(client, volume)
             ownership.write(store, prefix, owner)
         elif found.admins != owner.admins:  # nodes were added or removed
             ownership.write(store, prefix, replace(owner, since_s=found.since_s))
+
+
+def _skip_used_slices(client: AdminClient, volume: admin_pb2.Volume) -> None:
+    """The former owner may have written slices that this cluster does not know (metaserver/core/ops/set_volume.py)."""
+    if VolumeSettings.parse(volume.settings_json).data_access is DataAccess.PRESIGNED:
+        client.set_volume(volume.name, json.dumps({"data_access": DataAccess.PRESIGNED}))
 
 
 def claim_at(client: AdminClient, volume: admin_pb2.Volume, effort: Effort = Effort.BY_ITSELF) -> None:

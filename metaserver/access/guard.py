@@ -101,6 +101,10 @@ class Guard:
         """Whether the grant's users have one of these permissions."""
         return not self.grant.users or any(self.subtree.permits(inode, mask) for mask in masks)
 
+    def may_read(self, inode: Inode) -> bool:
+        """Whether this session may read the inode's contents."""
+        return self.sees(inode) and self.permits(inode, _CONTENTS)
+
     def wrong_mode(self) -> Forbidden:
         """The error for a request that the grant's mode does not allow."""
         return Forbidden(errno.EROFS if self.grant.mode is Mode.READ_ONLY else errno.EPERM, f"the grant is {self.grant.mode}")
@@ -229,7 +233,11 @@ def _set_lock(guard: Guard, m: pb.SetLock) -> None:
 
 def _note_reads(guard: Guard, m: pb.NoteReads) -> None:
     found = footprint.find_all(guard.txn, m.inodes[: wire.READS_MAX])
-    m.inodes[:] = [one.ino for one in found if guard.sees(one) and guard.permits(one, _CONTENTS)]
+    m.inodes[:] = [one.ino for one in found if guard.may_read(one)]
+
+
+def _probe_store(guard: Guard, m: pb.ProbeStore) -> None:
+    m.writing = m.writing and guard.grant.mode is not Mode.READ_ONLY
 
 
 def _repack(guard: Guard, m: pb.Repack) -> None:
@@ -263,7 +271,8 @@ RULES: Final[dict[str, Rule]] = {
     "resolve": Rule(_R, {"from": ()}, _resolve),
     "readdir": Rule(_R, {"ino": (READ,)}, _readdir),
     "open": Rule(_R, more=_open),
-    "read_slices": Rule(_R, {"ino": _CONTENTS}),
+    **dict.fromkeys(("read_slices", "file_urls", "read_block"), Rule(_R, {"ino": _CONTENTS})),
+    "probe_store": Rule(_R, more=_probe_store),
     "getxattr": Rule(_R, {"ino": ()}, _getxattr),
     "get_lock": Rule(_R, {"ino": (READ, WRITE)}),
     "set_lock": Rule(_R, more=_set_lock),
@@ -276,6 +285,7 @@ RULES: Final[dict[str, Rule]] = {
     "fallocate": Rule(_A, {"ino": (WRITE,)}, _only_read_write),
     "copy_range": Rule(_A, {"ino": (READ,), "ino2": (WRITE,)}, _only_read_write),
     "lease_ids": Rule(_A),
+    "slice_urls": Rule(_A),
     "note_reads": Rule(_A, more=_note_reads),
     **dict.fromkeys(("unlink", "rmdir"), Rule(_W, {"parent": _PARENT})),
     "rename": Rule(_W, {"parent": _PARENT, "parent2": _PARENT}),

@@ -27,12 +27,13 @@ from metaserver.admin.refusals import answering, streaming
 from metaserver.core import entry as ops
 from metaserver.core import quarantine, reads
 from metaserver.core.cluster import mirror, succession
-from metaserver.core.errors import CorruptState
+from metaserver.core.errors import CorruptState, FsError
 from metaserver.core.ops.repair import require_sane
 from metaserver.core.tree import trash
+from metaserver.data import buckets
 from metaserver.errors import AdminError
 from metaserver.replica import log_format, slices_in_use
-from metaserver.settings import check_stores, check_volume_name, fill
+from metaserver.settings import check_stores, check_volume_name, fill, store_to_sign_for
 from protos import admin_pb2, admin_pb2_grpc, raft_pb2
 
 if TYPE_CHECKING:
@@ -79,6 +80,7 @@ class AdminService(ClusterAdmin, GrantAdmin, admin_pb2_grpc.AdminServicer):
         name = check_volume_name(request.name)
         # Made here, because the state machine must be deterministic.
         settings = fill(request.settings_json, uuid.uuid4().hex)
+        await self._require_keys("", settings)
         made = ops.CreateVolume(name, settings, request.uid, request.gid, request.mode or 0o755)
         _require(await leader_state.writes.call(made, by=call.identity), name)
         _log.info("volume created", volume=name)
@@ -123,12 +125,21 @@ class AdminService(ClusterAdmin, GrantAdmin, admin_pb2_grpc.AdminServicer):
         await self._current()
         volume = self._find(request.name)
         check_stores(request.settings_json)
+        await self._require_keys(volume.settings_json, request.settings_json)
         keeps_leases = _concerns_only_backups(request.settings_json)
         async with contextlib.nullcontext() if keeps_leases else leader_state.without_leases(volume.id):
             change = ops.SetVolume(volume.id, request.settings_json)
             _require(await leader_state.writes.call(change, by=call.identity), volume.name)
         _log.info("volume settings changed", volume=volume.name, changes=request.settings_json)
         return self._volume(self._find(request.name))
+
+    async def _require_keys(self, settings_json: str, changes_json: str) -> None:
+        """Refuse presigned URLs that would not work, before any mount depends on them."""
+        if store := store_to_sign_for(settings_json, changes_json):
+            try:
+                await buckets.required(self._resources.config.buckets).check(store)
+            except FsError as error:
+                raise AdminError(errno.EINVAL, "bad-settings", f"presigned URLs do not work: {error.detail}") from error
 
     # --- the trash ---
 

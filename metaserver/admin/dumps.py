@@ -138,6 +138,8 @@ def beginning(name: str, encoded: bytes, store: str = "", *, take_over: bool = F
         raise AdminError(errno.EINVAL, "bad-dump", "the header of the dump is invalid") from error
     if store:
         settings["store"] = store
+        if store.startswith("file:"):  # a directory has no presigned URLs
+            settings["data_access"] = "direct"
     own = uuid.uuid4().hex
     # A prefix that no volume's name can be: what this volume writes never meets what another one wrote.
     text = json.dumps(json.loads(fill(json.dumps(settings), own)) | {"prefix": f"{name}.{own[:8]}"})

@@ -387,7 +387,7 @@ class SetVolume:
     @property
     def changes_rules(self) -> bool:
         """Whether this changes what mounts need to know to carry out operations themselves."""
-        return not {"acl", "durability", "inline_bytes"}.isdisjoint(json.loads(self.settings_json))
+        return not {"acl", "data_access", "durability", "inline_bytes"}.isdisjoint(json.loads(self.settings_json))
 
 
 @_value

@@ -22,6 +22,8 @@ from metaserver.access.permits import Permits
 from metaserver.core import keys, machine, quarantine, reads, volumes
 from metaserver.core.cluster import mirror, succession
 from metaserver.core.errors import CorruptState, FsError
+from metaserver.data.deleter import Deleter
+from metaserver.data.object_requests import ObjectRequests
 from metaserver.leader import space
 from metaserver.leader.clones import Clones
 from metaserver.leader.limit_survey import LimitSurvey
@@ -178,6 +180,7 @@ class LeaderState:
         self.lessor = self._make_lessor()
         self.limit_survey = LimitSurvey(store, resources.clock_ns, self.reservations)
         self.clones = Clones(store, resources.view, self.writes, self.deletes, resources.on_fatal)
+        self._objects = ObjectRequests(resources)
         self.streams = self._make_streams()
         self._space = self._make_space_watch()
         self._connect_sessions()
@@ -306,6 +309,7 @@ class LeaderState:
             self.reservations,
             self.clones,
             self.lessor,
+            self._objects,
             self._resources.on_damage,
         )
         attachments = Attachments(
@@ -374,6 +378,7 @@ class LeaderState:
             self.leases.load(sessions)
             self._start(self.orphans.run, "reaper")
             self._start(self.sweeper.run, "sweeper")
+            self._start(Deleter(resources.store, self.deletes, self.writes, self._objects.objects).run, "deleter")
             self._start(self.clones.clear, "unfinished clones")
             self._start(lambda: self._every(_MIRRORS_INTERVAL_S, self.followed_by.look), "mirrors")
             if self.predecessor is not None:
@@ -397,6 +402,7 @@ class LeaderState:
         for task in self._tasks:
             task.cancel()
         self.clones.end()
+        self._objects.end()
         self.streams.close(ending)
         self.leases.end()
         self.writes.end(error)

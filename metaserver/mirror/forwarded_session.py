@@ -23,6 +23,7 @@ import itertools
 from collections import deque
 from typing import TYPE_CHECKING, Final
 
+from metaserver.data import object_requests
 from metaserver.session.streams import DETACHED, SLOW, Ending
 from protos import meta_pb2
 from protos.meta_pb2 import End
@@ -40,7 +41,7 @@ if TYPE_CHECKING:
 #: Requests answered here. An `open` is also sent to the source, which must not reap the file.
 HERE: Final = frozenset(
     ("lookup", "getattr", "readlink", "readdir", "open", "read_slices", "getxattr", "listxattr", "statfs", "access", "resolve")
-)
+).union(object_requests.ANSWERS)
 #: Notifications of the source that this node cannot generate itself.
 _PASSED_ON: Final = frozenset(("session_expired", "deletes_waiting", "lock_granted", "limits_changed", "room_wanted"))
 

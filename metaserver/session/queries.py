@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import errno
 from dataclasses import dataclass
+from functools import partial
 from typing import TYPE_CHECKING, Final
 
 import structlog
@@ -20,7 +21,9 @@ from metaserver.core.inode.permission import READ, require
 from metaserver.core.lock.locks import F_UNLCK
 from metaserver.core.ops.lock import requested
 from metaserver.core.space import quotas
+from metaserver.data import object_requests
 from metaserver.session.open_files import too_many_open
+from metaserver.settings import is_presigned
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -58,6 +61,7 @@ class Queries:
     reservations: Reservations
     clones: Clones
     lessor: Lessor
+    objects: object_requests.ObjectRequests
     on_damage: Callable[[], None]
 
     def answer(self, session: LiveSession, stream: Stream, request: meta_pb2.Request, kind: str) -> None:
@@ -243,7 +247,8 @@ def _statfs(query: Queries, session: LiveSession, stream: Stream, r: meta_pb2.Re
 
 
 def _claim_deletes(query: Queries, session: LiveSession, stream: Stream, r: meta_pb2.Request) -> None:
-    taken = query.deletes.claim(session.id, session.volume, r.claim_deletes.limit)
+    by_service = is_presigned(reads.volume(query.txn, session.volume).settings_json)
+    taken = [] if by_service else query.deletes.claim(session.id, session.volume, r.claim_deletes.limit)
     response = stream.frame.responses.add(id=r.id)
     for slice_ in taken:
         response.doomed.add(slice=slice_.slice, size=slice_.size, volume_id=slice_.volume)
@@ -311,6 +316,10 @@ def _clone_progress(query: Queries, session: LiveSession, stream: Stream, r: met
     stream.frame.responses.add(id=r.id, count=done, first=total)
 
 
+def _object_request(query: Queries, session: LiveSession, stream: Stream, r: meta_pb2.Request) -> None:
+    query.objects.begin(stream, r, partial(query.damaged, session))
+
+
 QUERIES: Final[dict[str, Callable[[Queries, LiveSession, Stream, meta_pb2.Request], None]]] = {
     "lookup": _lookup,
     "getattr": _getattr,
@@ -331,4 +340,5 @@ QUERIES: Final[dict[str, Callable[[Queries, LiveSession, Stream, meta_pb2.Reques
     "confirm": _confirm,
     "acquire_lease": _acquire_lease,
     "clone_progress": _clone_progress,
+    **dict.fromkeys(object_requests.ANSWERS, _object_request),
 }

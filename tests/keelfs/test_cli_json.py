@@ -39,6 +39,7 @@ SETTINGS = {
     "backup_interval_s": int,
     "backup_count": int,
     "durability": str,
+    "data_access": str,
     "trash_days": int,
     "uuid": str,
 }

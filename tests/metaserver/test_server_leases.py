@@ -12,6 +12,7 @@ import pytest
 from mirrored import until
 from stream_peer import Harness, Peer, channel, ino_of, serving
 
+from metaserver import wire
 from metaserver.core import entry as ops
 from metaserver.core.tree import directory
 from metaserver.leader import leader_state as leader_module
@@ -232,7 +233,7 @@ async def held(tmp_path: Path) -> AsyncIterator[Scene]:
 
 async def ask(peer: Mount, operation: dict[str, Any]) -> pb.Response:
     (kind,) = operation
-    is_read = pb.Request.DESCRIPTOR.fields_by_name[kind].number < 30
+    is_read = kind not in wire.CHANGES
     return await (peer.read(**operation) if is_read else peer.change(**operation))
 
 

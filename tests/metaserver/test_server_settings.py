@@ -21,6 +21,7 @@ def test_defaults_are_filled_in():
         "backup_interval_s": 3600,
         "backup_count": 24,
         "durability": "async",
+        "data_access": "direct",
         "trash_days": 0,
         "uuid": "u1",
     }

@@ -15,6 +15,7 @@ from metaserver.core.errors import CorruptState, FsError
 from metaserver.core.model import Ino, Inode
 from metaserver.replica import log_format
 from metaserver.session import cache_interest
+from metaserver.session.queries import QUERIES
 from protos import meta_pb2, raft_pb2
 from protos.attr_layout import ATTR, NO_XATTRS
 
@@ -164,7 +165,7 @@ SERVICE_OPS = st.one_of(
 
 def test_every_operation_has_all_its_rows():
     """Those that docs/ARCHITECTURE.md names under "Adding an operation"."""
-    sent = {field.name for field in meta_pb2.Request.DESCRIPTOR.oneofs_by_name["op"].fields if field.number >= 30}
+    sent = {field.name for field in meta_pb2.Request.DESCRIPTOR.oneofs_by_name["op"].fields} - {*QUERIES, "await_heard"}
     assert sent == set(wire.CHANGES) == set(OPS) | {"commit_slices", "compact_chunk", "repack"}
     assert {field.name for field in raft_pb2.Item.DESCRIPTOR.oneofs_by_name["op"].fields} == {"client", *log_format.SERVICE_OPS}
     of_clients = {type(row.decode(getattr(meta_pb2.Request(), kind))) for kind, row in wire.CHANGES.items()}

@@ -42,6 +42,8 @@ FOREIGN: dict[str, Callable[[There], list[Any]]] = {
     "readdir": lambda t: [pb.ReadDir(ino=t.root, attrs=True)],
     "open": lambda t: [pb.Open(ino=t.file, want_slices=True)],
     "read_slices": lambda t: [pb.ReadSlices(ino=t.file, chunks=1)],
+    "file_urls": lambda t: [pb.FileUrls(ino=t.file, slice=t.doomed)],
+    "read_block": lambda t: [pb.ReadBlock(ino=t.file, slice=t.doomed, length=1)],
     "getxattr": lambda t: [pb.GetXattr(ino=t.file, name=b"user.a"), pb.GetXattr(ino=t.root, name=b"keel.rsize")],
     "listxattr": lambda t: [pb.ListXattr(ino=t.file)],
     "statfs": lambda t: [pb.StatFs(ino=t.root)],
@@ -95,7 +97,7 @@ HARMLESS: dict[str, Callable[[There], list[Any]]] = {
 }
 
 #: Operations that name only what the session itself was given.
-OWN = {"lease_ids", "cancel_lock"}
+OWN = {"lease_ids", "cancel_lock", "slice_urls", "probe_store"}
 
 
 def test_the_tables_know_every_operation() -> None:

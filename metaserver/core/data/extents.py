@@ -21,7 +21,7 @@ from metaserver.core.errors import CorruptState
 from metaserver.core.model import CHUNK_BYTES, ZEROS, Extent
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Sequence
+    from collections.abc import Iterable, Iterator, Sequence
 
 VERSION: Final = 1
 EMPTY: Final = b"\x01"
@@ -138,6 +138,23 @@ def within(value: bytes, start: int, end: int) -> list[Extent]:
     count = check(value)
     found = range(_first_ending_after(value, count, start), _first_from(value, count, end))
     return [clip(_at(value, index), start, end) for index in found]
+
+
+def covering(value: bytes, pos: int) -> Extent | None:
+    """The whole extent that holds this byte."""
+    count = check(value)
+    index = _first_ending_after(value, count, pos)
+    return one if index < count and (one := _at(value, index)).pos <= pos else None
+
+
+def used_ranges(value: bytes, slice_id: int) -> Iterator[tuple[int, int]]:
+    """Start and end, within the slice, of each of its extents."""
+    check(value)
+    wanted, at = _ID.pack(slice_id), 0
+    while (at := value.find(wanted, at + 1)) >= 0:
+        if (at - 1) % RECORD_BYTES == _ID_AT:
+            _, length, _, off, _ = _RECORD.unpack_from(value, at - _ID_AT)
+            yield off, off + length
 
 
 def clip(one: Extent, start: int, end: int) -> Extent:

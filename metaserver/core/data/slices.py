@@ -4,7 +4,7 @@ An owner is a chunk record that holds at least one extent of the slice. The firs
 further ones (keys.SLICE_REFS). An operation that changes several records calls `share` before `release`, so that a slice which
 moves from one record to another is not freed in between.
 
-Clients work off the delete queue, because they have access to the object store. FinishDeletes removes the entries.
+Mounts work off the delete queue, or the leader if they have no keys of the store. FinishDeletes removes the entries.
 
 Chunk records are read and written only here: a record may stand for a run of chunks (extents.py), which the callers do not see.
 """

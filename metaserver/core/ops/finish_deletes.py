@@ -1,6 +1,7 @@
 """finish_deletes: remove slices from the delete queue after their objects were deleted. Result: count of those that were in it.
 
 A session can do this only for its own volume. Slices of other volumes are skipped, as if they were not in the queue.
+In a volume with presigned URLs only the service deletes, so all slices of a session are skipped.
 """
 
 from __future__ import annotations
@@ -8,8 +9,10 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from metaserver.core import codec, keys
+from metaserver.core.context import load_volume
 from metaserver.core.data import slice_uses
 from metaserver.core.entry import Result
+from metaserver.core.ops.create_volume import parse_object
 
 if TYPE_CHECKING:
     from metaserver.core.context import Context
@@ -18,6 +21,11 @@ if TYPE_CHECKING:
 
 
 def apply(txn: WriteTxn, ctx: Context, op: FinishDeletes) -> Result:
+    if (
+        ctx.session
+        and parse_object(load_volume(txn, ctx.volume, destroyed=True).settings_json).get("data_access") == "presigned"
+    ):
+        return Result()
     known = [key for key in map(keys.doomed, dict.fromkeys(op.slices)) if _is_known(txn, ctx, key)]
     for key in known:
         txn.delete(key)

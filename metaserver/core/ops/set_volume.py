@@ -16,6 +16,7 @@ from metaserver.core import codec, keys
 from metaserver.core.context import load_known, load_volume
 from metaserver.core.entry import Result
 from metaserver.core.errors import FsError
+from metaserver.core.inode import inode_creation
 from metaserver.core.ops.create_volume import parse_object, parse_settings
 from metaserver.core.tree import trash
 
@@ -25,10 +26,14 @@ if TYPE_CHECKING:
     from metaserver.core.txn import WriteTxn
 
 CHANGEABLE: Final = frozenset(
-    {"acl", "backup_count", "backup_interval_s", "capacity_bytes", "capacity_inodes", "durability", "trash_days"}
+    {"acl", "backup_count", "backup_interval_s", "capacity_bytes", "capacity_inodes", "data_access", "durability", "trash_days"}
 )
 #: What commands record in the volume's settings: the results of its backups, and where its data is (keelfs/volume/moving.py).
 NOTED: Final = frozenset({"backup_last_s", "backup_error", "store", "far_store"})
+#: A restored cluster would use slice numbers again, and a presigned upload cannot replace the objects that have them. So this
+#: many numbers are skipped whenever `data_access` is set to presigned, which a restored cluster does when it claims the
+#: objects.
+SLICES_SKIPPED: Final = 1 << 30
 
 
 def apply(txn: WriteTxn, ctx: Context, op: SetVolume) -> Result:
@@ -42,6 +47,8 @@ def apply(txn: WriteTxn, ctx: Context, op: SetVolume) -> Result:
     arrivals: Arrivals = ()
     if "trash_days" in changes:
         arrivals = trash.switch(txn, ctx, load_known(txn, volume.root), settings.trash_days)
+    if changes.get("data_access") == "presigned":
+        txn.put(keys.NEXT_SLICE, codec.encode_counter(inode_creation.counter(txn, keys.NEXT_SLICE) + SLICES_SKIPPED))
     txn.put(keys.volume(volume.id), codec.encode_volume(volume._replace(settings_json=text)))
     ctx.accounting.set_settings(volume.id, settings)
     return Result(inode=load_known(txn, volume.root), arrivals=arrivals)

@@ -1,0 +1,55 @@
+"""The server's interface to object stores. keelfs/node/bucket_keys.py implements it, and `keelfs server` passes that in.
+
+No call blocks the event loop. All raise FsError: EAGAIN if a retry may succeed, ENODATA if an object is missing, else EIO.
+"""
+
+from __future__ import annotations
+
+import errno
+from typing import TYPE_CHECKING, NamedTuple, Protocol
+
+from metaserver.core.errors import FsError
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+    from protos import meta_pb2 as pb
+
+
+class Block(NamedTuple):
+    """Block `number` of `slice`, with `size` bytes of payload."""
+
+    slice: int
+    number: int
+    size: int
+
+
+class VolumeObjects(Protocol):
+    """The objects of one volume. The caller decides who may use them."""
+
+    async def probe(self, *, writing: bool) -> pb.BlockUrls:
+        """Check the keys and, for `writing`, the ownership record. Returns URLs of an object that does not exist."""
+
+    async def sign(self, blocks: Sequence[Block], *, writing: bool) -> list[pb.BlockUrls]:
+        """URLs to read the blocks and, for `writing`, to create them."""
+
+    async def read(self, block: Block, start: int, length: int) -> bytes:
+        """Verified bytes of a block."""
+
+    async def delete(self, doomed: Sequence[tuple[int, int]]) -> list[int]:
+        """Delete the objects of slices (number, size). Returns the slices that can leave the queue."""
+
+
+class Buckets(Protocol):
+    async def check(self, store: str) -> None:
+        """Check that this server has keys for the store, and that the store enforces the limits of a URL."""
+
+    def of_volume(self, name: str, settings_json: str, cluster: str) -> VolumeObjects:
+        """`cluster`: the id of the cluster that owns the data."""
+
+
+def required(buckets: Buckets | None) -> Buckets:
+    """Raises FsError if the server was started without any."""
+    if buckets is None:
+        raise FsError(errno.EIO, "this server cannot use object stores; start it with `keelfs server`")
+    return buckets

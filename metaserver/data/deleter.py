@@ -1,0 +1,63 @@
+"""Works off the delete queue of volumes with presigned URLs, whose mounts cannot delete.
+
+The leader claims slices as a mount would (session/delete_leases.py), so the delete delay, mirrors, clones and quarantines hold
+them back in the same way. After a failure it tries again when the claim has lapsed. A new leader starts from the queue.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Final
+
+import structlog
+
+from metaserver.core import reads
+from metaserver.core.entry import FinishDeletes
+from metaserver.core.errors import CorruptState, FsError
+from metaserver.settings import is_presigned
+from raft.errors import ReplicationError
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from metaserver.core.model import Volume
+    from metaserver.core.txn import ReadTxn
+    from metaserver.data.buckets import VolumeObjects
+    from metaserver.leader.writes import Writes
+    from metaserver.session.delete_leases import Deletes
+
+INTERVAL_S: Final = 2.0
+_SERVICE: Final = 0  # in place of a session
+_SLICES: Final = 128
+
+_log = structlog.get_logger(__name__)
+
+
+@dataclass(frozen=True, slots=True)
+class Deleter:
+    txn: ReadTxn
+    deletes: Deletes
+    writes: Writes
+    objects: Callable[[int], VolumeObjects]
+
+    async def run(self) -> None:
+        """Each volume has its own task, so that it does not wait for another volume's store."""
+        working: dict[int, asyncio.Task[None]] = {}
+        async with asyncio.TaskGroup() as group:
+            while True:
+                await asyncio.sleep(INTERVAL_S)
+                working = {number: task for number, task in working.items() if not task.done()}
+                for volume in list(reads.volumes(self.txn)):
+                    if volume.is_live and volume.id not in working and is_presigned(volume.settings_json):
+                        working[volume.id] = group.create_task(self._work_off(volume))
+                        await asyncio.sleep(0)  # each claim scans the queue
+
+    async def _work_off(self, volume: Volume) -> None:
+        try:
+            while claimed := self.deletes.claim(_SERVICE, volume.id, _SLICES):
+                gone = await self.objects(volume.id).delete([(one.slice, one.size) for one in claimed])
+                if not gone or (await self.writes.call(FinishDeletes(tuple(gone)))).errno:
+                    return
+        except (FsError, CorruptState, ReplicationError) as error:
+            _log.warning("cannot delete the objects of deleted files yet", volume=volume.name, why=str(error))

@@ -1,0 +1,172 @@
+"""Answers the requests with which a mount reaches objects without keys.
+
+Rules
+ - A request names a byte of a file, or a slice that is leased to the session. The server derives the object's name.
+ - A confined session gets no URL for a block with bytes that it may not read (readable.py). The server reads its part for it.
+ - A request may wait for keys or for the store, so each has a task. A session has at most REQUESTS_MAX of them.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import errno
+from collections import Counter
+from typing import TYPE_CHECKING, Any, Final
+
+from metaserver import settings, wire
+from metaserver.core import reads
+from metaserver.core.cluster import mirror
+from metaserver.core.context import gone
+from metaserver.core.data import extents, slice_leases, slices
+from metaserver.core.data.slice_uses import Use
+from metaserver.core.errors import CorruptState, FsError
+from metaserver.core.model import CHUNK_BYTES, ZEROS
+from metaserver.data import buckets, readable
+from metaserver.data.buckets import Block
+from protos import meta_pb2 as pb
+from protos.url_limits import BLOCKS_MAX, READ_BYTES_MAX, REQUESTS_MAX
+
+if TYPE_CHECKING:
+    from collections.abc import Awaitable, Callable
+
+    from metaserver.core.model import Extent
+    from metaserver.data.buckets import VolumeObjects
+    from metaserver.leader.leader_state import ServerResources
+    from metaserver.session.streams import Stream
+
+#: What a request is charged to its identity's share: about the time to sign a full answer.
+_REQUEST_S: Final = 0.0005
+
+
+class ObjectRequests:
+    """For one leadership."""
+
+    def __init__(self, resources: ServerResources) -> None:
+        self._resources = resources
+        self._txn = resources.store
+        self._tasks: set[asyncio.Task[None]] = set()
+        self._under_way: Counter[int] = Counter()  # by session
+
+    def begin(self, stream: Stream, request: pb.Request, damaged: Callable[[str, CorruptState], FsError]) -> None:
+        """Answer a request of ANSWERS soon. Raises FsError."""
+        if self._under_way[stream.session] >= REQUESTS_MAX:
+            raise FsError(errno.EAGAIN, f"the session has {REQUESTS_MAX} requests for objects under way")
+        self._under_way[stream.session] += 1
+        stream.in_flight += 1
+        task = asyncio.create_task(self._answer(stream, request, damaged))
+        self._tasks.add(task)
+        task.add_done_callback(self._tasks.discard)
+
+    def end(self) -> None:
+        for task in self._tasks:
+            task.cancel()
+
+    def objects(self, number: int) -> VolumeObjects:
+        """Raises FsError unless the volume uses presigned URLs."""
+        volume, source = reads.volume(self._txn, number), mirror.find(self._txn)
+        if not settings.is_presigned(volume.settings_json):
+            raise FsError(errno.ENODEV, f"mounts of volume {volume.name} use their own keys: its data access is direct")
+        cluster = source.cluster if source is not None else self._resources.cluster_id()
+        stores = buckets.required(self._resources.config.buckets)
+        return stores.of_volume(volume.name, mirror.settings_for_mount(self._txn, volume), cluster)
+
+    async def _answer(self, stream: Stream, request: pb.Request, damaged: Callable[[str, CorruptState], FsError]) -> None:
+        kind = request.WhichOneof("op") or ""
+        try:
+            await stream.lane.share.turn()
+            stream.lane.share.charge(_REQUEST_S)
+            response = await ANSWERS[kind](self, stream, getattr(request, kind))
+            if stream.ending is None:  # the grant may have been revoked meanwhile
+                response.id = request.id
+                stream.frame.responses.append(response)
+                stream.account(response.ByteSize())
+        except FsError as error:
+            wire.encode_error(stream.frame, request.id, error)
+        except CorruptState as damage:
+            wire.encode_error(stream.frame, request.id, damaged(kind, damage))
+        except Exception as error:
+            self._resources.on_fatal(error)
+        self._under_way[stream.session] -= 1
+        if not self._under_way[stream.session]:
+            del self._under_way[stream.session]
+        stream.in_flight -= 1
+        stream.wake()
+
+    async def probe_store(self, stream: Stream, m: pb.ProbeStore) -> pb.Response:
+        return pb.Response(urls=[await self.objects(stream.volume).probe(writing=m.writing)])
+
+    async def slice_urls(self, stream: Stream, m: pb.SliceUrls) -> pb.Response:
+        if slice_leases.range_of(slice_leases.of_session(self._txn, stream.session), m.slice) is None:
+            raise FsError(errno.ESTALE, f"slice {m.slice} is not leased to the session")
+        block_bytes = self._block_bytes(stream)
+        count = min(BLOCKS_MAX if m.size == block_bytes else 1, CHUNK_BYTES // block_bytes - m.block)
+        if count < 1 or not 0 < m.size <= block_bytes:
+            raise FsError(errno.EINVAL, f"a slice has no block {m.block} of {m.size} bytes")
+        blocks = [Block(m.slice, m.block + ahead, m.size) for ahead in range(count)]
+        return pb.Response(urls=await self.objects(stream.volume).sign(blocks, writing=self._is_unused(stream, m.slice)))
+
+    async def file_urls(self, stream: Stream, m: pb.FileUrls) -> pb.Response:
+        chunk, extent = self._extent(stream, m)
+        objects, guard, block_bytes = self.objects(stream.volume), stream.guard, self._block_bytes(stream)
+        used = range(extent.off, extent.off + extent.length)
+        if not used.start // block_bytes <= m.block <= used[-1] // block_bytes:
+            raise _stale(m)
+        blocks: list[Block] = []
+        for start in range(m.block * block_bytes, used.stop, block_bytes)[:BLOCKS_MAX]:
+            held = range(start, min(start + block_bytes, extent.size))
+            is_readable = guard is None or guard.subtree.is_whole or (held[0] in used and held[-1] in used)
+            if guard is not None and not is_readable and not blocks:  # one search for a request
+                is_readable = await readable.covers(guard, stream.lane.share, m.ino, chunk, m.slice, held)
+            if not is_readable:
+                break
+            blocks.append(Block(m.slice, start // block_bytes, len(held)))
+        return pb.Response(urls=await objects.sign(blocks, writing=False))
+
+    async def read_block(self, stream: Stream, m: pb.ReadBlock) -> pb.Response:
+        _, extent = self._extent(stream, m)
+        block_bytes = self._block_bytes(stream)
+        if not 0 < m.length <= min(READ_BYTES_MAX, block_bytes - m.start):
+            raise FsError(errno.EINVAL, f"read 1 to {READ_BYTES_MAX} bytes of one block")
+        base = m.block * block_bytes
+        if not extent.off <= base + m.start <= extent.off + extent.length - m.length:
+            raise _stale(m)
+        block = Block(m.slice, m.block, min(block_bytes, extent.size - base))
+        return pb.Response(data=await self.objects(stream.volume).read(block, m.start, m.length))
+
+    def _is_unused(self, stream: Stream, number: int) -> bool:
+        """A mount may read its own slice before it has the answer to the commit, so a used slice is no error."""
+        try:
+            slice_leases.prepare(self._txn, stream.session, [Use(number)])
+        except FsError:
+            return False
+        return True
+
+    def _block_bytes(self, stream: Stream) -> int:
+        return settings.block_bytes(reads.volume(self._txn, stream.volume).settings_json)
+
+    def _extent(self, stream: Stream, m: pb.FileUrls | pb.ReadBlock) -> tuple[bytes, Extent]:
+        """The chunk and the extent at the request's offset. Raises FsError unless the extent is of the request's slice."""
+        inode = reads.getattr(self._txn, m.ino)
+        if inode.volume != stream.volume or (stream.guard is not None and not stream.guard.may_read(inode)):
+            raise gone(m.ino)  # the state may have changed since the guard saw the request
+        if not inode.is_reg or m.offset >= inode.size:
+            raise _stale(m)
+        chunk = slices.chunk_at(self._txn, inode, m.offset // CHUNK_BYTES)
+        extent = extents.covering(chunk, m.offset % CHUNK_BYTES)
+        if extent is None or extent.slice != m.slice or extent.slice == ZEROS or extent.inline:
+            raise _stale(m)
+        if not 0 < extent.length <= extent.size - extent.off:
+            raise CorruptState(f"inode {m.ino} has an extent outside its slice {m.slice}")
+        return chunk, extent
+
+
+def _stale(m: pb.FileUrls | pb.ReadBlock) -> FsError:
+    return FsError(errno.ESTALE, f"inode {m.ino} has other data at byte {m.offset}")
+
+
+ANSWERS: Final[dict[str, Callable[[ObjectRequests, Stream, Any], Awaitable[pb.Response]]]] = {
+    "probe_store": ObjectRequests.probe_store,
+    "slice_urls": ObjectRequests.slice_urls,
+    "file_urls": ObjectRequests.file_urls,
+    "read_block": ObjectRequests.read_block,
+}

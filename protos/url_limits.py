@@ -1,0 +1,9 @@
+"""Limits of presigned URLs and of the requests for them, which servers and mounts must agree on (docs/WIRE.md)."""
+
+from typing import Final
+
+#: How long a URL is valid. A revoked client can use its URLs for that long.
+URL_LIFE_S: Final = 300
+BLOCKS_MAX: Final = 16  # in one answer
+READ_BYTES_MAX: Final = 256 << 10  # of one ReadBlock
+REQUESTS_MAX: Final = 64  # of one session at a time
