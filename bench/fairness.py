@@ -51,7 +51,7 @@ class Flood(NamedTuple):
 
 def measure(nodes: ThreeNodes, home: Path, scale: float = 1.0) -> Iterator[dict[str, Any]]:
     """Two rows for each flood."""
-    make_volume(nodes, VOLUME, home / f"objects-{nodes.name}")
+    make_volume(nodes, VOLUME, home / nodes.name / "objects")  # removed with the nodes
     with contextlib.closing(nodes.admin()) as admin:
         admin.add_grant(grants.encode(grants.Grant(FLOODER, grants.Role.MOUNT, VOLUME)))
     yield from uvloop.run(_rows(nodes, scale))
