@@ -129,7 +129,7 @@ def test_a_mirror_signs_for_its_mounts(home: Path, s3: StrictBucket, has_store: 
             cluster.unmount("here")
             mirror.unmount("there")
             cluster.server.stop()
-            keelfs("mirror", "promote", mirror.address, "--yes")
+            wait_for(lambda: not keelfs("mirror", "promote", mirror.address, "--yes", check=False).returncode, "the promotion")
             there = mirror.mount("promoted")
             write(there / "c")
             assert all(is_complete(there / name) for name in "abc")
