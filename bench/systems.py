@@ -213,6 +213,9 @@ class KeelFSAccess(KeelFS):
         address, keelfs = self._start_servers(), [sys.executable, "-m", "keelfs"]
         settings = {"store": f"s3://bench?endpoint=http://{self._s3}", "backup_interval_s": 0}
         certs = own_certificates.authority()
+        for path in (certs / "bench.crt", certs / "bench.key"):
+            if not path.exists():
+                self._started.callback(path.unlink, missing_ok=True)
         make_missing(certs, "bench", (), ())
         as_bench = ["--tls-ca", f"{certs}/ca.crt", "--tls-cert", f"{certs}/bench.crt", "--tls-key", f"{certs}/bench.key"]
         with asked(address, "") as client:
