@@ -72,7 +72,9 @@ class CertificateWatch:
         else:
             obstacle = "it has another name, and a session cannot change its name; mount again, or put the old files back"
         if obstacle and obstacle != self._obstacle:
-            _log.warning("the new certificate or token cannot be used; keeping the connection", why=obstacle)
+            _log.warning(
+                "the new certificate or token cannot be used; keeping the connection, but the next one will fail", why=obstacle
+            )
         self._obstacle = obstacle
         return not obstacle
 

@@ -37,7 +37,7 @@ REWRITING: Final = frozenset(
 ADDING: Final = frozenset(
     (
         *("create", "mkdir", "mknod", "symlink", "tmpfile", "link", "clone", "setattr"),
-        *("commit_slices", "reserve_room", "fallocate", "copy_range", "lease_ids", "note_reads"),
+        *("commit_slices", "reserve_room", "fallocate", "copy_range", "lease_ids", "note_reads", "slice_urls"),
     )
 )
 _NOW: Final = FATTR_ATIME_NOW | FATTR_MTIME_NOW

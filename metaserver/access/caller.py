@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import ssl
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING
 
 from metaserver.core.access.grant import NODE
 
@@ -24,7 +24,7 @@ class Caller:
     expires_s: float = 0.0  # of its certificate or token, since the epoch; 0: never
     limit: Grant | None = None  # from a token or a mirror: the caller gets no more than this
     mirror: Caller | None = None  # that relays its requests
-    trusted: bool = False  # the server runs without TLS, so it cannot tell clients apart
+    insecure: bool = False  # the server runs without TLS, so it cannot tell clients apart
     certificate: Verified | None = None  # its own, the one that signed its token, or its mirror's
     issuer: str = ""  # of its token, if that is another name: it must be an administrator
 
@@ -33,19 +33,20 @@ class Caller:
         """The name whose grants apply."""
         return self.identity.partition("/")[0]
 
+    @property
+    def has_token(self) -> bool:
+        return "/" in self.identity
+
     def depends_on(self, name: str) -> bool:
         """Whether a change of this name's grants concerns the caller."""
         return name in (self.name, self.issuer) or (self.mirror is not None and name == self.mirror.name)
-
-
-TRUSTED: Final = Caller("", trusted=True)
 
 
 def of_connection(transport: asyncio.BaseTransport) -> Caller:
     """The caller of a connection whose TLS handshake, if any, is complete."""
     address = (transport.get_extra_info("peername") or ("",))[0]
     if transport.get_extra_info("ssl_object") is None:
-        return Caller("", address, trusted=True)
+        return Caller("", address, insecure=True)
     from raft.peer import verified  # slow to import, and a server without TLS does not need it
     from raft.peer.tls import peer_principal
 

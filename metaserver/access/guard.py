@@ -105,6 +105,12 @@ class Guard:
         """Whether this session may read the inode's contents."""
         return self.sees(inode) and self.permits(inode, _CONTENTS)
 
+    def may_lease(self, inode: Inode) -> bool:
+        """Whether the mount may see all of the inode's records, and the server will accept every change that the mount
+        accepts. With a list of users, the two know different groups."""
+        grant = self.grant
+        return grant.mode is Mode.READ_WRITE and (grant.squash or not grant.users) and self.subtree.owns(inode)
+
     def wrong_mode(self) -> Forbidden:
         """The error for a request that the grant's mode does not allow."""
         return Forbidden(errno.EROFS if self.grant.mode is Mode.READ_ONLY else errno.EPERM, f"the grant is {self.grant.mode}")

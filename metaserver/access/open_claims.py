@@ -12,7 +12,7 @@ import contextlib
 from itertools import islice
 from typing import TYPE_CHECKING, Final
 
-from metaserver.core import codec, keys
+from metaserver.core import codec, keys, reads
 from metaserver.core.errors import CorruptState
 from metaserver.core.inode.inode_flags import TRASH
 from metaserver.core.inode.permission import EXEC
@@ -24,6 +24,7 @@ if TYPE_CHECKING:
     from collections.abc import Sequence
 
     from metaserver.access.guard import Guard
+    from metaserver.access.subtree import Subtree
     from metaserver.core.model import Inode
     from metaserver.core.txn import ReadTxn
     from metaserver.limits.turns import Share
@@ -35,38 +36,68 @@ _LEVELS_MAX: Final = 64  # of removed directories above a removed file
 
 async def accepted(txn: ReadTxn, session: LiveSession, guard: Guard | None, claimed: Sequence[int], share: Share) -> list[int]:
     """Those of the claimed inodes that the session can have open. Yields to other clients at intervals."""
-    history = _History(guard, set(claimed)) if guard is not None and session.awaited else None
+    claims = _Claims(guard, session, set(claimed)) if guard is not None else None
     found = []
     async for ino in share.paced(claimed):
         with contextlib.suppress(CorruptState):  # a damaged volume takes no changes
             inode = footprint.find(txn, ino)
             if inode is None or inode.volume != session.volume:
                 continue
-            if guard is None or guard.sees(inode) or (history is not None and await history.was_inside(inode)):
+            if claims is None or await claims.is_valid(inode):
                 found.append(ino)
     return found
 
 
-class _History:
-    """Finds out from the state where the claimed files were."""
+def may_reopen(txn: ReadTxn, session: LiveSession, ino: int) -> bool:
+    """Whether a create that was sent again, or under an earlier grant, may open its file. It may be outside by now."""
+    try:
+        inode = footprint.find(txn, ino)
+        if inode is None or session.permit is None:
+            return False
+        if session.permit.subtree.contains(inode):
+            return True
+        if session.changed_subtree:
+            return not inode.nlink and _was_orphaned_inside(txn, session.permit.subtree, inode)
+        return reads.is_removed(txn, inode)
+    except CorruptState:  # an observer asks, and must not fail
+        return False
 
-    def __init__(self, guard: Guard, claimed: set[int]) -> None:
+
+def _was_orphaned_inside(txn: ReadTxn, subtree: Subtree, inode: Inode) -> bool:
+    above = orphan_mark.decode(txn.get(keys.orphan(inode.ino)) or b"").above
+    if subtree.top not in above:
+        return False
+    inside = footprint.find_all(txn, list(above[: above.index(subtree.top) + 1]))
+    return all(subtree.permits(one, EXEC) for one in inside)
+
+
+class _Claims:
+    """The claims of one attach."""
+
+    def __init__(self, guard: Guard, session: LiveSession, claimed: set[int]) -> None:
+        self._guard = guard
+        self._session = session
         self._txn = guard.txn
         self._subtree = guard.subtree
         self._claimed = claimed
         self._listed: set[int] = set()  # directories of the trash
         self._origins: dict[int, int] = {}  # inode in one of them -> its former directory
 
-    async def was_inside(self, inode: Inode) -> bool:
+    async def is_valid(self, inode: Inode) -> bool:
+        if self._subtree.contains(inode):
+            return True
+        is_open = self._guard.sees(inode)
+        # A file that was opened under a read-only grant must not become writable under the grant for another directory.
+        if self._session.awaited or (is_open and self._session.changed_subtree):
+            return await self._was_inside(inode)
+        return is_open
+
+    async def _was_inside(self, inode: Inode) -> bool:
         if inode.is_dir:
             return False
         if inode.nlink:
             return await self._was_trashed_from_inside(inode)
-        above = orphan_mark.decode(self._txn.get(keys.orphan(inode.ino)) or b"").above
-        if self._subtree.top not in above:
-            return False
-        inside = footprint.find_all(self._txn, list(above[: above.index(self._subtree.top) + 1]))
-        return all(self._subtree.permits(one, EXEC) for one in inside)
+        return _was_orphaned_inside(self._txn, self._subtree, inode)
 
     async def _was_trashed_from_inside(self, inode: Inode) -> bool:
         for _ in range(_LEVELS_MAX):

@@ -25,7 +25,6 @@ from metaserver.access.subtree import Subtree
 from metaserver.core import entry as ops
 from metaserver.core import reads
 from metaserver.core.access import grant as grants
-from metaserver.core.access.grant import Mode
 from metaserver.core.errors import CorruptState, FsError
 from metaserver.session.streams import Ending
 from protos.meta_pb2 import End
@@ -41,6 +40,8 @@ if TYPE_CHECKING:
     from protos import meta_pb2
 
 REVIEW_S: Final = 1.0
+#: For so long after its credential has expired, a session keeps its locks and can be resumed.
+RENEWAL_S: Final = 10.0
 CHANGED: Final = Ending(End.UNAVAILABLE, "grant-changed", "the grant or its directory has changed; resume the session")
 LAPSED: Final = Ending(End.UNAVAILABLE, "credential-expired", "the certificate or token has expired; resume with a new one")
 UNTRUSTED: Final = Ending(End.UNAVAILABLE, LAPSED.reason, "the CA is no longer trusted; resume with a new certificate or token")
@@ -63,11 +64,6 @@ class Permit:
     grant: Grant
     subtree: Subtree
 
-    @property
-    def allows_leases(self) -> bool:
-        """Whether the server will accept every change that the mount accepts. A mount does not check lists of users."""
-        return self.grant.mode is Mode.READ_WRITE and (self.grant.squash or not self.grant.users)
-
 
 class Permits:
     """For one leadership."""
@@ -82,7 +78,7 @@ class Permits:
         """The client whose grants apply to a stream. Raises Denied."""
         if attach.token:
             return self._token_holder(attach, connected)
-        if not attach.relayed or connected.trusted:
+        if not attach.relayed or connected.insecure:
             return connected
         self.policy.mirror_mode(connected)
         client = attach.on_behalf
@@ -103,7 +99,7 @@ class Permits:
         )
 
     def _token_holder(self, attach: meta_pb2.Attach, connected: Caller) -> Caller:
-        if connected.trusted:
+        if connected.insecure:
             raise Denied("this server runs without TLS, so it cannot verify a token; connect without the token")
         if attach.relayed:
             raise Denied("a token does not allow relaying; a mirror needs a certificate")
@@ -111,7 +107,7 @@ class Permits:
 
         return tokens.verify(attach.token, self.policy.trust.authorities(), connected.address, self.policy.clock())
 
-    def beyond_limit(self, caller: Caller, volume: str, path: bytes) -> Grant | None:
+    def outer_grant(self, caller: Caller, volume: str, path: bytes) -> Grant | None:
         """The grant that a token narrows, if it names users. They must be able to reach the token's directory: otherwise a
         token would lead past a directory that they may not search. Raises Denied."""
         if caller.limit is None:
@@ -152,8 +148,9 @@ class Permits:
             grant = self.policy.mount_grant(permit.caller, permit.volume, permit.path)
         except Denied as refusal:
             return denied(refusal)
-        if 0 < permit.caller.expires_s <= self.policy.clock():
-            return LAPSED
+        if 0 < permit.caller.expires_s <= (now_s := self.policy.clock()):
+            is_given_up = session.stream is None and permit.caller.expires_s + RENEWAL_S <= now_s
+            return denied(Denied("its certificate or token has expired")) if is_given_up else LAPSED
         if not self.policy.trust.accepts(permit.caller.certificate):
             return UNTRUSTED
         return CHANGED if grant != permit.grant or self._has_moved(permit) else None
@@ -165,7 +162,7 @@ class Permits:
             return False
         try:
             resolve = partial(reads.resolve, self._txn, reads.volume(self._txn, subtree.volume).root)
-            top, outer = resolve(path), self.beyond_limit(permit.caller, permit.volume, permit.path)
+            top, outer = resolve(path), self.outer_grant(permit.caller, permit.volume, permit.path)
             return top.ino != subtree.top or (outer is not None and not self.subtree(outer, resolve(outer.path)).contains(top))
         except (FsError, CorruptState, Denied):
             return True

@@ -20,7 +20,7 @@ from cryptography import x509
 from cryptography.exceptions import UnsupportedAlgorithm
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.serialization import Encoding
-from cryptography.x509.verification import PolicyBuilder, Store, VerificationError
+from cryptography.x509.verification import PolicyBuilder, Store
 
 from metaserver.access.caller import Caller
 from metaserver.access.policy import Denied
@@ -102,10 +102,10 @@ def verify(text: str, authorities: frozenset[bytes], address: str, now_s: float)
     try:
         trusted = PolicyBuilder().store(Store(list(map(x509.load_der_x509_certificate, authorities)))).time(_time(now_s))
         trusted.build_client_verifier().verify(token.chain[0], list(token.chain[1:]))
-    except (VerificationError, ValueError, UnsupportedAlgorithm) as error:
+        certificate = verified.of_certificate(token.chain[0].public_bytes(Encoding.DER), authorities)
+    except Exception as error:  # as in `parse`: the library decodes some fields only now
         raise _invalid("this cluster does not trust the certificate of its issuer") from error
     issuer = "" if token.issuer == token.limit.name else token.issuer
-    certificate = verified.of_certificate(token.chain[0].public_bytes(Encoding.DER), authorities)
     return Caller(token.identity, address, token.expires_s, token.limit, certificate=certificate, issuer=issuer)
 
 

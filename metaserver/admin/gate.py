@@ -109,7 +109,7 @@ class Gate(AdminPortService, grpc.aio.ServerInterceptor):
                 call = Call(caller.identity, grants, None, context.abort, context.write)
                 if call.role is Role.MOUNT:
                     call.tenant = Tenant(self._txn, caller.name, grants)
-                if streams and not caller.trusted:
+                if streams and not caller.insecure:
                     ending.callback(asyncio.create_task(self._review(method, request, call, connection)).cancel)
                 if RULES[method].logged:
                     _log.info("administrative call", call=method, identity=caller.identity, address=caller.address)

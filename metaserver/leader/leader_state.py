@@ -33,7 +33,7 @@ from metaserver.leader.writes import Writes
 from metaserver.lease.admission import Admission
 from metaserver.lease.lessor import Lessor
 from metaserver.lease.table import LeaseTable
-from metaserver.limits.identities import Identities
+from metaserver.limits.budgets import Budgets
 from metaserver.mirror import new_source
 from metaserver.mirror.follower import Follower
 from metaserver.mirror.forwarded_sessions import ForwardedSessions
@@ -158,7 +158,7 @@ class LeaderState:
         self.acknowledgements = Acknowledgements(resources.clock, self._too_slow)
         self.leases = LeaseTable(store, self.sessions, resources.clock)
         self.interest = CacheInterest(config.watches_per_stream, self.acknowledgements, self.leases.covers)
-        self.identities = Identities(resources.clock, self.sessions, self.open_files, self.locks, self.interest)
+        self.budgets = Budgets(resources.clock, self.sessions, self.open_files, self.locks, self.interest)
         self.followed_by = Mirrors(
             store, self.writes, resources.clock, resources.last_record, retention_s=config.mirror_retention_s
         )
@@ -316,7 +316,7 @@ class LeaderState:
             self._resources.store,
             self.permits,
             self.sessions,
-            self.identities,
+            self.budgets,
             self.open_files,
             self.lessor.admission,
             self.barrier,
@@ -387,7 +387,7 @@ class LeaderState:
         self._start(lambda: self._expire_sessions(min(max(ttl_s / 8, 0.05), 5.0)), "expiry")
         self._start(lambda: self._every(_DELETES_INTERVAL_S, lambda: self.deletes.announce(self.sessions)), "deletes")
         self._start(self.streams.review_sessions, "grants")
-        self._start(lambda: self.identities.run(self.streams.fence), "limits")
+        self._start(lambda: self.budgets.run(self.streams.fence), "limits")
         self._start(self.acknowledgements.run, "acknowledgements")
         self._start(lambda: self._every(LEASE_S / 25, self._look_at_leases), "leases")
         self._start(self.limit_survey.run, "limit survey")

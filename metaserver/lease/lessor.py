@@ -45,9 +45,8 @@ SHARE: Final = 0.25
 CREDIT_S: Final = 1.0
 
 
-def _owns(stream: Stream, inode: Inode) -> bool:
-    """A lease shows all of an inode's records, so the stream's grant must have every permission for it."""
-    return stream.guard is None or stream.guard.subtree.owns(inode)
+def _grant_allows(stream: Stream, inode: Inode) -> bool:
+    return stream.guard is None or stream.guard.may_lease(inode)
 
 
 @dataclass(frozen=True, slots=True)
@@ -102,7 +101,7 @@ class Lessor:
     def _is_free(self, stream: Stream, file: Inode) -> bool:
         """Whether a lease may cover a file: no other session has it open, and no change of it is in progress. Its ctime must
         not be in the future, because the holder's late changes would conflict with it."""
-        if not _owns(stream, file):
+        if not _grant_allows(stream, file):
             return False
         open_elsewhere = self.open_files.count_of_inode(file.ino) > self.open_files.is_open(stream.session, file.ino)
         return not open_elsewhere and not self.admission.is_changing(file.ino) and file.ctime_ns <= self.clock_ns()
@@ -110,7 +109,12 @@ class Lessor:
     def _offer(self, stream: Stream, directory: Inode) -> Lease | None:
         """A lease on the directory, if the session may have one."""
         session, volume, table = stream.session, stream.volume, self.table
-        if not stream.leases or not directory.is_dir or not _owns(stream, directory) or table.count(session) >= HELD_MAX:
+        if (
+            not stream.leases
+            or not directory.is_dir
+            or not _grant_allows(stream, directory)
+            or table.count(session) >= HELD_MAX
+        ):
             return None
         if not table.is_available(session, volume, directory.ino) or not self.may_grant(volume):
             return None

@@ -1,10 +1,11 @@
-"""How many sessions a caller may have: by its name, by its grant, and by its token."""
+"""How many sessions a caller may have: by its name and by its grant."""
 
 from __future__ import annotations
 
 from dataclasses import replace
 from typing import TYPE_CHECKING, NamedTuple
 
+from metaserver.access.policy import covering_grant
 from metaserver.core.access.grant import ALL_VOLUMES
 
 if TYPE_CHECKING:
@@ -38,18 +39,18 @@ def of_name(policy: Policy, name: str, sessions_max: int) -> int:
 def of_permit(policy: Policy, permit: Permit, name_max: int) -> list[SessionLimit]:
     """The limits for one more session, the narrowest first. `name_max` 0: the name has none."""
     caller = permit.caller
-    grant = policy.mount_grant(replace(caller, limit=None), permit.volume, permit.path)
+    grant = policy.mount_grant(replace(caller, limit=None, mirror=None), permit.volume, permit.path)
+    grants = policy.grants(caller)
+
+    def applies(other: Permit) -> bool:
+        return covering_grant(grants, other.volume, other.path) == grant
 
     def has_name(one: Occupant) -> bool:
         return one.identity.partition("/")[0] == caller.name
 
     def has_grant(one: Occupant) -> bool:
         is_in_volume = grant.volume == ALL_VOLUMES or one.volume == permit.subtree.volume
-        return is_in_volume and has_name(one) and (one.permit is None or grant.covers(one.permit.volume, one.permit.path))
+        return is_in_volume and has_name(one) and (one.permit is None or applies(one.permit))
 
-    limits = (
-        SessionLimit(permit.grant.sessions, lambda one: one.identity == caller.identity and has_grant(one), caller.identity),
-        SessionLimit(grant.sessions, has_grant, caller.name),
-        SessionLimit(name_max, has_name, caller.name),
-    )
+    limits = (SessionLimit(grant.sessions, has_grant, caller.name), SessionLimit(name_max, has_name, caller.name))
     return [one for one in limits if one.most]

@@ -4,6 +4,14 @@ Each identity has a share, and each of its streams has a lane in that share. Wor
 Then it waits in its lane. Every iteration of the event loop pays off a part of each share's debt. An iteration without work
 takes microseconds, so an identity loses time only to others that have work.
 
+    a lane waits because                        a round is scheduled by
+    its share has used its turn                 the round before
+    its share has too many changes in the log   the result of one of them
+    its stream has too many answers pending     the stream, when it has sent some (`on_relief`)
+
+A new frame runs between `begin` and `finish`, or else goes to `put_off`. Work that reaches the end of the turn gives its rest
+to `interrupt`. A request that has waited for a lease or a read barrier comes back through `resume`.
+
 Nothing is refused or reordered here. Renewals and acknowledgements never enter a lane.
 """
 
@@ -24,7 +32,7 @@ if TYPE_CHECKING:
 _T = TypeVar("_T")
 
 
-class Terms(NamedTuple):
+class Allowance(NamedTuple):
     """What a share gets at a time."""
 
     turn_s: float
@@ -32,9 +40,9 @@ class Terms(NamedTuple):
     entries: int  # in one page of a listing
 
 
-SHARED: Final = Terms(0.001, 128, 512)
-ALONE: Final = Terms(0.02, 4096, 4096)  # no other identity is connected
-UNLIMITED: Final = Terms(math.inf, math.inf, 4096)  # a server without TLS knows no identities
+SHARED: Final = Allowance(0.001, 128, 512)
+ALONE: Final = Allowance(0.02, 4096, 4096)  # no other identity is connected
+UNLIMITED: Final = Allowance(math.inf, math.inf, 4096)  # a server without TLS knows no identities
 
 #: Iterations of the event loop that pay for one turn. Another identity's request needs about as many.
 ROUNDS: Final = 4
@@ -45,6 +53,7 @@ LANE_BYTES_MAX: Final = 40 << 20
 SHARE_BYTES_MAX: Final = 256 << 20
 #: What each lane may still have while its share is above SHARE_BYTES_MAX.
 LANE_BYTES_MIN: Final = 256 << 10
+RECALLED_WRITES: Final = 1024
 IN_FLIGHT_MIN: Final = 256
 CLONES_MAX: Final = 3  # one less than the leader runs at a time
 
@@ -52,9 +61,9 @@ CLONES_MAX: Final = 3  # one less than the leader runs at a time
 class Share:
     """Of one identity. `clock`: monotonic seconds."""
 
-    def __init__(self, clock: Callable[[], float], terms: Terms) -> None:
+    def __init__(self, clock: Callable[[], float], allowance: Allowance) -> None:
         self.clock: Final = clock
-        self.terms = terms
+        self.allowance = allowance
         self.debt_s = 0.0
         self.intake_s = 0.0  # spent on receiving frames since its last turn
         self.writes = 0
@@ -67,7 +76,7 @@ class Share:
 
     def charge(self, seconds: float) -> None:
         self.debt_s += seconds
-        if self.debt_s >= self.terms.turn_s:
+        if self.debt_s >= self.allowance.turn_s:
             self.wake()
 
     def wake(self) -> None:
@@ -95,7 +104,7 @@ class Share:
 
     def _round(self) -> None:
         """Rounds go on until a turn finds no work."""
-        self.debt_s = max(self.debt_s - self.terms.turn_s / ROUNDS, 0.0)
+        self.debt_s = max(self.debt_s - self.allowance.turn_s / ROUNDS, 0.0)
         if not self.debt_s:
             self._serve()
         self.is_due = False
@@ -107,7 +116,7 @@ class Share:
         self.intake_s = 0.0
         if self._tasks and not (task := self._tasks.popleft()).done():
             task.set_result(None)
-        while self.debt_s < self.terms.turn_s and (lane := self._next_lane()) is not None:
+        while self.debt_s < self.allowance.turn_s and (lane := self._next_lane()) is not None:
             del self.waiting[lane]
             lane.serve()
         self.served.set()
@@ -146,14 +155,14 @@ class Lane:
         share = self.share
         if share.is_due or self._frames or self._resumed or share.held_bytes > SHARE_BYTES_MAX:
             return False
-        self._running, self.ends_s = self._frames, now_s + BURST * share.terms.turn_s
+        self._running, self.ends_s = self._frames, now_s + BURST * share.allowance.turn_s
         return True
 
     def finish(self, began_s: float) -> None:
         self._running = None
         share = self.share
         share.debt_s += share.clock() - began_s  # Share.charge, without the cost of a call
-        if share.debt_s >= share.terms.turn_s:
+        if share.debt_s >= share.allowance.turn_s:
             share.wake()
 
     def received(self, began_s: float) -> None:
@@ -179,6 +188,7 @@ class Lane:
         """Run `work` before all frames, at once if possible. Until then, `size` bytes stay held."""
         if self.stream.ending is not None:
             self.hold(-size)
+            self.share.wake()  # another lane may wait in `room`
         elif self.share.is_due or self._running is not None or self._resumed or self._is_backed_up:
             self._resumed.append(_Job(work, size))
             self._end_turn()
@@ -196,7 +206,7 @@ class Lane:
         """Whether the connection should wait before it reads another frame."""
         share = self.share
         limit = LANE_BYTES_MAX if share.held_bytes <= SHARE_BYTES_MAX else LANE_BYTES_MIN
-        return self.held_bytes > limit or share.intake_s > share.terms.turn_s
+        return self.held_bytes > limit or share.intake_s > share.allowance.turn_s
 
     async def room(self) -> None:
         while self.is_full and self.stream.ending is None:
@@ -211,11 +221,17 @@ class Lane:
             self.share.wake()
 
     @property
+    def may_write(self) -> bool:
+        """Whether the share has room for another change. A recalled mount gets more, because it must not miss its deadline."""
+        share = self.share
+        return share.writes < share.allowance.writes or (self.stream.recalls > 0 and share.writes < RECALLED_WRITES)
+
+    @property
     def is_ready(self) -> bool:
         queue, share, stream = self._resumed or self._frames, self.share, self.stream
         if not queue or stream.ending is not None:
             return bool(queue)
-        if (queue[0].writes and share.writes >= share.terms.writes) or self._is_backed_up:
+        if (queue[0].writes and not self.may_write) or self._is_backed_up:
             return False
         in_flight_max = self._in_flight_max if share.held_bytes <= SHARE_BYTES_MAX else IN_FLIGHT_MIN
         return queue is self._resumed or stream.in_flight < in_flight_max
@@ -223,7 +239,7 @@ class Lane:
     def serve(self) -> None:
         """Work until the share's turn is over."""
         share = self.share
-        while self.is_ready and share.debt_s < share.terms.turn_s:
+        while self.is_ready and share.debt_s < share.allowance.turn_s:
             queue = self._resumed or self._frames
             self._run(queue, *queue.popleft()[:2])
         if self._frames or self._resumed:
@@ -247,7 +263,7 @@ class Lane:
         if self.stream.ending is not None:
             return  # the client asks again on another stream
         began_s = self.share.clock()
-        self._running, self.ends_s = queue, began_s + self.share.terms.turn_s
+        self._running, self.ends_s = queue, began_s + self.share.allowance.turn_s
         try:
             work()
         except Exception as error:

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 from metaserver import wire
 from metaserver.access import open_claims
-from metaserver.access.permits import Permit, denied
+from metaserver.access.permits import CHANGED, Permit, denied
 from metaserver.access.policy import Denied
 from metaserver.core import reads
 from metaserver.core.access.grant import Role, components
@@ -31,7 +31,7 @@ if TYPE_CHECKING:
     from metaserver.core.model import Inode, Volume
     from metaserver.core.txn import ReadTxn
     from metaserver.lease.admission import Admission
-    from metaserver.limits.identities import Identities
+    from metaserver.limits.budgets import Budgets
     from metaserver.mirror.forwarded_session import ForwardedSession
     from metaserver.mirror.forwarded_sessions import ForwardedSessions
     from metaserver.session.open_files import OpenFiles
@@ -61,7 +61,7 @@ class Attachments:
     txn: ReadTxn
     permits: Permits
     sessions: Sessions
-    identities: Identities
+    budgets: Budgets
     open_files: OpenFiles
     admission: Admission
     barrier: Barrier | None
@@ -90,24 +90,24 @@ class Attachments:
         """Attach within the limits of the caller's identity, and in its turn."""
         policy = self.permits.policy
         grant = policy.mount_grant(caller, attach.volume, attach.subdir)
-        identity = self.identities.of(caller)
-        identity.is_admin = any(one.role is Role.ADMIN for one in policy.grants(caller))
-        most = 0 if identity.is_admin else session_limits.of_name(policy, caller.name, self.sessions.sessions_max)
-        if most and identity.attaching >= min(ATTACHING_MAX, 2 * most + SPARE_STREAMS - len(identity.streams)):
+        self.budgets.set_admin(caller, any(one.role is Role.ADMIN for one in policy.grants(caller)))
+        budget = self.budgets.of(caller)
+        most = 0 if budget.is_admin else session_limits.of_name(policy, caller.name, self.sessions.sessions_max)
+        if most and budget.attaching >= min(ATTACHING_MAX, 2 * most + SPARE_STREAMS - len(budget.streams)):
             raise AttachRefused(_TOO_OFTEN)
-        identity.attaching += 1
+        budget.attaching += 1
         try:
-            await identity.share.turn()
-            identity.share.charge(ATTACH_S)
+            await budget.share.turn()
+            budget.share.charge(ATTACH_S)
             return await self._attach(attach, caller, grant, most)
         finally:
-            identity.attaching -= 1
+            budget.attaching -= 1
 
     async def _attach(self, attach: meta_pb2.Attach, caller: Caller, grant: Grant, sessions_max: int) -> Attachment:
         volume = self._volume(attach.volume)
         if attach.subdir and not attach.session:
             await self.admission.reach(volume, attach.subdir)
-        outer = self.permits.beyond_limit(caller, attach.volume, attach.subdir)
+        outer = self.permits.outer_grant(caller, attach.volume, attach.subdir)
         way = self.permits.subtree(outer, self._directory(volume, outer.path)) if outer is not None else None
         subtree = self.permits.subtree(grant, self._directory(volume, grant.path, way))
         permit = Permit(caller, volume.name, attach.subdir, grant, subtree)
@@ -131,13 +131,13 @@ class Attachments:
         root = footprint.find(self.txn, session.root)
         if permit.grant.path and (root is None or not permit.subtree.contains(root)):
             raise Denied("the mounted directory was removed, or is no longer inside the grant; put it back, or mount again")
-        share = self.identities.of(permit.caller).share
+        share, before = self.budgets.of(permit.caller).share, session.permit
+        if before is not None and before.subtree.top != permit.subtree.top:
+            session.changed_subtree = True
         held = await open_claims.accepted(self.txn, session, self.permits.guard(permit, session.id), attach.open_inodes, share)
         self.sessions.resume(*proof)  # the session may have ended meanwhile
-        if session.permit is not None and session.permit.subtree.top != permit.subtree.top:
-            # Otherwise a client could open a file under a read-only grant, and write it under the grant for another directory.
-            await self.sessions.close(session, expired=True)
-            raise AttachRefused(Ending(End.NOT_FOUND, "no-session", "the session had a grant for another directory"))
+        if session.permit is not before and session.permit is not None and session.permit.subtree.top != permit.subtree.top:
+            raise AttachRefused(CHANGED)  # another stream has resumed it meanwhile
         self.open_files.replace(session.id, held)
         return session
 

@@ -166,7 +166,7 @@ def _readlink(query: Queries, session: LiveSession, stream: Stream, r: meta_pb2.
 
 def _readdir(query: Queries, session: LiveSession, stream: Stream, r: meta_pb2.Request) -> None:
     m = r.readdir
-    limit = min(m.limit or wire.READDIR_DEFAULT, stream.lane.share.terms.entries)
+    limit = min(m.limit or wire.READDIR_DEFAULT, stream.lane.share.allowance.entries)
     page = reads.readdir(query.txn, m.ino, m.after, limit, m.attrs, wire.decode_cred(m.cred))
     directory = _own(session, page.directory)
     interest, ino = query.interest, directory.ino

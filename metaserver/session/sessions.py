@@ -63,6 +63,7 @@ class LiveSession:
     __slots__ = (
         "acked_seq",
         "awaited",
+        "changed_subtree",
         "client",
         "closing",
         "fenced",
@@ -89,6 +90,7 @@ class LiveSession:
         self.heard_s = heard_s
         self.awaited = awaited  # opened before this leadership, and not reconnected yet
         self.used = awaited  # its client has sent, or may have sent, a frame after attaching
+        self.changed_subtree = False  # it was resumed under a grant for another directory
         self.closing = False
         self.fenced = record.acked_seq == FENCED_SEQ  # a change of its journal is lost, so it cannot be resumed
         self.stream: Stream | None = None

@@ -16,7 +16,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable
 
     from metaserver.access.guard import Guard
-    from metaserver.limits.identities import Identity
+    from metaserver.limits.budgets import Budget
     from metaserver.limits.turns import Lane
     from metaserver.mirror.forwarded_session import ForwardedSession
 
@@ -44,7 +44,7 @@ class Ending(NamedTuple):
 DETACHED: Final = Ending(End.OK, "", "")
 REPLACED: Final = Ending(End.ABORTED, "replaced", "the session has a newer stream")
 EXPIRED: Final = Ending(End.ABORTED, "session-expired", "the session was silent for too long and has expired")
-FENCED: Final = Ending(End.ABORTED, "session-expired", "a change that the mount had made under a lease cannot be applied")
+FENCED: Final = Ending(End.ABORTED, "session-expired", "the leader has closed the session")
 STARTING: Final = Ending(End.UNAVAILABLE, "starting", "the server is still reading its log; try again")
 STOPPING: Final = Ending(End.UNAVAILABLE, "stopping", "the server is stopping; resume the session")
 FAILED: Final = Ending(End.UNAVAILABLE, "failed", "the server failed and stops")
@@ -68,7 +68,7 @@ class Stream:
         self.volume = volume
         self.session = session
         self.bit = 0
-        self.identity: Identity  # set when the stream is connected
+        self.budget: Budget  # set when the stream is connected
         self.lane: Lane  # the same
         self.recalls = 0  # that the client has not answered, about
         self.guard: Guard | None = None  # None: the grant allows everything in the volume

@@ -16,14 +16,16 @@ from grpc_health.v1 import health_pb2, health_pb2_grpc
 from metaserver import wire
 from metaserver.core import invariants
 from metaserver.core.lock.locks import F_WRLCK
-from metaserver.limits import identities, turns
+from metaserver.limits import budgets, turns
 from metaserver.limits.turns import SHARED, Lane, Share
 from metaserver.port.listener import PortLimits
-from metaserver.session import attachments, lock_counts, open_files, session_streams, sessions
+from metaserver.session import attachments, lock_counts, open_files, sessions
+from metaserver.session.requests import RESULTS_MAX
 from metaserver.session.streams import BACKLOG_PAUSE_BYTES, OVERWATCHED, SLOW, UNACKNOWLEDGED, Stream
 from protos import meta_pb2 as pb
 from protos.client_stream import Disconnected
 from tests.access.granted import secured
+from tests.access.samples import mkdir
 from tests.metaserver.stream_peer import Peer, channel, ino_of
 
 if TYPE_CHECKING:
@@ -35,7 +37,7 @@ if TYPE_CHECKING:
 
 @pytest.fixture
 async def site(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Site]:
-    monkeypatch.setattr(identities, "SURVEY_S", 1000)  # the tests call it
+    monkeypatch.setattr(budgets, "SURVEY_S", 1000)  # the tests call it
     async with secured(tmp_path, sessions_max=8) as made:
         await made.admin.make_volume()
         yield made
@@ -59,7 +61,7 @@ def deliver(site: Site, peer: Peer, requests: list[pb.Request], **fields: Any) -
 
 
 async def survey(site: Site) -> None:
-    await site.server.leader_state.identities.survey(site.server.leader_state.streams.fence)
+    await site.server.leader_state.budgets.survey(site.server.leader_state.streams.fence)
 
 
 async def attach_many(site: Site, name: str, count: int) -> list[Peer]:
@@ -96,8 +98,9 @@ async def test_a_flood_waits_for_its_turns_but_renewals_do_not(site: Site, monke
     assert stream.frame.renewed
     monkeypatch.setattr(turns, "LANE_BYTES_MAX", 1000)
     assert site.server.leader_state.streams.busy(stream)
-    await victim.lookup(b"name")
-    assert len(flooder.order) < len(flood)
+    lane = deliver(site, victim, [pb.Request(getattr=pb.GetAttr(ino=victim.root))]).lane
+    await until(lambda: not lane.share.waiting)
+    assert stream.lane.share.waiting
     await flooder.until(lambda: len(flooder.order) == len(flood))
     assert flooder.order == [f"r{one.id}" for one in flood]
     assert stream.lane.share.held_bytes == 0
@@ -106,8 +109,8 @@ async def test_a_flood_waits_for_its_turns_but_renewals_do_not(site: Site, monke
 async def test_a_frame_fills_neither_the_write_queue_nor_the_memory(site: Site) -> None:
     flooder, _ = await site.mounted("flooder"), await site.mounted("victim")
     share = live(site, flooder).stream.lane.share
-    assert share.terms == SHARED
-    share.terms = SHARED._replace(turn_s=1000)
+    assert share.allowance == SHARED
+    share.allowance = SHARED._replace(turn_s=1000)
     await until(lambda: not share.is_due)
     journal = [pb.Request(seq=at, at_ns=1, mkdir=pb.MkDir(parent=flooder.root, name=b"%d" % at)) for at in range(1, 301)]
     assert deliver(site, flooder, journal).in_flight == SHARED.writes
@@ -140,9 +143,34 @@ async def test_the_sessions_of_a_grant(tmp_path: Path, monkeypatch: pytest.Monke
         assert not await attach_many(site, "two", 1)
 
 
+async def test_the_sessions_of_another_grant_do_not_count(site: Site) -> None:
+    await mkdir(await site.admin.peer(), b"team")
+    await site.mounted("a", path=b"team")
+    await site.mounted("a", sessions=1)
+
+
+async def test_a_recalled_mount_may_log_more_changes_at_once() -> None:
+    lane = Lane(Share(float, SHARED), Stream(), 1, pytest.fail)
+    lane.share.writes = SHARED.writes
+    assert not lane.may_write
+    lane.stream.recalls = 1
+    assert lane.may_write
+
+
+async def test_memory_that_an_ended_stream_frees_wakes_the_others() -> None:
+    share = Share(float, SHARED)
+    ended, other = (Lane(share, Stream(), 1, pytest.fail) for _ in range(2))
+    ended.hold(turns.SHARE_BYTES_MAX)
+    other.hold(2 * turns.LANE_BYTES_MIN)
+    ended.stream.end(SLOW)
+    asyncio.get_running_loop().call_soon(ended.resume, pytest.fail, turns.SHARE_BYTES_MAX)
+    async with asyncio.timeout(60):
+        await other.room()
+
+
 async def test_an_identity_gets_half_of_the_sessions_and_few_streams(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(attachments, "SPARE_STREAMS", 0)
-    monkeypatch.setattr(identities, "LEASE_S", 0)
+    monkeypatch.setattr(budgets, "LEASE_S", 0)
     await site.grant("greedy")
     peer, *others = await attach_many(site, "greedy", 6)
     assert len(others) == 3
@@ -157,7 +185,7 @@ async def test_an_identity_gets_half_of_the_sessions_and_few_streams(site: Site,
 
 
 async def test_open_files_and_locks_are_summed_up(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
-    for module, name in ((identities, "OPEN_MAX"), (identities, "LOCKS_MAX")):
+    for module, name in ((budgets, "OPEN_MAX"), (budgets, "LOCKS_MAX")):
         monkeypatch.setattr(module, name, 4)
     for module in (open_files, lock_counts):
         monkeypatch.setattr(module, "RESTRICTED_MAX", 2)
@@ -175,7 +203,7 @@ async def test_open_files_and_locks_are_summed_up(site: Site, monkeypatch: pytes
     assert [(await peer.create(b"more")).errno for peer in (first, other)] == [errno.ENFILE, 0]
     assert [await lock(peer, ino) for peer in (first, other)] == [errno.ENOLCK, 0]
     assert not (await first.change(at_ns=1, create=pb.Create(parent=first.root, name=b"journal"))).errno
-    monkeypatch.setattr(identities, "OPEN_FENCED", 4)
+    monkeypatch.setattr(budgets, "OPEN_FENCED", 4)
     await survey(site)
     await until(lambda: live(site, first) is None)
     await survey(site)
@@ -186,8 +214,8 @@ async def test_the_largest_stream_of_an_identity_ends(site: Site, monkeypatch: p
     watching, deaf, modest = await site.mounted("a"), await site.client("a").peer(), await site.client("a").peer()
     await watching.change(mkdir=pb.MkDir(parent=watching.root, name=b"d"))
     await modest.lookup(b"none")
-    monkeypatch.setattr(identities, "WATCHES_MAX", 2)
-    monkeypatch.setattr(identities, "UNSENT_BYTES_MAX", 1000)
+    monkeypatch.setattr(budgets, "WATCHES_MAX", 2)
+    monkeypatch.setattr(budgets, "UNSENT_BYTES_MAX", 1000)
     live(site, deaf).stream.account(2000)
     await survey(site)
     assert [(await one.ending())[2] for one in (watching, deaf)] == [OVERWATCHED.detail, SLOW.detail]
@@ -195,11 +223,11 @@ async def test_the_largest_stream_of_an_identity_ends(site: Site, monkeypatch: p
 
 
 async def test_numbers_and_seqs_are_limited(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(identities, "NUMBERS_PER_S", 1)
+    monkeypatch.setattr(budgets, "NUMBERS_PER_S", 1)
     first, second, other = await site.mounted("a"), await site.client("a").peer(), await site.mounted("b")
     lease = pb.LeaseIds(kind=2, count=wire.LEASE_MAX)
     assert [(await one.change(lease_ids=lease)).errno for one in (first, second, other)] == [0, errno.EAGAIN, 0]
-    await first.send_requests(pb.Request(seq=session_streams.RESULTS_MAX + 1, lease_ids=lease))
+    await first.send_requests(pb.Request(seq=RESULTS_MAX + 1, lease_ids=lease))
     assert (await first.ending())[2] == UNACKNOWLEDGED.detail
     await second.send_requests(acked_seq=2**64 - 1)
     assert (await second.ending())[1] == "bad-frame"

@@ -7,6 +7,8 @@ from typing import TYPE_CHECKING
 
 import pytest
 
+from fuseclient.session.terms import Terms
+from metaserver import wire
 from metaserver.access.guard import RULES
 from metaserver.core.access.grant import Mode, Role
 from protos import meta_pb2 as pb
@@ -100,3 +102,20 @@ async def test_two_writes_at_the_same_end_do_not_overwrite_each_other(tmp_path: 
         file, number = ino_of(await client.create(b"f")), (await client.change(lease_ids=pb.LeaseIds(kind=2, count=2))).first
         both = await client.ask([pb.Request(seq=10 + at, commit_slices=write(file, number + at, b"abc")) for at in range(2)])
         assert [one.errno for one in both] == [0, errno.EPERM]
+
+
+@pytest.mark.parametrize("uid", [0, 1000])
+async def test_a_mount_maps_users_as_the_server_does(tmp_path: Path, uid: int) -> None:
+    """Otherwise a change under a lease could get another result at the server, which would fence the session."""
+    async with secured(tmp_path) as site:
+        await site.admin.make_volume()
+        client = await site.mounted("eve", users=(uid,), groups=(100, 101), squash=True)
+        there = await sample(client, b"own", await mkdir(await site.admin.peer(), b"home"))
+        guard = site.server.leader_state.sessions.get(client.attached.session).stream.guard
+        terms = Terms.parse(client.attached.grant_json)
+        for message in (*requests_about(there, there, 1).values(), *(pb.SetAttr(ino=there.file, valid=n) for n in range(4096))):
+            if (kind := KINDS[message.DESCRIPTOR.name]) in wire.CHANGES:
+                at_mount, at_server = pb.Request(**{kind: message}), pb.Request(**{kind: message})
+                terms.map_user(at_mount, change=True)
+                guard.check(at_server, kind)
+                assert at_mount == at_server

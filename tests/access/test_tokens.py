@@ -18,7 +18,7 @@ from fuseclient.errors import ClientError
 from fuseclient.session import terms
 from fuseclient.session.token_source import TokenSource
 from fuseclient.tls import Access, TlsFiles
-from metaserver.access import tokens
+from metaserver.access import permits, tokens
 from metaserver.access.guard import RULES
 from metaserver.access.policy import Denied
 from metaserver.core.access.grant import Mode, Role
@@ -27,6 +27,7 @@ from protos.client_stream import Disconnected
 from raft.peer.certificates import make_client, make_missing
 from tests.access.granted import secured
 from tests.metaserver.stream_peer import Peer, ino_of
+from tests.waiting import until
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator
@@ -197,3 +198,31 @@ def test_a_client_keeps_its_last_token_and_sends_none_without_tls(tmp_path: Path
 def test_mounts_and_the_guard_agree_on_modes() -> None:
     for mode, kinds in ((Mode.READ_WRITE, terms.REWRITING), (Mode.APPEND_ONLY, terms.ADDING)):
         assert {kind for kind, rule in RULES.items() if rule.mode is mode} == kinds
+
+
+def test_a_well_signed_token_with_a_damaged_certificate_is_only_refused(tmp_path: Path) -> None:
+    make_missing(tmp_path, "team", (), ())
+    ca, der = (ssl.PEM_cert_to_DER_cert((tmp_path / f"{name}.crt").read_text()) for name in ("ca", "team"))
+    bit_string = der.replace(b"\x0c\x04team", b"\x03\x04\0eam")  # the library raises TypeError when it formats this name
+    for damaged in (bit_string, *(der[:at] + bytes([der[at] ^ 15]) + der[at + 1 :] for at in range(len(der)))):
+        with pytest.raises(Denied):
+            tokens.verify(
+                signed(tmp_path, header={"x5c": [base64.b64encode(damaged).decode()]}), frozenset([ca]), "", time.time()
+            )
+
+
+async def test_the_tokens_of_an_administrator_have_the_usual_limits(holder: Holder) -> None:
+    holder.site.server.leader_state.sessions.sessions_max = 4
+    token = signed(holder.certs, "admin", limit=LIMIT | {"name": "admin"})
+    await holder.attach(token)
+    with pytest.raises(Disconnected, match="limit of 2 sessions"):
+        await holder.attach(token)
+    await holder.site.admin.peer()
+
+
+async def test_a_session_does_not_keep_its_locks_long_after_its_token(holder: Holder, monkeypatch: pytest.MonkeyPatch) -> None:
+    server, peer = holder.site.server, await holder.attach(signed(holder.certs))
+    await peer.lookup(b"name")
+    server.leader_state.sessions.ttl_s = 1000
+    monkeypatch.setattr(server.policy, "clock", lambda: time.time() + 600 + permits.RENEWAL_S)
+    await until(lambda: server.leader_state.sessions.get(peer.attached.session) is None)

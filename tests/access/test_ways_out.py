@@ -417,7 +417,32 @@ async def test_open_files_do_not_carry_over_to_another_grant(scene: Scene) -> No
     async with scene.eve(subdir=b"homework") as reader:
         ino_of(await reader.ask(pb.Open(ino=scene.other.file)))
     async with scene.eve(open_inodes=[scene.other.file], **reader.proof) as eve:
-        assert eve.end is not None, await eve.ask(pb.SetAttr(ino=scene.other.file, valid=SetAttrValid.SIZE))
+        assert eve.end is not None
+    await scene.site.grant("eve", mode=Mode.READ_ONLY)
+    async with scene.eve() as first, scene.eve(subdir=b"", **first.proof) as reader:
+        ino_of(await reader.ask(pb.Open(ino=scene.other.file)))
+    async with scene.eve(open_inodes=[scene.other.file], **first.proof) as eve:
+        await assert_out_of_reach(scene, eve, scene.other)
+
+
+async def test_a_session_keeps_its_own_open_files_under_a_grant_for_another_directory(scene: Scene) -> None:
+    async with scene.eve(subdir=b"home/dir") as first:
+        file = ino_of(await first.ask(pb.Create(parent=scene.own.dir, name=b"f"), seq=50))
+        ino_of(await scene.admin.unlink(b"f", scene.own.dir))
+        await scene.site.grant("eve", path=b"home/dir")
+    async with scene.eve(subdir=b"home/dir", open_inodes=[file], **first.proof) as eve:
+        for ino in (file, ino_of(await eve.ask(pb.TmpFile(parent=scene.own.dir)))):
+            assert not (await eve.ask(pb.GetAttr(ino=ino))).errno
+
+
+async def test_leases_wait_for_their_journal_when_the_grant_no_longer_allows_any(scene: Scene) -> None:
+    async with scene.eve(leases=True, acknowledges=True) as first:
+        leased = (await first.ask(pb.MkDir(parent=scene.own.dir, name=b"new"), seq=50)).lease.ino
+        await scene.site.grant("eve", path=b"home", users=(0,), groups=(0,))
+    async with scene.eve(leases=True, acknowledges=True, **first.proof) as eve:
+        assert scene.site.server.leader_state.leases.holds(eve.attached.session, leased)
+        eve.send(returned=[pb.Recall.EVERYTHING])
+        assert not (await eve.ask(pb.MkDir(parent=leased, name=b"new"))).HasField("lease")
 
 
 async def test_the_grant_stays_with_its_path_when_the_directory_is_renamed(scene: Scene) -> None:

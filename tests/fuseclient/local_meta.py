@@ -21,7 +21,7 @@ from fuseclient.session.id_ranges import INODES, SLICES, IdRanges
 from fuseclient.session.meta_api import EXPIRED
 from fuseclient.session.session import Limits, Session
 from metaserver import wire
-from metaserver.access.caller import TRUSTED
+from metaserver.access.caller import Caller
 from metaserver.access.policy import Policy
 from metaserver.config import ServerConfig
 from metaserver.core import entry as ops
@@ -111,7 +111,7 @@ class LocalMeta:
     def _attach(self) -> None:
         attach = self._session.attach("vol", b"", "test")
         attach.leases = self._leases
-        beginning = self.leader.streams.begin(pb.ClientFrame(attach=attach).SerializeToString(), TRUSTED)
+        beginning = self.leader.streams.begin(pb.ClientFrame(attach=attach).SerializeToString(), Caller("", insecure=True))
         self._live, self._stream = _outcome(beginning)
         attached = pb.ServerFrame.FromString(self._stream.gather()[0]).attached
         self._session.id, self._session.secret = attached.session, attached.secret

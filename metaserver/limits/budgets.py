@@ -1,7 +1,7 @@
 """What all sessions of one identity may have together. Tokens count towards their grant's name.
 
 Memory is summed up once a second instead of with each request, so an identity can exceed those limits by a second's worth.
-Administrators have a share of the time like others, but no limits on their sums.
+Administrators have a share of the time like others, but no limits on their sums. Their tokens together have an ordinary budget.
 """
 
 from __future__ import annotations
@@ -44,7 +44,7 @@ _RECOUNT_S: Final = 10.0  # counting locks is slow
 
 
 @dataclass(slots=True, eq=False)
-class Identity:
+class Budget:
     share: Share
     is_admin: bool = False
     streams: set[Stream] = field(default_factory=set)  # including those that ended less than a lease period ago
@@ -62,7 +62,7 @@ class Identity:
 
 
 @dataclass(frozen=True, slots=True)
-class Identities:
+class Budgets:
     """For one leadership. Only names with a grant get an entry."""
 
     clock: Callable[[], float]
@@ -70,19 +70,27 @@ class Identities:
     open_files: OpenFiles
     locks: LockCounts
     interest: CacheInterest
-    _by_name: dict[str, Identity] = field(default_factory=dict)
-    _connected: set[Identity] = field(default_factory=set)
+    _by_name: dict[str, Budget] = field(default_factory=dict)
+    _connected: set[Budget] = field(default_factory=set)
     _ended: deque[tuple[float, Stream]] = field(default_factory=deque)
 
-    def of(self, caller: Caller) -> Identity:
-        if caller.name not in self._by_name:
-            self._by_name[caller.name] = Identity(Share(self.clock, UNLIMITED if caller.trusted else SHARED))
-        return self._by_name[caller.name]
+    def of(self, caller: Caller) -> Budget:
+        own = self._named(caller.name, caller)
+        return self._named(f"{caller.name}/", caller) if own.is_admin and caller.has_token else own
 
-    def join(self, identity: Identity, stream: Stream) -> None:
-        identity.streams.add(stream)
-        self._connected.add(identity)
-        self._set_terms()
+    def set_admin(self, caller: Caller, is_admin: bool) -> None:
+        """Note whether the caller's name has the role admin."""
+        self._named(caller.name, caller).is_admin = is_admin
+
+    def _named(self, name: str, caller: Caller) -> Budget:
+        if name not in self._by_name:
+            self._by_name[name] = Budget(Share(self.clock, UNLIMITED if caller.insecure else SHARED))
+        return self._by_name[name]
+
+    def join(self, budget: Budget, stream: Stream) -> None:
+        budget.streams.add(stream)
+        self._connected.add(budget)
+        self._set_allowances()
 
     def leave(self, stream: Stream) -> None:
         """A stream has ended. Its connection and its watches may last for another lease period."""
@@ -91,15 +99,15 @@ class Identities:
     def _forget_ended(self) -> None:
         while self._ended and self._ended[0][0] <= self.clock():
             _, stream = self._ended.popleft()
-            stream.identity.streams.discard(stream)
-            if not stream.identity.streams:
-                self._connected.discard(stream.identity)
-        self._set_terms()
+            stream.budget.streams.discard(stream)
+            if not stream.budget.streams:
+                self._connected.discard(stream.budget)
+        self._set_allowances()
 
-    def _set_terms(self) -> None:
+    def _set_allowances(self) -> None:
         for one in self._connected:
-            if one.share.terms is not UNLIMITED:
-                one.share.terms = ALONE if len(self._connected) == 1 else SHARED
+            if one.share.allowance is not UNLIMITED:
+                one.share.allowance = ALONE if len(self._connected) == 1 else SHARED
 
     async def run(self, fence: Callable[[int, str], None]) -> None:
         while True:
@@ -109,20 +117,20 @@ class Identities:
     async def survey(self, fence: Callable[[int, str], None]) -> None:
         """Enforce the limits on sums. `fence(session, why)` closes a session."""
         self._forget_ended()
-        sessions: dict[Identity, list[int]] = {}
+        sessions: dict[Budget, list[int]] = {}
         for session in self.sessions:
             if session.permit is not None:
                 sessions.setdefault(self.of(session.permit.caller), []).append(session.id)
-        for identity in self._connected:
-            if not identity.is_admin:
-                self._limit_streams([one for one in identity.streams if one.ending is None])
-        for identity, numbers in sessions.items():
-            if not identity.is_admin:
+        for budget in self._connected:
+            if not budget.is_admin:
+                self._limit_streams([one for one in budget.streams if one.ending is None])
+        for budget, numbers in sessions.items():
+            if not budget.is_admin:
                 count = self.open_files.count_of_session
                 self.open_files.restrict(numbers, sum(map(count, numbers)) >= OPEN_MAX)
                 for number in _largest(numbers, count, OPEN_FENCED):
                     fence(number, f"the sessions of its identity have more than {OPEN_FENCED} files open")
-                await self._limit_locks(identity, numbers)
+                await self._limit_locks(budget, numbers)
 
     def _limit_streams(self, streams: list[Stream]) -> None:
         for stream in _largest(streams, lambda one: one.backlog_bytes, UNSENT_BYTES_MAX):
@@ -131,12 +139,12 @@ class Identities:
         for stream in _largest(streams, self.interest.count, WATCHES_MAX):
             stream.end(OVERWATCHED)
 
-    async def _limit_locks(self, identity: Identity, sessions: list[int]) -> None:
+    async def _limit_locks(self, budget: Budget, sessions: list[int]) -> None:
         if sum(map(self.locks.estimate, sessions)) < LOCKS_MAX:
             self.locks.restrict(sessions, False)
-        elif self.clock() >= identity.locks_counted_s + _RECOUNT_S:
-            identity.locks_counted_s = self.clock()
-            counts = [self.locks.recount(one) async for one in identity.share.paced(sessions)]
+        elif self.clock() >= budget.locks_counted_s + _RECOUNT_S:
+            budget.locks_counted_s = self.clock()
+            counts = [self.locks.recount(one) async for one in budget.share.paced(sessions)]
             self.locks.restrict(sessions, sum(counts) >= LOCKS_MAX)
 
 

@@ -1,0 +1,302 @@
+"""Carries out the requests of a frame, and queues their answers.
+
+    the identity's turn -> the guard -> leases in the way -> the log (changes) or the read barrier and queries.py (reads)
+
+There is no task per frame or request.
+Changes are answered by a callback when their entry is applied. Reads are answered while the frame is processed; in a cluster,
+all reads of a frame share one callback, which runs once the state is known to be current. Work beyond an identity's
+turn waits in the stream's lane (limits/turns.py).
+"""
+
+from __future__ import annotations
+
+import errno
+import os
+from functools import partial
+from typing import TYPE_CHECKING, Final, Protocol
+
+from metaserver import wire
+from metaserver.access.guard import Forbidden
+from metaserver.core import machine
+from metaserver.core.entry import (
+    Clone,
+    CommitSlices,
+    Item,
+    LeaseIds,
+    MkDir,
+    Result,
+    SetLock,
+)
+from metaserver.core.errors import CorruptState, FsError
+from metaserver.core.lock.locks import F_UNLCK
+from metaserver.limits.weights import EXTRA, UNIT_BYTES, UNIT_S
+from metaserver.mirror.forwarded_session import SourceAway
+from metaserver.session.cache_interest import changes_data
+from metaserver.session.lock_counts import too_many_locks
+from metaserver.session.open_files import too_many_open
+from metaserver.session.queries import QUERIES
+from metaserver.session.streams import UNACKNOWLEDGED, Ending, Stream
+
+if TYPE_CHECKING:
+    from metaserver.access.policy import Policy
+    from metaserver.leader.writes import Done, Writes
+    from metaserver.session.acknowledgements import Acknowledgements
+    from metaserver.session.lock_counts import LockCounts
+    from metaserver.session.queries import Queries
+    from metaserver.session.read_barrier import Barrier
+    from metaserver.session.sessions import LiveSession
+    from protos import meta_pb2
+    from raft.errors import ReplicationError
+
+    #: The reads of one frame, each with the name of its operation.
+    Reads = list[tuple[meta_pb2.Request, str]]
+
+
+#: How far a seq may be ahead of the acknowledged one. The state keeps the results in between.
+RESULTS_MAX: Final = 1 << 18
+#: Memory of a decoded message that waits, beyond its bytes on the wire.
+WAITING_BYTES: Final = 1024
+
+
+def _waiting_bytes(received: wire.Received) -> int:
+    return WAITING_BYTES + received[0].ByteSize()
+
+
+def _return_heard(stream: Stream, request_id: int) -> None:
+    stream.in_flight -= 1
+    stream.frame.responses.add(id=request_id)
+    stream.wake()
+
+
+class Owner(Protocol):
+    """The part of SessionStreams that ends sessions and streams."""
+
+    def fence(self, number: int, why: str) -> None: ...
+    def ending_of(self, error: ReplicationError) -> Ending: ...
+
+
+class Requests:
+    """For one leadership. `barrier`: None on a single node, whose state is always current."""
+
+    def __init__(
+        self,
+        queries: Queries,
+        writes: Writes,
+        locks: LockCounts,
+        acknowledgements: Acknowledgements,
+        policy: Policy,
+        barrier: Barrier | None,
+        owner: Owner,
+    ) -> None:
+        self._txn = queries.txn
+        self._queries = queries
+        self._open_files = queries.open_files
+        self._reservations = queries.reservations
+        self._lessor = queries.lessor
+        self._leases = queries.lessor.table
+        self._admission = queries.lessor.admission
+        self._writes = writes
+        self._locks = locks
+        self._acknowledgements = acknowledgements
+        self._policy = policy
+        self._barrier = barrier
+        self._owner = owner
+
+    def carry_out(self, session: LiveSession, stream: Stream, requests: list[wire.Received], *, reported: bool = False) -> None:
+        """Call this within a turn of the stream's lane. `reported`: see Admission.defers."""
+        changes, queries, forwarded = wire.CHANGES, self._queries, stream.forwarded
+        barrier = forwarded if forwarded is not None and forwarded.strong else self._barrier
+        waiting: Reads = []
+        may_wait = self._admission.concerns(stream)
+        lane, clock, pending = stream.lane, stream.lane.share.clock, iter(requests)
+        share = lane.share
+        for request, sent in pending:
+            if stream.ending is not None:
+                return  # the client asks again on another stream
+            kind = request.WhichOneof("op") or ""
+            is_change = kind in changes
+            if clock() > lane.ends_s or (is_change and share.writes >= share.allowance.writes and not lane.may_write):
+                rest = partial(self.carry_out, session, stream, [(request, sent), *pending], reported=reported)
+                lane.interrupt(rest, writes=is_change)
+                break
+            raw = sent
+            if stream.guard is not None and kind:
+                if self._is_refused(session, stream, request, kind):
+                    continue
+                raw = request.SerializeToString()  # the guard may have altered it
+            if is_change and request.at_ns:
+                self._journaled(session, stream, request, kind, raw)
+            elif kind and may_wait and self._defers(session, stream, (request, raw), kind, reported):
+                continue
+            elif is_change:
+                self._change(session, stream, request, kind, raw)
+            elif kind == "await_heard":  # it reads no state, so it needs no barrier
+                stream.in_flight += 1
+                self._acknowledgements.answer(session.id, request.await_heard.seq, partial(_return_heard, stream, request.id))
+            elif kind not in QUERIES:
+                wire.encode_error(stream.frame, request.id, FsError(errno.ENOSYS, "this server knows no such operation"))
+            elif barrier is None:
+                queries.answer(session, stream, request, kind)
+            else:
+                waiting.append((request, kind))
+        if stream.backlog_bytes:  # changes are answered later
+            stream.wake()
+        if waiting and barrier is not None:
+            stream.in_flight += len(waiting)
+            barrier.wait(lambda error: lane.resume(partial(self._answer_reads, session, stream, waiting, error)))
+
+    def _defers(self, session: LiveSession, stream: Stream, received: wire.Received, kind: str, reported: bool) -> bool:
+        """Put off a request if a lease is in its way. `reported`: see Admission.defers."""
+        again = partial(self._resume, session, stream, received)
+        deferred = self._admission.defers(stream, received[0], kind, again, reported=reported)
+        if deferred:
+            stream.in_flight += 1
+            stream.lane.hold(_waiting_bytes(received))
+        return deferred
+
+    def _resume(self, session: LiveSession, stream: Stream, received: wire.Received, reported: bool) -> None:
+        """The leases in a request's way were returned. Others may be in its way by now."""
+        stream.in_flight -= 1
+        stream.lane.resume(partial(self.carry_out, session, stream, [received], reported=reported), _waiting_bytes(received))
+
+    def _is_refused(self, session: LiveSession, stream: Stream, request: meta_pb2.Request, kind: str) -> bool:
+        """Ask the stream's guard, and answer a request that it refuses."""
+        assert stream.guard is not None
+        assert session.permit is not None
+        try:
+            stream.guard.check(request, kind)
+        except FsError as error:
+            first = machine.find_result(self._txn, session.id, request.seq) if kind in wire.CHANGES else None
+            if first is not None:  # sent again: its inodes may be gone by now
+                self._admission.end(session.id, request.seq)
+                wire.encode_result(stream.frame, request.id, first)
+                return True
+            if isinstance(error, Forbidden):
+                why = "an inode is outside the grant" if error.errno == errno.ENOENT else error.detail
+                self._policy.note_refusal(session.permit.caller, kind, why)
+            self._refuse(stream, request, error)
+        except CorruptState as damage:
+            self._refuse(stream, request, self._queries.damaged(session, kind, damage))
+        else:
+            return False
+        return True
+
+    def _refuse(self, stream: Stream, request: meta_pb2.Request, error: FsError) -> None:
+        """Answer a request that is not carried out. Later changes of a journal would build on it."""
+        wire.encode_error(stream.frame, request.id, error)
+        if request.at_ns:
+            self._owner.fence(stream.session, str(error))
+
+    def _journaled(self, session: LiveSession, stream: Stream, request: meta_pb2.Request, kind: str, raw: bytes) -> None:
+        """Take a change that the mount has made under a lease."""
+        conflict = self._admission.conflict(session.id, request, kind)
+        if conflict and not self._writes.is_again(session.id, request.seq):
+            self._owner.fence(session.id, conflict)
+        else:
+            self._change(session, stream, request, kind, raw)
+
+    def _change(self, session: LiveSession, stream: Stream, request: meta_pb2.Request, kind: str, raw: bytes) -> None:
+        seq, acked_seq = request.seq, session.acked_seq
+        if seq - acked_seq > RESULTS_MAX and not self._queries.clones.is_running(session.id, acked_seq + 1):
+            stream.end(UNACKNOWLEDGED)
+            return
+        try:
+            if not seq:
+                raise FsError(errno.EINVAL, f"{kind} without seq")
+            op = wire.accept(request, kind)
+            item = tuple.__new__(Item, (session.id, seq, acked_seq, op, request.at_ns, ""))  # half the time of Item(...)
+            self._require_room(stream, item)
+        except FsError as error:
+            self._refuse(stream, request, error)
+            return
+        if not item.at_ns or self._leases.is_late(session.id):
+            self._admission.begin(stream, request, kind)
+        share, extra = stream.lane.share, EXTRA.get(type(op))
+        weight = 1 + len(raw) // UNIT_BYTES + (extra(op) if extra else 0)
+        share.writes += weight
+        share.debt_s += weight * UNIT_S
+        done = partial(self._answer_change, stream, request.id, item, weight)
+        if type(op) is CommitSlices and (room := request.commit_slices.room):
+            self._reservations.leaves_with(session.id, request.seq, request.commit_slices.pool, room)
+            done = partial(self._answer_commit, item, done)
+        stream.in_flight += 1
+        if type(op) is Clone:
+            self._queries.clones.submit(item, raw, session.volume, done, share.clones)
+        else:
+            self._writes.submit(item, raw, done, session.volume)
+
+    def _require_room(self, stream: Stream, item: Item) -> None:
+        """Raise FsError when the session has reached its limit of open files, locks or numbers, unless the operation was done
+        already."""
+        op, refusal = item.op, None
+        if machine.OPS[type(op)].opens:
+            refusal = too_many_open() if self._open_files.is_full(item.session, leased=item.at_ns != 0) else None
+        elif type(op) is SetLock and op.type != F_UNLCK:
+            refusal = None if self._locks.take(item.session) else too_many_locks()
+        elif type(op) is LeaseIds:
+            refusal = stream.budget.take_numbers(op.count)
+        if refusal is not None and not self._writes.is_again(item.session, item.seq):
+            raise refusal
+
+    def _answer_reads(self, session: LiveSession, stream: Stream, waiting: Reads, error: ReplicationError | None) -> None:
+        """Answer reads once the state is known to be current, or fail them with `error`."""
+        if error is not None and not isinstance(error, SourceAway):
+            stream.end(self._owner.ending_of(error))
+            return
+        may_wait = self._leases.others_hold(session.id)  # a lease may have begun while the reads waited
+        lane, clock, pending = stream.lane, stream.lane.share.clock, iter(waiting)
+        for request, kind in pending:
+            if clock() > lane.ends_s:
+                lane.interrupt(partial(self._answer_reads, session, stream, [(request, kind), *pending], error))
+                break
+            stream.in_flight -= 1
+            if stream.guard is not None and self._is_refused(session, stream, request, kind):
+                continue  # the state has changed while the read waited
+            if error is None and may_wait and self._defers(session, stream, (request, b""), kind, True):
+                continue
+            if error is None:
+                self._queries.answer(session, stream, request, kind)
+            else:
+                wire.encode_error(stream.frame, request.id, FsError(errno.ETIMEDOUT, str(error)))
+        stream.wake()
+
+    def _answer_commit(self, item: Item, done: Done, outcome: Result | ReplicationError) -> None:
+        """Answer a commit that uses a quota reservation. If it was refused before it was logged, the reservation stays."""
+        self._reservations.stays(item.session, item.seq)
+        done(outcome)
+
+    def _answer_change(
+        self, stream: Stream, request_id: int, item: Item, weight: int, outcome: Result | ReplicationError
+    ) -> None:
+        """Queue the result of a change for the next frame, as soon as no other mount shows the old state. The author of a
+        change of contents waits for that by itself."""
+        share = stream.lane.share
+        share.writes -= weight
+        if share.waiting:
+            share.wake()
+        if not isinstance(outcome, Result):
+            stream.in_flight -= 1
+            stream.end(self._owner.ending_of(outcome))
+            return
+        self._admission.end(item.session, item.seq)
+        if item.at_ns and outcome.errno:
+            self._owner.fence(item.session, outcome.detail or os.strerror(outcome.errno))
+        if not self._acknowledgements.is_unheard(item.session, item.seq):
+            self._return_result(stream, request_id, item, outcome)
+        elif changes_data(item.op):
+            self._return_result(stream, request_id, item, outcome)
+            stream.frame.responses[-1].unheard = True
+        else:
+            self._acknowledgements.answer(
+                item.session, item.seq, partial(self._return_result, stream, request_id, item, outcome)
+            )
+
+    def _return_result(self, stream: Stream, request_id: int, item: Item, result: Result) -> None:
+        stream.in_flight -= 1
+        if item.at_ns and result.inode is not None:  # the mount has computed the rest itself
+            stream.frame.responses.add(id=request_id, attr=wire.encode_attr(result.inode))
+        else:
+            wire.encode_result(stream.frame, request_id, result)
+        if type(item.op) is MkDir and result.inode is not None and not result.again:
+            self._lessor.add_to_answer(stream, result.inode)
+        stream.wake()
