@@ -58,6 +58,7 @@ GROUPS: Final[tuple[tuple[str, ...], ...]] = (
     ("tests/metaserver",),
     ("tests/sim",),
     ("tests/fuseclient",),
+    ("tests/access",),
     ("tests/kernel",),
 )
 

@@ -33,10 +33,6 @@ class Caller:
         """The name whose grants apply."""
         return self.identity.partition("/")[0]
 
-    @property
-    def has_token(self) -> bool:
-        return "/" in self.identity
-
     def depends_on(self, name: str) -> bool:
         """Whether a change of this name's grants concerns the caller."""
         return name in (self.name, self.issuer) or (self.mirror is not None and name == self.mirror.name)

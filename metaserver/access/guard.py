@@ -21,6 +21,7 @@ from metaserver.core.context import gone
 from metaserver.core.entry import LOCK_FLOCK, LOCK_RECORD, SetAttrValid
 from metaserver.core.errors import FsError
 from metaserver.core.inode import inode_creation
+from metaserver.core.inode.inode_flags import APPEND, require_free
 from metaserver.core.inode.permission import EXEC, READ, WRITE
 from metaserver.core.lock.locks import F_UNLCK
 from metaserver.lease import footprint
@@ -56,6 +57,10 @@ class Guard:
     subtree: Subtree
     session: int
     open_files: OpenFiles
+
+    @property
+    def excludes_root(self) -> bool:
+        return bool(self.grant.users) and 0 not in self.grant.users
 
     def check(self, request: pb.Request, kind: str) -> None:
         """Raise FsError unless the grant allows the request, which may be altered in place. `kind` is a key of RULES."""
@@ -122,7 +127,7 @@ class Guard:
 
     def _replace_user(self, kind: str, message: Any) -> None:
         grant = self.grant
-        if hasattr(message, "kill_priv") and 0 not in grant.users:
+        if hasattr(message, "kill_priv") and self.excludes_root:
             message.kill_priv = True
         if not hasattr(message, "cred"):
             return
@@ -191,10 +196,9 @@ def _may_overwrite(inode: Inode, flags: int) -> bool:
 
 def _getxattr(guard: Guard, m: pb.GetXattr) -> None:
     """As in xattr(7): `trusted` is for root, and `system` and `security` are for everybody."""
-    users = guard.grant.users
-    if m.name.startswith(b"trusted.") and users and 0 not in users:
+    if m.name.startswith(b"trusted.") and guard.excludes_root:
         raise FsError(errno.ENODATA, "the attribute does not exist")
-    if users and not m.name.startswith((b"system.", b"security.")):
+    if guard.excludes_root and not m.name.startswith((b"system.", b"security.")):
         guard.require(m.ino, READ)
 
 
@@ -212,7 +216,7 @@ def _link(guard: Guard, m: pb.Link) -> None:
 def _setattr(guard: Guard, m: pb.SetAttr) -> None:
     if guard.grant.mode is Mode.APPEND_ONLY and m.valid not in (_NOW, _TOUCH):
         raise guard.wrong_mode()
-    if guard.grant.users and 0 not in guard.grant.users:
+    if guard.excludes_root:
         m.valid &= ~int(_V.CTIME)
         if m.valid & _TRUNCATE:  # the core checks the other changes
             guard.require(m.ino, WRITE)
@@ -221,12 +225,20 @@ def _setattr(guard: Guard, m: pb.SetAttr) -> None:
 def _commit_slices(guard: Guard, m: pb.CommitSlices) -> None:
     if guard.grant.mode is Mode.APPEND_ONLY:
         m.extends, m.mtime_ns = True, 0
+    elif guard.excludes_root and (inode := guard.require(m.ino)) is not None and inode.flags & APPEND:
+        m.extends = True  # the core trusts that a write comes through a descriptor from before the flag
 
 
 def _only_read_write(guard: Guard, _: object) -> None:
     """Programs fall back to write(2) after this error."""
     if guard.grant.mode is Mode.APPEND_ONLY:
         raise FsError(errno.EOPNOTSUPP, "the grant is append-only")
+
+
+def _copy_range(guard: Guard, m: pb.CopyRange) -> None:
+    _only_read_write(guard, m)
+    if guard.excludes_root and (target := guard.require(m.ino2)) is not None:
+        require_free(target)
 
 
 def _set_lock(guard: Guard, m: pb.SetLock) -> None:
@@ -254,6 +266,8 @@ def _repack(guard: Guard, m: pb.Repack) -> None:
 def _rewrite(guard: Guard, ino: int) -> None:
     """The server cannot tell whether a compaction keeps the bytes, and it clears no set-id bits. So only an owner may do it."""
     inode = guard.require(ino)
+    if inode is not None and guard.excludes_root:
+        require_free(inode)
     if inode is not None and not guard.subtree.owns(inode):
         raise FsError(errno.EPERM, f"only its owner may compact inode {ino}")
 
@@ -289,7 +303,7 @@ RULES: Final[dict[str, Rule]] = {
     "commit_slices": Rule(_A, {"ino": (WRITE,)}, _commit_slices),
     "reserve_room": Rule(_A, {"ino": (WRITE,)}),
     "fallocate": Rule(_A, {"ino": (WRITE,)}, _only_read_write),
-    "copy_range": Rule(_A, {"ino": (READ,), "ino2": (WRITE,)}, _only_read_write),
+    "copy_range": Rule(_A, {"ino": (READ,), "ino2": (WRITE,)}, _copy_range),
     "lease_ids": Rule(_A),
     "slice_urls": Rule(_A),
     "note_reads": Rule(_A, more=_note_reads),

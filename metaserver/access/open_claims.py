@@ -1,8 +1,8 @@
 """Checks the list of open files that a client sends when it resumes its session.
 
 An open file stays usable outside the grant's subtree, so a false claim would be a way out. The leader that saw the file being
-opened knows the truth. A new leader accepts a file that is inside, or was inside when it was removed. So a file that was
-renamed out of the subtree while it was open is gone after a failover.
+opened knows the truth. A new leader accepts a file that is inside, or was removed from there during the session: the client
+could have opened it. So a file that was renamed out of the subtree while it was open is gone after a failover.
 """
 
 from __future__ import annotations
@@ -13,10 +13,11 @@ from itertools import islice
 from typing import TYPE_CHECKING, Final
 
 from metaserver.core import codec, keys, reads
+from metaserver.core.entry import Create, Op
 from metaserver.core.errors import CorruptState
 from metaserver.core.inode.inode_flags import TRASH
 from metaserver.core.inode.permission import EXEC
-from metaserver.core.tree import orphan_mark, trash
+from metaserver.core.tree import directory, orphan_mark, trash
 from metaserver.lease import footprint
 from metaserver.lease.records import DIRECTORY
 
@@ -48,17 +49,20 @@ async def accepted(txn: ReadTxn, session: LiveSession, guard: Guard | None, clai
     return found
 
 
-def may_reopen(txn: ReadTxn, session: LiveSession, ino: int) -> bool:
+def may_reopen(txn: ReadTxn, session: LiveSession, op: Op, ino: int) -> bool:
     """Whether a create that was sent again, or under an earlier grant, may open its file. It may be outside by now."""
     try:
         inode = footprint.find(txn, ino)
         if inode is None or session.permit is None:
             return False
-        if session.permit.subtree.contains(inode):
+        subtree = session.permit.subtree
+        if subtree.contains(inode):
             return True
-        if session.changed_subtree:
-            return not inode.nlink and _was_orphaned_inside(txn, session.permit.subtree, inode)
-        return reads.is_removed(txn, inode)
+        if not inode.nlink:
+            return _was_orphaned_inside(txn, subtree, inode)
+        if not isinstance(op, Create) or not subtree.may_enter(op.parent) or not reads.is_removed(txn, inode):
+            return False
+        return directory.find(txn, inode.parent, trash.label_of(op.parent, ino, op.name)) is not None
     except CorruptState:  # an observer asks, and must not fail
         return False
 
@@ -97,12 +101,14 @@ class _Claims:
             return False
         if inode.nlink:
             return await self._was_trashed_from_inside(inode)
-        return _was_orphaned_inside(self._txn, self._subtree, inode)
+        return inode.ctime_ns >= self._session.opened_ns and _was_orphaned_inside(self._txn, self._subtree, inode)
 
     async def _was_trashed_from_inside(self, inode: Inode) -> bool:
         for _ in range(_LEVELS_MAX):
             parent = footprint.find(self._txn, inode.parent)
             if parent is not None and parent.flags & TRASH:
+                if inode.ctime_ns < self._session.opened_ns:
+                    return False
                 await self._list(parent.ino)
                 parent = footprint.find(self._txn, self._origins.get(inode.ino, 0))
             if parent is None or not self._subtree.permits(parent, EXEC):

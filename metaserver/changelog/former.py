@@ -23,7 +23,7 @@ if TYPE_CHECKING:
 
 FACTS_MAX: Final = 200_000
 
-_NOTED: Final = frozenset({ops.RmDir, ops.Rename, ops.OpenSession, ops.CloseSession})
+_NOTED: Final = frozenset({ops.RmDir, ops.RemoveTree, ops.Rename, ops.OpenSession, ops.CloseSession})
 
 
 class Move(NamedTuple):
@@ -98,7 +98,7 @@ class Formers:
                         index=index, session=op.session, volume_id=who.volume, client=who.client, identity=who.identity
                     )
                     return [closed]
-            case ops.RmDir() if result.inode is not None:
+            case ops.RmDir() | ops.RemoveTree() if result.inode is not None and result.inode.is_dir:
                 return [_left(index, result.inode.ino, op.parent, op.name)]
             case ops.Rename():
                 sides = ((result.inode, op.parent, op.name), (result.other, op.parent2, op.name2))

@@ -1,7 +1,8 @@
 """What all sessions of one identity may have together. Tokens count towards their grant's name.
 
 Memory is summed up once a second instead of with each request, so an identity can exceed those limits by a second's worth.
-Administrators have a share of the time like others, but no limits on their sums. Their tokens together have an ordinary budget.
+Administrators have a share of the time like others, but no limits on their sums. Their tokens and their mounts at mirrors
+together have an ordinary budget.
 """
 
 from __future__ import annotations
@@ -76,7 +77,7 @@ class Budgets:
 
     def of(self, caller: Caller) -> Budget:
         own = self._named(caller.name, caller)
-        return self._named(f"{caller.name}/", caller) if own.is_admin and caller.has_token else own
+        return self._named(f"{caller.name}/", caller) if own.is_admin and caller.limit is not None else own
 
     def set_admin(self, caller: Caller, is_admin: bool) -> None:
         """Note whether the caller's name has the role admin."""

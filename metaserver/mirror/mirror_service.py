@@ -283,6 +283,7 @@ class MirrorService(AdminPortService, changelog_pb2_grpc.MirrorServicer):
             request.node = call.identity
         if leader_state.reports is not None:
             return await leader_state.reports.pass_on(request)
+        node_grants.require_may_report(self._resources, request.cluster, request.node)
         counts = await leader_state.followed_by.report(
             request.cluster, request.source, request.index, request.now_ns, through=request.through, node=request.node
         )

@@ -8,11 +8,12 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
+from metaserver.access.policy import Denied
 from metaserver.core import entry as ops
 from metaserver.core.access import grant as grants
 from metaserver.core.access import grant_table
 from metaserver.core.access.grant import NODE, Grant, Mode, Role
-from metaserver.core.cluster import succession
+from metaserver.core.cluster import claims, succession
 
 if TYPE_CHECKING:
     from metaserver.access.policy import Policy
@@ -33,3 +34,14 @@ def may_take_over(policy: Policy, claim: Claim) -> bool:
     """Whether the source believes this mirror if it says that it was promoted. Without TLS, a claim names no node."""
     held = policy.grants_of_name(claim.node)
     return not claim.node or any(one.role in (Role.ADMIN, Role.MIRROR) and one.mode is Mode.READ_WRITE for one in held)
+
+
+def require_may_report(resources: ServerResources, cluster: str, node: str) -> None:
+    """Raise Denied if a read-only mirror would replace the claim of one that may take over."""
+
+    def has(name: str, *roles: Role) -> bool:
+        return any(one.role in roles and one.mode is Mode.READ_WRITE for one in resources.policy.grants_of_name(name))
+
+    owners = [one.node for one in claims.all_claims(resources.store) if one.cluster == cluster]
+    if owners and has(owners[0], Role.MIRROR) and not has(node, Role.MIRROR, Role.ADMIN):
+        raise Denied(f"{node} needs a read-write mirror grant to report for the mirror of {owners[0]}")

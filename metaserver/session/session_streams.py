@@ -157,7 +157,7 @@ class SessionStreams:
         session, inode = self._sessions.get(item.session), result.inode
         if inode is None or session is None:
             return
-        if not (result.again or session.changed_subtree) or open_claims.may_reopen(self._txn, session, inode.ino):
+        if not (result.again or session.changed_subtree) or open_claims.may_reopen(self._txn, session, item.op, inode.ino):
             self._open_files.add(item.session, inode.ino)
 
     def _on_unlocked(self, _: Item, result: Result) -> None:

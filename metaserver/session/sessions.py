@@ -70,6 +70,7 @@ class LiveSession:
         "heard_s",
         "id",
         "identity",
+        "opened_ns",
         "permit",
         "root",
         "secret",
@@ -84,6 +85,7 @@ class LiveSession:
         self.root = record.root
         self.secret = record.secret
         self.client = record.client
+        self.opened_ns = record.opened_ns
         self.identity = record.identity
         self.permit: Permit | None = None  # of its last stream at this leader
         self.acked_seq = record.acked_seq
@@ -266,7 +268,7 @@ class Sessions:
         if not hmac.compare_digest(live.secret, secret):
             detail = f"the secret is not that of session {number}"
             raise AttachRefused(Ending(End.PERMISSION_DENIED, "wrong-secret", detail))
-        self.heard(live)
+        self.spoke(live)  # it may hold files now, so `open` must not hand it out under another grant
         return live
 
     def connect(self, session: LiveSession, stream: Stream) -> None:

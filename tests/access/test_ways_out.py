@@ -191,18 +191,22 @@ async def test_an_open_file_that_is_moved_out_stays_open_but_cannot_be_brought_b
 async def test_a_new_leader_accepts_only_removed_files_from_inside(tmp_path: Path, trash_days: int) -> None:
     async with secured(tmp_path) as site:
         scene = await Scene().build(site, trash_days)
-        files = []
+        ino_of(await scene.admin.read(open=pb.Open(ino=scene.own.file)))
+        ino_of(await scene.admin.unlink(b"file", scene.own.top))  # before the session, which cannot have opened it
+        async with scene.eve() as first:
+            await first.ask(pb.Confirm())
+        files = [scene.own.file]
         for place in (scene.own, scene.other):
             files.append(ino_of(await scene.admin.create(b"open", place.dir)))
             files.append(ino_of(await scene.admin.change(tmpfile=pb.TmpFile(parent=place.dir))))
             ino_of(await scene.admin.unlink(b"open", place.dir))
             ino_of(await scene.admin.change(rmdir=pb.RmDir(parent=place.top, name=b"dir")))
-        async with scene.eve() as first, scene.eve(open_inodes=files, **first.proof) as eve:
-            assert [(await eve.ask(pb.GetAttr(ino=ino))).errno for ino in files] == [errno.ENOENT] * 4
+        async with scene.eve(open_inodes=files, **first.proof) as eve:
+            assert [(await eve.ask(pb.GetAttr(ino=ino))).errno for ino in files] == [errno.ENOENT] * 5
     async with secured(tmp_path) as scene.site, scene.eve(open_inodes=[*files, scene.other.file], **first.proof) as eve:
         await scene.site.admin.peer(session=scene.admin.attached.session, secret=scene.admin.attached.secret, open_inodes=files)
         found = [(await eve.ask(pb.GetAttr(ino=ino))).errno for ino in (*files, scene.other.file)]
-        assert found == [0, 0, errno.ENOENT, errno.ENOENT, errno.ENOENT]
+        assert found == [errno.ENOENT, 0, 0, errno.ENOENT, errno.ENOENT, errno.ENOENT]
 
 
 async def test_a_hard_link_gives_the_file_and_not_its_other_directory(scene: Scene) -> None:
@@ -220,6 +224,28 @@ async def test_taking_over_another_session_with_its_secret(scene: Scene) -> None
     theirs = scene.admin.attached
     async with scene.eve(session=theirs.session, secret=theirs.secret) as eve:
         assert (await eve.ended()).reason == "no-session"
+
+
+async def test_opening_a_resumed_session_again_under_another_grant(scene: Scene) -> None:
+    await scene.site.grant("eve", mode=Mode.READ_ONLY)
+    async with (
+        scene.eve(subdir=b"home/../home", new_secret=b"s" * 32) as first,
+        scene.eve(subdir=b"", open_inodes=[scene.other.file], **first.proof),
+        scene.eve(new_secret=b"s" * 32) as eve,
+    ):
+        await assert_out_of_reach(scene, eve, scene.other)
+
+
+@pytest.mark.parametrize("inside", [True, False])
+async def test_a_repeated_create_reopens_its_file_only_if_it_was_removed_inside(scene: Scene, inside: bool) -> None:
+    create, place = pb.Create(parent=scene.own.top, name=b"new"), (scene.own if inside else scene.other).top
+    async with scene.eve() as eve:
+        file = ino_of(await eve.ask(create, seq=99))
+        eve.send(released=[file])
+        await scene.move(scene.own.top, b"new", place, b"new")
+        ino_of(await scene.admin.unlink(b"new", place))
+        await eve.ask(create, seq=99)
+        assert (await eve.ask(pb.GetAttr(ino=file))).errno == (0 if inside else errno.ENOENT)
 
 
 async def test_posing_as_a_mirror(scene: Scene) -> None:
@@ -355,6 +381,19 @@ async def test_the_server_replaces_the_user_and_clears_set_id_bits(scene: Scene)
             await scene.chmod(file, 0o4777)
             ino_of(await eve.ask(message))
             assert reads.getattr(store, file).mode == 0o100777
+
+
+async def test_overwriting_a_file_with_the_append_flag(scene: Scene) -> None:
+    await scene.site.grant("eve", path=b"home", **AS_USER)
+    async with scene.eve() as eve:
+        own = scene.own
+        ino_of(await scene.admin.change(setattr=pb.SetAttr(ino=own.file, valid=SetAttrValid.UID, uid=1000)))
+        ino_of(await scene.admin.change(set_flags=pb.SetFlags(ino=own.file, flags=0x20)))
+        source = await sample(scene.admin, b"source", own.top)
+        ways = requests_about(own, source, (await eve.ask(pb.LeaseIds(kind=2, count=1))).first)
+        for what in ("overwrite", "truncate", "chattr", "punch a hole", "copy_file_range to there", "compact", "repack"):
+            assert (await eve.ask(ways[what])).errno == errno.EPERM, what
+        assert not (await eve.ask(ways["append"])).errno
 
 
 async def test_what_its_user_may_not_read(scene: Scene) -> None:

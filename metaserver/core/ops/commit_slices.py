@@ -82,7 +82,7 @@ def apply(txn: WriteTxn, ctx: Context, op: CommitSlices) -> Result:
         return apply(txn, ctx, replace(op, slices=rest))
     slices = _moved_to_end(op.slices, inode.size) if op.append else op.slices
     if op.extends and any(one.chunk * CHUNK_BYTES + one.pos < inode.size for one in slices):
-        raise FsError(errno.EPERM, f"the grant is append-only, and inode {inode.ino} has {inode.size} bytes already")
+        raise FsError(errno.EPERM, f"only appends are allowed, and inode {inode.ino} has {inode.size} bytes already")
     laid = _lay(txn, inode, slices)
     if op.spills or slices is not op.slices:
         _require_inline_room(laid, SPILL_CHUNK_MAX if op.spills else INLINE_CHUNK_MAX)
