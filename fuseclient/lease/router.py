@@ -37,10 +37,6 @@ if TYPE_CHECKING:
     _Answer = asyncio.Future[pb.Response]
 
 _NUMBERED: Final = frozenset(("create", "mkdir", "mknod", "symlink"))
-#: Changes of inodes that only the service can make.
-_REMOTE: Final = frozenset(("clone", "compact_chunk", "repack"))
-#: Changes that name an inode and leave it as it is.
-_NEUTRAL: Final = frozenset(("set_lock", "tmpfile"))
 #: Changes that do not depend on the journal.
 _INDEPENDENT: Final = frozenset(("cancel_lock", "finish_deletes"))
 
@@ -126,7 +122,7 @@ class Router:
 
     def change(self, request: pb.Request, *, may_acquire: bool = True) -> _Answer:
         kind = request.WhichOneof("op") or ""
-        if kind not in footprint.FIELDS or kind in _NEUTRAL:
+        if kind not in footprint.FIELDS or kind in footprint.NEUTRAL:
             return self._pass_through(request, kind)
         message, state = getattr(request, kind), self.state
         named, subdirectories = footprint.reach(state.store, kind, message)
@@ -159,7 +155,7 @@ class Router:
     def _local_cost(self, kind: str, message: Any, named: list[int], moves_directory: bool) -> int | None:
         """What a change of local inodes takes of the journal's window. None: the service has to decide the change."""
         state = self.state
-        if kind in _REMOTE or (kind == "rename" and not self._is_plain_rename(message, moves_directory)):
+        if kind in footprint.REMOTE or (kind == "rename" and not self._is_plain_rename(message, moves_directory)):
             return None
         cost_bytes = len(message.value) if kind == "setxattr" else 0  # bounds the journal's memory
         if state.has_limits and any(map(self._is_limited, named)):

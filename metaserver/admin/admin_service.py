@@ -88,18 +88,18 @@ class AdminService(ClusterAdmin, GrantAdmin, admin_pb2_grpc.AdminServicer):
 
     @answering
     async def ListVolumes(self, request: admin_pb2.ListVolumesRequest, context: object) -> admin_pb2.ListVolumesReply:
-        await self._current()
+        await self._reported()
         return admin_pb2.ListVolumesReply(volumes=[self._volume(volume) for volume in list(reads.volumes(self._txn))])
 
     @answering
     async def GetVolume(self, request: admin_pb2.GetVolumeRequest, context: object) -> admin_pb2.Volume:
-        await self._current()
+        await self._reported(request.name)
         return self._volume(self._find(request.name))
 
     @answering
     async def DestroyVolume(self, request: admin_pb2.DestroyVolumeRequest, call: Call) -> admin_pb2.DestroyVolumeReply:
         leader_state = self._reign()
-        await self._current()
+        await self._reported(request.name)
         volume = self._find(request.name)
         attached = [session for session in leader_state.sessions if session.volume == volume.id]
         if not request.force and not volume.destroyed:
@@ -122,7 +122,7 @@ class AdminService(ClusterAdmin, GrantAdmin, admin_pb2_grpc.AdminServicer):
     @answering
     async def SetVolume(self, request: admin_pb2.SetVolumeRequest, call: Call) -> admin_pb2.Volume:
         leader_state = self._reign()
-        await self._current()
+        await self._reported(request.name)
         volume = self._find(request.name)
         check_stores(request.settings_json)
         await self._require_keys(volume.settings_json, request.settings_json)
@@ -146,24 +146,24 @@ class AdminService(ClusterAdmin, GrantAdmin, admin_pb2_grpc.AdminServicer):
     @answering
     async def RemoveTree(self, request: admin_pb2.RemoveTreeRequest, call: Call) -> admin_pb2.RemoveTreeReply:
         leader_state = self._reign()
-        await self._current()
+        await self._reported(request.volume, call)
         trash_admin.remover(request, call)  # a refused call must recall no leases
         volume = self._find(request.volume)
-        async with leader_state.without_leases(volume.id):
+        async with leader_state.without_leases(volume.id, tops=call.tops(volume.name)):
             return await trash_admin.remove_tree(self._txn, leader_state.writes, volume, request, call)
 
     @streaming
     async def ListTrash(
         self, request: admin_pb2.ListTrashRequest, context: object
     ) -> AsyncGenerator[admin_pb2.TrashPage, None]:
-        await self._current()
+        await self._reported(request.volume)
         async for page in trash_admin.pages(self._txn, self._find(request.volume)):
             yield page
 
     @answering
     async def Restore(self, request: admin_pb2.RestoreRequest, call: Call) -> admin_pb2.RestoreReply:
         leader_state = self._reign()
-        await self._current()
+        await self._reported(request.volume)
         volume = self._find(request.volume)
         async with leader_state.without_leases(volume.id):
             return await trash_admin.restore(self._txn, leader_state.writes, volume, request, call.identity)
@@ -210,7 +210,7 @@ class AdminService(ClusterAdmin, GrantAdmin, admin_pb2_grpc.AdminServicer):
 
     @streaming
     async def Dump(self, request: admin_pb2.DumpRequest, context: object) -> AsyncGenerator[admin_pb2.DumpPiece, None]:
-        await self._current()
+        await self._reported(request.volume)
         async with contextlib.aclosing(self._dumps.dump(request)) as pieces:  # ends the process as soon as the caller leaves
             async for piece in pieces:
                 yield piece
@@ -218,7 +218,7 @@ class AdminService(ClusterAdmin, GrantAdmin, admin_pb2_grpc.AdminServicer):
     @answering
     async def RunBackup(self, request: admin_pb2.RunBackupRequest, context: object) -> admin_pb2.RunBackupReply:
         self._reign()
-        await self._current()
+        await self._reported(request.volume)
         return admin_pb2.RunBackupReply(backup_json=await self._dumps.back_up(self._find(request.volume).name))
 
     @answering
@@ -238,9 +238,9 @@ class AdminService(ClusterAdmin, GrantAdmin, admin_pb2_grpc.AdminServicer):
     @answering
     async def SetQuota(self, request: admin_pb2.SetQuotaRequest, call: Call) -> admin_pb2.Quota:
         leader_state = self._reign()
-        await self._current()
+        await self._reported(request.whose.volume, call)
         volume, _ = self._account(request.whose, call, changes=True)  # a refused call must recall no leases
-        async with leader_state.without_leases(volume.id):
+        async with leader_state.without_leases(volume.id, tops=call.tops(volume.name)):
             volume, found = self._account(request.whose, call, changes=True)
             limits = quota_admin.changed_limits(found.held, request)
             change = ops.SetQuota(volume.id, found.kind, found.number, limits)
@@ -251,13 +251,13 @@ class AdminService(ClusterAdmin, GrantAdmin, admin_pb2_grpc.AdminServicer):
 
     @answering
     async def GetQuota(self, request: admin_pb2.QuotaRequest, call: Call) -> admin_pb2.Quota:
-        await self._current()
+        await self._reported(request.volume, call)
         volume, found = self._account(request, call, changes=False)
         return (await self._quotas(volume, [found], time.time_ns(), call))[0]
 
     @streaming
     async def ListQuotas(self, request: admin_pb2.ListQuotasRequest, call: Call) -> AsyncGenerator[admin_pb2.QuotaPage, None]:
-        await self._current()
+        await self._reported(request.volume, call)
         if call.tenant is not None:
             call.tenant.scopes(request.volume)  # refuses before the volume is looked up
         volume = self._find(request.volume)
@@ -278,7 +278,7 @@ class AdminService(ClusterAdmin, GrantAdmin, admin_pb2_grpc.AdminServicer):
 
     @answering
     async def Summary(self, request: admin_pb2.SummaryRequest, call: Call) -> admin_pb2.SummaryReply:
-        await self._current()
+        await self._reported(request.volume, call)
         inode, scope = self._seen(request, call)
         if scope is not None and scope.limits_users and request.depth:
             raise Denied("a grant for certain users shows only the total of a directory; give --depth 0")
@@ -312,7 +312,7 @@ class AdminService(ClusterAdmin, GrantAdmin, admin_pb2_grpc.AdminServicer):
         if fence is not None:
             raise AdminError(errno.EROFS, "replaced", f"{succession.text(fence)}. Look for garbage there")
         async with self._viewing:  # one at a time: a view keeps pages of the store
-            await self._current()
+            await self._reported()
             view = self._resources.view()
             overdue = asyncio.get_running_loop().call_later(VIEW_LIFE_S, view.close)
             try:
@@ -349,7 +349,7 @@ class AdminService(ClusterAdmin, GrantAdmin, admin_pb2_grpc.AdminServicer):
 
     @answering
     async def InodeInfo(self, request: admin_pb2.InodeInfoRequest, call: Call) -> admin_pb2.InodeInfoReply:
-        await self._current()
+        await self._reported(request.volume, call)
         leader_state = self._reign() if request.at_leader else self._leadership.leader_state
         inode, scope = self._seen(request, call)
         return inode_info.described(self._txn, inode, leader_state, scope)

@@ -60,6 +60,10 @@ class Call:
     def role(self) -> Role | None:
         return self.grants[0].role if self.grants else None
 
+    def tops(self, volume: str) -> list[int]:
+        """A tenant's directories in a volume; none for other callers. Raises Denied."""
+        return [] if self.tenant is None else [one.subtree.top for one in self.tenant.scopes(volume)]
+
 
 class Gate(AdminPortService, grpc.aio.ServerInterceptor):
     """`connections`: by gRPC's name of the peer. The admin port keeps them."""

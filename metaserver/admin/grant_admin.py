@@ -42,6 +42,8 @@ class GrantAdmin(AdminPortService):
     async def AddGrant(self, request: admin_pb2.AddGrantRequest, call: Call) -> admin_pb2.AddGrantReply:
         await self._require_source()
         grant = grants.decode(request.grant_json)
+        if grant.role is Role.MOUNT:  # the new terms may forbid changes that are still in a journal
+            await self._reported("" if grant.volume == ALL_VOLUMES else grant.volume)
         result = await self._apply(ops.AddGrant(grants.encode(grant)), call)
         _log.info("grant added", grant=grants.encode(grant))
         return admin_pb2.AddGrantReply(replaced=result.existed, warnings=self._warnings(grant))

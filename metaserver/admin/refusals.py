@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Any, Final, NoReturn
 import grpc
 
 from metaserver import wire
+from metaserver.access.policy import Denied
 from metaserver.core import reads
 from metaserver.core.errors import CorruptState, FsError
 from metaserver.errors import AdminError
@@ -24,6 +25,7 @@ from raft.errors import NotLeader, Refused, ReplicationError
 if TYPE_CHECKING:
     from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable
 
+    from metaserver.admin.gate import Call
     from metaserver.core.model import Volume
     from metaserver.leader.leader_state import LeaderState, ServerResources
     from metaserver.leader.leadership import Leadership
@@ -85,10 +87,17 @@ class AdminPortService:
         except FsError as error:
             raise AdminError(errno.ENOENT, "no-volume", f"there is no volume {name[:80]!r} here") from error
 
+    async def _reported(self, volume: str = "", call: Call | None = None) -> None:
+        """Like `_current`, and with what mounts have answered under leases: in one volume, or in all. With a tenant's `call`,
+        only in its directories. Nodes other than the leader may lack the last moment."""
+        if (leader_state := self._leadership.leader_state) is not None:
+            with contextlib.suppress(AdminError, Denied, CorruptState):  # the call itself meets these, and reports them
+                tops = call.tops(volume) if call is not None else []
+                await leader_state.leases.reported(self._find(volume).id if volume else 0, tops)
+        await self._current()
+
     async def _current(self) -> None:
         """Return when the state includes every operation acknowledged before the call. Raises ReplicationError."""
-        if self._leadership.leader_state is not None:  # other nodes may lack what mounts have answered in the last moment
-            await self._leadership.leader_state.leases.reported()
         wait_max_s = self._resources.config.wait_max_s
         try:
             async with asyncio.timeout(wait_max_s):

@@ -107,7 +107,7 @@ class ChangelogService(AdminPortService, changelog_pb2_grpc.ChangelogServicer):
     async def Watch(self, request: changelog_pb2.WatchRequest, call: Call) -> AsyncGenerator[changelog_pb2.Changes, None]:
         log = self._log()
         if request.once or request.now or request.path:
-            await self._current()
+            await self._reported(request.volume, call)
         wanted = self._wanted(request) if call.tenant is None else _wanted_by(call.tenant, request)
         describer = Describer(self._txn, log.formers, Paths(self._txn, log.formers), wanted)
         after, digest = (log.last.index, log.last.digest) if request.now else (request.after, request.digest)

@@ -25,7 +25,8 @@ if TYPE_CHECKING:
 
 class Context(NamedTuple):
     """`version` is the index of the log entry and becomes the version of everything the entry changes. `seq` is the item's.
-    `accounting` holds the accounts as changed by the entry so far."""
+    `accounting` holds the accounts as changed by the entry so far. `now_ns` is for the times of inodes; a mount's journal may
+    set it back. Whatever expires must count from `entry_ns`."""
 
     version: int
     now_ns: int
@@ -33,6 +34,7 @@ class Context(NamedTuple):
     volume: int
     seq: int
     accounting: UsageAccounting
+    entry_ns: int
 
 
 def gone(ino: int) -> FsError:

@@ -251,7 +251,9 @@ def _give_up(txn: WriteTxn, version: int, now_ns: int, item: Item, reason: str) 
     fallback = OPS[type(item.op)].fallback
     if fallback is not None:
         return fallback(
-            txn, Context(version, now_ns, item.session, volumes.CLUSTER, item.seq, UsageAccounting(txn, now_ns)), item.op
+            txn,
+            Context(version, now_ns, item.session, volumes.CLUSTER, item.seq, UsageAccounting(txn, now_ns), now_ns),
+            item.op,
         )
     text = f"the operation failed on damaged metadata ({reason}); repair it with `keelfs fsck --repair`"
     return Result(errno.EIO, text, damaged=True)
@@ -307,16 +309,16 @@ def _apply_item(
         if 0 < seq <= acked:
             return Result(errno.EINVAL, f"seq {seq} was acknowledged (up to {acked}), its result is forgotten")
     if not seq:
-        return refusal or _run(txn, Context(version, now_ns, session, volume, 0, accounting), item.op)
+        return refusal or _run(txn, Context(version, now_ns, session, volume, 0, accounting, now_ns), item.op)
     key = keys.result(session, seq)
     kept = txn.get(key)
     if kept is not None:
         return codec.decode_result(kept)._replace(again=True)
     if refusal is not None:
         return refusal
-    if item.at_ns and 0 <= now_ns - item.at_ns <= LATE_NS:  # what the client's programs have seen stays true
-        now_ns = item.at_ns
-    ctx = tuple.__new__(Context, (version, now_ns, session, volume, seq, accounting))  # takes half the time of Context(...)
+    # What the client's programs have seen stays true.
+    at_ns = item.at_ns if item.at_ns and 0 <= now_ns - item.at_ns <= LATE_NS else now_ns
+    ctx = tuple.__new__(Context, (version, at_ns, session, volume, seq, accounting, now_ns))  # half the time of Context(...)
     result = _run(txn, ctx, item.op)
     if session and item.at_ns and result.errno:
         _forget(txn, session, acked, FENCED_SEQ)

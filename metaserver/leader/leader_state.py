@@ -224,15 +224,19 @@ class LeaderState:
         """Whether every change in the volume will be accepted, so that a mount may answer for it."""
         if not self.owns_data or self._is_synchronous(volume) or self._resources.store.get(keys.quarantine(volume)):
             return False
+        if self.lessor.admission.growth.is_vast(volume):
+            return False
         return self.writes.space_short is None and volume in self.reservations.owners_unlimited
 
     @contextlib.asynccontextmanager
-    async def without_leases(self, *numbers: int) -> AsyncIterator[None]:
-        """For operations that change what mounts may do in these volumes: no mount holds a directory there meanwhile."""
+    async def without_leases(self, *numbers: int, tops: Sequence[int] = ()) -> AsyncIterator[None]:
+        """For operations that change what mounts may do in these volumes: no mount holds a directory there meanwhile.
+        `tops`: only the trees at these directories matter."""
         for volume in numbers:
             self.leases.bar(volume, 1)
         try:
-            await self.leases.answered([wanted for volume in numbers for wanted in self.leases.everything(volume)])
+            while wanted := [one for volume in numbers for one in self.leases.everything(volume, tops)]:
+                await self.leases.answered(wanted)  # meanwhile, a rename may bring other leases into the trees
             yield
         finally:
             for volume in numbers:

@@ -27,6 +27,7 @@ from metaserver.core.model import NAME_MAX
 from metaserver.core.space.accounts import BYTES_MAX
 from metaserver.core.tree import directory
 from metaserver.lease import footprint
+from metaserver.lease.growth import Growth
 from metaserver.lease.records import DIRECTORY
 from metaserver.lease.room import adjust
 from metaserver.lease.table import EVERYTHING, REPORT
@@ -75,6 +76,7 @@ class Admission:
         self._txn = txn
         self._table = table
         self._unlimited = unlimited
+        self.growth: Final = Growth(txn, table, unlimited)
         self._changes: dict[tuple[int, int], _Change] = {}  # by session and seq
         self._named: Counter[int] = Counter()
         self._moving: Counter[int] = Counter()
@@ -100,11 +102,12 @@ class Admission:
             return False
         wanted = table.grace(stream.volume, stream.session) or self._in_the_way(stream.session, kind, message)
         if not wanted and sums_up and not reported:
-            wanted, reported = [(one, REPORT) for one in table.holders(stream.volume) if one != stream.session], True
+            holders = table.holders_near(stream.volume, _tops(stream))
+            wanted, reported = [(one, REPORT) for one in holders if one != stream.session], True
         if wanted:
             table.wait(wanted, partial(again, reported))
             return True
-        return kind in wire.CHANGES and self._makes_room(stream.volume, kind, message, partial(again, reported))
+        return kind in wire.CHANGES and self._makes_room(stream, kind, message, partial(again, reported))
 
     async def reach(self, volume: Volume, path: bytes) -> None:
         """Return when no lease is in the way of a path from the volume's root."""
@@ -138,10 +141,11 @@ class Admission:
     def _inodes(self, kind: str, message: Any) -> list[Inode]:
         return footprint.find_all(self._txn, footprint.inodes(kind, message))
 
-    def _makes_room(self, volume: int, kind: str, message: Any, then: Callable[[], None]) -> bool:
+    def _makes_room(self, stream: Stream, kind: str, message: Any, then: Callable[[], None]) -> bool:
         """Recall the holders that a change displaces, if there are any. Nobody takes their place meanwhile."""
-        table, charge = self._table, self._charge(volume, kind, message)
-        displaced = table.holders(volume) if charge.rescopes else table.room.displaced(charge.scope, charge.cost_bytes)
+        table, volume = self._table, stream.volume
+        scope, cost_bytes, rescopes = self._charge(volume, kind, message)
+        displaced = table.holders_in(volume, _tops(stream)) if rescopes else table.room.displaced(scope, cost_bytes)
         if not displaced and kind == "rename" and message.parent != message.parent2:
             displaced = self._left_behind(volume, message)
         if not displaced:
@@ -253,6 +257,7 @@ class Admission:
                 del self._authors[target]
 
     def drop_session(self, session: int) -> None:
+        self.growth.drop_session(session)
         for key in [key for key in self._changes if key[0] == session]:
             self.end(*key)
 
@@ -268,6 +273,10 @@ class Admission:
         if change.charge is not _FREE:
             self._table.room.count_change(change.charge.scope, change.charge.cost_bytes, by)
             self._table.bar(change.volume, by * change.charge.rescopes)
+
+
+def _tops(stream: Stream) -> tuple[int, ...]:
+    return () if stream.guard is None else (stream.guard.subtree.top,)
 
 
 def _sums_up(stream: Stream, kind: str, message: Any) -> bool:

@@ -50,6 +50,15 @@ FIELDS: Final[dict[str, Fields]] = {
     "copy_range": Fields(inodes=("ino", "ino2")),
     "repack": Fields(),  # has a list of inodes
 }
+#: Changes of inodes that only the service can make.
+REMOTE: Final = frozenset(("clone", "compact_chunk", "repack"))
+#: Changes that name an inode and leave it as it is.
+NEUTRAL: Final = frozenset(("set_lock", "tmpfile"))
+
+
+def is_journaled(kind: str) -> bool:
+    """Whether a mount can make this kind of change under a lease."""
+    return kind in FIELDS and kind not in REMOTE and kind not in NEUTRAL
 
 
 def inodes(kind: str, message: Any) -> list[int]:

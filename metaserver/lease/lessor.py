@@ -129,6 +129,8 @@ class Lessor:
 
     def _send(self, stream: Stream, response: meta_pb2.Response, ino: int, lease: Lease, found: dict[bytes, bytes]) -> None:
         lease.known = True
+        if (session := self.sessions.get(stream.session)) is not None:
+            self.admission.growth.note_lease(session)
         limit = lease.scope[0] if lease.scope else b""
         told = meta_pb2.Lease(
             ino=ino, format=codec.FORMAT_VERSION, keys=found, values=found.values(), now_ns=self.clock_ns(), limit=limit

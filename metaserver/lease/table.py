@@ -18,6 +18,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 import structlog
 
 from metaserver.core.tree import directory
+from metaserver.lease.region import Region
 from metaserver.lease.room import LeaseRoom, adjust
 from metaserver.session.acknowledgements import LEASE_S
 from metaserver.session.streams import Ending
@@ -25,7 +26,7 @@ from protos import meta_pb2
 from raft.answers import settle
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Sequence
+    from collections.abc import Callable, Collection, Iterable, Sequence
 
     from metaserver.access.subtree import Subtree
     from metaserver.core.entry import Item, Result
@@ -164,6 +165,16 @@ class LeaseTable:
         """The sessions with leases in a volume."""
         return [session for session in self._held if self._volume(session) == volume]
 
+    def holders_near(self, volume: int, tops: Collection[int]) -> list[int]:
+        """The holders whose grants overlap the trees at `tops`. Without `tops`, here and below: the whole volume."""
+        region, subtrees = Region(self._txn, tops), self.subtrees(volume) if tops else {}
+        return [one for one in self.holders(volume) if one not in subtrees or region.overlaps(subtrees[one].top)]
+
+    def holders_in(self, volume: int, tops: Collection[int]) -> list[int]:
+        """The sessions with leases in the trees at `tops`. This may read a record for each lease of `holders_near`."""
+        region = Region(self._txn, tops)
+        return [one for one in self.holders_near(volume, tops) if not tops or any(map(region.contains, self._held[one]))]
+
     def subtrees(self, volume: int) -> dict[int, Subtree]:
         """The holders that see only a part of a volume, each with its part."""
         sessions = filter(None, map(self._sessions.get, self.holders(volume)))
@@ -179,6 +190,10 @@ class LeaseTable:
     def is_late(self, session: int) -> bool:
         """Whether the session may send changes that it made under leases which it has lost since."""
         return session in self._late
+
+    def may_go_on(self, session: int) -> bool:
+        """Whether the session has leases under which it may make further changes."""
+        return session in self._held and session not in self._late and (session, EVERYTHING) not in self._recalls
 
     def overtaken(self, session: int) -> set[int]:
         """For a late session: the inodes that others have changed since its lease ended. The caller adds to the set."""
@@ -268,13 +283,14 @@ class LeaseTable:
         self.wait(wanted, partial(settle, done, None))
         await done
 
-    def everything(self, volume: int) -> list[Wanted]:
-        """All leases of a volume, including those of an earlier leadership."""
-        return [(session, EVERYTHING) for session in (*self.holders(volume), *self._awaited.get(volume, ()))]
+    def everything(self, volume: int, tops: Collection[int] = ()) -> list[Wanted]:
+        """All leases of the holders in the trees at `tops`, and those of an earlier leadership."""
+        return [(session, EVERYTHING) for session in (*self.holders_in(volume, tops), *self._awaited.get(volume, ()))]
 
-    async def reported(self) -> None:
-        """Return when the state has everything that holders had changed before this call. They keep their leases."""
-        await self.answered([(session, REPORT) for session in self._held])
+    async def reported(self, volume: int = 0, tops: Collection[int] = ()) -> None:
+        """Return when the state has everything that holders had changed before this call. They keep their leases.
+        `volume` 0: in all volumes."""
+        await self.answered([(session, REPORT) for session in (self.holders_near(volume, tops) if volume else self._held)])
 
     def _ask(self, key: Wanted, waiting: list[Callable[[], None]]) -> None:
         session, what = key

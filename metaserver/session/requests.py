@@ -39,6 +39,7 @@ from metaserver.session.streams import UNACKNOWLEDGED, Ending, Stream
 
 if TYPE_CHECKING:
     from metaserver.access.policy import Policy
+    from metaserver.access.subtree import Subtree
     from metaserver.leader.writes import Done, Writes
     from metaserver.session.acknowledgements import Acknowledgements
     from metaserver.session.lock_counts import LockCounts
@@ -206,6 +207,8 @@ class Requests:
             op = wire.accept(request, kind)
             item = tuple.__new__(Item, (session.id, seq, acked_seq, op, request.at_ns, ""))  # half the time of Item(...)
             self._require_room(stream, item)
+            if stream.guard is not None:
+                self._begin_growth(session, stream.guard.subtree, request, kind)
         except FsError as error:
             self._refuse(stream, request, error)
             return
@@ -224,6 +227,14 @@ class Requests:
             self._queries.clones.submit(item, raw, session.volume, done, share.clones)
         else:
             self._writes.submit(item, raw, done, session.volume)
+
+    def _begin_growth(self, session: LiveSession, subtree: Subtree, request: meta_pb2.Request, kind: str) -> None:
+        """Raise FsError if the change takes room that is not its own, unless it was done already."""
+        try:
+            self._admission.growth.begin(session, subtree, request, kind)
+        except FsError:
+            if not self._writes.is_again(session.id, request.seq):
+                raise
 
     def _require_room(self, stream: Stream, item: Item) -> None:
         """Raise FsError when the session has reached its limit of open files, locks or numbers, unless the operation was done
@@ -274,6 +285,8 @@ class Requests:
         share.writes -= weight
         if share.waiting:
             share.wake()
+        if stream.guard is not None:
+            self._admission.growth.end(item.session, stream.volume, item.seq, answered=isinstance(outcome, Result))
         if not isinstance(outcome, Result):
             stream.in_flight -= 1
             stream.end(self._owner.ending_of(outcome))

@@ -67,6 +67,7 @@ class LiveSession:
         "client",
         "closing",
         "fenced",
+        "has_leased",
         "heard_s",
         "id",
         "identity",
@@ -91,6 +92,7 @@ class LiveSession:
         self.acked_seq = record.acked_seq
         self.heard_s = heard_s
         self.awaited = awaited  # opened before this leadership, and not reconnected yet
+        self.has_leased = awaited  # it has had an exclusive lease, or may have had one
         self.used = awaited  # its client has sent, or may have sent, a frame after attaching
         self.changed_subtree = False  # it was resumed under a grant for another directory
         self.closing = False

@@ -78,7 +78,7 @@ def release(txn: WriteTxn, ctx: Context, volume: int, freed: Iterable[Held]) -> 
         elif one.inline:
             txn.delete(keys.inline(one.slice))
         else:
-            txn.put(keys.doomed(one.slice), codec.encode_doomed(one.size, volume, ctx.now_ns))
+            txn.put(keys.doomed(one.slice), codec.encode_doomed(one.size, volume, ctx.entry_ns))
             queued += 1
     return queued
 

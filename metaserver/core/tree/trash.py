@@ -136,7 +136,7 @@ def _place(txn: WriteTxn, ctx: Context, inode: Inode, arrivals: list[tuple[Inode
     assert kept is not None
     place = load_known(txn, kept.ino)
     for name, uid, mode, flags in (
-        (hour_name(ctx.now_ns), 0, 0o755, IMMUTABLE | TRASH),
+        (hour_name(ctx.entry_ns), 0, 0o755, IMMUTABLE | TRASH),
         (b"%d" % inode.uid, inode.uid, 0o700, TRASH),
     ):
         entry = directory.find(txn, place.ino, name)
@@ -237,7 +237,7 @@ def expire(txn: WriteTxn, ctx: Context, volume: int, limit: int) -> Arrivals:
     kept = of_volume(txn, volume)
     if kept is None:
         return ()
-    hours = due(txn, volume, ctx.now_ns, limit)
+    hours = due(txn, volume, ctx.entry_ns, limit)
     for name, cookie, ino in hours:
         directory.delete_entry(txn, kept.ino, name, cookie)
         directory.store(txn, tree_removal.detach(txn, ctx, load_known(txn, ino)))

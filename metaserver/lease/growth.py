@@ -1,0 +1,149 @@
+"""Keeps a stream with a guard from taking the room on which the journals of other mounts rely.
+
+A change from a journal never waits for room, so room.py trusts each holder to stay within its window. This module checks that.
+A refusal fences the session, so the rules count only the bytes that a request itself states. The state lags behind the journal,
+and an estimate from it could exceed that of an honest mount.
+"""
+
+from __future__ import annotations
+
+import errno
+from collections import Counter, defaultdict
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING, Any, Final
+
+from metaserver.core import keys, machine, reads
+from metaserver.core.errors import CorruptState, FsError
+from metaserver.core.model import FILE_SIZE_MAX
+from metaserver.core.ops import copy_range
+from metaserver.core.ops.fallocate import KEEP_SIZE, ZERO_RANGE
+from metaserver.core.space import quotas
+from metaserver.core.space.accounts import BYTES_MAX
+from metaserver.core.space.usage import bytes_of, ledger
+from metaserver.lease import footprint
+from metaserver.lease.room import adjust
+from metaserver.lease.table import EVERYTHING
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Container
+
+    from metaserver.access.subtree import Subtree
+    from metaserver.core.txn import ReadTxn
+    from metaserver.lease.table import LeaseTable
+    from metaserver.session.sessions import LiveSession
+    from protos import meta_pb2
+
+#: A volume that holds more has no leases. Beyond twice as much, it grows by at most STEP_BYTES a change. So its holders are
+#: gone long before it reaches BYTES_MAX.
+VAST_BYTES: Final = BYTES_MAX // 4
+STEP_BYTES: Final = 1 << 40
+
+_STATED_BYTES: Final[dict[str, Callable[[Any], int]]] = {
+    "commit_slices": lambda m: sum([piece.len for piece in m.slices]),
+    "setxattr": lambda m: len(m.value),
+    "fallocate": lambda m: 0 if m.mode & ~(KEEP_SIZE | ZERO_RANGE) or m.length > FILE_SIZE_MAX else m.length,
+    "copy_range": lambda m: min(m.length, copy_range.BYTES_MAX),  # a kernel ends the range at the end of the source
+}
+
+
+@dataclass(slots=True)
+class _Window:
+    """`pending`: the costs of unanswered changes by seq. `spent_bytes`: answered when the session had to stop already."""
+
+    pending: dict[int, int] = field(default_factory=dict)
+    pending_bytes: int = 0
+    spent_bytes: int = 0
+
+
+class Growth:
+    """For one leadership. `unlimited`: the volumes that certainly have no limits."""
+
+    def __init__(self, txn: ReadTxn, table: LeaseTable, unlimited: Container[int]) -> None:
+        self._txn = txn
+        self._table = table
+        self._unlimited = unlimited
+        self._windows: defaultdict[int, _Window] = defaultdict(_Window)  # by session
+        self._steps: dict[tuple[int, int], int] = {}  # unanswered changes over STEP_BYTES, by session and seq
+        self._steps_bytes: Counter[int] = Counter()  # their sum by volume
+
+    def is_vast(self, volume: int) -> bool:
+        """Whether the volume is too close to BYTES_MAX for leases, or its ledger is damaged."""
+        try:
+            return self._used_bytes(volume) > VAST_BYTES
+        except CorruptState:
+            return True
+
+    def begin(self, session: LiveSession, subtree: Subtree, request: meta_pb2.Request, kind: str) -> None:
+        """A change is about to be logged. Raises FsError; call `end` if it is logged."""
+        if request.at_ns and not (session.has_leased and footprint.is_journaled(kind)):
+            raise FsError(errno.EINVAL, f"{kind} claims to come from a journal, but no lease can have covered it")
+        message, is_limited = getattr(request, kind), session.volume not in self._unlimited
+        size = _STATED_BYTES[kind](message) if kind in _STATED_BYTES else 0
+        try:
+            if is_limited and size and not subtree.is_whole:
+                self._require_quota(subtree, kind, message, size)
+            if is_limited and request.at_ns:
+                self._take_window(session.id, subtree, request.seq, size + footprint.CHANGE_BYTES)
+            if size > STEP_BYTES:
+                self._take_step(session, request.seq, size)
+        except CorruptState:
+            return  # the change itself meets the damage, and reports it
+
+    def end(self, session: int, volume: int, seq: int, *, answered: bool) -> None:
+        """A change has its result, or the client will send it again."""
+        if self._steps:
+            adjust(self._steps_bytes, volume, -self._steps.pop((session, seq), 0))
+        if (window := self._windows.get(session)) is not None:
+            cost = window.pending.pop(seq, 0)
+            window.pending_bytes -= cost
+            if answered and not self._table.may_go_on(session):
+                window.spent_bytes += cost
+
+    def note_lease(self, session: LiveSession) -> None:
+        """The session gets a lease, and with it room for a whole window."""
+        session.has_leased = True
+        if session.id in self._windows:
+            self._windows[session.id].spent_bytes = 0
+
+    def drop_session(self, session: int) -> None:
+        self._windows.pop(session, None)
+
+    def _used_bytes(self, volume: int) -> int:
+        (used, _), _ = ledger(self._txn, volume)
+        return used
+
+    def _take_window(self, session: int, subtree: Subtree, seq: int, cost: int) -> None:
+        """A late journal may be older than the limit, and know no window. So a journal may exceed it where there is room."""
+        window, table = self._windows[session], self._table
+        if seq in window.pending or machine.find_result(self._txn, session, seq) is not None:
+            return
+        pending = window.pending_bytes + cost
+        exceeds = pending + window.spent_bytes > footprint.WINDOW_BYTES
+        if exceeds or not table.count(session):  # otherwise its room is kept
+            others = table.room.displaced(table.room.scope(subtree.volume, (subtree.top,)), pending) - {session}
+            if others and exceeds:
+                raise FsError(errno.ENOSPC, "the journal exceeds its window, and other mounts need the remaining room")
+            table.wait([(other, EVERYTHING) for other in others])
+        window.pending[seq], window.pending_bytes = cost, pending
+
+    def _take_step(self, session: LiveSession, seq: int, size: int) -> None:
+        if (session.id, seq) in self._steps:
+            return
+        if self._used_bytes(session.volume) + self._steps_bytes[session.volume] + size > 2 * VAST_BYTES:
+            raise FsError(errno.ENOSPC, f"the volume is too full to allocate more than {STEP_BYTES} bytes at once")
+        self._steps[session.id, seq] = size
+        self._steps_bytes[session.volume] += size
+
+    def _require_quota(self, subtree: Subtree, kind: str, message: Any, size: int) -> None:
+        """No directory is charged for a removed file, so bound each by the quota of the grant's directory. `size` may be all
+        overwrites, hence the factor 2. An allocation is checked for every file, because its removal may be on the way."""
+        txn = self._txn
+        inode = footprint.find(txn, footprint.inodes(kind, message)[-1])
+        is_removed = inode is not None and not subtree.contains(inode) and reads.is_removed(txn, inode)
+        if not (is_removed or kind == "fallocate") or txn.get(keys.tree(subtree.top)) is None:
+            return
+        held = bytes_of(inode) if inode is not None else 0
+        for _, account in quotas.above(txn, subtree.top):
+            limit = account.limits.bytes if account.limits is not None else 0
+            if limit and ((is_removed and held + size > 2 * limit) or (kind == "fallocate" and size > max(limit, held))):
+                raise FsError(errno.EDQUOT, f"the file would exceed the quota of the grant's directory, {limit} bytes")

@@ -1,0 +1,193 @@
+"""A hostile tenant tries to cost other mounts their journals, leases or time."""
+
+from __future__ import annotations
+
+import asyncio
+import errno
+import time
+from typing import TYPE_CHECKING, Any
+
+import pytest
+
+from metaserver.core import entry as ops
+from metaserver.core import reads
+from metaserver.core.model import Limits
+from metaserver.core.tree import trash
+from metaserver.lease.footprint import CHANGE_BYTES, WINDOW_BYTES
+from protos import meta_pb2 as pb
+from tests.access.admin_calls import line
+from tests.access.granted import secured
+from tests.access.intruder import Intruder, intrude
+from tests.access.test_ways_out import Scene
+from tests.metaserver.stream_peer import ino_of
+
+if TYPE_CHECKING:
+    from collections.abc import AsyncIterator
+    from pathlib import Path
+
+LEASES = {"leases": True, "acknowledges": True}
+MIB = 1 << 20
+HOUR_NS = 3600 * 10**9
+
+
+class Street(Scene):
+    """`hostile` is a stream of eve, and `bob` one of the tenant of /homework."""
+
+    hostile: Intruder
+    bob: Intruder
+
+    async def limit(self, ino: int, size: int) -> None:
+        await self.site.apply(ops.SetQuota(self.admin.attached.volume_id, ops.QUOTA_DIRECTORY, ino, Limits(bytes=size)))
+
+    async def assert_bob_can_write(self) -> None:
+        ino_of(await journal(self.bob, pb.Fallocate(ino=self.other.file, length=WINDOW_BYTES - CHANGE_BYTES)))
+
+
+@pytest.fixture
+async def street(tmp_path: Path) -> AsyncIterator[Street]:
+    async with secured(tmp_path) as site:
+        one = Street()
+        await one.build(site)
+        await site.grant("bob", path=b"homework")
+        async with one.eve(**LEASES) as one.hostile, intrude(site, "bob", subdir=b"homework", **LEASES) as one.bob:
+            yield one
+
+
+async def lease(*holders: Intruder, ino: int = 0) -> None:
+    for one in holders:
+        assert (await one.ask(pb.AcquireLease(ino=ino or one.attached.root, entries_max=9))).lease.ino
+
+
+async def journal(holder: Intruder, message: Any, **fields: int) -> pb.Response:
+    return await holder.ask(message, at_ns=time.time_ns(), **fields)
+
+
+async def recalls(holder: Intruder) -> list[int]:
+    await holder.ask(pb.Confirm())
+    notes, holder.notes = holder.notes, []
+    return [one.recall.ino for one in notes if one.HasField("recall")]
+
+
+# --- room ---
+
+
+async def test_a_journal_needs_a_lease_and_a_kind_that_mounts_journal(street: Street) -> None:
+    assert (await journal(street.hostile, pb.Fallocate(ino=street.own.file, length=1))).errno == errno.EINVAL
+    await lease(street.bob)
+    assert (await journal(street.bob, pb.TmpFile(parent=street.other.top))).errno == errno.EINVAL
+
+
+@pytest.mark.parametrize("step", [500 * MIB, 20 * MIB])
+async def test_a_journal_cannot_take_the_room_of_another(street: Street, step: int) -> None:
+    await street.limit(street.admin.root, 501 * MIB)
+    await lease(street.bob, street.hostile)
+    at = 0
+    while not (await journal(street.hostile, pb.Fallocate(ino=street.own.file, offset=at, length=step))).errno:
+        at += step
+    await street.assert_bob_can_write()
+
+
+async def test_a_recalled_holder_may_use_its_whole_window_and_send_it_again(street: Street) -> None:
+    await street.limit(street.admin.root, 200 * MIB)
+    await lease(street.bob, street.hostile)
+    await street.assert_bob_can_write()
+    half = WINDOW_BYTES // 2 - CHANGE_BYTES
+    changes = {90 + at: pb.Fallocate(ino=street.own.file, offset=at * half, length=half) for at in range(2)}
+    ino_of(await journal(street.hostile, changes[90], seq=90))
+    assert await recalls(street.hostile) == [pb.Recall.EVERYTHING]
+    async with street.eve(**LEASES, **street.hostile.proof) as back:
+        for seq, change in changes.items():
+            ino_of(await journal(back, change, seq=seq))
+
+
+async def test_a_journal_survives_a_restart(tmp_path: Path) -> None:
+    async with secured(tmp_path) as site:
+        scene = await Scene().build(site)
+        async with scene.eve(**LEASES) as first:
+            await lease(first)
+    async with secured(tmp_path) as scene.site, scene.eve(**LEASES, **first.proof) as back:
+        ino_of(await journal(back, pb.Fallocate(ino=scene.own.file, length=10 * WINDOW_BYTES)))
+
+
+async def test_leases_end_before_a_volume_without_limits_is_full(street: Street) -> None:
+    await lease(street.bob)
+    eve = street.hostile
+    files = [ino_of(await eve.ask(pb.TmpFile(parent=street.own.top))) for _ in range(64)]
+    flood = [
+        pb.Request(seq=1000 + at, fallocate=pb.Fallocate(ino=ino, length=(1 << 57) - 8192)) for at, ino in enumerate(files)
+    ]
+    eve.send(requests=[one.SerializeToString() for one in flood])
+    await eve.ask(pb.TmpFile(parent=street.own.top))
+    await street.assert_bob_can_write()
+    while not any(one.recall.ino == pb.Recall.EVERYTHING for one in street.bob.notes):
+        await street.bob.receive()
+
+
+async def test_the_quota_bounds_a_removed_file(street: Street) -> None:
+    await street.limit(street.own.top, MIB)
+    eve, top = street.hostile, street.own.top
+    files = [ino_of(await eve.ask(make)) for make in (pb.TmpFile(parent=top), pb.Create(parent=top, name=b"new"))]
+    ino_of(await eve.ask(pb.Unlink(parent=top, name=b"new")))
+    for ino in files:
+        assert (await eve.ask(pb.Fallocate(ino=ino, length=2 * MIB))).errno == errno.EDQUOT
+        answers = [await eve.ask(pb.Fallocate(ino=ino, offset=at * MIB, length=MIB)) for at in range(3)]
+        assert [one.errno for one in answers] == [0, 0, errno.EDQUOT]
+        ino_of(await eve.ask(pb.Fallocate(ino=ino, mode=3, length=9 * MIB)))  # punches a hole
+
+
+# --- time ---
+
+
+async def test_the_trash_and_the_delete_queue_use_the_time_of_the_entry(street: Street) -> None:
+    eve, store, now_ns = street.hostile, street.site.server.store, time.time_ns()
+    number = (await eve.ask(pb.LeaseIds(kind=2, count=1))).first
+    ino_of(await eve.ask(pb.CommitSlices(ino=street.own.file, slices=[pb.NewSlice(slice=number, size=9, len=9)])))
+    await lease(eve)
+    for change in (
+        pb.SetAttr(ino=street.own.file, valid=ops.SetAttrValid.SIZE),
+        pb.Unlink(parent=street.own.top, name=b"file"),
+    ):
+        ino_of(await eve.ask(change, at_ns=now_ns - 23 * HOUR_NS))
+    assert [len(trash.due(store, eve.attached.volume_id, now_ns + hours * HOUR_NS, 9)) for hours in (23, 26)] == [0, 1]
+    assert [one.queued_ns >= now_ns for one in reads.doomed(store)] == [True]
+
+
+# --- recalls and reports ---
+
+
+@pytest.mark.parametrize("inside", [False, True])
+async def test_a_tenants_calls_recall_only_holders_in_its_directory(street: Street, inside: bool) -> None:
+    await street.site.grant("eve", path=b"home", quotas=True)
+    await lease(street.bob)
+    place = {"volume": "vol", "path": b"home/dir"}
+    async with intrude(street.site, "admin", **LEASES) as holder, line(street.site.client("eve")) as eve:
+        for method, fields in (("Admin.SetQuota", {"whose": place, "bytes": 1 << 40}), ("Admin.RemoveTree", place)):
+            parent = street.own.dir if inside else street.admin.root
+            assert (await holder.ask(pb.MkDir(parent=parent, name=method.encode()))).lease.ino
+            call, asked = asyncio.create_task(eve.ok(method, **fields)), set()
+            while not call.done():
+                holder.send(returned=(wanted := await recalls(holder)))
+                asked.update(wanted)
+            await call
+            assert (pb.Recall.EVERYTHING in asked) == inside
+    assert not await recalls(street.bob)
+
+
+async def test_a_tenants_requests_ask_no_other_tenant(street: Street) -> None:
+    eve, own = street.hostile, street.own
+    await street.limit(own.dir, 1 << 40)
+    await lease(street.bob)
+    await eve.ask(pb.GetXattr(ino=own.top, name=b"keel.rbytes"))
+    eve.send(returned=[ino_of(await eve.ask(pb.MkDir(parent=own.top, name=b"new")))])
+    ino_of(await eve.ask(pb.Rename(parent=own.top, name=b"new", parent2=own.dir, name2=b"new")))
+    assert not await recalls(street.bob)
+
+
+async def test_a_holder_delays_neither_other_volumes_nor_its_revocation(street: Street) -> None:
+    await street.site.admin.make_volume("other")
+    await lease(street.hostile)
+    async with line(street.site.admin) as admin:
+        await admin.ok("Admin.Summary", volume="other")
+        await admin.ok("Admin.RevokeGrant", name="eve")
+    assert (await street.hostile.ended()).reason == "denied"
+    assert not [one for one in street.hostile.notes if one.HasField("recall")]
