@@ -116,6 +116,7 @@ def test_a_reader_can_follow(name: str, tmp_path: Path) -> None:
         env={
             "PATH": f"{Path(sys.executable).parent}:/usr/sbin:/usr/bin:/sbin:/bin",
             "HOME": str(tmp_path / "home"),
+            "PYTHONPATH": os.environ.get("PYTHONPATH", ""),
             "LANG": os.environ.get("LANG", "C.UTF-8"),
             "KEELFS_DEFAULT_DURABILITY": os.environ["KEELFS_DEFAULT_DURABILITY"],
         },
