@@ -21,8 +21,7 @@ from fuseclient.errors import ClientError
 from fuseclient.tls import TLS_ADVICE, Access
 from fuseclient.volume_url import parse_address
 from keelfs.exit_codes import ExitCode
-from keelfs.settings import settings
-from keelfs.target import server_admin_addresses
+from keelfs.target import server_admin_addresses, settings_for
 from protos import admin_pb2, admin_pb2_grpc, changelog_pb2, changelog_pb2_grpc
 
 if TYPE_CHECKING:
@@ -481,6 +480,12 @@ class AdminClient:
         if "Hostname Verification" in details:
             why = f"the certificate of {node} was not made for that address (keelfs certs node --help)"
             return ClientError(why, exit_code=ExitCode.DENIED)
+        if tls.files.cert is None:
+            why = (
+                f"the admin port {node} needs a client certificate; give --tls-cert and --tls-key. Tokens do not work there, "
+                "only for mount, clone and compact"
+            )
+            return ClientError(why, exit_code=ExitCode.DENIED, errno=_errno.EACCES)
         why = f"no TLS connection to {node}: it may not accept this client's certificate (--tls-cert)"
         return ClientError(why, exit_code=ExitCode.DENIED)
 
@@ -493,23 +498,24 @@ def _wait_for_leader(failures: list[_NotHere], until_s: float) -> None:
     time.sleep(_AGAIN_S)
 
 
-def client_for(addresses: str | Sequence[str], timeout_s: float = _TIMEOUT_S) -> AdminClient:
-    """An AdminClient with the site's TLS settings."""
-    site = settings()
+def client_for(addresses: str | Sequence[str], timeout_s: float = _TIMEOUT_S, *, target: str = "") -> AdminClient:
+    """An AdminClient with the TLS settings for a command's target."""
+    site = settings_for(target)
     tls = site.tls_files((addresses,) if isinstance(addresses, str) else addresses)
     return AdminClient(addresses, timeout_s, tls=tls, insecure=site.insecure)
 
 
 @contextmanager
-def admin(addresses: str | Sequence[str], timeout_s: float = _TIMEOUT_S) -> Iterator[AdminClient]:
+def admin(addresses: str | Sequence[str], timeout_s: float = _TIMEOUT_S, *, target: str = "") -> Iterator[AdminClient]:
     """The same, closed afterwards."""
-    client = client_for(addresses, timeout_s)
+    client = client_for(addresses, timeout_s, target=target)
     try:
         yield client
     finally:
         client.close()
 
 
-def asked(server: str, admin_at: str) -> AbstractContextManager[AdminClient]:
-    """The same for the cluster to which `server` belongs, as a command's arguments name it."""
-    return admin(server_admin_addresses(server, admin_at))
+def asked(server: str, admin_at: str, target: str = "") -> AbstractContextManager[AdminClient]:
+    """The same for the cluster to which `server` belongs, as a command's arguments name it. `target`: the argument that led
+    to `server`, if that is another."""
+    return admin(server_admin_addresses(server, admin_at), target=target or server)

@@ -204,7 +204,7 @@ def watch(target: str | os.PathLike[str], *, after: Position | None = None, done
     are not.
     """
     url = target_url(os.fspath(target))
-    return Changes(client_of(str(url), admin), volume=url.volume, path=url.subdir, after=after, done=done)
+    return Changes(client_of(str(url), admin, os.fspath(target)), volume=url.volume, path=url.subdir, after=after, done=done)
 
 
 def target_url(target: str) -> VolumeUrl:
@@ -213,6 +213,6 @@ def target_url(target: str) -> VolumeUrl:
     return replace(url, subdir=path)
 
 
-def client_of(server: str, admin: str) -> AdminClient:
-    """With the site's TLS settings."""
-    return client_for(server_admin_addresses(server, admin))
+def client_of(server: str, admin: str, target: str = "") -> AdminClient:
+    """With the TLS settings for the target, or else for the server."""
+    return client_for(server_admin_addresses(server, admin), target=target or server)

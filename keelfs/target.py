@@ -14,7 +14,8 @@ from typing import NamedTuple
 from fuseclient.errors import ClientError
 from fuseclient.volume_url import SCHEME, Address, VolumeUrl, parse_address
 from keelfs.exit_codes import ExitCode
-from keelfs.settings import settings
+from keelfs.mounting.mounted import MountRecord
+from keelfs.settings import TOKEN_VARIABLE, Settings, settings
 
 FS_TYPE = "fuse.keelfs"
 _OCTAL = re.compile(r"\\([0-7]{3})")
@@ -58,6 +59,30 @@ def mount_of(path: Path) -> Mount | None:
     absolute = Path(os.path.abspath(path))
     holding = [m for m in keelfs_mounts() if absolute == m.mountpoint or m.mountpoint in absolute.parents]
     return max(holding, key=lambda m: len(m.mountpoint.parts), default=None)
+
+
+def is_path(target: str) -> bool:
+    """Whether a target that is not a URL names a file rather than a host. lstat fails on a revoked or dead mount."""
+    if "/" in target or target in (os.curdir, os.pardir) or os.path.lexists(target):
+        return True
+    return any(one.mountpoint.name == target and one.mountpoint == Path(target).absolute() for one in keelfs_mounts())
+
+
+def settings_for(target: str) -> Settings:
+    """The site's settings. If they name no credentials, and the target is on a mount of this user, with those of the mount."""
+    site = settings()
+    if target.startswith(SCHEME) or not is_path(target):
+        return site
+    mount = mount_of(Path(target)) or mount_of(Path(os.path.realpath(target)))
+    if mount is None or ((own := site.tls_files(VolumeUrl.parse(mount.source).addresses)) is not None and own.cert):
+        return site
+    try:
+        files = MountRecord(mount.mountpoint).credentials()
+    except ClientError:  # this user has no runtime directory, and so no mounts
+        return site
+    has_token = site.token_file or TOKEN_VARIABLE in os.environ
+    names = ("tls_ca",) if has_token else ("tls_ca", "tls_cert", "tls_key", "token_file")
+    return site.model_copy(update={name: getattr(site, name) or files.get(name, "") for name in names})
 
 
 def require_mount(path: str | Path, instead: str, target: object = "") -> Mount:
@@ -121,6 +146,6 @@ def server_admin_addresses(server: str, override: str) -> tuple[str, ...]:
 def _server_addresses(server: str) -> tuple[Address, ...]:
     if server.startswith(SCHEME):
         return tuple(parse_address(part) for part in server[len(SCHEME) :].partition("/")[0].split(","))
-    if "/" in server or os.path.lexists(server):
+    if is_path(server):
         return VolumeUrl.parse(require_mount(server, "name a keel:// URL or host:port").source).addresses
     return tuple(parse_address(part) for part in (server or settings().listen).split(","))

@@ -1030,7 +1030,11 @@ class SummaryReply(_message.Message):
 
     NODES_FIELD_NUMBER: _builtins.int
     TRUNCATED_FIELD_NUMBER: _builtins.int
+    TOTAL_ONLY_FIELD_NUMBER: _builtins.int
     truncated: _builtins.bool
+    """the directory itself first, every other one after its parent"""
+    total_only: _builtins.bool
+    """the caller's grant hides the entries"""
     @_builtins.property
     def nodes(self) -> _containers.RepeatedCompositeFieldContainer[Global___SummaryNode]: ...
     def __init__(
@@ -1038,10 +1042,11 @@ class SummaryReply(_message.Message):
         *,
         nodes: _abc.Iterable[Global___SummaryNode] | None = ...,
         truncated: _builtins.bool = ...,
+        total_only: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["nodes", b"nodes", "truncated", b"truncated"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["nodes", b"nodes", "total_only", b"total_only", "truncated", b"truncated"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -21,7 +21,9 @@ def date(expires_s: int) -> str:
 class Reminder:
     """Limits the rate of the warning in a log."""
 
-    def __init__(self) -> None:
+    def __init__(self, what: str = "the certificate or its CA", advice: str = ADVICE) -> None:
+        self._what = what
+        self._advice = advice
         self._next_s = 0.0
 
     def due(self, expires_s: int, now_s: float) -> str:
@@ -29,4 +31,4 @@ class Reminder:
         if not is_near(expires_s, now_s) or now_s < self._next_s:
             return ""
         self._next_s = now_s + REMIND_S
-        return f"the certificate or its CA expires on {date(expires_s)}; {ADVICE}"
+        return f"{self._what} expires on {date(expires_s)}; {self._advice}"

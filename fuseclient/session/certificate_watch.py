@@ -1,4 +1,4 @@
-"""Makes a mount use renewed certificates, and warns before the one in use expires.
+"""Makes a mount use renewed certificates, and warns before the one in use, or its grant, expires.
 
     a new certificate     reconnect, once the leader has accepted it on a trial connection
     a new token           the same, if another certificate signed it; otherwise it is used when the old one expires
@@ -38,6 +38,9 @@ class CertificateWatch:
         self._token = token
         self._trusted, self._credential = self._read()
         self._reminder = Reminder()
+        self._grant_reminder = Reminder(
+            "the grant", "an administrator can repeat its `keelfs grant add` with a later --expires"
+        )
         self._obstacle = ""
 
     async def run(self) -> None:
@@ -54,6 +57,8 @@ class CertificateWatch:
             self._meta.reconnect("reconnecting with the renewed certificates")
         elif warning := self._reminder.due(self._meta.certificate_expires_s, now_s):
             _log.warning(warning, certificate=str(self._tls.files.cert or "the one that signed the token"))
+        if warning := self._grant_reminder.due(self._meta.terms.expires_s, now_s):
+            _log.warning(warning)
 
     def _read(self) -> tuple[set[bytes], bytes]:
         """The CAs, and the token or certificate."""

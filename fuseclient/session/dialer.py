@@ -71,7 +71,7 @@ class NotFound(ClientError):
 
 
 def _decides(ended: StreamEnded) -> bool:
-    return ended.verdict and ended.end is not StreamEnd.LOST
+    return ended.verdict and ended.end not in (StreamEnd.LOST, StreamEnd.FULL)
 
 
 class Dialer:

@@ -77,6 +77,7 @@ _EXIT: Final = {
     StreamEnd.NO_VOLUME: 10,
     StreamEnd.NO_DIRECTORY: 10,
     StreamEnd.LOST: 11,
+    StreamEnd.FULL: 11,
     StreamEnd.DENIED: 12,
     StreamEnd.NO_GRANT: 12,
 }
@@ -84,8 +85,9 @@ _WHAT_NEXT: Final = {
     StreamEnd.NO_VOLUME: "`keelfs volume list {url}` lists the volumes, and `keelfs format` creates one.",
     StreamEnd.NO_DIRECTORY: "Check the path, or create the directory on a mount of its parent.",
     StreamEnd.NO_GRANT: "",
+    StreamEnd.FULL: "",
     StreamEnd.LOST: "Is the server running (`keelfs status {url}`), and are the addresses right?",
-    StreamEnd.DENIED: "Check the credentials: --tls-cert and --tls-ca must belong to this cluster.",
+    StreamEnd.DENIED: "Check the credentials: --tls-cert and --tls-ca must belong to this cluster, and to its current CA.",
     StreamEnd.INCOMPATIBLE: "Use the same release of keelfs on both sides, and the server's client port in the URL.",
 }
 
@@ -95,10 +97,12 @@ _log = structlog.get_logger(__name__)
 @dataclass(frozen=True, slots=True)
 class Timeouts:
     """Timeouts in seconds. `read_s`, `change_s`: None = no limit. `attach_s`: one attempt at one node. `stagger_s`: its head
-    start before the next node is tried in parallel. `election_s`: how long the first attach waits for a leader."""
+    start before the next node is tried in parallel. `election_s`: how long the first attach waits for a leader.
+    `full_s`: how long it waits at a limit of sessions."""
 
     attach_s: float = 10.0
     election_s: float = 10.0
+    full_s: float = 10.0  # the session of a crashed mount is replaced after so long
     stagger_s: float = STAGGER_S
     read_s: float | None = None
     change_s: float | None = None
@@ -554,12 +558,14 @@ class MetaClient:
         return found.stream
 
     async def _search_first(self) -> Found:
-        until_s = self._clock.time() + self._timeouts.election_s
+        started_s = self._clock.time()
         while True:
             try:
                 return await self._dialer.search(self._attach())
             except NotFound as failed:
-                if not failed.may_pass or self._clock.time() >= until_s:
+                is_full = failed.end is StreamEnd.FULL
+                patience_s = self._timeouts.full_s if is_full else self._timeouts.election_s
+                if not (is_full or failed.may_pass) or self._clock.time() >= started_s + patience_s:
                     raise self._refusal(failed) from None
             await self._clock.sleep(self._backoff.next())
 
@@ -736,4 +742,6 @@ class MetaClient:
         message = f"Cannot attach to {self.url}: {self._why(failed)}."
         if end is not StreamEnd.DENIED or self._access.tls is not None:  # without credentials, there are none to check
             message += " " + _WHAT_NEXT.get(end, _WHAT_NEXT[StreamEnd.LOST]).format(url=self.url)
-        return ClientError(message.rstrip(), exit_code=_EXIT.get(end, 1))
+        return ClientError(
+            message.rstrip(), exit_code=_EXIT.get(end, 1), errno=errno.EACCES if end is StreamEnd.NO_GRANT else 0
+        )

@@ -36,6 +36,7 @@ class StreamEnd(enum.Enum):
     NO_DIRECTORY = "no directory"
     DENIED = "denied"
     NO_GRANT = "no grant"  # or no valid token; the server's text says what to do
+    FULL = "full"  # a limit of sessions is reached; try again later
     INCOMPATIBLE = "incompatible"  # the two sides do not speak the same protocol
 
 
@@ -48,6 +49,7 @@ _BY_REASON: Final = {
     "no-subdir": StreamEnd.NO_DIRECTORY,
     "not-a-directory": StreamEnd.NO_DIRECTORY,
     "denied": StreamEnd.NO_GRANT,
+    "too-many-sessions": StreamEnd.FULL,
     "wrong-secret": StreamEnd.DENIED,
     "protocol": StreamEnd.INCOMPATIBLE,
 }
@@ -81,6 +83,7 @@ async def open_stream(
     if (why := access.refusal(address)) is not None:
         raise StreamEnded(StreamEnd.DENIED, why)
     tls = access.tls.current() if access.tls is not None else None
+    stream = None
     try:
         async with asyncio.timeout(timeout_s):
             stream = await ClientStream.connect(address.host, address.port, tls)
@@ -88,8 +91,9 @@ async def open_stream(
     except TimeoutError:
         raise StreamEnded(StreamEnd.LOST, f"no answer within {timeout_s:g} s", pending=True) from None
     except Disconnected as ended:
-        # A server that expects TLS closes the connection. Whether the client sees that or a reset depends on the timing.
-        is_cut = tls is None and isinstance(ended.cause, (ConnectionResetError, BrokenPipeError))
+        # A server closes the connection if it expects TLS, or rejects our certificate after our side of the handshake. Whether
+        # the client sees that or a reset depends on the timing.
+        is_cut = (tls is None or stream is not None) and isinstance(ended.cause, (ConnectionResetError, BrokenPipeError))
         if ended.end is not None or (ended.cause is not None and not is_cut):
             raise explained(ended) from None
         if tls is None:

@@ -55,6 +55,7 @@ class Terms:
     groups: tuple[int, ...] = ()
     squash: bool = False  # every caller acts as the only one of `users`
     confined: bool = False  # to a directory
+    expires_s: int = 0  # since the epoch; 0: never
 
     @classmethod
     def parse(cls, grant_json: str) -> Terms:
@@ -63,9 +64,10 @@ class Terms:
             grant = json.loads(grant_json or "{}")
             users, groups = (tuple(map(int, grant.get(name, ()))) for name in ("users", "groups"))
             mode, squash = grant.get("mode"), bool(grant.get("squash") and users and groups)
-        except (ValueError, TypeError, AttributeError) as error:
+            expires_s = int(grant.get("expires_s", 0))
+        except (ValueError, TypeError, OverflowError, AttributeError) as error:
             raise ClientError("the server has sent a grant that this client cannot read; use the same release") from error
-        return cls(mode == "read-only", mode == "append-only", users, groups, squash, "path" in grant)
+        return cls(mode == "read-only", mode == "append-only", users, groups, squash, "path" in grant, expires_s)
 
     @property
     def read_write(self) -> bool:

@@ -26,7 +26,7 @@ class TokenSource:
 
     def __init__(self, token: str, path: Path | None = None) -> None:
         self._token = token
-        self._path = path
+        self.path = path
         self._trouble = ""
 
     @classmethod
@@ -38,9 +38,9 @@ class TokenSource:
 
     def current(self) -> str:
         """The token for the next attach. While the file has none, the last one stays in use."""
-        if self._path is not None:
+        if self.path is not None:
             try:
-                self._token, self._trouble = read_token(self._path), ""
+                self._token, self._trouble = read_token(self.path), ""
             except ClientError as error:
                 if str(error) != self._trouble:
                     _log.warning("the token file cannot be used; keeping the old token", why=str(error))

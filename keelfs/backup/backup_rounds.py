@@ -7,6 +7,7 @@ Credentials for the stores come from the server's environment.
 
 from __future__ import annotations
 
+import errno
 import json
 import os
 import subprocess
@@ -52,7 +53,10 @@ class Done(NamedTuple):
 def run(client: AdminClient, now_s: float, *, names: frozenset[str] = frozenset(), due_only: bool) -> Iterator[Done]:
     """Back up all volumes, or those in `names`; with `due_only` only those whose last backup is old enough. The result is saved
     with the volume, so that every node can report it."""
-    for volume in client.volumes():
+    volumes = client.volumes()
+    if not due_only:
+        _require_admin(client)
+    for volume in volumes:
         if volume.destroyed or volume.loading or (names and volume.name not in names):
             continue
         fields = json.loads(volume.settings_json)
@@ -66,6 +70,16 @@ def run(client: AdminClient, now_s: float, *, names: frozenset[str] = frozenset(
         _note(client, fields, done, now_s)
         if done.made is not None or done.error:
             yield done
+
+
+def _require_admin(client: AdminClient) -> None:
+    """Refuse before a store asks for keys that would not help. Only an administrator may list all grants."""
+    try:
+        client.grants()
+    except ClientError as error:
+        if error.errno == errno.EACCES:
+            why = "only an administrator can make a backup from here; as an operator, add --on-server"
+            raise ClientError(why, exit_code=error.exit_code, errno=error.errno) from error
 
 
 def run_on_server(client: AdminClient, names: frozenset[str]) -> Iterator[Done]:

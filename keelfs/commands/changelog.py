@@ -150,4 +150,4 @@ def watch(
     """Show changes in a tree as they happen. Ctrl-C ends it."""
     url = target_url(path)
     begin = Position.parse(after) if after else None
-    _write(Changes(client_of(str(url), admin_at), volume=url.volume, path=url.subdir, after=begin, done=True), as_json)
+    _write(Changes(client_of(str(url), admin_at, path), volume=url.volume, path=url.subdir, after=begin, done=True), as_json)

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 
 from keelfs.console import counted, emit_json, progress, say
-from keelfs.settings import settings
+from keelfs.target import settings_for
 
 if TYPE_CHECKING:
     from keelfs.volume.cloning import Cloned
@@ -41,7 +41,7 @@ def clone(
                 task = bar.add_task("", total=total) if task is None else task
                 bar.update(task, completed=done, total=total)
 
-            made = await cloning.clone(origin, place, settings().access(origin.url.addresses), show)
+            made = await cloning.clone(origin, place, settings_for(source).access(origin.url.addresses), show)
         await cloning.wait_until_seen(place, made.ino)
         return made
 

@@ -21,7 +21,7 @@ from keelfs.console import command, counted, emit_fields, emit_json, err, fail, 
 from keelfs.exit_codes import ExitCode
 from keelfs.logs import configure_logs
 from keelfs.settings import settings
-from keelfs.target import volume_of
+from keelfs.target import settings_for, volume_of
 
 if TYPE_CHECKING:
     from keelfs.volume.compaction import Report, Start
@@ -43,20 +43,20 @@ def compact(
     """
     configure_logs("warning", settings().log_format, None)
     start = _start(target)
-    report = _run(start, dry_run)
+    report = _run(target, start, dry_run)
     needs_backup = report.affects_backups and not dry_run
     if not as_json:
         _show(report, dry_run)
     if report.affects_backups and dry_run:
         say(f"warning: {_OLD_BACKUPS}; without --dry-run, the command makes a new backup")
-    backup = _back_up(start.url, admin_at) if needs_backup else None
+    backup = _back_up(target, start.url, admin_at) if needs_backup else None
     if as_json:
         emit_json(describe(report, backup or None))
     if report.failed or (needs_backup and backup is None):
         raise typer.Exit(ExitCode.PARTIAL)
 
 
-def _run(start: Start, dry_run: bool) -> Report:
+def _run(target: str, start: Start, dry_run: bool) -> Report:
     from keelfs.volume import compaction
 
     has_begun = False
@@ -68,7 +68,9 @@ def _run(start: Start, dry_run: bool) -> Report:
             status.update(f"{report.files} files, {size_text(report.gain.copied_bytes)} {'to copy' if dry_run else 'copied'}")
 
         try:
-            return asyncio.run(compaction.compact(start, settings().access(start.url.addresses), advance, dry_run=dry_run))
+            return asyncio.run(
+                compaction.compact(start, settings_for(target).access(start.url.addresses), advance, dry_run=dry_run)
+            )
         except BaseException:
             if has_begun and not dry_run:
                 say(f"warning: {_OLD_BACKUPS}; make a new backup with: {_backup_command(start.url)}")
@@ -79,7 +81,7 @@ def _backup_command(url: VolumeUrl) -> str:
     return command("backup", "run", dataclasses.replace(url, subdir=b""))
 
 
-def _back_up(url: VolumeUrl, admin_at: str) -> str | None:
+def _back_up(target: str, url: VolumeUrl, admin_at: str) -> str | None:
     """Make a backup that refers to the new objects. Returns its name, "" if the caller may make none, or None after it has
     printed the error."""
     from keelfs.backup import backup_rounds
@@ -87,7 +89,7 @@ def _back_up(url: VolumeUrl, admin_at: str) -> str | None:
     say(f"warning: {_OLD_BACKUPS}")
     why = "the volume no longer exists"
     try:
-        with asked(str(url), admin_at) as client:
+        with asked(str(url), admin_at, target) as client:
             if client.mirror_status().mirrors:
                 fail("no new backup was made, because this is a mirror; run 'keelfs backup run' at its source now")
                 return None

@@ -35,7 +35,7 @@ def dump(
     if not file:
         raise ClientError("FILE is missing; write 'keelfs dump TARGET FILE', with - for stdout", exit_code=ExitCode.USAGE)
     url, path = volume_path(target)
-    with asked(str(url), admin_at) as client:
+    with asked(str(url), admin_at, target) as client:
         pieces = client.dump(url.volume, path)
         if file == dump_file.STDIO:
             for piece in pieces:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import os
 import sys
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
 
@@ -17,7 +18,7 @@ from keelfs.admin_client import admin, asked
 from keelfs.console import byte_progress, emit_json, fail, fail_by_bug, say, show, size_text
 from keelfs.exit_codes import ExitCode as CommandExit
 from keelfs.fsck.findings import ExitCode
-from keelfs.target import mount_of
+from keelfs.target import is_path, mount_of
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -64,7 +65,7 @@ def volume_of(target: str) -> str:
     """The volume in the target; "" for a whole cluster."""
     if target.startswith(SCHEME):
         return VolumeUrl.parse(target).volume if target[len(SCHEME) :].partition("/")[2] else ""
-    mount = mount_of(Path(target)) if "/" in target or os.path.lexists(target) else None
+    mount = mount_of(Path(target)) if is_path(target) else None
     return VolumeUrl.parse(mount.source).volume if mount is not None else ""
 
 
@@ -77,7 +78,7 @@ def _source(target: str, data: Path | None, admin_at: str) -> Iterator[Source]:
             yield node
     else:
         with asked(target, admin_at) as client:
-            yield LiveCluster(client, admin)
+            yield LiveCluster(client, partial(admin, target=target))
 
 
 def fsck(

@@ -50,7 +50,7 @@ def gc(
     configure_logs("warning", settings().log_format, None)
     older_than_s = parse_duration(older_than)
     url = volume_of(target)
-    with asked(str(url), admin_at) as client:
+    with asked(str(url), admin_at, target) as client:
         volume = client.volume(url.volume)
         if volume.destroyed:
             raise ClientError(f"volume {volume.name} is being destroyed; `keelfs volume destroy` removes its objects")

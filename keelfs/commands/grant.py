@@ -20,13 +20,13 @@ from keelfs.commands.status import show_sessions
 from keelfs.console import counted, emit_json, emit_table, say
 from keelfs.exit_codes import ExitCode
 from keelfs.quantity import parse_duration
-from keelfs.target import volume_path
+from keelfs.target import is_path, volume_path
 from metaserver.core.access import grant as grants
-from metaserver.core.access.grant import ALL_VOLUMES, Grant, Role
+from metaserver.core.access.grant import ALL_VOLUMES, Grant, Mode, Role
 from protos import admin_pb2
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
+    from collections.abc import Iterable, Sequence
 
 app = ReachingCommands(help="Say who may mount and administer what.", no_args_is_help=True)
 
@@ -49,6 +49,7 @@ def add(
     sessions: Annotated[int, typer.Option(min=0, help="Most sessions at a time; 0 = the server's default.")] = 0,
     expires: Annotated[str, typer.Option(help="A duration such as 30d, or a date such as 2030-01-31 (UTC).")] = "",
     all_volumes: AllVolumesOption = False,
+    replace: Annotated[bool, typer.Option("--replace", help="Drop the options of the old grant that are not given.")] = False,
     admin_at: AdminOption = "",
     as_json: JsonOption = False,
 ) -> None:
@@ -57,6 +58,8 @@ def add(
     expires_s = expiry(expires, time.time()) if expires else 0
     grant = terms.applied_to(Grant(name, role, volume, path, quotas=quotas, sessions=sessions, expires_s=expires_s))
     with asked(target, admin_at) as client:
+        if not replace:
+            require_nothing_lost(map(grants.decode, client.grants(name).grants_json), grant)
         reply = client.add_grant(grants.encode(grant))
     if as_json:
         emit_json(describe(grant) | {"replaced": reply.replaced})
@@ -116,10 +119,34 @@ def revoke(
         _show(gone)
 
 
+def require_nothing_lost(existing: Iterable[Grant], new: Grant) -> None:
+    """A forgotten option must not widen access. An option may get another value. Raises a usage error."""
+    given = _options(new)
+    old = next((_options(one) for one in existing if one.subject == new.subject), {})
+    if lost := " ".join(f"{option} {value}".strip() for option, value in old.items() if option not in given):
+        why = f"the existing grant of {new.name} would lose `{lost}`; add that to keep it, or give --replace to drop it"
+        raise ClientError(why, exit_code=ExitCode.USAGE)
+
+
+def _options(grant: Grant) -> dict[str, object]:
+    """The options of `grant add` that differ from their defaults."""
+    users, groups = (",".join(map(str, numbers)) for numbers in (grant.users, grant.groups))
+    options = (
+        (grant.mode is not Mode.READ_WRITE, "--mode", grant.mode),
+        (grant.squash, "--as", f"{users}:{groups}"),
+        (users and not grant.squash, "--users", f"{users} --groups {groups}"),
+        (grant.quotas, "--quotas", ""),
+        (grant.sessions, "--sessions", grant.sessions),
+        (grant.networks, "--from", " --from ".join(grant.networks)),
+        (grant.expires_s, "--expires", time.strftime("%Y-%m-%dT%H:%M:%S", time.gmtime(grant.expires_s))),
+    )
+    return {option: value for applies, option, value in options if applies}
+
+
 def _is_directory(target: str) -> bool:
     if target.startswith(SCHEME):
         return "/" in target.removeprefix(SCHEME).rstrip("/")
-    return "/" in target or os.path.lexists(target)
+    return is_path(target)
 
 
 def _place(target: str, role: Role, all_volumes: bool) -> tuple[str, bytes]:

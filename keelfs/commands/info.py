@@ -141,7 +141,7 @@ def info(
 ) -> None:
     """Show the attributes, paths and objects of a file."""
     mount = None if url else require_mount(what, "mount its volume, or name it with --url")
-    with asked(url if mount is None else mount.source, admin_at) as client:
+    with asked(url or os.path.abspath(what), admin_at) as client:
         reply = _ask_by_url(client, url, what) if mount is None else _ask_by_path(client, mount, what)
     facts = describe(reply)
     if as_json:

@@ -149,7 +149,7 @@ def mount(
         )
 
         def on_ready() -> None:
-            record.write(url)
+            record.write(url, config.access)
             ready.tell()
 
         code = _run(config, on_ready)

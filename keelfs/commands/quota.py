@@ -236,7 +236,7 @@ def list_quotas(
     elif found:
         _show(found)
     else:
-        say("nothing in this volume has limits of its own")
+        say("no quotas found; a grant for a directory shows none above it, and none of users or groups")
 
 
 @app.command("check")

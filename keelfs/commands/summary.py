@@ -43,7 +43,7 @@ def describe(reply: admin_pb2.SummaryReply) -> dict[str, Any]:
         if at:
             made[node.parent]["entries"].append(one)
         made.append(one)
-    return {**made[0], "truncated": reply.truncated}
+    return {**made[0], "truncated": reply.truncated or reply.total_only}
 
 
 def _rows(reply: admin_pb2.SummaryReply, target: str) -> list[tuple[object, ...]]:
@@ -78,5 +78,7 @@ def summary(
         emit_json(describe(reply))
         return
     emit_table("", ("path", "size", "files", "directories"), _rows(reply, target))
+    if reply.total_only:
+        say("a grant with --as or --users shows only the total")
     if reply.truncated:
         say("the summary is cut off; choose a subdirectory, or fewer levels or entries")

@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Annotated, Any, Final
 import typer
 
 from fuseclient.errors import ClientError
+from fuseclient.session.token_source import TokenSource
 from keelfs.admin_client import admin
 from keelfs.commands.connection import AdminOption, JsonOption, grouped, reaching, with_token
 from keelfs.commands.grant_terms import Terms
@@ -19,7 +20,7 @@ from keelfs.console import emit_fields, emit_json, say, time_text
 from keelfs.exit_codes import ExitCode
 from keelfs.quantity import parse_duration
 from keelfs.settings import settings
-from keelfs.target import server_admin_addresses, volume_path
+from keelfs.target import server_admin_addresses, settings_for, volume_path
 from metaserver.access import tokens
 from metaserver.access.policy import Denied, covering_grant
 from metaserver.core.access import grant as grants
@@ -55,7 +56,7 @@ def create(
 ) -> None:
     """Sign a token with the key of this client. It never allows more than the grant does."""
     url, path = volume_path(target)
-    files, ttl_s = _own_files(url), math.ceil(parse_duration(ttl))
+    files, ttl_s = _own_files(target, url), math.ceil(parse_duration(ttl))
     try:
         client_context(files)  # checks that the files are valid and belong together
         limit = terms.applied_to(Grant(name or own_principal(files).name, Role.MOUNT, url.volume, path))
@@ -63,7 +64,7 @@ def create(
     except (CertificateError, Denied) as error:
         raise ClientError(str(error), exit_code=ExitCode.USAGE) from error
     token = tokens.parse(text)
-    if not offline and (why := _ask(token, server_admin_addresses(target, admin_at))):
+    if not offline and (why := _ask(token, target, server_admin_addresses(target, admin_at))):
         say(f"warning: {why}")
     if out is None:
         typer.echo(text)
@@ -74,11 +75,14 @@ def create(
 
 @app.command("show")
 @with_token
-def show(as_json: JsonOption = False) -> None:
+def show(
+    file: Annotated[Path | None, typer.Argument(help="File with the token.", readable=False)] = None,
+    as_json: JsonOption = False,
+) -> None:
     """Show what a token says. This asks no server, so its grant may allow less."""
-    source = settings().token()
+    source = settings().token() if file is None else TokenSource.of_file(file)
     if source is None:
-        raise ClientError("there is no token; give --token-file or --token-fd, or set KEELFS_TOKEN", exit_code=ExitCode.USAGE)
+        raise ClientError("there is no token; name its file, give --token-fd, or set KEELFS_TOKEN", exit_code=ExitCode.USAGE)
     try:
         token = tokens.parse(source.current())
     except Denied as error:
@@ -111,18 +115,18 @@ def describe(token: tokens.Token, now_s: float) -> dict[str, Any]:
     }
 
 
-def _own_files(url: VolumeUrl) -> TlsFiles:
-    files = settings().tls_files(url.addresses)
+def _own_files(target: str, url: VolumeUrl) -> TlsFiles:
+    files = settings_for(target).tls_files(url.addresses)
     if files is None or files.cert is None:
         why = "a token is signed with a client's key; give --tls-ca, --tls-cert and --tls-key"
         raise ClientError(why, exit_code=ExitCode.USAGE)
     return TlsFiles(str(files.ca), str(files.cert), str(files.key))
 
 
-def _ask(token: tokens.Token, addresses: Sequence[str]) -> str:
+def _ask(token: tokens.Token, target: str, addresses: Sequence[str]) -> str:
     """Why the token would allow less than it says; empty if it would not."""
     try:
-        with admin(addresses, timeout_s=_ASK_S) as client:
+        with admin(addresses, timeout_s=_ASK_S, target=target) as client:
 
             def of(name: str) -> list[Grant]:
                 return [one for one in map(grants.decode, client.grants(name).grants_json) if not one.has_expired(time.time())]

@@ -38,7 +38,7 @@ def rmr(
 ) -> None:
     """Remove a directory tree in one request."""
     url, path = volume_path(target)
-    with asked(str(url), admin_at) as client:
+    with asked(str(url), admin_at, target) as client:
         try:
             reply = client.remove_tree(url.volume, path, skip_trash=skip_trash)
         except ClientError as error:
@@ -98,7 +98,7 @@ def restore(
 ) -> None:
     """List removed files, or restore them."""
     url, base = volume_path(target)
-    with asked(str(url), admin_at) as client:
+    with asked(str(url), admin_at, target) as client:
         into = require_directory(client, url.volume, _place(url, to)) if to else 0
         view = TrashView(client, url.volume)
         if what is None:

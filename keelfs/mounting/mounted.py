@@ -1,4 +1,5 @@
-"""What is remembered about a mount while it lives: its process, so that `umount` can wait for the last upload.
+"""What is remembered about a mount while it lives: its process, so that `umount` can wait for the last upload, and
+the names of its credential files, for commands that get a path on the mount.
 
 One small JSON file per mountpoint in the runtime directory, beside the log and the socket of the mount. It is a hint, checked
 against the kernel's mount table and the process list before it is believed.
@@ -10,9 +11,14 @@ import contextlib
 import hashlib
 import json
 import os
+from dataclasses import asdict
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 from keelfs.mounting.runtime_dir import runtime_dir
+
+if TYPE_CHECKING:
+    from fuseclient.tls import Access
 
 
 def _digest(mountpoint: Path) -> str:
@@ -50,12 +56,22 @@ class MountRecord:
         self._path = runtime_dir() / f"{_name(mountpoint)}.json"
         self._mountpoint = mountpoint
 
-    def write(self, url: str) -> None:
+    def write(self, url: str, access: Access) -> None:
         """Record that this process serves the mountpoint."""
+        files = {f"tls_{name}": path for name, path in asdict(access.tls.files).items()} if access.tls is not None else {}
+        files["token_file"] = access.token.path if access.token is not None else None
+        credentials = {name: str(path) for name, path in files.items() if path is not None}
         with contextlib.suppress(OSError):  # a hint only
             pid = os.getpid()
             record = {"pid": pid, "started": _started(pid), "url": url, "mountpoint": str(self._mountpoint)}
-            self._path.write_text(json.dumps(record))
+            self._path.write_text(json.dumps(record | {"credentials": credentials}))
+
+    def credentials(self) -> dict[str, str]:
+        """The files with which the running mount connects, by the names of their settings."""
+        try:
+            return dict(json.loads(self._path.read_text())["credentials"]) if self.pid() is not None else {}
+        except (OSError, ValueError, KeyError, TypeError):
+            return {}
 
     def pid(self) -> int | None:
         """The process that serves the mountpoint, if the record is valid."""

@@ -32,6 +32,7 @@ POLL_S: Final = 0.25
 #: How long a mount may not know the new name yet.
 _SEEN_S: Final = 5.0
 
+_ONE_GRANT: Final = "one grant that allows writing must cover both paths; copy it with cp"
 _NEXT: Final = {
     errno.EEXIST: "give the clone a new name",
     errno.EDQUOT: "the clone is charged as much as its source; raise the limit that it would exceed",
@@ -84,9 +85,7 @@ def require_one_volume(source: Place, target: Place) -> None:
 
 async def clone(source: Place, target: Place, access: Access, on_progress: Callable[[int, int], None]) -> Cloned:
     """Create the clone. `on_progress(done, total)` is called from time to time during a long clone. Raises ClientError."""
-    name = f"{socket.gethostname()}: keelfs clone (process {os.getpid()})"
-    url = source.url if source.url.subdir == target.url.subdir else replace(source.url, subdir=b"")  # a grant may allow no more
-    client = await MetaClient.connect(url, name, access=access, timeouts=Timeouts(close_s=1.0))
+    client = await _connect(source, target, access)
     try:
         cred = pb.Cred(uid=os.geteuid(), gid=os.getegid(), groups=os.getgroups(), enforce=True)
         ino = await _find(client, cred, source, source.names)
@@ -104,6 +103,8 @@ async def clone(source: Place, target: Place, access: Access, on_progress: Calla
     except FsError as error:
         what = f"{target.text} exists" if error.errno == errno.EEXIST else error.detail or os.strerror(error.errno)
         more = f"; {_NEXT[error.errno]}" if error.errno in _NEXT else ""
+        if client.terms.read_only and source.url.subdir != target.url.subdir:
+            more = f"; {_ONE_GRANT}"
         denied = error.errno in (errno.EACCES, errno.EPERM)
         raise ClientError(
             f"cannot clone {source.text} to {target.text}: {what}{more}",
@@ -126,6 +127,22 @@ async def wait_until_seen(target: Place, ino: int) -> None:
         except OSError:
             pass  # not there yet
         await asyncio.sleep(0.01)
+
+
+async def _connect(source: Place, target: Place, access: Access) -> MetaClient:
+    """Attach at the deepest directory that holds both mounts, because a grant may allow no more."""
+    name = f"{socket.gethostname()}: keelfs clone (process {os.getpid()})"
+    url = replace(source.url, subdir=os.path.commonpath([source.url.subdir, target.url.subdir]))
+    try:
+        return await MetaClient.connect(url, name, access=access, timeouts=Timeouts(full_s=0.0, close_s=1.0))
+    except ClientError as error:
+        if error.errno == errno.EACCES and not (source.ino and target.ino):
+            why = f"{error} With a grant for a directory, name paths on its mount instead of URLs."
+        elif error.errno == errno.EACCES and source.url.subdir != target.url.subdir:
+            why = f"cannot clone {source.text} to {target.text}: {_ONE_GRANT}"
+        else:
+            raise
+        raise ClientError(why, exit_code=error.exit_code, errno=error.errno) from error
 
 
 async def _find(client: MetaClient, cred: pb.Cred, place: Place, names: tuple[bytes, ...]) -> int:

@@ -23,7 +23,7 @@ from fuseclient.objects.garbage import SliceSet
 from fuseclient.objects.object_store import ObjectMissing, ObjectStoreError, store_errors
 from fuseclient.objects.ownership import Holder
 from fuseclient.objects.stores import open_store, open_volume
-from fuseclient.session.meta_client import MetaClient
+from fuseclient.session.meta_client import MetaClient, Timeouts
 from fuseclient.session.slice_service import MetaSliceService
 from keelfs.backup import backups
 from keelfs.volume.pack_survey import PackSurvey
@@ -169,7 +169,9 @@ async def compact(
     async with contextlib.AsyncExitStack() as stack:
         volume = dataclasses.replace(start.url, subdir=b"")
         client = f"{socket.gethostname()}: keelfs compact (process {os.getpid()})"
-        meta = await MetaClient.connect(start.url if start.ino else volume, client, access=access)  # as its mount does
+        meta = await MetaClient.connect(
+            start.url if start.ino else volume, client, access=access, timeouts=Timeouts(full_s=0.0)
+        )  # as its mount does
         stack.push_async_callback(meta.close)
         compaction = await _prepare(volume, meta, stack, dry_run)
         compaction.report.has_trash = await _trash(meta) is not None

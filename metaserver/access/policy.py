@@ -41,6 +41,14 @@ class Denied(MetaserverError):
     """The caller may not do this. The message is for the caller."""
 
 
+class DeniedToken(Denied):
+    """A trusted client has signed the token, but it is not valid now. `holder` is only for the audit."""
+
+    def __init__(self, why: str, holder: Caller) -> None:
+        super().__init__(why)
+        self.holder = holder
+
+
 class Policy:
     """For the life of a server. `own_nodes`: the names of this cluster's nodes. `clock`: seconds since the epoch."""
 

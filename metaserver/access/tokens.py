@@ -23,7 +23,7 @@ from cryptography.hazmat.primitives.serialization import Encoding
 from cryptography.x509.verification import PolicyBuilder, Store
 
 from metaserver.access.caller import Caller
-from metaserver.access.policy import Denied
+from metaserver.access.policy import Denied, DeniedToken
 from metaserver.core.access import grant as grants
 from metaserver.core.access.grant import NODE, Grant, Role
 from metaserver.core.errors import FsError
@@ -93,20 +93,27 @@ def parse(text: str) -> Token:
 def verify(text: str, authorities: frozenset[bytes], address: str, now_s: float) -> Caller:
     """The caller that shows this token from `address`. `authorities`: the trusted CAs, as DER. Raises Denied."""
     token = parse(text)
-    if token.expires_s <= now_s:
-        raise Denied(
-            f"the token expired on {_time(token.expires_s):%Y-%m-%d %H:%M:%S} UTC; create a new one with `keelfs token create`"
-        )
-    if token.starts_s > now_s + SKEW_S:
-        raise Denied("the token is not valid yet; check the clocks of its issuer and the server")
+    untimely = _untimely(token, now_s)
     try:
         trusted = PolicyBuilder().store(Store(list(map(x509.load_der_x509_certificate, authorities)))).time(_time(now_s))
         trusted.build_client_verifier().verify(token.chain[0], list(token.chain[1:]))
         certificate = verified.of_certificate(token.chain[0].public_bytes(Encoding.DER), authorities)
     except Exception as error:  # as in `parse`: the library decodes some fields only now
-        raise _invalid("this cluster does not trust the certificate of its issuer") from error
+        raise Denied(untimely) if untimely else _invalid("this cluster does not trust the certificate of its issuer") from error
+    if untimely:
+        raise DeniedToken(untimely, Caller(token.identity, address))
     issuer = "" if token.issuer == token.limit.name else token.issuer
     return Caller(token.identity, address, token.expires_s, token.limit, certificate=certificate, issuer=issuer)
+
+
+def _untimely(token: Token, now_s: float) -> str:
+    if token.expires_s <= now_s:
+        return (
+            f"the token expired on {_time(token.expires_s):%Y-%m-%d %H:%M:%S} UTC; create a new one with `keelfs token create`"
+        )
+    if token.starts_s > now_s + SKEW_S:
+        return "the token is not valid yet; check the clocks of its issuer and the server"
+    return ""
 
 
 def _signed(text: str) -> tuple[tuple[x509.Certificate, ...], Any]:

@@ -18,7 +18,6 @@ from typing import TYPE_CHECKING, Final
 import structlog
 
 from metaserver import wire
-from metaserver.access.policy import Denied
 from metaserver.admin import inode_info, quota_admin, status, trash_admin
 from metaserver.admin.cluster_admin import ClusterAdmin
 from metaserver.admin.dumps import Dumps
@@ -280,9 +279,10 @@ class AdminService(ClusterAdmin, GrantAdmin, admin_pb2_grpc.AdminServicer):
     async def Summary(self, request: admin_pb2.SummaryRequest, call: Call) -> admin_pb2.SummaryReply:
         await self._reported(request.volume, call)
         inode, scope = self._seen(request, call)
-        if scope is not None and scope.limits_users and request.depth:
-            raise Denied("a grant for certain users shows only the total of a directory; give --depth 0")
-        return await quota_admin.summary(self._txn, inode.ino, request.depth, request.entries)
+        hides = scope is not None and scope.limits_users and inode.is_dir and request.depth > 0
+        reply = await quota_admin.summary(self._txn, inode.ino, 0 if hides else request.depth, request.entries)
+        reply.total_only = hides
+        return reply
 
     def _account(self, whose: admin_pb2.QuotaRequest, call: Call, *, changes: bool) -> tuple[Volume, quota_admin.Account]:
         number = whose.number if call.tenant is None else call.tenant.account(whose, changes=changes)

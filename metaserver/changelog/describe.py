@@ -15,7 +15,7 @@ from google.protobuf.message import DecodeError
 from metaserver.changelog.block import Damaged
 from metaserver.changelog.paths import NOWHERE
 from metaserver.core import reads
-from metaserver.core.entry import RENAME_EXCHANGE
+from metaserver.core.entry import QUOTA_DIRECTORY, RENAME_EXCHANGE
 from metaserver.core.errors import FsError
 from protos import changelog_pb2, meta_pb2, raft_pb2, wide_times
 
@@ -97,7 +97,7 @@ class Describer:
             return None
         ino = number if _is_about_inode(op) else 0
         one, other = await self._where(
-            kind, op, ino or getattr(op, "ino", 0), record.index, failed=at < len(record.errnos) and record.errnos[at] != 0
+            kind, op, ino or _inode_of(op), record.index, failed=at < len(record.errnos) and record.errnos[at] != 0
         )
         if wanted.below and wanted.below not in (ino, *one.through, *other.through):
             return None
@@ -109,7 +109,7 @@ class Describer:
             volume=self._volume(volume),
             path=one.path,
             path2=other.path,
-            ino=ino or getattr(op, "ino", 0),
+            ino=ino or _inode_of(op),
             session=session,
             client=who.client if who is not None else getattr(op, "client", ""),
             identity=item.identity or (who.identity if who is not None else getattr(op, "identity", "")),
@@ -136,10 +136,10 @@ class Describer:
             return one, other
         if parent:
             return await paths.of(parent, index), NOWHERE
-        if not getattr(op, "ino", 0):
+        if not (named := _inode_of(op)):
             return NOWHERE, NOWHERE
         other_ino = getattr(op, "ino2", 0)
-        return await paths.of(op.ino, index), await paths.of(other_ino, index) if other_ino else NOWHERE
+        return await paths.of(named, index), await paths.of(other_ino, index) if other_ino else NOWHERE
 
     def _follow(self, kind: str, op: Any, ino: int, parent: int, name: bytes, index: int) -> None:
         """Update the cached name of the inode."""
@@ -186,6 +186,13 @@ def _op_of(item: raft_pb2.Item) -> tuple[str, Any]:
     request = meta_pb2.Request.FromString(item.client)
     inner = request.WhichOneof("op") or "unknown"
     return inner, getattr(request, inner, request)
+
+
+def _inode_of(op: Any) -> int:
+    """The inode that the operation names, or 0."""
+    if isinstance(op, raft_pb2.SetQuota) and op.kind == QUOTA_DIRECTORY:
+        return op.number
+    return getattr(op, "ino", 0)
 
 
 def _is_about_inode(op: Any) -> bool:

@@ -17,7 +17,8 @@ Rules
 from __future__ import annotations
 
 import asyncio
-from collections import deque
+import time
+from collections import Counter, deque
 from typing import TYPE_CHECKING, Final, cast
 
 import structlog
@@ -30,6 +31,7 @@ from metaserver.session.streams import GONE, Ending, broken
 from protos import meta_pb2
 from protos.framing import CLIENT_FRAME_BYTES_MAX, MAGIC, PING, Deframer, FrameTooLong, NotOurs, framed
 from protos.meta_pb2 import End
+from raft.consensus.notices import Notices
 
 if TYPE_CHECKING:
     import ssl
@@ -56,15 +58,30 @@ class FramedListener(Listener):
         tls: Callable[[], ssl.SSLContext] | None = None,
         limits: PortLimits | None = None,
     ) -> None:
+        refusals = _Refusals()
         super().__init__(
-            lambda opening: _Connection(current, opening), limits=limits or PortLimits(), on_fatal=on_fatal, tls=tls
+            lambda opening: _Connection(current, opening, refusals), limits=limits or PortLimits(), on_fatal=on_fatal, tls=tls
         )
+
+
+class _Refusals:
+    """Counts refused connections by reason, and logs each reason once a minute."""
+
+    def __init__(self) -> None:
+        self._counts: Counter[str] = Counter()
+        self._notices = Notices(time.monotonic)
+
+    def note(self, event: str, reason: str, **fields: str) -> None:
+        self._counts[reason] += 1
+        if self._notices.due(reason):
+            _log.warning(event, reason=reason, refusals=self._counts[reason], **fields)
 
 
 class _Connection(asyncio.Protocol):
     """One connection."""
 
-    def __init__(self, current: Callable[[], SessionStreams | Ending], opening: Opening) -> None:
+    def __init__(self, current: Callable[[], SessionStreams | Ending], opening: Opening, refusals: _Refusals) -> None:
+        self._refusals = refusals
         self._current = current
         self._opening = opening
         self._loop = asyncio.get_running_loop()
@@ -223,7 +240,7 @@ class _Connection(asyncio.Protocol):
         if self._ended:
             return
         if ending.code in (End.INVALID_ARGUMENT, End.RESOURCE_EXHAUSTED):
-            _log.warning("a client was refused", peer=self._opening.peer, reason=ending.reason, detail=ending.detail)
+            self._refusals.note("a client was refused", ending.reason, peer=self._opening.peer, detail=ending.detail)
         end = End(
             code=ending.code,
             reason=ending.reason,
@@ -236,7 +253,9 @@ class _Connection(asyncio.Protocol):
 
     def _refuse_stranger(self, received: bytes) -> None:
         """Answer a client that speaks another protocol, in that protocol, so that its user sees what is wrong."""
-        _log.warning("not a KeelFS client", peer=self._opening.peer, first=received[: len(MAGIC)].hex())
+        self._refusals.note(
+            "not a KeelFS client", "other-protocol", peer=self._opening.peer, first=received[: len(MAGIC)].hex()
+        )
         if foreign_protocols.Http2.begins(received):
             self._http2 = foreign_protocols.Http2()
             self._talk_http2(received)

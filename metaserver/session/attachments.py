@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 from metaserver import wire
 from metaserver.access import open_claims
 from metaserver.access.permits import CHANGED, Permit, denied
-from metaserver.access.policy import Denied
+from metaserver.access.policy import Denied, DeniedToken
 from metaserver.core import reads
 from metaserver.core.access.grant import Role, components
 from metaserver.core.errors import FsError
@@ -83,8 +83,14 @@ class Attachments:
             caller = self.permits.authenticate(attach, caller)
             return await self._admit(attach, caller)
         except Denied as refusal:
-            self.permits.policy.note_refusal(caller, "attach", str(refusal))
+            self.permits.policy.note_refusal(
+                refusal.holder if isinstance(refusal, DeniedToken) else caller, "attach", str(refusal)
+            )
             raise AttachRefused(denied(refusal)) from refusal
+        except AttachRefused as refused:
+            if refused.ending.code == End.RESOURCE_EXHAUSTED:
+                self.permits.policy.note_refusal(caller, "attach", str(refused))
+            raise
 
     async def _admit(self, attach: meta_pb2.Attach, caller: Caller) -> Attachment:
         """Attach within the limits of the caller's identity, and in its turn."""

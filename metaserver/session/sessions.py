@@ -214,8 +214,9 @@ class Sessions:
             if abandoned := [one for one in own if one.stream is None and self.silent_s(one) > IDLE_S]:
                 return min(abandoned, key=lambda one: (self._is_needed(one), one.heard_s))
             detail = (
-                f"{holder} has reached its limit of {most} sessions; unmount one, wait {IDLE_S:g} s if one has crashed, "
-                "or raise the limit with `keelfs grant add --sessions`"
+                f"{holder} has reached its limit of {most} sessions, and each mount, clone and compact takes one; "
+                f"end one, wait {IDLE_S:g} s if one has crashed, "
+                "or ask an administrator to repeat the grant's `keelfs grant add` with a higher --sessions"
             )
             raise AttachRefused(Ending(End.RESOURCE_EXHAUSTED, "too-many-sessions", detail))
         return None

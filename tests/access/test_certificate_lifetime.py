@@ -194,3 +194,10 @@ async def test_the_metrics_port_counts_refusals_and_withstands_silent_clients(si
             writer.close()
         with pytest.raises(ServerError, match="--metrics"):
             await endpoint.serving(f"127.0.0.1:{port}", catalog.SERVER, site.server).__aenter__()
+
+
+async def test_a_mount_warns_before_its_grant_expires(site: Site, ann: Watched) -> None:
+    meta, watch = ann
+    await site.grant("ann", expires_s=int(time.time()) + 86400)
+    await until(lambda: meta.terms.expires_s)
+    assert ["the grant expires on" in await logged(watch, later_s) for later_s in (-7 * 86400, 0, 60)] == [False, True, False]

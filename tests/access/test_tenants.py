@@ -95,7 +95,8 @@ async def test_a_grant_for_certain_users_does_not_bypass_permissions(w):
     for path in (b"own/closed/inner", b"own/closed/missing"):
         assert is_denied(await w.bob("Admin.InodeInfo", volume="vol", path=path))
     assert "is gone" in (await w.bob("Admin.InodeInfo", volume="vol", ino=w.inos[b"own/closed/inner"])).text
-    assert is_denied(await w.bob("Admin.Summary", volume="vol", path=b"own", depth=2, entries=5))
+    summary = await w.bob.ok("Admin.Summary", volume="vol", path=b"own", depth=2, entries=5)
+    assert (len(summary.nodes), summary.total_only) == (1, True)
     assert is_denied(await w.bob("Changelog.Watch", volume="vol", path=b"own"))
 
 
@@ -117,7 +118,10 @@ async def test_the_changelog_and_the_status_name_the_identity(w):
     assert ("bob", "admin") in [(one.identity, one.client) for one in (await w.admin.ok("Admin.Status")).sessions]
     await w.bob.ok("Admin.SetQuota", whose={"volume": "vol", "path": b"own/sub"}, inodes=5)
     await w.bob.ok("Admin.RemoveTree", volume="vol", path=b"own/sub")
-    assert (await changes(w.bob, volume="vol", path=b"own"))[-1].op == "remove_tree"
+    await w.admin.ok("Admin.SetQuota", whose={"volume": "vol", "path": b"secret"}, inodes=5)
+    seen = await changes(w.bob, volume="vol", path=b"own")
+    assert [(one.op, one.path) for one in seen[-2:]] == [("set_quota", b"/own/sub"), ("remove_tree", b"/own/sub")]
+    await w.bob.ok("Admin.SetQuota", whose={"volume": "vol", "path": b"own/closed"}, inodes=5)
     await w.admin.ok("Admin.RevokeGrant", name="bob")
     await peer.ending()
     last = {one.op: one.identity for one in await changes(w.admin)}

@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Any
 
 import jwt
 import pytest
+from structlog.testing import capture_logs
 
 from fuseclient.errors import ClientError
 from fuseclient.session import terms
@@ -226,3 +227,17 @@ async def test_a_session_does_not_keep_its_locks_long_after_its_token(holder: Ho
     server.leader_state.sessions.ttl_s = 1000
     monkeypatch.setattr(server.policy, "clock", lambda: time.time() + 600 + permits.RENEWAL_S)
     await until(lambda: server.leader_state.sessions.get(peer.attached.session) is None)
+
+
+async def test_refusals_are_counted_by_name_and_not_all_logged(holder: Holder, tmp_path: Path) -> None:
+    make_missing(tmp_path / "foreign", "team", (), ())
+    await holder.site.grant("team", path=b"team", sessions=1)
+    await holder.attach(signed(holder.certs))
+    with capture_logs() as lines:
+        for certs in (holder.certs, tmp_path / "foreign"):
+            await holder.refusal(signed(certs, nbf=1, exp=2))
+        for _ in range(3):
+            with pytest.raises(Disconnected, match="limit of 1"):
+                await holder.attach(signed(holder.certs))
+    assert holder.site.server.policy.refusals == {"team": 4, "(unauthenticated)": 1}
+    assert [one["event"] for one in lines].count("a client was refused") == 1

@@ -12,9 +12,12 @@ from typing import TYPE_CHECKING
 import pytest
 
 from keelfs.mounting.mount_helper import translate
+from keelfs.target import is_path
+from raft.peer.certificates import make_client
 from tests.cluster import DURABILITY, Cluster, keelfs
 from tests.fuse.file_calls import name_file
 from tests.fuse.users import User, refusal_to
+from tests.keelfs.test_cli_grant import authority_in
 from tests.waiting import wait_for
 
 if TYPE_CHECKING:
@@ -129,6 +132,30 @@ def test_an_append_only_grant_adds_and_changes_nothing(cluster: Cluster) -> None
         assert error_of(lambda: os.pwrite(file.fileno(), b"x", 0)) == error_of(lambda: file.truncate(1)) == errno.EPERM
     assert [(team.whole / name).read_text() for name in ("old", "new")] == ["old\n" + "more\n" * 3, "buffered"]
     team.was_honest()
+
+
+def test_commands_use_the_credentials_of_the_mount(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
+    def said(code: int, *words: object) -> str:
+        done = keelfs(*words, env=os.environ | {"HOME": str(certs)}, check=False)
+        assert done.returncode == code, done.stderr
+        return done.stdout + done.stderr
+
+    team, certs = Team(cluster, "speech", "--as", "7:7", "--sessions", 2), authority_in(cluster.home / "speech-certs")
+    make_client(certs, "speech")
+    flags = ("--tls-ca", certs / "ca.crt", "--tls-cert", certs / "speech.crt", "--tls-key", certs / "speech.key")
+    top = cluster.mount("speech", *flags, url=team.url)
+    assert "/speech/old" in said(0, "info", top / "old")
+    assert "only the total" in said(0, "summary", top)
+    said(0, "clone", top / "old", top / "new")
+    assert "must cover both" in said(12, "clone", top / "old", cluster.mountpoint / "new")
+    job = team.mount("2")
+    assert "speech/token" in said(0, "token", "show", team.token)
+    assert "Tokens do not work" in said(12, "quota", "list", job)
+    assert said(11, "clone", job / "old", job / "more").endswith("--sessions (too-many-sessions).\n")
+    with monkeypatch.context() as revoked:
+        revoked.chdir(top.parent)
+        revoked.setattr(os.path, "lexists", lambda _: False)
+        assert (is_path(top.name), is_path("host")) == (True, False)
 
 
 def loses_and_regains(team: Team, top: Path, take: Callable[[], object], give: Callable[[], object], why: str) -> None:

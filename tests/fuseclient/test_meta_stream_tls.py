@@ -229,3 +229,14 @@ def test_the_file_that_ran_out_is_named(tmp_path: Path) -> None:
     assert files.expired().endswith("keelfs certs renew")
     renew(tmp_path / "c1.crt")
     assert files.expired() == ""
+
+
+async def test_a_reset_after_the_handshake_points_to_the_certificate(certificates: Path) -> None:
+    async def reset(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        await reader.read(1)
+        writer.get_extra_info("socket").setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
+        writer.transport.abort()
+
+    async with await asyncio.start_server(reset, "127.0.0.1", 0, ssl=server_context(certificates / "ours")) as server:
+        url = VolumeUrl.parse(f"keel://127.0.0.1:{server.sockets[0].getsockname()[1]}/data")
+        assert "does not accept this client's certificate" in str(await refusal(url, access(certificates / "ours")))

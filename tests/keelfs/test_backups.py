@@ -82,6 +82,9 @@ class Cluster:
         self.dumps = 0
         self.noted: dict[str, dict[str, Any]] = {}
 
+    def grants(self) -> None:
+        """The caller is an administrator."""
+
     def volumes(self) -> list[admin_pb2.Volume]:
         return [self.found, admin_pb2.Volume(name="half", loading=True), admin_pb2.Volume(name="gone", destroyed=True)]
 

@@ -51,10 +51,13 @@ def test_grants_from_the_command_line(tmp_path):
         added = keelfs("grant", "add", "olga", place, "--as", "7:8", "--from", "127.0.0.0/8", "--expires", "1d")
         assert "as 7:8; from 127.0.0.0/8; until" in added.stdout
         assert "there is no directory" in added.stderr
+        refused(2, "would lose `--as 7:8 --from 127.0.0.0/8`", "grant", "add", "olga", place, "--expires", "2d")
+        assert answer("grant", "add", "olga", place, "--replace")["replaced"]
         keelfs("grant", "add", "olga", server, "--role", "operator")
         assert [one["role"] for one in answer("grant", "show", "olga", server, *olga)["grants"]] == ["mount", "operator"]
         assert answer("status", server, *olga)["refusals"] == {"olga": 1}
         keelfs("cluster", "health", server, *olga)
+        refused(12, "add --on-server", "backup", "run", server, *olga)
         assert answer("backup", "run", server, "--on-server", *olga) == answer("backup", "list", cluster.url) != []
         assert [one["path"] for one in answer("grant", "revoke", "olga", place)] == ["team"]
         assert [one["role"] for one in answer("grant", "revoke", "olga", server)] == ["operator"]

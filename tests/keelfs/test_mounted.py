@@ -8,6 +8,7 @@ import subprocess
 import sys
 from typing import TYPE_CHECKING
 
+from fuseclient.tls import Access
 from keelfs.mounting import mounted
 from keelfs.mounting.mounted import MountRecord
 
@@ -23,7 +24,7 @@ def test_a_mount_is_recognised_by_when_it_started(tmp_path: Path, monkeypatch: p
     record = MountRecord(tmp_path / "mnt")
     assert record.pid() is None
     assert not record.is_abandoned()
-    record.write("keel://here/volume")
+    record.write("keel://here/volume", Access())
     assert record.pid() == os.getpid()
     assert not record.is_abandoned()
 

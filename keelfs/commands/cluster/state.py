@@ -23,7 +23,9 @@ if TYPE_CHECKING:
 
 def look(server: str, admin_at: str) -> ClusterView:
     """What every node of the cluster reports about itself."""
-    return cluster_view.look(server_admin_addresses(server, admin_at), lambda at: admin(at, timeout_s=cluster_view.DEADLINE_S))
+    return cluster_view.look(
+        server_admin_addresses(server, admin_at), lambda at: admin(at, timeout_s=cluster_view.DEADLINE_S, target=server)
+    )
 
 
 def describe(view: ClusterView, verdict: Verdict) -> dict[str, Any]:

@@ -38,7 +38,7 @@ def verify(
     with asked(server, admin_at) as client:
         index = client.mark_digest()
         members = client.members().members
-    found = compare(members, index, timeout_s, lambda at: admin(at, timeout_s=timeout_s + _GRACE_S))
+    found = compare(members, index, timeout_s, lambda at: admin(at, timeout_s=timeout_s + _GRACE_S, target=server))
     if as_json:
         emit_json(describe(found))
     else:
