@@ -169,9 +169,8 @@ async def compact(
     async with contextlib.AsyncExitStack() as stack:
         volume = dataclasses.replace(start.url, subdir=b"")
         client = f"{socket.gethostname()}: keelfs compact (process {os.getpid()})"
-        meta = await MetaClient.connect(
-            start.url if start.ino else volume, client, access=access, timeouts=Timeouts(full_s=0.0)
-        )  # as its mount does
+        url = start.url if start.ino else volume  # as its mount does
+        meta = await MetaClient.connect(url, client, access=access, timeouts=Timeouts(full_s=0.0))
         stack.push_async_callback(meta.close)
         compaction = await _prepare(volume, meta, stack, dry_run)
         compaction.report.has_trash = await _trash(meta) is not None

@@ -115,7 +115,7 @@ def test_users_groups_and_those_who_are_new(document: Callable[..., Any], cluste
     assert "new groups" in people
     document("quota", "unset", here, "--uid", "4001")
     document("quota", "unset", here, "--default-group")
-    assert "nothing" in keelfs("quota", "list", here, check=False).stderr
+    assert "no quotas found" in keelfs("quota", "list", here, check=False).stderr
 
 
 def test_a_volume_grows_and_shrinks(document: Callable[..., Any], cluster: Cluster, here: Path) -> None:
