@@ -9,6 +9,7 @@ milliseconds, and the tests start thousands of processes.
 
 from __future__ import annotations
 
+import contextlib
 import functools
 import gc
 import json
@@ -64,7 +65,8 @@ class Child:
 
     def send_signal(self, number: int) -> None:
         if self.poll() is None:
-            os.kill(self.pid, number)
+            with contextlib.suppress(ProcessLookupError):  # it has just ended
+                os.kill(self.pid, number)
 
 
 class Zygote:
