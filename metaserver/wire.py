@@ -31,7 +31,7 @@ if TYPE_CHECKING:
     from metaserver.core.model import Inode
     from metaserver.core.reads import Slices
 
-    #: A request and its encoded form, which goes into the log unchanged.
+    #: A request and its encoded form, for the log.
     Received = tuple[meta_pb2.Request, bytes]
 
 FRAME_BYTES_MAX: Final = 8 << 20
@@ -50,6 +50,9 @@ LEASE_MAX: Final = 1 << 20
 RETURNED_MAX: Final = 1024
 GROUPS_MAX: Final = 65536
 SECRET_BYTES: Final = 32
+DIGEST_BYTES: Final = 32
+#: A request up to this size goes into the log as it was received; see `without_padding`.
+VERBATIM_BYTES_MAX: Final = 128
 PROTOCOL: Final = 1
 
 _NS: Final = 1_000_000_000
@@ -123,10 +126,14 @@ def _check_rename(m: meta_pb2.Rename) -> None:
 def _check_commit(m: meta_pb2.CommitSlices) -> None:
     if len(m.slices) > SLICES_MAX:
         raise FsError(errno.E2BIG, f"{len(m.slices)} slices in one commit; the limit is {SLICES_MAX}")
-    limit = SPILL_MAX if m.spills else INLINE_MAX
+    limit, total = SPILL_MAX if m.spills else INLINE_MAX, 0
     for piece in m.slices:
-        if len(piece.data) > limit:
-            raise FsError(errno.EINVAL, f"an inline slice of {len(piece.data)} bytes; the limit is {limit}")
+        size = len(piece.data)
+        if size and piece.len < size:  # quotas count only the used bytes
+            raise FsError(errno.EINVAL, f"an inline slice has {size} bytes and uses {piece.len}; send only those")
+        total += size
+    if total > limit:
+        raise FsError(errno.EINVAL, f"{total} inline bytes in one commit; the limit is {limit}")
 
 
 def _check_setxattr(m: meta_pb2.SetXattr) -> None:
@@ -160,6 +167,8 @@ def _check_reads(m: meta_pb2.NoteReads) -> None:
 def _check_compact(m: meta_pb2.CompactChunk) -> None:
     if len(m.pos) != len(m.len) or len(m.pos) > PLACES_MAX:
         raise FsError(errno.EINVAL, f"{len(m.pos)} positions and {len(m.len)} lengths; the limit is {PLACES_MAX}")
+    if len(m.digest) > DIGEST_BYTES:
+        raise FsError(errno.EINVAL, f"a digest of {len(m.digest)} bytes; it has {DIGEST_BYTES}")
 
 
 def _check_repack(m: meta_pb2.Repack) -> None:
@@ -326,6 +335,7 @@ CHANGES: Final = {  # by the name of the request's field
     "repack": Change(_repack, _check_repack),
     "clone": Change(_clone, _check_clone),
 }
+_WITH_CRED: Final = frozenset(kind for kind in CHANGES if hasattr(getattr(meta_pb2.Request(), kind), "cred"))
 
 
 def accept(request: meta_pb2.Request, kind: str) -> ops.Op:
@@ -335,6 +345,15 @@ def accept(request: meta_pb2.Request, kind: str) -> ops.Op:
     if change.check is not None:
         change.check(message)
     return change.decode(message)
+
+
+def without_padding(request: meta_pb2.Request, kind: str) -> bytes:
+    """Encode an accepted change without what decoding ignores: unknown fields, overridden ones, and unused groups. The limits
+    of its kind then bound its size in the log."""
+    request.DiscardUnknownFields()
+    if kind in _WITH_CRED and not (cred := getattr(request, kind).cred).enforce and cred.groups:
+        cred.ClearField("groups")
+    return request.SerializeToString()
 
 
 def decode_change(raw: bytes) -> tuple[ops.Op, int]:

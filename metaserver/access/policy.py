@@ -65,6 +65,7 @@ class Policy:
         self.clock: Final = clock
         self.trust: Final = trust or Trust()
         self.refusals: Final[Counter[str]] = Counter()  # by name
+        self.suspended: Final[set[Grant]] = set()  # this leader could not log their revocation
         self._window = 0
         self._logged: Counter[str] = Counter()  # in the window
 
@@ -72,7 +73,11 @@ class Policy:
         """The grants of a name that have not expired."""
         if name.startswith(NODE) and name.removeprefix(NODE) in self.own_nodes():
             return [Grant(name, Role.ADMIN)]
-        return [one for one in grant_table.of_name(self._txn, name) if not one.has_expired(self.clock())]
+        return [one for one in self._unrevoked(name) if not one.has_expired(self.clock())]
+
+    def _unrevoked(self, name: str) -> Sequence[Grant]:
+        stored = grant_table.of_name(self._txn, name)
+        return [one for one in stored if one not in self.suspended] if self.suspended else stored
 
     def grants(self, caller: Caller) -> list[Grant]:
         """The grants that the caller can use now, from its address. `caller.limit` is not applied."""
@@ -115,7 +120,7 @@ class Policy:
                 "this client has shown neither a KeelFS certificate nor a token; give --tls-cert and --tls-key, or --token-file"
             )
         place = _place(volume, path)
-        for one in grant_table.of_name(self._txn, caller.name):
+        for one in self._unrevoked(caller.name):
             if one.covers(volume, path):
                 why = "has expired" if one.has_expired(self.clock()) else f"does not allow the address {caller.address}"
                 return f"the grant of {caller.name} for {place} {why}; an administrator can replace it with `keelfs grant add`"

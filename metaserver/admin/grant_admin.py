@@ -71,10 +71,28 @@ class GrantAdmin(AdminPortService):
                 raise AdminError(errno.ENOENT, "no-grant", message)
             if not request.force and any(map(self._administers, gone)):
                 self._require_other_admin(request.name)
-            await self._apply(ops.RevokeGrant(request.name, *subject) if request.role else ops.RevokeGrant(request.name), call)
+            op = ops.RevokeGrant(request.name, *subject) if request.role else ops.RevokeGrant(request.name)
+            await self._revoke(op, gone, call)
         revoked = list(map(grants.encode, gone))
         _log.info("grants revoked", grants=revoked)
         return admin_pb2.RevokeGrantReply(grants_json=revoked)
+
+    async def _revoke(self, op: ops.RevokeGrant, gone: list[Grant], call: Call) -> None:
+        """A client must not keep its access by filling the log. The call still fails then, because nothing is durable."""
+        try:
+            await self._apply(op, call)
+        except FsError as error:
+            if error.errno != errno.ENOSPC:
+                raise
+            streams = self._reign().streams
+            self._resources.policy.suspended.update(gone)
+            streams.review_name(op.name)
+            message = (
+                f"the revocation is in effect at this leader, but could not be saved: {error.detail}. A restart or a new "
+                "leader undoes it, and mirrors do not know it. Free some space, and revoke again"
+            )
+            _log.error("grants suspended: the log has no space for their revocation", name=op.name)
+            raise AdminError(errno.ENOSPC, "disk", message) from error
 
     async def _require_source(self) -> None:
         self._reign()
@@ -90,8 +108,9 @@ class GrantAdmin(AdminPortService):
         return result
 
     def _administers(self, grant: Grant) -> bool:
-        expired = grant.has_expired(self._resources.policy.clock())
-        return grant.role is Role.ADMIN and not expired and not grant.name.startswith(NODE)
+        policy = self._resources.policy
+        ended = grant.has_expired(policy.clock()) or grant in policy.suspended
+        return grant.role is Role.ADMIN and not ended and not grant.name.startswith(NODE)
 
     def _require_other_admin(self, name: str) -> None:
         if not any(self._administers(one) and one.name != name for one in grant_table.every(self._txn)):

@@ -27,7 +27,7 @@ INLINE_REACH: Final = 16
 FENCED_SEQ: Final = 2**64 - 1
 #: A commit that spills may hold this many inline bytes, within this many bytes from the start of the file.
 SPILL_MAX: Final = 1 << 20
-#: The inline bytes of a chunk after a spill. Slices that are partly overwritten count in full.
+#: The inline bytes of a chunk after any commit. Slices that are partly overwritten count in full.
 SPILL_CHUNK_MAX: Final = 4 << 20
 #: The slice of an extent that is allocated and was never written: it reads as zeros, has no objects, no bytes and no owners.
 ZEROS: Final = 2**64 - 1

@@ -52,6 +52,8 @@ CLONES_MAX: Final = 4
 #: Limits of one step, which blocks other operations for a few milliseconds.
 STEP_PIECES: Final = 32
 STEP_BYTES: Final = 512 << 10
+#: A step holds whole chunks, so it can be larger. It must fit into a log record, also with what mirrors add.
+STEP_BYTES_MAX: Final = 12 << 20
 VIEW_LIFE_S: Final = 3600.0
 #: Pieces that the walk produces between two pauses, which let the event loop run.
 _STRETCH: Final = 8
@@ -245,6 +247,8 @@ class Clones:
         result = await self._writes.call(step)
         if result.errno == errno.ENODATA:
             inline = await self._work(clone_walk.inline_bytes, view, batch)
+            if clone_walk.logged_bytes(batch, inline) > STEP_BYTES_MAX:
+                raise FsError(errno.EAGAIN, "a file with very much inline data has changed during the clone; try again")
             result = await self._writes.call(ops.GrowClone(*clone.key, clone.volume, clone.progress.total, used, batch, inline))
         if result.errno:
             raise FsError(result.errno, result.detail)
@@ -285,7 +289,7 @@ def _next_step(walk: Iterator[ClonePiece]) -> tuple[ClonePiece, ...]:
     size = 0
     for piece in islice(walk, STEP_PIECES):
         batch.append(piece)
-        size += sum([len(value) for _, value in (*piece.chunks, *piece.xattrs)])
+        size += clone_walk.logged_bytes([piece])
         size += sum([extents.inline_bytes(value) for _, value in piece.chunks])  # the step may have to carry them
         if size >= STEP_BYTES:
             break

@@ -31,6 +31,7 @@ from metaserver.core import entry as ops
 from metaserver.core import machine, volumes
 from metaserver.core.entry import Item, Result
 from metaserver.core.errors import CorruptState
+from metaserver.core.tree import clone_walk
 from metaserver.replica import log_format
 from metaserver.replica.applier import Proposal
 from raft.answers import settle
@@ -63,6 +64,8 @@ def _size(waiting: _Waiting) -> int:
     request, op = waiting.request, waiting.item.op
     if request is not None:
         return len(request)
+    if type(op) is ops.GrowClone:
+        return clone_walk.logged_bytes(op.pieces, op.inline)
     return len(op.encoded) if type(op) is ops.LoadNodes else 64
 
 

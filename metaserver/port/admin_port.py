@@ -192,10 +192,11 @@ class _Client(_Side):
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         super().connection_made(transport)
-        self._opening.made(cast("asyncio.Transport", transport))
+        caller = of_connection(transport)
+        self._opening.made(cast("asyncio.Transport", transport), caller.name)
         self._timer = self._loop.call_later(self._opening.limits.opening_s, self.abort)
-        self._port.connections[_ABSTRACT + self._name] = Connection(of_connection(transport), self.abort)
-        if (name := of_connection(transport).name) and not self._opening.claim(name):
+        self._port.connections[_ABSTRACT + self._name] = Connection(caller, self.abort)
+        if (name := caller.name) and not self._opening.claim(name):
             self._port.refused(self._opening.peer, f"{name} has half of the port's connections, which is the limit")
             self.abort()
             return

@@ -106,7 +106,7 @@ class _Connection(asyncio.Protocol):
         self._transport = cast("asyncio.Transport", transport)
         self._transport.set_write_buffer_limits(_WRITE_HIGH_BYTES)
         self._caller = caller.of_connection(transport)
-        self._opening.made(self._transport)
+        self._opening.made(self._transport, self._caller.name)
         self._timer = self._loop.call_later(self._opening.limits.opening_s, self._too_slow)
 
     def data_received(self, data: bytes) -> None:

@@ -1,7 +1,7 @@
 """A TCP port: accepts connections within limits, with or without TLS, and creates a protocol for each.
 
-- A new connection is an *opening* until its protocol reports it as settled. The number of openings is limited; a new one
-  replaces the oldest. So clients that connect and stay silent use a bounded number of descriptors and cannot block others.
+- A new connection is an *opening* until its protocol reports it as settled. Openings are limited in number and memory. At
+  a limit, the source with the most loses one. A source is a certificate's name, or none, and within that an IP address.
 - Settled connections have a limit of their own. Beyond it, new connections are closed at once. A protocol can limit a name to
   half.
 - When the process has no file descriptors left, the port pauses and tries again.
@@ -16,6 +16,7 @@ import contextlib
 import operator
 import socket
 import time
+from collections import Counter
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final
 
@@ -60,7 +61,7 @@ class Listener:
         self._notices = Notices(time.monotonic)
         self._sockets: list[socket.socket] = []
         self._accepted = 0  # sockets that are not closed yet
-        self._openings: dict[Opening, None] = {}  # the oldest first
+        self._openings: dict[Opening, int] = {}  # with their buffered bytes, the oldest first
         self._names: dict[Opening, str] = {}
         self._opening_bytes = 0
         self._shaking: set[asyncio.Task[None]] = set()
@@ -136,10 +137,10 @@ class Listener:
             accepted.close()
             return
         if len(self._openings) >= self.limits.openings:
-            next(iter(self._openings)).cut()
+            _of_largest_source(dict.fromkeys(self._openings, 1))[0].cut()
         self._accepted += 1
         opening = Opening(self, accepted)
-        self._openings[opening] = None
+        self._openings[opening] = 0
         task = asyncio.get_running_loop().create_task(self._shake_hands(opening, accepted))
         self._shaking.add(task)
         task.add_done_callback(self._shaking.discard)
@@ -168,9 +169,17 @@ class Listener:
 
     # called by Opening
 
-    def hold(self, size: int) -> bool:
-        self._opening_bytes += size
-        return self._opening_bytes <= self.limits.opening_bytes
+    def hold(self, opening: Opening, size: int) -> bool:
+        if opening not in self._openings:
+            return True
+        self._opening_bytes += size - self._openings[opening]
+        self._openings[opening] = size
+        while self._opening_bytes > self.limits.opening_bytes:
+            largest = _of_largest_source(self._openings)
+            if opening in largest:
+                return False
+            largest[0].cut()
+        return True
 
     def made(self, transport: asyncio.Transport) -> None:
         self._transports.add(transport)
@@ -182,10 +191,10 @@ class Listener:
         return True
 
     def settled(self, opening: Opening) -> None:
-        self._openings.pop(opening, None)
+        self._opening_bytes -= self._openings.pop(opening, 0)
 
     def gone(self, opening: Opening, transport: asyncio.Transport | None) -> None:
-        self._openings.pop(opening, None)
+        self.settled(opening)
         self._names.pop(opening, None)
         self._accepted -= 1
         if transport is not None:
@@ -198,23 +207,23 @@ class Opening:
     """A connection, as its protocol reports it to the port."""
 
     def __init__(self, listener: Listener, accepted: socket.socket) -> None:
-        self.peer = _peer_of(accepted)
+        peer = _peer_of(accepted)
+        self.peer, self.address = str(peer), peer[0]
+        self.name = ""  # in its certificate
         self.limits = listener.limits
         self._listener = listener
         self._accepted: socket.socket | None = accepted
         self._transport: asyncio.Transport | None = None
-        self._held = 0
 
-    def made(self, transport: asyncio.Transport) -> None:
+    def made(self, transport: asyncio.Transport, name: str = "") -> None:
         """The connection is established. Call `gone` when it is closed."""
-        self._transport = transport
+        self._transport, self.name = transport, name
         self._listener.made(transport)
 
     def hold(self, size: int) -> bool:
         """The connection has buffered `size` bytes of an incomplete request. False when all openings together buffer too
-        much."""
-        grown, self._held = size - self._held, size
-        return self._listener.hold(grown)
+        much, and its source the most."""
+        return self._listener.hold(self, size)
 
     def claim(self, name: str) -> bool:
         """Count the connection for a caller's name. False if the name has half of the port's connections already."""
@@ -222,7 +231,6 @@ class Opening:
 
     def settled(self) -> None:
         """The connection is not an opening any more."""
-        self.hold(0)
         self._listener.settled(self)
 
     def gone(self) -> None:
@@ -230,7 +238,6 @@ class Opening:
         if self._accepted is None:
             return
         self._accepted = None
-        self.hold(0)
         self._listener.gone(self, self._transport)
 
     def cut(self) -> None:
@@ -241,8 +248,21 @@ class Opening:
                 self._accepted.shutdown(socket.SHUT_RDWR)
 
 
-def _peer_of(accepted: socket.socket) -> str:
+def _of_largest_source(usage: dict[Opening, int]) -> list[Opening]:
+    """The openings of the source that uses the most, in their order."""
+    found = [one for one, used in usage.items() if used]
+    for key in map(operator.attrgetter, ("name", "address")):
+        totals: Counter[str] = Counter()
+        for one in found:
+            totals[key(one)] += usage[one]
+        largest = max(totals, key=totals.__getitem__)
+        found = [one for one in found if key(one) == largest]
+    return found
+
+
+def _peer_of(accepted: socket.socket) -> tuple[str, int]:
     try:
-        return str(accepted.getpeername())
+        address, port, *_ = accepted.getpeername()
     except OSError:  # it has disconnected already
-        return "?"
+        return "?", 0
+    return address, port

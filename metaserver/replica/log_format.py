@@ -300,7 +300,7 @@ def encode_payload(
     volume: int = volumes.CLUSTER,
     switched: bool = False,
 ) -> bytes:
-    """Encode one log entry. A client's item is stored as the request was received."""
+    """Encode one log entry. A client's item is stored as its encoded request."""
     logged = raft_pb2.LogEntry(now_ns=now_ns, volume=volume, switched=switched)
     add = logged.items.add
     for one in items:

@@ -216,6 +216,8 @@ class Requests:
             self._admission.begin(stream, request, kind)
         share, extra = stream.lane.share, EXTRA.get(type(op))
         weight = 1 + len(raw) // UNIT_BYTES + (extra(op) if extra else 0)
+        if len(raw) > wire.VERBATIM_BYTES_MAX:
+            raw = wire.without_padding(request, kind)
         share.writes += weight
         share.debt_s += weight * UNIT_S
         done = partial(self._answer_change, stream, request.id, item, weight)

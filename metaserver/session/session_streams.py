@@ -120,6 +120,7 @@ class SessionStreams:
         """End every stream and refuse new ones. Only the first call's ending counts."""
         self._closed = self._closed or ending
         self.end_streams(self._closed)
+        self._resources.policy.suspended.clear()  # only a leader notices when they are added again
 
     def end_streams(self, ending: Ending) -> None:
         """End every stream. The clients may reconnect."""
@@ -177,6 +178,12 @@ class SessionStreams:
         """Apply a new or revoked grant before the administrator gets the answer."""
         assert isinstance(item.op, AddGrant | RevokeGrant)
         name = item.op.name if isinstance(item.op, RevokeGrant) else grants.decode(item.op.grant_json).name
+        if isinstance(item.op, AddGrant):
+            self._resources.policy.suspended.discard(grants.decode(item.op.grant_json))
+        self.review_name(name)
+
+    def review_name(self, name: str) -> None:
+        """Check the sessions that depend on this name's grants."""
         for session in self.all_sessions():
             if session.permit is None or session.permit.caller.depends_on(name):
                 self._review(session)

@@ -162,6 +162,12 @@ def test_the_limits_of_a_spill(s: Scene) -> None:
     assert len(reads.read_slices(s.world.txn, s.a, 0, 1).inline) == count
 
 
+def test_ordinary_commits_keep_the_inline_limit_of_a_chunk() -> None:
+    s, count = Scene('{"inline_bytes": 65536}'), SPILL_CHUNK_MAX // 65536
+    s.last = s.world.do(e.LeaseIds(e.LEASE_SLICES, 2 * count)).first
+    assert [s.commit(s.a, s.inline(pos, 65536)) for pos in range(count + 1)] == [0] * count + [errno.EOPNOTSUPP]
+
+
 def repack(s: Scene, *files: Ino) -> e.Result:
     """Move bytes 100 to 350 of the pack to a new slice."""
     return s.world.send(e.Repack(s.number(), 250, (e.CopiedRange(s.pack, 100, 250, 0),), tuple((ino, 0) for ino in files)))

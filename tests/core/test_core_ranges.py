@@ -23,7 +23,7 @@ from metaserver.core import entry as e
 from metaserver.core.data import extents, ranges
 from metaserver.core.entry import ROOT
 from metaserver.core.model import CHUNK_BYTES, FILE_SIZE_MAX, ZEROS, Extent
-from metaserver.core.ops import compact_chunk, copy_range
+from metaserver.core.ops import compact_chunk
 from metaserver.core.ops.fallocate import COLLAPSE_RANGE, INSERT_RANGE, KEEP_SIZE, PUNCH_HOLE, ZERO_RANGE
 from metaserver.core.space import usage
 from metaserver.replica import tree_dump
@@ -445,7 +445,7 @@ def test_a_copy_stops_where_the_source_ends_and_after_what_one_op_may_touch(monk
     assert world.do(e.CopyRange(ino, 100, other, 0, 1000)).count == 10
     assert world.do(e.CopyRange(ino, 110, other, 500, 1000)).count == 0
     assert reads.getattr(world.txn, other).size == 10
-    monkeypatch.setattr(copy_range, "EXTENTS_MAX", 2)
+    monkeypatch.setattr(ranges, "STEP_EXTENTS", 2)
     assert world.do(e.CopyRange(ino, 5, other, 0, 1000)).count == 35
     assert world.do(e.CopyRange(ino, 0, other, FILE_SIZE_MAX - 5, 100)).count == 5
     assert world.do(e.CopyRange(ino, 0, other, FILE_SIZE_MAX, 100)).errno == errno.EFBIG
@@ -531,3 +531,22 @@ def test_a_file_without_a_name_needs_a_directory_that_may_be_written() -> None:
     assert world.do(e.TmpFile(99, 0o644, 0, ROOT)).errno == errno.ENOENT
     assert unnamed(world).errno == 0
     assert unnamed(world).errno == errno.ENOSPC
+
+
+def test_one_operation_handles_a_limited_number_of_extents(monkeypatch: pytest.MonkeyPatch) -> None:
+    world, (ino, sparse), first = opened()
+    size = 4 * CHUNK_BYTES
+    for n in range(12):  # three in each chunk
+        assert write(world, ino, n // 3 * CHUNK_BYTES + n % 3 * 20, 10, first + n).errno == 0
+    assert write(world, sparse, size, 1, first + 12).errno == 0
+    monkeypatch.setattr(ranges, "STEP_EXTENTS", 2)
+    with mock.patch.object(extents, "within", wraps=extents.within) as decoded:
+        assert world.do(e.CopyRange(ino, 0, sparse, size, size)).count == 40
+    assert decoded.call_count == 1
+    assert world.do(e.CopyRange(sparse, 0, ino, 0, size)).count == 40, "the target counts too"
+    assert world.do(e.Fallocate(ino, PUNCH_HOLE | KEEP_SIZE, 0, size)).count == CHUNK_BYTES + 20
+    assert ranges.shrink_to(world.txn, reads.getattr(world.txn, ino), 0) == 3 * CHUNK_BYTES
+    for name in [codec.decode_listing(value)[2] for _, value in world.txn.scan(keys.listings(world.root))]:
+        world.do(e.Unlink(world.root, name, ROOT))
+    assert [world.serve(e.Reap((ino,), 64)).count for _ in range(3)] == [0, 0, 1]
+    assert invariants.check(world.txn) == []

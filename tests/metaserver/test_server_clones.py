@@ -113,6 +113,17 @@ async def test_the_copy_is_the_source_as_it_was_when_the_clone_began():
     assert bench.is_sound()
 
 
+async def test_a_step_that_is_too_large_for_the_log_fails_its_clone(monkeypatch):
+    monkeypatch.setattr(module, "STEP_BYTES_MAX", 100)
+    bench = await ready()
+    answer = await bench.half_done()
+    await bench.change(bench.session, ops.Unlink(bench.top, b"f5", ROOT))
+    await bench.writes.call(ops.Reap((bench.files[5],), 10))
+    bench.go_on()
+    assert (await answer).errno == errno.EAGAIN
+    await settle(lambda: not bench.staged)
+
+
 async def test_a_request_that_is_sent_again_joins_and_then_gets_the_first_result():
     bench = await ready()
     first = bench.clone()

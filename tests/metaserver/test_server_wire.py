@@ -254,7 +254,7 @@ def test_a_result_fills_what_it_has():
         ("unlink", meta_pb2.Unlink(name=b"x", cred=meta_pb2.Cred(enforce=True, groups=[1] * 65537)), errno.EINVAL),
         (
             "commit_slices",
-            meta_pb2.CommitSlices(slices=[meta_pb2.NewSlice(data=bytes((64 << 10) + 1))]),
+            meta_pb2.CommitSlices(slices=[meta_pb2.NewSlice(len=(64 << 10) + 1, data=bytes((64 << 10) + 1))]),
             errno.EINVAL,
         ),
     ],

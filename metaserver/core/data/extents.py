@@ -31,9 +31,11 @@ _RECORD: Final = struct.Struct(">IIQII")
 RECORD_BYTES: Final = _RECORD.size
 _POS: Final = struct.Struct(">I")
 _ID: Final = struct.Struct(">Q")
+_ID_AND_SIZE: Final = struct.Struct(">8xQ4xI")
 _ID_AT: Final = 8
 _SIZE_AT: Final = 20
 _INLINE: Final = 1 << 31
+_NOT_INLINE: Final = bytes(range(128))  # as the first byte of a size
 #: Up to this many slices are searched for one by one.
 _FEW: Final = 8
 _new: Final = tuple.__new__
@@ -135,9 +137,18 @@ def zeros(pos: int, length: int) -> Extent:
 
 def within(value: bytes, start: int, end: int) -> list[Extent]:
     """The extents in a range, clipped to it."""
+    return [clip(_at(value, index), start, end) for index in indexes(value, start, end)]
+
+
+def indexes(value: bytes, start: int, end: int) -> range:
+    """The indexes of the extents in a range. None of them is decoded."""
     count = check(value)
-    found = range(_first_ending_after(value, count, start), _first_from(value, count, end))
-    return [clip(_at(value, index), start, end) for index in found]
+    return range(_first_ending_after(value, count, start), _first_from(value, count, end))
+
+
+def position(value: bytes, index: int) -> int:
+    """Where an extent starts in the chunk."""
+    return _at(value, index).pos
 
 
 def covering(value: bytes, pos: int) -> Extent | None:
@@ -192,9 +203,12 @@ def distinct(row: Iterable[Extent]) -> list[Held]:
 
 def inline_bytes(value: bytes) -> int:
     """The size of all inline slices of a record."""
-    if value[1 + _SIZE_AT :: RECORD_BYTES].isascii():  # no extent has the highest bit set
+    count = len(value[1 + _SIZE_AT :: RECORD_BYTES].rstrip(_NOT_INLINE))  # up to the last inline extent
+    if not count:
         return 0
-    return sum([one.size for one in slices(value) if one.inline])
+    check(value)
+    sizes = dict(_ID_AND_SIZE.iter_unpack(value[1 : 1 + count * RECORD_BYTES]))
+    return sum([size - _INLINE for size in sizes.values() if size >= _INLINE])
 
 
 def allocated(value: bytes) -> int:

@@ -3,8 +3,8 @@
 A plan is a list of changes, at most one per record. Planning decides and may refuse; `write` writes. Data never moves: extents
 are cut, shifted and shared. Ranges are exact to the byte; only operations that shift the file need multiples of UNIT.
 
-Allocating, zeroing and punching accept ranges of any length, but do only as much at a time as `reach` says, at most
-STEP_RECORDS records, so that other requests are not delayed. The caller continues from there.
+Copying, allocating, zeroing and punching accept ranges of any length, but do only as much at a time as `reach` says, at most
+STEP_RECORDS records and STEP_EXTENTS extents, so that other requests are not delayed. The caller continues from there.
 
 Limits of one operation, beyond which it is refused with EFBIG: CHUNKS_MAX chunks for a shift, EXTENTS_MAX extents in a record,
 and for a shift SHIFTED_EXTENTS_MAX extents in all. The inline bytes of a record are sent in one answer, so there are at most
@@ -14,7 +14,7 @@ INLINE_CHUNK_MAX.
 from __future__ import annotations
 
 import errno
-from itertools import islice
+from itertools import accumulate
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from metaserver.core.data import extents
@@ -32,6 +32,7 @@ if TYPE_CHECKING:
 
 UNIT: Final = 4096
 STEP_RECORDS: Final = 1024
+STEP_EXTENTS: Final = 1 << 14
 CHUNKS_MAX: Final = 1 << 14  # 1 TiB
 SHIFTED_EXTENTS_MAX: Final = 1 << 18
 INLINE_CHUNK_MAX: Final = 1 << 20
@@ -76,27 +77,35 @@ def write(txn: WriteTxn, ctx: Context, inode: Inode, changes: Sequence[Change]) 
 
 
 def reach(txn: ReadTxn, inode: Inode, offset: int, length: int) -> int:
-    """How many bytes of a range one operation may allocate, zero or punch."""
-    first, last = offset // CHUNK_BYTES, (offset + length - 1) // CHUNK_BYTES
-    if last - first < STEP_RECORDS:
-        return length
-    end = next(islice(chunk_runs(txn, inode, first, last), STEP_RECORDS - 1, None), None)
-    return length if end is None else min(length, (end.last + 1) * CHUNK_BYTES - offset)
+    """How many bytes of a range one operation may copy or replace: at least one."""
+    end, left = offset + length, STEP_EXTENTS
+    runs = chunk_runs(txn, inode, offset // CHUNK_BYTES, (end - 1) // CHUNK_BYTES) if inode.allocated else ()
+    for count, one in enumerate(runs, 1):
+        found = extents.indexes(one.value, *_clip(one.first, offset, end))
+        if len(found) > left:
+            return one.first * CHUNK_BYTES + extents.position(one.value, found[left]) - offset
+        if count == STEP_RECORDS:
+            return min(length, (one.last + 1) * CHUNK_BYTES - offset)
+        left -= len(found)
+    return length
 
 
 def shrink_to(txn: ReadTxn, inode: Inode, size: int) -> int:
-    """The size to which one operation may truncate a file whose final size is to be `size`."""
+    """The size to which one operation may truncate a file whose final size is to be `size`. It never splits a chunk's work."""
     first, last = size // CHUNK_BYTES, (inode.size - 1) // CHUNK_BYTES
-    if last - first < STEP_RECORDS or not _has_many(txn, inode, first, last):
+    if last <= first or not _has_many(txn, inode, first, last):
         return size
     count = STEP_RECORDS
+    while count > 1 and _has_many(txn, inode, last + 1 - count, last):
+        count //= 2
     while not _has_many(txn, inode, last + 1 - 2 * count, last):  # this ends, because from `first` on there are many
         count *= 2
     return (last + 1 - count) * CHUNK_BYTES
 
 
 def _has_many(txn: ReadTxn, inode: Inode, first: int, last: int) -> bool:
-    return next(islice(chunk_runs(txn, inode, max(first, 0), last), STEP_RECORDS, None), None) is not None
+    totals = accumulate(extents.check(one.value) for one in chunk_runs(txn, inode, max(first, 0), last))
+    return any(count > STEP_RECORDS or total > STEP_EXTENTS for count, total in enumerate(totals, 1))
 
 
 def allocate(txn: ReadTxn, inode: Inode, offset: int, length: int) -> list[Change]:
@@ -158,8 +167,6 @@ def replace(txn: ReadTxn, inode: Inode, offset: int, length: int, new: Sequence[
 def _shift(txn: ReadTxn, inode: Inode, keep: int, start: int, by: int) -> list[Change]:
     """Keep the data before `keep`, move the data from `start` on by `by`, and remove what is between."""
     records = _records(txn, inode, keep // CHUNK_BYTES)
-    if sum(extents.check(value) for value in records.values()) > SHIFTED_EXTENTS_MAX:
-        raise FsError(errno.EFBIG, f"more than {SHIFTED_EXTENTS_MAX} extents would have to be moved; copy the file")
     rows: dict[int, list[Extent]] = {index: [] for index in records}
     for index, value in records.items():
         base = index * CHUNK_BYTES
@@ -196,9 +203,13 @@ def _append(rows: dict[int, list[Extent]], offset: int, extent: Extent) -> None:
 def _records(txn: ReadTxn, inode: Inode, first: int) -> dict[int, bytes]:
     """The extents of each non-empty chunk from `first` on; EFBIG if there are too many."""
     found: dict[int, bytes] = {}
+    count = 0
     for one in chunk_runs(txn, inode, first, LAST_CHUNK) if inode.allocated else ():
         if len(found) + one.last - one.first >= CHUNKS_MAX:
             raise FsError(errno.EFBIG, f"more than {CHUNKS_MAX} chunks would change")
+        count += extents.check(one.value) * (one.last - one.first + 1)
+        if count > SHIFTED_EXTENTS_MAX:
+            raise FsError(errno.EFBIG, f"more than {SHIFTED_EXTENTS_MAX} extents would have to be moved; copy the file")
         found.update(dict.fromkeys(range(one.first, one.last + 1), one.value))
     return found
 

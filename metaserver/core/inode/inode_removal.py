@@ -3,11 +3,10 @@ inodes that lost their last name in the same operation."""
 
 from __future__ import annotations
 
-from itertools import islice
 from typing import TYPE_CHECKING
 
 from metaserver.core import keys
-from metaserver.core.data import extents
+from metaserver.core.data import extents, ranges
 from metaserver.core.data.slices import release
 from metaserver.core.inode import acl_store
 from metaserver.core.lock import lock_table
@@ -41,18 +40,29 @@ def _remove(txn: WriteTxn, ctx: Context, inode: Inode, chunks: list[tuple[bytes,
 
 
 def shrink(txn: WriteTxn, ctx: Context, inode: Inode, chunk_limit: int, *, locked: bool = True) -> tuple[Inode | None, int]:
-    """Delete the inode if it has at most `chunk_limit` chunks; otherwise delete that many of its chunks. Returns the remaining
-    inode or None, and how many slices went to the delete queue. `locked` False: no file has locks. If the result is None, the
-    caller updates the accounts, which it can do for many inodes at once."""
-    taken = list(islice(txn.scan(keys.chunks(inode.ino)), chunk_limit + 1)) if inode.allocated else []
-    if len(taken) <= chunk_limit:
+    """Delete one step of the inode's chunks, and the inode if none is left. Returns the remaining inode or None, and how many
+    slices went to the delete queue. `locked` False: no file has locks. If the result is None, the caller updates the accounts,
+    which it can do for many inodes at once."""
+    taken, is_all = _step(txn, inode, chunk_limit) if inode.allocated else ([], True)
+    if is_all:
         return None, _remove(txn, ctx, inode, taken, locked=locked)
-    taken.pop()
     queued = _drop(txn, ctx, inode, taken)
     allocated = inode.allocated - sum(extents.allocated(value) for _, value in taken)
     left = inode._replace(allocated=allocated, version=ctx.version, data_version=ctx.version)
     ctx.accounting.change_inode(inode, left)
     return left, queued
+
+
+def _step(txn: WriteTxn, inode: Inode, chunk_limit: int) -> tuple[list[tuple[bytes, bytes]], bool]:
+    """The first `chunk_limit` chunks, or fewer if they have many extents; and whether these are all."""
+    taken: list[tuple[bytes, bytes]] = []
+    count = 0
+    for key, value in txn.scan(keys.chunks(inode.ino)):
+        if len(taken) >= chunk_limit or count >= ranges.STEP_EXTENTS:
+            return taken, False
+        taken.append((key, value))
+        count += extents.check(value)
+    return taken, True
 
 
 def _drop(txn: WriteTxn, ctx: Context, inode: Inode, pairs: list[tuple[bytes, bytes]]) -> int:

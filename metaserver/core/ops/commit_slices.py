@@ -14,7 +14,7 @@ A pack is a slice that holds the data of several files. The first commit of a pa
 and their chunk becomes a further owner. EINVAL unless the pack has an owner, and the bytes follow all that were committed.
 
 With `spills`, a client that cannot reach the object store commits up to SPILL_MAX bytes inline (EINVAL in a volume without
-inline data; EOPNOTSUPP beyond SPILL_CHUNK_MAX bytes per chunk).
+inline data). No commit takes a chunk beyond SPILL_CHUNK_MAX inline bytes (EOPNOTSUPP).
 """
 
 from __future__ import annotations
@@ -84,8 +84,8 @@ def apply(txn: WriteTxn, ctx: Context, op: CommitSlices) -> Result:
     if op.extends and any(one.chunk * CHUNK_BYTES + one.pos < inode.size for one in slices):
         raise FsError(errno.EPERM, f"only appends are allowed, and inode {inode.ino} has {inode.size} bytes already")
     laid = _lay(txn, inode, slices)
-    if op.spills or slices is not op.slices:
-        _require_inline_room(laid, SPILL_CHUNK_MAX if op.spills else INLINE_CHUNK_MAX)
+    if laid.inline and inode.allocated:  # a first commit is within both limits
+        _require_inline_room(laid, SPILL_CHUNK_MAX if op.spills or slices is op.slices else INLINE_CHUNK_MAX)
     gained = _further_owners(txn, inode, slices) if joined or slices is not op.slices else ()
     decided = contents.prepare(
         txn, ctx, inode, size=laid.size, more=laid.allocated, kill_priv=op.kill_priv, mtime_ns=op.mtime_ns
@@ -196,8 +196,6 @@ def _further_owners(txn: ReadTxn, inode: Inode, slices: Sequence[NewSlice]) -> l
 
 def _require_inline_room(laid: _Laid, limit: int) -> None:
     """Check that the inline data of each chunk fits in one answer."""
-    if not laid.inline:
-        return
     for index, value in laid.chunks.items():
         if extents.inline_bytes(value) > limit:
             raise FsError(errno.EOPNOTSUPP, f"chunk {index} would hold more than {limit} bytes in the metadata")

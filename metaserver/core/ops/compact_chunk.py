@@ -38,9 +38,9 @@ def apply(txn: WriteTxn, ctx: Context, op: CompactChunk) -> Result:
     contents.require_regular(inode)
     start, end = _require_ranges(op)
     value = chunk_at(txn, inode, op.chunk) if op.chunk < 1 << 32 else extents.EMPTY
+    if (count := len(extents.indexes(value, start, end))) > EXTENTS_MAX:
+        raise FsError(errno.E2BIG, f"{count} extents at a time; the limit is {EXTENTS_MAX}")
     old = extents.within(value, start, end)
-    if len(old) > EXTENTS_MAX:
-        raise FsError(errno.E2BIG, f"{len(old)} extents at a time; the limit is {EXTENTS_MAX}")
     if digest(old) != op.digest:
         raise FsError(errno.EAGAIN, f"chunk {op.chunk} of inode {op.ino} has changed")
     row = _laid(old, op)

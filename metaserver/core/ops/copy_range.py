@@ -21,13 +21,10 @@ from metaserver.core.model import CHUNK_BYTES, FILE_SIZE_MAX
 
 if TYPE_CHECKING:
     from metaserver.core.context import Context
-    from metaserver.core.data.ranges import FileExtent
     from metaserver.core.entry import CopyRange
-    from metaserver.core.model import Inode
-    from metaserver.core.txn import ReadTxn, WriteTxn
+    from metaserver.core.txn import WriteTxn
 
 BYTES_MAX: Final = 1024 * CHUNK_BYTES
-EXTENTS_MAX: Final = 1 << 16
 
 
 def apply(txn: WriteTxn, ctx: Context, op: CopyRange) -> Result:
@@ -45,7 +42,9 @@ def apply(txn: WriteTxn, ctx: Context, op: CopyRange) -> Result:
         return Result(0, "", target, other=source)
     if op.ino == op.ino2 and abs(op.offset - op.offset2) < length:
         raise FsError(errno.EINVAL, "the ranges overlap")
-    copied, length = _source(txn, source, op.offset, min(length, BYTES_MAX))
+    length = ranges.reach(txn, source, op.offset, min(length, BYTES_MAX))
+    length = ranges.reach(txn, target, op.offset2, length)
+    copied = ranges.read(txn, source, op.offset, length) if source.allocated else []
     shift = op.offset2 - op.offset
     changes = ranges.replace(txn, target, op.offset2, length, [one._replace(offset=one.offset + shift) for one in copied])
     more = sum(change.allocated for change in changes)
@@ -54,11 +53,3 @@ def apply(txn: WriteTxn, ctx: Context, op: CopyRange) -> Result:
     ranges.write(txn, ctx, target, changes)
     contents.write(txn, ctx, decided)
     return Result(0, "", decided.inode, other=decided.inode if op.ino == op.ino2 else source, count=length)
-
-
-def _source(txn: ReadTxn, source: Inode, offset: int, length: int) -> tuple[list[FileExtent], int]:
-    """The extents of a range, at most EXTENTS_MAX, and how many bytes of the range they cover."""
-    found = ranges.read(txn, source, offset, length) if source.allocated else []
-    if len(found) <= EXTENTS_MAX:
-        return found, length
-    return found[:EXTENTS_MAX], found[EXTENTS_MAX].offset - offset

@@ -1,7 +1,7 @@
 """fallocate: allocate, zero, punch, remove or insert ranges of a file. Result: inode, count.
 
 Modes and errors are those of fallocate(2), with ext4's rules about the end of the file. `count` is the number of bytes done
-from the start: all of them, unless very many chunks change. The caller then asks for the rest.
+from the start: all of them, unless very many chunks or extents change. The caller then asks for the rest.
 
 Allocated bytes are charged to the volume at once, even beyond the end of the file (KEEP_SIZE). A truncation frees those again.
 """

@@ -1,6 +1,6 @@
 """reap: delete orphans that no session has open, and release their slices.
 
-Result: count = inodes deleted, first = inodes that lost `chunk_limit` chunks and wait for another Reap. An inode that got a
+Result: count = inodes deleted, first = inodes that lost some chunks and wait for another Reap. An inode that got a
 name, is gone, or never was an orphan is skipped, because the leader's knowledge may be older than the state.
 """
 

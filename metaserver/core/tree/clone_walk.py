@@ -34,6 +34,8 @@ if TYPE_CHECKING:
 #: An inode whose attributes, extents and inline data are larger is split into several pieces.
 PIECE_BYTES: Final = 256 << 10
 
+_INODE_BYTES: Final = 256
+_FIELD_BYTES: Final = 20
 _DIR: Final = 0o4
 _DEVICES: Final = (0o2, 0o6)
 _ROOTS_OWN: Final = (xattrs.SECURITY, xattrs.TRUSTED)
@@ -75,6 +77,16 @@ def pieces(txn: ReadTxn, top: Inode, cred: Cred) -> Iterator[ClonePiece]:
                 known[ino] = used - 1
         else:
             trail.pop()
+
+
+def logged_bytes(of: Iterable[ClonePiece], inline: Iterable[tuple[int, bytes]] = ()) -> int:
+    """An upper estimate of the size of these pieces and inline slices in the log."""
+    size = sum([_FIELD_BYTES + len(data) for _, data in inline])
+    for piece in of:
+        size += _INODE_BYTES + len(piece.name) + len(piece.target) + len(piece.acl) + len(piece.default_acl)
+        size += sum([_FIELD_BYTES + len(name) + len(value) for name, value in piece.xattrs])
+        size += sum([_FIELD_BYTES + len(value) for _, value in piece.chunks])
+    return size
 
 
 def inline_bytes(txn: ReadTxn, of: Iterable[ClonePiece]) -> tuple[tuple[int, bytes], ...]:
