@@ -50,6 +50,7 @@ def options_from(argv: Sequence[str] | None) -> argparse.Namespace:
     one.add_argument("--seconds", type=float, default=usual.seconds, help="how long programs work")
     one.add_argument("--nodes", type=int, choices=(1, 3, 5), default=usual.nodes)
     one.add_argument("--clients", type=int, default=usual.clients, help="mounts")
+    one.add_argument("--subdir", default="", help="give each mount its own name, with a grant for only this directory")
     one.add_argument("--processes", type=int, default=usual.processes, help="on each mount")
     one.add_argument("--pause-ms", type=float, default=usual.pause_ms, help="between two operations of a process, on average")
     one.add_argument(

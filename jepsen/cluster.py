@@ -8,8 +8,10 @@ This process must be in the lab's hub (`Lab.enter`), so that it reaches the node
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import functools
+import os
 import signal
 import subprocess
 import time
@@ -17,6 +19,9 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final, Self, TypeVar
 
 from fuseclient.errors import ClientError
+from fuseclient.session.meta_client import MetaClient
+from fuseclient.tls import Access
+from fuseclient.volume_url import VolumeUrl
 from jepsen import membership
 from jepsen.clock import Clock
 from jepsen.disk import Disk
@@ -31,6 +36,9 @@ from keelfs.node.cluster_view import Level
 from keelfs.node.embedded import VOLUME
 from keelfs.node.local_plan import LocalNode, LocalPlan
 from keelfs.volume.formatting import create_volume
+from metaserver.core.access import grant as grants
+from protos import meta_pb2 as pb
+from raft.peer.certificates import make_client
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Sequence
@@ -56,6 +64,7 @@ class Hosts:
     consistency: tuple[str, ...]
     spare: str = ""
     mirror: str = ""
+    subdir: str = ""  # each mount has a name of its own, with a grant for only this directory
 
 
 T = TypeVar("T")
@@ -84,6 +93,7 @@ class Cluster:
         self.home = home
         self.lab = lab
         self.spare = hosts.spare
+        self._subdir = hosts.subdir
         self._module = tuple(module)
         self._session_ttl_s = equipment.session_ttl_s
         self._places = {name: self._place(name) for name in (*hosts.nodes, *filter(None, (hosts.spare,)))}
@@ -146,6 +156,9 @@ class Cluster:
             assert self.mirror is not None
             url = self.mirror.url
             options += ["--consistency", consistency]
+        if self._subdir:
+            url += f"/{self._subdir}"
+            options += ["--tls-cert", self.plan.certs / f"{client}.crt", "--tls-key", self.plan.certs / f"{client}.key"]
         return Program(
             ["mount", url, self.mountpoint(client), *options],
             self.home / f"{client}.log",
@@ -162,11 +175,27 @@ class Cluster:
         found_cluster(self.plan, self.nodes, self.connect)
         with self.connect(self.plan.nodes[0].admin) as leader:
             create_volume(leader, VOLUME, self._start_store())
+        if self._subdir:
+            self._grant_subdir()
         if self.mirror is not None:
             self.mirror.start()
         for client in self.mounts:
             self.mountpoint(client).mkdir(parents=True)
         start_all(self.mounts.values())
+
+    def _grant_subdir(self) -> None:
+        path = os.fsencode(self._subdir)
+
+        async def mkdir() -> None:
+            access = Access(self.plan.client_tls.context())
+            meta = await MetaClient.connect(VolumeUrl.parse(self.plan.url), "jepsen", access=access)
+            await meta.change(pb.Request(mkdir=pb.MkDir(parent=meta.root, name=path, mode=0o755)))
+            await meta.close()
+
+        asyncio.run(mkdir())
+        for client in self.mounts:
+            make_client(self.plan.certs, client)
+            self.admin.add_grant(grants.encode(grants.Grant(client, grants.Role.MOUNT, VOLUME, path)))
 
     def _start_store(self) -> dict[str, object]:
         """The volume's settings. On a server nothing is kept in the metadata, so that whatever is written meets its faults."""

@@ -61,6 +61,7 @@ class Plan:
     processes: int = 3  # on each client
     pause_ms: float = 5.0  # of a process between two operations, on average
     defect: str = ""  # of all nodes, or of all mounts: defects.py
+    subdir: str = ""  # see Hosts
 
     def command(self) -> str:
         """That runs it again."""
@@ -81,6 +82,8 @@ def why_not(plan: Plan) -> str:
         return "needs /dev/fuse"
     if not suits(plan.workload, plan.nemesis):
         return f"{plan.nemesis} does nothing to {plan.workload}, which has no {'mirror' if needs.mirror else 'data in a store'}"
+    if plan.subdir and plan.workload in ("calls", "changes"):
+        return f"{plan.workload} needs mounts of the whole volume"
     return network.why_not() or needs.why_not()
 
 
@@ -99,6 +102,7 @@ def hosts(plan: Plan) -> Hosts:
         consistency=consistency,
         spare=f"n{plan.nodes + 1}" if NEMESES[plan.nemesis].needs.spare else "",
         mirror="m1" if any(consistency) else "",
+        subdir=plan.subdir,
     )
 
 
