@@ -98,6 +98,7 @@ class MetadataCache:
             file = self.files.get(ino)
             if file is not None:
                 file.refresh(newest)
+                file.pages_dropped = False
                 if file.stale and self.attrs.fresh(ino, tick):
                     file.stale = False
         return newest
@@ -221,7 +222,9 @@ class MetadataCache:
         for file in self.files.values():
             file.stale = True
             if self.kernel is not None:
-                self.kernel.invalidate_inode(file.ino, data=True)
+                # A second drop would wait behind a pending read, and then disturb its repetition (FileIo._read).
+                self.kernel.invalidate_inode(file.ino, data=not file.pages_dropped)
+                file.pages_dropped = True
 
     def kernel_is_behind(self) -> bool:
         """Whether the kernel may still have an outdated name in its cache."""

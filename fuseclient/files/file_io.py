@@ -285,7 +285,7 @@ class FileIo:
 
     def read(self, ino: int, fh: int, offset: int, size: int) -> Sequence[Buffer] | Awaitable[Sequence[Buffer]]:
         file = self._files.get(ino)
-        if file is None or file.stale:
+        if file is None or file.stale or file.shrunk:
             return self._read(ino, fh, offset, size)
         if file.unread:
             self._first_read(file)
@@ -296,11 +296,19 @@ class FileIo:
         self._times.note(file.ino)
 
     async def _read(self, ino: int, fh: int, offset: int, size: int) -> Sequence[Buffer]:
+        tick = self._attrs.tick
         file = await self._current(ino, fh)
         if file.unread:
             self._first_read(file)
         found = file.data.read(offset, size)
-        return await found if isinstance(found, Awaitable) else found
+        pieces = await found if isinstance(found, Awaitable) else found
+        if file.shrunk and sum(map(len, pieces)) < size and not flags_of(fh) & os.O_DIRECT:
+            file.shrunk = False
+            # The kernel learns the new end from this short read. After an invalidation it would keep the old size instead, and
+            # give the program zeros. Its first try is a read-ahead, so after an error it reads the page again.
+            if not self._attrs.fresh(ino, tick):
+                raise FsError(errno.EINTR)
+        return pieces
 
     async def _current(self, ino: int, fh: int) -> OpenFile:
         """Return the file with current attributes: another mount may have changed it, or another process issued the handle."""
@@ -316,10 +324,8 @@ class FileIo:
     async def _refresh(self, file: OpenFile) -> None:
         tick = self._attrs.tick
         response = await self._meta.read(pb.Request(getattr=pb.GetAttr(ino=file.ino)))
-        file.stale = False
         self._known.learn(response.attr, tick)
-        if not self._attrs.fresh(file.ino, tick):
-            file.stale = True
+        file.stale = not self._attrs.fresh(file.ino, tick)
 
     # writing
 

@@ -38,6 +38,8 @@ class OpenFile:
     opens: int = 0  # handles, and calls that are about to create one
     holds: int = 0  # references that keep the inode open at the server (MetaApi.hold)
     stale: bool = False  # another client changed the file: fetch its attributes before using it
+    pages_dropped: bool = False  # after a lost connection, and nothing was read since
+    shrunk: bool = False  # another client made it shorter, and no read has reached the new end yet
     fixed: int = 0  # its immutable and append-only flags
     unread: bool = False  # the next read counts for the access time
     gone: bool = False  # no name is left: dirty data need not be stored at the last close
@@ -71,6 +73,8 @@ class OpenFile:
     def refresh(self, attr: Attr) -> None:
         """Apply attributes unless they are older than the known ones."""
         if attr.version >= self.version:
+            if self.stale and size_of(attr) < (size_of(self.attr) if self.used is None or self.used.dirty else self.used.size):
+                self.shrunk = True
             self.attr, self.version = attr, attr.version
             self.fixed = inode_flags_of(attr) & FIXED_FL
             if self.used is not None:

@@ -196,6 +196,8 @@ class _Connection(asyncio.Protocol):
             return
         while self._held:
             frame = self._held.popleft()
+            if not frame and self._held and not self._held[0]:
+                continue  # a run of pings counts as one
             if not frame and not self._blocked:
                 self._transport.write(PING)
             streams.take(session, stream, frame)

@@ -13,6 +13,7 @@ import statistics
 import subprocess
 import threading
 import time
+from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from typing import TYPE_CHECKING
 
@@ -279,3 +280,21 @@ def test_programs_follow_each_other(a: Path, b: Path) -> None:
         subprocess.run(["sh", "-c", step, str((a if turn % 2 else b) / "counter")], check=True)
     assert (a / "counter").read_text() == (b / "counter").read_text() == "20\n"
     assert stat.S_ISREG((a / "counter").stat().st_mode)
+
+
+@pytest.mark.parametrize("size", [pytest.param(100, marks=pytest.mark.soak), 20_000])
+def test_a_read_that_loses_its_connection_ends_where_another_mount_has_cut_the_file(
+    pair: Cluster, a: Path, b: Path, size: int
+) -> None:
+    (a / "f").write_bytes(b"x" * size)
+    with open(b / "f", "rb", buffering=0) as held, ThreadPoolExecutor(1) as thread:
+        assert len(held.read()) == size
+        os.truncate(a / "f", 7)
+        pair.freeze("n1")
+        try:
+            lost = pair.log("b").count("is lost")
+            reading = thread.submit(os.pread, held.fileno(), size, 0)
+            wait_for(lambda: pair.log("b").count("is lost") > lost, "the mount to give up its connection")
+        finally:
+            pair.thaw("n1")
+        assert reading.result() == b"x" * 7
