@@ -64,7 +64,8 @@ RULES: Final[dict[int, str]] = {
     33: "The trash is `.trash` in its volume's root, with hours and owners' directories; a volume with trash days has one.",
     34: "An owner's directory in the trash has removed inodes, named by old directory, inode number and old name.",
     35: "Exactly the directories with nlink above 0 and no name, except roots, are trees that are being removed.",
-    36: "A slice number is leased once, in ascending ranges, to an open session (0 = the service).",
+    36: "A slice number is leased once, in ascending ranges, to an open session (0 = the service). "
+    "Pages of used numbers belong to such a range.",
     38: "An unfinished clone has a top without a parent, in an existing volume, and reserved numbers of its own.",
     40: "No mirror of this cluster has reported an index or a time after the newest entry.",
     41: "A cluster that replaced this one did so in a later epoch than this one's own.",
