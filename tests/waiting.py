@@ -21,9 +21,11 @@ async def until(condition: Callable[[], Any], what: str = "the condition") -> No
         await asyncio.sleep(0.002)
 
 
-def wait_for(condition: Callable[[], Any], what: str = "the condition", limit_s: float = DEADLINE_S) -> None:
+def wait_for(
+    condition: Callable[[], Any], what: str = "the condition", limit_s: float = DEADLINE_S, *, every_s: float = 0.005
+) -> None:
     """The same without an event loop."""
     deadline_s = time.monotonic() + limit_s
     while not condition():
         assert time.monotonic() < deadline_s, f"waited {limit_s} s for {what}"
-        time.sleep(0.005)
+        time.sleep(every_s)

@@ -11,6 +11,7 @@
   reports errors. `release` never waits: remaining dirty data is stored in the background.
 - flush, fsync, truncation, fallocate and copy_range return when other mounts show the change. A synchronous write waits for
   that only with direct I/O. Otherwise it may hold a page, and the kernel follows it with an fsync.
+- An append that bypasses the page cache returns when the kernel has dropped the pages that readers have filled.
 - The kernel keeps its cached pages across an open if they were filled from the file's current data_version.
 - If the session ends, writes that are not stored yet are lost: each writable handle reports EIO once.
 """
@@ -29,7 +30,7 @@ from fuseclient.cache.recent import Recent
 from fuseclient.data.slices import CHUNK_BYTES, Extent
 from fuseclient.errors import FsError
 from fuseclient.files.namespace import cred_of
-from fuseclient.files.open_files import Handle, OpenFile, flags_of
+from fuseclient.files.open_files import Handle, OpenFile, flags_of, only_appends
 from fuseclient.operations import FATTR_KILL_SUIDGID, FATTR_SIZE, IMMUTABLE_FL, OPEN_KILL_PRIV, SYNC_FL, Caller, Opened
 from fuseclient.permission import enforced_cred, flags_allow, keeps_set_id, may_open, wanted_by
 from protos import meta_pb2 as pb
@@ -239,6 +240,7 @@ class FileIo:
                 times.note_unasked(ino)
             else:
                 file.unread = True
+        file.paged |= keep and flags & os.O_ACCMODE != os.O_WRONLY
         return Opened(self._handles.open_file(file, flags), keep, _is_direct(flags))
 
     def release(self, ino: int, fh: int) -> None:
@@ -289,6 +291,7 @@ class FileIo:
             return self._read(ino, fh, offset, size)
         if file.unread:
             self._first_read(file)
+        file.paged = True
         return file.data.read(offset, size)
 
     def _first_read(self, file: OpenFile) -> None:
@@ -300,6 +303,7 @@ class FileIo:
         file = await self._current(ino, fh)
         if file.unread:
             self._first_read(file)
+        file.paged = True
         found = file.data.read(offset, size)
         pieces = await found if isinstance(found, Awaitable) else found
         if file.shrunk and sum(map(len, pieces)) < size and not flags_of(fh) & os.O_DIRECT:
@@ -334,7 +338,7 @@ class FileIo:
         if handle is None or handle.sync or self.sync or handle.file.busy or handle.file.fixed or self.terms is not None:
             return self._write_slowly(ino, fh, offset, bytes(data), kill_priv)
         file, count = handle.file, len(data)
-        if file.stale and self._can_refresh(handle):
+        if (file.stale and self._can_refresh(handle)) or (handle.only_appends and file.paged):
             return self._write_slowly(ino, fh, offset, bytes(data), kill_priv)
         place = _place(handle, offset)
         if file.data.mixes(place, count, handle.append) or (self._room.limited and not self._room.take(file, place, count)):
@@ -351,6 +355,8 @@ class FileIo:
         file = handle.file
         if handle.append and offset != file.data.size:  # the kernel caches the data at `offset`
             self._known.misplaced(file.ino)
+        if handle.only_appends:
+            self._known.pages.drop(file.ino)  # before Linux 6.6, the kernel keeps the old last page
         offset = _place(handle, offset)
         waiting = file.data.write(offset, data, kill_priv, append=handle.append)
         file.killing = file.killing or kill_priv
@@ -377,6 +383,8 @@ class FileIo:
             waiting = self._put(handle, offset, memoryview(data)[:count], kill_priv)
         if waiting is not None:
             await waiting
+        if handle.only_appends and file.paged:
+            await self._drop_pages(file)
         if handle.sync or self.sync:
             await self._flush(file, handle)
             settled = self._meta.settled(ino)
@@ -385,6 +393,17 @@ class FileIo:
             if _is_direct(flags_of(fh)):
                 await self.visible(ino)
         return count
+
+    async def _drop_pages(self, file: OpenFile) -> None:
+        """The kernel raises the size as soon as a direct append is answered. The old last page ends in zeros, and a reader
+        would get these for the appended data. A direct write holds no page, so it can wait for the drop."""
+        file.paged = False
+        kernel = self._known.kernel
+        if kernel is not None:
+            kernel.invalidate_inode(file.ino, data=True)
+            cleared = kernel.cleared([file.ino])
+            if cleared is not None:
+                await cleared
 
     def flush(self, ino: int, fh: int, lock_owner: int) -> Awaitable[None] | None:
         handle = self._handles.files.get(fh)
@@ -563,7 +582,7 @@ class FileIo:
 
 def _is_direct(flags: int) -> bool:
     """Whether a handle bypasses the page cache. The kernel would cache appended data where it assumes the end of the file."""
-    return bool(flags & os.O_DIRECT) or flags & (os.O_ACCMODE | os.O_APPEND) == os.O_WRONLY | os.O_APPEND
+    return bool(flags & os.O_DIRECT) or only_appends(flags)
 
 
 def _place(handle: Handle, offset: int) -> int:

@@ -38,6 +38,7 @@ class OpenFile:
     opens: int = 0  # handles, and calls that are about to create one
     holds: int = 0  # references that keep the inode open at the server (MetaApi.hold)
     stale: bool = False  # another client changed the file: fetch its attributes before using it
+    paged: bool = False  # the kernel may have filled or kept pages for a reader since the last direct append
     pages_dropped: bool = False  # after a lost connection, and nothing was read since
     shrunk: bool = False  # another client made it shorter, and no read has reached the new end yet
     fixed: int = 0  # its immutable and append-only flags
@@ -110,15 +111,21 @@ def flags_of(fh: int) -> int:
     return flags
 
 
+def only_appends(flags: int) -> bool:
+    """Whether a handle with these flags of open(2) can neither read nor overwrite."""
+    return flags & (os.O_ACCMODE | os.O_APPEND) == os.O_WRONLY | os.O_APPEND
+
+
 class Handle:
     """An open file. `losses`: how many of the file's losses this handle has reported. `fenced`: a lock taken through this
     handle was lost, so writes are refused."""
 
-    __slots__ = ("append", "fenced", "file", "losses", "sync", "writable")
+    __slots__ = ("append", "fenced", "file", "losses", "only_appends", "sync", "writable")
 
     def __init__(self, file: OpenFile, flags: int) -> None:
         self.file = file
         self.append = bool(flags & os.O_APPEND)
+        self.only_appends = only_appends(flags)
         self.sync = bool(flags & (os.O_SYNC | os.O_DSYNC))
         self.writable = flags & os.O_ACCMODE != os.O_RDONLY
         self.losses = file.losses

@@ -81,23 +81,35 @@ def test_mounts_that_append_at_the_same_time_lose_nothing(here: Path, there: Pat
             assert [line for line in found if line[0] == who] == lines[who]
 
 
-def test_a_reader_beside_an_appender_meets_each_line_once(here: Path, there: Path) -> None:
-    lines = lines_of(50)
-    (here / "log").touch()
+def follow_two_appenders(here: Path, there: Path, count: int) -> None:
+    """Both mounts append `count` lines to a new file, which a reader follows `here`."""
+    lines = {who: its[:count] for who, its in lines_of(50).items()}
+    here.touch()
     met = ""
 
     def follow() -> None:
-        with (here / "log").open() as file:
+        with here.open() as file:
 
             def has_all() -> bool:
                 nonlocal met
                 met += file.read()
-                return met.count("\n") >= 2 * ROUNDS
+                return met.count("\n") >= 2 * count
 
-            wait_for(has_all, "all lines")
+            wait_for(has_all, "all lines", every_s=0.0003)
 
-    together(follow, lambda: append(here / "log", lines["a"]), lambda: append(there / "log", lines["b"]))
+    together(follow, lambda: append(here, lines["a"]), lambda: append(there, lines["b"]))
     assert sorted(met.splitlines(keepends=True)) == sorted(lines["a"] + lines["b"])
+
+
+def test_a_reader_beside_an_appender_meets_each_line_once(here: Path, there: Path) -> None:
+    follow_two_appenders(here / "log", there / "log", ROUNDS)
+
+
+def test_a_read_that_meets_an_append_on_its_own_mount_gets_no_zeros(here: Path, there: Path) -> None:
+    """The race is most likely in a directory whose lease is being recalled: it hit one file in twenty."""
+    for name in map(str, range(200)):
+        (here / name).mkdir()
+        follow_two_appenders(here / name / "log", there / name / "log", 2)
 
 
 def test_a_removed_file_takes_no_data_through_its_old_name(here: Path, there: Path) -> None:

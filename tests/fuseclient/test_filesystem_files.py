@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 
 import pytest
 from local_meta import ROOT, LocalMeta
-from local_mount import NS, USER, mount
+from local_mount import NS, USER, Kernel, mount
 from test_filesystem_names import answer, at_once, make
 
 from fuseclient.errors import FsError
@@ -252,6 +252,32 @@ async def test_append_writes_at_the_end_as_this_mount_knows_it(fs: FileSystem, m
     await write(fs, ino, opened.fh, 3, b", three")  # the kernel has not heard
     await close(fs, ino, opened.fh)
     assert meta.content(ino) == b"one, two, three"
+
+
+async def test_an_append_returns_when_the_pages_of_a_reader_are_dropped(fs: FileSystem) -> None:
+    """The answer raises the kernel's size, and the reader's last page ends in zeros."""
+    kernel, dropped = Kernel(), asyncio.get_running_loop().create_future()
+    kernel.cleared = lambda inodes: dropped
+    fs.attach_kernel(kernel)
+    ino, fh = await create(fs, flags=os.O_WRONLY | os.O_APPEND)
+    await write(fs, ino, fh, 0, b"one")
+    reader = await answer(fs.open(ino, os.O_RDONLY, USER))
+    assert await read(fs, ino, reader.fh) == b"one"
+    kernel.inodes.clear()
+    appending = asyncio.ensure_future(write(fs, ino, fh, 3, b", two"))
+    await asyncio.sleep(0)
+    assert (kernel.inodes, appending.done()) == ([(ino, True)], False)
+    dropped.set_result(None)
+    await appending
+    assert at_once(fs.write(ino, fh, 8, memoryview(b"."), False)) == 1, "nothing was read since"
+
+
+async def test_no_pages_are_kept_from_before_an_append(fs: FileSystem) -> None:
+    """Older kernels do not drop the last page themselves."""
+    ino, fh = await create(fs, flags=os.O_WRONLY | os.O_APPEND)
+    await write(fs, ino, fh, 0, b"one")
+    await close(fs, ino, fh)
+    assert not (await answer(fs.open(ino, os.O_RDONLY, USER))).keep_cache
 
 
 async def test_an_open_file_sees_what_others_wrote(fs: FileSystem, meta: LocalMeta) -> None:
