@@ -71,6 +71,7 @@ class ClientFrame(_message.Message):
     HEARD_FIELD_NUMBER: _builtins.int
     RETURNED_FIELD_NUMBER: _builtins.int
     OPENED_FIELD_NUMBER: _builtins.int
+    REPORT_FIELD_NUMBER: _builtins.int
     acked_seq: _builtins.int
     detach: _builtins.bool
     """orderly end of the session; nothing follows"""
@@ -78,6 +79,8 @@ class ClientFrame(_message.Message):
     """extend the lease on this client's caches; not again before ServerFrame.renewed"""
     heard: _builtins.int
     """all invalidations up to that ServerFrame.notice are in effect here"""
+    report: _builtins.bytes
+    """a keelfs.report.v1.MountReport, every few seconds"""
     @_builtins.property
     def attach(self) -> Global___Attach:
         """first frame of a stream, alone"""
@@ -110,10 +113,11 @@ class ClientFrame(_message.Message):
         heard: _builtins.int = ...,
         returned: _abc.Iterable[_builtins.int] | None = ...,
         opened: _abc.Iterable[_builtins.int] | None = ...,
+        report: _builtins.bytes = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["attach", b"attach"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["acked_seq", b"acked_seq", "attach", b"attach", "detach", b"detach", "heard", b"heard", "opened", b"opened", "released", b"released", "renew", b"renew", "requests", b"requests", "returned", b"returned"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["acked_seq", b"acked_seq", "attach", b"attach", "detach", b"detach", "heard", b"heard", "opened", b"opened", "released", b"released", "renew", b"renew", "report", b"report", "requests", b"requests", "returned", b"returned"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -1,0 +1,30 @@
+"""The buckets and label values that mounts, servers and their readers share. Changing them changes the wire format."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Final
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+#: Upper bounds in seconds. One more bucket takes everything above the last.
+BOUNDS_S: Final = (0.0001, 0.00025, 0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 10.0, 60.0)
+BUCKETS: Final = len(BOUNDS_S) + 1
+
+#: Requests of the kernel, in groups. `lock` may wait for another program, so it says nothing about the mount's speed.
+MOUNT_OPERATIONS: Final = (
+    *("lookup", "getattr", "setattr", "create", "mkdir", "link", "unlink", "rmdir", "rename", "readdir"),
+    *("open", "read", "write", "flush", "fsync", "release", "xattr", "lock", "other"),
+)
+STORE_OPERATIONS: Final = ("get", "put", "delete", "other")
+CACHES: Final = ("metadata", "memory", "disk")
+
+
+def quantile_s(counts: Sequence[int], share: float) -> float:
+    """The duration below which `share` (0 to 1) of the counted ones lie, interpolated as Prometheus does. 0 without any."""
+    rank, below_s = share * sum(counts), 0.0
+    for count, bound_s in zip(counts, BOUNDS_S, strict=False):
+        if count and rank <= count:
+            return below_s + (bound_s - below_s) * rank / count
+        rank, below_s = rank - count, bound_s
+    return below_s if any(counts) else 0.0
