@@ -49,6 +49,9 @@ from fuseclient.session.certificate_watch import CertificateWatch
 from fuseclient.session.meta_client import MetaClient
 from fuseclient.session.slice_service import MetaSliceService
 from fuseclient.squash import Squash, SquashedFileSystem
+from fuseclient.statistics import endpoint
+from fuseclient.statistics.durations import StoreMeter
+from fuseclient.statistics.reports import Reporter, Statistics
 from fuseclient.storing_status import storing_status
 from fuseclient.tls import Access
 from fuseclient.volume_settings import Durability
@@ -60,8 +63,12 @@ if TYPE_CHECKING:
 
     from fuseclient.objects.object_store import ObjectStore
     from fuseclient.session.terms import Terms
+    from fuseclient.statistics.meter import RequestMeter
     from fuseclient.volume_settings import VolumeSettings
     from fuseclient.volume_url import VolumeUrl
+
+    #: Publishes the statistics, if there are any, while the mount lasts.
+    Exporter = Callable[[MetaClient, Statistics | None], contextlib.AbstractAsyncContextManager[object]]
 
 #: Options of mount(8) and the fields of kernel_mount.MountOptions that they set.
 OPTIONS: Final = {
@@ -112,7 +119,10 @@ class MountConfig:
     driver: str = "kernel"
     access: Access = field(default_factory=Access)
     status_socket: Path | None = None  # storing_status.py
-    metrics: Callable[[MetaClient], contextlib.AbstractAsyncContextManager[object]] = contextlib.nullcontext  # serves them
+    version: str = ""  # for reports
+    statistics: bool = True
+    statistics_socket: Path | None = None  # statistics/endpoint.py
+    exporters: tuple[Exporter, ...] = ()
 
     def under(self, terms: Terms) -> MountConfig:
         """With the options that a grant implies."""
@@ -154,7 +164,6 @@ async def _serve(config: MountConfig, options: kernel_mount.MountOptions, ready:
         stack.push_async_callback(meta.close)
         if config.access.tls is not None:
             stack.callback(asyncio.create_task(CertificateWatch(meta, config.access.tls, config.access.token).run()).cancel)
-        await stack.enter_async_context(config.metrics(meta))
         config = config.under(meta.terms)
         options = config.mount_options()
         _require_outside(config, meta.settings)
@@ -166,6 +175,7 @@ async def _serve(config: MountConfig, options: kernel_mount.MountOptions, ready:
         data = _data_path(config, meta, store, stack, room)
         await stack.enter_async_context(storing_status(config.status_socket, data, meta))
         files = _file_system(config, options, meta, data, room)
+        meter = await _start_statistics(config, meta, store, data, files, stack)  # they outlast `close`, which may hang
         stack.push_async_callback(files.close)
         _follow_settings(meta, store, data, files, options)
         await files.learn_root()
@@ -178,10 +188,29 @@ async def _serve(config: MountConfig, options: kernel_mount.MountOptions, ready:
 
         if meta.settings.acl and config.driver != "kernel":
             log.warning("this driver has no ACLs: they are neither shown nor enforced on this mount", driver=config.driver)
-        async with _DRIVERS[config.driver](config, options, files) as driver:
+        async with _DRIVERS[config.driver](config, options, files, meter) as driver:
             await _serve_driver(driver, announce)
             log.info("unmounted", mountpoint=str(config.mountpoint))
     return EXIT_LOST if files.has_lost else 0
+
+
+async def _start_statistics(
+    config: MountConfig,
+    meta: MetaClient,
+    store: VolumeStore,
+    data: StoreDataPath,
+    files: FileSystem,
+    stack: contextlib.AsyncExitStack,
+) -> RequestMeter | None:
+    statistics = None
+    if config.statistics:
+        store.meter = StoreMeter()
+        statistics = Statistics(config.mountpoint, config.version, meta, store.meter, data, files.known.dirs)
+        stack.callback(Reporter(statistics).close)
+        await stack.enter_async_context(endpoint.serving(config.statistics_socket, statistics))
+    for exporter in config.exporters:
+        await stack.enter_async_context(exporter(meta, statistics))
+    return None if statistics is None else statistics.requests
 
 
 def _follow_settings(
@@ -324,12 +353,14 @@ class Driver(Protocol):
 
 
 @contextlib.asynccontextmanager
-async def _kernel_driver(config: MountConfig, options: kernel_mount.MountOptions, files: FileSystem) -> AsyncIterator[Driver]:
+async def _kernel_driver(
+    config: MountConfig, options: kernel_mount.MountOptions, files: FileSystem, meter: RequestMeter | None
+) -> AsyncIterator[Driver]:
     mounted = await asyncio.to_thread(kernel_mount.mount, config.mountpoint, options)
     try:
         wanted = WANTED | InitFlag.POSIX_ACL if files.acl else WANTED
         chosen = DriverOptions(wanted=int(wanted), suid=not options.nosuid)
-        driver = KernelDriver(mounted.fd, files, chosen, unmount=mounted.unmount)
+        driver = KernelDriver(mounted.fd, files, chosen, unmount=mounted.unmount, meter=meter)
         reading_ahead = asyncio.create_task(_read_ahead(driver, mounted))
         yield driver
         reading_ahead.cancel()
@@ -345,10 +376,12 @@ async def _read_ahead(driver: KernelDriver, mounted: kernel_mount.Mount) -> None
 
 
 @contextlib.asynccontextmanager
-async def _pyfuse3_driver(config: MountConfig, options: kernel_mount.MountOptions, files: FileSystem) -> AsyncIterator[Driver]:
+async def _pyfuse3_driver(
+    config: MountConfig, options: kernel_mount.MountOptions, files: FileSystem, meter: RequestMeter | None
+) -> AsyncIterator[Driver]:
     from fuseclient.pyfuse3_driver import Pyfuse3Driver
 
-    yield Pyfuse3Driver(config.mountpoint, files, options)
+    yield Pyfuse3Driver(config.mountpoint, files, options, meter)
 
 
 _DRIVERS: Final = {"kernel": _kernel_driver, "pyfuse3": _pyfuse3_driver}

@@ -7,6 +7,7 @@ The default driver is fuseclient/kernel. Because of pyfuse3, this one lacks:
 - fallocate, SEEK_DATA/SEEK_HOLE, O_TMPFILE and locks across mounts. RENAME flags are supported.
 - HANDLE_KILLPRIV_V2: the kernel clears set-id bits with a separate setattr, after checking the attributes.
 - Atomic O_TRUNC on open, the file handle in getattr, cached listings, INTERRUPT.
+- The caller of a request on an open file, and of getattr: `keelfs profile` and `keelfs log` show no process or user for them.
 - CREATE and REPLACE of setxattr: pyfuse3 emulates them with a getxattr first, so two calls may race.
 
 A request costs about four times the CPU.
@@ -25,14 +26,18 @@ import logging
 import stat
 from collections import Counter
 from concurrent.futures import Future, ThreadPoolExecutor
+from time import monotonic
+from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
+from fuseclient import eager
 from fuseclient import operations as o
 from fuseclient.errors import ClientError, FsError
 from fuseclient.kernel.mount import MountError, MountOptions, check_mountpoint
 from fuseclient.kernel.nodes import NodeTable
 from fuseclient.kernel.replies import is_set_id
 from fuseclient.operations import Caller, Changes
+from fuseclient.statistics.meter import Totals
 from protos.lease_times import CACHED_S
 
 try:
@@ -50,6 +55,7 @@ if TYPE_CHECKING:
 
     from fuseclient.cache.attr import Attr
     from fuseclient.operations import Operations
+    from fuseclient.statistics.meter import Call, Lane, RequestMeter
 
 log = logging.getLogger(__name__)
 
@@ -77,8 +83,10 @@ class Adapter(pyfuse3.Operations):
     supports_dot_lookup = False
     enable_writeback_cache = False
 
-    def __init__(self, operations: Operations, ready: asyncio.Event) -> None:
+    def __init__(self, operations: Operations, ready: asyncio.Event, meter: RequestMeter | None = None) -> None:
         super().__init__()
+        self._meter = meter
+        self._totals = Totals() if meter is None else meter.totals
         self.nodes = NodeTable(operations.root)
         self.requests: Counter[str] = Counter()
         self._operations = operations
@@ -95,15 +103,33 @@ class Adapter(pyfuse3.Operations):
     async def _ask(self, name: str, *arguments: Any, **options: Any) -> Any:
         """Call one of the Operations."""
         self.requests[name] += 1
+        meter, began_s, waiting, value, code = self._meter, monotonic(), None, None, 0
         try:
             self._operations.check_lease()
             value = getattr(self._operations, name)(*arguments, **options)
-            return await value if inspect.isawaitable(value) else value
+            if inspect.iscoroutine(value):
+                value = eager.start(value)
+            if inspect.isawaitable(value):
+                if meter is not None:
+                    meter.begin(waiting := object(), _call(meter.lanes[name].waiting, began_s, arguments))
+                value = await value
         except FsError as refusal:
-            raise pyfuse3.FUSEError(refusal.errno) from None
+            code = refusal.errno
         except Exception:
             log.exception("%s failed", name)
-            raise pyfuse3.FUSEError(errno.EIO) from None
+            code = errno.EIO
+        finally:
+            if meter is not None and waiting is not None:
+                meter.end(waiting, monotonic(), value, code)
+            elif meter is not None:
+                lane, now_s = meter.lanes[name].at_once, monotonic()
+                lane.countdown -= 1
+                if lane.countdown <= 0 or now_s - began_s >= meter.record_from_s:
+                    meter.record(_call(lane, began_s, arguments), now_s, value, code)
+        if code:
+            self._totals.errors += code == errno.EIO
+            raise pyfuse3.FUSEError(code)
+        return value
 
     def _ino(self, inode: int) -> int:
         return self._operations.root if inode == pyfuse3.ROOT_INODE else inode
@@ -263,11 +289,15 @@ class Adapter(pyfuse3.Operations):
 
     async def read(self, fh: int, off: int, size: int) -> bytes:
         handle = self._handle(fh)
-        return b"".join(await self._ask("read", handle.ino, handle.fh, off, size))
+        data = b"".join(await self._ask("read", handle.ino, handle.fh, off, size))
+        self._totals.read_bytes += len(data)
+        return data
 
     async def write(self, fh: int, off: int, buf: bytes) -> Any:
         handle = self._handle(fh)
-        return await self._ask("write", handle.ino, handle.fh, off, memoryview(buf), False)
+        size = await self._ask("write", handle.ino, handle.fh, off, memoryview(buf), False)
+        self._totals.written_bytes += size
+        return size
 
     async def flush(self, fh: int) -> None:
         handle = self._handle(fh)
@@ -318,6 +348,19 @@ class Adapter(pyfuse3.Operations):
 
 def _caller(ctx: Any) -> Caller:
     return Caller(ctx.uid, ctx.gid, ctx.pid)
+
+
+def _call(lane: Lane, began_s: float, arguments: Sequence[Any]) -> Call:
+    """Describe a call of Operations for the statistics."""
+    ino, *rest = arguments[1:] if lane.name == "link" else arguments
+    request = SimpleNamespace(name=rest[0] if rest and isinstance(rest[0], bytes) else b"")
+    if lane.name == "rename":
+        request.newdir, request.newname = rest[1:3]
+    elif lane.name in ("read", "write"):
+        request.size = rest[2] if lane.name == "read" else len(rest[2])
+    caller = arguments[-1]
+    uid, pid = (caller.uid, caller.pid) if isinstance(caller, Caller) else (None, 0)
+    return lane, began_s, ino, request, uid, pid
 
 
 class Notifications:
@@ -385,13 +428,19 @@ class Notifications:
 class Pyfuse3Driver:
     """A mount through libfuse. It has the same interface as KernelDriver, but also mounts."""
 
-    def __init__(self, mountpoint: str | os.PathLike[str], operations: Operations, options: MountOptions | None = None) -> None:
+    def __init__(
+        self,
+        mountpoint: str | os.PathLike[str],
+        operations: Operations,
+        options: MountOptions | None = None,
+        meter: RequestMeter | None = None,
+    ) -> None:
         """Mount. Raises MountError (fuseclient/kernel/mount.py)."""
         chosen = options or MountOptions()
         self.path = check_mountpoint(mountpoint, chosen)
         self.ready = asyncio.Event()
         self._operations = operations
-        self._adapter = Adapter(operations, self.ready)
+        self._adapter = Adapter(operations, self.ready, meter)
         pyfuse3.asyncio.enable()
         try:
             pyfuse3.init(self._adapter, self.path, _words(chosen))

@@ -12,25 +12,20 @@ the number of files that `failed`; other files that it counts were written later
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import json
-import os
 from typing import TYPE_CHECKING, Final
 
-import structlog
-
 from fuseclient.errors import FsError
+from fuseclient.local_socket import listening
 
 if TYPE_CHECKING:
-    from collections.abc import AsyncIterator
+    from contextlib import AbstractAsyncContextManager
     from pathlib import Path
 
     from fuseclient.data.data_path import StoreDataPath
     from fuseclient.session.meta_api import MetaApi
 
 INTERVAL_S: Final = 1.0
-
-log = structlog.get_logger(__name__)
 
 
 async def _store(data: StoreDataPath, meta: MetaApi) -> tuple[int, bool]:
@@ -44,45 +39,18 @@ async def _store(data: StoreDataPath, meta: MetaApi) -> tuple[int, bool]:
     return failed, False
 
 
-@contextlib.asynccontextmanager
-async def storing_status(path: Path | None, data: StoreDataPath, meta: MetaApi) -> AsyncIterator[None]:
-    """Serve the status at `path`, in a directory that other users cannot access. The mount also works without the socket."""
-    if path is None:
-        yield
-        return
+def storing_status(path: Path | None, data: StoreDataPath, meta: MetaApi) -> AbstractAsyncContextManager[None]:
+    """Serve the status at `path`, if there is one."""
 
     async def answer(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         storing = asyncio.ensure_future(_store(data, meta))
-        with contextlib.suppress(ConnectionError):
-            done = False
-            while not done:
-                done = bool((await asyncio.wait({storing}, timeout=INTERVAL_S))[0])
-                files, size = data.unsaved()
-                failed, lost = storing.result() if done else (0, False)
-                line = {
-                    "files": files,
-                    "bytes": size,
-                    "connected": meta.connected,
-                    "done": done,
-                    "failed": failed,
-                    "lost": lost,
-                }
-                writer.write(json.dumps(line).encode() + b"\n")
-                await writer.drain()
-        writer.close()
+        done = False
+        while not done:
+            done = bool((await asyncio.wait({storing}, timeout=INTERVAL_S))[0])
+            files, size = data.unsaved()
+            failed, lost = storing.result() if done else (0, False)
+            line = {"files": files, "bytes": size, "connected": meta.connected, "done": done, "failed": failed, "lost": lost}
+            writer.write(json.dumps(line).encode() + b"\n")
+            await writer.drain()
 
-    try:
-        server = await asyncio.start_unix_server(answer, path)
-        os.chmod(path, 0o600)
-    except OSError as error:
-        log.warning("no status socket: `keelfs umount` cannot see what is stored", socket=str(path), why=str(error))
-        yield
-        return
-    inode = os.stat(path).st_ino
-    try:
-        yield
-    finally:
-        server.close()
-        with contextlib.suppress(OSError):
-            if os.stat(path).st_ino == inode:  # otherwise it belongs to the next mount
-                os.unlink(path)
+    return listening(path, answer, "`keelfs umount` cannot see what is stored")

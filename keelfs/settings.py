@@ -63,6 +63,7 @@ class Settings(BaseSettings):
     tls_key: str = ""
     insecure: bool = False  # plain text to other machines
     token_file: str = ""  # a token instead of the certificate; KEELFS_TOKEN may hold the token itself
+    statistics: bool = True  # servers and mounts count their operations, and mounts report them
     log_level: str = "info"
     log_format: str = "console"
 

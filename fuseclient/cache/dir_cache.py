@@ -4,25 +4,34 @@
 directories that were not used since the last check are dropped first. The names of a directory with more than `huge` entries
 are not cached (Directory.shed). Each of its readers has a window instead: a separate Directory object that holds a page or
 two, registered here so that it receives changes.
+
+Some names are remembered after they have left the cache, only to show paths to people (`places`).
 """
 
 from __future__ import annotations
 
+from collections import deque
 from typing import TYPE_CHECKING, Final
 
 from fuseclient.cache.directory import Directory
 
 if TYPE_CHECKING:
+    from collections.abc import Container, Iterator
+
     from fuseclient.operations import DirItem
+
+    Place = tuple[int, int, bytes, bool]  # inode, parent, name, whether it is a directory
 
 LIMIT: Final = 200_000
 HUGE: Final = 150_000
 _DIRECTORY_WEIGHT: Final = 8
 _CHECK_EVERY: Final = 8192
+_FORMER_MAX: Final = 10_000
+_DIRECTORY: Final = 4  # S_IFDIR >> 12
 
 
 class DirCache:
-    __slots__ = ("_added", "_dirs", "_limit", "_windows", "get", "huge")
+    __slots__ = ("_added", "_dirs", "_kept", "_limit", "_removed", "_windows", "get", "huge")
 
     def __init__(self, limit: int = LIMIT, huge: int = HUGE) -> None:
         self._limit = limit
@@ -30,6 +39,8 @@ class DirCache:
         self._added = 0
         self._dirs: dict[int, Directory] = {}
         self._windows: dict[int, list[Directory]] = {}
+        self._removed: deque[Place] = deque(maxlen=_FORMER_MAX)
+        self._kept: deque[Place] = deque(maxlen=_FORMER_MAX)
         self.get = self._dirs.get
 
     def at(self, ino: int) -> Directory:
@@ -90,7 +101,10 @@ class DirCache:
                 window.remove(name)
         found = self.at(parent)
         found.changed(name)
-        return found.remove(name)
+        item = found.remove(name)
+        if item is not None:
+            self._removed.append((item.ino, parent, name, item.type == _DIRECTORY))
+        return item
 
     def doubt(self, parent: int, name: bytes) -> None:
         """The cached entry for this name may be outdated."""
@@ -104,8 +118,17 @@ class DirCache:
         """All cached names, by directory."""
         return [(found.ino, list(found.names)) for found in self._dirs.values() if found.names]
 
-    def clear(self) -> None:
+    def places(self) -> Iterator[Place]:
+        """Former names, and then the cached ones. The cache may change during the iteration."""
+        yield from (*self._kept, *self._removed)
+        for found in list(self._dirs.values()):
+            yield from ((item.ino, found.ino, item.name, item.type == _DIRECTORY) for item in list(found.names.values()))
+
+    def clear(self, open_files: Container[int] = ()) -> None:
+        """`places` keeps the names of directories and open files: programs go on using them without a lookup."""
         for found in self._dirs.values():
+            used = [item for item in found.names.values() if item.type == _DIRECTORY or item.ino in open_files]
+            self._kept.extend([(item.ino, found.ino, item.name, item.type == _DIRECTORY) for item in used])
             found.forget()
         for windows in self._windows.values():
             for window in windows:

@@ -216,7 +216,7 @@ class MetadataCache:
         if self.kernel is not None:
             self.kernel.look_up_again()  # what it has cached could outlast the lease
         self.attrs.clear()
-        self.dirs.clear()
+        self.dirs.clear(self.files)
         self.xattrs.clear()
         self.kept_listings.clear()
         for file in self.files.values():

@@ -28,6 +28,7 @@ from fuseclient.errors import FsError
 from fuseclient.objects import block
 from fuseclient.objects.block import SEGMENT_BYTES, BlockCorrupt, Trailer
 from fuseclient.objects.object_store import NowaitReads, ObjectMissing, ObjectStoreError, SecondCopies, UrlNeeded
+from fuseclient.statistics.durations import Waits
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Sequence
@@ -75,7 +76,9 @@ class BlockSource:
         read_threads: Executor,
         clock: Clock,
         urls: UrlSource | None = None,
+        waits: Waits | None = None,
     ) -> None:
+        self._waits = waits or Waits()
         self._urls = urls
         self._asking_ahead: dict[BlockRef, asyncio.Task[None]] = {}
         self._store = store
@@ -95,12 +98,17 @@ class BlockSource:
         self._recent_packs: deque[BlockRef] = deque(maxlen=_RECENT_PACKS)
         self.fetched_bytes = 0
         self.prefetches = 0
+        self.memory_hits = self.memory_misses = 0
 
     def read_now(self, ref: BlockRef, start: int, length: int) -> list[Buffer] | None:
         """Return `length` bytes at `start` of a block, or None if that would have to wait."""
         known = self._from_memory(ref, start, length)
-        if known is not None or self._nowait is None:
+        if known is not None:
+            self.memory_hits += 1
             return known
+        self.memory_misses += 1
+        if self._nowait is None:
+            return None
         first, last = start >> _SHIFT, (start + length - 1) >> _SHIFT
         fresh = self._from_page_cache(ref, first, last - first + 1)
         return None if fresh is None else cut(fresh, start & _MASK, length)
@@ -231,6 +239,7 @@ class BlockSource:
     async def _run(self, wanted: tuple[BlockRef, int, int]) -> list[bytes]:
         ref, first, count = wanted
         run = asyncio.get_running_loop().run_in_executor
+        wait = self._waits.begin()
         try:
             if count:
                 segments, trailer = await self._insist(ref, lambda: run(self._threads, self._load_range, ref, first, count))
@@ -241,6 +250,7 @@ class BlockSource:
             self._memory.add(ref, first, segments)
             return segments
         finally:
+            self._waits.end(wait)
             del self._fetching[wanted]
 
     def _promote(self, ref: BlockRef) -> None:

@@ -23,6 +23,7 @@ from fuseclient.data.memory import BlockMemory, WriteBudget
 from fuseclient.data.uploader import Uploader
 from fuseclient.errors import FsError
 from fuseclient.objects.block import checksums_are_fast
+from fuseclient.statistics.durations import Waits
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Sequence
@@ -73,11 +74,12 @@ class StoreDataPath:
         self._memory = BlockMemory(settings.cached_bytes_max)
         self._upload_threads = threads or ThreadPoolExecutor(settings.upload_threads, thread_name_prefix="upload")
         self._read_threads = threads or ThreadPoolExecutor(settings.read_threads, thread_name_prefix="fetch")
-        self._source = BlockSource(store, settings, self._memory, cache, self._read_threads, self._clock, self._urls)
-        self._uploader = Uploader(store, settings, cache, self._upload_threads, self._clock, self._urls)
+        self.fetches, self.uploads = Waits(), Waits()  # without those of compaction
+        self._source = BlockSource(store, settings, self._memory, cache, self._read_threads, self._clock, urls, self.fetches)
+        self._uploader = Uploader(store, settings, cache, self._upload_threads, self._clock, urls, self.uploads)
         self._pack_threads = threads or ThreadPoolExecutor(_PACK_THREADS, thread_name_prefix="pack")
         #: For the packs of small files. Other mounts may wait for them, so they must not queue behind large files.
-        self.pack_uploader = Uploader(store, settings, cache, self._pack_threads, self._clock, self._urls)
+        self.pack_uploader = Uploader(store, settings, cache, self._pack_threads, self._clock, urls, self.uploads)
         self._store = store
         self._compaction_threads = threads or ThreadPoolExecutor(1, thread_name_prefix="compact")
         self._compaction_source: BlockSource | None = None
@@ -150,6 +152,8 @@ class StoreDataPath:
             "uploaded_bytes": self._uploader.uploaded_bytes + self.pack_uploader.uploaded_bytes,
             "upload_retries": self._uploader.retries,
             "memory_bytes": self._memory.used,
+            "memory_hits": self._source.memory_hits,
+            "memory_misses": self._source.memory_misses,
             "fetched_bytes": self._source.fetched_bytes,
             "prefetched_blocks": self._source.prefetches,
             "cache_bytes": cache.used if cache else 0,

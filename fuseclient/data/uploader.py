@@ -20,6 +20,7 @@ from fuseclient.objects import block
 from fuseclient.objects.block import BlockId
 from fuseclient.objects.layout import object_key, object_keys
 from fuseclient.objects.object_store import ObjectDenied, ObjectStoreError, ObjectStoreFull, UrlNeeded
+from fuseclient.statistics.durations import Waits
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Coroutine
@@ -51,7 +52,9 @@ class Uploader:
         threads: Executor,
         clock: Clock,
         urls: UrlSource | None = None,
+        waits: Waits | None = None,
     ) -> None:
+        self._waits = waits or Waits()
         self._urls = urls
         self._store = store
         self._settings = settings
@@ -64,6 +67,13 @@ class Uploader:
 
     async def put(self, slice_id: int, number: int, payload: Buffer, given_up: Callable[[], bool]) -> None:
         """Make a block durable. Raises FsError if the store refuses, the deadline has passed, or `given_up` returns true."""
+        wait = self._waits.begin()
+        try:
+            await self._insist(slice_id, number, payload, given_up)
+        finally:
+            self._waits.end(wait)
+
+    async def _insist(self, slice_id: int, number: int, payload: Buffer, given_up: Callable[[], bool]) -> None:
         key = object_key(self._settings.volume, slice_id, number, len(payload))
         block_id = BlockId(self._settings.uuid, slice_id, number, len(payload))
         deadline_s = self._clock.time() + self._settings.upload_deadline_s

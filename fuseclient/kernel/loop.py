@@ -54,6 +54,7 @@ if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
 
     from fuseclient.operations import Operations
+    from fuseclient.statistics.meter import Lanes, RequestMeter
 
 log = logging.getLogger(__name__)
 
@@ -69,6 +70,7 @@ _DECODERS: Final = codec.decoders(0)
 _write = os.write
 _unpack_header = p.IN_HEADER.unpack_from
 _PIECES_MAX: Final = 1000  # the kernel accepts at most 1024 in one write
+_SAME_AS: Final = {Opcode.RENAME2: Opcode.RENAME, Opcode.COPY_FILE_RANGE_64: Opcode.COPY_FILE_RANGE}
 
 
 class Pending(NamedTuple):
@@ -93,6 +95,7 @@ class KernelDriver:
         options: DriverOptions | None = None,
         *,
         unmount: Callable[[], None] | None = None,
+        meter: RequestMeter | None = None,
     ) -> None:
         """`unmount` blocks until the mountpoint is free; `stop` calls it from a thread."""
         self.ready = asyncio.Event()
@@ -100,7 +103,11 @@ class KernelDriver:
         self._fd = fd
         self._options = options or DriverOptions()
         self._unmount = unmount
-        self._port = Port(operations, fd, suid=self._options.suid)
+        self._port = Port(operations, fd, suid=self._options.suid, totals=None if meter is None else meter.totals)
+        self._meter = meter
+        self._lanes: dict[int, Lanes] = {}
+        self._totals = self._port.totals
+        self._refusal = (0, 0)  # the last one: request and errno
         self._notifier = self._port.notifier
         self._check_lease = operations.check_lease
         self._buffer = bytearray(_BUFFER_BYTES)
@@ -215,14 +222,14 @@ class KernelDriver:
                 if failure.errno not in _READ_AGAIN:
                     self._end(None if failure.errno in _GONE else failure)
                 return
-            if size is None:
-                return
-            self._receive(size)
-            if monotonic() > until_s:
+            if size is None or self._receive(size) > until_s:
                 return
 
-    def _receive(self, size: int) -> None:
-        """Handle one request. Never raises: a malformed request is counted, and answered if it has a number."""
+    def _receive(self, size: int) -> float:
+        """Handle one request, and return the time. Never raises: a malformed request is counted, and answered if it has a
+        number."""
+        meter = self._meter
+        began_s = 0.0 if meter is None else monotonic()
         try:
             length, opcode, unique, nodeid, uid, gid, pid, units = _unpack_header(self._buffer)
             if length != size or size < p.IN_HEADER_BYTES:
@@ -230,32 +237,47 @@ class KernelDriver:
             route = self._routes.get(opcode)
             if route is None:
                 self._handle_other(codec.Header._make(_unpack_header(self._buffer)))
-                return
+                return monotonic()
             self._requests[opcode] += 1
             request = route.decode(self._frame, codec.body_end(size, units) if units else size)
         except ProtocolError as error:
             self._reject(error, size)
-            return
+            return monotonic()
         except Exception:  # from the few requests that the driver handles itself
             self._failures += 1
             log.exception("request %d failed", opcode)
-            return
+            return monotonic()
+        ino, value, now_s = self._root if nodeid == p.ROOT_ID else nodeid, None, 0.0
         try:
             self._check_lease()
-            ino = self._root if nodeid == p.ROOT_ID else nodeid
             value = route.call(self._port, ino, request, _caller(uid, gid, pid))
             if value.__class__ is CoroutineType:
                 value = eager.start(value)
-            if getattr(value, "__await__", None) is None:
-                if self._port.pages.busy and self._held_back(unique, route, ino, request, pid, value):
-                    return
-                self._send(unique, route, ino, value, route.encode(self._port, unique, request, value))
-            else:
+            if getattr(value, "__await__", None) is not None:
                 self._answer_later(unique, route, ino, request, pid, value)
+            elif not (self._port.pages.busy and self._held_back(unique, route, ino, request, pid, value)):
+                reply = route.encode(self._port, unique, request, value)
+                now_s = monotonic()  # not later: the reply wakes the caller, which may take our processor
+                self._send(unique, route, ino, value, reply)
         except asyncio.CancelledError:  # the operation awaited a cancelled future
             self._send_error(unique, errno.EIO)
         except Exception as error:
             self._refuse(unique, route, pid, error)
+        if not now_s:
+            now_s = monotonic()
+            if meter is not None and unique in self._pending:
+                meter.begin(unique, (self._lanes[opcode].waiting, began_s, ino, request, uid, pid))
+                return now_s
+        if meter is not None:  # inlined: a call would cost as much as all the counting
+            lane = self._lanes[opcode][0]
+            lane.countdown -= 1
+            if lane.countdown <= 0 or now_s - began_s >= meter.record_from_s:
+                meter.record((lane, began_s, ino, request, uid, pid), now_s, value, self._errno_of(unique))
+        return now_s
+
+    def _errno_of(self, unique: int) -> int:
+        """The result of the request that has just been answered."""
+        return self._refusal[1] if self._refusal[0] == unique else 0
 
     def _reject(self, error: ProtocolError, size: int) -> None:
         self._malformed += 1
@@ -308,6 +330,8 @@ class KernelDriver:
 
     def _complete(self, unique: int, pending: Pending) -> None:
         future, route, ino, request, pid, port, tick = pending
+        meter, value = self._meter, None
+        now_s = 0.0 if meter is None else monotonic()
         try:
             value = future.result()
             if port.pages.busy and port is self._port and self._held_back(unique, route, ino, request, pid, value):
@@ -319,6 +343,8 @@ class KernelDriver:
             self._send_error(unique, errno.EINTR if route.on_signal is OnSignal.CANCELS else errno.EIO)
         except Exception as error:
             self._refuse(unique, route, pid, error)
+        if meter is not None:
+            meter.end(unique, now_s, value, self._errno_of(unique))
 
     def _is_overtaken(self, route: Route, value: Any, tick: int) -> bool:
         """Whether an answer has attributes that were invalidated while it was awaited."""
@@ -352,10 +378,9 @@ class KernelDriver:
         try:
             if reply.__class__ is bytes:
                 _write(self._fd, reply)
-            elif len(reply) <= _PIECES_MAX:
-                os.writev(self._fd, reply)  # type: ignore[arg-type]
-            else:
-                os.write(self._fd, b"".join(reply))  # type: ignore[arg-type]
+            else:  # the data of a read
+                pieces: Any = reply if len(reply) <= _PIECES_MAX else [b"".join(reply)]  # type: ignore[arg-type]
+                self._totals.read_bytes += os.writev(self._fd, pieces) - p.OUT_HEADER_BYTES
         except OSError as failure:
             if route.undo is not None:
                 route.undo(self._port, ino, value)
@@ -375,6 +400,8 @@ class KernelDriver:
         self._send_error(unique, errno.EIO)
 
     def _send_error(self, unique: int, code: int) -> None:
+        self._refusal = (unique, code)
+        self._totals.errors += code == errno.EIO
         try:
             os.write(self._fd, replies.error(unique, code))
         except OSError as failure:
@@ -413,6 +440,8 @@ class KernelDriver:
         os.write(self._fd, replies.body(header.unique, init_reply(init, agreed, self._options)))
         self.agreed = agreed
         self._routes = routes(agreed.flags)
+        if self._meter is not None:
+            self._lanes = {int(opcode): self._meter.lanes[request_name(Opcode(opcode))] for opcode in self._routes}
         self._notifier.start(agreed)
         log.debug("FUSE 7.%d, flags %#x", agreed.minor, agreed.flags)
         self.ready.set()
@@ -454,6 +483,8 @@ class KernelDriver:
         self._left[unique] = self._pending.pop(unique)
         self._interrupted += 1
         self._send_error(unique, code)
+        if self._meter is not None:
+            self._meter.end(unique, monotonic(), None, code)
 
     def _look_for_exits(self) -> None:
         """Answer the last close of programs that have exited, if the service is unreachable. Their data is stored later."""
@@ -473,6 +504,11 @@ class KernelDriver:
 
     def _ignore(self, header: codec.Header) -> None:
         pass
+
+
+def request_name(opcode: Opcode) -> str:
+    """Its name in statistics."""
+    return _SAME_AS.get(opcode, opcode).name.lower()
 
 
 async def _read_again(port: Port, ino: int, request: codec.Read) -> Any:

@@ -28,6 +28,7 @@ from fuseclient.kernel.programs import Programs
 from fuseclient.kernel.protocol import Opcode
 from fuseclient.operations import FATTR_KILL_SUIDGID, FATTR_SIZE, OPEN_KILL_PRIV, Changes, LockRange
 from fuseclient.permission import keeps_set_id
+from fuseclient.statistics.meter import Totals
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Sequence
@@ -41,9 +42,9 @@ Reply: TypeAlias = "bytes | list[Buffer]"
 class Port:
     """The parts of a mount that the routes use: its operations, its replies, and the inodes that the kernel references."""
 
-    __slots__ = ("nodes", "notifier", "operations", "pages", "programs", "replies", "root", "suid")
+    __slots__ = ("nodes", "notifier", "operations", "pages", "programs", "replies", "root", "suid", "totals")
 
-    def __init__(self, operations: Operations, fd: int, *, suid: bool = False) -> None:
+    def __init__(self, operations: Operations, fd: int, *, suid: bool = False, totals: Totals | None = None) -> None:
         """`suid`: set-id bits take effect on this mount."""
         self.operations = operations
         self.root = operations.root
@@ -51,6 +52,7 @@ class Port:
         self.notifier = KernelNotifier(fd, knows=self.nodes.__contains__, nodeid=self.nodeid)
         self.pages = self.notifier.pages
         self.suid = suid
+        self.totals = totals or Totals()
         self.programs = Programs()
         self.replies = replies.Replies(
             entry_ttl_s=operations.entry_ttl_s,
@@ -426,6 +428,7 @@ def _data(port: Port, unique: int, r: codec.Read, pieces: Sequence[Buffer]) -> R
 
 
 def _written(port: Port, unique: int, r: codec.Write, size: int) -> Reply:
+    port.totals.written_bytes += size
     if size < r.size and r.write_flags & p.WRITE_CACHE:
         # Pages of a mapping: the kernel marks them as clean whatever size is returned, and msync(2) reports only errors.
         return replies.error(unique, errno.EDQUOT)

@@ -55,10 +55,6 @@ class LeasingClient(MetaClient):
     def is_open(self, ino: int) -> bool:
         return self._session.is_open(ino)
 
-    def tell(self, frame: pb.ClientFrame) -> None:
-        if self._stream is not None and not self._goodbye_said:
-            self._stream.write(frame.SerializeToString())
-
     # MetaClient
 
     def frame(self, frame: pb.ServerFrame) -> None:

@@ -8,7 +8,7 @@ old one; if it fails there, the retry goes to the new one.
 from __future__ import annotations
 
 import threading
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, TypeVar
 
 import structlog
 
@@ -17,11 +17,14 @@ from fuseclient.objects.stores import open_volume
 from fuseclient.volume_settings import DataAccess
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator
+    from collections.abc import Callable, Iterable, Iterator
 
     from fuseclient.data.url_source import UrlSource
     from fuseclient.objects.object_store import ObjectInfo, ObjectStore
+    from fuseclient.statistics.durations import StoreMeter
     from fuseclient.volume_settings import VolumeSettings
+
+T = TypeVar("T")
 
 _log = structlog.get_logger(__name__)
 
@@ -32,6 +35,7 @@ class VolumeStore:
     def __init__(self, settings: VolumeSettings, urls: UrlSource | None = None) -> None:
         """`urls`: used instead of keys while the settings say so."""
         self.urls = urls
+        self.meter: StoreMeter | None = None
         self._settings = settings
         self._opened = _places(settings)
         self._now = _open(settings, urls)
@@ -58,30 +62,34 @@ class VolumeStore:
                     self._nowait = opened if isinstance(opened, NowaitReads) else None
         return self._now
 
+    def _timed(self, operation: str, call: Callable[[], T]) -> T:
+        return call() if self.meter is None else self.meter.timed(operation, call)
+
     @property
     def url(self) -> str:
         return self._now.url
 
     def put(self, key: str, parts: Iterable[bytes | bytearray | memoryview]) -> None:
-        self._store().put(key, parts)
+        self._timed("put", lambda: self._store().put(key, parts))
 
     def get(self, key: str, offset: int = 0, length: int | None = None) -> bytes:
-        return self._store().get(key, offset, length)
+        return self._timed("get", lambda: self._store().get(key, offset, length))
 
     def get_again(self, key: str, offset: int = 0, length: int | None = None) -> bytes:
         """See SecondCopies."""
         store = self._store()
-        return (store.get_again if isinstance(store, SecondCopies) else store.get)(key, offset, length)
+        get = store.get_again if isinstance(store, SecondCopies) else store.get
+        return self._timed("get", lambda: get(key, offset, length))
 
     def read_nowait(self, key: str, offset: int, into: memoryview) -> int:
         """See NowaitReads."""
         return self._nowait.read_nowait(key, offset, into) if self._nowait is not None else -1
 
     def size(self, key: str) -> int:
-        return self._store().size(key)
+        return self._timed("other", lambda: self._store().size(key))
 
     def delete(self, keys: Iterable[str]) -> None:
-        self._store().delete(keys)
+        self._timed("delete", lambda: self._store().delete(keys))
 
     def list(self, prefix: str) -> Iterator[ObjectInfo]:
         return self._store().list(prefix)

@@ -48,6 +48,7 @@ from fuseclient.session.redial import GROWTH, TICK_S, Backoff, Doubt, Pulse
 from fuseclient.session.session import NEVER, Limits, Session
 from fuseclient.session.terms import Terms
 from fuseclient.session.visibility import Visibility
+from fuseclient.statistics.durations import Histogram
 from fuseclient.tls import Access
 from fuseclient.volume_settings import VolumeSettings
 from protos import meta_pb2 as pb
@@ -127,6 +128,7 @@ class MetaClient:
         self.on_notification: Callable[[pb.Notification], None] | None = None
         self.on_deletes_waiting: Callable[[], None] | None = None
         self.on_reset: Callable[[str], None] | None = None
+        self.on_stream: Callable[[], None] = lambda: None  # a new one takes frames
         self.in_effect: InEffect = lambda notifications: None
         self.root = 0
         self.ttl_s = 0.0
@@ -215,6 +217,16 @@ class MetaClient:
     def session_id(self) -> int:
         return self._session.id
 
+    def time_round_trips(self) -> Histogram:
+        """Time the requests from now on. A batch of changes under leases counts as one."""
+        self._session.round_trips = Histogram()
+        return self._session.round_trips
+
+    def tell(self, frame: pb.ClientFrame) -> None:
+        """Send a frame without requests, if there is a stream."""
+        if self._stream is not None and not self._goodbye_said:
+            self._stream.write(frame.SerializeToString())
+
     # what the file system and the data path call
 
     def read(self, request: pb.Request) -> asyncio.Future[pb.Response]:
@@ -298,6 +310,7 @@ class MetaClient:
         if self._behind is not None:
             self._behind.cancel()
             self._behind = None
+            self._session.time_batch(lease_time())
         self._urgent = True
         self._wake_pump()
 
@@ -320,7 +333,8 @@ class MetaClient:
             refused.set_exception(type(error)(error.errno, error.detail))
             return refused
         deadline_s = NEVER if timeout_s is None else self._deadline(timeout_s)
-        future = self._session.submit(request, change=change, deadline_s=deadline_s, answer=answer)
+        asked_s = 0.0 if behind or self._session.round_trips is None else lease_time()
+        future = self._session.submit(request, change=change, deadline_s=deadline_s, answer=answer, asked_s=asked_s)
         if not behind:
             self._urgent = True
             self._wake_pump()
@@ -414,6 +428,7 @@ class MetaClient:
         stream.start(self)
         self._renew(stream)
         self._wake_pump()
+        self.on_stream()
         try:
             return await self._outcome
         finally:
@@ -484,7 +499,7 @@ class MetaClient:
             lease.used()
             if now_s >= lease.lapses_s:
                 self._loop.call_later(_LATE_S, self.check_lease)
-            session.take(responses)
+            session.take(responses, now_s)
             self._let_go()
             self._backoff.reset()
             if self._drained is not None and not session.unanswered and not self._drained.done():

@@ -25,6 +25,8 @@ from protos import meta_pb2 as pb
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
 
+    from fuseclient.statistics.durations import Histogram
+
 SECRET_BYTES: Final = 32
 _REQUESTS: Final = 0x12  # field 2, length-delimited
 _ACKED_SEQ: Final = b"\x18"  # field 3, varint
@@ -37,6 +39,8 @@ _REPEATABLE: Final = frozenset(("lease_ids", "note_reads"))
 _BOUND: Final = frozenset(("lock_wait", "await_heard"))  # reads that depend on the session, because they name a seq
 #: Requests that open a file in the session.
 _OPENING: Final = frozenset(("open", "create", "tmpfile"))
+#: Requests whose duration says nothing about the service's speed, or for which no program waits.
+_UNTIMED: Final = frozenset(("lock_wait", "clone", "note_reads", "compact_chunk", "repack", "claim_deletes", "finish_deletes"))
 _DETACH: Final = b"\x28\x01"  # field 5 = true
 
 NEVER: Final = float("inf")
@@ -62,6 +66,7 @@ class _Pending:
     opens: bool
     deadline_s: float
     future: asyncio.Future[pb.Response]
+    asked_s: float  # 0: its round trip is not timed
     sent: bool = False  # on any stream, so it may have happened
 
 
@@ -71,6 +76,7 @@ class Session:
         self._loop = asyncio.get_running_loop()
         #: Called with inode and seq for an answer that says `unheard`, before its caller continues.
         self.on_unheard: Callable[[int, int], None] = lambda ino, seq: None
+        self.round_trips: Histogram | None = None
         self._last_id = 0
         self._pending: dict[int, _Pending] = {}  # unanswered, by id, so in the order of submission
         self.id = 0
@@ -113,10 +119,16 @@ class Session:
     # requests
 
     def submit(
-        self, request: pb.Request, *, change: bool, deadline_s: float = NEVER, answer: asyncio.Future[pb.Response] | None = None
+        self,
+        request: pb.Request,
+        *,
+        change: bool,
+        deadline_s: float = NEVER,
+        answer: asyncio.Future[pb.Response] | None = None,
+        asked_s: float = 0.0,
     ) -> asyncio.Future[pb.Response]:
         """Queue `request`. Sets its id, and its seq if it is a change. `answer`: the future to complete, instead of a new
-        one."""
+        one. `asked_s`: the time, if the round trip is to be timed."""
         future: asyncio.Future[pb.Response] = answer or self._loop.create_future()
         self._last_id = request.id = id = self._last_id + 1
         seq = self._last_seq + 1 if change else 0
@@ -129,10 +141,17 @@ class Session:
             self._last_seq = seq
         kind = request.WhichOneof("op")
         opens = kind in _OPENING or (kind == "lookup" and request.lookup.hold)
-        pending = _Pending(id, seq, _delimited(body), opens, deadline_s, future)
+        pending = _Pending(
+            id, seq, _delimited(body), opens, deadline_s, future, 0.0 if asked_s and kind in _UNTIMED else asked_s
+        )
         self._pending[id] = pending
         self._waiting.append(pending)
         return future
+
+    def time_batch(self, now_s: float) -> None:
+        """Time the queued requests as one round trip, from now on."""
+        if self._waiting and not self._waiting[-1].asked_s:
+            self._waiting[-1].asked_s = now_s
 
     def next_frame(self, *, due: bool = False) -> bytes | None:
         """The next frame, or None if there is nothing to send. `due`: always return a frame, even an empty one."""
@@ -185,7 +204,7 @@ class Session:
 
     # responses
 
-    def take(self, responses: Iterable[pb.Response]) -> None:
+    def take(self, responses: Iterable[pb.Response], now_s: float = 0.0) -> None:
         """Complete the requests that these responses answer. Responses to unknown requests are ignored."""
         pop = self._pending.pop
         for response in responses:
@@ -194,6 +213,8 @@ class Session:
                 continue
             self.in_flight -= 1
             self._in_flight_bytes -= len(pending.raw)
+            if pending.asked_s and self.round_trips is not None:
+                self.round_trips.add(now_s - pending.asked_s)
             if pending.seq:
                 self._settle(pending.seq)
                 if response.unheard:
