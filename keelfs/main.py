@@ -35,6 +35,8 @@ COMMANDS: Final = {
     "umount": "mount.umount",
     "stop": "up.stop",
     "status": "status.status",
+    "profile": "observe.requests.profile",
+    "log": "observe.requests.log",
     "info": "info.info",
     "dump": "dump.dump",
     "load": "dump.load",
@@ -61,7 +63,9 @@ COMMANDS: Final = {
     "mirror": "mirror.app",
 }
 #: Commands that ask no server, or find it without the options that say how to reach one.
-_LOCAL: Final = frozenset(("up", "server", "umount", "stop", "bench", "demo", "version", "install-mount-helper"))
+_LOCAL: Final = frozenset(
+    ("up", "server", "umount", "stop", "bench", "demo", "version", "install-mount-helper", "profile", "log")
+)
 #: Commands that need only the client port, and so accept a token.
 _WITH_TOKEN: Final = frozenset(("mount", "clone", "compact"))
 #: Commands that are of a class of their own.
@@ -81,7 +85,7 @@ def make_app(names: Iterable[str] = COMMANDS) -> typer.Typer:
     )
     app.callback()(_options)  # without it a command that is alone would have no name
     for name in names:
-        where, _, what = COMMANDS[name].partition(".")
+        where, _, what = COMMANDS[name].rpartition(".")
         module = import_module(f"keelfs.commands.{where}")
         command = getattr(module, what)
         if what == "app":

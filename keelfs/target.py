@@ -18,6 +18,7 @@ from keelfs.mounting.mounted import MountRecord
 from keelfs.settings import TOKEN_VARIABLE, Settings, settings
 
 FS_TYPE = "fuse.keelfs"
+_USER = re.compile(r"\buser_id=(\d+)")
 _OCTAL = re.compile(r"\\([0-7]{3})")
 
 
@@ -30,6 +31,7 @@ class Mount(NamedTuple):
     mountpoint: Path
     source: str
     root: Path = Path("/")  # what is seen there of the mounted directory: a bind mount may show a part of it
+    user: int = 0  # who has mounted it
 
     def in_volume(self, path: Path) -> bytes:
         """An absolute path on this mount as a path below the volume's root."""
@@ -50,7 +52,10 @@ def keelfs_mounts() -> list[Mount]:
         kind, source = after.split(" ")[:2]
         if kind == FS_TYPE:
             root, mountpoint = before.split(" ")[3:5]
-            found.append(Mount(Path(_unescape(mountpoint)), _unescape(source), Path(_unescape(root))))
+            user = _USER.search(after.rpartition(" ")[2])
+            found.append(
+                Mount(Path(_unescape(mountpoint)), _unescape(source), Path(_unescape(root)), int(user[1]) if user else 0)
+            )
     return found
 
 

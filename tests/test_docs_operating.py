@@ -16,10 +16,12 @@ from typer.testing import CliRunner
 
 from fuseclient.mount import OPTIONS as MOUNT_OPTIONS
 from fuseclient.objects import garbage
+from fuseclient.statistics.operation_log import Batch, Operation
 from keelfs.changes import Change
 from keelfs.commands import certs, changelog, clone, compact, gc, info, mirror, quota, status, summary, volume
 from keelfs.commands.bench import Row
 from keelfs.commands.cluster import snapshot, state, verify
+from keelfs.commands.observe import requests
 from keelfs.exit_codes import ExitCode
 from keelfs.main import make_app
 from keelfs.metrics import catalog
@@ -157,7 +159,7 @@ def test_the_settings() -> None:
     for row in rows:
         default = Settings.model_fields[codes(row[0])[0]].default
         if default:
-            assert codes(row[1]) == [default]
+            assert codes(row[1]) == ["true" if default is True else default]
 
 
 def test_the_exit_codes() -> None:
@@ -224,6 +226,14 @@ def test_the_files_of_a_data_directory(tmp_path: Path) -> None:
     assert {path.name for path in tmp_path.iterdir()} <= written
     text = section("## Data directory")
     assert all(f"`{key}`" in text for key in json.loads((tmp_path / "node.json").read_text()))
+
+
+def test_the_json_of_a_profile_and_a_log() -> None:
+    one = Operation(1, "read", "ok", 1.0, 0.0, 0.0, 1, "cat", 0, "/f", "", 1)
+    facts = requests.describe(Batch([one], span_ns=(0, 1)), list(requests.By), 1)
+    assert documented("### keelfs profile --json") == list(facts)
+    assert documented("### keelfs profile --json", 1) == list(facts["total"])
+    assert documented("### keelfs log --json") == list(requests.as_object(one))
 
 
 def test_the_json_of_a_clone() -> None:

@@ -14,21 +14,23 @@ import typer
 
 from fuseclient.errors import ClientError
 from fuseclient.volume_url import VolumeUrl
+from keelfs import __version__
 from keelfs.background import Ready, start_in_background
 from keelfs.commands.connection import MetricsOption
 from keelfs.console import say
 from keelfs.exit_codes import ExitCode
 from keelfs.logs import configure_logs
-from keelfs.mounting.mounted import MountRecord, log_path, socket_path
+from keelfs.mounting.mounted import MountRecord, log_path, socket_path, statistics_socket_path
 from keelfs.quantity import parse_duration, parse_size
 from keelfs.settings import TOKEN_VARIABLE, settings
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Callable, Sequence
 
-    from fuseclient.mount import MountConfig
+    from fuseclient.mount import Exporter, MountConfig
     from fuseclient.session.meta_client import MetaClient
     from fuseclient.squash import Squash
+    from fuseclient.statistics.reports import Statistics
 
 #: Options of mount(8) and fstab that `-o` accepts besides the kernel's (ro, rw, noexec, ...).
 FSTAB_NOISE = {"defaults", "_netdev", "nofail", "auto", "noauto", "user", "nouser", "users", "comment"}
@@ -55,6 +57,9 @@ OpenCacheOption = Annotated[
 ]
 ConsistencyOption = Annotated[
     str, typer.Option(help="Consistency of reads at a mirror: local, session or strong.", show_default="session")
+]
+TraceOption = Annotated[
+    str, typer.Option(metavar="DURATION", help="Trace operations that take at least this long.", show_default="off")
 ]
 
 
@@ -109,6 +114,7 @@ def mount(
     anon_gid: Annotated[int, typer.Option(help="Group ID of squashed users.", min=0, max=2**32 - 2)] = 65534,
     driver: Annotated[str, typer.Option(help="FUSE driver: kernel (built in) or pyfuse3.", show_default="kernel")] = "",
     metrics: MetricsOption = "",
+    trace_slow: TraceOption = "",
     log_level: Annotated[str, typer.Option(help="Log level: debug, info, warning or error.", show_default="info")] = "",
     log_format: Annotated[str, typer.Option(help="Log format: console or json.", show_default="console")] = "",
     ready_fd: Annotated[int, typer.Option(hidden=True)] = -1,
@@ -145,7 +151,10 @@ def mount(
             driver=driver or defaults.driver,
             access=defaults.access(VolumeUrl.parse(url).addresses),
             status_socket=socket_path(mountpoint),
-            metrics=partial(_serving_metrics, metrics) if metrics else contextlib.nullcontext,
+            version=__version__,
+            statistics=defaults.statistics,
+            statistics_socket=statistics_socket_path(mountpoint),
+            exporters=_exporters(metrics, trace_slow),
         )
 
         def on_ready() -> None:
@@ -161,8 +170,21 @@ def mount(
     raise typer.Exit(code)
 
 
+def _exporters(metrics: str, trace_slow: str) -> tuple[Exporter, ...]:
+    exporters: list[Exporter] = [partial(_serving_metrics, metrics)] if metrics else []
+    return (*exporters, partial(_tracing, parse_duration(trace_slow))) if trace_slow else tuple(exporters)
+
+
+def _tracing(from_s: float, meta: MetaClient, statistics: Statistics | None) -> contextlib.AbstractAsyncContextManager[None]:
+    if statistics is None:
+        raise ClientError("--trace-slow needs statistics; remove KEELFS_STATISTICS=0", exit_code=ExitCode.USAGE)
+    from keelfs.metrics.tracing import tracing
+
+    return tracing(statistics, from_s)
+
+
 @contextlib.asynccontextmanager
-async def _serving_metrics(address: str, meta: MetaClient) -> AsyncIterator[None]:
+async def _serving_metrics(address: str, meta: MetaClient, statistics: Statistics | None) -> AsyncIterator[None]:
     from keelfs.metrics import catalog, endpoint
     from metaserver.config import ServerError
 

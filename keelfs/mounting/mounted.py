@@ -40,6 +40,11 @@ def socket_path(mountpoint: Path) -> Path:
     return runtime_dir() / f"{_digest(mountpoint)}.sock"
 
 
+def statistics_socket_path(mountpoint: Path, directory: Path | None = None) -> Path:
+    """The socket on which the mount shows its statistics. `directory`: another runtime directory than ours."""
+    return (directory or runtime_dir()) / f"{_digest(mountpoint)}.stat"
+
+
 def _started(pid: int) -> int:
     """When a process started, in clock ticks since the machine did: numbers of processes are used again. Raises
     ProcessLookupError if it has ended or is ending."""

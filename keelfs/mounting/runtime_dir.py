@@ -30,6 +30,17 @@ def runtime_dir(shared: Path = Path("/tmp")) -> Path:
     return private_dir(shared / f"keelfs-{user}")
 
 
+def runtime_dirs_of(user: int) -> list[Path]:
+    """Where the directory of a user may be. It depends on the environment in which a mount was started."""
+    usual = [Path("/run/keelfs" if user == 0 else f"/run/user/{user}/keelfs"), Path(f"/tmp/keelfs-{user}")]
+    found = []
+    for path in [runtime_dir(), *usual] if user == os.geteuid() else usual:
+        with contextlib.suppress(OSError):
+            if path.lstat().st_uid == user:
+                found.append(path)
+    return found
+
+
 def private_dir(path: Path) -> Path:
     """Create or check a private directory whose name others can guess. Raises ClientError if it is not private."""
     try:

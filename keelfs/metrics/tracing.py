@@ -1,0 +1,132 @@
+"""Exports a mount's slow operations as OpenTelemetry traces. Imported only with `--trace-slow`.
+
+A span is made after its operation has ended, from the same samples that `keelfs log` shows. A thread of the SDK sends the spans
+from a bounded queue, so the mount never waits for the collector.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import logging
+import socket
+import threading
+import time
+from typing import TYPE_CHECKING, Final
+
+import structlog
+
+from fuseclient.errors import ClientError
+from fuseclient.statistics.operation_log import Filter, OperationLog
+from keelfs import __version__
+from keelfs.console import plain
+from keelfs.exit_codes import ExitCode
+
+try:
+    from opentelemetry.exporter.otlp.proto.http.trace_exporter import OTLPSpanExporter
+    from opentelemetry.sdk.resources import OTELResourceDetector, Resource
+    from opentelemetry.sdk.trace import TracerProvider
+    from opentelemetry.sdk.trace.export import BatchSpanProcessor, SpanExportResult
+    from opentelemetry.trace import SpanKind, StatusCode, set_span_in_context
+except ImportError as missing:
+    raise ClientError(
+        f"--trace-slow needs OpenTelemetry ({missing}); install it with: pip install 'keelfs[tracing]'",
+        exit_code=ExitCode.USAGE,
+    ) from missing
+
+if TYPE_CHECKING:
+    from collections.abc import AsyncIterator, Callable, Sequence
+
+    from opentelemetry.sdk.trace import ReadableSpan
+    from opentelemetry.trace import Tracer
+
+    from fuseclient.statistics.operation_log import Batch, Operation
+    from fuseclient.statistics.reports import Statistics
+
+TRACES_PER_S: Final = 10
+_LAST_EXPORT_S: Final = 2.0  # how long the end of a mount waits for the collector
+
+_log = structlog.get_logger(__name__)
+
+
+@contextlib.asynccontextmanager
+async def tracing(statistics: Statistics, from_s: float) -> AsyncIterator[None]:
+    """Trace the operations that take at least `from_s`. Raises ClientError."""
+    logging.getLogger("opentelemetry").setLevel(logging.CRITICAL)  # it logs every attempt; _Exporter logs the first
+    about = {
+        "service.name": "keelfs-mount",
+        "service.version": __version__,
+        "host.name": socket.gethostname(),
+        "keelfs.volume": statistics.meta.url.volume,
+        "keelfs.mountpoint": plain(str(statistics.mountpoint)),
+    }
+    try:
+        provider = TracerProvider(resource=Resource(about).merge(OTELResourceDetector().detect()), shutdown_on_exit=False)
+        provider.add_span_processor(BatchSpanProcessor(_Exporter()))
+    except ValueError as error:
+        raise ClientError(f"cannot set up tracing: {error}; check the OTEL_* variables", exit_code=ExitCode.USAGE) from error
+    spans = Spans(provider.get_tracer("keelfs", __version__))
+    following = asyncio.create_task(OperationLog(statistics, Filter(from_s=from_s), spans.take).follow(), name="tracing")
+    try:
+        yield
+    finally:
+        following.cancel()
+        ending = threading.Thread(target=provider.shutdown, name="last traces", daemon=True)
+        ending.start()
+        await asyncio.to_thread(ending.join, _LAST_EXPORT_S)
+
+
+class _Exporter(OTLPSpanExporter):
+    _has_failed = False
+
+    def export(self, spans: Sequence[ReadableSpan]) -> SpanExportResult:
+        result = SpanExportResult.FAILURE
+        try:
+            result = super().export(spans)
+        finally:
+            had_failed, self._has_failed = self._has_failed, result is SpanExportResult.FAILURE
+            if self._has_failed and not had_failed:
+                _log.warning("the collector takes no traces, so they are dropped; check OTEL_EXPORTER_OTLP_ENDPOINT")
+        return result
+
+
+class Spans:
+    """Makes spans for at most TRACES_PER_S operations a second."""
+
+    def __init__(self, tracer: Tracer, clock: Callable[[], float] = time.monotonic) -> None:
+        self._tracer = tracer
+        self._clock = clock
+        self._second = self._made = 0
+
+    async def take(self, batch: Batch) -> None:
+        """If there are too many, the slowest ones are traced."""
+        if (second := int(self._clock())) != self._second:
+            self._second, self._made = second, 0
+        ended = sorted((one for one in batch.operations if one.result != "waiting"), key=lambda one: -one.duration_s)
+        for one in ended[: TRACES_PER_S - self._made]:
+            self._made += 1
+            self._trace(one)
+
+    def _trace(self, one: Operation) -> None:
+        facts: dict[str, str | int | None] = {
+            "file.path": plain(one.path),
+            "process.pid": one.pid or None,
+            "process.executable.name": plain(one.process) or None,
+            "process.user.id": one.uid,
+            "keelfs.result": one.result,
+            "keelfs.target": plain(one.target) or None,
+            "keelfs.bytes": one.bytes or None,
+        }
+        known = {key: value for key, value in facts.items() if value is not None}
+        span = self._tracer.start_span(one.operation, kind=SpanKind.SERVER, attributes=known, start_time=one.time_ns)
+        if one.result not in ("ok", "ENOENT", "ENODATA"):  # those two answer a question
+            span.set_status(StatusCode.ERROR, one.result)
+        # Only the lengths are measured. A read needs the metadata first; written data is stored before it is committed.
+        parts = [("metadata service", one.meta_s), ("object store", one.store_s)]
+        at_ns, end_ns = one.time_ns, one.time_ns + round(one.duration_s * 1e9)
+        for name, length_s in parts if one.operation == "read" else reversed(parts):
+            if length_s:
+                child = self._tracer.start_span(name, set_span_in_context(span), SpanKind.CLIENT, start_time=at_ns)
+                at_ns = min(at_ns + round(length_s * 1e9), end_ns)
+                child.end(at_ns)
+        span.end(end_ns)
