@@ -168,8 +168,7 @@ class MetaClient:
         self._detaching = False
         self._goodbye_said = False
         self._drained: asyncio.Future[None] | None = None
-        self._frames_sent = 0
-        self._frames_at_heartbeat = 0
+        self._frames_sent = self._frames_at_heartbeat = 0
         self._heartbeat: Timer | None = None
         self._tick_timer: Timer | None = None
         self._probe: asyncio.Task[None] | None = None

@@ -25,7 +25,7 @@ from keelfs.quantity import parse_duration, parse_size
 from keelfs.settings import TOKEN_VARIABLE, settings
 
 if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Callable, Sequence
+    from collections.abc import AsyncIterator, Sequence
 
     from fuseclient.mount import Exporter, MountConfig
     from fuseclient.session.meta_client import MetaClient
@@ -156,12 +156,7 @@ def mount(
             statistics_socket=statistics_socket_path(mountpoint),
             exporters=_exporters(metrics, trace_slow),
         )
-
-        def on_ready() -> None:
-            record.write(url, config.access)
-            ready.tell()
-
-        code = _run(config, on_ready)
+        code = _run(config, record, ready)
     except (ClientError, typer.BadParameter) as error:
         ready.fail(str(error))
         raise
@@ -195,12 +190,16 @@ async def _serving_metrics(address: str, meta: MetaClient, statistics: Statistic
         raise ClientError(str(error), exit_code=ExitCode.USAGE) from error
 
 
-def _run(config: MountConfig, on_ready: Callable[[], None]) -> int:
+def _run(config: MountConfig, record: MountRecord, ready: Ready) -> int:
     """Mount, and return when the mount ends. A restored cluster has another ID than the one in the store's ownership record. If
     the old cluster no longer exists, this first takes over its objects. Raises ClientError."""
     from fuseclient.mount import ForeignObjects, run_mount
     from keelfs.admin_client import asked
     from keelfs.volume.store_owner import claim_at
+
+    def on_ready() -> None:
+        record.write(config.source, config.access)
+        ready.tell()
 
     try:
         return run_mount(config, on_ready)
