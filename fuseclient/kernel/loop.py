@@ -54,7 +54,7 @@ if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
 
     from fuseclient.operations import Operations
-    from fuseclient.statistics.meter import Lanes, RequestMeter
+    from fuseclient.statistics.meter import Lane, RequestMeter
 
 log = logging.getLogger(__name__)
 
@@ -105,7 +105,7 @@ class KernelDriver:
         self._unmount = unmount
         self._port = Port(operations, fd, suid=self._options.suid, totals=None if meter is None else meter.totals)
         self._meter = meter
-        self._lanes: dict[int, Lanes] = {}
+        self._lanes: dict[int, Lane] = {}  # by opcode, for requests that are answered at once
         self._totals = self._port.totals
         self._refusal = (0, 0)  # the last one: request and errno
         self._notifier = self._port.notifier
@@ -266,10 +266,10 @@ class KernelDriver:
         if not now_s:
             now_s = monotonic()
             if meter is not None and unique in self._pending:
-                meter.begin(unique, (self._lanes[opcode].waiting, began_s, ino, request, uid, pid))
+                meter.begin(unique, (meter.lanes[self._lanes[opcode].name].waiting, began_s, ino, request, uid, pid))
                 return now_s
         if meter is not None:  # inlined: a call would cost as much as all the counting
-            lane = self._lanes[opcode][0]
+            lane = self._lanes[opcode]
             lane.countdown -= 1
             if lane.countdown <= 0 or now_s - began_s >= meter.record_from_s:
                 meter.record((lane, began_s, ino, request, uid, pid), now_s, value, self._errno_of(unique))
@@ -441,7 +441,7 @@ class KernelDriver:
         self.agreed = agreed
         self._routes = routes(agreed.flags)
         if self._meter is not None:
-            self._lanes = {int(opcode): self._meter.lanes[request_name(Opcode(opcode))] for opcode in self._routes}
+            self._lanes = {int(opcode): self._meter.lanes[request_name(Opcode(opcode))].at_once for opcode in self._routes}
         self._notifier.start(agreed)
         log.debug("FUSE 7.%d, flags %#x", agreed.minor, agreed.flags)
         self.ready.set()

@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable
+    from collections.abc import Callable, Iterable, Sequence
 
     from fuseclient.statistics.operation_log import Operation
 
@@ -17,6 +17,7 @@ class Usage:
     """Of some requests. The times are sums, so they can exceed the span. docs/reference/json.md explains the fields."""
 
     count: int
+    samples: int
     waiting: int
     time_s: float
     meta_s: float
@@ -27,7 +28,7 @@ class Usage:
     max_s: float
 
 
-def usage_of(operations: Iterable[Operation], since_ns: int) -> Usage:
+def usage_of(operations: Sequence[Operation], since_ns: int) -> Usage:
     """Of a request that began earlier, only the time from `since_ns` on counts."""
     count = waiting = 0
     whole_s = time_s = meta_s = store_s = lock_s = max_s = 0.0
@@ -43,7 +44,7 @@ def usage_of(operations: Iterable[Operation], since_ns: int) -> Usage:
         lock_s += factor * one.duration_s if one.operation == "setlkw" else 0.0
         max_s = max(max_s, one.duration_s)
     times = (time_s, meta_s, store_s, lock_s, max(0.0, time_s - meta_s - store_s - lock_s), whole_s / max(count, 1), max_s)
-    return Usage(count, waiting, *(round(one, 7) for one in times))
+    return Usage(count, len(operations), waiting, *(round(one, 7) for one in times))
 
 
 def ranking(operations: Iterable[Operation], since_ns: int, key: Callable[[Operation], str]) -> list[tuple[str, Usage]]:

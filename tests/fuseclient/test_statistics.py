@@ -16,20 +16,30 @@ from typing import TYPE_CHECKING, Any
 import pytest
 
 from fuseclient.cache.dir_cache import DirCache
+from fuseclient.data.data_path import StoreDataPath
+from fuseclient.data.settings import DataSettings
 from fuseclient.kernel.loop import request_name
 from fuseclient.kernel.routes import routes
+from fuseclient.lease.leasing_client import LeasingClient
 from fuseclient.objects.object_store import ObjectDenied, ObjectMissing, ObjectStoreError, UrlNeeded
 from fuseclient.operations import DirItem
 from fuseclient.session.session import Limits, Session
+from fuseclient.session.slice_service import MetaSliceService
 from fuseclient.statistics import endpoint, operation_log
 from fuseclient.statistics.durations import Histogram, StoreMeter, Waits
 from fuseclient.statistics.meter import GROUPS, SAMPLES_MAX, SLOW_S, RequestMeter
 from fuseclient.statistics.operation_log import Batch, Filter, Operation, OperationLog
 from fuseclient.statistics.paths import Paths
 from fuseclient.statistics.processes import Process, Processes, read_process
+from fuseclient.statistics.reports import Reporter, Statistics
+from fuseclient.volume_url import VolumeUrl
 from keelfs.mounting.time_profile import Usage, usage_of
 from protos import meta_pb2 as pb
 from protos.latency import MOUNT_OPERATIONS
+from protos.report_pb2 import MountReport
+from tests.contracts.memory_store import MemoryStore
+from tests.data.manual_threads import ManualClock
+from tests.fuseclient.fake_meta_service import FakeMeta
 from tests.waiting import until
 
 if TYPE_CHECKING:
@@ -218,7 +228,69 @@ def test_only_the_time_within_the_span_counts() -> None:
     fast = Operation(35 * 10**9, "lookup", "ok", 0.001, 0.0, 0.0, 1, "db", 0, "/mnt/f", "", 0, 1000)
     lock = Operation(35 * 10**9, "setlkw", "ok", 2.0, 0.0, 0.0, 1, "db", 0, "/mnt/f", "", 0)
     usage = usage_of([hanging, fast, lock], 30 * 10**9)
-    assert usage == Usage(1002, 1, 13.0, 2.5, 7.5, 2.0, 1.0, round(43 / 1002, 7), 40.0)
+    assert usage == Usage(1002, 3, 1, 13.0, 2.5, 7.5, 2.0, 1.0, round(43 / 1002, 7), 40.0)
+
+
+@pytest.mark.parametrize(
+    ("wanted", "selected"),
+    [
+        (Filter(operations=["xattr", "read"]), ["getxattr"]),
+        (Filter(operations=["opendir"]), ["opendir"]),
+        (Filter(process=str(os.getpid())), ["opendir"]),
+        (Filter(process=Path("/proc/self/comm").read_text().strip()), ["opendir"]),
+        (Filter(uid=0), ["getxattr", "opendir"]),
+        (Filter(from_s=0.5), ["mkdir", "rename"]),
+        (Filter(errors=True), ["getxattr"]),
+        (Filter(path="/mnt/a"), ["mkdir", "rename"]),
+        (Filter(path="/mnt/ab"), ["rename"]),
+    ],
+)
+async def test_filters(wanted: Filter, selected: list[str]) -> None:
+    meter, found, now_s = make_meter(), [], time.monotonic()
+    for name, duration_s, request, uid, pid, code in (
+        ("getxattr", 0.1, SimpleNamespace(name=b"a"), 0, 0, errno.ENODATA),
+        ("opendir", 0.1, None, 0, os.getpid(), 0),
+        ("mkdir", 1.0, SimpleNamespace(name=b"a"), 5, 0, 0),
+        ("rename", 1.0, SimpleNamespace(name=b"ab", newdir=ROOT, newname=b"a"), None, 0, 0),
+    ):
+        meter.begin(name, (meter.lanes[name].waiting, now_s - duration_s, ROOT, request, uid, pid))
+        meter.end(name, now_s, None, code)
+
+    async def send(batch: Batch) -> None:
+        found.extend(one.operation for one in batch.operations)
+
+    await OperationLog(statistics_of(meter), wanted, send).recent(600)
+    assert found == selected
+
+
+async def test_reports_go_out_at_once_regularly_and_on_each_new_stream() -> None:
+    clock, meter = ManualClock(), make_meter()
+    service = FakeMeta()
+    await service.start()
+    try:
+        meta = await LeasingClient.connect(VolumeUrl.parse(f"keel://{service.address}/vol"), "test")
+        data = StoreDataPath(MemoryStore(), MetaSliceService(meta), DataSettings("vol"))
+        statistics = Statistics(Path("/mnt/\udcff"), "1.2", meta, StoreMeter(), data, DirCache())
+        statistics.requests = meter
+
+        def reports(stream: int) -> list[MountReport]:
+            frames = [frame for one in service.streams[stream : stream + 1] for frame in one.frames]
+            return [MountReport.FromString(frame.report) for frame in frames if frame.report]
+
+        await until(lambda: meta.connected)
+        reporter = Reporter(statistics, clock)
+        await until(lambda: reports(0), "the first report")
+        answer(meter, "open", 0.001)
+        clock.advance(5.0)
+        await until(lambda: len(reports(0)) == 2, "the next report")
+        assert [list(one.operations) for one in reports(0)] == [[], ["open"]]
+        assert (reports(0)[1].mountpoint, reports(0)[1].ByteSize() < 400) == ("/mnt/\ufffd", True)
+        service.streams[0].end()
+        await until(lambda: reports(1), "a report on the new stream")
+        reporter.close()
+        await meta.close()
+    finally:
+        await service.stop()
 
 
 def question(**fields: object) -> bytes:

@@ -120,7 +120,6 @@ def test_the_log_shows_every_operation_with_its_path(mount: tuple[Path, str], ho
 
 def test_the_filters_and_hostile_names(cluster: Cluster, here: Path, home: Path) -> None:
     here.chmod(0o777)
-    wanted = ("--operation", "link,rmdir", "--user", "nobody", "--process", "sh", "--errors")
     with logging(home, cluster.mountpoint, "--operation", "create", "--user", NOBODY, "--count", 1) as lines:
         (here / "of-root").touch()
         subprocess.run(["sh", "-c", ': > "$0"', here / "\x1b[2J\n\udcff"], user=NOBODY, check=True)
@@ -128,9 +127,9 @@ def test_the_filters_and_hostile_names(cluster: Cluster, here: Path, home: Path)
     (line,) = lines()
     assert line.split()[3:5] == ["create", "ok"]
     assert line.endswith(f"nobody   {here}/\\x1b[2J\\n\\udcff")
-    assert profile(here, *wanted)["total"]["count"] == 0
-    assert "\x1b" not in keelfs("profile", here, "--top", 1000).stdout
-    for wrong in (("--operation", "creat"), ("--user", "no such user"), ("--slower-than", "soon"), ("--by", "size")):
+    assert list(rows(profile(here, "--user", "nobody", "--operation", "create,link"), "user")) == ["nobody"]
+    assert "/\\x1b[2J\\n" in keelfs("profile", here, "--seconds", 600, "--top", 1000).stdout
+    for wrong in (("--operation", "creat"), ("--user", "no such user"), ("--slower-than", "soon"), ("--path", "/etc")):
         assert keelfs("profile", here, *wrong, check=False).returncode == 2
 
 
@@ -170,9 +169,9 @@ def test_a_failing_store_shows_while_the_mount_still_retries(cluster: Cluster, h
         proxy.off()
         with running("dd", "if=/dev/zero", f"of={path}/f", "bs=1M", "count=1", "conv=fsync", "status=none") as dd:
             wait_for(lambda: report_of(path).store_errors["put"] >= 2, "two failed attempts", every_s=0.1)
-            report, top = report_of(path), profile(path)["by"]["operation"][0]
+            report, fsync = report_of(path), profile(path, "--operation", "fsync")["total"]
             assert (report.errors, report.dirty_bytes >= 1 << 20, report.longest_store_wait_ms >= 50) == (0, True, True)
-            assert (top["name"], top["waiting"], top["store_s"] > top["meta_s"]) == ("fsync", 1, True)
+            assert (fsync["waiting"], fsync["store_s"] >= 0.05) == (1, True)
             proxy.on()
             assert dd.wait(DEADLINE_S) == 0
         assert report_of(path).longest_store_wait_ms == 0

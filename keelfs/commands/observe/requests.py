@@ -21,10 +21,11 @@ import typer
 from fuseclient.statistics.meter import GROUPS
 from fuseclient.statistics.operation_log import Batch, Filter, Operation
 from keelfs.commands.connection import JsonOption, grouped
-from keelfs.console import counted, emit_json, emit_table, plain, say, show, size_text
+from keelfs.console import counted, emit_json, plain, say, show, size_text
 from keelfs.mounting import live_statistics
 from keelfs.mounting.time_profile import Usage, ranking, usage_of
 from keelfs.quantity import parse_duration
+from keelfs.target import mount_of
 
 # Typer itself would stat(2) a Path, and hang with the mount.
 MountArgument = Annotated[Path, typer.Argument(help="Where the volume is mounted.", metavar="MOUNTPOINT", parser=Path)]
@@ -40,11 +41,13 @@ class Selection:
     slower_than: Annotated[str, typer.Option(help="Only operations that take at least this long.")] = ""
     errors: Annotated[bool, typer.Option("--errors", help="Only operations that fail.")] = False
 
-    def filter(self) -> Filter:
+    def filter(self, mountpoint: Path) -> Filter:
         """Raises a usage error."""
         operations = [name for name in self.operation.split(",") if name]
         if unknown := [name for name in operations if name not in GROUPS]:
             raise typer.BadParameter(f"there is no operation {unknown[0]!r}; use {', '.join(sorted(GROUPS))}")
+        if self.path and mount_of(Path(self.path)) != mount_of(mountpoint):
+            raise typer.BadParameter(f"--path {self.path} is not on this mount; give a path below {mountpoint}")
         path = self.path and os.path.abspath(self.path).rstrip("/")
         return Filter(operations, self.process, _uid(self.user), path, parse_duration(self.slower_than or "0"), self.errors)
 
@@ -82,6 +85,8 @@ class By(enum.StrEnum):
     DIRECTORY = "directory"
 
 
+_ROW: Final = "{:>9} {:>5} {:>7} {:>9} {:>9}  {:<16}  {}"  # no table: it would fold long paths
+_SAMPLES_MIN: Final = 10  # of an estimate that needs no warning
 _ON_DIRECTORY: Final = frozenset(("opendir", "readdir", "readdirplus", "releasedir", "fsyncdir"))
 _KEYS: Final[dict[By, Callable[[Operation], str]]] = {
     By.OPERATION: lambda one: one.operation,
@@ -120,36 +125,38 @@ def profile(
     as_json: JsonOption = False,
 ) -> None:
     """Show where the time of a mount's recent operations went."""
-    batch = live_statistics.recent(mountpoint, selection.filter(), seconds)
+    batch = live_statistics.recent(mountpoint, selection.filter(mountpoint), seconds)
     facts = describe(batch, by or (By.OPERATION, By.PROCESS, By.USER, By.PATH), top)
     if as_json:
         emit_json(facts)
         return
     total = Usage(**facts["total"])
-    waiting = f", of which {total.waiting} still waiting" if total.waiting else ""
-    show(
-        f"last {facts['seconds']:.3g} s: {counted(total.count, 'operation', 'operations')}{waiting}, {_duration(total.time_s)}"
-    )
+    waiting = f" ({total.waiting} still waiting)" if total.waiting else ""
+    operations = counted(total.count, "operation", "operations")
+    show(f"last {round(facts['seconds'], 1):g} s: {operations}{waiting} took {_duration(total.time_s)}")
     if not total.time_s:
         return
     shares = ((place, facts["total"][key] / total.time_s) for key, place in _PLACES.items())
     show("time spent: " + ", ".join(f"{place} {share:.0%}" for place, share in shares))
     if facts["seconds"] < seconds:
-        show("the mount was too busy to remember more than that")
+        show(f"the mount was too busy to remember {seconds} s")
     if facts["estimated"]:
         show("figures for fast operations are estimated from a sample; slow ones are exact")
     labels = _process_labels(batch.operations)
     for kind, rows in facts["by"].items():
         show("")
-        names = labels if kind == By.PROCESS else {}
-        cells = [(*_cells(row, total.time_s), names.get(row["name"], row["name"])) for row in rows]
-        emit_table("", ("time", "share", "count", "mean", "max", "mostly at", kind), cells)
+        show(_ROW.format("time", "share", "count", "mean", "max", "mostly at", kind))
+        for row in rows:
+            show(_row(row, total.time_s, labels.get(row["name"]) if kind == By.PROCESS else None))
 
 
-def _cells(row: dict[str, Any], total_s: float) -> tuple[str, ...]:
-    count = f"{row['count']} ({row['waiting']} waiting)" if row["waiting"] else str(row["count"])
+def _row(row: dict[str, Any], total_s: float, label: str | None) -> str:
     time, mean, longest = (_duration(row[key]) for key in ("time_s", "mean_s", "max_s"))
-    return time, f"{row['time_s'] / total_s:.0%}", count, mean, longest, _PLACES[max(_PLACES, key=row.__getitem__)]
+    name = (label or row["name"]) + (f"  ({row['waiting']} waiting)" if row["waiting"] else "")
+    if row["samples"] < min(row["count"], _SAMPLES_MIN):
+        name += f"  (rough: {counted(row['samples'], 'sample', 'samples')})"
+    place = _PLACES[max(_PLACES, key=row.__getitem__)]
+    return _ROW.format(time, f"{row['time_s'] / total_s:.0%}", row["count"], mean, longest, place, name)
 
 
 def _process_labels(operations: Sequence[Operation]) -> dict[str, str]:
@@ -186,7 +193,7 @@ def log(
 ) -> None:
     """Show each operation of a mount as it ends."""
     left = count or sys.maxsize
-    with contextlib.closing(live_statistics.follow(mountpoint, selection.filter())) as batches:
+    with contextlib.closing(live_statistics.follow(mountpoint, selection.filter(mountpoint))) as batches:
         next(batches)
         say(f"showing the operations on {mountpoint}; Ctrl-C stops")
         for batch in batches:
