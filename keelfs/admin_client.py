@@ -22,7 +22,7 @@ from fuseclient.tls import TLS_ADVICE, Access
 from fuseclient.volume_url import parse_address
 from keelfs.exit_codes import ExitCode
 from keelfs.target import server_admin_addresses, settings_for
-from protos import admin_pb2, admin_pb2_grpc, changelog_pb2, changelog_pb2_grpc
+from protos import activity_pb2, activity_pb2_grpc, admin_pb2, admin_pb2_grpc, changelog_pb2, changelog_pb2_grpc
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Sequence
@@ -41,7 +41,11 @@ _MESSAGE_BYTES_MAX: Final = 96 << 20
 ALIVE_MS: Final = 10_000
 
 #: The services besides Admin, as a method's name begins.
-_SERVICES: Final[dict[str, Any]] = {"Changelog": changelog_pb2_grpc.ChangelogStub, "Mirror": changelog_pb2_grpc.MirrorStub}
+_SERVICES: Final[dict[str, Any]] = {
+    "Activity": activity_pb2_grpc.ActivityStub,
+    "Changelog": changelog_pb2_grpc.ChangelogStub,
+    "Mirror": changelog_pb2_grpc.MirrorStub,
+}
 
 #: Reasons of a refusal after which the call certainly had no effect, and may soon succeed.
 _NOT_DONE: Final = ("not-leader", "starting", "grants-unknown", "too-many-calls")
@@ -197,6 +201,20 @@ class AdminClient:
     def revoke_grant(self, request: admin_pb2.RevokeGrantRequest) -> list[str]:
         """Returns the revoked grants."""
         return list(self._call("RevokeGrant", request).grants_json)
+
+    # activity
+
+    def overview(self, volume: str = "") -> activity_pb2.OverviewReply:
+        """What one volume, or all, did in the last seconds."""
+        return self._call("Activity.Overview", activity_pb2.OverviewRequest(volume=volume), reads=True)  # type: ignore[no-any-return]
+
+    def mounts(self, request: activity_pb2.MountsRequest) -> activity_pb2.MountsReply:
+        return self._call("Activity.Mounts", request, reads=True)  # type: ignore[no-any-return]
+
+    def history(self, volume: str, span_s: int) -> activity_pb2.HistoryReply:
+        """A volume's usage in the last `span_s` seconds; 0: as far back as it is known."""
+        request = activity_pb2.HistoryRequest(volume=volume, span_s=span_s)
+        return self._call("Activity.History", request, reads=True)  # type: ignore[no-any-return]
 
     # one node
 

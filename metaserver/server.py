@@ -36,6 +36,9 @@ import uvloop
 from metaserver.access.permits import REVIEW_S
 from metaserver.access.policy import Policy
 from metaserver.access.trust import Trust
+from metaserver.activity.activity_service import ActivityService
+from metaserver.activity.history import UsageHistory
+from metaserver.activity.tally import Durations
 from metaserver.admin.admin_service import AdminService
 from metaserver.admin.gate import Gate
 from metaserver.changelog.block import Point
@@ -143,12 +146,14 @@ class Server:
             self._verification = self._self_verification(self._cluster)
         self._health = Health()
         local = NodeState(config.data_dir, self._applier, self._cluster, lambda: self._replicator.identity)
-        admin = AdminService(resources, self._leadership, local)
+        self.admin: Final = AdminService(resources, self._leadership, local)
+        self._history = UsageHistory(self.store, config.data_dir, resources.clock_ns)
+        activity = ActivityService(resources, self._leadership, self._history)
         self._feed = ChangelogService(resources, self._leadership, changelog)
         mirror = MirrorService(resources, self._leadership)
         gate = Gate(resources, self._leadership)
-        self._ports = Ports(
-            config, self._leadership.current, gate, admin, self._feed, mirror, self._health.answers, self._fatal
+        self.ports: Final = Ports(
+            config, self._leadership.current, gate, self.admin, activity, self._feed, mirror, self._health.answers, self._fatal
         )
 
     @property
@@ -193,6 +198,7 @@ class Server:
             cluster_id=lambda: self.cluster_id,
             last_record=lambda: self._changelog.last.index if self._changelog is not None else 0,
             position=lambda: self._changelog.hurry() if self._changelog is not None else 0,
+            syncs=lambda: Durations(self._replicator.counters.counts[:], self._replicator.counters.seconds),
         )
 
     def _self_verification(self, cluster: ClusterControl) -> SelfVerification:
@@ -213,12 +219,15 @@ class Server:
     async def start(self) -> Ready:
         """Bind the ports, recover, serve. Raises exceptions that `_explain` understands."""
         await self._health.tell(clients=False, admin=False)
-        self._ready = ready = await self._ports.start()
+        self._ready = ready = await self.ports.start()
         self._start_task(self._watch_certificates, "certificates")
         self._checkpointer.start()
         await self._replicator.start()
         self._recovered = True
         self._check_seat()
+        if self.config.statistics:
+            self._history.load()
+            self._start_task(self._history.run, "usage history")
         self._leadership.open()
         if self._cluster is None:
             self._leadership.switch(True)
@@ -271,9 +280,11 @@ class Server:
         self._leadership.close()
         await self._leadership.stopped()
         self._feed.close()
-        await self._ports.stop(self.config.stop_grace_s)
+        await self.ports.stop(self.config.stop_grace_s)
         if self._recovered:
             await self._replicator.stop()
+        if self.config.statistics:
+            await self._history.save()
         if self._verification is not None:
             await self._verification.close()
         await self._applier.close()
@@ -342,7 +353,7 @@ class Server:
         trust = self.policy.trust
         while self.config.tls is not None:
             trust.refresh()
-            self._ports.review_admin_connections(trust.accepts)
+            self.ports.review_admin_connections(trust.accepts)
             await asyncio.sleep(REVIEW_S)
 
     async def _watch_health(self) -> None:

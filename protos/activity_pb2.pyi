@@ -31,7 +31,7 @@ class Rate(_message.Message):
     P50_S_FIELD_NUMBER: _builtins.int
     P99_S_FIELD_NUMBER: _builtins.int
     operation: _builtins.str
-    """"" = all together"""
+    """"" = all together, except `lock`. In an overview this row comes first"""
     per_s: _builtins.float
     mean_s: _builtins.float
     p50_s: _builtins.float

@@ -60,6 +60,7 @@ if TYPE_CHECKING:
     from raft.consensus.messages import Message, SnapshotMeta
     from raft.log.record import Entry
     from raft.log.sync_policy import SyncPolicy
+    from raft.log.syncer import SyncCounters
     from raft.peer.tls import TlsFiles
 
 log = logging.getLogger(__name__)
@@ -302,6 +303,10 @@ class ClusterReplicator:
         if self._stopped is None:
             durable = min(index, self._state.index_durable)
             self._input(lambda: self._node.trim(durable))
+
+    @property
+    def counters(self) -> SyncCounters:
+        return self._syncer.counters
 
     def status(self) -> ReplicatorStatus:
         node, journal = self._node, self._journal

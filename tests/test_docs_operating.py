@@ -24,7 +24,6 @@ from keelfs.commands.cluster import snapshot, state, verify
 from keelfs.commands.observe import requests
 from keelfs.exit_codes import ExitCode
 from keelfs.main import make_app
-from keelfs.metrics import catalog
 from keelfs.node import cluster_view, node_directory, node_settings, state_comparison
 from keelfs.settings import Settings
 from keelfs.volume.cloning import Cloned
@@ -167,11 +166,6 @@ def test_the_exit_codes() -> None:
     assert {codes(row[1])[0]: int(row[0]) for row in of_commands} == {code.name: code.value for code in ExitCode}
     real = {name: value for name, value in vars(config).items() if name.startswith("EXIT_")}
     assert {codes(row[1])[0]: int(row[0]) for row in of_server} == real
-
-
-def test_the_metrics() -> None:
-    for whose, metrics in (("server", catalog.SERVER), ("mount", catalog.MOUNT)):
-        assert tables(section(f"## Metrics of a {whose}")) == [[[f"`{one.name}`", one.kind, one.meaning] for one in metrics]]
 
 
 def test_the_mount_options() -> None:

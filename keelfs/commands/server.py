@@ -20,7 +20,7 @@ from keelfs.commands.connection import MetricsOption
 from keelfs.console import say
 from keelfs.exit_codes import ExitCode
 from keelfs.logs import configure_logs
-from keelfs.quantity import parse_duration, parse_size
+from keelfs.quantity import parse_count, parse_duration, parse_size
 from keelfs.settings import settings
 from keelfs.target import admin_address
 
@@ -43,6 +43,7 @@ BackupOption = Annotated[
 AdvertiseAdminOption = Annotated[str, typer.Option(help="Administration address announced to others, if it is not --admin.")]
 InsecureOption = Annotated[bool | None, typer.Option(help="Listen without TLS. Anyone who reaches the ports has full access.")]
 RetentionOption = Annotated[str, typer.Option(help="How long deleted data is kept for a mirror that is offline or behind.")]
+SessionsOption = Annotated[str, typer.Option(help="Largest number of sessions; each mount needs one.", show_default="1024")]
 VerifyOption = Annotated[
     str, typer.Option(help="How often the nodes of a cluster compare their whole states; 0 = never.", show_default="6h")
 ]
@@ -63,6 +64,7 @@ def server(
     insecure: InsecureOption = None,
     session_ttl: Annotated[str, typer.Option(help="A client silent for this long loses its session.", show_default="60s")] = "",
     delete_delay: Annotated[str, typer.Option(help="Keep deleted data for at least this long.", show_default="30s")] = "",
+    max_sessions: SessionsOption = "",
     verify_interval: VerifyOption = "6h",
     changelog_size: Annotated[str, typer.Option(help="Disk space for the changelog; 0 = no changelog.")] = "1GiB",
     changelog_keep: Annotated[str, typer.Option(help="How long the changelog keeps changes; 0 = only its size counts.")] = "7d",
@@ -100,6 +102,8 @@ def server(
             config,
             session_ttl_s=parse_duration(session_ttl or defaults.session_ttl),
             delete_delay_s=parse_duration(delete_delay or defaults.delete_delay),
+            sessions_max=parse_count(max_sessions or defaults.max_sessions),
+            statistics=defaults.statistics,
             verify_interval_s=parse_duration(verify_interval),
             changelog_bytes=parse_size(changelog_size),
             changelog_keep_s=parse_duration(changelog_keep),

@@ -9,7 +9,7 @@ from keelfs.admin_client import asked
 from keelfs.commands import quota
 from keelfs.commands.cluster.state import show_backups, show_cas
 from keelfs.commands.connection import AdminOption, JsonOption, ServerArgument
-from keelfs.console import counted, emit_fields, emit_json, emit_table, say, size_text, time_text
+from keelfs.console import counted, emit_fields, emit_json, emit_table, say, show, size_text, time_text
 from keelfs.node import certificate_use
 from keelfs.node.cluster_view import backups_of
 from protos.certificate_expiry import date
@@ -22,6 +22,7 @@ if TYPE_CHECKING:
 
 SINGLE = "single"  # the role of a single server
 _REFUSALS_SHOWN = 10
+_SESSIONS_SHOWN = 100
 _LEADING = (SINGLE, "leader")
 
 
@@ -55,7 +56,14 @@ def _show_certificates(reply: admin_pb2.StatusReply) -> None:
     show_cas(certificate_use.of_nodes([reply]))
     notable = [one for one in reply.sessions if one.certificate_expiring or one.ca not in ("", reply.ca)]
     if notable:
-        emit_table("", ("session", "identity", "certificate"), ((s.session, s.identity, _certificate_text(s)) for s in notable))
+        rows = ((s.session, s.identity, _certificate_text(s)) for s in notable[:_SESSIONS_SHOWN])
+        emit_table("", ("session", "identity", "certificate"), rows)
+        _tell_rest(len(notable))
+
+
+def _tell_rest(sessions: int) -> None:
+    if sessions > _SESSIONS_SHOWN:
+        show(f"and {counted(sessions - _SESSIONS_SHOWN, 'more session', 'more sessions')}; --json lists all")
 
 
 def _show_damage(reply: admin_pb2.StatusReply) -> None:
@@ -143,6 +151,7 @@ def show_sessions(sessions: Sequence[admin_pb2.SessionStatus]) -> None:
                     f"{s.silent_ms} ms",
                     s.open_files,
                 )
-                for s in sessions
+                for s in sessions[:_SESSIONS_SHOWN]
             ),
         )
+        _tell_rest(len(sessions))

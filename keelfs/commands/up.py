@@ -11,7 +11,7 @@ import typer
 
 from fuseclient.errors import ClientError
 from keelfs.background import Ready, start_in_background
-from keelfs.commands.connection import DataAccessOption, DurabilityOption
+from keelfs.commands.connection import DataAccessOption, DurabilityOption, MetricsOption
 from keelfs.console import command, say
 from keelfs.node.embedded import META, Embedded
 from keelfs.node.local_plan import holder, locked, require_no_cluster
@@ -34,6 +34,7 @@ def up(
     ] = "",
     durability: DurabilityOption = None,
     data_access: DataAccessOption = None,
+    metrics: MetricsOption = "",
     background: Annotated[
         bool, typer.Option("-d", "--background", help="Run in the background. Return when the volume is mounted.")
     ] = False,
@@ -50,7 +51,7 @@ def up(
     try:
         with (
             locked(directory),
-            Embedded(directory, mountpoint, store, durability=durability, data_access=data_access) as running,
+            Embedded(directory, mountpoint, store, metrics, durability=durability, data_access=data_access) as running,
         ):
             _require_ended(directory)
             running.start()

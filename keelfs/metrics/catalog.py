@@ -1,57 +1,33 @@
-"""The metrics of servers and mounts. They are read at each scrape, so they cost nothing in between."""
+"""The metrics of a server and of a mount. docs/reference/metrics.md lists them."""
 
 from __future__ import annotations
 
-from dataclasses import dataclass
-from typing import TYPE_CHECKING, Final, Generic, TypeVar
+from typing import TYPE_CHECKING, Any, Final
+
+from keelfs import __version__
+from keelfs.metrics import leader, node
+from keelfs.metrics.metric import Group, Metric
+from keelfs.metrics.process import PROCESS
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Sequence
 
     from fuseclient.session.meta_client import MetaClient
     from metaserver.server import Server
 
-Source = TypeVar("Source")
+SERVER: Final[Sequence[Group[Server, Any]]] = (
+    *(node.NODE, node.DISK, PROCESS),
+    *(leader.LEADER, leader.VOLUMES, leader.MOUNTS, leader.MIRROR),
+)
 
-
-@dataclass(frozen=True, slots=True)
-class Metric(Generic[Source]):
-    """`read` returns None while there is no value."""
-
-    name: str
-    kind: str
-    meaning: str
-    read: Callable[[Source], float | None]
-
-
-def _own_expiry(server: Server) -> int | None:
-    standing = server.policy.trust.standing
-    return standing.own.expires_s if standing is not None else None
-
-
-def _earliest_expiry(server: Server) -> int | None:
-    sessions = server.leader_state.streams.all_sessions() if server.leader_state is not None else ()
-    return min((one.certificate.expires_s for one in sessions if one.certificate is not None), default=None)
-
-
-_EXPIRY: Final = "keelfs_certificate_expiry_timestamp_seconds"
-_EXPIRY_MEANING: Final = "When the certificate in use, or its CA, expires."
-
-SERVER: Final[tuple[Metric[Server], ...]] = (
-    Metric(_EXPIRY, "gauge", _EXPIRY_MEANING, _own_expiry),
-    Metric(
-        "keelfs_session_certificate_expiry_timestamp_seconds",
-        "gauge",
-        "The earliest expiry among the certificates of all sessions.",
-        _earliest_expiry,
-    ),
-    Metric(
-        "keelfs_access_refusals_total",
-        "counter",
-        "Requests that this node refused because no grant allows them.",
-        lambda server: server.policy.refusals.total(),
+_SESSION: Final[Group[MetaClient, MetaClient]] = Group(
+    lambda meta: meta,
+    (
+        Metric(
+            "keelfs_build_info", "gauge", "Always 1. The label gives the version.", lambda _: {__version__: 1}, ("version",)
+        ),
+        Metric("keelfs_mount_connected", "gauge", "1 if the mount is connected to the leader.", lambda it: it.connected),
+        Metric(node.EXPIRY, "gauge", node.EXPIRY_MEANING, lambda it: it.certificate_expires_s or None),
     ),
 )
-MOUNT: Final[tuple[Metric[MetaClient], ...]] = (
-    Metric(_EXPIRY, "gauge", _EXPIRY_MEANING, lambda meta: meta.certificate_expires_s or None),
-)
+MOUNT: Final[Sequence[Group[MetaClient, Any]]] = (_SESSION, PROCESS)

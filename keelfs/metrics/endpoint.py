@@ -8,30 +8,24 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from dataclasses import dataclass
-from typing import TYPE_CHECKING, Final, Generic, cast
+from typing import TYPE_CHECKING, Any, Final, cast
 
 import structlog
-from prometheus_client import generate_latest
-from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily
 
-from keelfs.metrics.catalog import Source
+from keelfs.metrics import exposition
 from metaserver.config import EXIT_ADDRESS, ServerError, split_address
 from metaserver.port.listener import Listener, PortLimits
 
 if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Callable, Iterator, Sequence
+    from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 
-    from prometheus_client import Metric as Family
-
-    from keelfs.metrics.catalog import Metric
+    from keelfs.metrics.metric import Group, Source
     from metaserver.port.listener import Opening
 
 _log = structlog.get_logger(__name__)
 
 _LIMITS: Final = PortLimits(settled=16, openings=16)
 _REQUEST_BYTES_MAX: Final = 16 << 10
-_FAMILIES: Final = {"gauge": GaugeMetricFamily, "counter": CounterMetricFamily}
 _ANSWER: Final = (
     b"HTTP/1.1 %b\r\nContent-Type: text/plain; version=0.0.4; charset=utf-8\r\n"
     b"Content-Length: %d\r\nConnection: close\r\n\r\n%b"
@@ -39,11 +33,16 @@ _ANSWER: Final = (
 
 
 @contextlib.asynccontextmanager
-async def serving(address: str, metrics: Sequence[Metric[Source]], source: Source) -> AsyncIterator[int]:
+async def serving(address: str, metrics: Sequence[Group[Source, Any]], source: Source) -> AsyncIterator[int]:
     """Serve the metrics of `source`, and yield the port. Raises ServerError."""
-    collector = _Collector(metrics, source)
+    one_at_a_time = asyncio.Lock()
+
+    async def render() -> bytes:
+        async with one_at_a_time:
+            return await exposition.text_of(metrics, source)
+
     listener = Listener(
-        lambda opening: _Scrape(opening, lambda: generate_latest(collector)),
+        lambda opening: _Scrape(opening, render),
         limits=_LIMITS,
         on_fatal=lambda error: _log.error("the metrics port could not accept a connection", exc_info=error),
     )
@@ -58,23 +57,14 @@ async def serving(address: str, metrics: Sequence[Metric[Source]], source: Sourc
         await listener.close(0)
 
 
-@dataclass(frozen=True, slots=True)
-class _Collector(Generic[Source]):
-    metrics: Sequence[Metric[Source]]
-    source: Source
-
-    def collect(self) -> Iterator[Family]:
-        for one in self.metrics:
-            yield _FAMILIES[one.kind](one.name, one.meaning, value=one.read(self.source))
-
-
 class _Scrape(asyncio.Protocol):
     """One request. The connection stays an opening, so newer ones displace it if it is silent."""
 
-    def __init__(self, opening: Opening, render: Callable[[], bytes]) -> None:
+    def __init__(self, opening: Opening, render: Callable[[], Awaitable[bytes]]) -> None:
         self._opening = opening
         self._render = render
         self._request = b""
+        self._answering: asyncio.Task[None] | None = None
         self._transport: asyncio.Transport  # since `connection_made`
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
@@ -85,11 +75,26 @@ class _Scrape(asyncio.Protocol):
         self._request += data
         if len(self._request) > _REQUEST_BYTES_MAX:
             self._transport.abort()
-        elif b"\r\n\r\n" in self._request:
-            wanted = self._request.startswith((b"GET /metrics ", b"GET /metrics?"))
-            status, body = (b"200 OK", self._render()) if wanted else (b"404 Not Found", b"The metrics are at /metrics.\n")
+        elif self._answering is None and b"\r\n\r\n" in self._request:
+            self._answering = asyncio.create_task(self._answer())
+
+    async def _answer(self) -> None:
+        status, body = b"404 Not Found", b"The metrics are at /metrics.\n"
+        if self._request.startswith((b"GET /metrics ", b"GET /metrics?")):
+            try:
+                status, body = b"200 OK", await self._render()
+            except Exception as error:  # looking must never stop a server or a mount
+                _log.error("the metrics could not be collected", exc_info=error)
+                status, body = b"500 Internal Server Error", b"The metrics could not be collected; see the log.\n"
+        if not self._transport.is_closing():
             self._transport.write(_ANSWER % (status, len(body), body))
             self._transport.close()
 
+    def eof_received(self) -> bool:
+        """A client may close its side after the request."""
+        return self._answering is not None
+
     def connection_lost(self, exc: Exception | None) -> None:
+        if self._answering is not None:
+            self._answering.cancel()
         self._opening.gone()

@@ -18,6 +18,7 @@ from concurrent.futures import ThreadPoolExecutor
 from typing import TYPE_CHECKING, Final, Self
 
 from fuseclient.errors import ClientError
+from fuseclient.volume_url import Address
 from keelfs import own_certificates
 from keelfs.admin_client import AdminClient
 from keelfs.background import spawn
@@ -47,7 +48,17 @@ _SETTLED_S: Final = 60.0  # a node that has run for this long restarts after the
 class LocalCluster:
     """Owns the children; leaving the context stops them."""
 
-    def __init__(self, plan: LocalPlan, mountpoint: Path | None, tell: Callable[[str], None], *, restart: bool = False) -> None:
+    def __init__(
+        self,
+        plan: LocalPlan,
+        mountpoint: Path | None,
+        tell: Callable[[str], None],
+        *,
+        restart: bool = False,
+        metrics: Address | None = None,
+    ) -> None:
+        """`metrics`: where the first node serves them. The others use the next ports."""
+        self._metrics = metrics
         self.plan = plan
         self.mountpoint = mountpoint
         self._tell = tell
@@ -103,8 +114,11 @@ class LocalCluster:
 
     def _try_node(self, node: LocalNode) -> ClientError | None:
         plan = self.plan
+        arguments = ["server", "--data", str(plan.data(node))]
+        if self._metrics is not None:
+            arguments += ["--metrics", str(Address(self._metrics.host, self._metrics.port + plan.nodes.index(node)))]
         try:
-            child = spawn(["server", "--data", str(plan.data(node))], plan.log(node))
+            child = spawn(arguments, plan.log(node))
         except ClientError as error:
             self._tell(f"{node.name} does not start: {error}")
             return error

@@ -64,8 +64,10 @@ def free_ports(count: int, run: int) -> list[int]:
 class Embedded:
     """Owns the two children; leaving the context unmounts and stops them."""
 
-    def __init__(self, directory: Path, mountpoint: Path, store: str = "", **settings: str | None) -> None:
-        """`store`: the object store of a new volume; empty = in the directory. `settings`: of the volume; None keeps one."""
+    def __init__(self, directory: Path, mountpoint: Path, store: str = "", metrics: str = "", **settings: str | None) -> None:
+        """`store`: the object store of a new volume; empty = in the directory. `metrics`: the server's address for them, if
+        any. `settings`: of the volume; None keeps one."""
+        self._metrics = metrics
         self._settings = {name: value for name, value in settings.items() if value is not None}
         self.store = store
         self.directory = directory
@@ -119,7 +121,7 @@ class Embedded:
         if not self.address:
             self.address = f"127.0.0.1:{free_port_pair()}"
             kept.write_text(self.address + "\n")
-        arguments = ["server", "--data", str(self.directory / META), "--listen", self.address]
+        arguments = ["server", "--data", str(self.directory / META), "--listen", self.address, "--metrics", self._metrics]
         self._server = spawn(arguments, self.directory / "server.log")
 
     def start_mount(self) -> None:

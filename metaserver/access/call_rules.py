@@ -104,6 +104,7 @@ RULES: Final[dict[str, Rule]] = {
     "Admin.InodeInfo": Rule(_MIRROR + _MOUNT),
     **_rows("Admin", "Summary GetQuota ListQuotas", Rule(_MOUNT)),
     **_rows("Admin", "SetQuota RemoveTree", Rule(_MOUNT)),
+    **_rows("Activity", "Overview Mounts History", Rule(_OPERATOR)),  # the handlers look up no names for an operator
     "Changelog.Follow": Rule(_MIRROR),
     "Changelog.Watch": Rule(_MOUNT),
     "Changelog.Stat": Rule(_MIRROR + _OPERATOR + _MOUNT),

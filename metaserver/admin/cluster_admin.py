@@ -92,9 +92,9 @@ class ClusterAdmin(AdminPortService):
 
     @answering
     async def Members(self, request: admin_pb2.MembersRequest, context: object) -> admin_pb2.MembersReply:
-        return self._members()
+        return self.members()
 
-    def _members(self) -> admin_pb2.MembersReply:
+    def members(self) -> admin_pb2.MembersReply:
         """All members, as this node sees them."""
         log, cluster = self._resources.replicator.status(), self._cluster
         members = self._resources.members()
@@ -153,14 +153,14 @@ class ClusterAdmin(AdminPortService):
     ) -> admin_pb2.MembersReply:
         await self._require_cluster().change(change, force=force)
         _log.info(f"a node was {what}", node=name[:64], forced=force)
-        return self._members()
+        return self.members()
 
     @answering
     async def TransferLeadership(self, request: admin_pb2.MemberRequest, context: object) -> admin_pb2.MembersReply:
         self._reign()
         name = await self._require_cluster().transfer(request.name)
         _log.info("leadership was transferred", to=name)
-        return self._members()
+        return self.members()
 
     def _require_cluster(self) -> ClusterControl:
         if self._cluster is None:

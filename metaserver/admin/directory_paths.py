@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Final
 
 from metaserver.core import reads
 from metaserver.core.errors import FsError
+from metaserver.core.tree import directory
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
@@ -26,8 +27,10 @@ _NOWHERE: Final = -1
 class DirectoryPaths:
     """Use one object per request, because its cached names may become outdated."""
 
-    def __init__(self, txn: ReadTxn) -> None:
+    def __init__(self, txn: ReadTxn, guesses: dict[int, bytes] | None = None) -> None:
+        """`guesses`: names that earlier requests have found, by directory. They are checked first, and new ones are added."""
         self._txn = txn
+        self._guesses = {} if guesses is None else guesses
         self._names: dict[int, tuple[int, bytes]] = {}  # directory -> the one above it, 0 = none; its name there
 
     async def of(self, directories: Iterable[int]) -> dict[int, bytes]:
@@ -61,6 +64,10 @@ class DirectoryPaths:
             return _NOWHERE
 
     async def _name(self, parent: int, children: set[int]) -> None:
+        for ino in children & self._guesses.keys():
+            if (entry := directory.find(self._txn, parent, self._guesses[ino])) is not None and entry.ino == ino:
+                children.discard(ino)
+                self._names[ino] = (parent, self._guesses[ino])
         after = 0
         while children:
             try:
@@ -72,6 +79,7 @@ class DirectoryPaths:
                 if dentry.ino in children:
                     children.discard(dentry.ino)
                     self._names[dentry.ino] = (parent, name)
+                    self._guesses[dentry.ino] = name
             if page.eof:
                 return
             await asyncio.sleep(0)

@@ -57,7 +57,7 @@ class GrantAdmin(AdminPortService):
         own = [one for one in leader_state.sessions if Caller(one.identity).name == request.name]
         return admin_pb2.ListGrantsReply(
             grants_json=map(grants.encode, grant_table.of_name(self._txn, request.name)),
-            sessions=status.sessions(self._txn, leader_state, own),
+            sessions=[one async for one in status.sessions(self._txn, leader_state, own)],
         )
 
     @answering

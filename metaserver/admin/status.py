@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 import importlib.metadata
 import itertools
 import os
@@ -12,11 +13,12 @@ from typing import TYPE_CHECKING, Any, Final
 from metaserver.core import quarantine, reads
 from metaserver.core.cluster import succession
 from metaserver.core.errors import CorruptState, FsError
+from metaserver.paced import paced
 from metaserver.replica import backup_state
 from protos import admin_pb2, certificate_expiry
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator
+    from collections.abc import AsyncIterator, Sequence
 
     from metaserver.core.model import Usage, Volume
     from metaserver.core.txn import ReadTxn
@@ -30,6 +32,7 @@ if TYPE_CHECKING:
 _COUNT_MAX: Final = 100_000
 
 
+@functools.cache
 def version() -> str:
     """The version of the installed distribution."""
     try:
@@ -79,7 +82,7 @@ def orphan_count(txn: ReadTxn) -> int:
     return sum(1 for _ in itertools.islice(reads.orphans(txn), _COUNT_MAX))
 
 
-def reply(resources: ServerResources, leadership: Leadership) -> admin_pb2.StatusReply:
+async def reply(resources: ServerResources, leadership: Leadership) -> admin_pb2.StatusReply:
     """The current status. Data that only the leader has is missing on other nodes."""
     store, identity, log = resources.store, resources.replicator.identity, resources.replicator.status()
     leader_state, leader = leadership.leader_state, leadership.leader
@@ -122,7 +125,8 @@ def reply(resources: ServerResources, leadership: Leadership) -> admin_pb2.Statu
         told.soft_exceeded.extend(leader_state.limit_survey.exceeded())
         _add_leases(told, leader_state.leases)
         told.inodes_shared = leader_state.interest.watches
-        told.sessions.extend(sessions(store, leader_state, leader_state.streams.all_sessions()))
+        async for one in sessions(store, leader_state, leader_state.streams.all_sessions()):
+            told.sessions.append(one)
     return told
 
 
@@ -141,10 +145,12 @@ def _add_leases(told: admin_pb2.StatusReply, leases: LeaseTable) -> None:
     told.slowest_recall_client = leases.slowest.client
 
 
-def sessions(txn: ReadTxn, leader_state: LeaderState, wanted: Iterable[LiveSession]) -> Iterator[admin_pb2.SessionStatus]:
+async def sessions(
+    txn: ReadTxn, leader_state: LeaderState, wanted: Sequence[LiveSession]
+) -> AsyncIterator[admin_pb2.SessionStatus]:
     """The status of these sessions."""
     names = {volume.id: volume.name for volume in reads.volumes(txn)}
-    for session in wanted:
+    async for session in paced(wanted):
         yield admin_pb2.SessionStatus(
             session=session.id,
             identity=session.identity,

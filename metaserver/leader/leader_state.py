@@ -12,13 +12,16 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import time
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import partial
 from typing import TYPE_CHECKING, Final
 
 import structlog
 
 from metaserver.access.permits import Permits
+from metaserver.activity.leader_activity import LeaderActivity
+from metaserver.activity.tally import Durations
+from metaserver.activity.totals import Totals
 from metaserver.core import keys, machine, quarantine, reads, volumes
 from metaserver.core.cluster import mirror, succession
 from metaserver.core.errors import CorruptState, FsError
@@ -105,6 +108,8 @@ class ServerResources:
     cluster_id: Callable[[], str] = lambda: ""
     last_record: Callable[[], int] = lambda: 0  # the index of the changelog's newest record
     position: Callable[[], int] = lambda: 0  # the same index, requested for a waiting mirror
+    syncs: Callable[[], Durations] = Durations  # of the log, since the start
+    totals: Totals = field(default_factory=Totals)
 
     def admins(self) -> str:
         """The nodes' admin addresses for other clusters, comma-separated."""
@@ -124,6 +129,7 @@ class LeaderState:
         self._resources = resources
         self._told_addresses = tuple(resources.addresses())
         self._tasks: list[asyncio.Task[None]] = []
+        self.has_ended = False
         self.barrier: Barrier | None = None
         if resources.in_cluster:
             self.barrier = Barrier(resources.replicator.confirm, resources.on_fatal, wait_max_s=config.wait_max_s)
@@ -181,6 +187,7 @@ class LeaderState:
         self.limit_survey = LimitSurvey(store, resources.clock_ns, self.reservations)
         self.clones = Clones(store, resources.view, self.writes, self.deletes, resources.on_fatal)
         self._objects = ObjectRequests(resources)
+        self.activity = LeaderActivity(resources)
         self.streams = self._make_streams()
         self._space = self._make_space_watch()
         self._connect_sessions()
@@ -327,7 +334,13 @@ class LeaderState:
             self.forwarded_sessions,
         )
         return SessionStreams(
-            self._resources, queries, attachments, writes=self.writes, locks=self.locks, acknowledgements=self.acknowledgements
+            self._resources,
+            queries,
+            attachments,
+            writes=self.writes,
+            locks=self.locks,
+            acknowledgements=self.acknowledgements,
+            activity=self.activity,
         )
 
     async def _turn_mirror(self, proposing: asyncio.Lock, fence: Fence) -> bool:
@@ -348,6 +361,8 @@ class LeaderState:
         each_entry = [self.followed_by.observe, self.lessor.observe]
         if self.forwarded_sessions is not None:
             each_entry += [self.forwarded_sessions.observe, self.copying.observe]
+        if self.activity.is_on:
+            each_entry.append(self.activity.directories.observe)
         return Observers(
             self.permits,
             self.sessions,
@@ -395,6 +410,7 @@ class LeaderState:
         self._start(self.acknowledgements.run, "acknowledgements")
         self._start(lambda: self._every(LEASE_S / 25, self._look_at_leases), "leases")
         self._start(self.limit_survey.run, "limit survey")
+        self._start(self.activity.run, "activity")
         self._start(lambda: self._every(space.INTERVAL_S, self._space.look), "space")
         if resources.in_cluster:
             self._start(lambda: self._every(min(resources.config.wait_max_s / 8, 1.0), self.give_up_stalled), "stalls")
@@ -409,6 +425,8 @@ class LeaderState:
         self._objects.end()
         self.streams.close(ending)
         self.leases.end()
+        self.has_ended = True
+        self._resources.totals.earlier_recalls += self.leases.recalled
         self.writes.end(error)
         if self.barrier is not None:
             self.barrier.close(error)

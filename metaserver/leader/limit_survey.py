@@ -2,6 +2,7 @@
 
 It runs in small steps with long pauses, so that it does not delay requests. It finds
  - accounts above a soft limit, for `keelfs status` and the log. Requests report these accounts with their current values;
+ - the fullest quota of each kind, for metrics and hints;
  - whether anything has a limit on bytes. If nothing has, clients need not reserve room (quota_reservations.py);
  - whether anything has a limit at all, and whether a user or group has one. Leases depend on both (metaserver/lease/).
 """
@@ -9,7 +10,7 @@ It runs in small steps with long pauses, so that it does not delay requests. It 
 from __future__ import annotations
 
 import asyncio
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 import structlog
 
@@ -18,9 +19,10 @@ from metaserver.core import reads
 from metaserver.core.entry import QUOTA_DIRECTORY
 from metaserver.core.errors import CorruptState, FsError
 from metaserver.errors import AdminError
+from metaserver.paced import paced
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Callable, Iterable, Sequence
 
     from metaserver.core.model import Volume
     from metaserver.core.txn import ReadTxn
@@ -34,6 +36,38 @@ TOLD_MAX: Final = 1000
 _log = structlog.get_logger(__name__)
 
 
+class Fullest(NamedTuple):
+    """An account, and the share of its limit that it uses: 0 to 1, of bytes or inodes."""
+
+    ratio: float
+    kind: int
+    number: int
+
+
+def _ratio(*gauges: tuple[int, int]) -> float | None:
+    """The largest of these pairs of usage and limit. None without a limit."""
+    return max([min(used / limit, 1.0) for used, limit in gauges if limit], default=None)
+
+
+def capacity_ratio(txn: ReadTxn, volume: int) -> float | None:
+    """The share of its capacity that a volume uses, 0 to 1. None if it has none, is gone, or is damaged."""
+    try:
+        usage, settings = reads.statfs(txn, volume)
+    except (FsError, CorruptState):
+        return None
+    return _ratio((usage.bytes, settings.capacity_bytes), (usage.inodes, settings.capacity_inodes))
+
+
+def _note_fullest(fullest: dict[int, Fullest], accounts: Iterable[quota_admin.Account]) -> None:
+    """A soft limit counts only if there is no hard one."""
+    for kind, number, held in accounts:
+        if (limits := held.limits) is not None:
+            inodes = (held.files + held.dirs, limits.inodes or limits.soft_inodes)
+            ratio = _ratio((held.bytes, limits.bytes or limits.soft_bytes), inodes)
+            if ratio is not None and (kind not in fullest or ratio > fullest[kind].ratio):
+                fullest[kind] = Fullest(ratio, kind, number)
+
+
 class LimitSurvey:
     """The survey of one leadership, which runs `run` as a task."""
 
@@ -42,6 +76,7 @@ class LimitSurvey:
         self._clock_ns = clock_ns
         self._reservations = reservations
         self._exceeded: dict[tuple[int, int, int], bytes] = {}  # volume, kind, number -> path
+        self._fullest: dict[int, Sequence[Fullest]] = {}  # by volume
 
     async def run(self) -> None:
         loop = asyncio.get_running_loop()
@@ -53,21 +88,24 @@ class LimitSurvey:
     async def look(self) -> None:
         """Survey all accounts."""
         found: dict[tuple[int, int, int], bytes] = {}
-        for volume in list(reads.volumes(self._txn)):
+        fullest: dict[int, Sequence[Fullest]] = {}
+        async for volume in paced(list(reads.volumes(self._txn))):
             if volume.destroyed:
                 continue
             try:
-                await self._look_at(volume, found)
+                fullest[volume.id] = await self._look_at(volume, found)
             except CorruptState as damage:
                 _log.error("the limits of a damaged volume cannot be surveyed", volume=volume.name, damage=str(damage))
-        self._exceeded = found
+        self._exceeded, self._fullest = found, fullest
 
-    async def _look_at(self, volume: Volume, found: dict[tuple[int, int, int], bytes]) -> None:
+    async def _look_at(self, volume: Volume, found: dict[tuple[int, int, int], bytes]) -> list[Fullest]:
         """Survey one volume, and log the accounts that are newly above a soft limit."""
+        fullest: dict[int, Fullest] = {}
         changes = self._reservations.changes
         limited = limits_bytes = limits_owners = False
         async for page in quota_admin.limited(self._txn, volume, everybody=True):
             limits = [one.held.limits for one in page if one.held.limits is not None]
+            _note_fullest(fullest, page)
             limited = limited or bool(limits)
             limits_bytes = limits_bytes or any(one.bytes or one.soft_bytes for one in limits)
             limits_owners = limits_owners or any(one.held.limits is not None and one.kind != QUOTA_DIRECTORY for one in page)
@@ -85,14 +123,18 @@ class LimitSurvey:
                         path=told.path.decode("utf-8", "backslashreplace"),
                         grace_left_s=told.grace_left_s,
                     )
-        if changes != self._reservations.changes:
-            return
-        if not limits_bytes:
-            self._reservations.no_account_limits_bytes(volume.id)
-        if not limits_owners:
-            self._reservations.owners_unlimited.add(volume.id)
-        if not limited:
-            self._reservations.no_account_limits(volume.id)
+        if changes == self._reservations.changes:
+            if not limits_bytes:
+                self._reservations.no_account_limits_bytes(volume.id)
+            if not limits_owners:
+                self._reservations.owners_unlimited.add(volume.id)
+            if not limited:
+                self._reservations.no_account_limits(volume.id)
+        return list(fullest.values())
+
+    def fullest(self, volume: int) -> Sequence[Fullest]:
+        """The volume's fullest account of each kind that has limits, as of the last survey."""
+        return self._fullest.get(volume, ())
 
     def exceeded(self) -> list[admin_pb2.Quota]:
         """The accounts that the survey found above a soft limit and that still are."""

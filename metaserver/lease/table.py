@@ -38,6 +38,8 @@ if TYPE_CHECKING:
 REPORT: Final[int] = meta_pb2.Recall.REPORT
 EVERYTHING: Final[int] = meta_pb2.Recall.EVERYTHING
 
+SLOW_RECALL_S: Final = 1.0
+
 #: A session, and what it is asked for: a directory, REPORT or EVERYTHING.
 Wanted = tuple[int, int]
 
@@ -364,13 +366,18 @@ class LeaseTable:
         self._finish((session, EVERYTHING))
         self._finish((session, REPORT))
 
+    def _note_duration(self, number: int, seconds: float) -> None:
+        self.slowest = max(self.slowest, SlowRecall(seconds, self._client(number)))
+        if seconds >= SLOW_RECALL_S and (session := self._sessions.get(number)) is not None:
+            session.slow_recall = (self._clock(), seconds)
+
     def _finish(self, key: Wanted) -> None:
         recall = self._recalls.pop(key, None)
         if recall is None:
             return
         session, what = key
         if what not in (REPORT, EVERYTHING):
-            self.slowest = max(self.slowest, SlowRecall(self._clock() - recall.since_s, self._client(session)))
+            self._note_duration(session, self._clock() - recall.since_s)
         if recall.later and session in self._held and session not in self._late:
             self._ask(key, recall.later)
         else:

@@ -90,12 +90,22 @@ class Follower:
         self._turn = turn
         self._leader = ""
         self.heard = Heard()
+        self._followed_s = self._clock()  # when the source was last known to be reached, perhaps through another mirror
         self.replaced: Fence | None = None  # the record that fences the source: every earlier one is here
         self.proposing = asyncio.Lock()  # while it is held, the state does not change
 
     def prefer(self, address: str) -> None:
         """Follow the source's leader at `address`: it has each record first, and a client here is waiting for them."""
         self._leader = address
+
+    def behind_ns(self, at: mirror.Mirror) -> int:
+        """How much older the state here is than the source's latest status."""
+        return max(self.heard.now_ns - at.now_ns, 0) if self.heard.index > at.index else 0
+
+    @property
+    def silent_s(self) -> float:
+        """For how long nothing is known about the source; at most since this leadership began."""
+        return self._clock() - self._followed_s
 
     async def run(self) -> None:
         turn = 0
@@ -161,6 +171,8 @@ class Follower:
                 if not isinstance(batch, changelog_pb2.Batch):
                     raise ConnectionError("it has ended the stream")
                 self.heard = Heard(batch.index_applied, batch.now_ns, self._clock(), batch.trouble)
+                if not batch.trouble:
+                    self._followed_s = self.heard.at_s
                 if batch.last:
                     await self._take(batch, at)
 

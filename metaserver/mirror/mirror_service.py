@@ -56,14 +56,13 @@ class MirrorService(AdminPortService, changelog_pb2_grpc.MirrorServicer):
         if follower is None or at is None:
             return self._status_of_owner(leader_state)
         heard = follower.heard
-        behind_ns = heard.now_ns - at.now_ns if heard.index > at.index else 0
         return changelog_pb2.MirrorStatusReply(
             mirrors=True,
             source=at.source,
             source_cluster=at.cluster,
             index=at.index,
             source_index=heard.index,
-            lag_ms=max(behind_ns, 0) // 1_000_000,
+            lag_ms=follower.behind_ns(at) // 1_000_000,
             silent_ms=int((self._resources.clock() - heard.at_s) * 1000) if heard.at_s else 0,
             trouble=at.halted or heard.trouble,
             halted=bool(at.halted),

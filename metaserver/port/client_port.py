@@ -45,6 +45,11 @@ if TYPE_CHECKING:
 _log = structlog.get_logger(__name__)
 
 _WRITE_HIGH_BYTES: Final = 1 << 20
+#: The reasons that are counted. A client that is sent to the leader, or must open a new session, is not refused.
+_REFUSED: Final = (
+    *("tls", "too-many-connections", "too-many-sessions", "denied", "wrong-secret"),
+    *("protocol", "bad-frame", "no-volume", "no-subdir", "not-a-directory"),
+)
 
 
 class FramedListener(Listener):
@@ -60,8 +65,12 @@ class FramedListener(Listener):
     ) -> None:
         refusals = _Refusals()
         super().__init__(
-            lambda opening: _Connection(current, opening, refusals), limits=limits or PortLimits(), on_fatal=on_fatal, tls=tls
+            lambda opening: _Connection(current, opening, refusals, self.refused),
+            limits=limits or PortLimits(),
+            on_fatal=on_fatal,
+            tls=tls,
         )
+        self.refused.update(dict.fromkeys(_REFUSED, 0))
 
 
 class _Refusals:
@@ -80,8 +89,11 @@ class _Refusals:
 class _Connection(asyncio.Protocol):
     """One connection."""
 
-    def __init__(self, current: Callable[[], SessionStreams | Ending], opening: Opening, refusals: _Refusals) -> None:
+    def __init__(
+        self, current: Callable[[], SessionStreams | Ending], opening: Opening, refusals: _Refusals, refused: Counter[str]
+    ) -> None:
         self._refusals = refusals
+        self._refused = refused
         self._current = current
         self._opening = opening
         self._loop = asyncio.get_running_loop()
@@ -170,6 +182,8 @@ class _Connection(asyncio.Protocol):
         begun = streams if isinstance(streams, Ending) else await streams.begin(raw, self._caller)
         self._waiting = None
         if isinstance(begun, Ending):
+            if begun.reason in _REFUSED:
+                self._refused[begun.reason] += 1
             self._end(begun)
             return
         assert not isinstance(streams, Ending)

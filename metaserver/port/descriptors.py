@@ -31,15 +31,16 @@ class Shares(NamedTuple):
     admin: PortLimits
 
 
-def raised() -> int:
-    """Raise the process's limit to WANTED, or as far as allowed. Returns the new limit."""
+def raised(sessions: int = 0) -> int:
+    """Raise the process's limit to WANTED, or to twice the sessions, as far as allowed. Returns the new limit."""
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     unlimited = resource.RLIM_INFINITY
-    wanted = WANTED if hard == unlimited else min(WANTED, hard)
+    most = max(WANTED, 2 * sessions)
+    wanted = most if hard == unlimited else min(most, hard)
     if soft != unlimited and soft < wanted:
         resource.setrlimit(resource.RLIMIT_NOFILE, (wanted, hard))
         return wanted
-    return WANTED if soft == unlimited else soft
+    return most if soft == unlimited else soft
 
 
 def shares(config: ServerConfig, limit: int) -> Shares:

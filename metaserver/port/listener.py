@@ -55,6 +55,7 @@ class Listener:
         tls: Callable[[], ssl.SSLContext] | None = None,
     ) -> None:
         self.limits = limits
+        self.refused: Final[Counter[str]] = Counter()  # connections, by reason; a protocol may add its own
         self._make = make
         self._on_fatal = on_fatal
         self._tls = tls
@@ -132,6 +133,7 @@ class Listener:
 
     def _admit(self, accepted: socket.socket) -> None:
         if self._accepted - len(self._openings) >= self.limits.settled:
+            self.refused["too-many-connections"] += 1
             if self._notices.due("full"):
                 _log.warning("connections are refused, because too many are open", limit=self.limits.settled)
             accepted.close()
@@ -162,6 +164,7 @@ class Listener:
         except Exception as error:  # mostly TLS errors; in any case only this connection is affected
             reason = str(error) or type(error).__name__
             left = isinstance(error, ConnectionError)  # commands probe the port before they use it
+            self.refused["tls"] += not left
             if not left and self._notices.due("handshake", reason):
                 _log.warning("a connection failed", peer=opening.peer, reason=reason)
             opening.gone()

@@ -1,7 +1,8 @@
 """The two ports: framed streams for clients (client_port.py), gRPC for administration (admin_port.py), with or without TLS.
 
-The admin port answers Admin, Changelog, Mirror, health and reflection. With certificates both ports speak TLS. Callers show a
-certificate of the cluster's own CA; on the client port a token can replace it. Renewed files are used for the next connection.
+The admin port answers Admin, Activity, Changelog, Mirror, health and reflection. With certificates both ports speak TLS.
+Callers show a certificate of the cluster's own CA; on the client port a token can replace it. Renewed files are used for the
+next connection.
 """
 
 from __future__ import annotations
@@ -16,12 +17,13 @@ from metaserver.config import EXIT_ADDRESS, EXIT_CONFIG, ServerError, split_addr
 from metaserver.port import descriptors
 from metaserver.port.admin_port import CALLS_MAX, AdminPort
 from metaserver.port.client_port import FramedListener
-from protos import admin_pb2_grpc, changelog_pb2_grpc
+from protos import activity_pb2_grpc, admin_pb2_grpc, changelog_pb2_grpc
 from protos.dump_frames import MESSAGE_BYTES_MAX
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Callable, Mapping
 
+    from metaserver.activity.activity_service import ActivityService
     from metaserver.admin.admin_service import AdminService
     from metaserver.admin.gate import Gate
     from metaserver.changelog.feed import ChangelogService
@@ -33,6 +35,7 @@ if TYPE_CHECKING:
     from raft.peer.verified import Verified
 
 ADMIN_SERVICE: Final = "keelfs.admin.v1.Admin"
+ACTIVITY_SERVICE: Final = "keelfs.activity.v1.Activity"
 CHANGELOG_SERVICE: Final = "keelfs.changelog.v1.Changelog"
 MIRROR_SERVICE: Final = "keelfs.changelog.v1.Mirror"
 
@@ -61,6 +64,7 @@ class Ports:
         streams: Callable[[], SessionStreams | Ending],
         gate: Gate,
         admin: AdminService,
+        activity: ActivityService,
         feed: ChangelogService,
         mirror: MirrorService,
         health_answers: health.aio.HealthServicer,
@@ -70,6 +74,7 @@ class Ports:
         self._streams = streams
         self._gate = gate
         self._admin = admin
+        self._activity = activity
         self._feed = feed
         self._mirror = mirror
         self._health = health_answers
@@ -81,7 +86,7 @@ class Ports:
         """Bind both ports, then serve. Raises ServerError."""
         config, contexts = self._config, _contexts(self._config.tls)
         for_clients, tls = (contexts.client_port, contexts.server) if contexts is not None else (None, None)
-        limits = descriptors.shares(config, descriptors.raised())
+        limits = descriptors.shares(config, descriptors.raised(config.sessions_max))
         self._clients = FramedListener(self._streams, self._on_fatal, for_clients, limits.clients)
         self._grpc = AdminPort(
             self._make_grpc,
@@ -97,12 +102,18 @@ class Ports:
     def _make_grpc(self) -> grpc.aio.Server:
         server = grpc.aio.server(interceptors=[self._gate], options=_GRPC_OPTIONS, maximum_concurrent_rpcs=CALLS_MAX)
         admin_pb2_grpc.add_AdminServicer_to_server(self._admin, server)
+        activity_pb2_grpc.add_ActivityServicer_to_server(self._activity, server)
         changelog_pb2_grpc.add_ChangelogServicer_to_server(self._feed, server)
         changelog_pb2_grpc.add_MirrorServicer_to_server(self._mirror, server)
         health_pb2_grpc.add_HealthServicer_to_server(self._health, server)
-        services = (ADMIN_SERVICE, CHANGELOG_SERVICE, MIRROR_SERVICE, health.SERVICE_NAME, reflection.SERVICE_NAME)
-        reflection.enable_server_reflection(services, server)
+        ours = (ADMIN_SERVICE, ACTIVITY_SERVICE, CHANGELOG_SERVICE, MIRROR_SERVICE)
+        reflection.enable_server_reflection((*ours, health.SERVICE_NAME, reflection.SERVICE_NAME), server)
         return server
+
+    @property
+    def refused(self) -> Mapping[str, int]:
+        """The clients that the client port has refused, by reason."""
+        return self._clients.refused if self._clients is not None else {}
 
     def review_admin_connections(self, accepts: Callable[[Verified | None], bool]) -> None:
         """End those whose certificate is no longer accepted."""

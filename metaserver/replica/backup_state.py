@@ -16,6 +16,7 @@ from protos import admin_pb2
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
+    from metaserver.core.model import Volume
     from metaserver.core.txn import ReadTxn
 
 #: A backup is late when two intervals and this much more have passed. Servers check every ten minutes.
@@ -25,18 +26,19 @@ _INTERVAL_DEFAULT_S: Final = 3600
 
 def of_volumes(txn: ReadTxn, now_s: int) -> Iterator[admin_pb2.VolumeBackup]:
     """The status of each volume that this cluster backs up. A mirror's volumes are backed up by the source."""
-    if mirror.find(txn) is not None or succession.fence(txn) is not None:
-        return
-    for volume in reads.volumes(txn):
-        if volume.is_live:
-            settings = json.loads(volume.settings_json or "{}")
-            interval_s, last_s = settings.get("backup_interval_s", _INTERVAL_DEFAULT_S), settings.get("backup_last_s", 0)
-            waiting_s = now_s - max(last_s, volume.created_ns // 1_000_000_000)
-            yield admin_pb2.VolumeBackup(
-                volume=volume.name,
-                interval_s=interval_s,
-                last_s=last_s,
-                age_s=max(now_s - last_s, 0) if last_s else 0,
-                late=bool(interval_s) and waiting_s > 2 * interval_s + _SLACK_S,
-                error=settings.get("backup_error", "") if interval_s else "",
-            )
+    if mirror.find(txn) is None and succession.fence(txn) is None:
+        yield from (of_volume(volume, now_s) for volume in reads.volumes(txn) if volume.is_live)
+
+
+def of_volume(volume: Volume, now_s: int) -> admin_pb2.VolumeBackup:
+    settings = json.loads(volume.settings_json or "{}")
+    interval_s, last_s = settings.get("backup_interval_s", _INTERVAL_DEFAULT_S), settings.get("backup_last_s", 0)
+    waiting_s = now_s - max(last_s, volume.created_ns // 1_000_000_000)
+    return admin_pb2.VolumeBackup(
+        volume=volume.name,
+        interval_s=interval_s,
+        last_s=last_s,
+        age_s=max(now_s - last_s, 0) if last_s else 0,
+        late=bool(interval_s) and waiting_s > 2 * interval_s + _SLACK_S,
+        error=settings.get("backup_error", "") if interval_s else "",
+    )

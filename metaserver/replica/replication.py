@@ -30,6 +30,7 @@ if TYPE_CHECKING:
     from raft.api import StateMachine
     from raft.errors import ReplicationError
     from raft.log.identity import Identity
+    from raft.log.syncer import SyncCounters
 
 
 BOOK_NAME: Final = "peers"  # equals raft.peer.peer_book.FILE_NAME, which a single node need not import
@@ -44,6 +45,9 @@ class NodeReplicator(Replicator, Protocol):
 
     @property
     def space_low(self) -> bool: ...
+
+    @property
+    def counters(self) -> SyncCounters: ...
 
 
 class Replication(NamedTuple):

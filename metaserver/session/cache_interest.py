@@ -59,6 +59,7 @@ class CacheInterest:
         self._notified: set[Stream] = set()  # because of the current operation
         self._watches: dict[int, int] = {}  # inode -> bits of streams
         self._streams: dict[int, Stream] = {}  # bit -> stream
+        self._taken = 0  # the bits of all streams
         self._counts: dict[int, int] = {}  # bit -> watches
         self._volumes: dict[int, int] = {}  # volume -> bits of its streams
         self._everything: dict[int, int] = {}  # volume -> bits of streams that get all changes
@@ -87,10 +88,8 @@ class CacheInterest:
 
     def join(self, stream: Stream) -> None:
         """Start sending the stream invalidations for what it watches."""
-        bit = 1
-        while bit in self._streams:
-            bit <<= 1
-        stream.bit = bit
+        stream.bit = bit = ~self._taken & (self._taken + 1)  # the lowest free one
+        self._taken |= bit
         self._streams[bit] = stream
         self._counts[bit] = 0
         self._volumes[stream.volume] = self._volumes.get(stream.volume, 0) | bit
@@ -102,6 +101,7 @@ class CacheInterest:
         if self._streams.get(bit) is not stream:  # removed before; another stream may have its bit by now
             return
         del self._streams[bit]
+        self._taken &= ~bit
         self._forget_watches(bit)
         del self._counts[bit]
         for table in (self._volumes, self._everything):

@@ -52,6 +52,7 @@ if TYPE_CHECKING:
     from collections.abc import Coroutine, MutableSequence
 
     from metaserver.access.caller import Caller
+    from metaserver.activity.leader_activity import LeaderActivity
     from metaserver.core.model import Volume
     from metaserver.leader.leader_state import ServerResources
     from metaserver.leader.writes import Writes
@@ -87,8 +88,10 @@ class SessionStreams:
         writes: Writes,
         locks: LockCounts,
         acknowledgements: Acknowledgements,
+        activity: LeaderActivity,
     ) -> None:
         self._resources = resources
+        self._activity = activity if activity.is_on else None
         self._txn = resources.store
         self._clock = resources.clock
         self._budgets = attachments.budgets
@@ -269,12 +272,12 @@ class SessionStreams:
             frame = wire.decode_frame(raw)
             self._hear(session, stream, frame)
             if lane.begin(began_s):
-                self._handle(session, stream, frame)
+                self._handle(session, stream, frame, began_s)
                 lane.finish(began_s)
             else:
                 if frame.requests or frame.released or frame.opened or frame.returned or stream.forwarded is not None:
                     size = len(raw) + WAITING_BYTES + _ENCODED_BYTES * len(frame.requests)
-                    lane.put_off(partial(self._handle, session, stream, frame), size)
+                    lane.put_off(partial(self._handle, session, stream, frame, began_s), size)
                 lane.received(began_s)
             if frame.detach:
                 stream.detaching = True
@@ -378,6 +381,7 @@ class SessionStreams:
     def _connect(self, session: LiveSession, stream: Stream, volume: Volume, permit: Permit, *, resumed: bool) -> None:
         """Connect the stream to the session and queue `attached` in a frame of its own."""
         session.permit = permit
+        session.reports.is_new |= not resumed
         attached = stream.frame.attached
         attached.grant_json = grants.encode(permit.grant)
         attached.certificate_expires_s = session.certificate.expires_s if session.certificate is not None else 0
@@ -413,7 +417,7 @@ class SessionStreams:
     # --- frames ---
 
     def _hear(self, session: LiveSession, stream: Stream, frame: meta_pb2.ClientFrame) -> None:
-        """Handle the part of a frame that must not wait for a turn: renewal and acknowledgements. Raises FrameError."""
+        """Handle the part of a frame that must not wait for a turn: renewal, acknowledgements, report. Raises FrameError."""
         if frame.HasField("attach"):
             raise wire.FrameError("`attach` is for the first frame of a stream only")
         stream.lease_ends_s = session.heard_s + LEASE_S
@@ -425,16 +429,20 @@ class SessionStreams:
             session.acked_seq = acked_seq
         if frame.heard:
             self._acknowledgements.heard(stream, frame.heard)
+        if self._activity is not None and frame.report:
+            self._activity.take_report(session, frame.report, len(stream.budget.streams), is_last=frame.detach)
 
-    def _handle(self, session: LiveSession, stream: Stream, frame: meta_pb2.ClientFrame) -> None:
+    def _handle(self, session: LiveSession, stream: Stream, frame: meta_pb2.ClientFrame, arrived_s: float) -> None:
         """Handle the rest of a frame: released and opened inodes, returned leases, requests. Raises FrameError."""
         if frame.released:
             self._open_files.release(session.id, frame.released)
         if stream.leases and frame.opened and not self._note_open(stream, frame.opened):
             frame.ClearField("released")
-            stream.lane.interrupt(partial(self._handle, session, stream, frame))
+            stream.lane.interrupt(partial(self._handle, session, stream, frame, arrived_s))
             return
         requests = wire.decode_requests(frame)
+        if self._activity is not None:
+            self._activity.time_some(stream, requests, arrived_s)
         if frame.returned:
             stream.recalls = max(stream.recalls - len(frame.returned), 0)
             self._leases.returned(session.id, frame.returned)

@@ -16,11 +16,13 @@ from __future__ import annotations
 
 import asyncio
 import hmac
+import math
 import secrets
 from typing import TYPE_CHECKING, Final
 
 import structlog
 
+from metaserver.activity.mount_reports import MountReports
 from metaserver.core import entry as ops
 from metaserver.core.model import FENCED_SEQ
 from metaserver.errors import MetaserverError
@@ -73,8 +75,10 @@ class LiveSession:
         "identity",
         "opened_ns",
         "permit",
+        "reports",
         "root",
         "secret",
+        "slow_recall",
         "stream",
         "used",
         "volume",
@@ -98,6 +102,8 @@ class LiveSession:
         self.closing = False
         self.fenced = record.acked_seq == FENCED_SEQ  # a change of its journal is lost, so it cannot be resumed
         self.stream: Stream | None = None
+        self.reports = MountReports(heard_s)
+        self.slow_recall = (-math.inf, 0.0)  # when it last took long to return a directory, and how many seconds
 
     @property
     def certificate(self) -> Verified | None:
@@ -208,6 +214,8 @@ class Sessions:
     def _in_the_way(self, limits: Sequence[SessionLimit]) -> LiveSession | None:
         """An abandoned session that must be closed before one more fits. Raises AttachRefused if a limit has none."""
         for most, counts, holder in limits:
+            if len(self._live) + len(self._admitted) < most:
+                continue  # counting takes milliseconds with thousands of sessions
             own = [one for one in self if not one.closing and counts(Occupant(one.identity, one.volume, one.permit))]
             if len(own) + sum(map(counts, self._admitted.values())) < most:
                 continue

@@ -85,6 +85,7 @@ class Stream:
         self.acknowledges = False  # the client reports when invalidations are in effect
         self.leases = False  # the client may hold directories exclusively
         self.collected_until_s = 0.0  # until then, its share of time for granting leases is used up (lease/lessor.py)
+        self.timed: dict[int, Callable[[], None]] = {}  # by request id: called when the answer leaves (activity/)
         self._notices = 0  # frames with invalidations so far
         self._invalidates = False  # `frame` has some
         self._told: set[int] = set()  # inode notifications in `frame`: (ino << 1) | data
@@ -194,6 +195,8 @@ class Stream:
             return
         if self.position is not None:
             frame.index = self.position()
+        if self.timed:
+            self._tell_timed()
         if self._invalidates:
             self._notices += 1
             self._invalidates = False
@@ -205,6 +208,14 @@ class Stream:
         self.frame = meta_pb2.ServerFrame()
         self._extra_bytes = 0
         self._told.clear()
+
+    def _tell_timed(self) -> None:
+        timed = self.timed
+        for response in self.frame.responses:
+            if response.id in timed:
+                timed.pop(response.id)()
+                if not timed:
+                    return
 
     def drop_unsent(self) -> None:
         self._ready.clear()

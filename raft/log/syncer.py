@@ -3,13 +3,15 @@
 from __future__ import annotations
 
 import asyncio
+import bisect
 import contextlib
 import queue
 import threading
 import time
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
+from protos.latency import BOUNDS_S, BUCKETS
 from raft.log.sync_policy import AdaptivePolicy, SyncPolicy
 
 if TYPE_CHECKING:
@@ -26,6 +28,7 @@ class SyncCounters:
     inline: int = 0
     in_thread: int = 0
     seconds: float = 0.0
+    counts: list[int] = field(default_factory=lambda: [0] * BUCKETS)  # of successful syncs, by duration
 
 
 class Syncer:
@@ -80,6 +83,7 @@ class Syncer:
         if error is None:
             self._policy.observe(seconds)
             self.counters.seconds += seconds
+            self.counters.counts[bisect.bisect_left(BOUNDS_S, seconds)] += 1
         synced(error)
 
     def _work(self) -> None:

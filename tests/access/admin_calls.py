@@ -10,7 +10,7 @@ from google.protobuf.message_factory import GetMessageClass
 from grpc_health.v1 import health_pb2
 from grpc_reflection.v1alpha import reflection_pb2
 
-from protos import admin_pb2, changelog_pb2
+from protos import activity_pb2, admin_pb2, changelog_pb2
 from tests.metaserver.stream_peer import channel
 
 if TYPE_CHECKING:
@@ -19,7 +19,9 @@ if TYPE_CHECKING:
     from tests.metaserver.stream_peer import Harness
 
 SERVICES = [
-    one for file in (admin_pb2, changelog_pb2, health_pb2, reflection_pb2) for one in file.DESCRIPTOR.services_by_name.values()
+    one
+    for file in (admin_pb2, activity_pb2, changelog_pb2, health_pb2, reflection_pb2)
+    for one in file.DESCRIPTOR.services_by_name.values()
 ]
 METHODS = {f"{service.name}.{method.name}": method for service in SERVICES for method in service.methods}
 

@@ -20,6 +20,7 @@ from raft.api import PeerProgress, ReplicatorStatus
 from raft.consensus import membership
 from raft.consensus.membership import Member, Membership
 from raft.errors import NotLeader, OutcomeUnknown, Refused
+from raft.log.syncer import SyncCounters
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -102,6 +103,7 @@ class FakeReplicator:
         self.failed = asyncio.get_running_loop().create_future()
         self.identity = SimpleNamespace(cluster_id=CLUSTER_ID, node_id=f"{name}-disk")
         self.space_low = False
+        self.counters = SyncCounters()
         self.barriers = 0
         self.transfers_to: str | None = None
         log.nodes[name] = self

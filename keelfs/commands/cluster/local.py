@@ -10,7 +10,9 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from fuseclient.errors import ClientError
+from fuseclient.volume_url import parse_address
 from keelfs.background import Ready, start_in_background
+from keelfs.commands.connection import MetricsOption
 from keelfs.console import command, say, show
 from keelfs.exit_codes import ExitCode
 
@@ -27,6 +29,7 @@ def up(
         Path | None, typer.Option("--mount", metavar="MOUNTPOINT", help="Also mount the volume here.")
     ] = None,
     restart: Annotated[bool, typer.Option("--restart", help="Restart nodes that exit.")] = False,
+    metrics: MetricsOption = "",
     background: Annotated[
         bool, typer.Option("-d", "--background", help="Run in the background. Return when the cluster is ready.")
     ] = False,
@@ -46,7 +49,8 @@ def up(
     try:
         with local_plan.locked(directory):
             plan = local_plan.plan(directory, count)
-            with LocalCluster(plan, mountpoint, say, restart=restart) as running:
+            first = parse_address(metrics) if metrics else None
+            with LocalCluster(plan, mountpoint, say, restart=restart, metrics=first) as running:
                 running.start()
                 ready.tell()
                 _announce(plan, mountpoint)

@@ -1,0 +1,62 @@
+"""Writes metrics in the text format of Prometheus, in short steps: a leader with 100 busy volumes has 50,000 lines."""
+
+from __future__ import annotations
+
+import inspect
+from dataclasses import dataclass
+from itertools import accumulate
+from typing import TYPE_CHECKING, Any, Final
+
+from prometheus_client import generate_latest
+from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, HistogramMetricFamily
+
+from keelfs.metrics.metric import series
+from metaserver.paced import paced
+from protos.latency import BOUNDS_S
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator, Sequence
+
+    from prometheus_client import Metric as Family
+
+    from keelfs.metrics.metric import Group, Metric, Source
+
+_BOUNDS: Final = (*map(str, BOUNDS_S), "+Inf")
+_SERIES_PER_STEP: Final = 10
+
+
+@dataclass(frozen=True, slots=True)
+class _Part:
+    """Some series of a metric, as a collector of prometheus-client."""
+
+    metric: Metric[Any]
+    series: Sequence[tuple[tuple[str, ...], Any]]
+
+    def collect(self) -> Iterator[Family]:
+        one = self.metric
+        if one.kind == "histogram":
+            histograms = HistogramMetricFamily(one.name, one.meaning, labels=one.labels)
+            for labels, value in self.series:
+                histograms.add_metric(labels, list(zip(_BOUNDS, accumulate(value.counts), strict=False)), value.sum_s)
+            yield histograms
+        else:
+            numbers = (GaugeMetricFamily if one.kind == "gauge" else CounterMetricFamily)(
+                one.name, one.meaning, labels=one.labels
+            )
+            for labels, value in self.series:
+                numbers.add_metric(labels, value)
+            yield numbers
+
+
+async def text_of(groups: Sequence[Group[Source, Any]], source: Source) -> bytes:
+    pieces = []
+    for group in groups:
+        facts = group.look(source)
+        if inspect.isawaitable(facts):
+            facts = await facts
+        async for metric in paced(group.metrics if facts is not None else ()):
+            found = list(series(metric.read(facts)).items())
+            async for at in paced(range(0, len(found), _SERIES_PER_STEP)):
+                text = generate_latest(_Part(metric, found[at : at + _SERIES_PER_STEP]))
+                pieces.append(text.split(b"\n", 2)[2] if at else text)  # HELP and TYPE may appear only once
+    return b"".join(pieces)

@@ -1,0 +1,269 @@
+"""The metrics that only a leader has: members, sessions, volumes, the sums of its mounts, and a mirror's lag.
+
+They recall no leases. So the usage of a volume may lack the last moment of changes that mounts have not sent yet.
+"""
+
+from __future__ import annotations
+
+from collections import Counter, defaultdict
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
+
+from keelfs.metrics import reports
+from keelfs.metrics.metric import Group, Metric
+from metaserver.activity.totals import OTHER
+from metaserver.core import keys, reads
+from metaserver.core.cluster import mirror
+from metaserver.core.entry import QUOTA_DIRECTORY, QUOTA_GROUP, QUOTA_USER
+from metaserver.core.errors import CorruptState, FsError
+from metaserver.leader.limit_survey import capacity_ratio
+from metaserver.paced import paced
+from metaserver.replica import backup_state
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterable, Mapping, Sequence
+
+    from metaserver.core.model import Volume
+    from metaserver.leader.leader_state import LeaderState, ServerResources
+    from metaserver.server import Server
+    from protos import admin_pb2, report_pb2
+
+_KINDS: Final = {QUOTA_DIRECTORY: "directory", QUOTA_USER: "user", QUOTA_GROUP: "group"}
+
+
+# --- members and sessions ---
+
+
+@dataclass(frozen=True, slots=True)
+class _Leader:
+    state: LeaderState
+    resources: ServerResources
+    members: Sequence[admin_pb2.MemberStatus]
+    connected: Counter[str]  # sessions, by the label of their volume
+    disconnected: int
+    earliest_expiry_s: int | None
+
+
+async def _leader(server: Server) -> _Leader | None:
+    if (state := server.leader_state) is None:
+        return None
+    resources, members = server.resources, server.admin.members().members
+    resources.totals.relabel(server.store)
+    labels, sessions = resources.totals.labels, state.streams.all_sessions()
+    connected, expiries = Counter(dict.fromkeys(labels.values(), 0)), []
+    async for one in paced(sessions):
+        connected[labels.get(one.volume, OTHER)] += one.stream is not None
+        if one.certificate is not None:
+            expiries.append(one.certificate.expires_s)
+    return _Leader(state, resources, members, connected, len(sessions) - connected.total(), min(expiries, default=None))
+
+
+def _recalls(it: _Leader) -> int | None:
+    """When a leadership ends, its recalls are added to the earlier ones."""
+    return it.resources.totals.earlier_recalls + it.state.leases.recalled if not it.state.has_ended else None
+
+
+LEADER: Final[Group[Server, _Leader]] = Group(
+    _leader,
+    (
+        Metric(
+            "keelfs_cluster_voters_reachable",
+            "gauge",
+            "Voters that the leader is connected to, including itself.",
+            lambda it: sum(one.voter and one.reachable for one in it.members),
+        ),
+        Metric(
+            "keelfs_member_reachable",
+            "gauge",
+            "1 if the leader is connected to this member.",
+            lambda it: {one.name: one.reachable for one in it.members},
+            ("member",),
+        ),
+        Metric(
+            "keelfs_member_lag_entries",
+            "gauge",
+            "Log entries that this member lacks.",
+            lambda it: {one.name: one.lag for one in it.members},
+            ("member",),
+        ),
+        Metric(
+            "keelfs_sessions",
+            "gauge",
+            "Open sessions.",
+            lambda it: {"connected": it.connected.total(), "disconnected": it.disconnected},
+            ("state",),
+        ),
+        Metric(
+            "keelfs_sessions_limit", "gauge", "The most sessions that it accepts.", lambda it: it.state.sessions.sessions_max
+        ),
+        Metric(
+            "keelfs_session_certificate_expiry_timestamp_seconds",
+            "gauge",
+            "The earliest expiry among the certificates of all sessions.",
+            lambda it: it.earliest_expiry_s,
+        ),
+        Metric("keelfs_mounts_connected", "gauge", "Connected sessions of a volume.", lambda it: it.connected, ("volume",)),
+        Metric(
+            "keelfs_reports_ignored_total",
+            "counter",
+            "Reports of mounts that were too large or malformed.",
+            lambda it: it.resources.totals.reports_ignored,
+        ),
+        Metric(
+            "keelfs_leased_directories", "gauge", "Directories that mounts hold exclusively.", lambda it: len(it.state.leases)
+        ),
+        Metric("keelfs_lease_recalls_total", "counter", "Directories that mounts were asked to return.", _recalls),
+        Metric(
+            "keelfs_leader_request_duration_seconds",
+            "histogram",
+            "Time from the arrival of a request to its answer, including waits for other mounts.",
+            lambda it: it.resources.totals.requests,
+            ("operation",),
+        ),
+        Metric(
+            "keelfs_mirrors_lapsed",
+            "gauge",
+            "Mirrors that are so far behind that deleted data is no longer kept for them.",
+            lambda it: len(it.state.followed_by.lapsed),
+        ),
+    ),
+)
+
+
+async def _mounts(server: Server) -> Mapping[str, report_pb2.MountReport] | None:
+    if (state := server.leader_state) is None or not state.activity.is_on:
+        return None
+    totals = server.resources.totals
+    labels = totals.labels
+    return await reports.sums(totals.mounts, state.streams.all_sessions(), lambda it: labels.get(it, OTHER), labels.values())
+
+
+#: After LEADER, which brings the labels up to date.
+MOUNTS: Final[Group[Server, Mapping[str, report_pb2.MountReport]]] = Group(_mounts, reports.OF_MOUNTS)
+
+
+# --- volumes ---
+
+#: By figure and labels: the values of the volumes that have these labels.
+_Figures = defaultdict[str, defaultdict[Any, list[float]]]
+
+
+async def _volumes(server: Server) -> _Figures | None:
+    if (state := server.leader_state) is None:
+        return None
+    figures: _Figures = defaultdict(lambda: defaultdict(list))
+    labels, owns_data = server.resources.totals.labels, state.owns_data
+    async for volume in paced([one for one in reads.volumes(server.store) if not one.destroyed]):
+        label = labels.get(volume.id, OTHER)
+        for name, value in _figures(server, volume, is_backed_up=owns_data and volume.is_live).items():
+            if name != "capacity" or label != OTHER:  # a sum would leave out the volumes without one
+                figures[name][label].append(value)
+        if (ratio := capacity_ratio(server.store, volume.id)) is not None:
+            figures["quota"][label, "volume"].append(ratio)
+        for one in state.limit_survey.fullest(volume.id):
+            figures["quota"][label, _KINDS[one.kind]].append(one.ratio)
+    return figures
+
+
+def _figures(server: Server, volume: Volume, *, is_backed_up: bool) -> dict[str, float]:
+    found: dict[str, float] = {"quarantined": server.store.get(keys.quarantine(volume.id)) is not None}
+    try:
+        usage, settings = reads.statfs(server.store, volume.id)
+        found |= {"bytes": usage.bytes, "inodes": usage.inodes}
+        if settings.capacity_bytes:
+            found["capacity"] = settings.capacity_bytes
+        if is_backed_up:
+            backup = backup_state.of_volume(volume, server.resources.clock_ns() // 10**9)
+            found |= {"late": backup.late, "failing": bool(backup.error)}
+            if backup.last_s:
+                found["backup"] = backup.last_s
+    except (FsError, CorruptState, ValueError):
+        pass  # destroyed meanwhile, or damaged
+    return found
+
+
+def _of_volume(
+    name: str, meaning: str, figure: str, merge: Callable[[Iterable[float]], float], *labels: str
+) -> Metric[_Figures]:
+    return Metric(name, "gauge", meaning, lambda it: {key: merge(one) for key, one in it[figure].items()}, ("volume", *labels))
+
+
+VOLUMES: Final[Group[Server, _Figures]] = Group(
+    _volumes,
+    (
+        _of_volume("keelfs_volume_used_bytes", "Bytes in a volume, including its trash.", "bytes", sum),
+        _of_volume("keelfs_volume_used_inodes", "Inodes in a volume, including its trash.", "inodes", sum),
+        _of_volume("keelfs_volume_capacity_bytes", "A volume's limit on bytes, if it has one.", "capacity", sum),
+        _of_volume("keelfs_volume_quarantined", "1 if a volume is damaged and read-only.", "quarantined", max),
+        _of_volume(
+            "keelfs_quota_max_usage_ratio",
+            "The used share of the fullest limit of a kind, in bytes or inodes, from 0 to 1.",
+            "quota",
+            max,
+            "kind",
+        ),
+        _of_volume(
+            "keelfs_backup_last_success_timestamp_seconds", "When a volume's metadata was last backed up.", "backup", min
+        ),
+        _of_volume("keelfs_backup_late", "1 if a backup is overdue.", "late", max),
+        _of_volume("keelfs_backup_failing", "1 if the last attempt at a backup failed.", "failing", max),
+    ),
+)
+
+
+# --- a mirror ---
+
+
+class _Mirror(NamedTuple):
+    lag_s: float
+    is_halted: bool
+    copying: Mapping[str, Any]  # empty without a store of its own
+    is_whole: bool
+
+
+def _mirror(server: Server) -> _Mirror | None:
+    state, at = server.leader_state, mirror.find(server.store)
+    if state is None or state.follower is None or at is None:
+        return None
+    follower = state.follower
+    lag_s = follower.behind_ns(at) / 1e9 + follower.silent_s
+    is_whole = at.store is not None and at.store.whole
+    return _Mirror(lag_s, bool(at.halted) or follower.heard.needs_copy, state.copying.status(at), is_whole)
+
+
+MIRROR: Final[Group[Server, _Mirror]] = Group(
+    _mirror,
+    (
+        Metric(
+            "keelfs_mirror_lag_seconds",
+            "gauge",
+            "How far the metadata may be behind the source. It also grows while the source is silent.",
+            lambda it: it.lag_s,
+        ),
+        Metric("keelfs_mirror_halted", "gauge", "1 if the mirror cannot follow until it is rebuilt.", lambda it: it.is_halted),
+        Metric(
+            "keelfs_mirror_data_lag_seconds",
+            "gauge",
+            "How far the mirror's own store is behind its metadata, once the first copy is complete.",
+            lambda it: it.copying["data_lag_ms"] / 1000 if it.is_whole else None,
+        ),
+        Metric(
+            "keelfs_mirror_data_pending_bytes",
+            "gauge",
+            "Data that is still to be copied to the mirror's own store.",
+            lambda it: it.copying.get("pending_bytes"),
+        ),
+        Metric(
+            "keelfs_mirror_data_lost_blocks",
+            "gauge",
+            "Blocks that cannot be copied because the source's store lacks them.",
+            lambda it: it.copying.get("lost_blocks"),
+        ),
+        Metric(
+            "keelfs_mirror_data_failing",
+            "gauge",
+            "1 if the copying process reports an error, or has not reported yet.",
+            lambda it: bool(it.copying["data_trouble"]) if it.copying else None,
+        ),
+    ),
+)

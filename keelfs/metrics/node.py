@@ -1,0 +1,103 @@
+"""The metrics of every node. They are read from its own memory and state, so they need no majority and no free space."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+from typing import TYPE_CHECKING, Final
+
+from keelfs import __version__
+from keelfs.metrics.metric import Group, Metric
+from metaserver.core.cluster import succession
+
+if TYPE_CHECKING:
+    from metaserver.server import Server
+
+EXPIRY: Final = "keelfs_certificate_expiry_timestamp_seconds"
+EXPIRY_MEANING: Final = "When the certificate in use, or its CA, expires."
+
+
+def _own_expiry(server: Server) -> int | None:
+    standing = server.policy.trust.standing
+    return standing.own.expires_s if standing is not None else None
+
+
+def _is_read_only(server: Server) -> bool:
+    is_short = server.leader_state is not None and server.leader_state.writes.space_short is not None
+    return is_short or succession.fence(server.store) is not None
+
+
+def _indexes(server: Server) -> dict[str, int]:
+    log = server.resources.replicator.status()
+    return {
+        "last": log.index_last,
+        "committed": log.index_committed,
+        "applied": log.index_applied,
+        "checkpointed": server.store.index_durable,
+    }
+
+
+def _disk(server: Server) -> os.statvfs_result | None:
+    with contextlib.suppress(OSError):
+        return os.statvfs(server.config.data_dir)
+    return None
+
+
+NODE: Final[Group[Server, Server]] = Group(
+    lambda server: server,
+    (
+        Metric(
+            "keelfs_build_info",
+            "gauge",
+            "Always 1. The labels give the version, the cluster's ID and the node's name.",
+            lambda it: {(__version__, it.cluster_id, it.admin.members().name): 1},
+            ("version", "cluster", "name"),
+        ),
+        Metric(
+            "keelfs_node_is_leader", "gauge", "1 if this node leads and serves clients.", lambda it: it.leader_state is not None
+        ),
+        Metric("keelfs_node_has_leader", "gauge", "1 if this node knows a leader.", lambda it: bool(it.admin.members().leader)),
+        Metric(
+            "keelfs_node_read_only",
+            "gauge",
+            "1 if this node leads and is short of space, or another cluster has taken over.",
+            _is_read_only,
+        ),
+        Metric("keelfs_raft_term", "gauge", "Grows with each election.", lambda it: it.resources.replicator.status().term),
+        Metric("keelfs_raft_index", "gauge", "The newest log entry that has reached a stage.", _indexes, ("stage",)),
+        Metric(
+            "keelfs_cluster_voters", "gauge", "Members that vote.", lambda it: sum(one.voter for one in it.resources.members())
+        ),
+        Metric("keelfs_state_size_bytes", "gauge", "Size of the state on disk.", lambda it: it.store.stat().used_bytes),
+        Metric(
+            "keelfs_log_size_bytes", "gauge", "Size of the log on disk.", lambda it: it.resources.replicator.status().log_bytes
+        ),
+        Metric("keelfs_log_sync_duration_seconds", "histogram", "Durable writes to the log.", lambda it: it.resources.syncs()),
+        Metric(
+            "keelfs_sessions_refused_total",
+            "counter",
+            "Clients that this node refused a session.",
+            lambda it: it.ports.refused,
+            ("reason",),
+        ),
+        Metric(
+            "keelfs_access_refusals_total",
+            "counter",
+            "Requests that this node refused because no grant allows them.",
+            lambda it: it.policy.refusals.total(),
+        ),
+        Metric(EXPIRY, "gauge", EXPIRY_MEANING, _own_expiry),
+    ),
+)
+
+DISK: Final[Group[Server, os.statvfs_result]] = Group(
+    _disk,
+    (
+        Metric(
+            "keelfs_disk_available_bytes", "gauge", "Free space for the data directory.", lambda it: it.f_bavail * it.f_frsize
+        ),
+        Metric(
+            "keelfs_disk_size_bytes", "gauge", "Size of the data directory's file system.", lambda it: it.f_blocks * it.f_frsize
+        ),
+    ),
+)

@@ -1,0 +1,30 @@
+"""The standard metrics of a process."""
+
+from __future__ import annotations
+
+from typing import Any, Final
+
+from prometheus_client import ProcessCollector
+
+from keelfs.metrics.metric import Group, Kind, Metric
+
+_COLLECTOR: Final = ProcessCollector(registry=None)
+_ROWS: Final[tuple[tuple[str, Kind, str], ...]] = (
+    ("process_cpu_seconds_total", "counter", "CPU time of the process."),
+    ("process_resident_memory_bytes", "gauge", "Resident memory, including the pages of mapped files."),
+    ("process_virtual_memory_bytes", "gauge", "Size of the address space."),
+    ("process_open_fds", "gauge", "Open file descriptors."),
+    ("process_max_fds", "gauge", "Limit of open file descriptors."),
+    ("process_start_time_seconds", "gauge", "When the process started."),
+)
+
+
+def _look(_: object) -> dict[str, float]:
+    return {sample.name: sample.value for family in _COLLECTOR.collect() for sample in family.samples}
+
+
+def _metric(name: str, kind: Kind, meaning: str) -> Metric[dict[str, float]]:
+    return Metric(name, kind, meaning, lambda found: found.get(name))
+
+
+PROCESS: Final[Group[Any, dict[str, float]]] = Group(_look, [_metric(*row) for row in _ROWS])

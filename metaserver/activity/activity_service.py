@@ -1,0 +1,244 @@
+"""The Activity service (protos/activity.proto).
+
+It answers from the leader's memory and its state as it is: it needs no majority, recalls no lease, and waits for no mount.
+Whatever grows with the number of sessions or volumes is done in short steps.
+"""
+
+from __future__ import annotations
+
+import errno
+from typing import TYPE_CHECKING, Any, Final
+
+from metaserver.activity import directories, hints, history
+from metaserver.activity.leader_activity import ALL
+from metaserver.activity.mount_reports import mean_s, without_locks
+from metaserver.activity.tally import LEADER, Durations
+from metaserver.admin import status
+from metaserver.admin.directory_paths import DirectoryPaths
+from metaserver.admin.refusals import AdminPortService, answering
+from metaserver.core import reads
+from metaserver.core.access.grant import Role
+from metaserver.core.entry import QUOTA_DIRECTORY
+from metaserver.core.errors import CorruptState, FsError
+from metaserver.core.space.usage import ledger
+from metaserver.errors import AdminError
+from metaserver.leader.limit_survey import capacity_ratio
+from metaserver.paced import paced
+from protos import activity_pb2 as pb
+from protos import activity_pb2_grpc
+from protos.latency import quantile_s
+
+if TYPE_CHECKING:
+    from collections.abc import AsyncIterator, Callable, Sequence
+
+    from metaserver.activity.hints import Seen
+    from metaserver.admin.gate import Call
+    from metaserver.leader.leader_state import LeaderState, ServerResources
+    from metaserver.leader.leadership import Leadership
+
+LISTED_MAX: Final = 20
+PAGE_DEFAULT: Final = 50
+PAGE_MAX: Final = 500
+_NAMES_MAX: Final = 10_000
+
+
+def _slowness_s(it: Seen) -> float:
+    """A mount whose requests hang has no finished ones to judge it by."""
+    longest_s = it.moment.longest_wait_ms / 1000
+    return max(mean_s(it.recent.operations, it.recent.operations_s), longest_s if longest_s >= 1 else 0.0)
+
+
+#: The smallest value comes first.
+ORDERS: Final[dict[str, Callable[[Seen], Any]]] = {
+    "latency": lambda it: -_slowness_s(it),
+    "operations": lambda it: -it.recent.per_s(it.recent.operations),
+    "read": lambda it: -it.recent.per_s(it.recent.read_bytes),
+    "written": lambda it: -it.recent.per_s(it.recent.written_bytes),
+    "errors": lambda it: -it.recent.per_s(it.recent.errors + it.recent.store_errors),
+    "hits": lambda it: 2.0 if (ratio := it.recent.hit_ratio) is None else ratio,
+    "host": lambda it: it.name.casefold(),
+}
+
+
+def _rate(operation: str, durations: Durations, span_s: float) -> pb.Rate:
+    counts, count = durations.counts, sum(durations.counts)
+    return pb.Rate(
+        operation=operation,
+        per_s=count / max(span_s, 1.0),
+        mean_s=mean_s(count, durations.sum_s),
+        p50_s=quantile_s(counts, 0.5),
+        p99_s=quantile_s(counts, 0.99),
+    )
+
+
+def _together(by_operation: dict[str, Durations], span_s: float) -> pb.Rate:
+    return _rate("", Durations.total(without_locks(by_operation)), span_s)
+
+
+def _each(by_operation: dict[str, Durations], span_s: float) -> list[pb.Rate]:
+    return sorted([_rate(*one, span_s) for one in by_operation.items()], key=lambda one: (-one.per_s, one.operation))
+
+
+def _rates(by_operation: dict[str, Durations], span_s: float) -> list[pb.Rate]:
+    return [_together(by_operation, span_s), *_each(by_operation, span_s)] if by_operation else []
+
+
+class ActivityService(AdminPortService, activity_pb2_grpc.ActivityServicer):
+    """Implements protos/activity.proto."""
+
+    def __init__(self, resources: ServerResources, leadership: Leadership, usage_history: history.UsageHistory) -> None:
+        super().__init__(resources, leadership)
+        self._history = usage_history
+        self._names: dict[int, bytes] = {}  # of directories, because finding one means listing its parent
+
+    @answering
+    async def Overview(self, request: pb.OverviewRequest, call: Call) -> pb.OverviewReply:
+        leader_state, volume = self._reign(), self._number(request.volume)
+        activity, shows_names = leader_state.activity, call.role is Role.ADMIN
+        load, recent = activity.load(), activity.recent(volume)
+        span_s = load.span_s
+        reply = pb.OverviewReply(
+            window_ms=int(span_s * 1000),
+            at_mounts=_rates(recent.durations_of("operations"), span_s),
+            at_leader=_rates(recent.durations_of(LEADER), span_s),
+            at_store=_rates(recent.durations_of("store"), span_s),
+            read_bytes_per_s=recent.number("read_bytes") / span_s,
+            written_bytes_per_s=recent.number("written_bytes") / span_s,
+            store_errors_per_s=recent.number("store_errors") / span_s,
+        )
+        await self._add_directories(reply, activity.directories, volume, span_s, shows_names=shows_names)
+        found = []
+        async for seen in self._mounts(leader_state, volume):
+            reply.sessions += 1
+            found += hints.findings(seen)
+        sessions = leader_state.sessions
+        every = [
+            *hints.about_leader(hints.Leader(load, len(sessions), sessions.sessions_max, activity.is_on)),
+            *await self._limit_hints(leader_state, volume, shows_names=shows_names),
+            *hints.about_mounts(found, self._volume_name),
+            *hints.about_hot(reply.hot),
+        ]
+        reply.hints.extend(sorted(every, key=lambda one: hints.CAUSES.index(one.cause))[:LISTED_MAX])
+        return reply
+
+    async def _add_directories(
+        self, reply: pb.OverviewReply, sampled: directories.Directories, volume: int, span_s: float, *, shows_names: bool
+    ) -> None:
+        hot, growing = await sampled.hot(volume), await sampled.growing(volume)
+        changes, grown = {one.ino: one for one in hot}, {one.ino: one for one in growing}
+        volumes = {one.ino: one.volume for one in hot} | {one.ino: one.volume for one in growing}
+        for listed, candidates in ((reply.hot, changes), (reply.growing, grown)):
+            async for ino in paced(list(candidates)):
+                if len(listed) == LISTED_MAX:
+                    break
+                if (held := directories.account(self._txn, ino)) is None:
+                    continue  # removed
+                row = listed.add(volume=self._volume_name(volumes[ino]), ino=ino, bytes=held.bytes)
+                if (busy := changes.get(ino)) is not None:
+                    row.changes_per_s, row.mounts = busy.changes / span_s, busy.mounts
+                if (growth := grown.get(ino)) is not None:
+                    row.bytes_per_s, row.inodes_per_s = growth.bytes / span_s, growth.inodes / span_s
+        rows = [*reply.hot, *reply.growing]
+        paths = await self._paths([row.ino for row in rows if shows_names])
+        for row in rows:
+            row.path = paths.get(row.ino, b"")
+
+    async def _limit_hints(self, leader_state: LeaderState, volume: int, *, shows_names: bool) -> list[pb.Hint]:
+        """About the fullest few volumes, and the fullest few quotas."""
+        volumes = [one for one in reads.volumes(self._txn) if volume in (ALL, one.id) and one.is_live]
+        capacities, quotas = [], []
+        async for one in paced(volumes):
+            if (ratio := capacity_ratio(self._txn, one.id) or 0.0) >= hints.NEARLY_FULL:
+                capacities.append((ratio, one.name))
+            fullest = leader_state.limit_survey.fullest(one.id)
+            quotas += [(quota, one.name) for quota in fullest if quota.ratio >= hints.NEARLY_FULL]
+        quotas = sorted(quotas, reverse=True)[: hints.NAMED_MAX]
+        found = [hints.about_capacity(name, ratio) for ratio, name in sorted(capacities, reverse=True)[: hints.NAMED_MAX]]
+        for quota, name in quotas:
+            paths = await self._paths([quota.number] if shows_names and quota.kind == QUOTA_DIRECTORY else [])
+            found.append(hints.about_quota(name, quota, paths.get(quota.number, b"")))
+        return found
+
+    async def _paths(self, inodes: Sequence[int]) -> dict[int, bytes]:
+        if len(self._names) > _NAMES_MAX:
+            self._names.clear()
+        try:
+            return await DirectoryPaths(self._txn, self._names).of(inodes)
+        except CorruptState:
+            return {}  # one damaged volume must not hide the others
+
+    @answering
+    async def Mounts(self, request: pb.MountsRequest, context: object) -> pb.MountsReply:
+        leader_state, volume, wanted = self._reign(), self._number(request.volume), request.search.casefold()
+        order = ORDERS.get(request.sort or "latency")
+        if order is None:
+            message = f"mounts cannot be sorted by {request.sort[:40]!r}; choose one of {', '.join(ORDERS)}"
+            raise AdminError(errno.EINVAL, "bad-sort", message)
+        found, keys = [], []
+        async for seen in self._mounts(leader_state, volume, request.session):
+            if not wanted or wanted in f"{seen.name}\n{seen.session.client}\n{seen.session.identity}".casefold():
+                found.append(seen)
+                keys.append(order(seen))
+        places = sorted(range(len(found)), key=keys.__getitem__)[request.offset :]
+        reply = pb.MountsReply(total=len(found), window_ms=int(leader_state.activity.load().span_s * 1000))
+        async for at in paced(places[: min(request.limit or PAGE_DEFAULT, PAGE_MAX)]):
+            reply.mounts.append(self._described(leader_state, found[at], with_operations=bool(request.session)))
+        return reply
+
+    async def _mounts(self, leader_state: LeaderState, volume: int, number: int = 0) -> AsyncIterator[Seen]:
+        """The sessions of a volume, or of ALL. `number`: only this one."""
+        now_s, version, ttl_s = self._resources.clock(), status.version(), leader_state.sessions.ttl_s
+        sessions = [one for one in leader_state.streams.all_sessions() if volume in (ALL, one.volume) and number in (0, one.id)]
+        async for one in paced(sessions):
+            yield hints.Seen(one, one.reports.moment, one.reports.recent(now_s), now_s, version, ttl_s)
+
+    def _described(self, leader_state: LeaderState, seen: Seen, *, with_operations: bool) -> pb.Mount:
+        session, recent, volume = seen.session, seen.recent, self._volume_name(seen.session.volume)
+        tally, moment = session.reports.recent_tally(seen.now_s), seen.moment._asdict()
+        del moment["longest_store_wait_ms"]
+        operations = tally.durations_of("operations")
+        return pb.Mount(
+            session=session.id,
+            client=session.client,
+            identity=session.identity,
+            volume=volume,
+            connected=session.stream is not None,
+            silent_ms=int(seen.silent_s * 1000),
+            open_files=leader_state.open_files.count_of_session(session.id),
+            directories_leased=leader_state.leases.count(session.id),
+            reports=session.reports.has_reported,
+            all=_together(operations, recent.span_s),
+            meta=_together(tally.durations_of("meta"), recent.span_s),
+            store=_together(tally.durations_of("store"), recent.span_s),
+            operations=_each(operations, recent.span_s) if with_operations else (),
+            read_bytes_per_s=recent.per_s(recent.read_bytes),
+            written_bytes_per_s=recent.per_s(recent.written_bytes),
+            errors_per_s=recent.per_s(recent.errors),
+            store_errors_per_s=recent.per_s(recent.store_errors),
+            cache_hit_ratio=recent.hit_ratio,
+            cpu_ratio=recent.per_s(recent.cpu_s),
+            hints=[hints.about_mount(one, volume) for one in hints.findings(seen)],
+            **moment,
+        )
+
+    @answering
+    async def History(self, request: pb.HistoryRequest, context: object) -> pb.HistoryReply:
+        self._reign()
+        volume = self._find(request.volume)
+        samples = self._history.samples(volume)
+        if volume.destroyed or not samples:
+            return pb.HistoryReply()
+        now_s = samples[-1].time_s
+        return pb.HistoryReply(
+            samples=[pb.Sample(**one._asdict()) for one in history.since(samples, now_s - (request.span_s or now_s))],
+            full_in_s=history.full_in_s(history.since(samples, now_s - history.TREND_S), ledger(self._txn, volume.id).settings),
+        )
+
+    def _number(self, name: str) -> int:
+        return self._find(name).id if name else ALL
+
+    def _volume_name(self, number: int) -> str:
+        try:
+            return reads.volume(self._txn, number).name
+        except (FsError, CorruptState):
+            return str(number)

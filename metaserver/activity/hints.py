@@ -1,0 +1,263 @@
+"""Known causes of trouble: tables of rules about a mount and about the leader, and hints about directories and limits.
+
+A hint has one sentence that says what is wrong, and one that says what to do. docs/reference/json.md lists the causes.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Final, Generic, NamedTuple, TypeVar
+
+from metaserver.activity.mount_reports import TEXT_CHARS_MAX, WINDOW_S, mean_s
+from metaserver.core.entry import QUOTA_DIRECTORY, QUOTA_GROUP, QUOTA_USER
+from metaserver.lease.table import SLOW_RECALL_S
+from protos.activity_pb2 import Hint
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterator, Sequence
+
+    from metaserver.activity.leader_activity import Load
+    from metaserver.activity.mount_reports import Moment, Sums
+    from metaserver.leader.limit_survey import Fullest
+    from metaserver.session.sessions import LiveSession
+    from protos.activity_pb2 import Directory
+
+_T = TypeVar("_T")
+
+#: If more mounts have the same trouble, they share one hint.
+NAMED_MAX: Final = 3
+CONTENDED_MOUNTS: Final = 3
+CONTENDED_PER_S: Final = 1.0  # changes
+NEARLY_FULL: Final = 0.9
+_BUSY: Final = 0.9  # of a core
+_WAITING: Final = 0.1  # programs wait for at least this share of the time
+
+
+class Seen(NamedTuple):
+    """A mount as the leader sees it at `now_s`. `version` and `ttl_s` are the leader's."""
+
+    session: LiveSession
+    moment: Moment
+    recent: Sums
+    now_s: float
+    version: str
+    ttl_s: float
+
+    @property
+    def silent_s(self) -> float:
+        return max(self.now_s - self.session.heard_s, 0.0)
+
+    @property
+    def name(self) -> str:
+        moment = self.moment
+        return f"{moment.host}:{moment.mountpoint}" if moment.host else self.session.client[:TEXT_CHARS_MAX]
+
+
+class Leader(NamedTuple):
+    load: Load
+    sessions: int
+    sessions_max: int
+    statistics: bool
+
+
+class Rule(NamedTuple, Generic[_T]):
+    """It applies if `measure` is at least `limit`. `text` is formatted with that `value` and the subject, `it`."""
+
+    cause: str
+    measure: Callable[[_T], float]
+    limit: float
+    text: str
+    advice: str
+
+
+def _silence_s(it: Seen) -> float:
+    return it.silent_s if it.session.stream is None or it.silent_s > it.ttl_s / 2 else 0.0
+
+
+def _store_wait_s(it: Seen) -> float:
+    """Slow uploads in the background are no trouble as long as no program waits."""
+    recent, longest_s = it.recent, it.moment.longest_store_wait_ms / 1000
+    usual_s = mean_s(recent.store, recent.store_s) if recent.per_s(recent.operations_s) >= _WAITING else 0.0
+    return max(usual_s, longest_s if longest_s >= 2.0 else 0.0)
+
+
+def _meta_wait_ms(it: Seen) -> float:
+    recent = it.recent
+    return 1000 * mean_s(recent.meta, recent.meta_s) if recent.per_s(recent.meta_s) >= _WAITING else 0.0
+
+
+def _recall_s(it: Seen) -> float:
+    at_s, seconds = it.session.slow_recall
+    return seconds if it.now_s - at_s < 2 * WINDOW_S else 0.0
+
+
+#: The texts follow the mount's name.
+MOUNT_RULES: Final[tuple[Rule[Seen], ...]] = (
+    Rule(
+        "store-errors",
+        lambda it: it.recent.store_errors,
+        1,
+        "gets errors from its object store ({value:.0f} in the last {it.recent.span_s:.0f} s)",
+        "Read the error in the mount's log, and check the store, its free space and the mount's credentials.",
+    ),
+    Rule(
+        "io-errors",
+        lambda it: it.recent.errors,
+        1,
+        "returns I/O errors to programs ({value:.0f} in the last {it.recent.span_s:.0f} s)",
+        "Read the reason in the mount's log; `keelfs fsck` finds missing or damaged data.",
+    ),
+    Rule(
+        "store-slow",
+        _store_wait_s,
+        0.2,
+        "waits for its object store: requests take {value:.1f} s",
+        "Check the store and the network between it and this machine, for example with `keelfs doctor`.",
+    ),
+    Rule(
+        "metadata-slow",
+        _meta_wait_ms,
+        50,
+        "waits for the metadata service: requests take {value:.0f} ms",
+        "Compare with the latencies at the leader; if those are low, check the network between the two.",
+    ),
+    Rule(
+        "mount-silent",
+        _silence_s,
+        5,
+        "has been silent for {value:.0f} s",
+        "Check its machine, its process and the network; its locks are freed when its session expires.",
+    ),
+    Rule(
+        "request-stuck",
+        lambda it: it.moment.longest_wait_ms / 1000,
+        10,
+        "has left a program waiting for {value:.0f} s",
+        "Run `keelfs profile` on its machine, and read the mount's log.",
+    ),
+    Rule(
+        "recall-slow",
+        _recall_s,
+        SLOW_RECALL_S,
+        "took {value:.1f} s to return a directory that another mount needed",
+        "Check its load and its object store, because it stores its changes before it returns a directory.",
+    ),
+    Rule(
+        "mount-cpu-bound",
+        lambda it: it.recent.per_s(it.recent.cpu_s),
+        _BUSY,
+        "is limited by its CPU: it uses {value:.0%} of a core",
+        "Find the busy program with `keelfs profile`, or spread the work over several mounts.",
+    ),
+    Rule(
+        "other-version",
+        lambda it: it.moment.version not in ("", it.version),
+        1,
+        "runs version {it.moment.version}, and the leader runs {it.version}",
+        "Install the same version everywhere, and mount again.",
+    ),
+)
+
+LEADER_RULES: Final[tuple[Rule[Leader], ...]] = (
+    Rule(
+        "log-disk-slow",
+        lambda it: 1000 * mean_s(it.load.syncs, it.load.syncs_s) if it.load.syncs_s >= _WAITING * it.load.span_s else 0.0,
+        20,
+        "The leader's disk is slow: a write to the log takes {value:.0f} ms.",
+        "Put the data directory on a local SSD that no other program keeps busy.",
+    ),
+    Rule(
+        "leader-cpu-bound",
+        lambda it: it.load.cpu_s / max(it.load.span_s, WINDOW_S),
+        _BUSY,
+        "The leader is limited by its CPU: it uses {value:.0%} of a core.",
+        "Find the busiest mounts with `keelfs top --sort operations`, or move volumes to another cluster.",
+    ),
+    Rule(
+        "sessions-nearly-full",
+        lambda it: it.sessions / it.sessions_max,
+        NEARLY_FULL,
+        "The leader has {it.sessions} sessions, and accepts {it.sessions_max}.",
+        "Restart the servers one by one with a higher --max-sessions.",
+    ),
+    Rule(
+        "statistics-off",
+        lambda it: not it.statistics,
+        1,
+        "The leader counts nothing, so there are no rates or latencies.",
+        "Restart the servers without KEELFS_STATISTICS=0.",
+    ),
+)
+
+
+#: The most important first: what fails, what is slow, what will be a problem.
+CAUSES: Final = (
+    *("store-errors", "io-errors", "volume-nearly-full", "log-disk-slow", "leader-cpu-bound", "store-slow", "metadata-slow"),
+    *("request-stuck", "mount-silent", "quota-nearly-full", "contended-directory", "recall-slow", "mount-cpu-bound"),
+    *("sessions-nearly-full", "other-version", "statistics-off"),
+)
+
+
+class Finding(NamedTuple):
+    """A rule that applies to a mount."""
+
+    rule: Rule[Seen]
+    value: float
+    seen: Seen
+
+
+def findings(seen: Seen) -> list[Finding]:
+    return [Finding(rule, value, seen) for rule in MOUNT_RULES if (value := rule.measure(seen)) >= rule.limit]
+
+
+def about_mount(found: Finding, volume: str, subject: str = "This mount", others: int = 0) -> Hint:
+    rule, value, seen = found
+    more = f" The same is true of {others} other mounts." if others else ""
+    text = f"{subject} {rule.text.format(value=value, it=seen)}.{more}"
+    return Hint(cause=rule.cause, text=text, advice=rule.advice, session=seen.session.id, volume=volume)
+
+
+def about_mounts(found: Sequence[Finding], volume_name: Callable[[int], str]) -> Iterator[Hint]:
+    """For each cause a few mounts, or the worst of many."""
+    for rule in MOUNT_RULES:
+        same = sorted([one for one in found if one.rule is rule], key=lambda one: one.value, reverse=True)
+        others = len(same) - 1 if len(same) > NAMED_MAX else 0
+        for one in same[: len(same) - others]:
+            yield about_mount(one, volume_name(one.seen.session.volume), f"The mount {one.seen.name}", others)
+
+
+def about_leader(leader: Leader) -> Iterator[Hint]:
+    for rule in LEADER_RULES:
+        if (value := rule.measure(leader)) >= rule.limit:
+            yield Hint(cause=rule.cause, text=rule.text.format(value=value, it=leader), advice=rule.advice)
+
+
+def _directory(ino: int, path: bytes) -> str:
+    return f"directory {path.decode('utf-8', 'backslashreplace')}" if path else f"directory with inode {ino}"
+
+
+def about_hot(hot: Sequence[Directory]) -> list[Hint]:
+    """No mount can hold a lease on a directory that several mounts change."""
+    return [
+        Hint(
+            cause="contended-directory",
+            text=f"The {_directory(one.ino, one.path)} in volume {one.volume} is changed by {one.mounts} mounts.",
+            advice="Give each mount a directory of its own, because a change in a shared one waits for the other mounts.",
+            volume=one.volume,
+            path=one.path,
+        )
+        for one in hot
+        if one.mounts >= CONTENDED_MOUNTS and one.changes_per_s >= CONTENDED_PER_S
+    ][:NAMED_MAX]
+
+
+def about_capacity(volume: str, ratio: float) -> Hint:
+    advice = "Delete files and empty the trash, or raise its capacity with `keelfs volume set`."
+    return Hint(cause="volume-nearly-full", text=f"The volume {volume} is {ratio:.0%} full.", advice=advice, volume=volume)
+
+
+def about_quota(volume: str, fullest: Fullest, path: bytes) -> Hint:
+    ratio, kind, number = fullest
+    who = {QUOTA_DIRECTORY: _directory(number, path), QUOTA_USER: f"user {number}", QUOTA_GROUP: f"group {number}"}[kind]
+    text = f"The {who} in volume {volume} uses {ratio:.0%} of its quota."
+    advice = "Delete files, or raise the limit with `keelfs quota set`."
+    return Hint(cause="quota-nearly-full", text=text, advice=advice, volume=volume, path=path)

@@ -1,0 +1,193 @@
+"""The usage of each volume over time, as this node has sampled it. Older samples are further apart.
+
+The file `usage-history` in the data directory is a sequence of blocks, one for each volume, little-endian:
+
+    "KUH1"   crc32 u32 (of the rest)   volume u64   created_ns i64   count u32   count x (time_s i64, bytes i64, inodes i64)
+
+A damaged block costs the history of its volume, and a file that cannot be written costs only its newest samples.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import struct
+import zlib
+from typing import TYPE_CHECKING, Final, NamedTuple
+
+import structlog
+
+from metaserver.admin.status import usage_of
+from metaserver.core import reads
+from metaserver.paced import paced
+from raft.log import atomic_file
+from raft.log.disk import RealDisk
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterator, Sequence
+    from pathlib import Path
+
+    from metaserver.core.model import Settings, Volume
+    from metaserver.core.txn import ReadTxn
+
+_log = structlog.get_logger(__name__)
+
+FILE_NAME: Final = "usage-history"
+INTERVAL_S: Final = 10.0
+SHOWN_MAX: Final = 300
+SAMPLES_MAX: Final = 900  # of one volume; thinning leaves about 700
+#: The forecast uses the growth over this time.
+TREND_S: Final = 86400
+
+_DAY_S: Final = 86400
+#: Up to this age, one sample is kept for each step.
+_STEPS: Final = ((900, 10), (3 * 3600, 120), (2 * _DAY_S, 900), (31 * _DAY_S, 6 * 3600), (400 * _DAY_S, 2 * _DAY_S))
+_SAVE_S: Final = 60.0
+_SAVE_BYTES_PER_S: Final = 20_000  # a larger file is saved less often
+_FILE_BYTES_MAX: Final = 1 << 30
+_MAGIC: Final = b"KUH1"
+_CHECK: Final = struct.Struct("<4sI")
+_HEAD: Final = struct.Struct("<QqI")
+_SAMPLE: Final = struct.Struct("<qqq")
+
+_Key = tuple[int, int]  # a volume's number and creation time: a restored cluster may use a number again
+
+
+class Sample(NamedTuple):
+    time_s: int
+    bytes: int
+    inodes: int
+
+
+def unpacked(packed: bytes) -> list[Sample]:
+    return list(map(Sample._make, _SAMPLE.iter_unpack(packed)))
+
+
+def with_sample(packed: bytes, new: Sample) -> bytes:
+    """Append to packed samples. Of a run of equal ones, only the first and the last are kept."""
+    last = unpacked(packed[-2 * _SAMPLE.size :])
+    if last and last[-1].time_s >= new.time_s:  # the same second, or the clock was set back
+        packed = b"".join([_SAMPLE.pack(*one) for one in unpacked(packed) if one.time_s < new.time_s])
+    elif len(last) == 2 and last[0][1:] == last[1][1:] == new[1:]:
+        packed = packed[: -_SAMPLE.size]
+    if len(packed) >= SAMPLES_MAX * _SAMPLE.size:
+        packed = b"".join([_SAMPLE.pack(*one) for one in _thinned(unpacked(packed), new.time_s)])
+    return packed + _SAMPLE.pack(*new)
+
+
+def _thinned(samples: Sequence[Sample], now_s: int) -> list[Sample]:
+    kept: dict[tuple[int, int], Sample] = {}
+    for one in samples:
+        if step_s := next((step_s for age_s, step_s in _STEPS if now_s - one.time_s <= age_s), 0):
+            kept.setdefault((step_s, one.time_s // step_s), one)
+    return list(kept.values())
+
+
+def since(samples: Sequence[Sample], start_s: int) -> list[Sample]:
+    """At most SHOWN_MAX samples from `start_s` on, with the newest. The one before them gives the usage at the start."""
+    before, found = [one for one in samples if one.time_s < start_s], [one for one in samples if one.time_s >= start_s]
+    if before and found and found[0].time_s > start_s:
+        found.insert(0, before[-1]._replace(time_s=start_s))
+    if len(found) <= SHOWN_MAX:
+        return found
+    first_s, span_s = found[0].time_s, max(found[-1].time_s - found[0].time_s, 1)
+    return [found[0], *{(one.time_s - first_s) * (SHOWN_MAX - 2) // span_s: one for one in found[1:]}.values()]
+
+
+def full_in_s(samples: Sequence[Sample], settings: Settings) -> float | None:
+    """Seconds until bytes or inodes reach the capacity, at the rate between the first and the last sample. None: never."""
+    if not samples:
+        return None
+    first, last = samples[0], samples[-1]
+    times = [
+        max(capacity - used, 0) * (last.time_s - first.time_s) / max(used - before, 1)
+        for capacity, before, used in (
+            (settings.capacity_bytes, first.bytes, last.bytes),
+            (settings.capacity_inodes, first.inodes, last.inodes),
+        )
+        if capacity and (used > before or used >= capacity)
+    ]
+    return min(times, default=None)
+
+
+def _block(key: _Key, packed: bytes) -> bytes:
+    body = _HEAD.pack(*key, len(packed) // _SAMPLE.size) + packed
+    return _CHECK.pack(_MAGIC, zlib.crc32(body)) + body
+
+
+def _sound_blocks(data: bytes) -> Iterator[tuple[_Key, bytes]]:
+    at = data.find(_MAGIC)
+    while 0 <= at <= len(data) - _CHECK.size - _HEAD.size:
+        body = at + _CHECK.size
+        volume, created_ns, count = _HEAD.unpack_from(data, body)
+        end = body + _HEAD.size + count * _SAMPLE.size
+        is_sound = count <= SAMPLES_MAX and end <= len(data) and zlib.crc32(data[body:end]) == _CHECK.unpack_from(data, at)[1]
+        if is_sound:
+            yield (volume, created_ns), data[body + _HEAD.size : end]
+        at = data.find(_MAGIC, end if is_sound else at + 1)
+
+
+class UsageHistory:
+    """Call `load`, run `run` as a task, and call `save` after it has ended. `clock_ns`: the time of day."""
+
+    def __init__(self, txn: ReadTxn, directory: Path, clock_ns: Callable[[], int]) -> None:
+        self._txn = txn
+        self._directory = directory
+        self._clock_ns = clock_ns
+        self._packed: dict[_Key, bytes] = {}
+        self._saving: asyncio.Task[None] | None = None
+        self._save_fails = False
+
+    def load(self) -> None:
+        try:
+            data = atomic_file.load(RealDisk(), str(self._directory), FILE_NAME, self._size())
+        except OSError as error:
+            _log.warning("the usage history cannot be read; it starts again", reason=str(error))
+        else:
+            self._packed = dict(_sound_blocks(data or b""))
+
+    def _size(self) -> int:
+        path = self._directory / FILE_NAME
+        return min(path.stat().st_size, _FILE_BYTES_MAX) if path.exists() else 0
+
+    async def run(self) -> None:
+        waited_s = 0.0
+        while True:
+            volumes = list(reads.volumes(self._txn))
+            async for volume in paced(volumes):
+                self._note(volume)
+            for key in self._packed.keys() - {(one.id, one.created_ns) for one in volumes}:
+                del self._packed[key]
+            if waited_s >= max(_SAVE_S, sum(map(len, self._packed.values())) / _SAVE_BYTES_PER_S):
+                waited_s = 0.0
+                await self.save()
+            await asyncio.sleep(INTERVAL_S)
+            waited_s += INTERVAL_S
+
+    def _note(self, volume: Volume) -> bytes:
+        key = (volume.id, volume.created_ns)
+        if (usage := usage_of(self._txn, volume)) is not None:
+            self._packed[key] = with_sample(self._packed.get(key, b""), Sample(self._clock_ns() // 10**9, *usage))
+        return self._packed.get(key, b"")
+
+    def samples(self, volume: Volume) -> list[Sample]:
+        """Oldest first. The last one is taken now."""
+        return unpacked(self._note(volume))
+
+    async def save(self) -> None:
+        if self._saving is not None:
+            await self._saving  # its caller may have been cancelled
+        if self._packed:
+            self._saving = asyncio.create_task(asyncio.to_thread(self._write, dict(self._packed)))
+            await asyncio.shield(self._saving)
+
+    def _write(self, packed: dict[_Key, bytes]) -> None:
+        try:
+            atomic_file.replace(RealDisk(), str(self._directory), FILE_NAME, b"".join(map(_block, packed, packed.values())))
+            self._save_fails = False
+        except OSError as error:
+            with contextlib.suppress(OSError):  # the log needs the space more
+                (self._directory / (FILE_NAME + atomic_file.DRAFT_SUFFIX)).unlink()
+            if not self._save_fails:
+                _log.warning("the usage history cannot be saved; it stays in memory", reason=str(error))
+            self._save_fails = True

@@ -1,0 +1,127 @@
+"""What the leader counts: the durations of its requests, the reports of mounts, and busy directories.
+
+Everything is added up when it arrives: for the node's metrics (totals.py), and in a sliding window for each volume. So no
+question has to go through the histograms of all sessions. Requests are timed by sampling, from the arrival of their frame
+until their answer is handed to the connection.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import itertools
+import random
+import time
+from collections import defaultdict, deque
+from functools import partial
+from typing import TYPE_CHECKING, Final, NamedTuple
+
+from metaserver.activity.directories import Directories
+from metaserver.activity.mount_reports import SLOT_S, WINDOW_S
+from metaserver.activity.sampler import Sampler
+from metaserver.activity.tally import LEADER, Tally
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Sequence
+
+    from metaserver.leader.leader_state import ServerResources
+    from metaserver.session.sessions import LiveSession
+    from metaserver.session.streams import Stream
+    from metaserver.wire import Received
+
+ALL: Final = 0  # in place of a volume's number
+#: Reports are read at most this often for one session, and for those of one identity. The next has what a skipped one had.
+REPORT_GAP_S: Final = 0.5
+REPORTS_PER_S: Final = 1000
+_TIMED_MAX: Final = 256  # requests of one stream at a time
+_SLOTS: Final = int(WINDOW_S / SLOT_S) + 1
+
+
+class Load(NamedTuple):
+    """Of the leader's process: seconds, the CPU time in them, the syncs of its log, and their time."""
+
+    span_s: float
+    cpu_s: float
+    syncs: float
+    syncs_s: float
+
+
+class _Slot(NamedTuple):
+    began: Load  # readings of the clocks and counters
+    tallies: defaultdict[int, Tally]  # by volume, and ALL
+
+
+class LeaderActivity:
+    """For one leadership, which runs `run` as a task. Without `config.statistics` it counts nothing."""
+
+    def __init__(
+        self,
+        resources: ServerResources,
+        draw: Callable[[], float] = random.random,
+        cpu_clock: Callable[[], float] = time.process_time,
+    ) -> None:
+        self.is_on: Final = resources.config.statistics
+        self._resources = resources
+        self._totals = resources.totals
+        self._clock = resources.clock
+        self._cpu_clock = cpu_clock
+        self._sampler = Sampler(draw)
+        self._slots = deque([self._new_slot()], _SLOTS)
+        self.directories: Final = Directories(resources.store, _SLOTS, draw)
+
+    async def run(self) -> None:
+        for second in itertools.count(1):
+            await asyncio.sleep(1.0)
+            self._sampler.restart()
+            self.directories.sampler.restart()
+            if second % SLOT_S == 0:
+                self._slots.append(self._new_slot())
+                await self.directories.turn()
+
+    def _new_slot(self) -> _Slot:
+        return _Slot(self._readings(), defaultdict(Tally))
+
+    def _readings(self) -> Load:
+        syncs = self._resources.syncs()
+        return Load(self._clock(), self._cpu_clock(), sum(syncs.counts), syncs.sum_s)
+
+    # --- counting ---
+
+    def time_some(self, stream: Stream, requests: Sequence[Received], arrived_s: float) -> None:
+        """Choose the requests of a frame that are timed."""
+        for at, weight in self._sampler.pick(len(requests)):
+            request = requests[at][0]
+            if (kind := request.WhichOneof("op")) and len(stream.timed) < _TIMED_MAX:
+                stream.timed[request.id] = partial(self._answered, stream.volume, kind, arrived_s, weight)
+
+    def _answered(self, volume: int, kind: str, arrived_s: float, weight: int) -> None:
+        seconds, tallies, key = self._clock() - arrived_s, self._slots[-1].tallies, (LEADER, kind)
+        for durations in (self._totals.requests[kind], tallies[volume].durations[key], tallies[ALL].durations[key]):
+            durations.observe(seconds, weight)
+
+    def take_report(self, session: LiveSession, raw: bytes, streams: int, *, is_last: bool) -> None:
+        """`streams`: how many its identity has."""
+        now_s, gap_s = session.heard_s, min(max(REPORT_GAP_S, streams / REPORTS_PER_S), WINDOW_S - SLOT_S / 2)
+        if not is_last and not session.reports.is_due(now_s, gap_s):
+            return
+        grown = session.reports.take(raw, now_s)
+        if grown is None:
+            self._totals.reports_ignored += 1
+            return
+        tallies, label = self._slots[-1].tallies, self._totals.label(self._resources.store, session.volume)
+        for tally in (self._totals.mounts[label], tallies[session.volume], tallies[ALL]):
+            tally.add(grown)
+
+    # --- the window ---
+
+    def load(self) -> Load:
+        now, began = self._readings(), self._slots[0].began
+        load = Load._make([new - old for new, old in zip(now, began, strict=True)])
+        return load._replace(span_s=max(load.span_s, 1.0))
+
+    def recent(self, volume: int) -> Tally:
+        """Of one volume, or ALL."""
+        found = Tally()
+        for slot in self._slots:
+            if volume in slot.tallies:
+                found.add(slot.tallies[volume])
+        return found

@@ -1,0 +1,210 @@
+"""What one session has reported about its mount (protos/report.proto). The leader trusts none of it.
+
+A report has counters since the mount's start, so the leader takes the difference to the report before, and may skip reports.
+A counter that goes backwards, is not a number, or grows faster than any mount can work, counts as unchanged. Unknown names in
+its maps are ignored.
+"""
+
+from __future__ import annotations
+
+import operator
+from typing import TYPE_CHECKING, Final, NamedTuple
+
+from google.protobuf.message import DecodeError
+
+from metaserver.activity.tally import Durations, Tally
+from protos.latency import BUCKETS, CACHES, MOUNT_OPERATIONS, STORE_OPERATIONS
+from protos.report_pb2 import Latency, MountReport
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable
+
+REPORT_BYTES_MAX: Final = 8 << 10
+TEXT_CHARS_MAX: Final = 255
+GAUGE_MAX: Final = 1 << 42
+#: Rates cover between WINDOW_S and WINDOW_S + SLOT_S.
+WINDOW_S: Final = 15.0
+SLOT_S: Final = 5.0
+#: A process that started at most this long before its session has not reported in another session.
+START_S: Final = 30.0
+
+_EVENTS_PER_S: Final = 1e6
+_BYTES_PER_S: Final = 1e11
+_WAITING_MAX: Final = 100_000  # requests at a time
+_LATE_S: Final = 60.0  # a report may have been under way for so long
+_NO_COUNTS: Final = [0] * BUCKETS
+_NO_LATENCY: Final = Latency()
+
+HISTOGRAMS: Final = {"operations": MOUNT_OPERATIONS, "store": STORE_OPERATIONS}
+COUNTER_MAPS: Final = {"store_errors": STORE_OPERATIONS, "cache_hits": CACHES, "cache_misses": CACHES}
+#: With the largest growth per second that is believed.
+COUNTERS: Final = {"errors": _EVENTS_PER_S, "read_bytes": _BYTES_PER_S, "written_bytes": _BYTES_PER_S, "cpu_s": 1024.0}
+
+
+class Moment(NamedTuple):
+    """The fields of the newest report that are not counters."""
+
+    version: str = ""
+    host: str = ""
+    mountpoint: str = ""
+    uptime_ms: int = 0
+    dirty_bytes: int = 0
+    journal_changes: int = 0
+    requests_waiting: int = 0
+    longest_wait_ms: int = 0
+    longest_store_wait_ms: int = 0
+    rss_bytes: int = 0
+
+
+class Sums(NamedTuple):
+    """A Tally over `span_s` in a few numbers, by which thousands of mounts are sorted and judged."""
+
+    span_s: float = 0.0
+    operations: float = 0.0
+    operations_s: float = 0.0
+    meta: float = 0.0
+    meta_s: float = 0.0
+    store: float = 0.0
+    store_s: float = 0.0
+    store_errors: float = 0.0
+    cache_hits: float = 0.0
+    cache_misses: float = 0.0
+    errors: float = 0.0
+    read_bytes: float = 0.0
+    written_bytes: float = 0.0
+    cpu_s: float = 0.0
+
+    def per_s(self, amount: float) -> float:
+        return amount / max(self.span_s, 1.0)
+
+    @property
+    def hit_ratio(self) -> float | None:
+        accesses = self.cache_hits + self.cache_misses
+        return self.cache_hits / accesses if accesses else None
+
+
+_NO_SUMS: Final = Sums()
+_AT: Final = {name: at for at, name in enumerate(Sums._fields)}
+_read_moment: Final = operator.attrgetter(*Moment._fields)
+
+
+class _Mark(NamedTuple):
+    """A report, still encoded because that takes least memory, and the sums of all differences up to it."""
+
+    at_s: float
+    raw: bytes
+    sums: Sums
+
+
+def mean_s(count: float, sum_s: float) -> float:
+    return sum_s / count if count else 0.0
+
+
+def without_locks(by_operation: dict[str, Durations]) -> Iterable[Durations]:
+    """A lock waits for other programs, which says nothing about the mount's speed."""
+    return (one for operation, one in by_operation.items() if operation != "lock")
+
+
+class MountReports:
+    """Of one session at one leader. Times are monotonic seconds."""
+
+    __slots__ = ("_began_s", "_marks", "_newest", "_recent", "is_new", "moment")
+
+    def __init__(self, now_s: float) -> None:
+        self._began_s = now_s
+        self.is_new = False  # the session was opened at this leader, and not only resumed
+        self._newest: _Mark | None = None
+        self._marks: list[_Mark] = []  # about SLOT_S apart; the window begins at the first
+        self._recent = _NO_SUMS
+        self.moment = Moment()
+
+    @property
+    def has_reported(self) -> bool:
+        return self._newest is not None
+
+    def is_due(self, now_s: float, gap_s: float) -> bool:
+        return self._newest is None or now_s - self._newest.at_s >= gap_s
+
+    def take(self, raw: bytes, now_s: float) -> Tally | None:
+        """Returns what has happened since the last report, or None if this is not a valid report."""
+        if len(raw) > REPORT_BYTES_MAX:
+            return None
+        try:
+            report = MountReport.FromString(raw)
+        except DecodeError:
+            return None
+        before = self._newest or self._first_mark(report, raw, now_s)
+        span_s = now_s - before.at_s
+        grown = difference(report, MountReport.FromString(before.raw), span_s)
+        newest = self._newest = _Mark(now_s, raw, _plus(before.sums, grown, span_s))
+        marks = self._marks = self._marks or [before]
+        while len(marks) > 1 and marks[1].at_s <= now_s - WINDOW_S:
+            del marks[0]
+        if now_s - marks[-1].at_s >= SLOT_S / 2:
+            marks.append(newest)
+        self._recent = Sums._make(map(operator.sub, newest.sums, marks[0].sums))
+        self.moment = Moment._make(
+            [one[:TEXT_CHARS_MAX] if isinstance(one, str) else min(one, GAUGE_MAX) for one in _read_moment(report)]
+        )
+        return grown
+
+    def _first_mark(self, report: MountReport, raw: bytes, now_s: float) -> _Mark:
+        """A new mount counts from zero. What an older one did before may have been counted elsewhere."""
+        if self.is_new and report.uptime_ms / 1000 <= now_s - self._began_s + START_S:
+            return _Mark(self._began_s, b"", _NO_SUMS)
+        return _Mark(now_s, raw, _NO_SUMS)
+
+    def recent(self, now_s: float) -> Sums:
+        """Of the window that ends with the newest report. Nothing if that is old."""
+        return self._recent if self._newest is not None and now_s - self._newest.at_s < 2 * WINDOW_S else _NO_SUMS
+
+    def recent_tally(self, now_s: float) -> Tally:
+        """The same in detail. This takes about 0.1 ms."""
+        if self._newest is None or self.recent(now_s) is _NO_SUMS:
+            return Tally()
+        newest, oldest = MountReport.FromString(self._newest.raw), MountReport.FromString(self._marks[0].raw)
+        return difference(newest, oldest, self._recent.span_s)
+
+
+def difference(new: MountReport, old: MountReport, span_s: float) -> Tally:
+    """The believable growth of the counters between two reports that arrived `span_s` apart."""
+    span_s += _LATE_S
+    tally = Tally()
+    if (grown := _grown(new.meta, old.meta, span_s)) is not None:
+        tally.durations["meta", ""] = grown
+    for name, keys in HISTOGRAMS.items():
+        now, before = getattr(new, name), getattr(old, name)
+        for key in keys:
+            if key in now and (grown := _grown(now[key], before[key] if key in before else _NO_LATENCY, span_s)):  # noqa: SIM401
+                tally.durations[name, key] = grown
+    for name, keys in COUNTER_MAPS.items():
+        now, before = getattr(new, name), getattr(old, name)
+        for key in keys:
+            if key in now and 0 < (more := now[key] - before.get(key, 0)) <= _EVENTS_PER_S * span_s:
+                tally.numbers[name, key] = more
+    for name, most_per_s in COUNTERS.items():
+        if 0 < (more := getattr(new, name) - getattr(old, name)) <= most_per_s * span_s:
+            tally.numbers[name, ""] = more
+    return tally
+
+
+def _grown(new: Latency, old: Latency, span_s: float) -> Durations | None:
+    if new == old:
+        return None
+    counts = list(map(operator.sub, new.counts[:], old.counts[:] or _NO_COUNTS))
+    if len(counts) != BUCKETS or min(counts) < 0 or not 0 < sum(counts) <= _EVENTS_PER_S * span_s:
+        return None
+    more_s = new.sum_s - old.sum_s
+    return Durations(counts, more_s) if 0 <= more_s <= _WAITING_MAX * span_s else None  # NaN fails the comparison
+
+
+def _plus(sums: Sums, grown: Tally, span_s: float) -> Sums:
+    values = list(sums)
+    values[0] += span_s
+    for (name, operation), durations in grown.durations.items():
+        if operation != "lock":
+            values[_AT[name]] += sum(durations.counts)
+            values[_AT[name] + 1] += durations.sum_s
+    for (name, _), number in grown.numbers.items():
+        values[_AT[name]] += number
+    return Sums._make(values)

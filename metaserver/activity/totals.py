@@ -1,0 +1,41 @@
+"""The counters of a node since it started, for its metrics. They outlast leaderships, so that they never go down."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from dataclasses import dataclass, field
+from itertools import islice
+from typing import TYPE_CHECKING, Final
+
+from metaserver.activity.tally import Durations, Tally
+from metaserver.core import reads
+
+if TYPE_CHECKING:
+    from metaserver.core.txn import ReadTxn
+
+#: The oldest volumes have their names as labels. The others share OTHER, which is not a valid name of a volume.
+LABELS_MAX: Final = 100
+OTHER: Final = "_other"
+
+
+@dataclass(slots=True)
+class Totals:
+    """`requests`: of the leader, by operation. `mounts`: what they have reported, by the label of their volume."""
+
+    requests: defaultdict[str, Durations] = field(default_factory=lambda: defaultdict(Durations))
+    mounts: defaultdict[str, Tally] = field(default_factory=lambda: defaultdict(Tally))
+    reports_ignored: int = 0
+    earlier_recalls: int = 0  # in leaderships that have ended
+    labels: dict[int, str] = field(default_factory=dict)  # by volume
+
+    def label(self, txn: ReadTxn, volume: int) -> str:
+        if volume not in self.labels and len(self.labels) < LABELS_MAX:
+            self.relabel(txn)
+        return self.labels.get(volume, OTHER)
+
+    def relabel(self, txn: ReadTxn) -> None:
+        """Label new volumes, and forget destroyed ones."""
+        named = islice((one for one in reads.volumes(txn) if not one.destroyed), LABELS_MAX)
+        self.labels = {one.id: one.name for one in named}
+        for label in self.mounts.keys() - {OTHER, *self.labels.values()}:
+            del self.mounts[label]

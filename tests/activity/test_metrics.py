@@ -1,0 +1,145 @@
+"""Scrapes of real servers in this process, and docs/reference/metrics.md."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import math
+import urllib.error
+
+import pytest
+
+from keelfs.metrics import catalog, endpoint
+from keelfs.metrics.metric import Group, Metric
+from metaserver.activity import totals
+from metaserver.activity.tally import Tally
+from metaserver.core import entry as ops
+from metaserver.core.cluster import mirror
+from protos import meta_pb2
+from protos.client_stream import Disconnected
+from protos.report_pb2 import Latency
+from tests.access.admin_calls import line
+from tests.access.granted import secured
+from tests.activity.scraping import Row, documented, scrape, scrape_at
+from tests.activity.working import mkdir, report
+from tests.many_sessions import latency
+from tests.metaserver.mirrored import sites
+from tests.metaserver.stream_peer import serving
+from tests.waiting import until
+
+OF_NODES = ("Every process", "Every node")
+OF_LEADERS = (*OF_NODES, "The leader", "The leader's sums of all mounts")
+OF_MIRRORS = "The leader of a mirror"
+WORK = {"operations": {"read": latency(3, 0.002)}, "meta": latency(1, 0.002), "store": {"get": latency(2, 0.3)}}
+
+
+@pytest.mark.parametrize(
+    ("groups", "headings"), [(catalog.SERVER, (*OF_LEADERS, OF_MIRRORS)), (catalog.MOUNT, ("Every process", "A mount"))]
+)
+def test_the_document_has_every_metric_and_no_other(groups, headings):
+    declared = {one.name: Row(one.kind, frozenset(one.labels), one.meaning) for group in groups for one in group.metrics}
+    assert documented(*headings) == declared
+
+
+async def test_a_leader_has_every_documented_metric(tmp_path):
+    async with secured(tmp_path, sessions_max=1) as site, line(site.admin) as call:
+        volume = await site.admin.make_volume(capacity_bytes=1 << 30, capacity_inodes=8)
+        await site.apply(ops.SetVolume(volume.id, json.dumps({"backup_last_s": 1234, "backup_error": "no store"})))
+        peer = await site.admin.peer()
+        await call.ok("Admin.SetQuota", whose={"volume": "vol", "number": await mkdir(peer, b"d")}, bytes=1 << 20)
+        await call.ok("Admin.SetQuota", whose={"volume": "vol", "kind": ops.QUOTA_USER}, soft_inodes=4)
+        await site.server.leader_state.limit_survey.look()
+        await report(peer, **WORK, store_errors={"put": 1}, dirty_bytes=5)
+        for name in ("stranger", "admin"):
+            with pytest.raises(Disconnected):
+                await site.client(name).peer()
+        found = await scrape(site.server)
+    assert found.rows() == documented(*OF_LEADERS)
+    expected = {
+        "keelfs_node_is_leader": [1],
+        "keelfs_node_has_leader": [1],
+        "keelfs_cluster_voters_reachable": [1],
+        "keelfs_sessions": [1, 0],
+        "keelfs_volume_used_inodes": [2],
+        "keelfs_volume_capacity_bytes": [1 << 30],
+        "keelfs_backup_last_success_timestamp_seconds": [1234],
+        "keelfs_backup_failing": [1],
+        "keelfs_mounts_store_errors_total": [0, 1, 0, 0],
+        "keelfs_mounts_store_duration_seconds_sum": [0.6],
+        "keelfs_mounts_dirty_bytes": [5],
+    }
+    assert {name: found.values(name) for name in expected} == expected
+    ratios = [found("keelfs_quota_max_usage_ratio", kind=kind) for kind in ("volume", "directory", "user", "group")]
+    assert ratios == [0.25, 0, 0.5, None]
+    assert [found("keelfs_sessions_refused_total", reason=why) for why in ("denied", "too-many-sessions", "tls")] == [1, 1, 0]
+    assert [found("keelfs_mounts_store_duration_seconds_bucket", le=le) for le in ("0.25", "0.5", "+Inf")] == [0, 2, 2]
+    assert found("keelfs_leader_request_duration_seconds_count", operation="mkdir") == 1
+    assert found("keelfs_log_sync_duration_seconds_count") >= 5
+
+
+async def test_a_mirror_has_its_metrics_and_lags_while_its_source_is_silent(tmp_path):
+    async with sites(tmp_path, "copy") as (source, copy), line(copy) as call:
+        assert (await scrape(copy.server))("keelfs_mirror_data_pending_bytes") is None
+        await call.ok("Mirror.SetStore", url="file:///copies")
+        at = mirror.find(copy.server.store)
+        await call.ok("Mirror.Copied", store="file:///copies", data_index=at.index, data_ns=at.now_ns, pending_bytes=9)
+        found = await scrape(copy.server)
+        assert {name: row for name, row in found.rows().items() if "_mirror_" in name} == documented(OF_MIRRORS)
+        assert [found(f"keelfs_mirror_{name}") for name in ("data_pending_bytes", "data_failing", "halted")] == [9, 0, 0]
+        assert found("keelfs_backup_late") is None
+        await source.server.ports.stop(0)
+        await until(lambda: copy.server.leader_state.follower.heard.trouble)
+        lags = [(await scrape(copy.server))("keelfs_mirror_lag_seconds") for _ in range(2)]
+        assert 0 < lags[0] < lags[1]
+
+
+async def test_a_liar_changes_no_other_volume_and_breaks_no_scrape(tmp_path):
+    async with serving(tmp_path) as harness:
+        await harness.make_volume("other")
+        await report(await harness.peer(), **WORK)
+        before, most = await scrape(harness.server), (1 << 64) - 1
+        lies = {
+            'x"} 1\n': latency(1, 1),
+            "read": Latency(counts=[most] * 17),
+            "write": Latency(counts=[1] * 17, sum_s=math.nan),
+        }
+        for _ in range(2):
+            await report(await harness.peer(volume="other"), operations=lies, errors=most, dirty_bytes=most, version="\n")
+        liar = await harness.peer(volume="other")
+        await liar.ask([meta_pb2.Request(confirm=meta_pb2.Confirm())], report=b"\xff")
+        harness.server.resources.totals.mounts["other"].add(Tally(numbers={("read_bytes", ""): most + 8}))
+        after = await scrape(harness.server)
+    ours = [[one for one in found.samples if one.labels.get("volume") == "vol"] for found in (before, after)]
+    assert ours[0] == ours[1]
+    assert all(math.isfinite(one.value) for one in after.samples)
+    assert not after.values("keelfs_mounts_operation_duration_seconds_count", volume="other")
+    assert (after("keelfs_reports_ignored_total"), after("keelfs_mounts_read_bytes_total", volume="other")) == (1, 7)
+
+
+async def test_further_volumes_share_a_label_whose_counters_never_go_down(tmp_path, monkeypatch):
+    monkeypatch.setattr(totals, "LABELS_MAX", 3)
+    async with serving(tmp_path) as harness, line(harness) as call:
+        for name in "bcde":
+            await harness.make_volume(name, capacity_bytes=1 << 30)
+            await report(await harness.peer(volume=name), read_bytes=5)
+        found = await scrape(harness.server)
+        assert {one.labels["volume"] for one in found.samples if "volume" in one.labels} == {"vol", "b", "c", "_other"}
+        names = ("mounts_read_bytes_total", "volume_used_inodes", "volume_capacity_bytes", "mounts_connected")
+        assert [found(f"keelfs_{name}", volume="_other") for name in names] == [10, 2, None, 2]
+        await call.ok("Admin.DestroyVolume", name="b", force=True)
+        found = await scrape(harness.server)
+        assert [found("keelfs_mounts_read_bytes_total", volume=name) for name in ("b", "d", "_other")] == [None, 0, 10]
+
+
+async def test_a_node_that_is_short_of_space_is_scraped(tmp_path):
+    async with serving(tmp_path, volume=False, reserve_bytes=1 << 62) as harness:
+        assert (await scrape(harness.server))("keelfs_node_read_only") == 1
+
+
+async def test_a_failing_metric_costs_one_scrape():
+    broken = [Group(lambda it: it, [Metric("broken", "gauge", "", lambda it: 1 / it.pop())])]
+    async with endpoint.serving("127.0.0.1:0", broken, [1, 0]) as port:
+        with pytest.raises(urllib.error.HTTPError, match="500") as failed:
+            await asyncio.to_thread(scrape_at, f"127.0.0.1:{port}")
+        failed.value.close()
+        assert (await asyncio.to_thread(scrape_at, f"127.0.0.1:{port}"))("broken") == 1
