@@ -34,6 +34,7 @@ COMMANDS: Final = {
     "mount": "mount.mount",
     "umount": "mount.umount",
     "stop": "up.stop",
+    "top": "observe.top.top",
     "status": "status.status",
     "profile": "observe.requests.profile",
     "log": "observe.requests.log",

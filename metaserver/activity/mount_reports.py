@@ -149,9 +149,9 @@ class MountReports:
         return grown
 
     def _first_mark(self, report: MountReport, raw: bytes, now_s: float) -> _Mark:
-        """A new mount counts from zero. What an older one did before may have been counted elsewhere."""
+        """A new mount counts from zero, but without the CPU time of its start. An older one may have been counted elsewhere."""
         if self.is_new and report.uptime_ms / 1000 <= now_s - self._began_s + START_S:
-            return _Mark(self._began_s, b"", _NO_SUMS)
+            return _Mark(self._began_s, MountReport(cpu_s=report.cpu_s).SerializeToString(), _NO_SUMS)
         return _Mark(now_s, raw, _NO_SUMS)
 
     def recent(self, now_s: float) -> Sums:

@@ -47,7 +47,8 @@ def encoded(**fields: object) -> bytes:
 def test_only_a_new_mount_counts_from_zero(is_new: bool, uptime_s: int, counted: int) -> None:
     reports = MountReports(100.0)
     reports.is_new = is_new
-    assert reports.take(encoded(uptime_ms=1000 * uptime_s, read_bytes=700), 105.0).number("read_bytes") == counted
+    first = reports.take(encoded(uptime_ms=1000 * uptime_s, read_bytes=700, cpu_s=2), 105.0)
+    assert (first.number("read_bytes"), first.number("cpu_s")) == (counted, 0)
     assert reports.take(encoded(uptime_ms=1000 * uptime_s, read_bytes=750), 110.0).number("read_bytes") == 50
 
 

@@ -1,0 +1,1 @@
+"""`keelfs top`: readings of a cluster, their layout, and the terminal."""
