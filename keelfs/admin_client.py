@@ -90,6 +90,7 @@ class AdminClient:
     ) -> None:
         """Raises ClientError when the TLS files cannot be used."""
         self.addresses = (addresses,) if isinstance(addresses, str) else tuple(addresses)
+        self.election_s = ELECTION_S  # for how long a call waits for a leader
         self._timeout_s = timeout_s
         self._access = Access(tls.context() if tls is not None else None, insecure)
         self._channels: dict[str, grpc.Channel] = {}
@@ -351,7 +352,7 @@ class AdminClient:
 
     def _call(self, method: str, request: Any, timeout_s: float | None = None, *, reads: bool = False) -> Any:
         """Call the leader, wherever it is. `reads`: the call may be repeated."""
-        until_s = time.monotonic() + ELECTION_S
+        until_s = time.monotonic() + self.election_s
         while True:
             failures: list[_NotHere] = []
             line = [self._leader, *self.addresses] if self._leader else list(self.addresses)
@@ -372,7 +373,7 @@ class AdminClient:
 
     def _call_node(self, method: str, request: Any, timeout_s: float | None = None) -> Any:
         """Call the first node that answers. Waits for a starting node as long as for an election."""
-        until_s = time.monotonic() + ELECTION_S
+        until_s = time.monotonic() + self.election_s
         while True:
             failures = []
             for node in self.addresses:

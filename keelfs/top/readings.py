@@ -21,6 +21,7 @@ if TYPE_CHECKING:
     from keelfs.node.cluster_view import ClusterView
 
 _LEADER_S: Final = 10.0
+_ELECTION_S: Final = 1.0  # a longer wait would leave an outdated view on the screen
 
 
 class Reading(NamedTuple):
@@ -44,12 +45,13 @@ class Reader:
         self._clients: dict[tuple[tuple[str, ...], float], AdminClient] = {}
 
     def close(self) -> None:
-        for client in self._clients.values():
+        for client in list(self._clients.values()):  # a reading may be under way
             client.close()
 
     def _client(self, addresses: tuple[str, ...], timeout_s: float) -> AdminClient:
         if (addresses, timeout_s) not in self._clients:
-            self._clients[addresses, timeout_s] = client_for(addresses, timeout_s, target=self._target)
+            self._clients[addresses, timeout_s] = client = client_for(addresses, timeout_s, target=self._target)
+            client.election_s = _ELECTION_S
         return self._clients[addresses, timeout_s]
 
     def read(self, sort: str, limit: int) -> Reading:
