@@ -6,19 +6,23 @@ import contextlib
 import http.server
 import json
 import os
+import shutil
 import socket
 import subprocess
 import sys
 import threading
+from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import pytest
 
 from fuseclient.errors import ClientError
 from keelfs import __version__
+from keelfs.mounting import live_statistics
 from keelfs.mounting.live_statistics import report_of
 from keelfs.mounting.mounted import statistics_socket_path
 from keelfs.node.embedded import free_port_pair
+from keelfs.target import Mount
 from tests.cluster import Cluster, keelfs
 from tests.integration.object_servers import Bucket, Processes, start_moto
 from tests.integration.tcp_proxy import Proxy
@@ -28,7 +32,6 @@ from tests.zygote import zygote
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
-    from pathlib import Path
 
 NOBODY = 65534
 
@@ -190,6 +193,27 @@ def test_other_users_learn_nothing_even_if_the_socket_is_open(cluster: Cluster) 
         assert subprocess.run([sys.executable, "-Ic", asking], capture_output=True, check=True).stdout == b"0\n"
     finally:
         path.chmod(0o600)
+
+
+def test_root_finds_the_mount_of_another_user_and_a_third_one_is_refused(
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    user, mountpoint = 1_000_000 + os.getpid(), Path("/mnt/theirs")
+    monkeypatch.setattr(live_statistics, "mount_of", lambda path: Mount(mountpoint, "", user=user))
+    theirs = Path(f"/tmp/keelfs-{user}")
+    theirs.mkdir()
+    try:
+        statistics_socket_path(mountpoint, theirs).symlink_to(statistics_socket_path(cluster.mountpoint))
+        with pytest.raises(ClientError, match="offers no statistics"):  # anybody may create that name
+            report_of(mountpoint)
+        os.chown(theirs, user, user)
+        assert report_of(mountpoint).version == __version__
+    finally:
+        shutil.rmtree(theirs)
+    monkeypatch.setattr(os, "geteuid", lambda: NOBODY)
+    with pytest.raises(ClientError, match="run the command as that user"):
+        report_of(mountpoint)
+    monkeypatch.undo()
 
 
 def test_without_statistics_the_commands_say_why(cluster: Cluster, home: Path, monkeypatch: pytest.MonkeyPatch) -> None:
