@@ -2,8 +2,8 @@
 
 Every request is counted and timed. It is *recorded* (in a histogram and among the recent samples) only if it is slow, or if
 its lane's countdown ends. The fast requests that follow a sample in its lane add to that sample's weight. So counts are exact,
-and the durations of fast requests are estimates. The gaps between samples are random, and grow with the number of requests
-since the last `restart`: rare requests are all recorded.
+and the durations of fast requests are estimates. The gaps between samples are random, and grow with the lane's number of
+requests in this period and the one before: rare requests are all recorded.
 
 A driver does this for a request that it has answered at once:
 
@@ -77,7 +77,7 @@ class Lane:
     countdown: int = 1
     gap: int = 1  # the countdown when the lane was last settled
     count: int = 0  # until then
-    count_at_restart: int = 0
+    counts_before: tuple[int, int] = (0, 0)  # at the start of the previous period, and of this one
     last: Sample | None = None
 
 
@@ -162,7 +162,7 @@ class RequestMeter:
         if not is_slow:
             _settle(lane)
             lane.last = sample
-            lane.countdown = lane.gap = 1 + int(self._chance() * min((lane.count - lane.count_at_restart) >> 2, _GAP_MAX))
+            lane.countdown = lane.gap = 1 + int(self._chance() * min((lane.count - lane.counts_before[0]) >> 2, _GAP_MAX))
 
     def _sample(self, call: Call, now_s: float, value: object, code: int, store_s: float) -> Sample:
         lane, began_s, ino, request, uid, thread = call
@@ -207,10 +207,10 @@ class RequestMeter:
         """Bring the weights and histograms up to date. Returns the number of all answered requests."""
         return sum(map(_settle, self._all_lanes()))
 
-    def restart(self) -> None:
-        """Begin again with small gaps between samples."""
+    def next_period(self) -> None:
+        """Call this every few seconds, so that the gaps between samples shrink when the load falls."""
         for lane in self._all_lanes():
-            lane.count_at_restart = _settle(lane)
+            lane.counts_before = lane.counts_before[1], _settle(lane)
             lane.countdown = lane.gap = 1
 
     def report(self, now_s: float) -> report_pb2.MountReport:

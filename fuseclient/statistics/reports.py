@@ -104,5 +104,5 @@ class Reporter:
     def _send(self) -> None:
         statistics = self._statistics
         self._timer = self._clock.call_later(INTERVAL_S * (1 - _JITTER * self._chance()), self._send)
-        statistics.requests.restart()
+        statistics.requests.next_period()
         statistics.meta.tell(pb.ClientFrame(report=statistics.report().SerializeToString()))

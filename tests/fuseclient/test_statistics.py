@@ -88,14 +88,19 @@ def test_counts_and_slow_requests_are_exact_and_the_rest_is_a_fair_sample(tapped
     assert meter.report(0.0).operations["getattr"].sum_s == pytest.approx(60 * 0.3 + 30_000 * 0.00042, rel=0.1)
 
 
-def test_rare_requests_are_all_recorded_also_after_a_burst() -> None:
+def test_the_gaps_stay_large_under_load_and_shrink_after_it() -> None:
     meter = make_meter()
     for _ in range(5000):
         answer(meter, "open", 0.00001)
-    meter.restart()
+    meter.next_period()
+    for _ in range(1000):
+        answer(meter, "open", 0.00001, uid=5)
+    assert sum(one.uid == 5 for one in meter.samples) < 15
+    meter.next_period()
+    meter.next_period()
     for _ in range(8):
         answer(meter, "open", 0.00001, uid=7)
-    assert meter.settle() == 5008
+    assert meter.settle() == 6008
     assert [one.weight for one in meter.samples if one.uid == 7] == [1] * 8
 
 
