@@ -113,6 +113,8 @@ class Timeouts:
 class MetaClient:
     """See the module docstring. Create it with `connect`. Implements MetaApi (meta_api.py)."""
 
+    last_words = b""  # a serialized ClientFrame, which becomes part of the one that detaches
+
     def __init__(
         self,
         url: VolumeUrl,
@@ -461,7 +463,7 @@ class MetaClient:
                 self._urgent = session.wants_frame  # more than may be in flight
                 if self._detaching and not self._goodbye_said:
                     self._goodbye_said = True
-                    stream.write(session.detach_frame())
+                    stream.write(session.detach_frame() + self.last_words)
                 return
             self._frames_sent += 1
             self._unanswered_frame = session.unanswered > 0

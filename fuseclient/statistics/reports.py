@@ -83,7 +83,7 @@ def _rss_bytes() -> int:
 
 
 class Reporter:
-    """Sends a report now, on each new stream, and about every INTERVAL_S, until `close`."""
+    """Sends a report now, on each new stream, and about every INTERVAL_S. `close` adds the last one to the detach."""
 
     def __init__(self, statistics: Statistics, clock: Clock | None = None, chance: Callable[[], float] = random.random) -> None:
         self._statistics = statistics
@@ -95,7 +95,11 @@ class Reporter:
 
     def close(self) -> None:
         self._statistics.meta.on_stream = lambda: None
+        self._statistics.meta.last_words = self._frame().SerializeToString()
         self._timer.cancel()
+
+    def _frame(self) -> pb.ClientFrame:
+        return pb.ClientFrame(report=self._statistics.report().SerializeToString())
 
     def _send_again(self) -> None:
         self._timer.cancel()
@@ -105,4 +109,4 @@ class Reporter:
         statistics = self._statistics
         self._timer = self._clock.call_later(INTERVAL_S * (1 - _JITTER * self._chance()), self._send)
         statistics.requests.next_period()
-        statistics.meta.tell(pb.ClientFrame(report=statistics.report().SerializeToString()))
+        statistics.meta.tell(self._frame())

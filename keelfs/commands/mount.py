@@ -184,7 +184,7 @@ async def _serving_metrics(address: str, meta: MetaClient, statistics: Statistic
     from metaserver.config import ServerError
 
     try:
-        async with endpoint.serving(address, catalog.MOUNT, meta):
+        async with endpoint.serving(address, catalog.MOUNT, catalog.Mount(meta, statistics)):
             yield
     except ServerError as error:
         raise ClientError(str(error), exit_code=ExitCode.USAGE) from error

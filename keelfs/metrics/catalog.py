@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from keelfs import __version__
-from keelfs.metrics import leader, node
+from keelfs.metrics import leader, node, reports
 from keelfs.metrics.metric import Group, Metric
 from keelfs.metrics.process import PROCESS
 
@@ -13,15 +13,23 @@ if TYPE_CHECKING:
     from collections.abc import Sequence
 
     from fuseclient.session.meta_client import MetaClient
+    from fuseclient.statistics.reports import Statistics
     from metaserver.server import Server
+    from protos.report_pb2 import MountReport
 
 SERVER: Final[Sequence[Group[Server, Any]]] = (
     *(node.NODE, node.DISK, PROCESS),
     *(leader.LEADER, leader.VOLUMES, leader.MOUNTS, leader.MIRROR),
 )
 
-_SESSION: Final[Group[MetaClient, MetaClient]] = Group(
-    lambda meta: meta,
+
+class Mount(NamedTuple):
+    meta: MetaClient
+    statistics: Statistics | None
+
+
+_SESSION: Final[Group[Mount, MetaClient]] = Group(
+    lambda mount: mount.meta,
     (
         Metric(
             "keelfs_build_info", "gauge", "Always 1. The label gives the version.", lambda _: {__version__: 1}, ("version",)
@@ -30,4 +38,7 @@ _SESSION: Final[Group[MetaClient, MetaClient]] = Group(
         Metric(node.EXPIRY, "gauge", node.EXPIRY_MEANING, lambda it: it.certificate_expires_s or None),
     ),
 )
-MOUNT: Final[Sequence[Group[MetaClient, Any]]] = (_SESSION, PROCESS)
+_REPORT: Final[Group[Mount, MountReport]] = Group(
+    lambda mount: None if mount.statistics is None else mount.statistics.report(), reports.OF_MOUNT
+)
+MOUNT: Final[Sequence[Group[Mount, Any]]] = (_SESSION, _REPORT, PROCESS)

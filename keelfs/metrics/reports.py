@@ -39,7 +39,7 @@ _ROWS: Final[tuple[Metric[MountReport], ...]] = (
     Metric(
         "meta_duration_seconds",
         "histogram",
-        "Round trips to the metadata service that a program waited for.",
+        "Round trips to the metadata service.",
         lambda it: it.meta if it.meta.counts else None,
     ),
     Metric(

@@ -294,6 +294,8 @@ async def test_reports_go_out_at_once_regularly_and_on_each_new_stream() -> None
         await until(lambda: reports(1), "a report on the new stream")
         reporter.close()
         await meta.close()
+        assert service.live.frames[-1].detach
+        assert service.live.frames[-1].report
     finally:
         await service.stop()
 

@@ -78,7 +78,7 @@ def mount(cluster: Cluster, request: pytest.FixtureRequest) -> tuple[Path, str]:
 
 
 def test_the_report_and_the_metrics_count_exactly(mount: tuple[Path, str]) -> None:
-    path = mount[0]
+    path, address = mount
     before = report_of(path)
     (here := path / f"counted-{path.name}").mkdir()
     for number in range(200):
@@ -97,6 +97,12 @@ def test_the_report_and_the_metrics_count_exactly(mount: tuple[Path, str]) -> No
     assert (report.errors, report.dirty_bytes, report.store_errors) == (0, 0, {})
     assert min(report.meta.sum_s, report.store["put"].sum_s, report.cache_hits["metadata"], report.rss_bytes, report.cpu_s) > 0
     assert "lock" not in report.operations
+    metrics = scrape(address)
+    assert metrics['keelfs_mount_operation_duration_seconds_count{operation="create"}'] == sum(
+        report.operations["create"].counts
+    )
+    assert metrics['keelfs_mount_store_errors_total{operation="put"}'] == 0
+    assert (metrics["keelfs_mount_connected"], metrics["keelfs_mount_written_bytes_total"]) == (1, report.written_bytes)
 
 
 def test_the_log_shows_every_operation_with_its_path(mount: tuple[Path, str], home: Path) -> None:
