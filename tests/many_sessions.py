@@ -38,7 +38,8 @@ if TYPE_CHECKING:
 
 INTERVAL_S: Final = 5.0
 _KINDS: Final = 16  # of load
-_CONNECTING: Final = 64
+_CONNECTING: Final = 256
+_HEARTBEAT_S: Final = 30.0  # while others still connect: reports would take their CPU time
 #: Requests a second, and their duration.
 _OPERATIONS: Final = {
     "lookup": (40, 0.0002),
@@ -119,7 +120,7 @@ class _Session:
                 self._attach.session, self._attach.secret = attached.session, attached.secret
                 return stream
 
-    async def run(self, connecting: asyncio.Semaphore, first: list[int], reported: asyncio.Event) -> None:
+    async def run(self, connecting: asyncio.Semaphore, first: list[int], reported: asyncio.Event, ready: asyncio.Event) -> None:
         pause_s = INTERVAL_S * (0.2 + self._number * 0.618 % 0.8)  # spreads the reports over time
         while True:
             if (stream := self._stream) is None:
@@ -129,6 +130,9 @@ class _Session:
             counters = _counters(1 + self._number % _KINDS, 1 + int(time.monotonic() - self._began_s), self._is_slow)
             stream.write(meta_pb2.ClientFrame(report=self._name + counters).SerializeToString())  # two messages merge
             reported.set()
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(_HEARTBEAT_S):
+                    await ready.wait()
             await asyncio.sleep(pause_s)
             pause_s = INTERVAL_S
 
@@ -136,12 +140,13 @@ class _Session:
 async def _run(url: VolumeUrl, count: int) -> None:
     tls = settings().access(url.addresses).tls
     context, connecting, first = tls.current() if tls is not None else None, asyncio.Semaphore(_CONNECTING), [0]
-    reported = [asyncio.Event() for _ in range(count)]
+    ready, *reported = [asyncio.Event() for _ in range(1 + count)]
     async with asyncio.TaskGroup() as tasks:
         for number, event in enumerate(reported):
-            tasks.create_task(_Session(url, context, number, is_slow=number == count - 1).run(connecting, first, event))
+            tasks.create_task(_Session(url, context, number, is_slow=number == count - 1).run(connecting, first, event, ready))
         for event in reported:
             await event.wait()
+        ready.set()
         print("ready", flush=True)
 
 

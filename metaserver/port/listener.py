@@ -31,6 +31,8 @@ if TYPE_CHECKING:
 _log = structlog.get_logger(__name__)
 
 LINGER_S: Final = 5.0
+#: With thousands of connections, an iteration of the event loop takes long. One accept in each would starve new clients.
+_OPEN_PER_ACCEPT: Final = 256
 _ACCEPT_PAUSE_S: Final = 0.1  # after a failed accept: no descriptors are left, mostly
 
 
@@ -114,22 +116,27 @@ class Listener:
             asyncio.get_running_loop().add_reader(listening, self._accept, listening)
 
     def _accept(self, listening: socket.socket) -> None:
-        """Accept a connection. This is a callback and not a task: cancelling a task could lose an accepted connection."""
+        """Accept connections. This is a callback and not a task: cancelling a task could lose an accepted connection."""
         try:
-            try:
-                accepted, _ = listening.accept()
-            except (BlockingIOError, ConnectionAbortedError):
-                return  # the client has disconnected already
-            except OSError as error:
-                if self._notices.due("accept", error.errno):
-                    _log.warning("connections cannot be accepted; trying again", reason=str(error))
-                loop = asyncio.get_running_loop()
-                loop.remove_reader(listening)
-                loop.call_later(_ACCEPT_PAUSE_S, self._listen, listening)
-            else:
+            for _ in range(1 + self._accepted // _OPEN_PER_ACCEPT):
+                if (accepted := self._next(listening)) is None:
+                    return
                 self._admit(accepted)
         except Exception as error:
             self._on_fatal(error)
+
+    def _next(self, listening: socket.socket) -> socket.socket | None:
+        try:
+            return listening.accept()[0]
+        except (BlockingIOError, ConnectionAbortedError):
+            pass  # no client waits, or it has disconnected already
+        except OSError as error:
+            if self._notices.due("accept", error.errno):
+                _log.warning("connections cannot be accepted; trying again", reason=str(error))
+            loop = asyncio.get_running_loop()
+            loop.remove_reader(listening)
+            loop.call_later(_ACCEPT_PAUSE_S, self._listen, listening)
+        return None
 
     def _admit(self, accepted: socket.socket) -> None:
         if self._accepted - len(self._openings) >= self.limits.settled:

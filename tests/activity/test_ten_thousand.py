@@ -6,7 +6,7 @@ import resource
 import socket
 import threading
 import time
-from typing import TYPE_CHECKING
+from pathlib import Path
 
 import pytest
 
@@ -19,18 +19,17 @@ from tests.activity.scraping import scrape_at
 from tests.cluster import Cluster
 from tests.many_sessions import host_of, many_sessions
 
-if TYPE_CHECKING:
-    from pathlib import Path
-
 SESSIONS = 10_000
 STALL_MAX_S = 0.1
 
 
 class Pinger(threading.Thread):
-    """Measures for how long the leader's event loop does not answer a session."""
+    """Measures how much CPU time the leader spends before it answers a session. Unlike a delay, that hardly depends on other
+    programs on the machine."""
 
-    def __init__(self, url: str) -> None:
+    def __init__(self, url: str, pid: int) -> None:
         super().__init__(daemon=True)
+        self._schedstat = Path(f"/proc/{pid}/schedstat")
         parsed = VolumeUrl.parse(url)
         (address,) = parsed.addresses
         context = settings().access(parsed.addresses).tls.current()
@@ -39,14 +38,17 @@ class Pinger(threading.Thread):
         self.socket.sendall(MAGIC + framed(attach.SerializeToString()))
         self.longest_s, self.has_ended = 0.0, False
 
+    def _cpu_s(self) -> float:
+        return int(self._schedstat.read_text().split()[0]) / 1e9
+
     def run(self) -> None:
         with self.socket:
             while not self.has_ended:
-                began_s = time.monotonic()
+                began_s = self._cpu_s()
                 self.socket.sendall(PING)
                 while not self.socket.recv(4096).endswith(PING):
                     pass
-                self.longest_s = max(self.longest_s, time.monotonic() - began_s)
+                self.longest_s = max(self.longest_s, self._cpu_s() - began_s)
                 time.sleep(0.005)
 
 
@@ -60,7 +62,7 @@ def test_ten_thousand_sessions(home: Path) -> None:
         empty, began_s = scrape_at(metrics), time.monotonic()
         with many_sessions(cluster.url, SESSIONS), cluster.admin() as admin:
             print(f"\n{SESSIONS} sessions attached in {time.monotonic() - began_s:.0f} s")
-            pinger = Pinger(cluster.url)
+            pinger = Pinger(cluster.url, cluster.server.pid)
             pinger.start()
             before = scrape_at(metrics)
             time.sleep(30)
