@@ -616,6 +616,7 @@ class StatusReply(_message.Message):
     LOG_FIRST_FIELD_NUMBER: _builtins.int
     SOFT_EXCEEDED_FIELD_NUMBER: _builtins.int
     QUARANTINES_FIELD_NUMBER: _builtins.int
+    TIME_NS_FIELD_NUMBER: _builtins.int
     CA_FIELD_NUMBER: _builtins.int
     CERTIFICATE_EXPIRES_S_FIELD_NUMBER: _builtins.int
     CERTIFICATE_EXPIRING_FIELD_NUMBER: _builtins.int
@@ -649,6 +650,8 @@ class StatusReply(_message.Message):
     index_last: _builtins.int
     index_committed: _builtins.int
     log_first: _builtins.int
+    time_ns: _builtins.int
+    """the node's clock"""
     ca: _builtins.str
     """that issued this node's certificate; empty without TLS"""
     certificate_expires_s: _builtins.int
@@ -712,6 +715,7 @@ class StatusReply(_message.Message):
         log_first: _builtins.int = ...,
         soft_exceeded: _abc.Iterable[Global___Quota] | None = ...,
         quarantines: _abc.Iterable[Global___Quarantine] | None = ...,
+        time_ns: _builtins.int = ...,
         ca: _builtins.str = ...,
         certificate_expires_s: _builtins.int = ...,
         certificate_expiring: _builtins.bool = ...,
@@ -727,7 +731,7 @@ class StatusReply(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["backups", b"backups", "ca", b"ca", "cas_trusted", b"cas_trusted", "certificate_expires_s", b"certificate_expires_s", "certificate_expiring", b"certificate_expiring", "cluster_id", b"cluster_id", "directories_leased", b"directories_leased", "index_applied", b"index_applied", "index_checkpointed", b"index_checkpointed", "index_committed", b"index_committed", "index_last", b"index_last", "inodes", b"inodes", "inodes_shared", b"inodes_shared", "leader", b"leader", "leases_recalled", b"leases_recalled", "log_first", b"log_first", "mirrors_lapsed", b"mirrors_lapsed", "name", b"name", "node_id", b"node_id", "orphans", b"orphans", "quarantines", b"quarantines", "read_only", b"read_only", "read_only_reason", b"read_only_reason", "refusals", b"refusals", "role", b"role", "rss_bytes", b"rss_bytes", "sessions", b"sessions", "slices_doomed", b"slices_doomed", "slowest_recall_client", b"slowest_recall_client", "slowest_recall_ms", b"slowest_recall_ms", "soft_exceeded", b"soft_exceeded", "store_bytes", b"store_bytes", "term", b"term", "uptime_ms", b"uptime_ms", "version", b"version", "wal_bytes", b"wal_bytes"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["backups", b"backups", "ca", b"ca", "cas_trusted", b"cas_trusted", "certificate_expires_s", b"certificate_expires_s", "certificate_expiring", b"certificate_expiring", "cluster_id", b"cluster_id", "directories_leased", b"directories_leased", "index_applied", b"index_applied", "index_checkpointed", b"index_checkpointed", "index_committed", b"index_committed", "index_last", b"index_last", "inodes", b"inodes", "inodes_shared", b"inodes_shared", "leader", b"leader", "leases_recalled", b"leases_recalled", "log_first", b"log_first", "mirrors_lapsed", b"mirrors_lapsed", "name", b"name", "node_id", b"node_id", "orphans", b"orphans", "quarantines", b"quarantines", "read_only", b"read_only", "read_only_reason", b"read_only_reason", "refusals", b"refusals", "role", b"role", "rss_bytes", b"rss_bytes", "sessions", b"sessions", "slices_doomed", b"slices_doomed", "slowest_recall_client", b"slowest_recall_client", "slowest_recall_ms", b"slowest_recall_ms", "soft_exceeded", b"soft_exceeded", "store_bytes", b"store_bytes", "term", b"term", "time_ns", b"time_ns", "uptime_ms", b"uptime_ms", "version", b"version", "wal_bytes", b"wal_bytes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -141,6 +141,7 @@ class Attach(_message.Message):
     NEW_SECRET_FIELD_NUMBER: _builtins.int
     TOKEN_FIELD_NUMBER: _builtins.int
     ON_BEHALF_FIELD_NUMBER: _builtins.int
+    DIAGNOSTIC_FIELD_NUMBER: _builtins.int
     volume: _builtins.str
     subdir: _builtins.bytes
     """path below the volume's root, without leading '/'; empty = the root"""
@@ -163,6 +164,8 @@ class Attach(_message.Message):
     """for a new session: 32 random bytes, its secret. Sent again, they give the same session again"""
     token: _builtins.str
     """counts instead of the connection's certificate (docs/GRANTS.md)"""
+    diagnostic: _builtins.bool
+    """a new session that disturbs no mount: it recalls no lease, and replaces no session of its identity"""
     @_builtins.property
     def open_inodes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
         """taking up again: inodes this session holds open"""
@@ -188,10 +191,11 @@ class Attach(_message.Message):
         new_secret: _builtins.bytes = ...,
         token: _builtins.str = ...,
         on_behalf: Global___OnBehalf | None = ...,
+        diagnostic: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["on_behalf", b"on_behalf"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["acknowledges", b"acknowledges", "client", b"client", "consistency", b"consistency", "leases", b"leases", "new_secret", b"new_secret", "on_behalf", b"on_behalf", "open_inodes", b"open_inodes", "protocol", b"protocol", "relayed", b"relayed", "secret", b"secret", "session", b"session", "subdir", b"subdir", "token", b"token", "volume", b"volume"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["acknowledges", b"acknowledges", "client", b"client", "consistency", b"consistency", "diagnostic", b"diagnostic", "leases", b"leases", "new_secret", b"new_secret", "on_behalf", b"on_behalf", "open_inodes", b"open_inodes", "protocol", b"protocol", "relayed", b"relayed", "secret", b"secret", "session", b"session", "subdir", b"subdir", "token", b"token", "volume", b"volume"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -82,6 +82,7 @@ _EXIT: Final = {
     StreamEnd.DENIED: 12,
     StreamEnd.NO_GRANT: 12,
 }
+_ERRNO: Final = {StreamEnd.NO_GRANT: errno.EACCES, StreamEnd.FULL: errno.EUSERS}
 _WHAT_NEXT: Final = {
     StreamEnd.NO_VOLUME: "`keelfs volume list {url}` lists the volumes, and `keelfs format` creates one.",
     StreamEnd.NO_DIRECTORY: "Check the path, or create the directory on a mount of its parent.",
@@ -758,6 +759,4 @@ class MetaClient:
         message = f"Cannot attach to {self.url}: {self._why(failed)}."
         if end is not StreamEnd.DENIED or self._access.tls is not None:  # without credentials, there are none to check
             message += " " + _WHAT_NEXT.get(end, _WHAT_NEXT[StreamEnd.LOST]).format(url=self.url)
-        return ClientError(
-            message.rstrip(), exit_code=_EXIT.get(end, 1), errno=errno.EACCES if end is StreamEnd.NO_GRANT else 0
-        )
+        return ClientError(message.rstrip(), exit_code=_EXIT.get(end, 1), errno=_ERRNO.get(end, 0))

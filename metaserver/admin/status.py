@@ -94,6 +94,7 @@ async def reply(resources: ServerResources, leadership: Leadership) -> admin_pb2
         reason = succession.text(fence)
     told = admin_pb2.StatusReply(
         version=version(),
+        time_ns=resources.clock_ns(),
         cluster_id=identity.cluster_id,
         node_id=identity.node_id,
         name=resources.config.name,

@@ -21,6 +21,7 @@ _log = structlog.get_logger(__name__)
 
 RESERVED: Final = 512
 WANTED: Final = 1 << 16  # the limit that a server sets at its start, if the hard limit allows it
+ENOUGH: Final = 4224  # for the default number of sessions
 ADMIN_COST: Final = 3  # descriptors per connection to the admin port (admin_port.py)
 _ADMIN: Final = PortLimits(settled=512, openings=128)
 _REPLACED_MAX: Final = 256  # connections of replaced streams that are still closing

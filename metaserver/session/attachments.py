@@ -111,7 +111,7 @@ class Attachments:
 
     async def _attach(self, attach: meta_pb2.Attach, caller: Caller, grant: Grant, sessions_max: int) -> Attachment:
         volume = self._volume(attach.volume)
-        if attach.subdir and not attach.session:
+        if attach.subdir and not attach.session and not attach.diagnostic:
             await self.admission.reach(volume, attach.subdir)
         outer = self.permits.outer_grant(caller, attach.volume, attach.subdir)
         way = self.permits.subtree(outer, self._directory(volume, outer.path)) if outer is not None else None
@@ -126,7 +126,9 @@ class Attachments:
         else:
             root = self._directory(volume, attach.subdir, subtree)
             limits = session_limits.of_permit(self.permits.policy, permit, sessions_max)
-            session = await self.sessions.open(volume.id, root.ino, attach.client, attach.new_secret, permit, limits)
+            session = await self.sessions.open(
+                volume.id, root.ino, attach.client, attach.new_secret, permit, limits, replaces=not attach.diagnostic
+            )
             if at_source is not None and attach.consistency != meta_pb2.LOCAL:
                 at_source.stands_in(session)
         return Attachment(session, volume, permit, forwarded)

@@ -181,9 +181,11 @@ class Sessions:
         secret: bytes = b"",
         permit: Permit | None = None,
         limits: Sequence[SessionLimit] = (),
+        *,
+        replaces: bool = True,
     ) -> LiveSession:
         """Open a session through the log. A client that sends the same `secret` again gets the session it opened before, unless
-        that one is in use. Raises AttachRefused, ReplicationError."""
+        that one is in use. `replaces`: at a limit, it may close an abandoned one. Raises AttachRefused, ReplicationError."""
         identity = permit.caller.identity if permit is not None else ""
         while (under_way := self._opening.get(secret)) is not None:
             await asyncio.wait([under_way])
@@ -193,7 +195,7 @@ class Sessions:
         secret = secret if secret and before is None else self._make_secret()
         self._opening[secret] = done = asyncio.get_running_loop().create_future()
         try:
-            while (abandoned := self._in_the_way(limits)) is not None:
+            while (abandoned := self._in_the_way(limits, replaces)) is not None:
                 _log.warning("closing an abandoned session, because its identity needs a new one", session=abandoned.id)
                 await self.close(abandoned, expired=True)
             self._admitted[secret] = Occupant(identity, volume, permit)
@@ -211,7 +213,7 @@ class Sessions:
             raise AttachRefused(Ending(End.ABORTED, "session-expired", "the session was closed at once"))
         return live
 
-    def _in_the_way(self, limits: Sequence[SessionLimit]) -> LiveSession | None:
+    def _in_the_way(self, limits: Sequence[SessionLimit], replaces: bool) -> LiveSession | None:
         """An abandoned session that must be closed before one more fits. Raises AttachRefused if a limit has none."""
         for most, counts, holder in limits:
             if len(self._live) + len(self._admitted) < most:
@@ -219,7 +221,7 @@ class Sessions:
             own = [one for one in self if not one.closing and counts(Occupant(one.identity, one.volume, one.permit))]
             if len(own) + sum(map(counts, self._admitted.values())) < most:
                 continue
-            if abandoned := [one for one in own if one.stream is None and self.silent_s(one) > IDLE_S]:
+            if replaces and (abandoned := [one for one in own if one.stream is None and self.silent_s(one) > IDLE_S]):
                 return min(abandoned, key=lambda one: (self._is_needed(one), one.heard_s))
             detail = (
                 f"{holder} has reached its limit of {most} sessions, and each mount, clone and compact takes one; "

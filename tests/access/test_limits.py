@@ -138,6 +138,9 @@ async def test_the_sessions_of_a_grant(tmp_path: Path, monkeypatch: pytest.Monke
         assert not await attach_many(site, "two", 1)
         await site.client("two").peer(session=second.attached.session, secret=second.attached.secret)
         monkeypatch.setattr(sessions, "IDLE_S", 0)
+        with pytest.raises(Disconnected, match="limit of 2"):
+            await site.client("two").peer(diagnostic=True)
+        assert live(site, first) is not None
         assert await attach_many(site, "two", 1)
         assert live(site, first) is None
         assert not await attach_many(site, "two", 1)
