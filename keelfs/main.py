@@ -43,6 +43,7 @@ COMMANDS: Final = {
     "load": "dump.load",
     "summary": "summary.summary",
     "compact": "compact.compact",
+    "doctor": "observe.doctor.doctor",
     "gc": "gc.gc",
     "fsck": "fsck.fsck",
     "rmr": "trash.rmr",
@@ -68,7 +69,7 @@ _LOCAL: Final = frozenset(
     ("up", "server", "umount", "stop", "bench", "demo", "version", "install-mount-helper", "profile", "log")
 )
 #: Commands that need only the client port, and so accept a token.
-_WITH_TOKEN: Final = frozenset(("mount", "clone", "compact"))
+_WITH_TOKEN: Final = frozenset(("mount", "clone", "compact", "doctor"))
 #: Commands that are of a class of their own.
 _CLASSES: Final = {"fsck": "FsckCommand"}
 

@@ -32,6 +32,7 @@ class Mount(NamedTuple):
     source: str
     root: Path = Path("/")  # what is seen there of the mounted directory: a bind mount may show a part of it
     user: int = 0  # who has mounted it
+    read_only: bool = False
 
     def in_volume(self, path: Path) -> bytes:
         """An absolute path on this mount as a path below the volume's root."""
@@ -51,11 +52,10 @@ def keelfs_mounts() -> list[Mount]:
         before, _, after = line.partition(" - ")
         kind, source = after.split(" ")[:2]
         if kind == FS_TYPE:
-            root, mountpoint = before.split(" ")[3:5]
+            root, mountpoint, options = before.split(" ")[3:6]
             user = _USER.search(after.rpartition(" ")[2])
-            found.append(
-                Mount(Path(_unescape(mountpoint)), _unescape(source), Path(_unescape(root)), int(user[1]) if user else 0)
-            )
+            place = Path(_unescape(mountpoint)), _unescape(source), Path(_unescape(root))
+            found.append(Mount(*place, int(user[1]) if user else 0, options.startswith("ro")))
     return found
 
 

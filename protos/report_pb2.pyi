@@ -173,6 +173,7 @@ class MountReport(_message.Message):
     LONGEST_STORE_WAIT_MS_FIELD_NUMBER: _builtins.int
     RSS_BYTES_FIELD_NUMBER: _builtins.int
     CPU_S_FIELD_NUMBER: _builtins.int
+    CONNECTED_FIELD_NUMBER: _builtins.int
     version: _builtins.str
     host: _builtins.str
     mountpoint: _builtins.str
@@ -197,6 +198,8 @@ class MountReport(_message.Message):
     rss_bytes: _builtins.int
     cpu_s: _builtins.float
     """a counter"""
+    connected: _builtins.bool
+    """to the metadata service"""
     @_builtins.property
     def operations(self) -> _containers.MessageMap[_builtins.str, Global___Latency]:
         """requests of the kernel, by the names of latency.MOUNT_OPERATIONS"""
@@ -242,10 +245,11 @@ class MountReport(_message.Message):
         longest_store_wait_ms: _builtins.int = ...,
         rss_bytes: _builtins.int = ...,
         cpu_s: _builtins.float = ...,
+        connected: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["meta", b"meta"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["cache_hits", b"cache_hits", "cache_misses", b"cache_misses", "cpu_s", b"cpu_s", "dirty_bytes", b"dirty_bytes", "errors", b"errors", "host", b"host", "journal_changes", b"journal_changes", "longest_store_wait_ms", b"longest_store_wait_ms", "longest_wait_ms", b"longest_wait_ms", "meta", b"meta", "mountpoint", b"mountpoint", "operations", b"operations", "read_bytes", b"read_bytes", "requests_waiting", b"requests_waiting", "rss_bytes", b"rss_bytes", "store", b"store", "store_errors", b"store_errors", "uptime_ms", b"uptime_ms", "version", b"version", "written_bytes", b"written_bytes"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cache_hits", b"cache_hits", "cache_misses", b"cache_misses", "connected", b"connected", "cpu_s", b"cpu_s", "dirty_bytes", b"dirty_bytes", "errors", b"errors", "host", b"host", "journal_changes", b"journal_changes", "longest_store_wait_ms", b"longest_store_wait_ms", "longest_wait_ms", b"longest_wait_ms", "meta", b"meta", "mountpoint", b"mountpoint", "operations", b"operations", "read_bytes", b"read_bytes", "requests_waiting", b"requests_waiting", "rss_bytes", b"rss_bytes", "store", b"store", "store_errors", b"store_errors", "uptime_ms", b"uptime_ms", "version", b"version", "written_bytes", b"written_bytes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

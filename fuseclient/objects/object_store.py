@@ -50,6 +50,10 @@ class ObjectDenied(ObjectStoreError):
         super().__init__(message, transient=False, exit_code=_DENIED)
 
 
+class NoCredentials(ObjectDenied):
+    """This process has no credentials for the store."""
+
+
 class UrlNeeded(ObjectDenied):
     """The call may succeed with a new presigned URL."""
 

@@ -22,6 +22,7 @@ from botocore.config import Config
 from botocore.exceptions import BotoCoreError, ClientError, NoCredentialsError, PartialCredentialsError, ProfileNotFound
 
 from fuseclient.objects.object_store import (
+    NoCredentials,
     ObjectDenied,
     ObjectInfo,
     ObjectMissing,
@@ -135,6 +136,11 @@ class S3Store:
     def url(self) -> str:
         where = f"?endpoint={self._bucket.endpoint}" if self._bucket.endpoint else ""
         return f"s3://{self._bucket.bucket}/{self._bucket.prefix}{where}"
+
+    @property
+    def endpoint(self) -> str:
+        """The URL of the server."""
+        return self._s3.meta.endpoint_url
 
     def put(self, key: str, parts: Iterable[bytes | bytearray | memoryview]) -> None:
         body = b"".join(parts)  # botocore reads a body more than once: to sign it, and for retries
@@ -285,7 +291,7 @@ def _translated(error: Exception, doing: str, key: str | None) -> ObjectStoreErr
     if not isinstance(error, ClientError):
         text = f"cannot {doing}: {error}"
         if isinstance(error, (NoCredentialsError, PartialCredentialsError, ProfileNotFound)):
-            return ObjectDenied(f"{text} (set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, or a profile)")
+            return NoCredentials(f"{text} (set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, or a profile)")
         # botocore's own errors concern connections and time-outs, except those for bad parameters, which are our bug.
         return ObjectStoreError(text, transient=isinstance(error, BotoCoreError) and not isinstance(error, ValueError))
     return answered_error(_code(error), _status(error), error.response.get("Error", {}).get("Message", ""), doing, key)

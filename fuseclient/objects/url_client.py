@@ -5,6 +5,7 @@ A URL is a secret. The messages of urllib3 and of a store may repeat it, so only
 
 from __future__ import annotations
 
+import email.utils
 import logging
 import os
 import re
@@ -53,6 +54,16 @@ class UrlClient:
     def put(self, url: str, key: str, body: bytes, unsigned: dict[str, str] | None = None) -> bool:
         """Create the object. False: it exists already."""
         return self._send("PUT", url, key, put_headers(len(body)) | (unsigned or {}), body, _EXISTS)[0] != _EXISTS
+
+    def date_s(self, url: str) -> float | None:
+        """The time at the server of this URL, in whole seconds since the epoch. None if it does not answer with one."""
+        parts = urlsplit(url)
+        top = f"{parts.scheme}://{parts.netloc}/"
+        try:
+            answer = self._pool(top).urlopen("HEAD", top, redirect=False, retries=_RETRY, timeout=_TIMEOUT)
+            return email.utils.parsedate_to_datetime(answer.headers.get("date", "")).timestamp()
+        except (urllib3.exceptions.HTTPError, OSError, ValueError, OverflowError):
+            return None
 
     def close(self) -> None:
         for pool in list(self._pools.values()):

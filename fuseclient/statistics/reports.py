@@ -65,6 +65,7 @@ class Statistics:
         report.longest_store_wait_ms = round(
             1000 * max(self._data.fetches.longest_s(now_s), self._data.uploads.longest_s(now_s))
         )
+        report.connected = self.meta.connected
         report.rss_bytes = _rss_bytes()
         report.cpu_s = time.process_time()
         return report

@@ -61,7 +61,7 @@ class MountRecord:
         self._path = runtime_dir() / f"{_name(mountpoint)}.json"
         self._mountpoint = mountpoint
 
-    def write(self, url: str, access: Access) -> None:
+    def write(self, url: str, access: Access, cache_dir: Path | None = None) -> None:
         """Record that this process serves the mountpoint."""
         files = {f"tls_{name}": path for name, path in asdict(access.tls.files).items()} if access.tls is not None else {}
         files["token_file"] = access.token.path if access.token is not None else None
@@ -69,7 +69,15 @@ class MountRecord:
         with contextlib.suppress(OSError):  # a hint only
             pid = os.getpid()
             record = {"pid": pid, "started": _started(pid), "url": url, "mountpoint": str(self._mountpoint)}
-            self._path.write_text(json.dumps(record | {"credentials": credentials}))
+            cache = {"cache_dir": os.path.abspath(cache_dir)} if cache_dir is not None else {}
+            self._path.write_text(json.dumps(record | {"credentials": credentials} | cache))
+
+    def cache_dir(self) -> Path | None:
+        """The directory of the mount's block cache, which need not exist."""
+        try:
+            return Path(json.loads(self._path.read_text())["cache_dir"])
+        except (OSError, ValueError, KeyError, TypeError):
+            return None
 
     def credentials(self) -> dict[str, str]:
         """The files with which the running mount connects, by the names of their settings."""

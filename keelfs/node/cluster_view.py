@@ -218,7 +218,7 @@ def judge(view: ClusterView, lag_max: int = LAG_MAX) -> Verdict:
         problems += _problems(node, view, lag_max)
     problems += [f"volume {name!r} is damaged and read-only; repair it with: keelfs fsck --repair" for name in view.damaged]
     problems += [_unpromoted(node) for node in view.nodes if not node.voter and _has_caught_up(node, lag_max)]
-    problems += [problem for one in view.backups if (problem := _unsaved(one))]
+    problems += [f"{problem}. {WHAT_TO_DO}" for one in view.backups if (problem := backup_trouble(one))]
     problems += [certificate_use.expiry_text(n.name, n.certificate_expires_s) for n in view.nodes if n.certificate_expiring]
     level = Level.DOWN if down else Level.DEGRADED if problems else Level.OK
     return Verdict(level, tuple(problems), max(view.together - view.quorum, 0))
@@ -232,12 +232,13 @@ def _unpromoted(learner: NodeView) -> str:
     return f"{learner.name} has caught up but has no vote; make it a voter with: keelfs cluster promote {learner.name}"
 
 
-def _unsaved(one: VolumeBackup) -> str:
+def backup_trouble(one: VolumeBackup) -> str:
+    """What is wrong with the backups of a volume; empty if nothing is."""
     if not one.error and not one.late:
         return ""
     last = f"the last backup of its metadata is {age_text(one.age_s)} old" if one.last_s else "its metadata has no backup yet"
     why = one.error or "the leader makes no backups; check its log, and its option --backup-check"
-    return f"volume {one.volume}: {last}: {why}. {WHAT_TO_DO}"
+    return f"volume {one.volume}: {last}: {why}"
 
 
 WHAT_TO_DO: Final = (

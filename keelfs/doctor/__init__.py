@@ -1,0 +1,1 @@
+"""`keelfs doctor`: probes gather facts, pure rules judge them, and a bundle packs the result for support."""

@@ -1,0 +1,1 @@
+"""Gathers the facts. Everything that may block is here, under a time limit."""

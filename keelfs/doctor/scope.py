@@ -1,0 +1,164 @@
+"""What a run examines, according to the command's argument. This accesses no path on a KeelFS mount that it knows of."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+from dataclasses import dataclass, replace
+from pathlib import Path
+from typing import TYPE_CHECKING, Final, NamedTuple
+
+from fuseclient.errors import ClientError
+from fuseclient.tls import TlsFiles
+from fuseclient.volume_url import SCHEME, VolumeUrl, parse_address
+from keelfs.console import command
+from keelfs.exit_codes import ExitCode
+from keelfs.node import local_plan, node_directory, node_settings
+from keelfs.node.embedded import META
+from keelfs.settings import settings
+from keelfs.target import admin_address, keelfs_mounts, mount_of, server_admin_addresses, settings_for
+
+if TYPE_CHECKING:
+    from fuseclient.session.token_source import TokenSource
+    from fuseclient.volume_url import Address
+    from keelfs.settings import Settings
+    from keelfs.target import Mount
+
+LOCK: Final = Path("state/keelfs.lock")  # in a data directory
+_LOGS: Final = ("server.log", "mount.log", "up.log")
+
+
+class DataDirectory(NamedTuple):
+    """`start`: the command that starts its server."""
+
+    path: Path
+    start: str
+
+
+@dataclass(frozen=True, slots=True)
+class Remote:
+    """A cluster, and the credentials for it. `url`: of a volume, if the argument leads to one. `cluster_id`: if it is known.
+    `read_only`: the argument is a read-only mount."""
+
+    clients: tuple[Address, ...]
+    admins: tuple[str, ...]
+    tls: TlsFiles | None
+    insecure: bool
+    token: TokenSource | None = None
+    url: VolumeUrl | None = None
+    cluster_id: str = ""
+    read_only: bool = False
+
+
+@dataclass(frozen=True, slots=True)
+class Scope:
+    """`logs`: the files that may exist besides those of the mounts."""
+
+    mounts: tuple[Mount, ...] = ()
+    directories: tuple[DataDirectory, ...] = ()
+    remote: Remote | None = None
+    logs: tuple[Path, ...] = ()
+
+    @property
+    def is_running_here(self) -> bool:
+        """False if the user probably wants to mount here."""
+        return bool(self.mounts or self.directories)
+
+
+def scope_of(target: str, admin_at: str) -> Scope:
+    """Raises ClientError."""
+    if not target:
+        directories = tuple(map(_data_directory, _running_servers()))
+        logs = tuple(log for one in directories for log in _logs_of(one.path))
+        return Scope(tuple(keelfs_mounts()), directories, logs=logs)
+    if target.startswith(SCHEME):
+        return Scope(remote=_by_url(target, admin_at, settings()))
+    mount = mount_of(Path(target)) or mount_of(Path(os.path.realpath(target)))
+    if mount is not None:
+        remote = _by_url(mount.source, admin_at, settings_for(str(mount.mountpoint)))
+        return Scope((mount,), remote=replace(remote, read_only=mount.read_only))
+    scope = _by_directory(Path(os.path.abspath(target)))
+    assert scope.remote is not None
+    remote = replace(scope.remote, admins=tuple(admin_at.split(","))) if admin_at else scope.remote
+    return replace(scope, remote=remote, mounts=tuple(one for one in keelfs_mounts() if _is_of(one, remote)))
+
+
+def _by_url(url: str, admin_at: str, site: Settings) -> Remote:
+    authority, _, path = url.removeprefix(SCHEME).partition("/")
+    parsed = VolumeUrl.parse(url if path else f"{SCHEME}{authority}/any")
+    tls, token = site.tls_files(parsed.addresses), site.token()
+    if tls is not None and token is not None:
+        tls = TlsFiles(tls.ca)
+    return Remote(parsed.addresses, server_admin_addresses(url, admin_at), tls, site.insecure, token, parsed if path else None)
+
+
+def _by_directory(directory: Path) -> Scope:
+    if (plan := local_plan.load(directory)) is not None:
+        clients = tuple(parse_address(node.listen) for node in plan.nodes)
+        remote = Remote(clients, tuple(plan.admin_addresses), plan.client_tls, insecure=False)
+        places = [plan.data(node) for node in plan.nodes]
+    else:
+        places = [place for place in (directory / META, directory) if (place / "identity.json").exists()][:1]
+        if not places:
+            raise ClientError(
+                f"{directory} is neither on a KeelFS mount nor the directory of a server, 'keelfs up' or 'keelfs cluster up'. "
+                "Name one of these or a keel:// URL, or nothing to check this machine",
+                exit_code=ExitCode.USAGE,
+            )
+        remote = _of_node(places[0])
+    logs = tuple(dict.fromkeys(log for place in places for log in _logs_of(place)))
+    return Scope((), tuple(map(_data_directory, places)), remote, logs)
+
+
+def _of_node(data: Path) -> Remote:
+    """Without a client certificate, the node's own is used: nodes are administrators."""
+    site, node = settings(), node_settings.read(data)
+    client = parse_address(node.told_client if node is not None else _listen(data) or site.listen.split(",")[0])
+    tls = site.tls_files([client])
+    if node is not None and node.tls_ca and (tls is None or tls.cert is None):
+        tls = TlsFiles.given(node.tls_ca, node.tls_cert, node.tls_key)
+    admin = node.told_admin if node is not None else site.admin or admin_address(client)
+    insecure = site.insecure or (node is not None and node.insecure)
+    return Remote((client,), (admin,), tls, insecure, cluster_id=node_directory.cluster_id(data))
+
+
+def _listen(data: Path) -> str:
+    """A single server keeps no settings. `keelfs up` notes its address; otherwise the server's command line may have it."""
+    with contextlib.suppress(OSError, ValueError, IndexError):
+        if data.name == META and (data.parent / "address").exists():
+            return (data.parent / "address").read_text().strip()
+        words = Path(f"/proc/{local_plan.holder(data / LOCK)}/cmdline").read_text().replace("=", "\0").split("\0")
+        return words[words.index("--listen") + 1].replace("0.0.0.0", "127.0.0.1")
+    return ""
+
+
+def _data_directory(data: Path) -> DataDirectory:
+    if data.name == META and os.path.exists(data.parent / "address"):
+        return DataDirectory(data, command("up", "-d", data.parent, "MOUNTPOINT"))
+    return DataDirectory(data, command("server", "-d", "--data", data))
+
+
+def _logs_of(data: Path) -> list[Path]:
+    """`keelfs up` and `keelfs cluster up` keep the logs beside the data directory."""
+    is_below = any(os.path.exists(data.parent / name) for name in ("address", local_plan.FILE_NAME))
+    return [data / "server.log", *(data.parent / name for name in (f"{data.name}.log", *_LOGS) if is_below)]
+
+
+def _is_of(mount: Mount, remote: Remote) -> bool:
+    try:
+        return not set(VolumeUrl.parse(mount.source).addresses).isdisjoint(remote.clients)
+    except ClientError:
+        return False
+
+
+def _running_servers() -> list[Path]:
+    """The data directories whose lock is held by a process that this user may inspect."""
+    locks = [line.split() for line in Path("/proc/locks").read_text().splitlines()]
+    found = set()
+    for pid in {fields[4] for fields in locks if fields[1] == "FLOCK"}:
+        with contextlib.suppress(OSError):
+            for descriptor in Path("/proc", pid, "fd").iterdir():
+                with contextlib.suppress(OSError):
+                    if (path := descriptor.readlink()).match(str(LOCK)):
+                        found.add(path.parent.parent)
+    return sorted(data for data in found if os.path.exists(data / LOCK))  # a container has its own paths

@@ -1,0 +1,46 @@
+"""What a rule says about a fact."""
+
+from __future__ import annotations
+
+import enum
+from collections.abc import Iterator
+from typing import NamedTuple
+
+
+class Status(enum.StrEnum):
+    PROBLEM = "problem"
+    WARNING = "warning"
+    SKIPPED = "skipped"
+    OK = "ok"
+
+
+class Verdict(NamedTuple):
+    """`advice`: what to change. `down`: the cluster accepts no writes."""
+
+    status: Status
+    text: str
+    advice: str = ""
+    down: bool = False
+
+
+Verdicts = Iterator[Verdict]
+
+
+def ok(text: str) -> Verdict:
+    return Verdict(Status.OK, text)
+
+
+def skipped(why: str) -> Verdict:
+    return Verdict(Status.SKIPPED, why)
+
+
+def warning(text: str, advice: str) -> Verdict:
+    return Verdict(Status.WARNING, text, advice)
+
+
+def problem(text: str, advice: str, *, down: bool = False) -> Verdict:
+    return Verdict(Status.PROBLEM, text, advice, down)
+
+
+def ms_text(seconds: float) -> str:
+    return f"{seconds * 1000:.2f} ms" if seconds < 0.01 else f"{seconds * 1000:.0f} ms"
