@@ -198,7 +198,7 @@ def _run(config: MountConfig, record: MountRecord, ready: Ready) -> int:
     from keelfs.volume.store_owner import claim_at
 
     def on_ready() -> None:
-        record.write(config.source, config.access)
+        record.write(config.source, config.access, config.cache_dir if config.cache_bytes else None)
         ready.tell()
 
     try:

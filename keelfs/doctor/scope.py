@@ -19,6 +19,8 @@ from keelfs.settings import settings
 from keelfs.target import admin_address, keelfs_mounts, mount_of, server_admin_addresses, settings_for
 
 if TYPE_CHECKING:
+    from collections.abc import Sequence
+
     from fuseclient.session.token_source import TokenSource
     from fuseclient.volume_url import Address
     from keelfs.settings import Settings
@@ -68,19 +70,22 @@ class Scope:
 def scope_of(target: str, admin_at: str) -> Scope:
     """Raises ClientError."""
     if not target:
-        directories = tuple(map(_data_directory, _running_servers()))
-        logs = tuple(log for one in directories for log in _logs_of(one.path))
-        return Scope(tuple(keelfs_mounts()), directories, logs=logs)
+        return _scope(keelfs_mounts(), _running_servers(), None)
     if target.startswith(SCHEME):
         return Scope(remote=_by_url(target, admin_at, settings()))
     mount = mount_of(Path(target)) or mount_of(Path(os.path.realpath(target)))
     if mount is not None:
         remote = _by_url(mount.source, admin_at, settings_for(str(mount.mountpoint)))
-        return Scope((mount,), remote=replace(remote, read_only=mount.read_only))
-    scope = _by_directory(Path(os.path.abspath(target)))
-    assert scope.remote is not None
-    remote = replace(scope.remote, admins=tuple(admin_at.split(","))) if admin_at else scope.remote
-    return replace(scope, remote=remote, mounts=tuple(one for one in keelfs_mounts() if _is_of(one, remote)))
+        places = [data for data in _running_servers() if _serves(data, remote)]
+        return _scope([mount], places, replace(remote, read_only=mount.read_only))
+    places, remote = _by_directory(Path(os.path.abspath(target)))
+    remote = replace(remote, admins=tuple(admin_at.split(","))) if admin_at else remote
+    return _scope([one for one in keelfs_mounts() if _is_of(one, remote)], places, remote)
+
+
+def _scope(mounts: Sequence[Mount], places: Sequence[Path], remote: Remote | None) -> Scope:
+    logs = tuple(log for data in places for log in _logs_of(data))
+    return Scope(tuple(mounts), tuple(map(_data_directory, places)), remote, logs)
 
 
 def _by_url(url: str, admin_at: str, site: Settings) -> Remote:
@@ -92,7 +97,8 @@ def _by_url(url: str, admin_at: str, site: Settings) -> Remote:
     return Remote(parsed.addresses, server_admin_addresses(url, admin_at), tls, site.insecure, token, parsed if path else None)
 
 
-def _by_directory(directory: Path) -> Scope:
+def _by_directory(directory: Path) -> tuple[list[Path], Remote]:
+    """The data directories in it, and their cluster."""
     if (plan := local_plan.load(directory)) is not None:
         clients = tuple(parse_address(node.listen) for node in plan.nodes)
         remote = Remote(clients, tuple(plan.admin_addresses), plan.client_tls, insecure=False)
@@ -106,8 +112,7 @@ def _by_directory(directory: Path) -> Scope:
                 exit_code=ExitCode.USAGE,
             )
         remote = _of_node(places[0])
-    logs = tuple(dict.fromkeys(log for place in places for log in _logs_of(place)))
-    return Scope((), tuple(map(_data_directory, places)), remote, logs)
+    return places, remote
 
 
 def _of_node(data: Path) -> Remote:
@@ -148,6 +153,13 @@ def _is_of(mount: Mount, remote: Remote) -> bool:
     try:
         return not set(VolumeUrl.parse(mount.source).addresses).isdisjoint(remote.clients)
     except ClientError:
+        return False
+
+
+def _serves(data: Path, remote: Remote) -> bool:
+    try:
+        return _of_node(data).clients[0] in remote.clients
+    except (ClientError, OSError):
         return False
 
 

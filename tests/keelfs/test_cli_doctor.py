@@ -42,7 +42,7 @@ class Report:
         assert done.stdout, done.stderr
         self.code = done.returncode
         self.findings = json.loads(done.stdout)["findings"]
-        assert not [one for one in self.findings if "bug in KeelFS" in one["text"]]
+        assert "bug in KeelFS" not in done.stdout, self
 
     def checks(self, status: str) -> set[str]:
         return {one["check"] for one in self.findings if one["status"] == status}
@@ -101,8 +101,8 @@ def refusals(cluster: Cluster) -> list[dict[str, int]]:
     return found
 
 
-def test_a_healthy_mount_passes_every_check_and_keeps_no_trace(three):
-    report = doctor(three.mountpoint / "team")
+def test_a_healthy_mount_passes_every_check_and_keeps_no_trace(three, tmp_path):
+    report = doctor(three.mountpoint / "team", env=three.env | {"TMPDIR": str(tmp_path)})
     assert (report.code, report.checks("problem"), report.checks("warning") - OF_THE_MACHINE) == (0, set(), set()), report
     expected = (
         "fuse alive connected unstored mount-version descriptors certificate key grants health session mtu versions store"
@@ -111,9 +111,20 @@ def test_a_healthy_mount_passes_every_check_and_keeps_no_trace(three):
     assert [line[:2] for line in report.says("clock", "ok").splitlines()] == ["n1", "n2", "n3"]
     assert "hints" not in report.checks("skipped"), report
     assert not three.objects("probe-*")
-    assert "keelfs-doctor" not in run("cat", "/proc/self/mountinfo")
+    assert len(report.says("server", "ok").splitlines()) == 3
+    assert str(tmp_path) not in run("cat", "/proc/self/mountinfo")
+    assert not list(tmp_path.iterdir())
     with three.admin(three.leader()) as leader:
         assert not [one for one in leader.status().sessions if "doctor" in one.client]
+
+
+def test_gc_and_fsck_ignore_a_probe_object_that_stays_behind(three):
+    left = three.home / "objects/probe-0123456789abcdef"
+    left.write_bytes(b"KeelFS was here")
+    try:
+        assert "probe-" not in three.keelfs("gc", three.url, "--json").stdout + three.keelfs("fsck", three.url).stdout
+    finally:
+        left.unlink()
 
 
 def test_directories_and_this_machine_lead_to_servers_and_mounts(three):

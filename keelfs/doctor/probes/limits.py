@@ -32,12 +32,12 @@ class Probe(Generic[_Result_co]):
     def __init__(self, function: Callable[[], _Result_co | Unknown], limit_s: float) -> None:
         self._result: _Result_co | Unknown = Unknown(f"no answer within {limit_s:g} s", failed=True)
         self._until_s = time.monotonic() + limit_s
-        self._thread = threading.Thread(target=self._run, args=(function,), daemon=True)
-        self._thread.start()
+        self._done = threading.Event()  # Thread.join can fail when several threads call it at once
+        threading.Thread(target=self._run, args=(function,), daemon=True).start()
 
     def result(self) -> _Result_co | Unknown:
         """Waits until the function has returned, or its time is up."""
-        self._thread.join(max(self._until_s - time.monotonic(), 0))
+        self._done.wait(max(self._until_s - time.monotonic(), 0))
         return self._result
 
     def _run(self, function: Callable[[], _Result_co | Unknown]) -> None:
@@ -47,6 +47,7 @@ class Probe(Generic[_Result_co]):
             self._result = _unknown(error)
         except Exception as error:  # the other checks are still worth having
             self._result = Unknown(_bug_text(error), failed=True)
+        self._done.set()
 
 
 def _unknown(error: Exception) -> Unknown:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import ctypes
+import math
 import os
 import platform
 import re
@@ -40,6 +41,7 @@ if TYPE_CHECKING:
 _TIME_ERROR: Final = 5  # adjtimex(2)
 _TIMEX_BYTES: Final = 512  # more than struct timex has on any machine
 _REQUEST_BYTES: Final = 1 << 16  # the kernel refuses reads with a buffer below 8 KiB
+_TRIAL_S: Final = 20.0  # at least: a trial that is cut short would leave a dead mount
 _FSYNCS: Final = 5
 _BLOCKERS: Final = {
     quarantine.FILE_NAME: "its state differs from that of the other nodes",
@@ -49,7 +51,7 @@ _BLOCKERS: Final = {
 
 def observe(probes: Probes, scope: Scope) -> None:
     probes.note(facts.Kernel, "", facts.Kernel(platform.release()))
-    probes.observe(facts.Fuse, "", partial(_fuse, needed=not scope.is_running_here))
+    probes.observe(facts.Fuse, "", partial(_fuse, needed=not scope.is_running_here), math.ceil(_TRIAL_S / probes.limit_s))
     probes.observe(facts.UserMounts, "", _user_mounts)
     probes.observe(facts.Python, "", _python)
     probes.observe(facts.Memory, "", _memory)

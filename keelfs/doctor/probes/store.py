@@ -92,6 +92,7 @@ async def _visit(remote: Remote, url: VolumeUrl, limit_s: float) -> _Attached:
         consistency=meta_pb2.LOCAL,  # a mirror need not ask its source
     )
     try:
+        await asyncio.sleep(0)  # the client begins to serve its stream; otherwise `close` would leave the session open
         signed: tuple[str, ...] | facts.Unknown = ()
         if (source := UrlSource(meta, time.monotonic)).is_used:
             try:

@@ -32,7 +32,9 @@ def health(fact: facts.Health) -> Verdicts:
     for text in view.warnings:
         yield warning(*text.partition("; ")[::2])
     if not verdict.problems:
-        yield ok(f"{view.leader} leads; {verdict.may_lose} of {counted(len(view.voters), 'voter', 'voters')} may fail")
+        yield ok(
+            f"{view.leader} leads, {view.together} of {len(view.voters)} voters work together, {verdict.may_lose} may fail"
+        )
 
 
 def backups(fact: facts.Health) -> Verdicts:
