@@ -20,6 +20,7 @@ import pytest
 
 from fuseclient.kernel import mount as kernel_mount
 from fuseclient.kernel import protocol
+from jepsen.clock import Clock
 from jepsen.network import run
 from keelfs.doctor.scope import scope_of
 from raft.peer.certificates import make_client, renew
@@ -237,9 +238,16 @@ def test_a_low_limit_a_broken_store_an_open_key_and_an_expiring_node(three):
     assert "n3: the certificate of node n3 or its CA expires" in report.says("certificate", "warning")
 
 
-@pytest.mark.skipif(shutil.which("faketime") is None, reason="needs faketime")
-def test_a_skewed_clock(three):
-    words = ["faketime", "-m", "-f", "+1h", sys.executable, "-m", "keelfs", "doctor", three.url, "--json", *PATIENT]
+@pytest.mark.parametrize("means", ["jepsen", pytest.param("faketime", marks=pytest.mark.soak)])  # it makes threads slow
+def test_a_skewed_clock(three, tmp_path, means):
+    if means == "jepsen":
+        Clock(tmp_path / "clock").set(3600, 1)
+        start = [sys.executable, "-m", "jepsen.clock", tmp_path / "clock"]
+    elif shutil.which("faketime"):
+        start = ["faketime", "-m", "-f", "+1h", sys.executable, "-m"]
+    else:
+        pytest.skip("needs faketime")
+    words = [*start, "keelfs", "doctor", three.url, "--json", *PATIENT]
     env = three.env | {"FAKETIME_DONT_FAKE_MONOTONIC": "1"}
     report = Report(subprocess.run(words, capture_output=True, text=True, check=False, env=env, timeout=120))
     assert (report.code, report.checks("problem") - {"backups"}) == (3, {"clock"}), report

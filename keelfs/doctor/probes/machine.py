@@ -146,11 +146,10 @@ def space(use: str, path: Path) -> facts.Space:
 
 def _fsync(directory: Path) -> facts.Fsync:
     """Overwrites one block of a file without a name, as the log overwrites preallocated space."""
-    durations_s = []
+    durations_s, block = [], os.urandom(4096)
     with tempfile.TemporaryFile(dir=directory) as file:
         for _ in range(_FSYNCS):
             began_s = time.monotonic()
-            os.pwrite(file.fileno(), os.urandom(4096), 0)
-            os.fdatasync(file.fileno())
+            os.pwritev(file.fileno(), [block], 0, os.RWF_DSYNC)
             durations_s.append(time.monotonic() - began_s)
     return facts.Fsync(statistics.median(durations_s))
