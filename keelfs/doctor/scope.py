@@ -40,7 +40,7 @@ class DataDirectory(NamedTuple):
 @dataclass(frozen=True, slots=True)
 class Remote:
     """A cluster, and the credentials for it. `url`: of a volume, if the argument leads to one. `cluster_id`: if it is known.
-    `read_only`: the argument is a read-only mount."""
+    `read_only`: the argument is a read-only mount. `lacks_credentials`: it is a mount whose credentials this command lacks."""
 
     clients: tuple[Address, ...]
     admins: tuple[str, ...]
@@ -50,6 +50,7 @@ class Remote:
     url: VolumeUrl | None = None
     cluster_id: str = ""
     read_only: bool = False
+    lacks_credentials: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -77,7 +78,8 @@ def scope_of(target: str, admin_at: str) -> Scope:
     if mount is not None:
         remote = _by_url(mount.source, admin_at, settings_for(str(mount.mountpoint)))
         places = [data for data in _running_servers() if _serves(data, remote)]
-        return _scope([mount], places, replace(remote, read_only=mount.read_only))
+        remote = replace(remote, read_only=mount.read_only, lacks_credentials=_lacks_credentials(mount, remote))
+        return _scope([mount], places, remote)
     places, remote = _by_directory(Path(os.path.abspath(target)))
     remote = replace(remote, admins=tuple(admin_at.split(","))) if admin_at else remote
     return _scope([one for one in keelfs_mounts() if _is_of(one, remote)], places, remote)
@@ -95,6 +97,12 @@ def _by_url(url: str, admin_at: str, site: Settings) -> Remote:
     if tls is not None and token is not None:
         tls = TlsFiles(tls.ca)
     return Remote(parsed.addresses, server_admin_addresses(url, admin_at), tls, site.insecure, token, parsed if path else None)
+
+
+def _lacks_credentials(mount: Mount, remote: Remote) -> bool:
+    if remote.tls is not None:
+        return remote.tls.cert is None and remote.token is None
+    return not remote.insecure and (mount.user != os.geteuid() or not all(one.is_loopback for one in remote.clients))
 
 
 def _by_directory(directory: Path) -> tuple[list[Path], Remote]:

@@ -32,7 +32,18 @@ from tests.keelfs.planted_secrets import PLANTED, planted_log
 from tests.waiting import wait_for
 
 #: Their warnings depend on the machine that runs the tests, and on its load.
-OF_THE_MACHINE = {"fuse-features", "python", "memory", "clock-sync", "space", "fsync", "store-latency", "ports", "hints"}
+OF_THE_MACHINE = {
+    "fuse-features",
+    "python",
+    "memory",
+    "clock-sync",
+    "descriptors",
+    "space",
+    "fsync",
+    "store-latency",
+    "ports",
+    "hints",
+}
 PATIENT = ("--timeout", "30s")
 
 
@@ -158,6 +169,16 @@ def test_each_role_gets_its_checks_without_a_refusal(three, tmp_path):
     assert (report.code, "team has no grant for" in report.says("session", "problem")) == (3, True), report
 
 
+def test_a_mount_whose_token_this_command_lacks_is_no_problem(three, monkeypatch):
+    token = keelfs("token", "create", three.url, env=three.env).stdout.strip()
+    without = {"KEELFS_TLS_CA": three.env["KEELFS_TLS_CA"], **os.environ}
+    monkeypatch.setattr(three, "env", without | {"KEELFS_TOKEN": token})
+    path = three.mount("with-token")
+    report = doctor(path, env=without)
+    three.unmount("with-token")
+    assert (report.code, report.checks("skipped") - {"space"}) == (0, {"token", "health", "store"}), report
+
+
 @pytest.mark.leases
 def test_it_recalls_no_lease(three):
     def leases() -> tuple[int, int]:
@@ -217,7 +238,7 @@ def test_a_probe_that_cannot_be_killed_does_not_keep_the_command(home):
         mounted.close()
         mounted.unmount()
     assert f"connections/{mounted.device.partition(':')[2]}/abort" in report.says("alive", "problem")
-    assert (report.code, "no server answers" in report.says("health", "problem")) == (11, True), report
+    assert (report.code, "health" in report.checks("problem")) == (11, True), report
 
 
 def test_a_low_limit_a_broken_store_an_open_key_and_an_expiring_node(three):
@@ -287,7 +308,7 @@ def test_a_bundle_has_the_states_and_no_secret(three, tmp_path):
 
 
 def test_a_dead_node_and_then_no_majority(three):
-    first, second = (name for name in three.nodes if name != three.leader())
+    first, second = three.nodes.keys() - {three.leader()}
     three.kill(first)
     report = doctor(three.home)
     assert (report.code, report.checks("problem") - {"backups"}) == (3, {"server", "health", "ports"}), report

@@ -49,6 +49,11 @@ class ClusterProbes:
         self._volumes: Probe[admin_pb2.ListVolumesReply] | None = None
 
     def observe(self) -> None:
+        if self._remote.lacks_credentials:
+            why = "this command lacks the mount's credentials; run it as the user who has mounted it, or give the same options"
+            self._probes.note(facts.Health, "", facts.Unknown(why))
+            self._probes.note(facts.Store, "", facts.Unknown(why))
+            return
         roles = self._roles()
         may_look = roles is None or bool(roles & {Role.ADMIN, Role.OPERATOR})
         view = self._look() if may_look else facts.Unknown("this needs a certificate with the role operator or admin")
