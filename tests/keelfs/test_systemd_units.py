@@ -62,6 +62,12 @@ def test_a_node_gets_the_credentials_that_health_asks_for() -> None:
     assert "/etc/keelfs/meta-NAME.env" in cluster_view.WHAT_TO_DO
 
 
+@pytest.mark.parametrize("name", ["keelfs-meta@.service", "keelfs-mount@.service"])
+def test_the_environment_file_can_add_options(name: str) -> None:
+    (command,) = settings(name)["ExecStart"]
+    assert command.endswith(" $OPTIONS")  # ${OPTIONS} would be one argument, even if it is empty
+
+
 def test_a_mount_stays_in_the_namespace_of_everybody() -> None:
     private = ("ProtectSystem", "ProtectHome", "PrivateTmp", "PrivateDevices", "PrivateMounts", "ReadOnlyPaths", "BindPaths")
     assert not set(private) & set(settings("keelfs-mount@.service"))
