@@ -52,6 +52,7 @@ GROUPS: Final[tuple[tuple[str, ...], ...]] = (
     ("tests/integration/test_cluster_network.py", "tests/integration/test_cluster_slow.py"),
     ("tests/integration",),
     ("tests/fsck",),
+    ("tests/monitoring",),
     ("tests/raft",),
     ("tests/jepsen",),
     ("tests/core", "tests/contracts"),
@@ -63,7 +64,7 @@ GROUPS: Final[tuple[tuple[str, ...], ...]] = (
 )
 
 #: Folders and files of tests/ that create volumes and mount them.
-MOUNTING: Final = frozenset({"keelfs", "integration", "fuse", "pairs", "fsck", "jepsen", "test_docs_examples.py"})
+MOUNTING: Final = frozenset({"keelfs", "integration", "fuse", "pairs", "fsck", "jepsen", "monitoring", "test_docs_examples.py"})
 
 _CLONE_NEWNS: Final = 0x20000
 _MS_REC, _MS_PRIVATE = 1 << 14, 1 << 18

@@ -20,7 +20,15 @@ if TYPE_CHECKING:
 
 ROOT: Final = Path(__file__).parent
 #: What mounts for real: every test whose file begins so.
-REAL: Final = ("fuse/", "integration/", "pairs/", "fsck/live/", "keelfs/test_cli_", "keelfs/test_dead_mount")
+REAL: Final = (
+    "fuse/",
+    "integration/",
+    "pairs/",
+    "fsck/live/",
+    "monitoring/test_live",
+    "keelfs/test_cli_",
+    "keelfs/test_dead_mount",
+)
 WHY_NOT: Final = "needs root" if os.geteuid() != 0 else "" if os.path.exists("/dev/fuse") else "needs /dev/fuse"
 
 #: Of a soak test that names no limit of its own. The others have the one of pyproject.toml.

@@ -32,7 +32,7 @@ _MACHINE = ("unshare", "--net", "--mount", "--propagation", "private", "--pid", 
 _PREPARE = """
 ip link set lo up
 for number in 1 2 3 4; do ip address add 10.0.0.$number/32 dev lo; done
-for directory in /etc/keelfs /var/lib/keelfs /var/cache/keelfs /run/keelfs; do
+for directory in /etc/keelfs /etc/prometheus /var/lib/keelfs /var/cache/keelfs /run/keelfs; do
   mkdir -p $directory
   mount -t tmpfs -o mode=755 none $directory
 done
@@ -110,6 +110,7 @@ def test_a_reader_can_follow(name: str, tmp_path: Path) -> None:
     blocks = documents()[name]
     (tmp_path / "home").mkdir()
     (tmp_path / "work").mkdir()
+    (tmp_path / "work/packaging").symlink_to(ROOT / "packaging")
     done = subprocess.run(
         [*_MACHINE, "bash", "-e", "-o", "pipefail", "-c", script_of(blocks)],
         cwd=tmp_path / "work",
