@@ -15,6 +15,7 @@ import asyncio
 import bisect
 import contextlib
 import functools
+import os
 import subprocess
 import sys
 import time
@@ -36,7 +37,8 @@ if TYPE_CHECKING:
     import ssl
     from collections.abc import Iterator
 
-INTERVAL_S: Final = 5.0
+#: As that of a mount. With 10,000 sessions, that takes most of a core on both sides together; raise it on a busy machine.
+INTERVAL_S: Final = float(os.environ.get("KEELFS_TEST_REPORT_S", "5"))
 _KINDS: Final = 16  # of load
 _CONNECTING: Final = 256
 _HEARTBEAT_S: Final = 30.0  # while others still connect: reports would take their CPU time

@@ -177,8 +177,8 @@ def _figures(server: Server, volume: Volume, *, is_backed_up: bool) -> dict[str,
             found |= {"late": backup.late, "failing": bool(backup.error)}
             if backup.last_s:
                 found["backup"] = backup.last_s
-    except (FsError, CorruptState, ValueError):
-        pass  # destroyed meanwhile, or damaged
+    except (FsError, CorruptState, ValueError, TypeError, AttributeError):
+        pass  # destroyed meanwhile, or its ledger or settings are damaged
     return found
 
 

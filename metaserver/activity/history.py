@@ -2,7 +2,7 @@
 
 The file `usage-history` in the data directory is a sequence of blocks, one for each volume, little-endian:
 
-    "KUH1"   crc32 u32 (of the rest)   volume u64   created_ns i64   count u32   count x (time_s i64, bytes i64, inodes i64)
+    "KUH1"   crc32 u32 (of the rest)   volume u64   created_ns i64   count u32   count x (time_s i64, bytes u64, inodes u64)
 
 A damaged block costs the history of its volume, and a file that cannot be written costs only its newest samples.
 """
@@ -48,7 +48,7 @@ _FILE_BYTES_MAX: Final = 1 << 30
 _MAGIC: Final = b"KUH1"
 _CHECK: Final = struct.Struct("<4sI")
 _HEAD: Final = struct.Struct("<QqI")
-_SAMPLE: Final = struct.Struct("<qqq")
+_SAMPLE: Final = struct.Struct("<qQQ")
 
 _Key = tuple[int, int]  # a volume's number and creation time: a restored cluster may use a number again
 

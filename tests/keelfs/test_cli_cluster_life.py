@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING
 import pytest
 
 from keelfs.node.embedded import free_ports
+from tests.activity.scraping import scrape_at
 from tests.keelfs.local_cluster import LocalCluster
 from tests.waiting import DEADLINE_S, wait_for
 
@@ -61,7 +62,9 @@ def test_in_the_foreground_until_ctrl_c_and_again(one: LocalCluster) -> None:
 
 
 def test_down_ends_the_processes_of_a_killed_up(one: LocalCluster) -> None:
-    one.up(1)
+    metrics = f"127.0.0.1:{free_ports(1, 1)[0]}"
+    one.up(1, "--metrics", metrics)
+    assert scrape_at(metrics)("keelfs_build_info", name="n1") == 1
     supervisor = int((one.directory / "up.lock").read_text())
     os.kill(supervisor, signal.SIGKILL)
     wait_for(lambda: not os.path.exists(f"/proc/{supervisor}"), "its end")

@@ -14,6 +14,8 @@ from typing import TYPE_CHECKING
 
 import pytest
 
+from keelfs.node.embedded import free_port_pair
+from tests.activity.scraping import scrape_at
 from tests.cluster import Cluster, keelfs
 from tests.waiting import DEADLINE_S, wait_for
 
@@ -50,8 +52,10 @@ def up(home: Path) -> Iterator[tuple[Path, Path]]:
 def test_up_in_the_background_and_again(up: tuple[Path, Path]) -> None:
     directory, mountpoint = up
     data = random.Random(1).randbytes(10_000_000)
-    keelfs("up", "-d", directory, mountpoint)
+    metrics = f"127.0.0.1:{free_port_pair()}"
+    keelfs("up", "-d", directory, mountpoint, "--metrics", metrics)
     (mountpoint / "f").write_bytes(data)
+    assert scrape_at(metrics)("keelfs_mounts_connected", volume="main") == 1
     # A second one for the same place is refused, and does no harm.
     again = keelfs("up", directory, mountpoint, check=False)
     assert again.returncode != 0

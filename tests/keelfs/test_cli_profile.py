@@ -23,6 +23,7 @@ from keelfs.mounting.live_statistics import report_of
 from keelfs.mounting.mounted import statistics_socket_path
 from keelfs.node.embedded import free_port_pair
 from keelfs.target import Mount
+from tests.activity.scraping import documented, scrape_at
 from tests.cluster import Cluster, keelfs
 from tests.integration.object_servers import Bucket, Processes, start_moto
 from tests.integration.tcp_proxy import Proxy
@@ -97,6 +98,7 @@ def test_the_report_and_the_metrics_count_exactly(mount: tuple[Path, str]) -> No
     assert (report.errors, report.dirty_bytes, report.store_errors) == (0, 0, {})
     assert min(report.meta.sum_s, report.store["put"].sum_s, report.cache_hits["metadata"], report.rss_bytes, report.cpu_s) > 0
     assert "lock" not in report.operations
+    assert scrape_at(address).rows() == documented("Every process", "A mount")
     metrics = scrape(address)
     assert metrics['keelfs_mount_operation_duration_seconds_count{operation="create"}'] == sum(
         report.operations["create"].counts
