@@ -219,8 +219,9 @@ class AdminClient:
 
     # one node
 
-    def status(self) -> admin_pb2.StatusReply:
-        return self._call_node("Status", admin_pb2.StatusRequest())  # type: ignore[no-any-return]
+    def status(self, *, brief: bool = False) -> admin_pb2.StatusReply:
+        """`brief`: list only the sessions whose certificate expires soon, and count all by CA."""
+        return self._call_node("Status", admin_pb2.StatusRequest(brief=brief))  # type: ignore[no-any-return]
 
     def checkpoint(self) -> int:
         """Make the state durable without the log; returns its index."""

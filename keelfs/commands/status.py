@@ -28,7 +28,7 @@ _LEADING = (SINGLE, "leader")
 
 def describe(reply: admin_pb2.StatusReply) -> dict[str, Any]:
     """A server as JSON (schema in docs/reference/json.md): the reply's own fields, numbers as numbers."""
-    lists = ("sessions", "soft_exceeded", "mirrors_lapsed", "quarantines", "backups")
+    lists = ("sessions", "sessions_by_ca", "soft_exceeded", "mirrors_lapsed", "quarantines", "backups")
     facts = {field.name: getattr(reply, field.name) for field in reply.DESCRIPTOR.fields if field.name not in lists}
     facts["refusals"] = dict(reply.refusals)
     facts["mirrors_lapsed"] = list(reply.mirrors_lapsed)

@@ -28,7 +28,10 @@ class CaUse(NamedTuple):
 def of_nodes(replies: Sequence[admin_pb2.StatusReply]) -> tuple[CaUse, ...]:
     """Empty without TLS."""
     nodes = sorted({one.name or "single": one for one in replies if one.ca}.items())
-    sessions = Counter(session.ca or UNKNOWN for _, one in nodes for session in one.sessions)
+    sessions: Counter[str] = Counter()
+    for _, one in nodes:
+        for ca, count in (one.sessions_by_ca or Counter(session.ca for session in one.sessions)).items():
+            sessions[ca or UNKNOWN] += count
     names = dict.fromkeys([*(ca for _, one in nodes for ca in (*one.cas_trusted, one.ca)), *sessions])
     return tuple(
         CaUse(ca, [n for n, one in nodes if ca in one.cas_trusted], [n for n, one in nodes if ca == one.ca], sessions[ca])

@@ -155,7 +155,7 @@ def look(addresses: Sequence[str], connect: Callable[[str], AbstractContextManag
 def _ask(address: str, connect: Callable[[str], AbstractContextManager[AdminClient]]) -> _Answer:
     try:
         with connect(address) as node:
-            return _Answer(address, node.status(), node.members())
+            return _Answer(address, node.status(brief=True), node.members())
     except ClientError as error:
         return _Answer(address, None, None, str(error))
 

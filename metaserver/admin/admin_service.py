@@ -295,7 +295,7 @@ class AdminService(ClusterAdmin, GrantAdmin, admin_pb2_grpc.AdminServicer):
 
     @answering
     async def Status(self, request: admin_pb2.StatusRequest, context: object) -> admin_pb2.StatusReply:
-        return await status.reply(self._resources, self._leadership)
+        return await status.reply(self._resources, self._leadership, brief=request.brief)
 
     @answering
     async def Checkpoint(self, request: admin_pb2.CheckpointRequest, context: object) -> admin_pb2.CheckpointReply:

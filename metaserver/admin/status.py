@@ -7,6 +7,7 @@ import importlib.metadata
 import itertools
 import os
 import time
+from collections import Counter
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
@@ -82,7 +83,7 @@ def orphan_count(txn: ReadTxn) -> int:
     return sum(1 for _ in itertools.islice(reads.orphans(txn), _COUNT_MAX))
 
 
-async def reply(resources: ServerResources, leadership: Leadership) -> admin_pb2.StatusReply:
+async def reply(resources: ServerResources, leadership: Leadership, *, brief: bool) -> admin_pb2.StatusReply:
     """The current status. Data that only the leader has is missing on other nodes."""
     store, identity, log = resources.store, resources.replicator.identity, resources.replicator.status()
     leader_state, leader = leadership.leader_state, leadership.leader
@@ -126,9 +127,24 @@ async def reply(resources: ServerResources, leadership: Leadership) -> admin_pb2
         told.soft_exceeded.extend(leader_state.limit_survey.exceeded())
         _add_leases(told, leader_state.leases)
         told.inodes_shared = leader_state.interest.watches
-        async for one in sessions(store, leader_state, leader_state.streams.all_sessions()):
+        listed = leader_state.streams.all_sessions()
+        if brief:
+            listed = await _count_by_ca(told, listed)
+        async for one in sessions(store, leader_state, listed):
             told.sessions.append(one)
     return told
+
+
+async def _count_by_ca(told: admin_pb2.StatusReply, every: Sequence[LiveSession]) -> list[LiveSession]:
+    """Returns the sessions whose certificate expires soon."""
+    counts, expiring, now_s = Counter[str](), [], time.time()
+    async for session in paced(every):
+        certificate = session.certificate
+        counts[certificate.ca if certificate is not None else ""] += 1
+        if certificate is not None and certificate_expiry.is_near(certificate.expires_s, now_s):
+            expiring.append(session)
+    told.sessions_by_ca.update(counts)
+    return expiring
 
 
 def _certificate(one: Verified | None) -> dict[str, Any]:

@@ -8,6 +8,7 @@ import math
 
 import pytest
 
+from keelfs.node import certificate_use
 from metaserver.activity import hints, history, leader_activity
 from metaserver.activity.leader_activity import Load
 from metaserver.activity.mount_reports import Moment, Sums
@@ -236,6 +237,18 @@ async def test_a_mirror_keeps_the_reports_of_its_mounts(tmp_path):
         assert [(await scrape(one.server))("keelfs_mounts_read_bytes_total") for one in (source, copy)] == [0, 7]
         seen = await at_copy.ok("Activity.Overview")
         assert (counts(seen.at_leader, seen)["mkdir"], seen.hot[0].path) == (1, b"/")
+
+
+async def test_a_brief_status_counts_sessions_and_lists_only_the_expiring_ones(tmp_path, monkeypatch):
+    async with secured(tmp_path) as site, line(site.admin) as call:
+        await site.admin.make_volume()
+        for _ in range(2):
+            await site.admin.peer()
+        brief, whole = await call.ok("Admin.Status", brief=True), await call.ok("Admin.Status")
+        assert (len(brief.sessions), len(whole.sessions), dict(brief.sessions_by_ca)) == (0, 2, {whole.ca: 2})
+        assert certificate_use.of_nodes([brief]) == certificate_use.of_nodes([whole])
+        monkeypatch.setattr("protos.certificate_expiry.is_near", lambda *_: True)
+        assert len((await call.ok("Admin.Status", brief=True)).sessions) == 2
 
 
 async def test_without_statistics_nothing_is_counted(tmp_path):

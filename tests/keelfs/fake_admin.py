@@ -76,7 +76,7 @@ class FakeNode:
         cluster.refuse(call)
         return cluster.stale.get(self._name, (cluster.leader, cluster.term))
 
-    def status(self) -> admin_pb2.StatusReply:
+    def status(self, *, brief: bool = False) -> admin_pb2.StatusReply:
         cluster, name = self._cluster, self._name
         leader, term = self._answer("status")
         return admin_pb2.StatusReply(
