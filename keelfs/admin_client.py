@@ -87,10 +87,14 @@ class AdminClient:
         *,
         tls: TlsFiles | None = None,
         insecure: bool = False,
+        hurried: bool = False,
     ) -> None:
-        """Raises ClientError when the TLS files cannot be used."""
+        """`hurried`: wait for no election, allow every call and stream only `timeout_s`, and pass over nodes that hang. Raises
+        ClientError when the TLS files cannot be used."""
+        self.metadata: tuple[tuple[str, str], ...] = ()  # sent with every call
+        self._hurried = hurried
         self.addresses = (addresses,) if isinstance(addresses, str) else tuple(addresses)
-        self.election_s = ELECTION_S  # for how long a call waits for a leader
+        self.election_s = 0.0 if hurried else ELECTION_S  # for how long a call waits for a leader
         self._timeout_s = timeout_s
         self._access = Access(tls.context() if tls is not None else None, insecure)
         self._channels: dict[str, grpc.Channel] = {}
@@ -170,6 +174,10 @@ class AdminClient:
         """What is in the trash, page by page."""
         return self._pieces("ListTrash", admin_pb2.ListTrashRequest(volume=volume))
 
+    def recent_trash(self, volume: str, search: bytes, start: Sequence[int]) -> admin_pb2.RecentTrashReply:
+        request = admin_pb2.RecentTrashRequest(volume=volume, search=search, start=start)
+        return self._call("RecentTrash", request, reads=True)  # type: ignore[no-any-return]
+
     def restore(self, volume: str, moves: Sequence[admin_pb2.Move]) -> list[admin_pb2.Moved]:
         return list(self._call("Restore", admin_pb2.RestoreRequest(volume=volume, moves=moves)).moved)
 
@@ -198,6 +206,10 @@ class AdminClient:
     def grants(self, name: str = "") -> admin_pb2.ListGrantsReply:
         """All grants, or the grants and sessions of one name."""
         return self._call("ListGrants", admin_pb2.ListGrantsRequest(name=name), reads=True)  # type: ignore[no-any-return]
+
+    def own_grants(self) -> list[str]:
+        """The grants that the caller can use now."""
+        return list(self._call_node("OwnGrants", admin_pb2.OwnGrantsRequest()).grants_json)
 
     def revoke_grant(self, request: admin_pb2.RevokeGrantRequest) -> list[str]:
         """Returns the revoked grants."""
@@ -256,7 +268,7 @@ class AdminClient:
             begun, stream = False, None
             try:
                 self._reach(node)
-                stream = changelog_pb2_grpc.ChangelogStub(self._channel(node)).Watch(request)
+                stream = changelog_pb2_grpc.ChangelogStub(self._channel(node)).Watch(request, **self._options(None))
                 for told in stream:
                     begun = True
                     yield told
@@ -343,11 +355,14 @@ class AdminClient:
 
     # how calls are made
 
+    def _options(self, timeout_s: float | None) -> dict[str, Any]:
+        return {"timeout": self._timeout_s if self._hurried else timeout_s, "metadata": self.metadata}
+
     def _pieces(self, method: str, request: Any) -> Iterator[Any]:
         """A node's streamed answer."""
         node = self._first_reachable()
         try:
-            yield from getattr(admin_pb2_grpc.AdminStub(self._channel(node)), method)(request, timeout=_LONG_S)
+            yield from getattr(admin_pb2_grpc.AdminStub(self._channel(node)), method)(request, **self._options(_LONG_S))
         except grpc.RpcError as error:
             raise self._failure(node, error, reads=True).error from error
 
@@ -402,10 +417,12 @@ class AdminClient:
         service, _, name = method.rpartition(".")
         call: Callable[..., Any] = getattr(_SERVICES.get(service, admin_pb2_grpc.AdminStub)(self._channel(node)), name)
         try:
-            answer = call(request, timeout=timeout_s or self._timeout_s)
+            answer = call(request, **self._options(timeout_s or self._timeout_s))
         except grpc.RpcError as error:
             failure = self._failure(node, error, reads=reads)
             unheard = error.code() is grpc.StatusCode.UNAVAILABLE and (reads or _NOT_SENT in (error.details() or ""))
+            if self._hurried and reads and error.code() is grpc.StatusCode.DEADLINE_EXCEEDED:
+                unheard, self.addresses = True, tuple(sorted(self.addresses, key=lambda one: one == node))
             if failure.leader is not None or unheard:
                 raise failure from error
             raise failure.error from error

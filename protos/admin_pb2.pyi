@@ -411,6 +411,108 @@ class Trashed(_message.Message):
 Global___Trashed: _TypeAlias = Trashed  # noqa: Y015
 
 @_typing.final
+class RecentTrashRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    VOLUME_FIELD_NUMBER: _builtins.int
+    SEARCH_FIELD_NUMBER: _builtins.int
+    START_FIELD_NUMBER: _builtins.int
+    volume: _builtins.str
+    search: _builtins.bytes
+    """part of a name, in any ASCII case; empty = only the tops of removed trees"""
+    @_builtins.property
+    def start(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """`next` of an earlier reply; none = the newest"""
+
+    def __init__(
+        self,
+        *,
+        volume: _builtins.str = ...,
+        search: _builtins.bytes = ...,
+        start: _abc.Iterable[_builtins.int] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["search", b"search", "start", b"start", "volume", b"volume"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___RecentTrashRequest: _TypeAlias = RecentTrashRequest  # noqa: Y015
+
+@_typing.final
+class RecentTrashReply(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    ENTRIES_FIELD_NUMBER: _builtins.int
+    NEXT_FIELD_NUMBER: _builtins.int
+    BYTES_FIELD_NUMBER: _builtins.int
+    INODES_FIELD_NUMBER: _builtins.int
+    bytes: _builtins.int
+    inodes: _builtins.int
+    """of the whole trash"""
+    @_builtins.property
+    def entries(self) -> _containers.RepeatedCompositeFieldContainer[Global___RecentlyRemoved]:
+        """by hour, the newest first; then by owner; then the newest first"""
+
+    @_builtins.property
+    def next(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """none: there are no older ones. A reply may have few entries or none, and a `next`"""
+
+    def __init__(
+        self,
+        *,
+        entries: _abc.Iterable[Global___RecentlyRemoved] | None = ...,
+        next: _abc.Iterable[_builtins.int] | None = ...,
+        bytes: _builtins.int = ...,
+        inodes: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["bytes", b"bytes", "entries", b"entries", "inodes", b"inodes", "next", b"next"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___RecentTrashReply: _TypeAlias = RecentTrashReply  # noqa: Y015
+
+@_typing.final
+class RecentlyRemoved(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    ENTRY_FIELD_NUMBER: _builtins.int
+    NAME_FIELD_NUMBER: _builtins.int
+    DIRECTORY_FIELD_NUMBER: _builtins.int
+    HOUR_FIELD_NUMBER: _builtins.int
+    UID_FIELD_NUMBER: _builtins.int
+    IS_DIRECTORY_FIELD_NUMBER: _builtins.int
+    BYTES_FIELD_NUMBER: _builtins.int
+    entry: _builtins.bytes
+    name: _builtins.bytes
+    directory: _builtins.bytes
+    """the present path of its former directory; empty = not found"""
+    hour: _builtins.str
+    uid: _builtins.int
+    is_directory: _builtins.bool
+    bytes: _builtins.int
+    def __init__(
+        self,
+        *,
+        entry: _builtins.bytes = ...,
+        name: _builtins.bytes = ...,
+        directory: _builtins.bytes = ...,
+        hour: _builtins.str = ...,
+        uid: _builtins.int = ...,
+        is_directory: _builtins.bool = ...,
+        bytes: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["bytes", b"bytes", "directory", b"directory", "entry", b"entry", "hour", b"hour", "is_directory", b"is_directory", "name", b"name", "uid", b"uid"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___RecentlyRemoved: _TypeAlias = RecentlyRemoved  # noqa: Y015
+
+@_typing.final
 class RestoreRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -1064,9 +1166,12 @@ class SummaryReply(_message.Message):
 
     NODES_FIELD_NUMBER: _builtins.int
     TRUNCATED_FIELD_NUMBER: _builtins.int
+    PARTIAL_FIELD_NUMBER: _builtins.int
     TOTAL_ONLY_FIELD_NUMBER: _builtins.int
     truncated: _builtins.bool
     """the directory itself first, every other one after its parent"""
+    partial: _builtins.bool
+    """for a dashboard: a directory has too many entries, and the unread ones count as further entries"""
     total_only: _builtins.bool
     """the caller's grant hides the entries"""
     @_builtins.property
@@ -1076,11 +1181,12 @@ class SummaryReply(_message.Message):
         *,
         nodes: _abc.Iterable[Global___SummaryNode] | None = ...,
         truncated: _builtins.bool = ...,
+        partial: _builtins.bool = ...,
         total_only: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["nodes", b"nodes", "total_only", b"total_only", "truncated", b"truncated"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["nodes", b"nodes", "partial", b"partial", "total_only", b"total_only", "truncated", b"truncated"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1428,6 +1534,21 @@ class RevokeGrantRequest(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___RevokeGrantRequest: _TypeAlias = RevokeGrantRequest  # noqa: Y015
+
+@_typing.final
+class OwnGrantsRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    def __init__(
+        self,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___OwnGrantsRequest: _TypeAlias = OwnGrantsRequest  # noqa: Y015
 
 @_typing.final
 class RevokeGrantReply(_message.Message):

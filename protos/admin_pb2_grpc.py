@@ -70,6 +70,11 @@ class AdminStub:
                 request_serializer=protos_dot_admin__pb2.ListTrashRequest.SerializeToString,
                 response_deserializer=protos_dot_admin__pb2.TrashPage.FromString,
                 _registered_method=True)
+        self.RecentTrash = channel.unary_unary(
+                '/keelfs.admin.v1.Admin/RecentTrash',
+                request_serializer=protos_dot_admin__pb2.RecentTrashRequest.SerializeToString,
+                response_deserializer=protos_dot_admin__pb2.RecentTrashReply.FromString,
+                _registered_method=True)
         self.Restore = channel.unary_unary(
                 '/keelfs.admin.v1.Admin/Restore',
                 request_serializer=protos_dot_admin__pb2.RestoreRequest.SerializeToString,
@@ -129,6 +134,11 @@ class AdminStub:
                 '/keelfs.admin.v1.Admin/RevokeGrant',
                 request_serializer=protos_dot_admin__pb2.RevokeGrantRequest.SerializeToString,
                 response_deserializer=protos_dot_admin__pb2.RevokeGrantReply.FromString,
+                _registered_method=True)
+        self.OwnGrants = channel.unary_unary(
+                '/keelfs.admin.v1.Admin/OwnGrants',
+                request_serializer=protos_dot_admin__pb2.OwnGrantsRequest.SerializeToString,
+                response_deserializer=protos_dot_admin__pb2.ListGrantsReply.FromString,
                 _registered_method=True)
         self.Dump = channel.unary_stream(
                 '/keelfs.admin.v1.Admin/Dump',
@@ -247,6 +257,13 @@ class AdminServicer:
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def RecentTrash(self, request, context):
+        """one page, at a bounded cost
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
     def Restore(self, request, context):
         """Missing associated documentation comment in .proto file."""
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
@@ -318,6 +335,13 @@ class AdminServicer:
 
     def RevokeGrant(self, request, context):
         """Missing associated documentation comment in .proto file."""
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def OwnGrants(self, request, context):
+        """those that the caller can use now; from any node, without a majority
+        """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
@@ -455,6 +479,11 @@ def add_AdminServicer_to_server(servicer, server):
                     request_deserializer=protos_dot_admin__pb2.ListTrashRequest.FromString,
                     response_serializer=protos_dot_admin__pb2.TrashPage.SerializeToString,
             ),
+            'RecentTrash': grpc.unary_unary_rpc_method_handler(
+                    servicer.RecentTrash,
+                    request_deserializer=protos_dot_admin__pb2.RecentTrashRequest.FromString,
+                    response_serializer=protos_dot_admin__pb2.RecentTrashReply.SerializeToString,
+            ),
             'Restore': grpc.unary_unary_rpc_method_handler(
                     servicer.Restore,
                     request_deserializer=protos_dot_admin__pb2.RestoreRequest.FromString,
@@ -514,6 +543,11 @@ def add_AdminServicer_to_server(servicer, server):
                     servicer.RevokeGrant,
                     request_deserializer=protos_dot_admin__pb2.RevokeGrantRequest.FromString,
                     response_serializer=protos_dot_admin__pb2.RevokeGrantReply.SerializeToString,
+            ),
+            'OwnGrants': grpc.unary_unary_rpc_method_handler(
+                    servicer.OwnGrants,
+                    request_deserializer=protos_dot_admin__pb2.OwnGrantsRequest.FromString,
+                    response_serializer=protos_dot_admin__pb2.ListGrantsReply.SerializeToString,
             ),
             'Dump': grpc.unary_stream_rpc_method_handler(
                     servicer.Dump,
@@ -775,6 +809,33 @@ class Admin:
             '/keelfs.admin.v1.Admin/ListTrash',
             protos_dot_admin__pb2.ListTrashRequest.SerializeToString,
             protos_dot_admin__pb2.TrashPage.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def RecentTrash(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/keelfs.admin.v1.Admin/RecentTrash',
+            protos_dot_admin__pb2.RecentTrashRequest.SerializeToString,
+            protos_dot_admin__pb2.RecentTrashReply.FromString,
             options,
             channel_credentials,
             insecure,
@@ -1099,6 +1160,33 @@ class Admin:
             '/keelfs.admin.v1.Admin/RevokeGrant',
             protos_dot_admin__pb2.RevokeGrantRequest.SerializeToString,
             protos_dot_admin__pb2.RevokeGrantReply.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def OwnGrants(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/keelfs.admin.v1.Admin/OwnGrants',
+            protos_dot_admin__pb2.OwnGrantsRequest.SerializeToString,
+            protos_dot_admin__pb2.ListGrantsReply.FromString,
             options,
             channel_credentials,
             insecure,

@@ -39,6 +39,8 @@ class AdminStub:
     SetVolume: _grpc.UnaryUnaryMultiCallable[_admin_pb2.SetVolumeRequest, _admin_pb2.Volume]
     RemoveTree: _grpc.UnaryUnaryMultiCallable[_admin_pb2.RemoveTreeRequest, _admin_pb2.RemoveTreeReply]
     ListTrash: _grpc.UnaryStreamMultiCallable[_admin_pb2.ListTrashRequest, _admin_pb2.TrashPage]
+    RecentTrash: _grpc.UnaryUnaryMultiCallable[_admin_pb2.RecentTrashRequest, _admin_pb2.RecentTrashReply]
+    """one page, at a bounded cost"""
     Restore: _grpc.UnaryUnaryMultiCallable[_admin_pb2.RestoreRequest, _admin_pb2.RestoreReply]
     Status: _grpc.UnaryUnaryMultiCallable[_admin_pb2.StatusRequest, _admin_pb2.StatusReply]
     InodeInfo: _grpc.UnaryUnaryMultiCallable[_admin_pb2.InodeInfoRequest, _admin_pb2.InodeInfoReply]
@@ -55,6 +57,8 @@ class AdminStub:
     """
     ListGrants: _grpc.UnaryUnaryMultiCallable[_admin_pb2.ListGrantsRequest, _admin_pb2.ListGrantsReply]
     RevokeGrant: _grpc.UnaryUnaryMultiCallable[_admin_pb2.RevokeGrantRequest, _admin_pb2.RevokeGrantReply]
+    OwnGrants: _grpc.UnaryUnaryMultiCallable[_admin_pb2.OwnGrantsRequest, _admin_pb2.ListGrantsReply]
+    """those that the caller can use now; from any node, without a majority"""
     Dump: _grpc.UnaryStreamMultiCallable[_admin_pb2.DumpRequest, _admin_pb2.DumpPiece]
     """Dumps (protos/dump.proto, docs/DUMPS.md). Any node dumps, the leader loads."""
     RunBackup: _grpc.UnaryUnaryMultiCallable[_admin_pb2.RunBackupRequest, _admin_pb2.RunBackupReply]
@@ -92,6 +96,8 @@ class AdminAsyncStub(AdminStub):
     SetVolume: _aio.UnaryUnaryMultiCallable[_admin_pb2.SetVolumeRequest, _admin_pb2.Volume]  # type: ignore[assignment]
     RemoveTree: _aio.UnaryUnaryMultiCallable[_admin_pb2.RemoveTreeRequest, _admin_pb2.RemoveTreeReply]  # type: ignore[assignment]
     ListTrash: _aio.UnaryStreamMultiCallable[_admin_pb2.ListTrashRequest, _admin_pb2.TrashPage]  # type: ignore[assignment]
+    RecentTrash: _aio.UnaryUnaryMultiCallable[_admin_pb2.RecentTrashRequest, _admin_pb2.RecentTrashReply]  # type: ignore[assignment]
+    """one page, at a bounded cost"""
     Restore: _aio.UnaryUnaryMultiCallable[_admin_pb2.RestoreRequest, _admin_pb2.RestoreReply]  # type: ignore[assignment]
     Status: _aio.UnaryUnaryMultiCallable[_admin_pb2.StatusRequest, _admin_pb2.StatusReply]  # type: ignore[assignment]
     InodeInfo: _aio.UnaryUnaryMultiCallable[_admin_pb2.InodeInfoRequest, _admin_pb2.InodeInfoReply]  # type: ignore[assignment]
@@ -108,6 +114,8 @@ class AdminAsyncStub(AdminStub):
     """
     ListGrants: _aio.UnaryUnaryMultiCallable[_admin_pb2.ListGrantsRequest, _admin_pb2.ListGrantsReply]  # type: ignore[assignment]
     RevokeGrant: _aio.UnaryUnaryMultiCallable[_admin_pb2.RevokeGrantRequest, _admin_pb2.RevokeGrantReply]  # type: ignore[assignment]
+    OwnGrants: _aio.UnaryUnaryMultiCallable[_admin_pb2.OwnGrantsRequest, _admin_pb2.ListGrantsReply]  # type: ignore[assignment]
+    """those that the caller can use now; from any node, without a majority"""
     Dump: _aio.UnaryStreamMultiCallable[_admin_pb2.DumpRequest, _admin_pb2.DumpPiece]  # type: ignore[assignment]
     """Dumps (protos/dump.proto, docs/DUMPS.md). Any node dumps, the leader loads."""
     RunBackup: _aio.UnaryUnaryMultiCallable[_admin_pb2.RunBackupRequest, _admin_pb2.RunBackupReply]  # type: ignore[assignment]
@@ -184,6 +192,14 @@ class AdminServicer(metaclass=_abc_1.ABCMeta):
         request: _admin_pb2.ListTrashRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_abc.Iterator[_admin_pb2.TrashPage], _abc.AsyncIterator[_admin_pb2.TrashPage]]: ...
+
+    @_abc_1.abstractmethod
+    def RecentTrash(
+        self,
+        request: _admin_pb2.RecentTrashRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_admin_pb2.RecentTrashReply, _abc.Awaitable[_admin_pb2.RecentTrashReply]]:
+        """one page, at a bounded cost"""
 
     @_abc_1.abstractmethod
     def Restore(
@@ -272,6 +288,14 @@ class AdminServicer(metaclass=_abc_1.ABCMeta):
         request: _admin_pb2.RevokeGrantRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_admin_pb2.RevokeGrantReply, _abc.Awaitable[_admin_pb2.RevokeGrantReply]]: ...
+
+    @_abc_1.abstractmethod
+    def OwnGrants(
+        self,
+        request: _admin_pb2.OwnGrantsRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_admin_pb2.ListGrantsReply, _abc.Awaitable[_admin_pb2.ListGrantsReply]]:
+        """those that the caller can use now; from any node, without a majority"""
 
     @_abc_1.abstractmethod
     def Dump(

@@ -269,6 +269,7 @@ class WatchRequest(_message.Message):
     DONE_FIELD_NUMBER: _builtins.int
     ONCE_FIELD_NUMBER: _builtins.int
     NOW_FIELD_NUMBER: _builtins.int
+    UNTIL_FIELD_NUMBER: _builtins.int
     after: _builtins.int
     digest: _builtins.bytes
     volume: _builtins.str
@@ -281,6 +282,8 @@ class WatchRequest(_message.Message):
     """end at what is applied now, instead of waiting for more"""
     now: _builtins.bool
     """begin behind what is applied now; `after` does not count"""
+    until: _builtins.int
+    """with `once`: end at this index; 0 = at what is applied now"""
     def __init__(
         self,
         *,
@@ -291,10 +294,11 @@ class WatchRequest(_message.Message):
         done: _builtins.bool = ...,
         once: _builtins.bool = ...,
         now: _builtins.bool = ...,
+        until: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["after", b"after", "digest", b"digest", "done", b"done", "now", b"now", "once", b"once", "path", b"path", "volume", b"volume"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["after", b"after", "digest", b"digest", "done", b"done", "now", b"now", "once", b"once", "path", b"path", "until", b"until", "volume", b"volume"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -15,6 +15,7 @@ from metaserver.core.access.grant import NODE, Mode, Role
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
+    from metaserver.access.caller import Caller
     from metaserver.core.access.grant import Grant
     from protos import admin_pb2, changelog_pb2
 
@@ -49,6 +50,14 @@ def authorize(method: str, name: str, grants: Sequence[Grant], request: object) 
         f"{method} needs the role {' or '.join(roles)}, but {name or 'this certificate'} has {has}; "
         "an administrator can change that with `keelfs grant add`"
     )
+
+
+def authorize_visit(method: str, visitor: Caller) -> None:
+    """Check that a login is good for this call at all. Raises Denied."""
+    if method not in VISITS | ACTIONS:
+        raise Denied(f"a login is not valid for {method}, because no dashboard makes that call")
+    if method in ACTIONS and visitor.looks_only:
+        raise Denied("this login allows no actions; create another one with `keelfs token login --allow-actions`")
 
 
 def _only_schedule(_: Grant, request: admin_pb2.SetVolumeRequest) -> None:
@@ -91,8 +100,9 @@ _OPERATOR, _MIRROR, _MOUNT = (Role.OPERATOR,), (Role.MIRROR,), (Role.MOUNT,)
 RULES: Final[dict[str, Rule]] = {
     **_rows("Admin", "CreateVolume DestroyVolume Restore Repair AddGrant RevokeGrant", Rule(logged=True)),
     **_rows("Admin", "Dump BeginLoad FinishLoad AddMember PromoteMember RemoveMember TransferLeadership", Rule(logged=True)),
-    **_rows("Admin", "ListTrash SlicesInUse LoadNodes", Rule()),
+    **_rows("Admin", "ListTrash RecentTrash SlicesInUse LoadNodes", Rule()),
     "Admin.ListGrants": Rule(exempt=lambda name, request: bool(request.name == name)),
+    "Admin.OwnGrants": Rule(_MIRROR + _OPERATOR + _MOUNT),
     "Admin.Status": Rule(_OPERATOR, hide=_hide_in_status),
     **_rows("Admin", "Checkpoint MarkDigest Digest", Rule(_OPERATOR)),
     "Admin.RunBackup": Rule(_OPERATOR, logged=True),
@@ -119,3 +129,13 @@ RULES: Final[dict[str, Rule]] = {
     **_rows("Health", "Check Watch", Rule(_MIRROR + _OPERATOR + _MOUNT)),
     "ServerReflection.ServerReflectionInfo": Rule(_OPERATOR),
 }
+
+#: The calls that a dashboard may make for a visitor: for its pages, and for its actions.
+VISITS: Final = frozenset(
+    {"Admin.OwnGrants", "Admin.Status", "Admin.Members", "Admin.ListVolumes", "Admin.ListQuotas", "Admin.Summary"}
+    | {"Admin.RecentTrash", "Changelog.Stat", "Changelog.Watch", "Mirror.Status", "Mirror.List"}
+    | {"Activity.Overview", "Activity.Mounts", "Activity.History"}
+)
+ACTIONS: Final = frozenset(
+    {"Admin.RunBackup", "Admin.SetQuota", "Admin.TransferLeadership", "Admin.Restore", "Admin.ListTrash", "Admin.InodeInfo"}
+)

@@ -27,6 +27,8 @@ class Caller:
     insecure: bool = False  # the server runs without TLS, so it cannot tell clients apart
     certificate: Verified | None = None  # its own, the one that signed its token, or its mirror's
     issuer: str = ""  # of its token, if that is another name: it must be an administrator
+    dashboard: Caller | None = None  # that makes the call for this visitor
+    looks_only: bool = False  # a visitor's login allows no actions
 
     @property
     def name(self) -> str:

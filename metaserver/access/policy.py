@@ -83,7 +83,16 @@ class Policy:
         """The grants that the caller can use now, from its address. `caller.limit` is not applied."""
         if caller.insecure:
             return [grant_table.FIRST_ADMIN]
+        if caller.dashboard is not None and not (self._is_logged_in(caller) and self.may_host(caller.dashboard)):
+            return []
         return [one for one in self.grants_of_name(caller.name) if one.admits(caller.address)]
+
+    def _is_logged_in(self, visitor: Caller) -> bool:
+        return self.clock() < visitor.expires_s and self.trust.accepts(visitor.certificate)
+
+    def may_host(self, dashboard: Caller) -> bool:
+        """Whether a caller may make calls for visitors."""
+        return any(one.role in (Role.ADMIN, Role.OPERATOR) for one in self.grants(dashboard))
 
     def mount_grant(self, caller: Caller, volume: str, path: bytes) -> Grant:
         """What the caller may do at a path of a volume. Of several grants, the one with the longest path applies; an

@@ -4,6 +4,10 @@
     claims    aud: keelfs, nbf, exp, label, limit: a mount grant (core/access/grant.py)
 
 A token proves only who has issued it. policy.py decides what it allows, from the grants of the moment. No error quotes a token.
+
+A login, for a dashboard, has another audience, so neither kind works as the other.
+
+    claims    aud: keelfs-dashboard, nbf, exp, actions: whether it may change anything
 """
 
 from __future__ import annotations
@@ -12,8 +16,8 @@ import base64
 import datetime
 import json
 import re
-from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, Final
+from dataclasses import dataclass, replace
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 import jwt
 from cryptography import x509
@@ -36,13 +40,33 @@ if TYPE_CHECKING:
 
 ALGORITHM: Final = "ES256"
 TYPE: Final = "keelfs+jwt"
-AUDIENCE: Final = "keelfs"
 LIFETIME_MAX_S: Final = 24 * 3600
 SKEW_S: Final = 60  # by which the issuer's clock may be ahead
 LABEL: Final = re.compile(r"[A-Za-z0-9._-]{1,64}")
 _CHAIN_MAX: Final = 4
 _TIME_MAX_S: Final = 2**36
-_CLAIMS: Final = {"aud": str, "nbf": int, "exp": int, "label": str, "limit": dict}
+_LOGIN_LABEL: Final = "dashboard"
+
+
+class _Kind(NamedTuple):
+    audience: str
+    claims: dict[str, type]
+    command: str  # that creates one
+
+    def invalid(self, why: str) -> Denied:
+        return Denied(f"the token is not valid: {why}; create a new one with `{self.command}`")
+
+
+_TIMED: Final = {"aud": str, "nbf": int, "exp": int}
+_MOUNT: Final = _Kind("keelfs", {**_TIMED, "label": str, "limit": dict}, "keelfs token create")
+_LOGIN: Final = _Kind("keelfs-dashboard", {**_TIMED, "actions": bool}, "keelfs token login")
+
+
+class _Opened(NamedTuple):
+    issuer: str
+    claims: dict[str, Any]
+    expires_s: int  # no later than the certificates
+    chain: tuple[x509.Certificate, ...]
 
 
 @dataclass(frozen=True, slots=True)
@@ -63,55 +87,86 @@ class Token:
 
 def create(limit: Grant, label: str, now_s: float, ttl_s: int, chain: Sequence[x509.Certificate], key_pem: bytes) -> str:
     """Sign a token. Raises Denied if no server would accept it."""
-    header = {"typ": TYPE, "x5c": [base64.b64encode(one.public_bytes(Encoding.DER)).decode() for one in chain]}
-    claims = {"aud": AUDIENCE, "nbf": int(now_s), "exp": int(now_s) + ttl_s, "label": label, "limit": grants.to_fields(limit)}
-    try:
-        text = jwt.encode(claims, key_pem, ALGORITHM, header)
-    except (jwt.PyJWTError, ValueError, TypeError, UnsupportedAlgorithm) as error:
-        raise Denied("only a P-256 key can sign a token; `keelfs certs client` creates a certificate with one") from error
+    text = _sign(_MOUNT, {"label": label, "limit": grants.to_fields(limit)}, now_s, ttl_s, chain, key_pem)
     parse(text)
+    return text
+
+
+def create_login(now_s: float, ttl_s: int, chain: Sequence[x509.Certificate], key_pem: bytes, *, actions: bool) -> str:
+    """Sign a login. Raises Denied if no server would accept it."""
+    text = _sign(_LOGIN, {"actions": actions}, now_s, ttl_s, chain, key_pem)
+    _open(_LOGIN, text)
     return text
 
 
 def parse(text: str) -> Token:
     """Check the form and the signature, but neither the CA nor the time. Raises Denied."""
-    if len(text) > TOKEN_BYTES_MAX:
-        raise _invalid(f"it is longer than {TOKEN_BYTES_MAX} bytes")
-    try:
-        chain, claims = _signed(text)
-        issuers = principals(alternative_names(chain[0])[1])
-        certified_s = min(int(one.not_valid_after_utc.timestamp()) for one in chain)
-    except Exception as error:  # anybody can send these bytes, and the errors of the X.509 parser have no common base
-        raise _invalid("it is damaged or altered, or not a KeelFS token") from error
-    if len(issuers) != 1 or issuers[0].kind != "client":
-        raise _invalid("it was not signed with a client certificate")
-    _require_claims(claims)
-    limit = _limit(claims["limit"])
-    return Token(issuers[0].name, claims["label"], limit, claims["nbf"], min(claims["exp"], certified_s), chain)
+    issuer, claims, expires_s, chain = _open(_MOUNT, text)
+    if not LABEL.fullmatch(claims["label"]):
+        raise _MOUNT.invalid("its label must be 1 to 64 letters, digits, '.', '_' and '-'")
+    return Token(issuer, claims["label"], _limit(claims["limit"]), claims["nbf"], expires_s, chain)
 
 
 def verify(text: str, authorities: frozenset[bytes], address: str, now_s: float) -> Caller:
     """The caller that shows this token from `address`. `authorities`: the trusted CAs, as DER. Raises Denied."""
     token = parse(text)
-    untimely = _untimely(token, now_s)
+    issuer = "" if token.issuer == token.limit.name else token.issuer
+    holder = Caller(token.identity, address, token.expires_s, token.limit, issuer=issuer)
+    return _verified(_MOUNT, holder, token.starts_s, token.chain, authorities, now_s)
+
+
+def verify_login(text: str, authorities: frozenset[bytes], address: str, now_s: float) -> Caller:
+    """The same for a login."""
+    issuer, claims, expires_s, chain = _open(_LOGIN, text)
+    holder = Caller(f"{issuer}/{_LOGIN_LABEL}", address, expires_s, looks_only=not claims["actions"])
+    return _verified(_LOGIN, holder, claims["nbf"], chain, authorities, now_s)
+
+
+def _sign(kind: _Kind, own: dict[str, Any], now_s: float, ttl_s: int, chain: Sequence[x509.Certificate], key_pem: bytes) -> str:
+    header = {"typ": TYPE, "x5c": [base64.b64encode(one.public_bytes(Encoding.DER)).decode() for one in chain]}
+    claims = {"aud": kind.audience, "nbf": int(now_s), "exp": int(now_s) + ttl_s, **own}
+    try:
+        return jwt.encode(claims, key_pem, ALGORITHM, header)
+    except (jwt.PyJWTError, ValueError, TypeError, UnsupportedAlgorithm) as error:
+        raise Denied("only a P-256 key can sign a token; `keelfs certs client` creates a certificate with one") from error
+
+
+def _open(kind: _Kind, text: str) -> _Opened:
+    if len(text) > TOKEN_BYTES_MAX:
+        raise kind.invalid(f"it is longer than {TOKEN_BYTES_MAX} bytes")
+    try:
+        chain, claims = _signed(text)
+        issuers = principals(alternative_names(chain[0])[1])
+        certified_s = min(int(one.not_valid_after_utc.timestamp()) for one in chain)
+    except Exception as error:  # anybody can send these bytes, and the errors of the X.509 parser have no common base
+        raise kind.invalid("it is damaged or altered, or not a KeelFS token") from error
+    if len(issuers) != 1 or issuers[0].kind != "client":
+        raise kind.invalid("it was not signed with a client certificate")
+    _require_claims(kind, claims)
+    return _Opened(issuers[0].name, claims, min(claims["exp"], certified_s), chain)
+
+
+def _verified(
+    kind: _Kind, holder: Caller, starts_s: int, chain: Sequence[x509.Certificate], authorities: frozenset[bytes], now_s: float
+) -> Caller:
+    """Check the CA and the time, and return the holder with its certificate."""
+    untimely = _untimely(kind, starts_s, holder.expires_s, now_s)
     try:
         trusted = PolicyBuilder().store(Store(list(map(x509.load_der_x509_certificate, authorities)))).time(_time(now_s))
-        trusted.build_client_verifier().verify(token.chain[0], list(token.chain[1:]))
-        certificate = verified.of_certificate(token.chain[0].public_bytes(Encoding.DER), authorities)
-    except Exception as error:  # as in `parse`: the library decodes some fields only now
-        raise Denied(untimely) if untimely else _invalid("this cluster does not trust the certificate of its issuer") from error
+        trusted.build_client_verifier().verify(chain[0], list(chain[1:]))
+        certificate = verified.of_certificate(chain[0].public_bytes(Encoding.DER), authorities)
+    except Exception as error:  # as in `_open`: the library decodes some fields only now
+        untrusted = kind.invalid("this cluster does not trust the certificate of its issuer")
+        raise Denied(untimely) if untimely else untrusted from error
     if untimely:
-        raise DeniedToken(untimely, Caller(token.identity, address))
-    issuer = "" if token.issuer == token.limit.name else token.issuer
-    return Caller(token.identity, address, token.expires_s, token.limit, certificate=certificate, issuer=issuer)
+        raise DeniedToken(untimely, Caller(holder.identity, holder.address))
+    return replace(holder, certificate=certificate)
 
 
-def _untimely(token: Token, now_s: float) -> str:
-    if token.expires_s <= now_s:
-        return (
-            f"the token expired on {_time(token.expires_s):%Y-%m-%d %H:%M:%S} UTC; create a new one with `keelfs token create`"
-        )
-    if token.starts_s > now_s + SKEW_S:
+def _untimely(kind: _Kind, starts_s: int, expires_s: float, now_s: float) -> str:
+    if expires_s <= now_s:
+        return f"the token expired on {_time(expires_s):%Y-%m-%d %H:%M:%S} UTC; create a new one with `{kind.command}`"
+    if starts_s > now_s + SKEW_S:
         return "the token is not valid yet; check the clocks of its issuer and the server"
     return ""
 
@@ -126,30 +181,24 @@ def _signed(text: str) -> tuple[tuple[x509.Certificate, ...], Any]:
     return chain, json.loads(jwt.PyJWS([ALGORITHM]).decode(text, key, [ALGORITHM]))
 
 
-def _require_claims(claims: Any) -> None:
-    if not isinstance(claims, dict) or any(type(claims.get(name)) is not kind for name, kind in _CLAIMS.items()):
-        raise _invalid(f"it needs the claims {', '.join(_CLAIMS)}")
-    if claims["aud"] != AUDIENCE:
-        raise _invalid("it is for another service")
+def _require_claims(kind: _Kind, claims: Any) -> None:
+    if isinstance(claims, dict) and type(claims.get("aud")) is str and claims["aud"] != kind.audience:
+        raise kind.invalid("it is for another service")
+    if not isinstance(claims, dict) or any(type(claims.get(name)) is not wanted for name, wanted in kind.claims.items()):
+        raise kind.invalid(f"it needs the claims {', '.join(kind.claims)}")
     if not 0 < claims["nbf"] < claims["exp"] <= min(claims["nbf"] + LIFETIME_MAX_S, _TIME_MAX_S):
-        raise _invalid(f"its lifetime must be between 1 s and {LIFETIME_MAX_S // 3600} h")
-    if not LABEL.fullmatch(claims["label"]):
-        raise _invalid("its label must be 1 to 64 letters, digits, '.', '_' and '-'")
+        raise kind.invalid(f"its lifetime must be between 1 s and {LIFETIME_MAX_S // 3600} h")
 
 
 def _limit(fields: object) -> Grant:
     try:
         limit = grants.from_fields(fields)
     except FsError as error:
-        raise _invalid("its limit is not a valid grant") from error
+        raise _MOUNT.invalid("its limit is not a valid grant") from error
     if limit.role is not Role.MOUNT or limit.name.startswith(NODE) or limit.quotas or limit.sessions or limit.expires_s:
-        raise _invalid("its limit must be a client's mount grant, without quotas, sessions and expiry")
+        raise _MOUNT.invalid("its limit must be a client's mount grant, without quotas, sessions and expiry")
     return limit
 
 
 def _time(seconds: float) -> datetime.datetime:
     return datetime.datetime.fromtimestamp(seconds, datetime.UTC)
-
-
-def _invalid(why: str) -> Denied:
-    return Denied(f"the token is not valid: {why}; create a new one with `keelfs token create`")

@@ -40,6 +40,7 @@ LISTED_MAX: Final = 20
 PAGE_DEFAULT: Final = 50
 PAGE_MAX: Final = 500
 _NAMES_MAX: Final = 10_000
+_ENTRIES_MAX: Final = 100_000  # read to find names; a directory far down in a larger one is shown by its number
 
 
 def _slowness_s(it: Seen) -> float:
@@ -163,7 +164,7 @@ class ActivityService(AdminPortService, activity_pb2_grpc.ActivityServicer):
         if len(self._names) > _NAMES_MAX:
             self._names.clear()
         try:
-            return await DirectoryPaths(self._txn, self._names).of(inodes)
+            return await DirectoryPaths(self._txn, self._names, entries_max=_ENTRIES_MAX).of(inodes)
         except CorruptState:
             return {}  # one damaged volume must not hide the others
 

@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING, Final
 import structlog
 
 from metaserver import wire
-from metaserver.admin import inode_info, quota_admin, status, trash_admin
+from metaserver.admin import inode_info, quota_admin, recent_trash, status, trash_admin
 from metaserver.admin.cluster_admin import ClusterAdmin
 from metaserver.admin.dumps import Dumps
 from metaserver.admin.grant_admin import GrantAdmin
@@ -86,9 +86,10 @@ class AdminService(ClusterAdmin, GrantAdmin, admin_pb2_grpc.AdminServicer):
         return self._volume(self._find(name))
 
     @answering
-    async def ListVolumes(self, request: admin_pb2.ListVolumesRequest, context: object) -> admin_pb2.ListVolumesReply:
-        await self._reported()
-        return admin_pb2.ListVolumesReply(volumes=[self._volume(volume) for volume in list(reads.volumes(self._txn))])
+    async def ListVolumes(self, request: admin_pb2.ListVolumesRequest, call: Call) -> admin_pb2.ListVolumesReply:
+        await self._reported(call=call)
+        volumes = list(reads.volumes(self._txn))
+        return admin_pb2.ListVolumesReply(volumes=[self._volume(volume, brief=call.glances) for volume in volumes])
 
     @answering
     async def GetVolume(self, request: admin_pb2.GetVolumeRequest, context: object) -> admin_pb2.Volume:
@@ -160,6 +161,11 @@ class AdminService(ClusterAdmin, GrantAdmin, admin_pb2_grpc.AdminServicer):
             yield page
 
     @answering
+    async def RecentTrash(self, request: admin_pb2.RecentTrashRequest, call: Call) -> admin_pb2.RecentTrashReply:
+        await self._reported(request.volume, call)
+        return await recent_trash.page(self._txn, self._find(request.volume), request)
+
+    @answering
     async def Restore(self, request: admin_pb2.RestoreRequest, call: Call) -> admin_pb2.RestoreReply:
         leader_state = self._reign()
         await self._reported(request.volume)
@@ -189,7 +195,7 @@ class AdminService(ClusterAdmin, GrantAdmin, admin_pb2_grpc.AdminServicer):
             message = f"volume {volume.name!r} is not empty ({inodes} inodes{where}); empty it, or use --force"
             raise AdminError(errno.ENOTEMPTY, "not-empty", message)
 
-    def _volume(self, volume: Volume) -> admin_pb2.Volume:
+    def _volume(self, volume: Volume, *, brief: bool = False) -> admin_pb2.Volume:
         usage, held = status.usage_of(self._txn, volume), quarantine.find(self._txn, volume.id)
         return admin_pb2.Volume(
             name=volume.name,
@@ -199,7 +205,7 @@ class AdminService(ClusterAdmin, GrantAdmin, admin_pb2_grpc.AdminServicer):
             bytes_used=usage.bytes if usage else 0,
             inodes_used=usage.inodes if usage else 0,
             created_ns=volume.created_ns,
-            slices_doomed=status.doomed_count(self._txn, volume.id),
+            slices_doomed=0 if brief else status.doomed_count(self._txn, volume.id),
             destroyed=volume.destroyed,
             loading=volume.loading,
             quarantine=None if held is None else status.told_quarantine(volume.name, held),
@@ -267,7 +273,7 @@ class AdminService(ClusterAdmin, GrantAdmin, admin_pb2_grpc.AdminServicer):
     async def _quotas(
         self, volume: Volume, accounts: list[quota_admin.Account], now_ns: int, call: Call
     ) -> list[admin_pb2.Quota]:
-        found = await quota_admin.with_paths(self._txn, volume, accounts, now_ns)
+        found = await quota_admin.with_paths(self._txn, volume, accounts, now_ns, call.entries_max)
         if call.tenant is not None:
             scopes = call.tenant.scopes(volume.name)
             for quota in found:
@@ -280,7 +286,9 @@ class AdminService(ClusterAdmin, GrantAdmin, admin_pb2_grpc.AdminServicer):
         await self._reported(request.volume, call)
         inode, scope = self._seen(request, call)
         hides = scope is not None and scope.limits_users and inode.is_dir and request.depth > 0
-        reply = await quota_admin.summary(self._txn, inode.ino, 0 if hides else request.depth, request.entries)
+        reply = await quota_admin.summary(
+            self._txn, inode.ino, 0 if hides else request.depth, request.entries, call.entries_max
+        )
         reply.total_only = hides
         return reply
 
@@ -294,8 +302,8 @@ class AdminService(ClusterAdmin, GrantAdmin, admin_pb2_grpc.AdminServicer):
     # --- the server ---
 
     @answering
-    async def Status(self, request: admin_pb2.StatusRequest, context: object) -> admin_pb2.StatusReply:
-        return await status.reply(self._resources, self._leadership, brief=request.brief)
+    async def Status(self, request: admin_pb2.StatusRequest, call: Call) -> admin_pb2.StatusReply:
+        return await status.reply(self._resources, self._leadership, brief=request.brief or call.glances)
 
     @answering
     async def Checkpoint(self, request: admin_pb2.CheckpointRequest, context: object) -> admin_pb2.CheckpointReply:

@@ -8,6 +8,7 @@ removed during the search may get an empty path.
 from __future__ import annotations
 
 import asyncio
+import sys
 from typing import TYPE_CHECKING, Final
 
 from metaserver.core import reads
@@ -20,16 +21,19 @@ if TYPE_CHECKING:
     from metaserver.core.txn import ReadTxn
 
 PAGE: Final = 1000
+_FEW: Final = 50
 _DEPTH_MAX: Final = 4096
 _NOWHERE: Final = -1
 
 
 class DirectoryPaths:
-    """Use one object per request, because its cached names may become outdated."""
+    """Use one object per request, because its cached names may become outdated. After it has read about `entries_max`
+    entries, it looks only at the beginning of each directory."""
 
-    def __init__(self, txn: ReadTxn, guesses: dict[int, bytes] | None = None) -> None:
+    def __init__(self, txn: ReadTxn, guesses: dict[int, bytes] | None = None, *, entries_max: int = sys.maxsize) -> None:
         """`guesses`: names that earlier requests have found, by directory. They are checked first, and new ones are added."""
         self._txn = txn
+        self._entries_left = entries_max
         self._guesses = {} if guesses is None else guesses
         self._names: dict[int, tuple[int, bytes]] = {}  # directory -> the one above it, 0 = none; its name there
 
@@ -71,7 +75,7 @@ class DirectoryPaths:
         after = 0
         while children:
             try:
-                page = reads.readdir(self._txn, parent, after, PAGE)
+                page = reads.readdir(self._txn, parent, after, PAGE if self._entries_left > 0 else _FEW)
             except FsError:
                 return  # removed meanwhile
             for name, cookie, dentry, _ in page.entries:
@@ -80,7 +84,8 @@ class DirectoryPaths:
                     children.discard(dentry.ino)
                     self._names[dentry.ino] = (parent, name)
                     self._guesses[dentry.ino] = name
-            if page.eof:
+            self._entries_left -= len(page.entries)
+            if page.eof or self._entries_left <= 0:
                 return
             await asyncio.sleep(0)
 

@@ -2,6 +2,8 @@
 
 The gate uses this node's own state, so status works without a majority. Before it refuses a call, it lets the state catch up.
 The port itself closes connections whose certificate has expired.
+
+A dashboard sends its visitor's login and address with each call. The call then runs under the visitor's grants and name.
 """
 
 from __future__ import annotations
@@ -10,20 +12,22 @@ import asyncio
 import contextlib
 import errno
 import inspect
+import sys
 from collections import Counter
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
 import grpc
 import structlog
 
-from metaserver.access.call_rules import RULES, authorize
-from metaserver.access.policy import Denied
+from metaserver.access.call_rules import RULES, VISITS, authorize, authorize_visit
+from metaserver.access.policy import Denied, DeniedToken
 from metaserver.access.tenant import Tenant
 from metaserver.admin.refusals import AdminPortService, abort
 from metaserver.core.access.grant import Role
 from metaserver.errors import AdminError
+from protos.visitor import ADDRESS_KEY, LOGIN_KEY
 from raft.errors import ReplicationError
 
 if TYPE_CHECKING:
@@ -43,18 +47,31 @@ GRACE_S: Final = 3.0
 CATCH_UP_S: Final = 2.0
 #: Calls under way of one name that is neither an administrator nor a mirror.
 CALLS_PER_NAME_MAX: Final = 16
+#: Directory entries that a call for a dashboard's page may read to find names or sizes.
+GLANCE_ENTRIES: Final = 20_000
+_ADDRESS_MAX: Final = 64
 
 
 @dataclass(slots=True)
 class Call:
     """An authorized call. Handlers get it in place of gRPC's context, whose `abort` and `write` it has."""
 
-    identity: str
+    caller: Caller
     grants: tuple[Grant, ...]  # under which it runs
     tenant: Tenant | None  # if these are mount grants: the handler must confine the call with it
     abort: Callable[..., Awaitable[Any]]
     write: Callable[[Any], Awaitable[None]]
     ended: Denied | AdminError | None = None  # why a stream must end
+    glances: bool = False  # for a dashboard's page, which repeats it: it must be cheap, and disturb no holder of a lease
+
+    @property
+    def identity(self) -> str:
+        return self.caller.identity
+
+    @property
+    def entries_max(self) -> int:
+        """How many directory entries the call may read."""
+        return GLANCE_ENTRIES if self.glances else sys.maxsize
 
     @property
     def role(self) -> Role | None:
@@ -108,9 +125,13 @@ class Gate(AdminPortService, grpc.aio.ServerInterceptor):
         caller = connection.caller
         try:
             with contextlib.ExitStack() as ending:
+                if ADDRESS_KEY in (metadata := dict(context.invocation_metadata() or ())):
+                    caller = self._visitor(caller, metadata[ADDRESS_KEY][:_ADDRESS_MAX], metadata.get(LOGIN_KEY, ""))
+                    authorize_visit(method, caller)
                 self._count(caller, ending)
                 grants = await self._authorize(method, caller, request)
-                call = Call(caller.identity, grants, None, context.abort, context.write)
+                call = Call(caller, grants, None, context.abort, context.write)
+                call.glances = caller.dashboard is not None and method in VISITS
                 if call.role is Role.MOUNT:
                     call.tenant = Tenant(self._txn, caller.name, grants)
                 if streams and not caller.insecure:
@@ -119,10 +140,24 @@ class Gate(AdminPortService, grpc.aio.ServerInterceptor):
                     _log.info("administrative call", call=method, identity=caller.identity, address=caller.address)
                 yield call
         except Denied as refusal:
-            self._policy.note_refusal(caller, method, str(refusal))
+            self._policy.note_refusal(refusal.holder if isinstance(refusal, DeniedToken) else caller, method, str(refusal))
             await abort(AdminError(errno.EACCES, "denied", str(refusal)), self, context)
         except AdminError as error:
             await abort(error, self, context)
+
+    def _visitor(self, dashboard: Caller, address: str, login: str) -> Caller:
+        """Raises Denied, AdminError."""
+        if dashboard.insecure:
+            return replace(dashboard, address=address, dashboard=dashboard)
+        self.require_ready()
+        if not self._policy.may_host(dashboard):
+            raise Denied(
+                f"the dashboard runs as {dashboard.name}, which needs the role operator; add it with `keelfs grant add`"
+            )
+        from metaserver.access import tokens  # slow to import, and a server without TLS does not need it
+
+        visitor = tokens.verify_login(login, self._policy.trust.authorities(), address, self._policy.clock())
+        return replace(visitor, dashboard=dashboard)
 
     def _count(self, caller: Caller, ending: contextlib.ExitStack) -> None:
         if any(one.role in (Role.ADMIN, Role.MIRROR) for one in self._policy.grants(caller)):
@@ -151,7 +186,7 @@ class Gate(AdminPortService, grpc.aio.ServerInterceptor):
 
     async def _review(self, method: str, request: object, call: Call, connection: Connection) -> None:
         """Runs as long as a stream does."""
-        caller = connection.caller
+        caller = call.caller
         while set(call.grants) <= set(grants := self._policy.grants(caller)):  # noqa: ASYNC110  # grants also expire
             await asyncio.sleep(REVIEW_S)
         try:

@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import errno
 import heapq
+import sys
 from itertools import islice
 from typing import TYPE_CHECKING, Final, NamedTuple
 
@@ -99,9 +100,13 @@ def described(volume: Volume, one: Account, now_ns: int, path: bytes = b"") -> a
     return told
 
 
-async def with_paths(txn: ReadTxn, volume: Volume, accounts: list[Account], now_ns: int) -> list[admin_pb2.Quota]:
+async def with_paths(
+    txn: ReadTxn, volume: Volume, accounts: list[Account], now_ns: int, entries_max: int = sys.maxsize
+) -> list[admin_pb2.Quota]:
     """The accounts described, directories with their paths."""
-    paths = await DirectoryPaths(txn).of(one.number for one in accounts if one.kind == ops.QUOTA_DIRECTORY)
+    paths = await DirectoryPaths(txn, entries_max=entries_max).of(
+        one.number for one in accounts if one.kind == ops.QUOTA_DIRECTORY
+    )
     return [described(volume, one, now_ns, b"" if one.kind else paths[one.number]) for one in accounts]
 
 
@@ -142,9 +147,10 @@ class _Size(NamedTuple):
     dirs: int
 
 
-async def summary(txn: ReadTxn, ino: int, depth: int, entries: int) -> admin_pb2.SummaryReply:
+async def summary(txn: ReadTxn, ino: int, depth: int, entries: int, read_max: int = sys.maxsize) -> admin_pb2.SummaryReply:
     """The usage below a directory. For the first `depth` levels it includes the largest `entries` children of each directory,
-    and the others as one sum. Depth 0 reads a single account, however large the tree. Raises AdminError, FsError."""
+    and the others as one sum. Depth 0 reads a single account, however large the tree. Of each directory, about `read_max`
+    entries are read. Raises AdminError, FsError."""
     if depth > DEPTH_MAX or entries > ENTRIES_MAX:
         raise AdminError(errno.EINVAL, "too-much", f"a summary has at most {DEPTH_MAX} levels and {ENTRIES_MAX} entries each")
     inode = reads.getattr(txn, ino)
@@ -162,12 +168,12 @@ async def summary(txn: ReadTxn, ino: int, depth: int, entries: int) -> admin_pb2
             if len(reply.nodes) + entries > NODES_MAX:
                 reply.truncated = True
                 return reply
-            following += await _add_children(txn, reply, at, entries)
+            following += await _add_children(txn, reply, at, entries, read_max)
         level = following
     return reply
 
 
-async def _add_children(txn: ReadTxn, reply: admin_pb2.SummaryReply, at: int, entries: int) -> list[int]:
+async def _add_children(txn: ReadTxn, reply: admin_pb2.SummaryReply, at: int, entries: int, read_max: int) -> list[int]:
     """Add the children of a directory that is in the reply already. Returns the positions of those that are directories."""
     largest: list[_Size] = []
     rest = [0, 0, 0]
@@ -188,6 +194,9 @@ async def _add_children(txn: ReadTxn, reply: admin_pb2.SummaryReply, at: int, en
                 rest = [rest[0] + dropped.size, rest[1] + dropped.files, rest[2] + dropped.dirs + _is_directory(dropped)]
         if page.eof:
             break
+        if (read_max := read_max - PAGE) <= 0:
+            reply.partial, rest = True, _without(reply.nodes[at], largest)
+            break
         await asyncio.sleep(0)
     found = []
     for one in sorted(largest, reverse=True):
@@ -197,6 +206,15 @@ async def _add_children(txn: ReadTxn, reply: admin_pb2.SummaryReply, at: int, en
     if any(rest):
         reply.nodes.add(parent=at, bytes=rest[0], files=rest[1], dirs=rest[2])
     return found
+
+
+def _without(whole: admin_pb2.SummaryNode, children: list[_Size]) -> list[int]:
+    """The bytes, files and directories that remain. The figures are of different moments, so a difference may be negative."""
+    return [
+        max(whole.bytes - sum(one.size for one in children), 0),
+        max(whole.files - sum(one.files for one in children), 0),
+        max(whole.dirs - sum(one.dirs + _is_directory(one) for one in children), 0),
+    ]
 
 
 def _is_directory(one: _Size) -> bool:

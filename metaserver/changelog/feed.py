@@ -109,10 +109,10 @@ class ChangelogService(AdminPortService, changelog_pb2_grpc.ChangelogServicer):
         if request.once or request.now or request.path:
             await self._reported(request.volume, call)
         wanted = self._wanted(request) if call.tenant is None else _wanted_by(call.tenant, request)
-        describer = Describer(self._txn, log.formers, Paths(self._txn, log.formers), wanted)
+        describer = Describer(self._txn, log.formers, Paths(self._txn, log.formers, call.entries_max), wanted)
         after, digest = (log.last.index, log.last.digest) if request.now else (request.after, request.digest)
         yield self._changes([], after, digest)  # tells the reader the position from which it gets every change
-        until = log.last.index if request.once else None
+        until = min(request.until or log.last.index, log.last.index) if request.once else None
         if until is not None and after >= until:
             return
         async for piece in self._pieces(after, digest, 0 if call.tenant is None else READERS_RESERVED):
@@ -122,7 +122,8 @@ class ChangelogService(AdminPortService, changelog_pb2_grpc.ChangelogServicer):
             found: list[changelog_pb2.Change] = []
             for at, record in enumerate(piece.decode().records):
                 if until is not None and record.index > until:
-                    break
+                    yield self._changes(found, after, digest)
+                    return
                 async for change in describer.changes(record):
                     found.append(change)
                     if len(found) % _TURN_CHANGES == 0:

@@ -11,6 +11,7 @@ There is one object per reader. Nothing here blocks the event loop for longer th
 from __future__ import annotations
 
 import asyncio
+import sys
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from metaserver.core import reads
@@ -44,7 +45,10 @@ NOWHERE: Final = Trail(b"", ())
 
 
 class Paths:
-    def __init__(self, txn: ReadTxn, formers: Formers) -> None:
+    """After it has read about `entries_max` entries, it searches no further."""
+
+    def __init__(self, txn: ReadTxn, formers: Formers, entries_max: int = sys.maxsize) -> None:
+        self._entries_left = entries_max
         self._txn = txn
         self._formers = formers
         self._names: dict[int, _Name] = {}
@@ -113,8 +117,9 @@ class Paths:
         """Search a directory for the name of an inode; empty if it is not found."""
         after = seen = 0
         try:
-            while everything or seen < SEARCH_MAX:
+            while (everything or seen < SEARCH_MAX) and self._entries_left > 0:
                 page = reads.readdir(self._txn, parent, after, _PAGE)
+                self._entries_left -= len(page.entries)
                 for one in page.entries:
                     self._keep(one.dentry.ino, _Name(parent, one.name, self._formers.moved(one.dentry.ino)))
                     if one.dentry.ino == ino:

@@ -55,6 +55,7 @@ class Line:
     """One connection."""
 
     def __init__(self, opened: grpc.aio.Channel) -> None:
+        self.metadata: tuple[tuple[str, str], ...] = ()
         self._channel = opened
 
     def start(self, called: str, /, **fields: Any) -> Any:
@@ -62,7 +63,8 @@ class Line:
         method = METHODS[called]
         asked, answered = GetMessageClass(method.input_type), GetMessageClass(method.output_type)
         path = f"/{method.containing_service.full_name}/{method.name}"
-        return self._channel.unary_stream(path, asked.SerializeToString, answered.FromString)(asked(**fields), timeout=60)
+        call = self._channel.unary_stream(path, asked.SerializeToString, answered.FromString)
+        return call(asked(**fields), timeout=60, metadata=self.metadata)
 
     async def __call__(self, called: str, /, **fields: Any) -> Any:
         """The first reply, or the Failure."""

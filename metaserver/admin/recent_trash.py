@@ -1,0 +1,106 @@
+"""One page of a volume's trash, the newest removals first, at a cost that does not depend on the size of the trash.
+
+A position is three cookies: of the hour, of the owner in it, and of the entry there (core/tree/trash.py).
+"""
+
+from __future__ import annotations
+
+import asyncio
+import functools
+from typing import TYPE_CHECKING, Final, NamedTuple
+
+from metaserver.admin.directory_paths import DirectoryPaths
+from metaserver.core import codec, keys
+from metaserver.core.inode.inode_flags import TRASH
+from metaserver.core.model import FIRST_COOKIE
+from metaserver.core.space import quotas
+from metaserver.core.tree import trash
+from metaserver.lease.footprint import find
+from protos import admin_pb2
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator, Sequence
+
+    from metaserver.core.model import Volume
+    from metaserver.core.txn import ReadTxn
+
+SHOWN_MAX: Final = 50
+READ_MAX: Final = 50_000  # entries of the trash; and as many for the paths
+_STEP: Final = 500
+_LEVELS: Final = 3
+
+
+class _Entry(NamedTuple):
+    cookie: int
+    ino: int
+    name: bytes
+
+
+async def page(txn: ReadTxn, volume: Volume, request: admin_pb2.RecentTrashRequest) -> admin_pb2.RecentTrashReply:
+    kept = trash.of_volume(txn, volume.id)
+    if kept is None:
+        return admin_pb2.RecentTrashReply()
+    held = quotas.of_directory(txn, kept.ino)
+    reply = admin_pb2.RecentTrashReply(bytes=held.bytes, inodes=held.files + held.dirs)
+    is_removed = functools.cache(functools.partial(_is_removed, txn))
+    search, parents = request.search.lower(), list[int]()
+    for count, (hour, owner, entry) in enumerate(_walk(txn, kept.ino, request.start[:_LEVELS], _LEVELS), 1):
+        if count > READ_MAX or len(parents) == SHOWN_MAX:
+            reply.next.extend((hour.cookie, owner.cookie, entry.cookie))
+            break
+        parent, name = trash.origin_of(entry.name, None)
+        if (search in name.lower() if search else not is_removed(parent)) and _add(txn, reply, hour, owner, entry):
+            parents.append(parent)
+        if count % _STEP == 0:
+            await asyncio.sleep(0)
+    paths = await DirectoryPaths(txn, entries_max=READ_MAX).of(parents)
+    for shown, parent in zip(reply.entries, parents, strict=True):
+        shown.directory = paths[parent]
+    return reply
+
+
+def _add(txn: ReadTxn, reply: admin_pb2.RecentTrashReply, hour: _Entry, owner: _Entry, entry: _Entry) -> bool:
+    """False if the entry has been deleted meanwhile."""
+    inode = find(txn, entry.ino)
+    if inode is not None:
+        reply.entries.add(
+            entry=entry.name,
+            name=trash.origin_of(entry.name, txn.get(keys.xattr(entry.ino, trash.FULL_NAME)))[1],
+            hour=hour.name.decode(),
+            uid=int(owner.name),
+            is_directory=inode.is_dir,
+            bytes=quotas.of_directory(txn, inode.ino).bytes if inode.is_dir else inode.size,
+        )
+    return inode is not None
+
+
+def _is_removed(txn: ReadTxn, directory: int) -> bool:
+    """Whether a directory is itself an entry of the trash."""
+    inode = find(txn, directory)
+    above = find(txn, inode.parent) if inode is not None and inode.parent else None
+    return above is not None and bool(above.flags & TRASH)
+
+
+def _walk(txn: ReadTxn, directory: int, start: Sequence[int], levels: int) -> Iterator[tuple[_Entry, ...]]:
+    """The entries so many levels down, each after those above it, backwards from a position."""
+    for entry in _backwards(txn, directory, start[0] if start else None):
+        if levels == 1:
+            yield (entry,)
+        else:
+            resumed = start[1:] if start and start[0] == entry.cookie else ()
+            for below in _walk(txn, entry.ino, resumed, levels - 1):
+                yield (entry, *below)
+
+
+def _backwards(txn: ReadTxn, directory: int, last: int | None) -> Iterator[_Entry]:
+    """The state can be scanned only forwards, so this reads one range of cookies at a time."""
+    inode = find(txn, directory)
+    end = 0 if inode is None else inode.next_cookie if last is None else min(inode.next_cookie, last + 1)
+    for top in range(end, FIRST_COOKIE, -_STEP):
+        found = []
+        for key, value in txn.scan(keys.listings(directory), keys.listing(directory, max(top - _STEP, FIRST_COOKIE) - 1)):
+            if (cookie := keys.number_at(key, 9)) >= top:
+                break
+            ino, _, name = codec.decode_listing(value)
+            found.append(_Entry(cookie, ino, name))
+        yield from reversed(found)
