@@ -50,6 +50,7 @@ COMMANDS: Final = {
     "restore": "trash.restore",
     "clone": "clone.clone",
     "watch": "changelog.watch",
+    "dashboard": "observe.dashboard.dashboard",
     "bench": "bench.bench",
     "demo": "demo.demo",
     "version": "version.version",

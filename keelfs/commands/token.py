@@ -1,4 +1,4 @@
-"""`keelfs token create|show`: short-lived credentials for programs that have no certificate (docs/GRANTS.md)."""
+"""`keelfs token create|login|show`: short-lived credentials for programs that have no certificate (docs/GRANTS.md)."""
 
 from __future__ import annotations
 
@@ -14,9 +14,10 @@ import typer
 from fuseclient.errors import ClientError
 from fuseclient.session.token_source import TokenSource
 from keelfs.admin_client import admin
-from keelfs.commands.connection import AdminOption, JsonOption, grouped, reaching, with_token
+from keelfs.commands.connection import AdminOption, JsonOption, ServerArgument, grouped, reaching, with_token
 from keelfs.commands.grant_terms import Terms
 from keelfs.console import emit_fields, emit_json, say, time_text
+from keelfs.dashboard.logins import TTL, sign_login
 from keelfs.exit_codes import ExitCode
 from keelfs.quantity import parse_duration
 from keelfs.settings import settings
@@ -71,6 +72,18 @@ def create(
     else:
         _replace(out, text)
     say(f"the token for {token.identity} expires on {time_text(token.expires_s * 10**9)}")
+
+
+@app.command("login")
+@reaching
+def login(
+    server: ServerArgument = "",
+    ttl: Annotated[str, typer.Option(help="Lifetime, at most 24h.")] = TTL,
+    actions: Annotated[bool, typer.Option("--allow-actions", help="Also allow the dashboard's actions.")] = False,
+) -> None:
+    """Sign a token for logging in to a dashboard. It allows only what the grants of this client do."""
+    files = settings_for(server).tls_files(server_admin_addresses(server, ""))
+    typer.echo(sign_login(files, time.time(), ttl, actions=actions))
 
 
 @app.command("show")

@@ -1,0 +1,141 @@
+"""The few changes that a visitor can make. Each has a page that asks for confirmation, and is one row of ACTIONS.
+
+The query names the object, and the form holds what the visitor has typed.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+from collections import defaultdict
+from typing import TYPE_CHECKING, Final, NamedTuple
+
+import typer
+
+from fuseclient.errors import ClientError
+from keelfs.console import counted, size_text
+from keelfs.dashboard.visit import place_text, url
+from keelfs.exit_codes import ExitCode
+from keelfs.quantity import parse_count, parse_size
+from keelfs.volume.trash_view import Removed, TrashView
+from metaserver.core.access.grant import Role
+from protos import admin_pb2
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from keelfs.admin_client import AdminClient
+    from keelfs.dashboard.visit import Fields, Visit
+
+#: To restore a tree, the whole trash has to be read.
+RESTORE_INODES_MAX: Final = 100_000
+
+
+def _back_up(client: AdminClient, query: Fields, _: Fields) -> str:
+    made = json.loads(client.run_backup(query.text("volume")))
+    return f"Volume {made['volume']} is backed up as {made['name']} ({size_text(made['size'])})."
+
+
+def _transfer(client: AdminClient, query: Fields, _: Fields) -> str:
+    client.transfer(query.text("node"))
+    return f"{query.text('node')} leads now."
+
+
+def _set_quota(client: AdminClient, query: Fields, form: Fields) -> str:
+    request = admin_pb2.SetQuotaRequest(whose=admin_pb2.QuotaRequest(volume=query.text("volume"), path=query.raw("path")))
+    if not form.text("bytes") and not form.text("inodes"):
+        raise ClientError("give a size, a number of inodes, or both", exit_code=ExitCode.USAGE)
+    try:
+        if form.text("bytes"):
+            request.bytes = parse_size(form.text("bytes"))
+        if form.text("inodes"):
+            request.inodes = parse_count(form.text("inodes"))
+    except typer.BadParameter as error:
+        raise ClientError(error.message, exit_code=ExitCode.USAGE) from error
+    limits = client.set_quota(request).limits
+    size, inodes = (
+        size_text(limits.bytes) if limits.bytes else "any size",
+        f"{limits.inodes:,}" if limits.inodes else "any number of",
+    )
+    return f"The quota of {_directory(query)} allows {size} and {inodes} inodes now."
+
+
+def _restore(client: AdminClient, query: Fields, _: Fields) -> str:
+    volume = query.text("volume")
+    if client.recent_trash(volume, b"", ()).inodes > RESTORE_INODES_MAX:
+        raise ClientError(f"the trash holds more than {RESTORE_INODES_MAX:,} files; restore this one with `keelfs restore`")
+    view = TrashView(client, volume)
+    inside: defaultdict[int, list[Removed]] = defaultdict(list)
+    for item in view.items:
+        inside[item.parent].append(item)
+    wanted = [item for item in view.items if item.entry == query.raw("entry")]
+    if not wanted:
+        raise ClientError("it is no longer in the trash", exit_code=ExitCode.NO_VOLUME)
+    for item in wanted:  # grows while it is read
+        wanted += view.newest(inside.pop(item.ino, ()))
+    outcomes = view.restore(wanted)
+    if failed := [one for one in outcomes if one.errno]:
+        raise ClientError(
+            f"{len(failed)} of {len(outcomes)} were not restored, such as {os.fsdecode(failed[0].path)}: "
+            f"{os.strerror(failed[0].errno)}. `keelfs restore --to` restores into another directory"
+        )
+    return f"{counted(len(outcomes), 'file or directory is', 'files and directories are')} restored."
+
+
+def _directory(query: Fields) -> str:
+    return place_text(query.text("volume"), query.raw("path"))
+
+
+def _removed_name(query: Fields) -> str:
+    """From the entry itself, so that a forged link cannot show one name and restore another."""
+    return os.fsdecode(query.raw("entry").split(b"-", 2)[-1])
+
+
+class Action(NamedTuple):
+    title: str  # also of its button
+    question: Callable[[Fields], str]
+    effect: str
+    run: Callable[[AdminClient, Fields, Fields], str]  # returns what was done; raises ClientError
+    back: Callable[[Fields], str]  # the page that shows its effect
+    roles: tuple[Role, ...] = ()  # to whom pages offer it, besides administrators
+    inputs: tuple[tuple[str, str], ...] = ()  # names and labels
+
+
+ACTIONS: Final = {
+    "backup": Action(
+        "Back up now",
+        lambda query: f"Back up the metadata of volume {query.text('volume')}?",
+        "The leader writes the backup to the volume's store, and removes the oldest one if there are too many.",
+        _back_up,
+        lambda _: "/backups",
+        (Role.OPERATOR,),
+    ),
+    "transfer": Action(
+        "Make leader",
+        lambda query: f"Make {query.text('node')} the leader?",
+        "Mounts wait for a moment while they reconnect. The figures on activity start anew.",
+        _transfer,
+        lambda _: "/nodes",
+    ),
+    "quota": Action(
+        "Set quota",
+        lambda query: f"Set the quota of {_directory(query)}?",
+        "An empty field keeps the present limit, and 0 removes it. Programs get EDQUOT when the directory reaches a limit.",
+        _set_quota,
+        lambda query: url("/quotas", volume=query.text("volume")),
+        (Role.MOUNT,),
+        (("bytes", "Size, such as 500GiB"), ("inodes", "Inodes, such as 2M")),
+    ),
+    "restore": Action(
+        "Restore",
+        lambda query: f"Restore {_removed_name(query)} in volume {query.text('volume')}?",
+        "It returns to its former place, a directory with everything that was removed from it. Nothing is replaced.",
+        _restore,
+        lambda query: url("/trash", volume=query.text("volume")),
+    ),
+}
+
+
+def offered(visit: Visit) -> set[str]:
+    """The actions whose buttons a visitor sees."""
+    return {name for name, action in ACTIONS.items() if visit.may_act and visit.has(action.roles)}

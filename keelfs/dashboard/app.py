@@ -1,0 +1,309 @@
+"""The dashboard as a web application: routes, logins, and the defences against other sites.
+
+- The Host header must name this machine, because another site could point its own name here (DNS rebinding).
+- A POST must come from the dashboard's own origin, and carry the login's form key.
+- Pages may load nothing from elsewhere, and run no inline script or style.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import errno
+import ipaddress
+import re
+import secrets
+import time
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import dataclass
+from functools import partial
+from http import HTTPStatus
+from importlib import resources
+from typing import TYPE_CHECKING, Any, Final
+
+import structlog
+from starlette.applications import Starlette
+from starlette.requests import ClientDisconnect
+from starlette.responses import HTMLResponse, PlainTextResponse, RedirectResponse, Response
+from starlette.routing import Route
+
+from fuseclient.errors import ClientError
+from keelfs.dashboard import actions, pages, questions, rendering
+from keelfs.dashboard.answers import Answers, is_refusal, is_silence
+from keelfs.dashboard.clients import Line
+from keelfs.dashboard.logins import Logins
+from keelfs.dashboard.visit import Fields, Visit, url
+from keelfs.exit_codes import ExitCode
+from protos.framing import TOKEN_BYTES_MAX
+
+if TYPE_CHECKING:
+    from collections.abc import Awaitable, Callable
+
+    from starlette.requests import Request
+
+    from keelfs.dashboard.clients import Clients
+    from keelfs.dashboard.logins import Login
+
+    Handler = Callable[[Request], Awaitable[Response]]
+
+_log = structlog.get_logger(__name__)
+
+HEADERS: Final = {
+    "Content-Security-Policy": (
+        "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; connect-src 'self'; form-action 'self'; "
+        "base-uri 'none'; frame-ancestors 'none'"
+    ),
+    "X-Content-Type-Options": "nosniff",
+    "Referrer-Policy": "same-origin",
+    "Cross-Origin-Resource-Policy": "same-origin",
+    "Cache-Control": "no-store",
+}
+_STATIC: Final = {"style.css": "text/css", "live.js": "text/javascript", "icon.svg": "image/svg+xml"}
+_FORM_BYTES_MAX: Final = 2 * TOKEN_BYTES_MAX
+_FORM_S: Final = 10.0
+_ACTIONS_AT_ONCE: Final = 4
+_HOST: Final = re.compile(r"(?:\[([0-9a-f:.]+)\]|([a-z0-9._-]+))(?::(\d{1,5}))?")
+_OWN_PAGE: Final = re.compile(r"/[a-z]*(\?[!-~]*)?")
+_STATUSES: Final[dict[int, HTTPStatus]] = {
+    ExitCode.NO_VOLUME: HTTPStatus.NOT_FOUND,
+    ExitCode.USAGE: HTTPStatus.BAD_REQUEST,
+    ExitCode.DENIED: HTTPStatus.FORBIDDEN,
+}
+
+
+@dataclass(frozen=True, slots=True)
+class Options:
+    https: bool = False  # browsers connect with TLS, whose certificate takes the place of `hosts`
+    hosts: frozenset[str] = frozenset()  # names of this machine besides localhost; its addresses need not be listed
+    allow_actions: bool = False
+
+
+class Dashboard:
+    """`app` is the ASGI application."""
+
+    def __init__(self, clients: Clients, options: Options) -> None:
+        self.logins: Final = Logins(clients.tls, time.time)
+        self._clients = clients
+        self._options = options
+        self._answers = Answers(time.monotonic)
+        self._templates = rendering.environment()
+        self._acting: set[str] = set()  # names
+        self._actors = ThreadPoolExecutor(_ACTIONS_AT_ONCE, "act")
+        routes: list[tuple[str, str, Handler]] = [
+            *((page.path, "GET", partial(self._visited, partial(self._page, page))) for page in pages.PAGES),
+            *((f"/{name}", "GET POST", partial(self._visited, partial(self._action, name))) for name in actions.ACTIONS),
+            *((f"/static/{name}", "GET", partial(_static, _read(name), kind)) for name, kind in _STATIC.items()),
+            ("/login", "GET POST", self._log_in),
+            ("/logout", "POST", self._log_out),
+            ("/{other:path}", "GET", self._not_found),
+        ]
+        self.app: Final = Starlette(
+            routes=[Route(path, partial(self._guarded, handler), methods=methods.split()) for path, methods, handler in routes]
+        )
+
+    # --- every request ---
+
+    async def _guarded(self, handler: Handler, request: Request) -> Response:
+        response: Response
+        if not self._is_own_host(request.headers.get("host", "").lower()):
+            why = (
+                "This is not a name of the dashboard's machine. Use its IP address, or start the dashboard with --host NAME.\n"
+            )
+            response = PlainTextResponse(why, HTTPStatus.MISDIRECTED_REQUEST)
+        elif request.method == "POST" and not _is_own_origin(request):
+            response = PlainTextResponse("This form was sent by another site.\n", HTTPStatus.FORBIDDEN)
+        else:
+            try:
+                response = await handler(request)
+            except ClientError as error:
+                response = self._problem(request, None, error)
+        response.headers.update(HEADERS)
+        return response
+
+    def _is_own_host(self, host: str) -> bool:
+        if (found := _HOST.fullmatch(host)) is None:
+            return False
+        with contextlib.suppress(ValueError):
+            return bool(ipaddress.ip_address(found[1] or found[2]))
+        return self._options.https or found[2] in ("localhost", *self._options.hosts)
+
+    async def _visited(self, handler: Callable[[Request, Visit], Awaitable[Response]], request: Request) -> Response:
+        """Pass a request on if its visitor is logged in, and still has a grant."""
+        login = self.logins.find(request.cookies.get(_cookie_name(request), ""))
+        if login is None:
+            wanted = f"{request.url.path}?{request.scope['query_string'].decode('latin-1')}".rstrip("?")
+            return _redirect(url("/login", next=wanted if wanted != "/" else ""))
+        visit = self._visit(request, login)
+        try:
+            await self._learn_grants(visit)
+        except ClientError as error:
+            if is_refusal(error):
+                self.logins.remove(login)
+                return self._login_form(request, error)
+        try:
+            return await handler(request, visit)
+        except ClientError as error:
+            return self._problem(request, visit, error)
+
+    def _visit(self, request: Request, login: Login) -> Visit:
+        line = Line(self._clients, login.name, login.token, request.client.host if request.client is not None else "")
+        may_act = self._options.allow_actions and not login.looks_only
+        return Visit(login, line, self._answers, Fields(request.scope["query_string"]), may_act=may_act)
+
+    async def _learn_grants(self, visit: Visit) -> None:
+        visit.login.grants = (await self._answers.get(visit.line, questions.GRANTS)).value
+
+    # --- pages and actions ---
+
+    async def _page(self, page: pages.Page, request: Request, visit: Visit) -> Response:
+        if page is pages.PAGES[0] and (offered := pages.menu(visit)) and page not in offered:
+            return _redirect(offered[0].path)
+        return self._render(
+            request, visit, page.gather.__name__, {"title": page.title, "live": True} | await page.gather(visit)
+        )
+
+    async def _action(self, name: str, request: Request, visit: Visit) -> Response:
+        action, who = actions.ACTIONS[name], visit.login.name
+        if not visit.may_act:
+            command = "token login" if self._options.allow_actions else "dashboard"
+            raise _forbidden(f"this is a read-only view; actions need `keelfs {command} --allow-actions`")
+        shown = {"title": action.title, "action": action, "done": "", "error": None, "typed": Fields(b"")}
+        if request.method != "POST":
+            return self._render(request, visit, "action", shown)
+        shown["typed"] = form = await _signed_form(request, visit.login)
+        if who in self._acting:
+            raise ClientError("your last action is still running; try again when it has finished")
+
+        def run() -> str:
+            with visit.line.client(patient=True) as client:
+                return action.run(client, visit.query, form)
+
+        self._acting.add(who)
+        try:
+            shown["done"] = await asyncio.get_running_loop().run_in_executor(self._actors, run)
+        except ClientError as error:
+            return self._render(request, visit, "action", shown | {"error": error}, _status(error))
+        finally:
+            self._acting.remove(who)
+        self._answers.expire()
+        _log.info("action", action=name, visitor=who, address=visit.line.address)
+        return self._render(request, visit, "action", shown)
+
+    async def _not_found(self, request: Request) -> Response:
+        raise ClientError("there is no such page", exit_code=ExitCode.NO_VOLUME)
+
+    # --- logging in and out ---
+
+    async def _log_in(self, request: Request) -> Response:
+        query = Fields(request.scope["query_string"])
+        wanted = query.text("next", TOKEN_BYTES_MAX)
+        response = _redirect(wanted if _OWN_PAGE.fullmatch(wanted) else "/")
+        try:
+            if request.method == "POST":
+                token = (await _form(request)).text("token", _FORM_BYTES_MAX)
+            elif self.logins.find(request.cookies.get(_cookie_name(request), "")) is not None and not query.text("code"):
+                return response
+            elif request.method == "GET" and query.text("code"):
+                token = self.logins.redeem(query.text("code"))
+            else:
+                return self._login_form(request, None)
+            login = self.logins.verify(token)
+            visit = self._visit(request, login)
+            await self._learn_grants(visit)
+        except ClientError as error:
+            return self._login_form(request, error)
+        self.logins.add(login)
+        _log.info("login", visitor=login.name, address=visit.line.address)
+        secure = self._options.https or request.headers.get("origin", "").startswith("https:")
+        response.set_cookie(_cookie_name(request), login.key, httponly=True, samesite="lax", secure=secure)
+        return response
+
+    async def _log_out(self, request: Request) -> Response:
+        if (login := self.logins.find(request.cookies.get(_cookie_name(request), ""))) is not None:
+            await _signed_form(request, login)
+            self.logins.remove(login)
+        response = _redirect("/login")
+        response.delete_cookie(_cookie_name(request))
+        return response
+
+    def _login_form(self, request: Request, error: ClientError | None) -> Response:
+        shown = {"title": "Log in", "error": error, "next": Fields(request.scope["query_string"]).raw("next")}
+        return self._render(request, None, "login", shown, HTTPStatus.OK if error is None else HTTPStatus.FORBIDDEN)
+
+    # --- responses ---
+
+    def _problem(self, request: Request, visit: Visit | None, error: ClientError) -> Response:
+        status, page = _status(error), _page_of(request)
+        live = visit is not None and page is not None and status is HTTPStatus.SERVICE_UNAVAILABLE
+        shown = {"title": page.title if page is not None else status.phrase, "error": error, "status": status, "live": live}
+        return self._render(request, visit, "problem", shown, status)
+
+    def _render(
+        self, request: Request, visit: Visit | None, template: str, shown: dict[str, Any], status: HTTPStatus = HTTPStatus.OK
+    ) -> Response:
+        page, used = _page_of(request), visit.used if visit is not None else []
+        oldest = min([one for one in used if one.stale] or used, key=lambda one: one.at_s, default=None)
+        frame = {
+            "visit": visit,
+            "menu": pages.menu(visit) if visit is not None else [],
+            "offered": actions.offered(visit) if visit is not None else set(),
+            "here": request.url.path,
+            "section": page.below or page.path if page is not None else "",
+            "stale": oldest.stale if oldest is not None else "",
+            "as_of_s": time.time() - (time.monotonic() - oldest.at_s if oldest is not None else 0),
+            "live": False,
+        }
+        return HTMLResponse(self._templates.get_template(f"{template}.html").render(frame | shown), status)
+
+
+def _page_of(request: Request) -> pages.Page | None:
+    return next((page for page in pages.PAGES if page.path == request.url.path), None)
+
+
+def _status(error: ClientError) -> HTTPStatus:
+    return HTTPStatus.SERVICE_UNAVAILABLE if is_silence(error) else _STATUSES.get(error.exit_code, HTTPStatus.CONFLICT)
+
+
+def _forbidden(why: str) -> ClientError:
+    return ClientError(why, exit_code=ExitCode.DENIED, errno=errno.EACCES)
+
+
+def _redirect(to: str) -> Response:
+    return RedirectResponse(to, HTTPStatus.SEE_OTHER)
+
+
+def _cookie_name(request: Request) -> str:
+    """Browsers share cookies among the ports of a machine, which may have several dashboards."""
+    return f"keelfs{request.headers['host'].rpartition(']')[2].partition(':')[2]}"
+
+
+def _is_own_origin(request: Request) -> bool:
+    return request.headers.get("origin", "").partition("://")[2].lower() == request.headers["host"].lower()
+
+
+async def _form(request: Request) -> Fields:
+    """Raises ClientError."""
+    body = b""
+    with contextlib.suppress(TimeoutError, ClientDisconnect):
+        async with asyncio.timeout(_FORM_S), contextlib.aclosing(request.stream()) as pieces:
+            async for piece in pieces:
+                if len(body := body + piece) > _FORM_BYTES_MAX:
+                    break
+            else:
+                return Fields(body)
+    raise ClientError("the form is too large or incomplete", exit_code=ExitCode.USAGE)
+
+
+async def _signed_form(request: Request, login: Login) -> Fields:
+    form = await _form(request)
+    if not secrets.compare_digest(form.raw("key"), login.form_key.encode()):
+        raise _forbidden("this form belongs to another login; load the page again")
+    return form
+
+
+def _read(name: str) -> bytes:
+    return resources.files("keelfs.dashboard").joinpath("static", name).read_bytes()
+
+
+async def _static(content: bytes, kind: str, _: Request) -> Response:
+    return Response(content, media_type=kind)

@@ -1,0 +1,219 @@
+"""The pages. A new one is a row of PAGES, a function that gathers what it shows, and a template of the same name."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import re
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
+
+from fuseclient.errors import ClientError
+from keelfs.changes import Position
+from keelfs.dashboard import advice, change_search, drawing, questions
+from keelfs.dashboard.answers import is_refusal
+from keelfs.exit_codes import ExitCode
+from metaserver.core.access.grant import Role, components
+from metaserver.core.tree.trash import NAME as TRASH_NAME
+
+if TYPE_CHECKING:
+    from collections.abc import Awaitable, Callable
+
+    from keelfs.dashboard.visit import Visit
+    from protos import admin_pb2
+
+#: The variables of a template.
+Shown = dict[str, Any]
+
+TOP: Final = 5
+SESSIONS_SHOWN: Final = 50
+QUOTAS_SHOWN: Final = 200
+SPANS_S: Final = {"hour": 3600, "day": 86400, "week": 7 * 86400, "month": 30 * 86400}
+SORTS: Final = ("latency", "operations", "read", "written", "errors", "hits", "host")
+_PAGE_MAX: Final = 1_000_000
+_IN_TRASH: Final = re.compile(rb"^/%b/[^/]+/[^/]+/\d+-\d+-" % re.escape(TRASH_NAME))
+
+
+async def overview(visit: Visit) -> Shown:
+    view, mirror, activity, slow, volumes = await asyncio.gather(
+        visit.attempt(questions.HEALTH),
+        visit.attempt(questions.MIRROR),
+        visit.attempt(questions.ACTIVITY),
+        visit.attempt(questions.MOUNTS, "", "", "latency", 0, TOP),
+        visit.attempt(questions.VOLUMES),
+    )
+    if not isinstance(view, ClientError):
+        health = advice.health(view, None if isinstance(mirror, ClientError) else mirror)
+    elif is_refusal(view):
+        raise view
+    else:
+        health = advice.silence(str(view))
+    return {"health": health, "view": view, "activity": activity, "slow": slow, "volumes": volumes, "top": TOP}
+
+
+async def nodes(visit: Visit) -> Shown:
+    view = await visit.ask(questions.HEALTH)
+    return {"view": view, "health": advice.health(view)}
+
+
+async def volumes(visit: Visit) -> Shown:
+    found = sorted(await visit.ask(questions.VOLUMES), key=lambda one: one.name)
+    return {"volumes": [(one, _settings(one)) for one in found]}
+
+
+async def volume(visit: Visit) -> Shown:
+    name, span = visit.query.text("volume"), visit.query.text("span")
+    span = span if span in SPANS_S else "day"
+    found = _volume(await visit.ask(questions.VOLUMES), name)
+    history, limited = await asyncio.gather(
+        visit.attempt(questions.HISTORY, name, SPANS_S[span]),
+        visit.attempt(questions.QUOTAS, name) if visit.has([Role.MOUNT]) else asyncio.sleep(0),
+    )
+    shown = {"title": f"Volume {name}", "volume": found, "settings": _settings(found), "span": span, "spans": SPANS_S}
+    if not isinstance(history, ClientError) and len(history.samples) > 1:
+        shown["bytes_chart"] = drawing.chart([(one.time_s, one.bytes) for one in history.samples], 1024)
+        shown["inodes_chart"] = drawing.chart([(one.time_s, one.inodes) for one in history.samples], 1000)
+    return shown | {"history": history, "quotas": _fullest(limited) if isinstance(limited, list) else limited}
+
+
+async def quotas(visit: Visit) -> Shown:
+    shown = await _chosen(visit)
+    return shown | {"quotas": _fullest(await visit.ask(questions.QUOTAS, shown["volume"]) if shown["volume"] else [])}
+
+
+async def space(visit: Visit) -> Shown:
+    shown = await _chosen(visit)
+    if not (name := shown["volume"]):
+        return shown
+    path, tops = visit.path(name), visit.tops(name)
+    summary = await visit.ask(questions.SPACE, name, path)
+    whole, *entries = summary.nodes
+    drawn = sorted((one for one in entries if one.bytes), key=lambda one: -one.bytes)
+    names = components(path)
+    trail = [(part, b"/".join(names[:depth])) for depth, part in enumerate((name.encode(), *names))]
+    return shown | {
+        "path": path,
+        "tops": tops,
+        "trail": [(part, to, any(_is_inside(to, top) for top in tops)) for part, to in trail],
+        "summary": summary,
+        "whole": whole,
+        "entries": entries,
+        "tiles": list(zip(drawn, drawing.treemap([one.bytes for one in drawn]), strict=True)),
+    }
+
+
+async def sessions(visit: Visit) -> Shown:
+    query = visit.query
+    sort = query.text("sort") if query.text("sort") in SORTS else SORTS[0]
+    page = min(max(query.number("page"), 1), _PAGE_MAX)
+    offset = (page - 1) * SESSIONS_SHOWN
+    names, found = await asyncio.gather(
+        visit.volumes(), visit.ask(questions.MOUNTS, query.text("volume"), query.text("search"), sort, offset, SESSIONS_SHOWN)
+    )
+    return {"names": names, "found": found, "sort": sort, "page": page, "offset": offset}
+
+
+async def session(visit: Visit) -> Shown:
+    number = visit.query.number("id")
+    found = await visit.ask(questions.MOUNT, number)
+    if not number or not found.mounts:
+        raise ClientError(f"there is no session {number}; it may have ended", exit_code=ExitCode.NO_VOLUME)
+    return {"title": f"Session {number}", "mount": found.mounts[0], "window_ms": found.window_ms}
+
+
+async def trash(visit: Visit) -> Shown:
+    shown = await _chosen(visit)
+    if not (name := shown["volume"]):
+        return shown
+    found = await visit.ask(questions.TRASH, name, visit.query.text("search").encode(), visit.query.numbers("start"))
+    days = _settings(_volume(await visit.ask(questions.VOLUMES), name)).get("trash_days", 0)
+    return shown | {"found": found, "days": days, "entries": [(one, _former_path(one)) for one in found.entries]}
+
+
+async def backups(visit: Visit) -> Shown:
+    return {"view": await visit.ask(questions.HEALTH)}
+
+
+async def mirrors(visit: Visit) -> Shown:
+    own = await visit.ask(questions.MIRROR)
+    known = [] if own.mirrors else await visit.ask(questions.MIRRORS)
+    return {"own": own, "trouble": advice.mirror_trouble(own), "known": known, "lag_max_ms": advice.MIRROR_LAG_MAX_MS}
+
+
+async def changelog(visit: Visit) -> Shown:
+    shown, before = await _chosen(visit), visit.query.text("before")
+    if not (name := shown["volume"]):
+        return shown
+    path = visit.path(name)
+    wanted = change_search.Wanted(name, path, visit.query.text("search"), Position.parse(before) if before else None)
+    return shown | {"path": path, "found": await visit.ask(questions.CHANGES, wanted)}
+
+
+async def _chosen(visit: Visit) -> Shown:
+    """The volumes to choose from, and the chosen one; "" if there is none."""
+    names = await visit.volumes()
+    return {"names": names, "volume": visit.query.text("volume") or next(iter(names), "")}
+
+
+def _volume(known: list[admin_pb2.Volume], name: str) -> admin_pb2.Volume:
+    for one in known:
+        if one.name == name:
+            return one
+    raise ClientError(f"there is no volume {name!r}", exit_code=ExitCode.NO_VOLUME)
+
+
+def _settings(one: admin_pb2.Volume) -> dict[str, Any]:
+    return dict(json.loads(one.settings_json or "{}"))
+
+
+def _is_inside(path: bytes, top: bytes) -> bool:
+    return not top or (path + b"/").startswith(top + b"/")
+
+
+class Quotas(NamedTuple):
+    fullest: list[admin_pb2.Quota]
+    compared: int
+
+
+def _fullest(limited: list[admin_pb2.Quota]) -> Quotas:
+    def share(one: admin_pb2.Quota) -> float:
+        limits = one.limits
+        pairs = (one.bytes_used, limits.bytes or limits.soft_bytes), (one.files + one.dirs, limits.inodes or limits.soft_inodes)
+        return max(used / limit if limit else 0 for used, limit in pairs)
+
+    return Quotas(sorted(limited, key=share, reverse=True)[:QUOTAS_SHOWN], len(limited))
+
+
+def _former_path(one: admin_pb2.RecentlyRemoved) -> bytes:
+    """An ellipsis stands for directories that are removed too, or were not found."""
+    unknown = "…".encode()
+    return (_IN_TRASH.sub(unknown + b"/", one.directory) or unknown).rstrip(b"/") + b"/" + one.name
+
+
+class Page(NamedTuple):
+    path: str
+    title: str
+    gather: Callable[[Visit], Awaitable[Shown]]  # raises ClientError
+    roles: tuple[Role, ...]  # to whom the menu offers it, besides administrators
+    below: str = ""  # the path of the page in the menu that it belongs to
+
+
+_OPERATOR, _TENANT = (Role.OPERATOR,), (Role.MOUNT,)
+
+PAGES: Final = (
+    Page("/", "Overview", overview, _OPERATOR),
+    Page("/nodes", "Nodes", nodes, _OPERATOR),
+    Page("/volumes", "Volumes", volumes, (*_OPERATOR, Role.MIRROR)),
+    Page("/volume", "Volume", volume, _OPERATOR, below="/volumes"),
+    Page("/space", "Space", space, _TENANT),
+    Page("/quotas", "Quotas", quotas, _TENANT),
+    Page("/sessions", "Sessions", sessions, _OPERATOR),
+    Page("/session", "Session", session, _OPERATOR, below="/sessions"),
+    Page("/trash", "Trash", trash, ()),
+    Page("/backups", "Backups", backups, _OPERATOR),
+    Page("/mirrors", "Mirrors", mirrors, _OPERATOR),
+    Page("/changelog", "Changelog", changelog, _TENANT),
+)
+
+
+def menu(visit: Visit) -> list[Page]:
+    return [page for page in PAGES if not page.below and visit.has(page.roles)]

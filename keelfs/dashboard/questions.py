@@ -1,0 +1,98 @@
+"""Everything that pages ask the cluster. Each answer has a bounded size."""
+
+from __future__ import annotations
+
+import contextlib
+import time
+from itertools import islice
+from typing import TYPE_CHECKING, Concatenate, Final, TypeVar
+
+from fuseclient.errors import ClientError
+from keelfs.admin_client import AdminClient
+from keelfs.dashboard import change_search
+from keelfs.dashboard.answers import Question, is_refusal
+from keelfs.node import cluster_view
+from metaserver.core.access import grant
+from protos import activity_pb2
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterator
+
+    from keelfs.dashboard.clients import Line
+    from protos import admin_pb2
+
+T = TypeVar("T")
+
+TILES_MAX: Final = 100
+QUOTAS_MAX: Final = 2000
+
+
+def _of_cluster(call: Callable[Concatenate[AdminClient, ...], T], *, scans: bool = False) -> Question[T]:
+    def ask(line: Line, *arguments: object) -> T:
+        with line.client() as client:
+            return call(client, *arguments)
+
+    return Question(ask, scans)
+
+
+def _health(line: Line) -> cluster_view.ClusterView:
+    refusals: list[ClientError] = []
+
+    @contextlib.contextmanager
+    def connect(node: str) -> Iterator[AdminClient]:
+        try:
+            with line.client(node) as client:
+                yield client
+        except ClientError as error:
+            refusals.extend(filter(is_refusal, [error]))
+            raise
+
+    try:
+        view = cluster_view.look(line.clients.addresses, connect)
+    except ClientError:
+        if refusals:  # `look` takes a refusal for silence
+            raise refusals[0] from None
+        raise
+    if len(view.nodes) > 1:
+        ranked = sorted(view.nodes, key=lambda node: (not node.answers, node.name != view.leader))
+        line.clients.learn([node.admin for node in ranked])
+    return view
+
+
+def _grants(client: AdminClient) -> tuple[grant.Grant, ...]:
+    return tuple(map(grant.decode, client.own_grants()))
+
+
+def _mounts(client: AdminClient, volume: str, search: str, sort: str, offset: int, limit: int) -> activity_pb2.MountsReply:
+    return client.mounts(activity_pb2.MountsRequest(volume=volume, search=search, sort=sort, offset=offset, limit=limit))
+
+
+def _mount(client: AdminClient, session: int) -> activity_pb2.MountsReply:
+    return client.mounts(activity_pb2.MountsRequest(session=session))
+
+
+def _quotas(client: AdminClient, volume: str) -> list[admin_pb2.Quota]:
+    return list(islice(client.quotas(volume), QUOTAS_MAX))
+
+
+def _space(client: AdminClient, volume: str, path: bytes) -> admin_pb2.SummaryReply:
+    return client.summary(volume, path=path, ino=0, depth=1, entries=TILES_MAX)
+
+
+def _changes(client: AdminClient, wanted: change_search.Wanted) -> change_search.Found:
+    return change_search.search(client, wanted, time.monotonic)
+
+
+HEALTH: Final = Question(_health, perishes=True)
+GRANTS: Final = _of_cluster(_grants)
+ACTIVITY: Final = _of_cluster(AdminClient.overview, scans=True)
+VOLUMES: Final = _of_cluster(AdminClient.volumes)
+HISTORY: Final = _of_cluster(AdminClient.history)
+MIRROR: Final = _of_cluster(AdminClient.mirror_status)
+MIRRORS: Final = _of_cluster(AdminClient.mirrors)
+MOUNT: Final = _of_cluster(_mount)
+MOUNTS: Final = _of_cluster(_mounts, scans=True)
+QUOTAS: Final = _of_cluster(_quotas, scans=True)
+SPACE: Final = _of_cluster(_space, scans=True)
+TRASH: Final = _of_cluster(AdminClient.recent_trash, scans=True)
+CHANGES: Final = _of_cluster(_changes, scans=True)

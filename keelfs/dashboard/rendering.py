@@ -1,0 +1,80 @@
+"""The templates and their filters. Every value is escaped for HTML, and its unprintable characters are made visible."""
+
+from __future__ import annotations
+
+import os
+from typing import TYPE_CHECKING, Final
+
+import jinja2
+from markupsafe import Markup
+
+from fuseclient.errors import ClientError
+from keelfs import __version__
+from keelfs.console import age_text, plain, size_text, time_text
+from keelfs.dashboard.advice import sentence
+from keelfs.dashboard.visit import place_text, url
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+NOTHING: Final = "\N{EN DASH}"
+
+
+def _text(value: object) -> str:
+    if isinstance(value, Markup):
+        return value
+    return plain(os.fsdecode(value) if isinstance(value, bytes) else str(value))
+
+
+def _duration(seconds: float) -> str:
+    if not seconds:
+        return NOTHING
+    value, unit = (seconds, "s") if seconds >= 0.9995 else (seconds * 1e3, "ms")
+    return f"{value:,.0f} {unit}" if value >= 10 else f"{value:.1f} {unit}" if value >= 1 else f"{value:.2f} {unit}"
+
+
+def _rate(per_s: float) -> str:
+    return f"{per_s:,.0f}" if abs(per_s) >= 10 or not per_s else f"{per_s:.1f}"
+
+
+def _breakable(path: object) -> Markup:
+    """Lines may break after its slashes."""
+    return Markup("/<wbr>").join(_text(path).split("/"))
+
+
+def _prose(text: str) -> Markup:
+    """Text with commands between backticks."""
+    parts = plain(text).split("`")
+    return Markup().join(Markup("<code>{}</code>").format(part) if at % 2 else part for at, part in enumerate(parts))
+
+
+_FILTERS: Final[dict[str, Callable[..., object]]] = {
+    "text": _text,
+    "size": lambda size: size_text(int(size)),
+    "flow": lambda per_s: f"{size_text(int(per_s))}/s" if per_s >= 1 else NOTHING,
+    "number": lambda number: f"{number:,}",
+    "rate": _rate,
+    "duration": _duration,
+    "age": lambda seconds: age_text(int(seconds)),
+    "moment": lambda seconds: time_text(int(seconds) * 10**9).partition(".")[0],
+    "percent": lambda share: f"{share:.0%}",
+    "breakable": _breakable,
+    "prose": _prose,
+    "sentence": lambda text: _prose(sentence(str(text))),
+}
+
+
+def environment() -> jinja2.Environment:
+    made = jinja2.Environment(
+        loader=jinja2.PackageLoader("keelfs.dashboard"),
+        autoescape=True,
+        finalize=_text,
+        undefined=jinja2.StrictUndefined,
+        trim_blocks=True,
+        lstrip_blocks=True,
+        auto_reload=False,
+    )
+    made.filters.update(_FILTERS)
+    made.tests["failed"] = lambda value: isinstance(value, ClientError)
+    made.globals.update(url=url, place=place_text, version=__version__, NOTHING=NOTHING)
+    return made

@@ -1,0 +1,94 @@
+"""Runs the dashboard under uvicorn: on a port of its own, or on a Unix socket behind a server's admin port."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import os
+import select
+import signal
+import socket
+import threading
+from typing import TYPE_CHECKING, Final
+
+import uvicorn
+from uvicorn.protocols.http.h11_impl import H11Protocol
+
+from fuseclient.errors import ClientError
+from keelfs.exit_codes import ExitCode
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+    from pathlib import Path
+
+    from starlette.applications import Starlette
+
+CONNECTIONS_MAX: Final = 512
+_LIFE_S: Final = 30.0
+_STOP_S: Final = 2
+
+
+class _Connection(H11Protocol):
+    """Ends after a while, because uvicorn would wait for a request forever. A request that is under way is answered first."""
+
+    def connection_made(self, transport: asyncio.Transport) -> None:  # type: ignore[override]
+        super().connection_made(transport)
+        self._end = self.loop.call_later(_LIFE_S, self.shutdown)
+        if isinstance(name := transport.get_extra_info("peername"), bytes):  # see metaserver/port/admin_port.py
+            self.client = (name.partition(b" ")[2].decode("ascii"), 0)
+
+    def connection_lost(self, exc: Exception | None) -> None:
+        self._end.cancel()
+        super().connection_lost(exc)
+
+
+def on_port(host: str, port: int) -> socket.socket:
+    """Raises ClientError."""
+    try:
+        return socket.create_server((host, port), family=socket.AF_INET6 if ":" in host else socket.AF_INET)
+    except OSError as error:
+        why = f"cannot listen on {host}:{port}: {os.strerror(error.errno or 0)}; choose another address with --listen"
+        raise ClientError(why) from error
+
+
+def behind_server(path: Path) -> socket.socket:
+    """The socket for the server that has started this process. The process ends when that server does."""
+    os.chdir(path.parent)  # the path of a Unix socket has to be short
+    path.unlink(missing_ok=True)
+    parent = os.pidfd_open(os.getppid())
+
+    def follow() -> None:
+        select.select([parent], [], [])
+        os.kill(os.getpid(), signal.SIGTERM)
+
+    threading.Thread(target=follow, daemon=True).start()
+    os.nice(5)
+    return socket.create_server(path.name, family=socket.AF_UNIX)
+
+
+def serve(app: Starlette, listening: socket.socket, cert: Path | None, key: Path | None, ready: Callable[[], None]) -> None:
+    """Serve until SIGTERM or Ctrl-C; with a certificate, HTTPS. Raises ClientError."""
+    config = uvicorn.Config(
+        app,
+        http=_Connection,
+        ws="none",
+        lifespan="off",
+        log_config=None,
+        log_level="error",
+        access_log=False,  # a login link is a secret
+        server_header=False,
+        proxy_headers=False,
+        limit_concurrency=CONNECTIONS_MAX,
+        timeout_graceful_shutdown=_STOP_S,
+        ssl_certfile=cert,
+        ssl_keyfile=key,
+    )
+    try:
+        config.load()
+    except OSError as error:
+        why = f"{cert} (--https-cert) and {key} (--https-key) cannot be used: {error}"
+        raise ClientError(why, exit_code=ExitCode.USAGE) from error
+    signal.signal(signal.SIGTERM, signal.default_int_handler)  # uvicorn raises the signal again when it has stopped
+    with contextlib.suppress(KeyboardInterrupt):
+        ready()
+        asyncio.run(uvicorn.Server(config).serve([listening]))

@@ -1,0 +1,110 @@
+"""One request of a visitor who is logged in: its parameters, and its questions to the cluster."""
+
+from __future__ import annotations
+
+import os
+from typing import TYPE_CHECKING, Any, Final, TypeVar
+from urllib.parse import parse_qsl, urlencode
+
+from fuseclient.errors import ClientError
+from keelfs.dashboard import questions
+from keelfs.exit_codes import ExitCode
+from metaserver.core.access.grant import ALL_VOLUMES, Role, components
+
+if TYPE_CHECKING:
+    from collections.abc import Collection, Hashable
+
+    from keelfs.dashboard.answers import Answer, Answers, Question
+    from keelfs.dashboard.clients import Line
+    from keelfs.dashboard.logins import Login
+
+T = TypeVar("T")
+
+_TEXT_MAX: Final = 256
+_PATH_MAX: Final = 4096
+_DIGITS_MAX: Final = 20
+
+
+def url(where: str, /, **parameters: object) -> str:
+    """A link without the empty parameters. Bytes keep their value."""
+    query = urlencode({name: value for name, value in parameters.items() if value}, safe="/")
+    return f"{where}?{query}" if query else where
+
+
+class Fields:
+    """The fields of a query or a form. Every value is cut to a bounded size."""
+
+    def __init__(self, encoded: bytes) -> None:
+        pairs = parse_qsl(encoded.decode("latin-1"), encoding="latin-1")
+        self.given: Final = {name: value.encode("latin-1") for name, value in pairs if name.isascii()}
+
+    def raw(self, name: str) -> bytes:
+        return self.given.get(name, b"")[:_PATH_MAX]
+
+    def text(self, name: str, most: int = _TEXT_MAX) -> str:
+        return self.given.get(name, b"").decode("utf-8", "replace").strip()[:most]
+
+    def numbers(self, name: str) -> tuple[int, ...]:
+        """Separated by dots. Raises ClientError."""
+        parts = self.text(name).encode().split(b".") if self.text(name) else []
+        if not all(part.isdigit() and len(part) <= _DIGITS_MAX and int(part) < 2**64 for part in parts):
+            raise ClientError(f"the parameter {name} must be a number", exit_code=ExitCode.USAGE)
+        return tuple(map(int, parts))
+
+    def number(self, name: str) -> int:
+        return next(iter(self.numbers(name)), 0)
+
+
+class Visit:
+    """`may_act`: the dashboard and the login both allow actions."""
+
+    def __init__(self, login: Login, line: Line, answers: Answers, query: Fields, *, may_act: bool) -> None:
+        self.login: Final = login
+        self.line: Final = line
+        self.query: Final = query
+        self.may_act: Final = may_act
+        self.used: Final[list[Answer[Any]]] = []
+        self._answers = answers
+
+    async def ask(self, question: Question[T], *arguments: Hashable) -> T:
+        """Raises ClientError."""
+        answer = await self._answers.get(self.line, question, *arguments)
+        self.used.append(answer)
+        return answer.value
+
+    async def attempt(self, question: Question[T], *arguments: Hashable) -> T | ClientError:
+        """For a part of a page."""
+        try:
+            return await self.ask(question, *arguments)
+        except ClientError as error:
+            return error
+
+    def has(self, roles: Collection[Role]) -> bool:
+        """Whether the visitor is an administrator, or has one of these roles."""
+        return any(one.role is Role.ADMIN or one.role in roles for one in self.login.grants)
+
+    def again(self, where: str, /, **changed: object) -> str:
+        """A link with this request's parameters, some of them changed."""
+        return url(where, **(self.query.given | changed))
+
+    async def volumes(self) -> list[str]:
+        """Those that the visitor can choose, the largest first. Empty for a tenant of all volumes, who may not list them."""
+        if self.has([Role.OPERATOR, Role.MIRROR]):
+            found = sorted(await self.ask(questions.VOLUMES), key=lambda one: -one.bytes_used)
+            return [one.name for one in found if not one.destroyed]
+        names = {one.volume for one in self.login.grants}
+        return [] if ALL_VOLUMES in names else sorted(names)
+
+    def tops(self, volume: str) -> list[bytes]:
+        """The directories of a volume that the visitor's grants name."""
+        own = [one.path for one in self.login.grants if one.role is Role.MOUNT and one.volume in (volume, ALL_VOLUMES)]
+        return [b""] if self.has(()) or not own else sorted(own)
+
+    def path(self, volume: str) -> bytes:
+        """The directory that the request names, or else the visitor's first one. Without a slash at either end."""
+        return b"/".join(components(self.query.raw("path"))) or self.tops(volume)[0]
+
+
+def place_text(volume: str, path: bytes) -> str:
+    """A path with its volume, as commands show it."""
+    return f"{volume}:/{os.fsdecode(path.lstrip(b'/'))}"
