@@ -21,6 +21,10 @@ EXIT_DATA: Final = 4  # the data directory cannot be used: locked, denied, full
 EXIT_CORRUPT: Final = 5  # the log or the store is damaged
 
 
+#: The directory of the admin port's Unix sockets in the data directory, and the dashboard's socket there.
+SOCKETS: Final = "admin"
+DASHBOARD_SOCKET: Final = "dashboard"
+
 LOG_SEGMENT_MIN: Final = 64 << 10
 
 
@@ -67,6 +71,7 @@ class ServerConfig:
     log_retain_bytes: int = 128 << 20  # of entries that the state holds and a node that was away may lack
     backup_command: tuple[str, ...] = ()  # backs up the volume whose URL is added, and writes JSON
     copy_command: tuple[str, ...] = ()  # fills a mirror's own store, while this node leads; its admin address is added
+    dashboard_command: tuple[str, ...] = ()  # answers browsers on the admin port; its address and a socket are added
     buckets: Buckets | None = None  # for volumes with presigned URLs
 
     def validate(self) -> None:

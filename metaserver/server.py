@@ -49,7 +49,7 @@ from metaserver.core import reads
 from metaserver.leader.leader_state import ServerResources
 from metaserver.leader.leadership import Leadership
 from metaserver.mirror.mirror_service import MirrorService
-from metaserver.port import health
+from metaserver.port import dashboard_process, health
 from metaserver.port.health import Health
 from metaserver.port.ports import Ports, Ready
 from metaserver.replica import waivers
@@ -236,6 +236,8 @@ class Server:
         self._start_task(self._watch_health, "health")
         if self._verification is not None and self.config.verify_interval_s:
             self._start_task(self._verification.run, "self-verification")
+        if self.config.dashboard_command:
+            self._start_task(partial(dashboard_process.supervise, self.config, ready.admin), "dashboard")
         await self._tell_health()
         _log.info("serving", listen=ready.listen, admin=ready.admin, data=str(self.config.data_dir))
         return ready

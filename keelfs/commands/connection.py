@@ -34,6 +34,7 @@ DurabilityOption = Annotated[
 MetricsOption = Annotated[
     str, typer.Option(metavar="HOST:PORT", help="Serve Prometheus metrics at this address, without TLS.", show_default="off")
 ]
+DashboardOption = Annotated[bool, typer.Option("--dashboard", help="Serve the dashboard on the admin port.")]
 JsonOption = Annotated[bool, typer.Option("--json", help="Write JSON.")]
 _TokenFile = Annotated[str, typer.Option(help="File with a token, which replaces the client certificate.")]
 _TokenFd = Annotated[int, typer.Option(help="Read the token from this file descriptor; -1 = none.", max=2**31 - 1)]

@@ -8,7 +8,7 @@ import sys
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any
+from typing import TYPE_CHECKING, Annotated, Any, Final
 
 import typer
 
@@ -16,19 +16,22 @@ from fuseclient.errors import ClientError
 from fuseclient.volume_url import parse_address
 from keelfs import own_certificates
 from keelfs.background import Ready, start_in_background
-from keelfs.commands.connection import MetricsOption
+from keelfs.commands.connection import DashboardOption, MetricsOption
 from keelfs.console import say
 from keelfs.exit_codes import ExitCode
 from keelfs.logs import configure_logs
 from keelfs.quantity import parse_count, parse_duration, parse_size
 from keelfs.settings import settings
 from keelfs.target import admin_address
+from metaserver.config import ServerError, is_loopback, split_address
 
 if TYPE_CHECKING:
     from metaserver.config import ServerConfig
     from metaserver.port.ports import Ready as Addresses
     from metaserver.server import Metrics
 
+
+_KEELFS: Final = (sys.executable, "-P", "-m", "keelfs")
 
 BackgroundOption = Annotated[
     bool, typer.Option("-d", "--background", help="Run in the background. Return when the server answers.")
@@ -72,6 +75,7 @@ def server(
     backup_check: BackupOption = "10m",
     copy_rate: CopyRateOption = "0",
     metrics: MetricsOption = "",
+    dashboard: DashboardOption = False,
     background: BackgroundOption = False,
     log_level: Annotated[str, typer.Option(help="Log level: debug, info, warning or error.", show_default="info")] = "",
     log_format: Annotated[str, typer.Option(help="Log format: console or json.", show_default="console")] = "",
@@ -86,9 +90,6 @@ def server(
         say(f"the server is ready (process {pid}, log {data / 'server.log'})")
         return
     configure_logs(log_level or defaults.log_level, log_format or defaults.log_format, None)
-
-    from metaserver.config import ServerError
-
     ready = Ready(ready_fd)
     try:
         config = configured(
@@ -110,9 +111,8 @@ def server(
             mirror_retention_s=parse_duration(mirror_retention),
             log_segment_bytes=log_segment,
             log_retain_bytes=log_retain,
-            backup_command=(sys.executable, "-P", "-m", "keelfs", "backup", "run", "--json"),
         )
-        config = _with_own_certificates(replace(config, copy_command=copy_command(copy_rate)))
+        config = _with_own_certificates(_with_commands(config, copy_rate, dashboard))
         code = _serve(config, ready, parse_duration(backup_check), _metrics(metrics))
     except ServerError as error:
         ready.fail(str(error))
@@ -123,10 +123,18 @@ def server(
     raise typer.Exit(code)
 
 
+def _with_commands(config: ServerConfig, copy_rate: str, dashboard: bool) -> ServerConfig:
+    """Add the commands that the server runs as child processes."""
+    return replace(
+        config,
+        backup_command=(*_KEELFS, "backup", "run", "--json"),
+        copy_command=copy_command(copy_rate),
+        dashboard_command=(*_KEELFS, "dashboard") if dashboard else (),
+    )
+
+
 def _with_own_certificates(config: ServerConfig) -> ServerConfig:
     """Give a single server on loopback certificates of the user's own CA, unless it has others."""
-    from metaserver.config import is_loopback, split_address
-
     hosts = [split_address(name, address)[0] for name, address in (("listen", config.listen), ("admin", config.admin))]
     if config.tls is not None or config.insecure or config.name or not all(map(is_loopback, hosts)):
         return config
@@ -145,7 +153,7 @@ def _tell_clients(config: ServerConfig, addresses: Addresses) -> None:
 def copy_command(rate: str) -> tuple[str, ...]:
     """The command that fills a mirror's own store. Raises ClientError."""
     parse_size(rate)
-    return (sys.executable, "-P", "-m", "keelfs", "mirror", "copy", "--follow", "--rate", rate)
+    return (*_KEELFS, "mirror", "copy", "--follow", "--rate", rate)
 
 
 def _metrics(address: str) -> Metrics:

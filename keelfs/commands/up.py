@@ -11,9 +11,9 @@ import typer
 
 from fuseclient.errors import ClientError
 from keelfs.background import Ready, start_in_background
-from keelfs.commands.connection import DataAccessOption, DurabilityOption, MetricsOption
+from keelfs.commands.connection import DashboardOption, DataAccessOption, DurabilityOption, MetricsOption
 from keelfs.console import command, say
-from keelfs.node.embedded import META, Embedded
+from keelfs.node.embedded import ADDRESS, META, Embedded, announce_dashboard
 from keelfs.node.local_plan import holder, locked, require_no_cluster
 
 
@@ -35,6 +35,7 @@ def up(
     durability: DurabilityOption = None,
     data_access: DataAccessOption = None,
     metrics: MetricsOption = "",
+    dashboard: DashboardOption = False,
     background: Annotated[
         bool, typer.Option("-d", "--background", help="Run in the background. Return when the volume is mounted.")
     ] = False,
@@ -46,17 +47,23 @@ def up(
     if background:
         start_in_background(sys.argv[1:], directory / "up.log")
         say(f"mounted on {mountpoint}; stop it with: {command('stop', directory)}")
+        if dashboard:
+            announce_dashboard((directory / ADDRESS).read_text().strip())
         return
     ready = Ready(ready_fd)
     try:
         with (
             locked(directory),
-            Embedded(directory, mountpoint, store, metrics, durability=durability, data_access=data_access) as running,
+            Embedded(
+                directory, mountpoint, store, metrics, dashboard=dashboard, durability=durability, data_access=data_access
+            ) as running,
         ):
             _require_ended(directory)
             running.start()
             ready.tell()
             say(f"mounted on {mountpoint} ({running.url}); data in {directory}; stop it with Ctrl-C")
+            if dashboard:
+                announce_dashboard(running.address)
             code = running.wait()
     except Exception as error:
         ready.fail(str(error))

@@ -56,9 +56,11 @@ class LocalCluster:
         *,
         restart: bool = False,
         metrics: Address | None = None,
+        dashboard: bool = False,
     ) -> None:
         """`metrics`: where the first node serves them. The others use the next ports."""
         self._metrics = metrics
+        self._server_options = ["--dashboard"] if dashboard else []
         self.plan = plan
         self.mountpoint = mountpoint
         self._tell = tell
@@ -114,7 +116,7 @@ class LocalCluster:
 
     def _try_node(self, node: LocalNode) -> ClientError | None:
         plan = self.plan
-        arguments = ["server", "--data", str(plan.data(node))]
+        arguments = ["server", "--data", str(plan.data(node)), *self._server_options]
         if self._metrics is not None:
             arguments += ["--metrics", str(Address(self._metrics.host, self._metrics.port + plan.nodes.index(node)))]
         try:

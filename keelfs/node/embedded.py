@@ -19,7 +19,7 @@ from fuseclient.volume_settings import VolumeSettings
 from fuseclient.volume_url import parse_address
 from keelfs.admin_client import admin
 from keelfs.background import spawn
-from keelfs.console import command
+from keelfs.console import command, say
 from keelfs.exit_codes import ExitCode
 from keelfs.target import admin_address
 from keelfs.volume.formatting import TRASH_DAYS, create_volume
@@ -32,6 +32,7 @@ if TYPE_CHECKING:
 
 VOLUME: Final = "main"
 META: Final = "meta"  # the server's data directory
+ADDRESS: Final = "address"  # the file with the server's address
 _STOP_TIMEOUT_S: Final = 60.0
 _PORT_MIN, _PORT_MAX = 10_000, 32_000
 
@@ -64,11 +65,20 @@ def free_ports(count: int, run: int) -> list[int]:
 class Embedded:
     """Owns the two children; leaving the context unmounts and stops them."""
 
-    def __init__(self, directory: Path, mountpoint: Path, store: str = "", metrics: str = "", **settings: str | None) -> None:
+    def __init__(
+        self,
+        directory: Path,
+        mountpoint: Path,
+        store: str = "",
+        metrics: str = "",
+        *,
+        dashboard: bool = False,
+        **settings: str | None,
+    ) -> None:
         """`store`: the object store of a new volume; empty = in the directory. `metrics`: the server's address for them, if
         any. `settings`: of the volume; None keeps one."""
-        self._metrics = metrics
         self._settings = {name: value for name, value in settings.items() if value is not None}
+        self._server_options = ["--metrics", metrics, *(["--dashboard"] if dashboard else [])]
         self.store = store
         self.directory = directory
         self.mountpoint = mountpoint
@@ -115,13 +125,13 @@ class Embedded:
 
     def start_server(self) -> None:
         """Start the metadata server, on its previous address if it had one."""
-        kept = self.directory / "address"
+        kept = self.directory / ADDRESS
         with contextlib.suppress(FileNotFoundError):
             self.address = kept.read_text().strip()
         if not self.address:
             self.address = f"127.0.0.1:{free_port_pair()}"
             kept.write_text(self.address + "\n")
-        arguments = ["server", "--data", str(self.directory / META), "--listen", self.address, "--metrics", self._metrics]
+        arguments = ["server", "--data", str(self.directory / META), "--listen", self.address, *self._server_options]
         self._server = spawn(arguments, self.directory / "server.log")
 
     def start_mount(self) -> None:
@@ -158,6 +168,12 @@ class Embedded:
 
     def __exit__(self, *_: object) -> None:
         self.stop()
+
+
+def announce_dashboard(server: str) -> None:
+    """Say how to reach the dashboard on the admin port of the server with this client address."""
+    where = f"https://{admin_address(parse_address(server))}"
+    say(f"the dashboard is at {where}; get a token for it with: {command('token', 'login', server)}")
 
 
 def interrupt(_signal: int, _frame: FrameType | None) -> None:

@@ -8,6 +8,9 @@ forwards only requests that gRPC survives. If the gRPC server stops all the same
 
 gRPC does not see a client's certificate. So the proxy binds its end of each Unix socket to a random name, which gRPC reports as
 the peer, and keeps the caller under that name. Nothing that a client sends has a part in this.
+
+With a dashboard, TLS lets clients in without a certificate. A connection that begins like HTTP/1 is relayed to the dashboard's
+process, and stays an opening, so that browsers cannot take the places of administrators. Any other one needs a certificate.
 """
 
 from __future__ import annotations
@@ -22,7 +25,8 @@ from typing import TYPE_CHECKING, Final, NamedTuple, cast
 import structlog
 
 from metaserver.access.caller import Caller, of_connection
-from metaserver.config import ServerError
+from metaserver.config import DASHBOARD_SOCKET, ServerError
+from metaserver.port.foreign_protocols import http1
 from metaserver.port.listener import LINGER_S, Listener
 from metaserver.port.request_heads import SETTINGS, BadHead, NotHttp2, RequestHeads
 from raft.consensus.notices import Notices
@@ -45,6 +49,7 @@ _ABSTRACT: Final = "unix-abstract:"  # how gRPC writes an abstract address of un
 _LOOK_S: Final = 0.5
 _ENDS_MAX: Final = 10  # gRPC servers that may stop within _ENDS_S; with one more, the process ends
 _ENDS_S: Final = 60.0
+_NO_DASHBOARD: Final = b"HTTP/1.1 503 Unavailable\r\nRefresh: 2\r\nConnection: close\r\n\r\nThe dashboard is starting.\n"
 
 
 class Connection(NamedTuple):
@@ -67,7 +72,9 @@ class AdminPort:
         on_fatal: Callable[[BaseException], None],
         tls: Callable[[], ssl.SSLContext] | None = None,
         connections: dict[str, Connection] | None = None,
+        dashboard: bool = False,
     ) -> None:
+        self.has_dashboard: Final = dashboard
         self.connections: Final = {} if connections is None else connections
         self._make = make
         self._directory = directory
@@ -114,6 +121,10 @@ class AdminPort:
     def path(self) -> str:
         """The Unix socket of the current gRPC server."""
         return f"/proc/self/fd/{self._inside}/{len(self._servers)}"
+
+    @property
+    def dashboard_path(self) -> str:
+        return f"/proc/self/fd/{self._inside}/{DASHBOARD_SOCKET}"
 
     def refused(self, peer: str, why: str) -> None:
         if self._notices.due(why):
@@ -183,6 +194,8 @@ class _Client(_Side):
         self._opening = opening
         self._port = port
         self._name = f"keelfs-{secrets.token_hex(16)}"
+        self._caller = Caller("")
+        self._is_browser = False
         self._heads = RequestHeads()
         self._server = _Server(self)
         self._loop = asyncio.get_running_loop()
@@ -192,7 +205,7 @@ class _Client(_Side):
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         super().connection_made(transport)
-        caller = of_connection(transport)
+        self._caller = caller = of_connection(transport)
         self._opening.made(cast("asyncio.Transport", transport), caller.name)
         self._timer = self._loop.call_later(self._opening.limits.opening_s, self.abort)
         self._port.connections[_ABSTRACT + self._name] = Connection(caller, self.abort)
@@ -200,19 +213,36 @@ class _Client(_Side):
             self._port.refused(self._opening.peer, f"{name} has half of the port's connections, which is the limit")
             self.abort()
             return
-        self._reaching = self._loop.create_task(self._reach())
+        if not self._port.has_dashboard:
+            self._reaching = self._loop.create_task(self._reach(self._name, self._port.path))
 
-    async def _reach(self) -> None:
-        """Connect to gRPC, then read."""
+    def _choose(self, first: bytes) -> None:
+        """Decide between the dashboard and gRPC."""
+        self._is_browser = http1(first) is not None
+        if self._is_browser:  # the dashboard reads the client's address from the name
+            name = f"{self._name} {self._caller.address}"
+            self._reaching = self._loop.create_task(self._reach(name, self._port.dashboard_path))
+        elif self._caller.insecure or self._caller.certificate is not None:
+            self._reaching = self._loop.create_task(self._reach(self._name, self._port.path))
+        else:
+            self._port.refused(self._opening.peer, "it has shown no certificate")
+            self.abort()
+
+    async def _reach(self, name: str, path: str) -> None:
+        """Connect to gRPC or the dashboard, then read."""
         try:
             with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM | socket.SOCK_NONBLOCK) as own:
-                own.bind(f"\0{self._name}")
-                own.connect(self._port.path)  # a Unix socket connects at once, or fails
+                own.bind(f"\0{name}")
+                own.connect(path)  # a Unix socket connects at once, or fails
                 connected = socket.socket(fileno=own.detach())
             await self._loop.create_unix_connection(lambda: self._server, sock=connected)
         except OSError as error:
-            self._port.refused(self._opening.peer, f"gRPC does not answer: {error}")
-            self.abort()
+            if self._is_browser:
+                self.write(_NO_DASHBOARD)
+                self.close()
+            else:
+                self._port.refused(self._opening.peer, f"gRPC does not answer: {error}")
+                self.abort()
             return
         early, self._early = self._early, None
         if self._transport is None:
@@ -225,6 +255,12 @@ class _Client(_Side):
         if self._early is not None:
             self._early += data
             self.pause()
+            if self._reaching is None:
+                self._choose(data)
+            return
+        if self._is_browser:
+            self._stop_timer()  # the dashboard limits the life of its connections
+            self._server.write(data)
             return
         try:
             passed = self._heads.passable(data)
@@ -237,11 +273,15 @@ class _Client(_Side):
                 self.abort()
             return
         if self._heads.begun and self._timer is not None:
-            self._timer.cancel()
-            self._timer = None
+            self._stop_timer()
             self._opening.settled()
         if passed:
             self._server.write(passed)
+
+    def _stop_timer(self) -> None:
+        if self._timer is not None:
+            self._timer.cancel()
+            self._timer = None
 
     def pause_writing(self) -> None:
         self._server.pause()
@@ -251,8 +291,7 @@ class _Client(_Side):
 
     def connection_lost(self, exc: Exception | None) -> None:
         self._transport = None
-        if self._timer is not None:
-            self._timer.cancel()
+        self._stop_timer()
         self._port.connections.pop(_ABSTRACT + self._name, None)
         self._opening.gone()
         self._server.close()
@@ -261,8 +300,7 @@ class _Client(_Side):
         """gRPC has closed its connection. What is unsent may still go out within LINGER_S."""
         if self._transport is not None:
             self._transport.close()
-            if self._timer is not None:
-                self._timer.cancel()
+            self._stop_timer()
             self._timer = self._loop.call_later(LINGER_S, self.abort)
 
     def abort(self) -> None:

@@ -13,7 +13,7 @@ import grpc
 from grpc_health.v1 import health, health_pb2_grpc
 from grpc_reflection.v1alpha import reflection
 
-from metaserver.config import EXIT_ADDRESS, EXIT_CONFIG, ServerError, split_address
+from metaserver.config import EXIT_ADDRESS, EXIT_CONFIG, SOCKETS, ServerError, split_address
 from metaserver.port import descriptors
 from metaserver.port.admin_port import CALLS_MAX, AdminPort
 from metaserver.port.client_port import FramedListener
@@ -86,15 +86,18 @@ class Ports:
         """Bind both ports, then serve. Raises ServerError."""
         config, contexts = self._config, _contexts(self._config.tls)
         for_clients, tls = (contexts.client_port, contexts.server) if contexts is not None else (None, None)
+        if contexts is not None and config.dashboard_command:
+            tls = contexts.browsers
         limits = descriptors.shares(config, descriptors.raised(config.sessions_max))
         self._clients = FramedListener(self._streams, self._on_fatal, for_clients, limits.clients)
         self._grpc = AdminPort(
             self._make_grpc,
-            config.data_dir / "admin",
+            config.data_dir / SOCKETS,
             limits=limits.admin,
             on_fatal=self._on_fatal,
             tls=tls,
             connections=self._gate.connections,
+            dashboard=bool(config.dashboard_command),
         )
         listen = await _listen(self._clients, "listen", config.listen)
         return Ready(listen, await _listen(self._grpc, "admin", config.admin))

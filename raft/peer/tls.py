@@ -87,6 +87,13 @@ def client_port_context(files: TlsFiles, *, clock: Callable[[], float] = time.ti
     return context
 
 
+def browser_context(files: TlsFiles, *, clock: Callable[[], float] = time.time) -> ssl.SSLContext:
+    """Like `client_port_context`, but a client that offers HTTP/1.1 gets that. Raises CertificateError."""
+    context = client_port_context(files, clock=clock)
+    context.set_alpn_protocols(["http/1.1", "h2"])
+    return context
+
+
 def client_context(files: TlsFiles, *, clock: Callable[[], float] = time.time) -> ssl.SSLContext:
     """For the side that connects. The other's certificate is checked, not its host name. Raises CertificateError."""
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
@@ -126,6 +133,7 @@ class Standing(NamedTuple):
 class _Loaded(NamedTuple):
     server: ssl.SSLContext
     client_port: ssl.SSLContext
+    browsers: ssl.SSLContext
     client: ssl.SSLContext
     pem: PemBytes
     speaks_for: tuple[Principal, ...]
@@ -155,6 +163,9 @@ class Contexts:
 
     def client_port(self) -> ssl.SSLContext:
         return self._current().client_port
+
+    def browsers(self) -> ssl.SSLContext:
+        return self._current().browsers
 
     def client(self) -> ssl.SSLContext:
         return self._current().client
@@ -197,6 +208,7 @@ class Contexts:
         return _Loaded(
             server,
             client_port_context(files, clock=clock),
+            browser_context(files, clock=clock),
             client_context(files, clock=clock),
             pem_bytes(files, clock=clock),
             principals(alternative_names(own)[1]),

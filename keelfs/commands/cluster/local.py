@@ -12,7 +12,7 @@ import typer
 from fuseclient.errors import ClientError
 from fuseclient.volume_url import parse_address
 from keelfs.background import Ready, start_in_background
-from keelfs.commands.connection import MetricsOption
+from keelfs.commands.connection import DashboardOption, MetricsOption
 from keelfs.console import command, say, show
 from keelfs.exit_codes import ExitCode
 
@@ -30,6 +30,7 @@ def up(
     ] = None,
     restart: Annotated[bool, typer.Option("--restart", help="Restart nodes that exit.")] = False,
     metrics: MetricsOption = "",
+    dashboard: DashboardOption = False,
     background: Annotated[
         bool, typer.Option("-d", "--background", help="Run in the background. Return when the cluster is ready.")
     ] = False,
@@ -43,17 +44,17 @@ def up(
     mountpoint = Path(os.path.abspath(mountpoint)) if mountpoint is not None else None
     if background:
         start_in_background(sys.argv[1:], directory / "up.log")
-        _announce(local_plan.plan(directory, count), mountpoint)
+        _announce(local_plan.plan(directory, count), mountpoint, dashboard)
         return
     ready = Ready(ready_fd)
     try:
         with local_plan.locked(directory):
             plan = local_plan.plan(directory, count)
             first = parse_address(metrics) if metrics else None
-            with LocalCluster(plan, mountpoint, say, restart=restart, metrics=first) as running:
+            with LocalCluster(plan, mountpoint, say, restart=restart, metrics=first, dashboard=dashboard) as running:
                 running.start()
                 ready.tell()
-                _announce(plan, mountpoint)
+                _announce(plan, mountpoint, dashboard)
                 code = running.run()
     except (ClientError, OSError) as error:
         ready.fail(str(error))
@@ -61,11 +62,15 @@ def up(
     raise typer.Exit(code)
 
 
-def _announce(plan: LocalPlan, mountpoint: Path | None) -> None:
+def _announce(plan: LocalPlan, mountpoint: Path | None, dashboard: bool) -> None:
+    from keelfs.node.embedded import announce_dashboard
+
     names = ", ".join(node.name for node in plan.nodes)
     say(f"the cluster runs: {names}; data, logs and certificates are in {plan.directory}")
     if mountpoint is not None:
         say(f"mounted on {mountpoint}")
+    if dashboard:
+        announce_dashboard(plan.nodes[0].listen)
     say(f"stop it with: {command('cluster', 'down', plan.directory)}")
     show(plan.url)
 

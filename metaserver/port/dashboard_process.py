@@ -1,0 +1,34 @@
+"""Keeps the dashboard's process running. The admin port relays browsers to it, so no page is rendered on the server's loop."""
+
+from __future__ import annotations
+
+import asyncio
+from typing import TYPE_CHECKING, Final
+
+import structlog
+
+from metaserver import child_process
+from metaserver.config import DASHBOARD_SOCKET, SOCKETS
+
+if TYPE_CHECKING:
+    from metaserver.config import ServerConfig
+
+_log = structlog.get_logger(__name__)
+
+_AGAIN_S: Final = 5.0
+
+
+async def supervise(config: ServerConfig, admin: str) -> None:
+    """Run until cancelled. `admin`: the address of this node's admin port."""
+    path = config.data_dir.absolute() / SOCKETS / DASHBOARD_SOCKET
+    command = [*config.dashboard_command, "--admin", config.advertise_admin or admin, "--socket", str(path)]
+    if config.tls is not None:  # each login still has to allow them. Without TLS there are no logins
+        command.append("--allow-actions")
+    while True:
+        try:
+            async with child_process.running(command, env=child_process.environment(config)) as process:
+                reason = f"exit code {await process.wait()}"
+        except OSError as error:
+            reason = str(error)
+        _log.warning("the dashboard has ended; restarting it", reason=reason)
+        await asyncio.sleep(_AGAIN_S)
