@@ -55,6 +55,7 @@ GROUPS: Final[tuple[tuple[str, ...], ...]] = (
     ("tests/monitoring",),
     ("tests/raft",),
     ("tests/jepsen",),
+    ("tests/dashboard",),
     ("tests/core", "tests/contracts"),
     ("tests/metaserver",),
     ("tests/sim",),

@@ -26,6 +26,7 @@ REAL: Final = (
     "pairs/",
     "fsck/live/",
     "monitoring/test_live",
+    "dashboard/test_browser",
     "keelfs/test_cli_",
     "keelfs/test_dead_mount",
 )

@@ -1,0 +1,134 @@
+"""A cluster with something to see on every page: a mount with a slow store, a growing directory, quotas, trash, a mirror."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import shutil
+import threading
+import time
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Final
+
+from playwright.sync_api import sync_playwright
+
+from tests.access.strict_s3 import strict_s3
+from tests.cluster import Cluster, keelfs
+from tests.dashboard.served import Served, dashboard, options_of
+from tests.integration.object_servers import KEY, SECRET
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterator
+    from pathlib import Path
+
+    from playwright.sync_api import Browser
+
+MIB: Final = 1 << 20
+#: In MiB. The files are preallocated, so they cost nothing.
+FILES: Final = {
+    "datasets/images/train.tar": 9000,
+    "datasets/images/test.tar": 1500,
+    "datasets/audio/calls.tar": 4200,
+    "models/large/weights": 7000,
+    "models/small/weights": 900,
+    "speech/corpus/words": 3700,
+    "home/ada/notes": 1300,
+    "builds/cache": 800,
+    "archive.tar": 1100,
+}
+GROWING: Final = "runs/checkpoints"
+
+
+@dataclass(frozen=True)
+class Scene:
+    """Volume `test` is mounted at home/fast, volume `remote` at home/slow. The dashboard runs as the operator `ops`."""
+
+    cluster: Cluster
+    served: Served
+    stack: contextlib.ExitStack
+
+    @property
+    def certs(self) -> Path:
+        return self.cluster.plan.certs
+
+    @property
+    def fast(self) -> Path:
+        return self.cluster.home / "fast"
+
+    def add_mirror(self) -> Cluster:
+        """A running mirror, with the CA of the cluster."""
+        keelfs("certs", "node", "far", "--dir", self.certs, "--host", "127.0.0.1")
+        self.cluster.keelfs("grant", "add", "node:far", self.cluster.address, "--role", "mirror")
+        (home := self.cluster.home / "mirror").mkdir()
+        mirror = self.stack.enter_context(Cluster(home))
+        where = ("--data", mirror.data(), "--name", "far", "--listen", mirror.address, "--certs", self.certs)
+        keelfs("mirror", "create", "--source", self.cluster.address, *where)
+        mirror.server.start()
+        return mirror
+
+
+@contextlib.contextmanager
+def scene(home: Path, listen: str = "127.0.0.1:0") -> Iterator[Scene]:
+    keys = {"AWS_ACCESS_KEY_ID": KEY, "AWS_SECRET_ACCESS_KEY": SECRET}
+    with contextlib.ExitStack() as stack:
+        bucket = stack.enter_context(strict_s3())
+        cluster = stack.enter_context(Cluster(home, 3, ("--backup-check", "0"), env=keys))
+        cluster.start("--trash-days", 7, "--capacity", "200GiB")
+        cluster.keelfs("format", cluster.url_of("remote"), "--store", f"s3://remote?endpoint=http://127.0.0.1:{bucket.port}")
+        fast, slow = cluster.mount("fast"), cluster.mount("slow", url=cluster.url_of("remote"))
+        _fill(fast)
+        cluster.keelfs("quota", "set", f"{cluster.url}/speech", "--bytes", "4GiB")
+        cluster.keelfs("quota", "set", f"{cluster.url}/models", "--bytes", "50GiB", "--inodes", "1M")
+        cluster.keelfs("grant", "add", "ops", cluster.address, "--role", "operator")
+        cluster.keelfs("grant", "add", "speech", f"{cluster.url}/speech")
+        answer = bucket.answer
+        bucket.answer = lambda *request: time.sleep(0.4) or answer(*request)
+        stack.enter_context(_repeated(lambda number: _allocate(fast / GROWING / f"step-{number}", 8)))
+        stack.enter_context(_repeated(lambda number: _store(slow / f"result-{number % 4}")))
+        arguments = (cluster.address, "--allow-actions", *options_of(cluster.plan.certs, "ops"))
+        yield Scene(cluster, stack.enter_context(dashboard(home / "dashboard.log", *arguments, listen=listen)), stack)
+
+
+def _fill(top: Path) -> None:
+    for name, size_mib in (FILES | {"home/ada/draft.txt": 1, "old/logs/monday": 20}).items():
+        _allocate(top / name, size_mib)
+    (top / "home/ada/draft.txt").unlink()
+    shutil.rmtree(top / "old")
+
+
+def _allocate(path: Path, size_mib: int) -> None:
+    path.parent.mkdir(parents=True, exist_ok=True)
+    with path.open("wb") as file:
+        os.posix_fallocate(file.fileno(), 0, size_mib * MIB)
+
+
+def _store(path: Path) -> None:
+    with path.open("wb", buffering=0) as file:
+        file.write(bytes(100_000))
+        os.fsync(file.fileno())
+
+
+@contextlib.contextmanager
+def _repeated(step: Callable[[int], None]) -> Iterator[None]:
+    stop = threading.Event()
+
+    def run() -> None:
+        number = 0
+        while not stop.wait(1):
+            step(number := number + 1)
+
+    thread = threading.Thread(target=run)
+    thread.start()
+    try:
+        yield
+    finally:
+        stop.set()
+        thread.join()
+
+
+@contextlib.contextmanager
+def chromium() -> Iterator[Browser]:
+    with sync_playwright() as playwright:
+        options = {"executable_path": shutil.which("chromium"), "chromium_sandbox": os.geteuid() != 0}
+        with playwright.chromium.launch(**options, args=["--disable-gpu"]) as browser:
+            yield browser
