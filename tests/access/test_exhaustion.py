@@ -101,7 +101,7 @@ async def test_anonymous_openings_displace_only_each_other(tmp_path: Path, limit
 
         async def connect(context: ssl.SSLContext, source: str = "127.0.0.1") -> Any:
             reader, writer = await asyncio.open_connection(*address, ssl=context, local_addr=(source, 0))
-            stack.callback(writer.transport.abort)
+            stack.callback(lambda: writer.transport.abort())  # a StreamWriter that is collected closes its connection
             return reader, writer
 
         reader, honest = await (connect(named) if differs == "certificate" else connect(anonymous, "127.0.0.2"))
