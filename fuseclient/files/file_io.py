@@ -18,6 +18,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import errno
 import os
 import stat
@@ -287,7 +288,7 @@ class FileIo:
 
     def read(self, ino: int, fh: int, offset: int, size: int) -> Sequence[Buffer] | Awaitable[Sequence[Buffer]]:
         file = self._files.get(ino)
-        if file is None or file.stale or file.shrunk:
+        if file is None or file.stale or file.shrunk or offset > file.data.size:
             return self._read(ino, fh, offset, size)
         if file.unread:
             self._first_read(file)
@@ -299,19 +300,26 @@ class FileIo:
         self._times.note(file.ino)
 
     async def _read(self, ino: int, fh: int, offset: int, size: int) -> Sequence[Buffer]:
+        """The kernel learns from a short read that another mount has shortened the file. It ignores that read if its own
+        attributes have changed since the request, and then gives programs zeros up to the size that it knows."""
         tick = self._attrs.tick
         file = await self._current(ino, fh)
         if file.unread:
             self._first_read(file)
         file.paged = True
-        found = file.data.read(offset, size)
-        pieces = await found if isinstance(found, Awaitable) else found
-        if file.shrunk and sum(map(len, pieces)) < size and not flags_of(fh) & os.O_DIRECT:
+        if offset > file.data.size:
+            # This answer sets the kernel's size to `offset`. So it must not overtake the read that has the real end.
+            await asyncio.sleep(0)
+            async with file.at_end:
+                return await _contents(file, offset, size)
+        if not file.shrunk or offset + size <= file.data.size or flags_of(fh) & os.O_DIRECT:
+            return await _contents(file, offset, size)
+        async with file.at_end:
+            pieces = await _contents(file, offset, size)
+        if file.shrunk:
             file.shrunk = False
-            # The kernel learns the new end from this short read. After an invalidation it would keep the old size instead, and
-            # give the program zeros. Its first try is a read-ahead, so after an error it reads the page again.
             if not self._attrs.fresh(ino, tick):
-                raise FsError(errno.EINTR)
+                raise FsError(errno.EINTR)  # the kernel's first try is a read-ahead, so after an error it reads the page again
         return pieces
 
     async def _current(self, ino: int, fh: int) -> OpenFile:
@@ -588,6 +596,11 @@ def _is_direct(flags: int) -> bool:
 def _place(handle: Handle, offset: int) -> int:
     """The offset of a write. For an append it is the end of the file as this mount knows it, maybe newer than the kernel's."""
     return handle.file.data.append_at if handle.append else offset
+
+
+async def _contents(file: OpenFile, offset: int, size: int) -> Sequence[Buffer]:
+    found = file.data.read(offset, size)
+    return await found if isinstance(found, Awaitable) else found
 
 
 async def _counted(waiting: Awaitable[None], count: int) -> int:

@@ -1,8 +1,8 @@
 """Open files and directories, and the handle numbers by which the kernel identifies them.
 
 A mount has one OpenFile per inode, which also orders the operations on it. It lives from the first open to the last release,
-and until its written data has been stored in the background. Reads never wait here. Writes, flushes and truncations wait only
-while a truncation (or the start of a new session) holds the `exclusive` lock.
+and until its written data has been stored in the background. Reads wait only for `at_end`. Writes, flushes and truncations wait
+only while a truncation (or the start of a new session) holds the `exclusive` lock.
 
 A handle can be rebuilt from its number and the inode, so that another process can take over a live mount. The low byte of the
 number holds the relevant open flags (`_FLAGS`), the rest is a counter.
@@ -47,6 +47,7 @@ class OpenFile:
     killing: bool = False  # a write that clears setuid and setgid is not committed yet
     losses: int = 0  # how often a session ended with writes that were not stored
     _turn: asyncio.Lock | None = field(default=None, init=False)
+    _at_end: asyncio.Lock | None = field(default=None, init=False)
     _merged: tuple[Attr, int, int, Attr] | None = field(default=None, init=False)
 
     @property
@@ -66,6 +67,13 @@ class OpenFile:
         if self._turn is None:
             self._turn = asyncio.Lock()
         return self._turn
+
+    @property
+    def at_end(self) -> asyncio.Lock:
+        """The lock that keeps reads at and beyond a new end in order."""
+        if self._at_end is None:
+            self._at_end = asyncio.Lock()
+        return self._at_end
 
     @property
     def busy(self) -> bool:

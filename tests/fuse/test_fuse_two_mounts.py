@@ -6,6 +6,7 @@ import os
 import random
 import threading
 import time
+from functools import partial
 from typing import TYPE_CHECKING
 
 import pytest
@@ -208,3 +209,24 @@ def test_links_attributes_and_directories_are_seen_at_once_too(here: Path, there
         assert os.listdir(other / name) == []
         (other / name).rmdir()
         assert not (mine / name).exists()
+
+
+def test_a_reader_gets_no_zeros_beyond_the_end_of_a_file_that_another_mount_has_shortened(
+    cluster: Cluster, here: Path, there: Path
+) -> None:
+    """The kernel reads ahead with several requests. One beyond the new end overtook the one that waited for the store."""
+    data, size = os.urandom(400_000), 70_000
+    for name in "abcde":
+        before = cluster.objects()
+        with open(there / name, "wb", buffering=0) as file:
+            for part in (data[:32768], data[32768:]):  # the first request of the kernel does not fetch the second object
+                file.write(part)
+                os.fsync(file.fileno())
+        for path in cluster.objects() - before:
+            with path.open("rb") as stored:
+                os.posix_fadvise(stored.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
+        with open(here / name, "rb", buffering=0) as file:
+            os.truncate(there / name, size)
+            found = b"".join(iter(partial(file.read, 8192), b""))
+        assert len(found) == size
+        assert found == data[:size]
