@@ -57,6 +57,11 @@ class MountOptions:
     nonempty: bool = False  # allow a mountpoint that is not empty
     max_read: int = 1 << 20
 
+    @property
+    def fsname_option(self) -> str:
+        """For libfuse and fusermount3, which split their options at commas. The URL of several nodes has commas."""
+        return "fsname=" + self.fsname.replace("\\", "\\\\").replace(",", "\\,")
+
 
 class MountedAt(NamedTuple):
     """One line of mountinfo."""
@@ -274,8 +279,7 @@ def _helper_words(options: MountOptions) -> list[str]:
     )
     words = [on if wanted else off for wanted, on, off in switches]
     words += [word for wanted, word in ((options.sync, "sync"), (options.dirsync, "dirsync")) if wanted]
-    fsname = options.fsname.replace("\\", "\\\\").replace(",", "\\,")
-    return [*words, f"fsname={fsname}", f"subtype={options.subtype}", *_common_words(options)]
+    return [*words, options.fsname_option, f"subtype={options.subtype}", *_common_words(options)]
 
 
 def _complaint(done: subprocess.CompletedProcess[str]) -> str:

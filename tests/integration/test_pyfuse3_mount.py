@@ -49,6 +49,12 @@ def noise(size: int, seed: int = 0) -> bytes:
     return random.Random(seed).randbytes(size)
 
 
+def test_a_url_with_several_nodes_can_be_mounted(pair: Cluster, lib: Path) -> None:
+    url = pair.url.replace(pair.address, f"{pair.address},127.0.0.1:1")
+    assert (pair.mount("several", "--driver", "pyfuse3", url=url) / lib.name).is_dir()
+    pair.unmount("several")
+
+
 def test_files(lib: Path, raw: Path) -> None:
     data = bytearray(noise(1_500_000))
     (lib / "f").write_bytes(data)
