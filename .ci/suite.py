@@ -61,11 +61,14 @@ GROUPS: Final[tuple[tuple[str, ...], ...]] = (
     ("tests/sim",),
     ("tests/fuseclient",),
     ("tests/access",),
+    ("tests/activity",),
     ("tests/kernel",),
 )
 
 #: Folders and files of tests/ that create volumes and mount them.
-MOUNTING: Final = frozenset({"keelfs", "integration", "fuse", "pairs", "fsck", "jepsen", "monitoring", "test_docs_examples.py"})
+MOUNTING: Final = frozenset(
+    {"keelfs", "integration", "fuse", "pairs", "fsck", "jepsen", "monitoring", "dashboard", "activity", "test_docs_examples.py"}
+)
 
 _CLONE_NEWNS: Final = 0x20000
 _MS_REC, _MS_PRIVATE = 1 << 14, 1 << 18
