@@ -1,7 +1,7 @@
 """Asks the cluster for visitors, at a bounded rate however many pages they load.
 
 - An answer is kept for a moment, for the same login only. All requests that want it meanwhile share one call.
-- Questions that scan something may take a quarter of the time, the others have a fixed rate. Names take turns.
+- Questions that scan something may take about a quarter of the time, the others have a fixed rate. Names take turns.
 - If the cluster is slow or silent, a page gets the last answer and its age. A refusal removes that answer.
 """
 
@@ -32,6 +32,7 @@ SCAN_COST: Final = 4  # times its duration
 BURST_S: Final = 20.0
 PENDING_MAX: Final = 32  # for each name
 _SCAN_FRESH: Final = 20  # times its duration, so that an open page takes little of the leader's time
+_WORK_MAX_S: Final = 0.5  # scans are bounded, so one that takes longer has waited for a busy leader
 _FRESH_MAX_S: Final = 30.0
 _WAIT_S: Final = 15.0
 _WAIT_WITH_ANSWER_S: Final = 0.7
@@ -135,7 +136,7 @@ class Answers:
                 finally:
                     if question.scans:
                         took_s = self._clock() - began_s
-                        pace.charge(SCAN_COST * took_s)
+                        pace.charge(SCAN_COST * min(took_s, _WORK_MAX_S))
                         fresh_s = min(max(fresh_s, _SCAN_FRESH * took_s), _FRESH_MAX_S)
         except ClientError as error:
             kept.answer, kept.error = kept.answer if is_silence(error) else None, error

@@ -16,7 +16,7 @@ if TYPE_CHECKING:
 
     from fuseclient.tls import TlsFiles
 
-_TIMEOUT_S: Final = 6.0
+_TIMEOUT_S: Final = 10.0
 _IDLE_MAX: Final = 4  # for each set of addresses
 
 
