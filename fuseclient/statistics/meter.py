@@ -23,6 +23,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeAlias
 
 from fuseclient.cache.attr import Attr
+from fuseclient.kernel.protocol import ROOT_ID
 from fuseclient.statistics.durations import Histogram, Waits, messages
 from fuseclient.statistics.processes import Process, Processes
 from protos import report_pb2
@@ -111,12 +112,13 @@ class Sample:
 
 
 class RequestMeter:
-    """`samples`: the recent ones, in the order of their ends. For the event loop only."""
+    """`samples`: the recent ones, in the order of their ends. `root`: the mount's top inode. For the event loop only."""
 
-    def __init__(self, fetches: Waits, uploads: Waits, chance: Callable[[], float] = random.random) -> None:
+    def __init__(self, fetches: Waits, uploads: Waits, root: int, chance: Callable[[], float] = random.random) -> None:
         self.totals = Totals()
         self.samples: deque[Sample] = deque(maxlen=SAMPLES_MAX)
         self.record_from_s = SLOW_S
+        self._root = root
         self._chance = chance
         self._processes = Processes()
         self._taps: dict[Callable[[Sample], None], float] = {}
@@ -180,7 +182,7 @@ class RequestMeter:
             ino,
             name,
             attr.ino if name and isinstance(attr, Attr) else 0,
-            (request.newdir, request.newname) if kind == "rename" else None,
+            (self._root if request.newdir == ROOT_ID else request.newdir, request.newname) if kind == "rename" else None,
             request.size if kind in ("read", "write") else 0,
         )
 

@@ -38,7 +38,7 @@ class Statistics:
         self.mountpoint = mountpoint
         self.meta = meta
         self.dirs = dirs
-        self.requests = RequestMeter(data.fetches, data.uploads)
+        self.requests = RequestMeter(data.fetches, data.uploads, meta.root)
         self._version = version
         self._store = store
         self._data = data

@@ -49,7 +49,7 @@ ROOT, FILE, DIRECTORY = 1, 8, 4
 
 
 def make_meter(uploads: Waits | None = None) -> RequestMeter:
-    return RequestMeter(Waits(), uploads or Waits(), random.Random(0).random)
+    return RequestMeter(Waits(), uploads or Waits(), ROOT, random.Random(0).random)
 
 
 def answer(meter: RequestMeter, name: str, duration_s: float, *, uid: int = 0, ended_s: float = 0.0) -> None:

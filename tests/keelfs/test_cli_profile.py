@@ -129,6 +129,16 @@ def test_the_log_shows_every_operation_with_its_path(mount: tuple[Path, str], ho
     assert {(one["pid"], one["uid"]) for one in found if one["operation"] == "create"} == {(os.getpid(), 0)}
 
 
+def test_a_rename_into_the_root_has_its_path(mount: tuple[Path, str], home: Path) -> None:
+    """The kernel has its own number for the root."""
+    path = mount[0]
+    (old := path / f"old-{path.name}").touch()
+    with logging(home, path, "--json", "--operation", "rename") as lines:
+        new = old.rename(path / f"new-{path.name}")
+        wait_for(lambda: any('"ok"' in line for line in lines()), "the rename")
+    assert json.loads(lines()[-1])["target"] == str(new)
+
+
 def test_the_filters_and_hostile_names(cluster: Cluster, here: Path, home: Path) -> None:
     here.chmod(0o777)
     with logging(home, cluster.mountpoint, "--operation", "create", "--user", NOBODY, "--count", 1) as lines:
