@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-import math
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
 _ASPECT: Final = 2.4  # the treemap's width by its height, on a laptop
+_POWERS: Final = 7  # of 1000 or 1024, for values of 64 bits
 
 
 class Box(NamedTuple):
@@ -58,6 +58,6 @@ def chart(samples: Sequence[tuple[int, int]], unit: int) -> Chart:
     """A line through at least two (time, value) pairs, oldest first. `unit`: 1024 for bytes, 1000 for counts."""
     first_s, span_s = samples[0][0], max(samples[-1][0] - samples[0][0], 1)
     highest = max(1, *(value for _, value in samples))
-    scale = unit ** int(math.log(highest, unit))
+    scale = max(unit**power for power in range(_POWERS) if unit**power <= highest)
     top = next(step * scale for step in (2, 4, 6, 10, 20, 40, 60, 100, 200, 400, 600, unit) if step * scale >= highest)
     return Chart(" ".join(f"{100 * (at_s - first_s) / span_s:.2f},{100 - 100 * one / top:.2f}" for at_s, one in samples), top)

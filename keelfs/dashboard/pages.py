@@ -114,8 +114,7 @@ async def sessions(visit: Visit) -> Shown:
 
 async def session(visit: Visit) -> Shown:
     number = visit.query.number("id")
-    found = await visit.ask(questions.MOUNT, number)
-    if not number or not found.mounts:
+    if not number or not (found := await visit.ask(questions.MOUNT, number)).mounts:  # 0 would ask for all sessions
         raise ClientError(f"there is no session {number}; it may have ended", exit_code=ExitCode.NO_VOLUME)
     return {"title": f"Session {number}", "mount": found.mounts[0], "window_ms": found.window_ms}
 

@@ -18,6 +18,7 @@ from keelfs import own_certificates
 from keelfs.dashboard.pages import PAGES
 from protos import admin_pb2, admin_pb2_grpc
 from protos import meta_pb2 as pb
+from protos.report_pb2 import MountReport
 from raft.peer.certificates import make_ca
 from tests.cluster import VOLUME, Cluster, connect, keelfs
 from tests.dashboard.served import Visitor, dashboard, options_of, token_of
@@ -64,6 +65,19 @@ def on_admin_port(cluster):
     origin = f"https://{cluster.place('n1').admin}"
     wait_for(lambda: Visitor(origin, tls).get("/login").status == 200, "the dashboard", every_s=0.2)
     return lambda: Visitor(origin, tls)
+
+
+async def test_the_errors_of_a_session_include_those_of_its_store(cluster, admin):
+    """The column sorts by both kinds."""
+    client = await connect(cluster.url)
+    try:
+        await client.read(pb.Request(confirm=pb.Confirm()))
+        client.tell(pb.ClientFrame(report=MountReport(host="failing", store_errors={"put": 1000}).SerializeToString()))
+        await client.read(pb.Request(confirm=pb.Confirm()))
+        page = await asyncio.to_thread(admin.get, "/sessions?search=failing")
+    finally:
+        await client.close()
+    assert re.search(r'data-label="Errors/s"[^>]*>\d', page.body)
 
 
 def test_nothing_is_shown_without_a_login(served):

@@ -10,13 +10,14 @@ from dataclasses import replace
 from types import SimpleNamespace
 
 import pytest
-from hypothesis import given
+from hypothesis import example, given
 from hypothesis import strategies as st
 
 from fuseclient.errors import ClientError
-from keelfs.dashboard import advice, answers, change_search, drawing, logins
+from keelfs.dashboard import advice, answers, change_search, drawing, logins, pages
 from keelfs.dashboard.answers import Answers, Pace, Question
 from keelfs.dashboard.clients import Line
+from keelfs.dashboard.visit import Fields
 from keelfs.exit_codes import ExitCode
 from keelfs.node import cluster_view
 from protos import changelog_pb2
@@ -43,6 +44,7 @@ def test_boxes_fill_the_map_in_proportion_and_do_not_overlap(weights):
         assert min(across, down) < slack
 
 
+@example(2**50 - 1, 1024)  # a logarithm rounds it up
 @given(st.integers(0, 2**63), st.sampled_from([1000, 1024]))
 def test_a_chart_is_high_enough(value, unit):
     assert value <= drawing.chart([(0, 0), (0, value)], unit).top <= max(2 * value, 2)
@@ -121,6 +123,12 @@ async def test_a_flood_of_one_name_is_bounded_and_delays_no_other():
     assert len(calls) == answers.PENDING_MAX + 1
 
 
+async def test_a_session_page_without_a_number_asks_nothing():
+    """The leader would sort all sessions, outside the budget for scans."""
+    with pytest.raises(ClientError, match="no session 0"):
+        await pages.session(SimpleNamespace(query=Fields(b"")))
+
+
 def test_costs_are_spread_over_time():
     clock = Clock()
     pace = Pace(clock)
@@ -144,13 +152,13 @@ def test_a_search_finds_each_change_once_however_large_the_entries_are(sizes, te
             yield changelog_pb2.Changes(changes=log[index - 1], index=index)
 
     client = SimpleNamespace(changelog_stat=lambda: changelog_pb2.StatReply(first=1, last=len(log)), watch=watch)
-    pages = [change_search.search(client, change_search.Wanted("", b"", text, None), clock)]
-    while pages[-1].older is not None:
+    found = [change_search.search(client, change_search.Wanted("", b"", text, None), clock)]
+    while found[-1].older is not None:
         began_s = clock.now_s
-        pages.append(change_search.search(client, change_search.Wanted("", b"", text, pages[-1].older), clock))
+        found.append(change_search.search(client, change_search.Wanted("", b"", text, found[-1].older), clock))
         assert clock.now_s - began_s < 1.5
     expected = [(one.index, one.item) for entry in log for one in entry if text in one.op]
-    assert [one.position for page in pages for one in page.changes] == expected[::-1]
+    assert [one.position for page in found for one in page.changes] == expected[::-1]
 
 
 def test_logins_and_links_expire_and_a_name_has_only_so_many():
