@@ -137,6 +137,18 @@ def size_text(size: int) -> str:
     raise AssertionError
 
 
+def duration_text(seconds: float) -> str:
+    """A latency as people read it: '0.025 ms', '1.2 ms', '40 ms', '1.5 s'."""
+    value, unit = (seconds, "s") if seconds >= 0.9995 else (seconds * 1000, "ms")
+    decimals = sum(0 < value < limit for limit in (9.95, 0.995, 0.0995))
+    return f"{value:,.{decimals}f} {unit}"
+
+
+def rate_text(per_s: float) -> str:
+    """Events in a second, without the unit: '0.5', '12,346'."""
+    return f"{per_s:,.0f}" if abs(per_s) >= 10 or not per_s else f"{per_s:.1f}"
+
+
 def age_text(age_s: int) -> str:
     """A duration for users, in the largest unit that is at least 2."""
     for seconds, unit in ((86400, "days"), (3600, "hours"), (60, "minutes")):

@@ -12,6 +12,7 @@ from keelfs.changes import Position
 from keelfs.dashboard import advice, change_search, drawing, questions
 from keelfs.dashboard.answers import is_refusal
 from keelfs.exit_codes import ExitCode
+from keelfs.node.cluster_view import MIRROR_LAG_MAX_MS
 from metaserver.core.access.grant import Role, components
 from metaserver.core.tree.trash import NAME as TRASH_NAME
 
@@ -135,7 +136,7 @@ async def backups(visit: Visit) -> Shown:
 async def mirrors(visit: Visit) -> Shown:
     own = await visit.ask(questions.MIRROR)
     known = [] if own.mirrors else await visit.ask(questions.MIRRORS)
-    return {"own": own, "trouble": advice.mirror_trouble(own), "known": known, "lag_max_ms": advice.MIRROR_LAG_MAX_MS}
+    return {"own": own, "trouble": advice.mirror_trouble(own), "known": known, "lag_max_ms": MIRROR_LAG_MAX_MS}
 
 
 async def changelog(visit: Visit) -> Shown:

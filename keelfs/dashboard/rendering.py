@@ -10,7 +10,7 @@ from markupsafe import Markup
 
 from fuseclient.errors import ClientError
 from keelfs import __version__
-from keelfs.console import age_text, plain, size_text, time_text
+from keelfs.console import age_text, duration_text, plain, rate_text, size_text, time_text
 from keelfs.dashboard.advice import sentence
 from keelfs.dashboard.visit import place_text, url
 
@@ -24,17 +24,6 @@ def _text(value: object) -> str:
     if isinstance(value, Markup):
         return value
     return plain(os.fsdecode(value) if isinstance(value, bytes) else str(value))
-
-
-def _duration(seconds: float) -> str:
-    if not seconds:
-        return NOTHING
-    value, unit = (seconds, "s") if seconds >= 0.9995 else (seconds * 1e3, "ms")
-    return f"{value:,.0f} {unit}" if value >= 10 else f"{value:.1f} {unit}" if value >= 1 else f"{value:.2f} {unit}"
-
-
-def _rate(per_s: float) -> str:
-    return f"{per_s:,.0f}" if abs(per_s) >= 10 or not per_s else f"{per_s:.1f}"
 
 
 def _breakable(path: object) -> Markup:
@@ -53,8 +42,8 @@ _FILTERS: Final[dict[str, Callable[..., object]]] = {
     "size": lambda size: size_text(int(size)),
     "flow": lambda per_s: f"{size_text(int(per_s))}/s" if per_s >= 1 else NOTHING,
     "number": lambda number: f"{number:,}",
-    "rate": _rate,
-    "duration": _duration,
+    "rate": rate_text,
+    "duration": lambda seconds: duration_text(seconds) if seconds else NOTHING,
     "age": lambda seconds: age_text(int(seconds)),
     "moment": lambda seconds: time_text(int(seconds) * 10**9).partition(".")[0],
     "percent": lambda share: f"{share:.0%}",

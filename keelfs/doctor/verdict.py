@@ -40,7 +40,3 @@ def warning(text: str, advice: str) -> Verdict:
 
 def problem(text: str, advice: str, *, down: bool = False) -> Verdict:
     return Verdict(Status.PROBLEM, text, advice, down)
-
-
-def ms_text(seconds: float) -> str:
-    return f"{seconds * 1000:.2f} ms" if seconds < 0.01 else f"{seconds * 1000:.0f} ms"

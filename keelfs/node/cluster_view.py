@@ -31,6 +31,7 @@ if TYPE_CHECKING:
     from keelfs.admin_client import AdminClient
 
 LAG_MAX: Final = 10_000  # entries; about a second of heavy load
+MIRROR_LAG_MAX_MS: Final = 60_000
 DEADLINE_S: Final = 3.0
 _THREADS: Final = 16
 _ROUNDS_MAX: Final = 3

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 from rich.cells import cell_len
 from rich.text import Text
 
-from keelfs.console import counted, plain, size_text
+from keelfs.console import counted, duration_text, plain, rate_text, size_text
 from keelfs.node.cluster_view import Level, judge
 
 if TYPE_CHECKING:
@@ -27,18 +27,15 @@ _NAME_CELLS_MIN: Final = 20
 _GAP: Final = "  "
 
 
-def duration_text(seconds: float) -> str:
-    if seconds >= 1:
-        return f"{seconds:.1f} s" if seconds < 100 else f"{seconds:.0f} s"
-    ms = seconds * 1000
-    return "-" if not ms else f"{ms:.2f} ms" if ms < 1 else f"{ms:.1f} ms" if ms < 100 else f"{ms:.0f} ms"
+def _duration(seconds: float) -> str:
+    return duration_text(seconds) if seconds else "-"
 
 
 def _number(value: float) -> str:
     for unit, suffix in ((1e9, "G"), (1e6, "M")):
         if abs(value) >= unit:
             return f"{value / unit:.1f}{suffix}"
-    return f"{value:,.0f}" if abs(value) >= 10 or not value else f"{value:.1f}"
+    return rate_text(value)
 
 
 def _size(value: float) -> str:
@@ -65,9 +62,9 @@ def _mount(one: pb.Mount) -> str:
 _OPERATIONS: Final = (
     _Column("OPERATIONS", lambda it: f"{it[0]:<7}{it[1].operation or 'all'}"),
     _Column("per s", lambda it: _number(it[1].per_s)),
-    _Column("mean", lambda it: duration_text(it[1].mean_s)),
-    _Column("median", lambda it: duration_text(it[1].p50_s), 2),
-    _Column("99%", lambda it: duration_text(it[1].p99_s), 1),
+    _Column("mean", lambda it: _duration(it[1].mean_s)),
+    _Column("median", lambda it: _duration(it[1].p50_s), 2),
+    _Column("99%", lambda it: _duration(it[1].p99_s), 1),
 )
 _HOT: Final = (
     _Column("HOT DIRECTORIES", _directory),
@@ -84,10 +81,10 @@ _MOUNTS: Final = (
     _Column("MOUNTS", _mount, sort="host"),
     _Column("volume", lambda it: it.volume, 7),
     _Column("ops/s", lambda it: _number(it.all.per_s), 1, "operations"),
-    _Column("mean", lambda it: duration_text(it.all.mean_s), 0, "latency"),
-    _Column("99%", lambda it: duration_text(it.all.p99_s), 8),
-    _Column("metadata", lambda it: duration_text(it.meta.mean_s), 6),
-    _Column("store", lambda it: duration_text(it.store.mean_s), 5),
+    _Column("mean", lambda it: _duration(it.all.mean_s), 0, "latency"),
+    _Column("99%", lambda it: _duration(it.all.p99_s), 8),
+    _Column("metadata", lambda it: _duration(it.meta.mean_s), 6),
+    _Column("store", lambda it: _duration(it.store.mean_s), 5),
     _Column("read/s", lambda it: _size(it.read_bytes_per_s), 2, "read"),
     _Column("written/s", lambda it: _size(it.written_bytes_per_s), 2, "written"),
     _Column("errors/s", lambda it: _number(it.errors_per_s + it.store_errors_per_s), 3, "errors"),

@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING
 
 import pytest
 
+from keelfs.dashboard import pages
 from keelfs.exit_codes import ExitCode
 from keelfs.node import cluster_view
 from keelfs.node.embedded import free_ports
@@ -66,7 +67,7 @@ def test_the_json_and_the_causes_are_documented() -> None:
     parts = (facts, facts["at_mounts"][0], facts["hot"][0], facts["mounts"][0], facts["hints"][0], hints.CAUSES)
     assert [sorted(json_keys("### keelfs top --json", at)) for at in range(len(parts))] == list(map(sorted, parts))
     assert facts["mounts"][0]["cache_hit_ratio"] is None
-    assert list(screen.SORT_KEYS.values()) == list(activity_service.ORDERS)
+    assert list(screen.SORT_KEYS.values()) == list(pages.SORTS) == list(activity_service.ORDERS)
 
 
 class Terminal:

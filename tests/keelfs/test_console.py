@@ -44,6 +44,12 @@ def test_people_see_escapes(write: object, capsys: pytest.CaptureFixture[str]) -
     assert not set(said) & set("\x1b\x07\r\u202e\udcff")
 
 
+def test_a_duration_has_at_least_two_digits() -> None:
+    seconds = (0, 0.000025, 0.00025, 0.000999, 0.00999, 0.04, 0.9999, 12.3, 3600)
+    expected = ["0 ms", "0.025 ms", "0.25 ms", "1.0 ms", "10 ms", "40 ms", "1.0 s", "12 s", "3,600 s"]
+    assert list(map(console.duration_text, seconds)) == expected
+
+
 def test_a_command_can_be_pasted() -> None:
     assert console.command("umount", Path("/mnt/my files")) == "keelfs umount '/mnt/my files'"
 

@@ -21,7 +21,7 @@ import typer
 from fuseclient.statistics.meter import GROUPS
 from fuseclient.statistics.operation_log import Batch, Filter, Operation
 from keelfs.commands.connection import JsonOption, grouped
-from keelfs.console import counted, emit_json, plain, say, show, size_text
+from keelfs.console import counted, duration_text, emit_json, plain, say, show, size_text
 from keelfs.mounting import live_statistics
 from keelfs.mounting.time_profile import Usage, ranking, usage_of
 from keelfs.quantity import parse_duration
@@ -68,10 +68,6 @@ def _user(uid: int | None) -> str:
     with contextlib.suppress(KeyError):
         return pwd.getpwuid(uid).pw_name
     return str(uid)
-
-
-def _duration(seconds: float) -> str:
-    return f"{seconds:.2f} s" if seconds >= 1 else f"{1000 * seconds:.{1 if seconds >= 0.01 else 3}f} ms"
 
 
 # --- profile
@@ -133,7 +129,7 @@ def profile(
     total = Usage(**facts["total"])
     waiting = f" ({total.waiting} still waiting)" if total.waiting else ""
     operations = counted(total.count, "operation", "operations")
-    show(f"last {round(facts['seconds'], 1):g} s: {operations}{waiting} took {_duration(total.time_s)}")
+    show(f"last {round(facts['seconds'], 1):g} s: {operations}{waiting} took {duration_text(total.time_s)}")
     if not total.time_s:
         return
     shares = ((place, facts["total"][key] / total.time_s) for key, place in _PLACES.items())
@@ -151,7 +147,7 @@ def profile(
 
 
 def _row(row: dict[str, Any], total_s: float, label: str | None) -> str:
-    time, mean, longest = (_duration(row[key]) for key in ("time_s", "mean_s", "max_s"))
+    time, mean, longest = (duration_text(row[key]) for key in ("time_s", "mean_s", "max_s"))
     name = (label or row["name"]) + (f"  ({row['waiting']} waiting)" if row["waiting"] else "")
     if row["samples"] < min(row["count"], _SAMPLES_MIN):
         name += f"  (rough: {counted(row['samples'], 'sample', 'samples')})"
@@ -180,7 +176,7 @@ def _line(one: Operation) -> str:
     began = datetime.datetime.fromtimestamp(one.time_ns / 1e9).time().isoformat("microseconds")
     who = f"{one.process}[{one.pid}]" if one.pid else "-"
     more = f" -> {one.target}" if one.target else f" ({size_text(one.bytes)})" if one.bytes else ""
-    took = _duration(one.duration_s)
+    took = duration_text(one.duration_s)
     return plain(f"{began} {took:>9} {one.operation:<11} {one.result:<7} {who:<16} {_user(one.uid):<8} {one.path}{more}")
 
 

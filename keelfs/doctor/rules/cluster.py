@@ -6,9 +6,9 @@ from collections import Counter
 from dataclasses import replace
 from typing import TYPE_CHECKING, Final
 
-from keelfs.console import age_text, counted, size_text
+from keelfs.console import age_text, counted, duration_text, size_text
 from keelfs.doctor.rules.machine import SET_CLOCK
-from keelfs.doctor.verdict import ms_text, ok, problem, skipped, warning
+from keelfs.doctor.verdict import ok, problem, skipped, warning
 from keelfs.node import cluster_view
 from metaserver.access.tokens import SKEW_S
 
@@ -19,7 +19,6 @@ if TYPE_CHECKING:
 _ROUND_TRIP_MAX_S: Final = 0.02
 _MTU_MIN: Final = 1280  # what IPv6 requires; tunnels leave more
 _OFFSET_MAX_S: Final = 2.0
-_MIRROR_LAG_MAX_MS: Final = 60_000
 
 
 def health(fact: facts.Health) -> Verdicts:
@@ -60,7 +59,7 @@ def ports(fact: facts.Ports) -> Verdicts:
             advice = "check that the node's server runs, and that no firewall blocks the port"
             yield problem(text, advice) if port.needed else skipped(text)
     if reached := [port for port in fact.ports if not port.error]:
-        text = "round trip: " + ", ".join(f"{port.use} {ms_text(port.round_trip_s)}" for port in reached)
+        text = "round trip: " + ", ".join(f"{port.use} {duration_text(port.round_trip_s)}" for port in reached)
         if min(port.round_trip_s for port in reached) > _ROUND_TRIP_MAX_S:
             yield warning(f"{text}; many operations wait for one", "mount closer to the nodes, or set up a mirror at this site")
         else:
@@ -83,7 +82,7 @@ def mtu(fact: facts.Route) -> Verdicts:
 
 
 def offset_text(ahead_s: float) -> str:
-    amount = ms_text(abs(ahead_s)) if abs(ahead_s) < 2 else age_text(round(abs(ahead_s)))
+    amount = duration_text(abs(ahead_s)) if abs(ahead_s) < 2 else age_text(round(abs(ahead_s)))
     return f"its clock is {amount} {'ahead of' if ahead_s > 0 else 'behind'} this machine's"
 
 
@@ -115,7 +114,7 @@ def mirror(fact: facts.Mirror) -> Verdicts:
     elif fact.data_trouble:
         yield problem(f"it copies no data: {fact.data_trouble}", advice)
     else:
-        yield warning(text, advice) if fact.lag_ms > _MIRROR_LAG_MAX_MS else ok(text)
+        yield warning(text, advice) if fact.lag_ms > cluster_view.MIRROR_LAG_MAX_MS else ok(text)
 
 
 def hints(fact: facts.Hints) -> Verdicts:

@@ -6,8 +6,8 @@ import re
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from fuseclient.kernel.protocol import InitFlag
-from keelfs.console import size_text
-from keelfs.doctor.verdict import Status, Verdict, ms_text, ok, problem, skipped, warning
+from keelfs.console import duration_text, size_text
+from keelfs.doctor.verdict import Status, Verdict, ok, problem, skipped, warning
 from metaserver.port.descriptors import ENOUGH, WANTED
 
 if TYPE_CHECKING:
@@ -167,7 +167,7 @@ def space(fact: facts.Space) -> Verdicts:
 
 
 def fsync(fact: facts.Fsync) -> Verdicts:
-    text = f"a durable write takes {ms_text(fact.median_s)}"
+    text = f"a durable write takes {duration_text(fact.median_s)}"
     if fact.median_s > _FSYNC_MAX_S:
         yield warning(f"{text}, and each fsync on a mount waits for one", "use a local SSD that no other busy program shares")
     else:

@@ -4,9 +4,10 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final
 
+from keelfs.console import duration_text
 from keelfs.doctor.rules.cluster import offset_text
 from keelfs.doctor.rules.machine import SET_CLOCK
-from keelfs.doctor.verdict import ms_text, ok, problem, warning
+from keelfs.doctor.verdict import ok, problem, warning
 
 if TYPE_CHECKING:
     from keelfs.doctor import facts
@@ -33,7 +34,7 @@ def access(fact: facts.Store) -> Verdicts:
 
 
 def latency(fact: facts.Store) -> Verdicts:
-    text = f"a small request takes {ms_text(fact.latency_s)}"
+    text = f"a small request takes {duration_text(fact.latency_s)}"
     if fact.latency_s > _LATENCY_MAX_S:
         yield warning(text, "check the store's load; use a store in this region, or a larger --cache-size")
     else:
