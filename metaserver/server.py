@@ -38,7 +38,6 @@ from metaserver.access.policy import Policy
 from metaserver.access.trust import Trust
 from metaserver.activity.activity_service import ActivityService
 from metaserver.activity.history import UsageHistory
-from metaserver.activity.tally import Durations
 from metaserver.admin.admin_service import AdminService
 from metaserver.admin.gate import Gate
 from metaserver.changelog.block import Point
@@ -59,6 +58,7 @@ from metaserver.replica.self_verification import SelfVerification
 from metaserver.store.checkpointer import Checkpointer
 from metaserver.store.errors import StoreBusy, StoreCorrupt, StoreError, StoreVersion
 from metaserver.store.layered import LayeredStore
+from protos.latency import Durations
 from raft.consensus.membership import Member
 from raft.errors import Diverged, LogCorrupt, ReplicationError
 from raft.log.disk import RealDisk

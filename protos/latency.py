@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+import bisect
+import operator
+from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Final
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
+    from collections.abc import Iterable, Sequence
 
 #: Upper bounds in seconds. One more bucket takes everything above the last.
 BOUNDS_S: Final = (0.0001, 0.00025, 0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 10.0, 60.0)
@@ -18,6 +21,29 @@ MOUNT_OPERATIONS: Final = (
 )
 STORE_OPERATIONS: Final = ("get", "put", "delete", "other")
 CACHES: Final = ("metadata", "memory", "disk")
+
+
+@dataclass(slots=True)
+class Durations:
+    """A histogram with these buckets. `counts` is not cumulative."""
+
+    counts: list[int] = field(default_factory=lambda: [0] * BUCKETS)
+    sum_s: float = 0.0
+
+    @classmethod
+    def total(cls, parts: Iterable[Durations]) -> Durations:
+        made = cls()
+        for part in parts:
+            made.add(part)
+        return made
+
+    def observe(self, seconds: float, times: int = 1) -> None:
+        self.counts[bisect.bisect_left(BOUNDS_S, seconds)] += times
+        self.sum_s += seconds * times
+
+    def add(self, other: Durations) -> None:
+        self.counts = list(map(operator.add, self.counts, other.counts))
+        self.sum_s += other.sum_s
 
 
 def quantile_s(counts: Sequence[int], share: float) -> float:

@@ -48,10 +48,10 @@ from fuseclient.session.redial import GROWTH, TICK_S, Backoff, Doubt, Pulse
 from fuseclient.session.session import NEVER, Limits, Session
 from fuseclient.session.terms import Terms
 from fuseclient.session.visibility import Visibility
-from fuseclient.statistics.durations import Histogram
 from fuseclient.tls import Access
 from fuseclient.volume_settings import VolumeSettings
 from protos import meta_pb2 as pb
+from protos.latency import Durations
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Iterable
@@ -219,9 +219,9 @@ class MetaClient:
     def session_id(self) -> int:
         return self._session.id
 
-    def time_round_trips(self) -> Histogram:
+    def time_round_trips(self) -> Durations:
         """Time the requests from now on. A batch of changes under leases counts as one."""
-        self._session.round_trips = Histogram()
+        self._session.round_trips = Durations()
         return self._session.round_trips
 
     def tell(self, frame: pb.ClientFrame) -> None:

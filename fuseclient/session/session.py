@@ -25,7 +25,7 @@ from protos import meta_pb2 as pb
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
 
-    from fuseclient.statistics.durations import Histogram
+    from protos.latency import Durations
 
 SECRET_BYTES: Final = 32
 _REQUESTS: Final = 0x12  # field 2, length-delimited
@@ -76,7 +76,7 @@ class Session:
         self._loop = asyncio.get_running_loop()
         #: Called with inode and seq for an answer that says `unheard`, before its caller continues.
         self.on_unheard: Callable[[int, int], None] = lambda ino, seq: None
-        self.round_trips: Histogram | None = None
+        self.round_trips: Durations | None = None
         self._last_id = 0
         self._pending: dict[int, _Pending] = {}  # unanswered, by id, so in the order of submission
         self.id = 0
@@ -214,7 +214,7 @@ class Session:
             self.in_flight -= 1
             self._in_flight_bytes -= len(pending.raw)
             if pending.asked_s and self.round_trips is not None:
-                self.round_trips.add(now_s - pending.asked_s)
+                self.round_trips.observe(now_s - pending.asked_s)
             if pending.seq:
                 self._settle(pending.seq)
                 if response.unheard:

@@ -4,13 +4,12 @@ from __future__ import annotations
 
 import threading
 import time
-from bisect import bisect_left
 from collections import Counter
 from typing import TYPE_CHECKING, TypeVar
 
 from fuseclient.objects.object_store import ObjectMissing, ObjectStoreError, UrlNeeded
 from protos import report_pb2
-from protos.latency import BOUNDS_S, BUCKETS, STORE_OPERATIONS
+from protos.latency import STORE_OPERATIONS, Durations
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
@@ -18,24 +17,13 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 
 
-class Histogram:
-    __slots__ = ("counts", "sum_s")
-
-    def __init__(self) -> None:
-        self.counts = [0] * BUCKETS
-        self.sum_s = 0.0
-
-    def add(self, duration_s: float, count: int = 1) -> None:
-        self.counts[bisect_left(BOUNDS_S, duration_s)] += count
-        self.sum_s += duration_s * count
-
-    def message(self) -> report_pb2.Latency:
-        return report_pb2.Latency(counts=self.counts, sum_s=self.sum_s)
+def message(durations: Durations) -> report_pb2.Latency:
+    return report_pb2.Latency(counts=durations.counts, sum_s=durations.sum_s)
 
 
-def messages(histograms: Mapping[str, Histogram]) -> dict[str, report_pb2.Latency]:
+def messages(histograms: Mapping[str, Durations]) -> dict[str, report_pb2.Latency]:
     """Without the empty ones."""
-    return {name: one.message() for name, one in histograms.items() if any(one.counts)}
+    return {name: message(one) for name, one in histograms.items() if any(one.counts)}
 
 
 class Waits:
@@ -74,7 +62,7 @@ class StoreMeter:
     def __init__(self, clock: Callable[[], float] = time.monotonic) -> None:
         self._clock = clock
         self._lock = threading.Lock()
-        self._latencies = {name: Histogram() for name in STORE_OPERATIONS}
+        self._latencies = {name: Durations() for name in STORE_OPERATIONS}
         self._errors: Counter[str] = Counter()
 
     def timed(self, operation: str, call: Callable[[], T]) -> T:
@@ -92,7 +80,7 @@ class StoreMeter:
     def _count(self, operation: str, began_s: float, *, failed: bool) -> None:
         duration_s = self._clock() - began_s
         with self._lock:
-            self._latencies[operation].add(duration_s)
+            self._latencies[operation].observe(duration_s)
             if failed:
                 self._errors[operation] += 1
 

@@ -24,10 +24,10 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeAlias
 
 from fuseclient.cache.attr import Attr
 from fuseclient.kernel.protocol import ROOT_ID
-from fuseclient.statistics.durations import Histogram, Waits, messages
+from fuseclient.statistics.durations import Waits, messages
 from fuseclient.statistics.processes import Process, Processes
 from protos import report_pb2
-from protos.latency import MOUNT_OPERATIONS
+from protos.latency import MOUNT_OPERATIONS, Durations
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
@@ -73,7 +73,7 @@ class Lane:
 
     name: str
     waits: bool
-    latency: Histogram  # of its group
+    latency: Durations  # of its group
     store: Waits | None  # the transfers that it may wait for
     countdown: int = 1
     gap: int = 1  # the countdown when the lane was last settled
@@ -123,7 +123,7 @@ class RequestMeter:
         self._processes = Processes()
         self._taps: dict[Callable[[Sample], None], float] = {}
         self._waiting: dict[object, tuple[Call, float]] = {}  # oldest first, each with the store's busy time at its start
-        self._latencies = {group: Histogram() for group in MOUNT_OPERATIONS}
+        self._latencies = {group: Durations() for group in MOUNT_OPERATIONS}
         stores = {"read": fetches} | dict.fromkeys(_STORING, uploads)
         self.lanes = {
             name: Lanes(*(Lane(name, waits, self._latencies[group], stores.get(name)) for waits in (False, True)))
@@ -159,7 +159,7 @@ class RequestMeter:
             return
         lane.countdown += 1  # it counts by itself, not in the weight of another sample
         lane.count += 1
-        lane.latency.add(sample.duration_s)
+        lane.latency.observe(sample.duration_s)
         self.samples.append(sample)
         if not is_slow:
             _settle(lane)
@@ -242,7 +242,7 @@ def _settle(lane: Lane) -> int:
         lane.gap = lane.countdown
         lane.count += skipped
         lane.last.weight += skipped
-        lane.latency.add(lane.last.duration_s, skipped)
+        lane.latency.observe(lane.last.duration_s, skipped)
     return lane.count
 
 

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Final
 
 from fuseclient.clock import LoopClock
 from fuseclient.lease.leasing_client import LeasingClient
+from fuseclient.statistics.durations import message
 from fuseclient.statistics.meter import RequestMeter
 from protos import meta_pb2 as pb
 
@@ -49,7 +50,7 @@ class Statistics:
         now_s, data = time.monotonic(), self._data.stats()
         report = self.requests.report(now_s)
         report.MergeFrom(self._store.report())
-        report.meta.CopyFrom(self._round_trips.message())
+        report.meta.CopyFrom(message(self._round_trips))
         report.version = self._version
         report.host = _text(socket.gethostname())
         report.mountpoint = _text(self.mountpoint)

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any, Final
 from metaserver.activity import directories, hints, history
 from metaserver.activity.leader_activity import ALL
 from metaserver.activity.mount_reports import mean_s, without_locks
-from metaserver.activity.tally import LEADER, Durations
+from metaserver.activity.tally import LEADER
 from metaserver.admin import status
 from metaserver.admin.directory_paths import DirectoryPaths
 from metaserver.admin.refusals import AdminPortService, answering
@@ -26,7 +26,7 @@ from metaserver.leader.limit_survey import capacity_ratio
 from metaserver.paced import paced
 from protos import activity_pb2 as pb
 from protos import activity_pb2_grpc
-from protos.latency import quantile_s
+from protos.latency import Durations, quantile_s
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Callable, Sequence

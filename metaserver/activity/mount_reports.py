@@ -12,8 +12,8 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 from google.protobuf.message import DecodeError
 
-from metaserver.activity.tally import Durations, Tally
-from protos.latency import BUCKETS, CACHES, MOUNT_OPERATIONS, STORE_OPERATIONS
+from metaserver.activity.tally import Tally
+from protos.latency import BUCKETS, CACHES, MOUNT_OPERATIONS, STORE_OPERATIONS, Durations
 from protos.report_pb2 import Latency, MountReport
 
 if TYPE_CHECKING:

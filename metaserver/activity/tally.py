@@ -2,44 +2,16 @@
 
 from __future__ import annotations
 
-import bisect
-import operator
 from collections import defaultdict
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
-from protos.latency import BOUNDS_S, BUCKETS
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable
+from protos.latency import Durations
 
 #: A field of MountReport, or LEADER; and the key in that field's map, or "".
 Key = tuple[str, str]
 
 LEADER: Final = "leader"
-
-
-@dataclass(slots=True)
-class Durations:
-    """A histogram with the buckets of protos/latency.py. `counts` is not cumulative."""
-
-    counts: list[int] = field(default_factory=lambda: [0] * BUCKETS)
-    sum_s: float = 0.0
-
-    @classmethod
-    def total(cls, parts: Iterable[Durations]) -> Durations:
-        made = cls()
-        for part in parts:
-            made.add(part)
-        return made
-
-    def observe(self, seconds: float, times: int) -> None:
-        self.counts[bisect.bisect_left(BOUNDS_S, seconds)] += times
-        self.sum_s += seconds * times
-
-    def add(self, other: Durations) -> None:
-        self.counts = list(map(operator.add, self.counts, other.counts))
-        self.sum_s += other.sum_s
 
 
 @dataclass(slots=True)

@@ -7,8 +7,9 @@ from dataclasses import dataclass, field
 from itertools import islice
 from typing import TYPE_CHECKING, Final
 
-from metaserver.activity.tally import Durations, Tally
+from metaserver.activity.tally import Tally
 from metaserver.core import reads
+from protos.latency import Durations
 
 if TYPE_CHECKING:
     from metaserver.core.txn import ReadTxn

@@ -20,7 +20,6 @@ import structlog
 
 from metaserver.access.permits import Permits
 from metaserver.activity.leader_activity import LeaderActivity
-from metaserver.activity.tally import Durations
 from metaserver.activity.totals import Totals
 from metaserver.core import keys, machine, quarantine, reads, volumes
 from metaserver.core.cluster import mirror, succession
@@ -60,6 +59,7 @@ from metaserver.session.session_streams import SessionStreams
 from metaserver.session.sessions import Sessions
 from metaserver.session.streams import UNHEARD, Ending, Stream
 from metaserver.settings import is_synchronous
+from protos.latency import Durations
 from protos.meta_pb2 import End
 
 if TYPE_CHECKING:

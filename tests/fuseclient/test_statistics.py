@@ -26,7 +26,7 @@ from fuseclient.operations import DirItem
 from fuseclient.session.session import Limits, Session
 from fuseclient.session.slice_service import MetaSliceService
 from fuseclient.statistics import endpoint, operation_log
-from fuseclient.statistics.durations import Histogram, StoreMeter, Waits
+from fuseclient.statistics.durations import StoreMeter, Waits
 from fuseclient.statistics.meter import GROUPS, SAMPLES_MAX, SLOW_S, RequestMeter
 from fuseclient.statistics.operation_log import Batch, Filter, Operation, OperationLog
 from fuseclient.statistics.paths import Paths
@@ -35,7 +35,7 @@ from fuseclient.statistics.reports import Reporter, Statistics
 from fuseclient.volume_url import VolumeUrl
 from keelfs.mounting.time_profile import Usage, usage_of
 from protos import meta_pb2 as pb
-from protos.latency import MOUNT_OPERATIONS
+from protos.latency import MOUNT_OPERATIONS, Durations
 from protos.report_pb2 import MountReport
 from tests.contracts.memory_store import MemoryStore
 from tests.data.manual_threads import ManualClock
@@ -162,7 +162,7 @@ def test_what_counts_as_an_error_of_the_store(error: Exception, attempts: int, e
 
 async def test_round_trips_leave_out_locks_and_count_a_batch_once() -> None:
     session = Session(Limits())
-    session.round_trips = Histogram()
+    session.round_trips = Durations()
     session.submit(pb.Request(getattr=pb.GetAttr(ino=1)), change=False, asked_s=9.0)
     session.submit(pb.Request(lock_wait={}), change=False, asked_s=1.0)
     for _ in range(3):
