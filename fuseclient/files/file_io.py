@@ -11,7 +11,7 @@
   reports errors. `release` never waits: remaining dirty data is stored in the background.
 - flush, fsync, truncation, fallocate and copy_range return when other mounts show the change. A synchronous write waits for
   that only with direct I/O. Otherwise it may hold a page, and the kernel follows it with an fsync.
-- An append that bypasses the page cache returns when the kernel has dropped the pages that readers have filled.
+- A write with O_WRONLY | O_APPEND is direct. It returns when the kernel has dropped the pages that readers have filled.
 - The kernel keeps its cached pages across an open if they were filled from the file's current data_version.
 - If the session ends, writes that are not stored yet are lost: each writable handle reports EIO once.
 """
