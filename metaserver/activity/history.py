@@ -63,8 +63,10 @@ def unpacked(packed: bytes) -> list[Sample]:
     return list(map(Sample._make, _SAMPLE.iter_unpack(packed)))
 
 
-def with_sample(packed: bytes, new: Sample) -> bytes:
-    """Append to packed samples. Of a run of equal ones, only the first and the last are kept."""
+def with_sample(packed: bytes, new: Sample, created_s: int = 0) -> bytes:
+    """Append to packed samples. Of a run of equal ones, only the first and the last are kept. `created_s`: of the volume."""
+    if packed and new.time_s < created_s:
+        return packed  # a machine that boots with a wrong date must not lose its history
     last = unpacked(packed[-2 * _SAMPLE.size :])
     if last and last[-1].time_s >= new.time_s:  # the same second, or the clock was set back
         packed = b"".join([_SAMPLE.pack(*one) for one in unpacked(packed) if one.time_s < new.time_s])
@@ -167,7 +169,8 @@ class UsageHistory:
     def _note(self, volume: Volume) -> bytes:
         key = (volume.id, volume.created_ns)
         if (usage := usage_of(self._txn, volume)) is not None:
-            self._packed[key] = with_sample(self._packed.get(key, b""), Sample(self._clock_ns() // 10**9, *usage))
+            new = Sample(self._clock_ns() // 10**9, *usage)
+            self._packed[key] = with_sample(self._packed.get(key, b""), new, volume.created_ns // 10**9)
         return self._packed.get(key, b"")
 
     def samples(self, volume: Volume) -> list[Sample]:

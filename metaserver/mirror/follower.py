@@ -133,7 +133,7 @@ class Follower:
                 self.replaced = replaced.fence
                 wait_s = await self._follow_successor(replaced.fence)
             except (ReplicationError, TimeoutError, Damaged, DecodeError, CorruptState, OSError) as error:
-                self._trouble(f"{address}: {error or 'it has been silent for too long'}")
+                self._trouble(f"{address}: {str(error) or 'it has been silent for too long'}")
             self._leader = ""
             await asyncio.sleep(wait_s)
 
