@@ -45,6 +45,7 @@ _log = structlog.get_logger(__name__)
 
 CALLS_MAX: Final = 4096  # under way at a time
 _WRITE_HIGH_BYTES: Final = 1 << 20
+_BROWSER_HIGH_BYTES: Final = 64 << 10  # browsers need no certificate
 _ABSTRACT: Final = "unix-abstract:"  # how gRPC writes an abstract address of unix(7)
 _LOOK_S: Final = 0.5
 _ENDS_MAX: Final = 10  # gRPC servers that may stop within _ENDS_S; with one more, the process ends
@@ -172,6 +173,14 @@ class _Side(asyncio.Protocol):
         self._transport = made = cast("asyncio.Transport", transport)
         made.set_write_buffer_limits(_WRITE_HIGH_BYTES)
 
+    def buffer_at_most(self, size: int) -> None:
+        if self._transport is not None:
+            self._transport.set_write_buffer_limits(size)
+
+    def abort(self) -> None:
+        if self._transport is not None:
+            self._transport.abort()
+
     def write(self, data: bytes) -> None:
         if self._transport is not None:
             self._transport.write(data)
@@ -246,8 +255,11 @@ class _Client(_Side):
             return
         early, self._early = self._early, None
         if self._transport is None:
-            self._server.close()
+            self._server.abort()
         elif early:
+            if self._is_browser:
+                self.buffer_at_most(_BROWSER_HIGH_BYTES)
+                self._server.buffer_at_most(_BROWSER_HIGH_BYTES)
             self._transport.resume_reading()
             self.data_received(early)
 
@@ -294,7 +306,14 @@ class _Client(_Side):
         self._stop_timer()
         self._port.connections.pop(_ABSTRACT + self._name, None)
         self._opening.gone()
-        self._server.close()
+        self._server.abort()  # closing would wait forever if the other process does not read
+
+    def hold_back(self) -> None:
+        """The other side is behind. No browser sends that much, and a paused connection would not notice its end."""
+        if self._is_browser:
+            self.abort()
+        else:
+            self.pause()
 
     def close(self) -> None:
         """gRPC has closed its connection. What is unsent may still go out within LINGER_S."""
@@ -303,13 +322,9 @@ class _Client(_Side):
             self._stop_timer()
             self._timer = self._loop.call_later(LINGER_S, self.abort)
 
-    def abort(self) -> None:
-        if self._transport is not None:
-            self._transport.abort()
-
 
 class _Server(_Side):
-    """The connection to gRPC."""
+    """The connection to gRPC or the dashboard."""
 
     def __init__(self, client: _Client) -> None:
         super().__init__()
@@ -319,7 +334,7 @@ class _Server(_Side):
         self._client.write(data)
 
     def pause_writing(self) -> None:
-        self._client.pause()
+        self._client.hold_back()
 
     def resume_writing(self) -> None:
         self._client.resume()
@@ -327,7 +342,3 @@ class _Server(_Side):
     def connection_lost(self, exc: Exception | None) -> None:
         self._transport = None
         self._client.close()
-
-    def close(self) -> None:
-        if self._transport is not None:
-            self._transport.close()

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import select
+import socket
 from contextlib import asynccontextmanager
 from typing import TYPE_CHECKING, Any
 
@@ -65,7 +67,7 @@ def make_server() -> grpc.aio.Server:
 
 
 @asynccontextmanager
-async def serving(tmp_path: Path, limits: PortLimits | None = None) -> AsyncIterator[Port]:
+async def serving(tmp_path: Path, limits: PortLimits | None = None, *, dashboard: bool = False) -> AsyncIterator[Port]:
     fatal: list[BaseException] = []
     servers: list[grpc.aio.Server] = []
 
@@ -73,7 +75,7 @@ async def serving(tmp_path: Path, limits: PortLimits | None = None) -> AsyncIter
         servers.append(make_server())
         return servers[-1]
 
-    port = AdminPort(make, tmp_path / "admin", limits=limits or PortLimits(), on_fatal=fatal.append)
+    port = AdminPort(make, tmp_path / "admin", limits=limits or PortLimits(), on_fatal=fatal.append, dashboard=dashboard)
     try:
         yield Port(port, await port.start("127.0.0.1", 0), servers)
         assert not fatal
@@ -234,3 +236,17 @@ async def test_a_mount_learns_that_this_is_not_the_client_port(tmp_path: Path) -
         writer.close()
         with pytest.raises(NotOurs):
             Deframer(1 << 20).feed(answer)
+
+
+async def test_a_browser_that_floods_a_stalled_dashboard_leaves_nothing_behind(tmp_path: Path) -> None:
+    async with serving(tmp_path, dashboard=True) as port:
+        with socket.create_server(port.port.dashboard_path, family=socket.AF_UNIX) as dashboard:
+            dashboard.setblocking(False)
+            reader, writer = await asyncio.open_connection(*port.address)
+            writer.write(b"GET / HTTP/1.1\r\n\r\n" * 100_000)
+            with (await asyncio.get_running_loop().sock_accept(dashboard))[0] as never_read:
+                await ended(reader)
+                writer.transport.abort()
+                hang_up = select.poll()
+                hang_up.register(never_read, select.POLLHUP)
+                await until(lambda: hang_up.poll(0))
