@@ -33,9 +33,19 @@ class _Connection(H11Protocol):
 
     def connection_made(self, transport: asyncio.Transport) -> None:  # type: ignore[override]
         super().connection_made(transport)
-        self._end = self.loop.call_later(_LIFE_S, self.shutdown)
+        self._end = self.loop.call_later(_LIFE_S, self._expire)
         if isinstance(name := transport.get_extra_info("peername"), bytes):  # see metaserver/port/admin_port.py
             self.client = (name.partition(b" ")[2].decode("ascii"), 0)
+
+    def _expire(self) -> None:
+        self.shutdown()
+        self._end = self.loop.call_later(_LIFE_S, self._drop_if_unread)
+
+    def _drop_if_unread(self) -> None:
+        """Closing waits until the client has read everything, which it may never do."""
+        self._end = self.loop.call_later(_LIFE_S, self._drop_if_unread)
+        if self.transport.is_closing() or self.transport.get_write_buffer_size():
+            self.transport.abort()
 
     def connection_lost(self, exc: Exception | None) -> None:
         self._end.cancel()

@@ -5,16 +5,20 @@ from __future__ import annotations
 import asyncio
 import errno
 import itertools
+import socket
 import threading
 from dataclasses import replace
+from functools import partial
 from types import SimpleNamespace
 
 import pytest
+import uvicorn
 from hypothesis import example, given
 from hypothesis import strategies as st
+from uvicorn.server import ServerState
 
 from fuseclient.errors import ClientError
-from keelfs.dashboard import advice, answers, change_search, drawing, logins, pages
+from keelfs.dashboard import advice, answers, change_search, drawing, logins, pages, serving
 from keelfs.dashboard.answers import Answers, Pace, Question
 from keelfs.dashboard.clients import Line
 from keelfs.dashboard.visit import Fields
@@ -22,6 +26,7 @@ from keelfs.exit_codes import ExitCode
 from keelfs.node import cluster_view
 from protos import changelog_pb2
 from tests.keelfs.fake_admin import FakeCluster, admin_of
+from tests.waiting import until
 
 
 class Clock:
@@ -173,3 +178,27 @@ def test_logins_and_links_expire_and_a_name_has_only_so_many():
     assert kept.find(made[0].key) is None
     with pytest.raises(ClientError, match="expired"):
         kept.redeem(code)
+
+
+async def test_a_client_that_never_reads_loses_its_connection():
+    async def app(scope, receive, send):
+        await send({"type": "http.response.start", "status": 200})
+        await send({"type": "http.response.body", "body": bytes(4 << 20)})
+
+    def call_later(_, *call):
+        timers.append(partial(*call))
+        return SimpleNamespace(cancel=lambda: None)
+
+    loop, timers, state, (ours, theirs) = asyncio.get_running_loop(), [], ServerState(), socket.socketpair()
+    connection = serving._Connection(uvicorn.Config(app, ws="none", log_config=None), state, {})  # noqa: SLF001
+    connection.loop = SimpleNamespace(create_task=loop.create_task, call_later=call_later)
+    with theirs:
+        await loop.connect_accepted_socket(lambda: connection, ours)
+        theirs.sendall(b"GET / HTTP/1.1\r\nHost: x\r\n\r\n")
+        await until(lambda: state.total_requests)
+        for _ in range(2):
+            due, timers = timers, []
+            for timer in due:
+                timer()
+        await asyncio.sleep(0)
+        assert not state.connections
