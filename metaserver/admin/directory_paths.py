@@ -2,7 +2,7 @@
 
 An inode does not know its name, so a name is found by listing the directory above. Each directory is listed once for all names
 needed from it, a page at a time, and the results are cached. The state may change meanwhile: a directory that is renamed or
-removed during the search may get an empty path.
+removed during the search may get an empty path. So does one that is too deep, because clients decide how deep a tree is.
 """
 
 from __future__ import annotations
@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Final
 from metaserver.core import reads
 from metaserver.core.errors import FsError
 from metaserver.core.tree import directory
+from metaserver.paced import paced
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
@@ -22,18 +23,21 @@ if TYPE_CHECKING:
 
 PAGE: Final = 1000
 _FEW: Final = 50
-_DEPTH_MAX: Final = 4096
+_PATH_BYTES_MAX: Final = 4096
+_DEPTH_MAX: Final = _PATH_BYTES_MAX // 2
+_LIMITED_DEPTH_MAX: Final = 64
 _NOWHERE: Final = -1
 
 
 class DirectoryPaths:
     """Use one object per request, because its cached names may become outdated. After it has read about `entries_max`
-    entries, it looks only at the beginning of each directory."""
+    entries, it looks only at the beginning of each directory. With that limit, it also climbs fewer levels."""
 
     def __init__(self, txn: ReadTxn, guesses: dict[int, bytes] | None = None, *, entries_max: int = sys.maxsize) -> None:
         """`guesses`: names that earlier requests have found, by directory. They are checked first, and new ones are added."""
         self._txn = txn
         self._entries_left = entries_max
+        self._depth_max = _DEPTH_MAX if entries_max == sys.maxsize else _LIMITED_DEPTH_MAX
         self._guesses = {} if guesses is None else guesses
         self._names: dict[int, tuple[int, bytes]] = {}  # directory -> the one above it, 0 = none; its name there
 
@@ -41,11 +45,11 @@ class DirectoryPaths:
         """The path of each from its volume's root, "/" for the root itself."""
         wanted = list(directories)
         level = set(wanted)
-        for _ in range(_DEPTH_MAX):
+        async for _ in paced(range(self._depth_max + 1)):
             level = await self._look_up(level - self._names.keys())
             if not level:
                 break
-        return {ino: self._path(ino) for ino in wanted}
+        return {ino: self._path(ino) async for ino in paced(wanted)}
 
     async def _look_up(self, directories: set[int]) -> set[int]:
         """Find the names of directories, and return their parents."""
@@ -55,7 +59,7 @@ class DirectoryPaths:
             self._names[ino] = (parent, b"")
             if parent > 0:
                 below.setdefault(parent, set()).add(ino)
-        for parent, children in below.items():
+        async for parent, children in paced(list(below.items())):
             await self._name(parent, children)
         return set(below)
 
@@ -91,10 +95,10 @@ class DirectoryPaths:
 
     def _path(self, ino: int) -> bytes:
         parts: list[bytes] = []
-        parent, name = self._names.get(ino, (0, b""))
+        (parent, name), size = self._names[ino], 0
         while parent:
-            if not name or len(parts) > _DEPTH_MAX:
+            if not name or (size := size + 1 + len(name)) > _PATH_BYTES_MAX:
                 return b""
             parts.append(name)
-            parent, name = self._names.get(parent, (0, b""))
+            parent, name = self._names.get(parent, (_NOWHERE, b""))
         return b"/" + b"/".join(reversed(parts))

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import errno
 
 import grpc
@@ -260,3 +261,21 @@ async def test_clients_hear_when_the_last_limit_on_bytes_is_gone(tmp_path):
             told = [note.limits_changed.limited for note in peer.notes if note.HasField("limits_changed")]
             assert (told[-1] if told else None) is limited
             assert (await harness.peer()).attached.limited is bool(limited)
+
+
+async def test_a_deep_tree_has_no_path_and_does_not_block_the_loop(tmp_path, monkeypatch):
+    monkeypatch.setattr("metaserver.admin.directory_paths._LIMITED_DEPTH_MAX", 3)
+    async with serving(tmp_path) as harness:
+        peer, store, name = await harness.peer(), harness.server.store, b"n" * 255
+        chain = [peer.root]
+        for _ in range(17):
+            chain.append(await mkdir(peer, name, chain[-1]))
+        for depth, limits in ((16, {}), (3, {"entries_max": 100})):
+            found = [await DirectoryPaths(store, **limits).of([ino]) for ino in chain[depth : depth + 2]]
+            assert found == [{chain[depth]: (b"/" + name) * depth}, {chain[depth + 1]: b""}]
+        monkeypatch.setattr("metaserver.paced.STEP_S", -1)
+        search, turns = asyncio.create_task(DirectoryPaths(store).of(chain[-1:])), 0
+        while not search.done():
+            turns += 1
+            await asyncio.sleep(0)
+        assert turns > len(chain)
