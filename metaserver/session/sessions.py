@@ -199,7 +199,7 @@ class Sessions:
                 _log.warning("closing an abandoned session, because its identity needs a new one", session=abandoned.id)
                 await self.close(abandoned, expired=True)
             self._admitted[secret] = Occupant(identity, volume, permit)
-            await self._make_room()
+            await self._make_room(replaces)
             result = await self._writes.call(ops.OpenSession(volume, root, secret, client[:CLIENT_CHARS_MAX], identity))
         finally:
             del self._opening[secret]
@@ -231,10 +231,10 @@ class Sessions:
             raise AttachRefused(Ending(End.RESOURCE_EXHAUSTED, "too-many-sessions", detail))
         return None
 
-    async def _make_room(self) -> None:
+    async def _make_room(self, replaces: bool) -> None:
         """Close abandoned sessions while there are too many. Raises AttachRefused when none can be closed."""
         while len(self._live) + len(self._opening) > self.sessions_max:
-            gone = self._dispensable()
+            gone = self._dispensable() if replaces else None
             if gone is None:
                 detail = f"{self.sessions_max} sessions are open, which is the limit"
                 raise AttachRefused(Ending(End.RESOURCE_EXHAUSTED, "too-many-sessions", detail))

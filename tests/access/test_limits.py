@@ -266,3 +266,16 @@ async def test_a_name_gets_half_of_the_admin_port(tmp_path: Path, monkeypatch: p
             return await call.code() != grpc.StatusCode.UNAVAILABLE
 
         assert [await connects(name) for name in ("greedy", "greedy", "greedy", "admin")] == [True, True, False, True]
+
+
+async def test_a_diagnosis_closes_no_session_of_a_full_server(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(sessions, "IDLE_S", 0)
+    async with secured(tmp_path, sessions_max=1) as site:
+        await site.admin.make_volume()
+        cut_off = await site.admin.peer()
+        await site.admin.close_peers()
+        await until(lambda: live(site, cut_off).stream is None)
+        with pytest.raises(Disconnected, match="which is the limit"):
+            await site.admin.peer(diagnostic=True)
+        await site.admin.peer()
+        assert live(site, cut_off) is None
