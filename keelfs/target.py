@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from fuseclient.errors import ClientError
+from fuseclient.kernel.mount import mount_lines
 from fuseclient.volume_url import SCHEME, Address, VolumeUrl, parse_address
 from keelfs.exit_codes import ExitCode
 from keelfs.mounting.mounted import MountRecord
@@ -48,7 +49,7 @@ def _unescape(text: str) -> str:
 def keelfs_mounts() -> list[Mount]:
     """Every KeelFS mount that this process sees, later ones last."""
     found = []
-    for line in Path("/proc/self/mountinfo").read_text().splitlines():
+    for line in mount_lines():
         before, _, after = line.partition(" - ")
         kind, source = after.split(" ")[:2]
         if kind == FS_TYPE:

@@ -71,10 +71,15 @@ class MountedAt(NamedTuple):
     fstype: str
 
 
+def mount_lines(table: Path = Path(_MOUNTINFO)) -> list[str]:
+    """The lines of a mountinfo file. Any user can put any bytes into a mount's name; of line breaks, only \\n is escaped."""
+    return os.fsdecode(table.read_bytes()).split("\n")[:-1]
+
+
 def mounted_at(path: str) -> MountedAt | None:
     """The mount on exactly this absolute path, the latest if there are several."""
     found = None
-    for line in Path(_MOUNTINFO).read_text(errors="surrogateescape").splitlines():
+    for line in mount_lines():
         fields, _, rest = line.partition(" - ")
         columns = fields.split(" ")
         where = _unescape(columns[4])

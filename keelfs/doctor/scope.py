@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import os
 from dataclasses import dataclass, replace
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Final, NamedTuple
 
@@ -12,6 +13,7 @@ from fuseclient.errors import ClientError
 from fuseclient.tls import TlsFiles
 from fuseclient.volume_url import SCHEME, VolumeUrl, parse_address
 from keelfs.console import command
+from keelfs.doctor.probes.limits import Probe
 from keelfs.exit_codes import ExitCode
 from keelfs.node import local_plan, node_directory, node_settings
 from keelfs.node.embedded import META
@@ -28,6 +30,8 @@ if TYPE_CHECKING:
 
 LOCK: Final = Path("state/keelfs.lock")  # in a data directory
 _LOGS: Final = ("server.log", "mount.log", "up.log")
+_ADDRESS_CHARS_MAX: Final = 1024
+_LOOK_S: Final = 5.0  # at the directory of a server that the argument does not name
 
 
 class DataDirectory(NamedTuple):
@@ -77,7 +81,7 @@ def scope_of(target: str, admin_at: str) -> Scope:
     mount = mount_of(Path(target)) or mount_of(Path(os.path.realpath(target)))
     if mount is not None:
         remote = _by_url(mount.source, admin_at, settings_for(str(mount.mountpoint)))
-        places = [data for data in _running_servers() if _serves(data, remote)]
+        places = _servers_of(remote)
         remote = replace(remote, read_only=mount.read_only, lacks_credentials=_lacks_credentials(mount, remote))
         return _scope([mount], places, remote)
     places, remote = _by_directory(Path(os.path.abspath(target)))
@@ -139,7 +143,8 @@ def _listen(data: Path) -> str:
     """A single server keeps no settings. `keelfs up` notes its address; otherwise the server's command line may have it."""
     with contextlib.suppress(OSError, ValueError, IndexError):
         if data.name == META and (data.parent / "address").exists():
-            return (data.parent / "address").read_text().strip()
+            with open(data.parent / "address") as file:
+                return file.read(_ADDRESS_CHARS_MAX).strip()
         words = Path(f"/proc/{local_plan.holder(data / LOCK)}/cmdline").read_text().replace("=", "\0").split("\0")
         return words[words.index("--listen") + 1].replace("0.0.0.0", "127.0.0.1")
     return ""
@@ -164,11 +169,12 @@ def _is_of(mount: Mount, remote: Remote) -> bool:
         return False
 
 
-def _serves(data: Path, remote: Remote) -> bool:
-    try:
-        return _of_node(data).clients[0] in remote.clients
-    except (ClientError, OSError):
-        return False
+def _servers_of(remote: Remote) -> list[Path]:
+    """Any user can make a directory look like that of a running server, so reading one may fail or hang."""
+    nodes = {data: Probe(partial(_of_node, data), _LOOK_S) for data in _running_servers()}
+    return [
+        data for data, node in nodes.items() if isinstance(one := node.result(), Remote) and one.clients[0] in remote.clients
+    ]
 
 
 def _running_servers() -> list[Path]:

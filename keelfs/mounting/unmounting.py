@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from fuseclient.errors import ClientError
-from fuseclient.kernel.mount import mounted_at, unmount
+from fuseclient.kernel.mount import mount_lines, mounted_at, unmount
 from keelfs.console import counted, say, size_text
 from keelfs.exit_codes import ExitCode
 from keelfs.mounting.mounted import MountRecord, log_path, socket_path
@@ -61,7 +61,7 @@ def holders(device: str) -> list[str]:
 
 
 def _places(process: Path, device: str) -> list[str]:
-    lines = (process / "mountinfo").read_text(errors="surrogateescape").splitlines()
+    lines = mount_lines(process / "mountinfo")
     return [fields[4] for fields in (line.split(" ", 5) for line in lines) if fields[2] == device]
 
 
