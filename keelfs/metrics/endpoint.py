@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import time
 from typing import TYPE_CHECKING, Any, Final, cast
 
 import structlog
@@ -26,6 +27,9 @@ _log = structlog.get_logger(__name__)
 
 _LIMITS: Final = PortLimits(settled=16, openings=16)
 _REQUEST_BYTES_MAX: Final = 16 << 10
+#: Anybody can scrape. So a pause follows each scrape, this many times as long, to leave the event loop to its real work.
+_PAUSE_FACTOR: Final = 9
+_PAUSE_MAX_S: Final = 2.0
 _ANSWER: Final = (
     b"HTTP/1.1 %b\r\nContent-Type: text/plain; version=0.0.4; charset=utf-8\r\n"
     b"Content-Length: %d\r\nConnection: close\r\n\r\n%b"
@@ -35,11 +39,18 @@ _ANSWER: Final = (
 @contextlib.asynccontextmanager
 async def serving(address: str, metrics: Sequence[Group[Source, Any]], source: Source) -> AsyncIterator[int]:
     """Serve the metrics of `source`, and yield the port. Raises ServerError."""
-    one_at_a_time = asyncio.Lock()
+    one_at_a_time, next_s = asyncio.Lock(), 0.0
 
     async def render() -> bytes:
+        nonlocal next_s
         async with one_at_a_time:
-            return await exposition.text_of(metrics, source)
+            await asyncio.sleep(max(next_s - time.monotonic(), 0))
+            began_s = time.monotonic()
+            try:
+                return await exposition.text_of(metrics, source)
+            finally:
+                ended_s = time.monotonic()
+                next_s = ended_s + min(_PAUSE_FACTOR * (ended_s - began_s), _PAUSE_MAX_S)
 
     listener = Listener(
         lambda opening: _Scrape(opening, render),

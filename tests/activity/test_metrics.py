@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import json
 import math
+import time
 import urllib.error
 
 import pytest
@@ -143,3 +144,15 @@ async def test_a_failing_metric_costs_one_scrape():
             await asyncio.to_thread(scrape_at, f"127.0.0.1:{port}")
         failed.value.close()
         assert (await asyncio.to_thread(scrape_at, f"127.0.0.1:{port}"))("broken") == 1
+
+
+async def test_a_flood_of_scrapes_leaves_most_of_the_time_to_the_server():
+    began_s = []
+
+    def look(_):
+        began_s.append(time.monotonic())
+        time.sleep(0.02)
+
+    async with endpoint.serving("127.0.0.1:0", [Group(look, ())], None) as port:
+        await asyncio.gather(*(asyncio.to_thread(scrape_at, f"127.0.0.1:{port}") for _ in range(2)))
+    assert began_s[1] - began_s[0] > 0.15

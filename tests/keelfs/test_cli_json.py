@@ -54,6 +54,7 @@ STATUS = {
     "wal_bytes": int,
     "store_bytes": int,
     "uptime_ms": int,
+    "time_ns": int,
     "ca": str,
     "cas_trusted": list,
     "certificate_expires_s": int,
