@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import errno as _errno
 import os
+import re
 import socket
 import time
 from contextlib import contextmanager
@@ -57,6 +58,7 @@ _OTHERS_MAY: Final = (grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.OUT_OF_RANGE,
 _NOT_SENT: Final = "failed to connect"
 #: gRPC's text when it closed a connection after a long silence.
 _GIVEN_UP: Final = "FD Shutdown"
+_CALL_NAME: Final = re.compile(r"^\w+\.\w+(?= needs the role)")  # it means nothing to a user
 _EXIT: Final = {
     grpc.StatusCode.NOT_FOUND: ExitCode.NO_VOLUME,
     grpc.StatusCode.UNAVAILABLE: ExitCode.UNAVAILABLE,
@@ -434,6 +436,11 @@ class AdminClient:
         if node in self._channels:
             return
         address = parse_address(node)
+        try:
+            socket.getaddrinfo(address.host, address.port)
+        except (OSError, UnicodeError) as error:  # a mistyped path arrives here too, and must not get advice about TLS
+            unknown = f"cannot find the host {address.host!r}; check the name, or the path if you meant a mountpoint"
+            raise _NotHere(ClientError(unknown, exit_code=ExitCode.UNAVAILABLE), None) from error
         if (why := self._access.refusal(address)) is not None:
             raise _NotHere(ClientError(f"{node}: {why}", exit_code=ExitCode.DENIED), None)
         try:
@@ -483,7 +490,7 @@ class AdminClient:
         number = trailers.get("keelfs-errno", "")
         value = int(number) if number.isdigit() else 0
         name = _errno.errorcode.get(value, "")
-        text = (details or code.name).removeprefix(f"{name}: ")
+        text = _CALL_NAME.sub("this", (details or code.name).removeprefix(f"{name}: "))
         shown = f"{text} ({name})" if name else text
         told = ClientError(shown, exit_code=_EXIT.get(code, ExitCode.FAILURE), errno=value)
         reason = trailers.get("keelfs-reason", "")

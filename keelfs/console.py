@@ -166,6 +166,11 @@ def time_text(ns: int) -> str:
     return f"{moment.year + 400 * cycles:04d}-{moment:%m-%d %H:%M:%S}.{rest:09d} UTC"
 
 
+def second_text(seconds: int) -> str:
+    """As `time_text`, for whole seconds since the epoch."""
+    return time_text(seconds * 10**9).replace(".000000000", "")
+
+
 def progress(description: str, so_far: ProgressColumn | None = None) -> Progress:
     """A bar on stderr, invisible unless that is a terminal. `description` names the first task to add."""
     label = TextColumn(plain(description).replace("{", "{{").replace("}", "}}"), markup=False)

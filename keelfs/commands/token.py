@@ -16,7 +16,7 @@ from fuseclient.session.token_source import TokenSource
 from keelfs.admin_client import admin
 from keelfs.commands.connection import AdminOption, JsonOption, ServerArgument, grouped, reaching, with_token
 from keelfs.commands.grant_terms import Terms
-from keelfs.console import emit_fields, emit_json, say, time_text
+from keelfs.console import emit_fields, emit_json, say, second_text
 from keelfs.dashboard.logins import TTL, sign_login
 from keelfs.exit_codes import ExitCode
 from keelfs.quantity import parse_duration
@@ -71,7 +71,7 @@ def create(
         typer.echo(text)
     else:
         _replace(out, text)
-    say(f"the token for {token.identity} expires on {time_text(token.expires_s * 10**9)}")
+    say(f"the token for {token.identity} expires on {second_text(token.expires_s)}")
 
 
 @app.command("login")
@@ -112,7 +112,7 @@ def show(
             ("directory", f"{limit.volume}/{os.fsdecode(limit.path)}".rstrip("/")),
             ("mode", limit.mode),
             *((what, ",".join(map(str, items))) for what, items in lists.items() if items),
-            ("expired" if found["expired"] else "expires", time_text(token.expires_s * 10**9)),
+            ("expired" if found["expired"] else "expires", second_text(token.expires_s)),
         ]
     )
 

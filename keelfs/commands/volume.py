@@ -20,7 +20,7 @@ from keelfs.commands.connection import (
     ReachingCommands,
     ServerArgument,
 )
-from keelfs.console import command, confirm, counted, emit_fields, emit_json, emit_table, say, size_text, time_text
+from keelfs.console import command, confirm, counted, emit_fields, emit_json, emit_table, say, second_text, size_text, time_text
 from keelfs.exit_codes import ExitCode
 from keelfs.logs import configure_logs
 from keelfs.quantity import parse_count, parse_duration, parse_size
@@ -66,7 +66,7 @@ def _show(volume: admin_pb2.Volume, as_json: bool) -> None:
     flat = {**{k: v for k, v in facts.items() if k != "settings"}, **facts["settings"]}
     flat = {"created" if k == "created_ns" else k: time_text(v) if k == "created_ns" else v for k, v in flat.items()}
     if last_s := flat.pop("backup_last_s", 0):
-        flat["last backup"] = time_text(last_s * 10**9)
+        flat["last backup"] = second_text(last_s)
     for limit in ("capacity_bytes", "capacity_inodes"):
         flat[limit] = flat.get(limit) or "no limit"
     emit_fields((name, size_text(value) if name in sizes and isinstance(value, int) else value) for name, value in flat.items())

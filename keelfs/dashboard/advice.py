@@ -77,9 +77,9 @@ def mirror_trouble(mirror: changelog_pb2.MirrorStatusReply) -> str:
 
 
 def sentence(text: str) -> str:
-    """An error message as a sentence, without the name of the call and of the errno."""
-    text = re.sub(r"^\w+\.\w+(?= needs the role)", "this", text).removesuffix(" (EACCES)")
-    return f"{text[:1].upper()}{text[1:].rstrip('.')}."
+    """An error message as a sentence, without the name of the errno. A client's name keeps its spelling."""
+    text = text.removesuffix(" (EACCES)").rstrip(".")
+    return f"{text}." if re.match(r"\S+ has no grant", text) else f"{text[:1].upper()}{text[1:]}."
 
 
 def _standing(view: ClusterView, may_lose: int) -> str:

@@ -50,7 +50,7 @@ def _health(line: Line) -> cluster_view.ClusterView:
     try:
         view = cluster_view.look(line.clients.addresses, connect)
     except ClientError:
-        if refusals:  # `look` takes a refusal for silence
+        if refusals:  # the error of `look` has no errno, so it would count as silence
             raise refusals[0] from None
         raise
     if len(view.nodes) > 1:

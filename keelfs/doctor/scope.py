@@ -18,7 +18,7 @@ from keelfs.exit_codes import ExitCode
 from keelfs.node import local_plan, node_directory, node_settings
 from keelfs.node.embedded import META
 from keelfs.settings import settings
-from keelfs.target import admin_address, keelfs_mounts, mount_of, server_admin_addresses, settings_for
+from keelfs.target import admin_address, is_path, keelfs_mounts, mount_of, server_admin_addresses, settings_for
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -78,6 +78,8 @@ def scope_of(target: str, admin_at: str) -> Scope:
         return _scope(keelfs_mounts(), _running_servers(), None)
     if target.startswith(SCHEME):
         return Scope(remote=_by_url(target, admin_at, settings()))
+    if not is_path(target) and any(mark in target for mark in ".:,"):  # a plain word is probably a mistyped path
+        return Scope(remote=_by_url(f"{SCHEME}{target}", admin_at, settings()))
     mount = mount_of(Path(target)) or mount_of(Path(os.path.realpath(target)))
     if mount is not None:
         remote = _by_url(mount.source, admin_at, settings_for(str(mount.mountpoint)))

@@ -133,10 +133,12 @@ class _Answer(NamedTuple):
     status: admin_pb2.StatusReply | None
     members: admin_pb2.MembersReply | None
     why: str = ""
+    is_denied: bool = False
 
 
 def look(addresses: Sequence[str], connect: Callable[[str], AbstractContextManager[AdminClient]]) -> ClusterView:
-    """The cluster to which these administration addresses belong. Raises ClientError if no node answers."""
+    """The cluster to which these administration addresses belong. Raises ClientError if no node answers; its exit code is
+    DENIED if the credentials were refused."""
     with ThreadPoolExecutor(_THREADS, "look") as pool:
 
         def ask(wanted: Iterable[str]) -> dict[str, _Answer]:
@@ -145,7 +147,8 @@ def look(addresses: Sequence[str], connect: Callable[[str], AbstractContextManag
         answers = ask(addresses)
         known = _told(answers)
         if known is None:
-            raise ClientError(_nobody(answers), exit_code=ExitCode.UNAVAILABLE)
+            is_denied = any(answer.is_denied for answer in answers.values())
+            raise ClientError(_nobody(answers), exit_code=ExitCode.DENIED if is_denied else ExitCode.UNAVAILABLE)
         for _ in range(_ROUNDS_MAX):
             missing = {member.admin for member in known.members} - answers.keys()
             answers |= ask(sorted(missing))
@@ -158,7 +161,7 @@ def _ask(address: str, connect: Callable[[str], AbstractContextManager[AdminClie
         with connect(address) as node:
             return _Answer(address, node.status(brief=True), node.members())
     except ClientError as error:
-        return _Answer(address, None, None, str(error))
+        return _Answer(address, None, None, str(error), error.exit_code == ExitCode.DENIED)
 
 
 def _told(answers: dict[str, _Answer]) -> admin_pb2.MembersReply | None:

@@ -223,7 +223,7 @@ def test_a_quota_is_set(admin):
 def test_an_operator_sees_no_names_and_makes_a_backup(tab):
     tab.log_in("ops").open("/")
     assert tab.menu() == ["Overview", "Nodes", "Volumes", "Sessions", "Backups", "Mirrors"]
-    expect(tab.rows("Fastest-growing directories").first).to_contain_text("test: directory ")
+    expect(tab.rows("Fastest-growing directories").first).to_contain_text("test:inode ")
     assert not re.search("checkpoints|speech", tab.page.content())
     for path in ("/space", "/quotas", "/trash", "/changelog"):
         assert tab.open(path).status == 403

@@ -202,3 +202,8 @@ async def test_a_client_that_never_reads_loses_its_connection():
                 timer()
         await asyncio.sleep(0)
         assert not state.connections
+
+
+def test_a_sentence_keeps_the_spelling_of_a_clients_name():
+    assert advice.sentence("speech has no grant for this path (EACCES)") == "speech has no grant for this path."
+    assert advice.sentence("this needs the role admin") == "This needs the role admin."

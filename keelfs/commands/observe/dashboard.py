@@ -82,9 +82,7 @@ def _address(listen: str, tls: TlsFiles | None, cert: Path | None, key: Path | N
     if is_loopback(host):
         return host, port
     if tls is None and not settings().insecure:
-        why = (
-            f"this cluster has no TLS and so no logins, and anyone could use {listen}; listen on 127.0.0.1, or pass --insecure"
-        )
+        why = f"without --tls-ca there are no logins, so anyone could use {listen}; listen on 127.0.0.1, or pass --insecure"
         raise ClientError(why, exit_code=ExitCode.USAGE)
     if tls is not None and cert is None:
         why = f"--listen {listen} is reachable from other machines, so logins need HTTPS; give --https-cert and --https-key"
@@ -107,7 +105,7 @@ def _announce(origin: str, logins: Logins, tls: TlsFiles | None, allow_actions: 
     from keelfs.dashboard.logins import LINK_S, sign_login
 
     if tls is None:
-        say("this cluster has no TLS, so the dashboard has no login: every visitor is an administrator")
+        say("without --tls-ca, the dashboard has no login: every visitor is an administrator")
         show(origin)
         return
     say(f"the dashboard is at {origin}; visitors get a token for it with: keelfs token login")

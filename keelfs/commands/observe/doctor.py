@@ -26,7 +26,7 @@ _INDENT: Final = " " * len(f"  warning  {'':{_NAME_WIDTH}}  ")
 def doctor(
     # No argument is a Path: typer would stat(2) it, and hang on a mount that hangs.
     target: Annotated[
-        str, typer.Argument(help="A mountpoint, a keel:// URL, or the directory of a server. Default: this machine.")
+        str, typer.Argument(help="A mountpoint, keel:// URL, host:port, or server directory. Default: this machine.")
     ] = "",
     bundle: Annotated[str, typer.Option(metavar="FILE", help="Also write a support bundle, a tar.gz without secrets.")] = "",
     timeout: Annotated[str, typer.Option(help="How long to wait for one answer.")] = "5s",

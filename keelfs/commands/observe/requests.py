@@ -20,6 +20,7 @@ import typer
 
 from fuseclient.statistics.meter import GROUPS
 from fuseclient.statistics.operation_log import Batch, Filter, Operation
+from fuseclient.volume_url import SCHEME
 from keelfs.commands.connection import JsonOption, grouped
 from keelfs.console import counted, duration_text, emit_json, plain, say, show, size_text
 from keelfs.mounting import live_statistics
@@ -27,8 +28,15 @@ from keelfs.mounting.time_profile import Usage, ranking, usage_of
 from keelfs.quantity import parse_duration
 from keelfs.target import mount_of
 
-# Typer itself would stat(2) a Path, and hang with the mount.
-MountArgument = Annotated[Path, typer.Argument(help="Where the volume is mounted.", metavar="MOUNTPOINT", parser=Path)]
+
+def _mountpoint(text: str) -> Path:
+    """Typer itself would stat(2) a Path, and hang with the mount."""
+    if text.startswith(SCHEME):
+        raise typer.BadParameter("name a mountpoint on this machine; for a whole cluster, use `keelfs top`")
+    return Path(text)
+
+
+MountArgument = Annotated[Path, typer.Argument(help="Where the volume is mounted.", metavar="MOUNTPOINT", parser=_mountpoint)]
 _PLACES: Final = {"meta_s": "metadata service", "store_s": "object store", "lock_s": "locks", "mount_s": "mount"}
 
 
@@ -129,7 +137,8 @@ def profile(
     total = Usage(**facts["total"])
     waiting = f" ({total.waiting} still waiting)" if total.waiting else ""
     operations = counted(total.count, "operation", "operations")
-    show(f"last {round(facts['seconds'], 1):g} s: {operations}{waiting} took {duration_text(total.time_s)}")
+    found = f"{operations}{waiting} took {duration_text(total.time_s)}" if total.count else _nothing(selection)
+    show(f"last {round(facts['seconds'], 1):g} s: {found}")
     if not total.time_s:
         return
     shares = ((place, facts["total"][key] / total.time_s) for key, place in _PLACES.items())
@@ -144,6 +153,14 @@ def profile(
         show(_ROW.format("time", "share", "count", "mean", "max", "mostly at", kind))
         for row in rows:
             show(_row(row, total.time_s, labels.get(row["name"]) if kind == By.PROCESS else None))
+
+
+def _nothing(selection: Selection) -> str:
+    """Repeats the threshold, because a bare number means seconds."""
+    if selection == Selection():
+        return "no operations"
+    threshold = f" of {duration_text(parse_duration(selection.slower_than))} or more" if selection.slower_than else ""
+    return f"no operation{threshold} matches"
 
 
 def _row(row: dict[str, Any], total_s: float, label: str | None) -> str:

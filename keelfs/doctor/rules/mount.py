@@ -14,7 +14,7 @@ if TYPE_CHECKING:
     from keelfs.doctor.verdict import Verdicts
 
 _WAIT_MAX_MS: Final = 10_000  # longer than a failover or a recall
-_BEHIND: Final = "See the checks of the cluster and the store in: keelfs doctor MOUNTPOINT"
+_BEHIND: Final = "Look for the cause under `cluster` and `store`, which are checked if you name the mountpoint"
 
 
 def alive(fact: facts.Liveness) -> Verdicts:
