@@ -111,7 +111,7 @@ MOUNT_RULES: Final[tuple[Rule[Seen], ...]] = (
         _store_wait_s,
         0.2,
         "waits for its object store: requests take {value:.1f} s",
-        "Check the store and the network between it and this machine, for example with `keelfs doctor`.",
+        "Check the store and the network to it: run `keelfs doctor` on the mount's machine.",
     ),
     Rule(
         "metadata-slow",

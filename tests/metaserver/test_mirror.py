@@ -21,7 +21,7 @@ from metaserver.core import keys, machine, quarantine, reads
 from metaserver.core.cluster import mirror
 from metaserver.core.errors import CorruptState
 from metaserver.core.repair.planned_changes import digest
-from metaserver.mirror import takeover
+from metaserver.mirror import follower, takeover
 from metaserver.replica import log_format
 from protos import admin_pb2, changelog_pb2, meta_pb2, raft_pb2
 from protos.client_stream import Disconnected
@@ -394,3 +394,9 @@ async def test_the_other_mirrors_learn_where_the_new_owner_has_its_data(tmp_path
         assert json.loads(volume.settings_json)["store"] == "file:///one"
         assert "far_store" not in volume.settings_json
         assert mirror.find(two.server.store).store.url == "file:///two"
+
+
+async def test_a_mirror_says_that_its_source_is_silent(tmp_path, monkeypatch):
+    async with sites(tmp_path, "away") as (_, copy):
+        monkeypatch.setattr(follower, "_SILENT_MAX_S", 0.05)
+        await until(lambda: "silent for too long" in copy.server.leader_state.follower.heard.trouble)
