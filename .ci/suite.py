@@ -1,7 +1,7 @@
-"""All tests but the soak, in groups, two at a time: `.ci/test`, or `.ci/test PATH...` with groups of one's own.
+"""All tests but the soak, in groups, three at a time: `.ci/test`, or `.ci/test PATH...` with groups of one's own.
 
-- Two workers take the groups from one queue, the longest first, so that both end at about the same time. Real processes and
-  mounts mostly wait, the rest mostly computes: more than two would only make time limits run out.
+- The workers take the groups from one queue, the longest first, so that all end at about the same time. Real processes and
+  mounts often wait: two workers left a quarter of two cores idle.
 - What a group prints comes whole, when the group is done. The last line counts everything.
 - All run in a mount namespace of their own. A program that starts a container meanwhile would copy our mounts into it, and a
   mount ends only when its last copy does.
@@ -35,7 +35,7 @@ if TYPE_CHECKING:
     from types import FrameType
 
 ROOT: Final = Path(__file__).resolve().parent.parent
-WORKERS: Final = 2
+WORKERS: Final = 3
 GRACE_S: Final = 30.0  # for fixtures to clean up after an interrupt
 LIMIT_S = 20 * 60.0  # of a group: pytest cannot end a test that the kernel holds, an unmount by force can
 

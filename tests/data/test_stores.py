@@ -12,7 +12,14 @@ import pytest
 from botocore.exceptions import ClientError, EndpointConnectionError, NoCredentialsError
 
 from fuseclient.objects.local_dir import LocalDir
-from fuseclient.objects.object_store import ObjectDenied, ObjectMissing, ObjectStoreError, ObjectStoreFull, StoreUrlError
+from fuseclient.objects.object_store import (
+    NoCredentials,
+    ObjectDenied,
+    ObjectMissing,
+    ObjectStoreError,
+    ObjectStoreFull,
+    StoreUrlError,
+)
 from fuseclient.objects.s3 import Bucket, S3Store
 from fuseclient.objects.stores import is_local, open_store
 
@@ -236,7 +243,7 @@ def _answer(code: str, status: int) -> ClientError:
         (_answer("SomethingNew", 400), ObjectStoreError, False),
         (_answer("QuotaExceeded", 403), ObjectStoreFull, False),
         (EndpointConnectionError(endpoint_url="http://x"), ObjectStoreError, True),
-        (NoCredentialsError(), ObjectDenied, False),
+        (NoCredentialsError(), NoCredentials, False),
     ],
 )
 def test_answers_are_translated(

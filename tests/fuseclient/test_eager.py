@@ -82,4 +82,5 @@ def test_operations_do_not_depend_on_their_task() -> None:
     package = Path(eager.__file__).parent
     needs_task = re.compile(r"asyncio\.(timeout|timeout_at|current_task|TaskGroup)\(")
     found = {path.relative_to(package).as_posix() for path in package.rglob("*.py") if needs_task.search(path.read_text())}
-    assert found <= {"kernel/loop.py", "session/meta_stream.py", "pyfuse3_driver.py"}  # not within an operation
+    outside_operations = {"kernel/loop.py", "session/meta_stream.py", "statistics/endpoint.py", "pyfuse3_driver.py"}
+    assert found <= outside_operations
