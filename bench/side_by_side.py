@@ -1,4 +1,4 @@
-"""Compares systems that differ by a percent or less.
+"""Compares systems that differ by a few percent.
 
 All systems run side by side, each with a server and its mounts, and take turns with short batches. Their data is in memory, so
 the disk hides no cost. Each figure is the median ratio of a batch to the same batch on the first system.
@@ -13,14 +13,12 @@ import random
 import statistics
 import sys
 import tempfile
-import threading
 import time
-import urllib.request
 from collections import defaultdict
 from pathlib import Path
 from typing import TYPE_CHECKING, NamedTuple
 
-from bench.programs import BenchError, answers, run, spawn, stop, wait_until
+from bench.programs import answers, run, spawn, stop, wait_until
 from keelfs.node.embedded import free_port_pair
 from raft.peer.certificates import make_missing
 
@@ -36,38 +34,47 @@ OPTIONS = ("async", "dirsync")
 class System(NamedTuple):
     checkout: Path = HERE
     granted: str | None = None  # the path of its grant
-    variables: tuple[str, ...] = ()  # NAME=VALUE, for its server and mounts
-    scraped: bool = False  # every second, the server and the mounts that are measured
+    module: str = "keelfs"  # that runs its commands
+    has_metrics: bool = False
+
+
+class Running(NamedTuple):
+    home: Path  # with one mount for each of OPTIONS
+    pids: list[int]  # of the server and all mounts
+    metrics: list[str]  # the addresses of the server's, then those of the mounts in OPTIONS
 
 
 @contextlib.contextmanager
-def mounted(system: System) -> Iterator[Path]:
-    """A directory with one mount for each of OPTIONS."""
+def mounted(system: System) -> Iterator[Running]:
     with tempfile.TemporaryDirectory(dir="/dev/shm") as name, contextlib.ExitStack() as stack:
         home, port = Path(name), free_port_pair()
         url, log = f"keel://127.0.0.1:{port}/vol", home / "log"
-        targets: list[str] = []
+        running = Running(home, [], [])
 
         def keelfs(identity: str, *words: str) -> list[str]:
             tls = [f"--tls-ca={home}/ca.crt", f"--tls-cert={home}/{identity}.crt", f"--tls-key={home}/{identity}.key"]
-            python = ["env", f"PYTHONPATH={system.checkout}", *system.variables, sys.executable, "-P"]
-            return [*python, "-m", "keelfs", *words, *tls]
+            return ["env", f"PYTHONPATH={system.checkout}", sys.executable, "-P", "-m", system.module, *words, *tls]
+
+        def start(command: list[str]) -> None:
+            child = spawn(command, log)
+            stack.callback(stop, [child])
+            running.pids.append(child.pid)
 
         def metrics() -> list[str]:
-            if not system.scraped:
+            if not system.has_metrics:
                 return []
-            targets.append(f"127.0.0.1:{free_port_pair()}")
-            return [f"--metrics={targets[-1]}"]
+            running.metrics.append(f"127.0.0.1:{free_port_pair()}")
+            return [f"--metrics={running.metrics[-1]}"]
 
         def mount(identity: str, path: str, place: Path, *options: str) -> None:
             place.mkdir()
-            stack.callback(stop, [spawn(keelfs(identity, "mount", url + path, str(place), *options), log)])
+            start(keelfs(identity, "mount", url + path, str(place), *options))
             wait_until(place.is_mount, "the mount does not start", log)
 
         for client in ("admin", "team"):
             make_missing(home, client, ["server"], ["127.0.0.1"])
         serving = ("server", f"--data={home}/data", f"--listen=127.0.0.1:{port}", "--backup-check=0s", *metrics())
-        stack.callback(stop, [spawn(keelfs("server", *serving), log)])
+        start(keelfs("server", *serving))
         wait_until(lambda: answers(port + 1), "the server does not start", log)
         run(keelfs("admin", "format", url, f"--store=file://{home}/objects"))
         mount("admin", "", home / "root")  # it stays, so the team shares the leader with another identity
@@ -76,41 +83,14 @@ def mounted(system: System) -> Iterator[Path]:
             run(keelfs("admin", "grant", "add", "team", url + system.granted))
         for option in OPTIONS:
             mount("team", "/team", home / option, "-o", option, *metrics())
-        stack.enter_context(scraping(targets))
-        yield home
+        yield running
 
 
-@contextlib.contextmanager
-def scraping(targets: Sequence[str]) -> Iterator[None]:
-    """Fetch the metrics at these addresses every second. Raises BenchError at the end if that has failed."""
-    done, failures = threading.Event(), []
-    direct = urllib.request.build_opener(urllib.request.ProxyHandler({}))
-
-    def scrape() -> None:
-        while not done.wait(1.0):
-            for target in targets:
-                try:
-                    with direct.open(f"http://{target}/metrics", timeout=30) as answer:
-                        answer.read()
-                except OSError as error:
-                    failures.append(f"cannot scrape {target}: {error}")
-
-    thread = threading.Thread(target=scrape)
-    thread.start()
-    try:
-        yield
-    finally:
-        done.set()
-        thread.join()
-    if failures:
-        raise BenchError(failures[0])
-
-
-def batch_s(directory: Path) -> float:
+def batch_s(directory: Path, files: int = FILES) -> float:
     """The time to create, write, read, rename and remove small files, until the server has everything."""
     began_s = time.perf_counter()
     directory.mkdir()
-    for number in range(FILES):
+    for number in range(files):
         path = directory / str(number)
         path.write_bytes(bytes(1000))
         path.read_bytes()
@@ -121,25 +101,29 @@ def batch_s(directory: Path) -> float:
     return time.perf_counter() - began_s
 
 
-def compare(systems: Mapping[str, System], rounds: int, batches: int = BATCHES) -> None:
+def compare(systems: Mapping[str, System], rounds: int) -> None:
     """Print the time of each system relative to the first one. Each round starts all systems anew."""
     first, *others = systems
     times: dict[tuple[str, str], list[float]] = defaultdict(list)
     for seed in range(rounds):
         with contextlib.ExitStack() as stack:
-            homes = [(name, stack.enter_context(mounted(system))) for name, system in systems.items()]
+            homes = [(name, stack.enter_context(mounted(system)).home) for name, system in systems.items()]
             rng = random.Random(seed)
-            for number, option in enumerate(OPTIONS * batches):
+            for number, option in enumerate(OPTIONS * BATCHES):
                 rng.shuffle(homes)
                 for name, home in homes:
                     times[option, name].append(batch_s(home / option / str(number)))
     for option in OPTIONS:
         for name in others:
-            ratios = [own / base for own, base in zip(times[option, name], times[option, first], strict=True)]
-            low, median, high = statistics.quantiles(ratios)
-            margin = 1.57 * (high - low) / math.sqrt(len(ratios))  # the notch of a box plot: about 95%
-            total = math.fsum(times[option, name]) / math.fsum(times[option, first])  # rare pauses show only here
-            print(
-                f"{option:8} {name:13} {median:.3f} ± {margin:.3f} of the time of {first!r} "
-                f"(quartiles {low:.2f} to {high:.2f}; all {len(ratios)} batches together {total:.3f})"
-            )
+            print_ratio(option, name, times[option, name], first, times[option, first])
+
+
+def print_ratio(option: str, name: str, times_s: Sequence[float], base: str, base_times_s: Sequence[float]) -> None:
+    ratios = [own / other for own, other in zip(times_s, base_times_s, strict=True)]
+    low, median, high = statistics.quantiles(ratios)
+    margin = 1.57 * (high - low) / math.sqrt(len(ratios))  # the notch of a box plot: about 95%
+    total = math.fsum(times_s) / math.fsum(base_times_s)  # rare pauses show only here
+    print(
+        f"{option:8} {name:13} {median:.3f} ± {margin:.3f} of the time of {base!r} "
+        f"(quartiles {low:.2f} to {high:.2f}; all {len(ratios)} batches together {total:.3f})"
+    )

@@ -1,0 +1,48 @@
+"""`keelfs`, with signals that turn the counting of requests off and on while it runs. For observing.py."""
+
+from __future__ import annotations
+
+import functools
+import gc
+import signal
+from typing import Final
+
+from fuseclient.kernel.loop import KernelDriver
+from fuseclient.session.session import Session
+from keelfs.main import main
+from metaserver.activity.directories import Directories
+from metaserver.replica.observers import Observers
+from metaserver.session.session_streams import SessionStreams
+
+OFF: Final = signal.SIGRTMIN
+ON: Final = signal.SIGRTMIN + 1
+#: The attributes by which KEELFS_STATISTICS=0 takes effect for each request.
+_HOOKS: Final = {KernelDriver: "_meter", Session: "round_trips", SessionStreams: "_activity", Observers: "_each_entry"}
+
+
+@functools.cache
+def _switches() -> list[tuple[object, str, dict[int, object]]]:
+    """Each object, its attribute, and the attribute's value after each signal."""
+    found: list[tuple[object, str, dict[int, object]]] = []
+    gc.unfreeze()  # frozen objects are not listed
+    for owner in gc.get_objects():
+        if name := _HOOKS.get(type(owner)):
+            on, off = getattr(owner, name), None
+            if isinstance(owner, Observers):
+                off = [one for one in on if not isinstance(getattr(one, "__self__", None), Directories)]
+            assert on != off, f"{name} is off already"
+            found.append((owner, name, {ON: on, OFF: off}))
+    gc.freeze()
+    assert len(found) == 2, found  # a server and a mount have two each
+    return found
+
+
+def _switch(number: int, frame: object) -> None:
+    for owner, name, values in _switches():
+        setattr(owner, name, values[number])
+
+
+if __name__ == "__main__":
+    signal.signal(OFF, _switch)
+    signal.signal(ON, _switch)
+    main()
