@@ -110,6 +110,8 @@ class DirCache:
         """The cached entry for this name may be outdated."""
         found = self._dirs.get(parent)
         if found is not None:
+            if (item := found.names.get(name)) is not None:
+                self._removed.append((item.ino, parent, name, item.type == _DIRECTORY))
             found.doubt_name(name)
         for window in self._windows.get(parent, ()):
             window.doubt_name(name)

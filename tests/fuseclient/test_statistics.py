@@ -215,6 +215,16 @@ async def test_paths_outlast_removals_and_a_lost_connection() -> None:
     assert paths.of(6).endswith("/b/a/b")
 
 
+async def test_a_name_that_is_in_doubt_still_gives_its_path() -> None:
+    """A refused rmdir puts the name in doubt, perhaps before the log has described the requests below it."""
+    dirs = DirCache()
+    dirs.set(ROOT, DirItem(b"d", 2, DIRECTORY, 0, None))
+    dirs.doubt(ROOT, b"d")
+    paths = Paths(Path("/mnt"), ROOT, dirs)
+    await paths.search([2])
+    assert paths.of(2) == "/mnt/d"
+
+
 async def test_a_profile_says_how_little_a_full_ring_covers() -> None:
     meter, batches, now_s = make_meter(), [], time.monotonic()
     for number in reversed(range(SAMPLES_MAX + 10_000)):
