@@ -11,6 +11,7 @@ import socket
 import subprocess
 import sys
 import threading
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -284,17 +285,20 @@ def test_slow_operations_are_traced_and_a_dead_collector_is_harmless(cluster: Cl
             monkeypatch.setitem(cluster.env, f"OTEL_{name}", value)
         path = cluster.mount("traced", "--trace-slow", "300ms", "-o", "dirsync")
 
+        def thaw_soon() -> None:
+            try:
+                wait_for(lambda: report_of(path).longest_wait_ms > 300, "a slow fsync", every_s=0.05)
+            finally:
+                cluster.thaw("n1")
+
         def slowly(name: str) -> None:
-            with (path / name).open("wb", buffering=0) as file:
+            """This thread makes the call. The mount cannot find the process of a thread that ends at once."""
+            with (path / name).open("wb", buffering=0) as file, ThreadPoolExecutor(1) as other:
                 file.write(bytes(100_000))
                 cluster.freeze("n1")
-                syncing = threading.Thread(target=os.fsync, args=(file,))
-                syncing.start()
-                try:
-                    wait_for(lambda: report_of(path).longest_wait_ms > 300, "a slow fsync", every_s=0.05)
-                finally:
-                    cluster.thaw("n1")
-                    syncing.join()
+                thawing = other.submit(thaw_soon)
+                os.fsync(file)
+                thawing.result()
 
         def spans() -> list[Any]:
             return [span for one in received for scope in one.scope_spans for span in scope.spans]
