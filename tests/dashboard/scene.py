@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import os
 import shutil
+import subprocess
 import threading
 import time
 from dataclasses import dataclass
@@ -103,9 +104,9 @@ def _allocate(path: Path, size_mib: int) -> None:
 
 
 def _store(path: Path) -> None:
-    with path.open("wb", buffering=0) as file:
-        file.write(bytes(100_000))
-        os.fsync(file.fileno())
+    """In another process. A child of this one would inherit the file, and its close would wait for the store, a thread here.
+    Python 3.11.2 runs no thread until a child has closed its descriptors."""
+    subprocess.run(["dd", "if=/dev/zero", f"of={path}", "bs=100000", "count=1", "conv=fsync", "status=none"], check=True)
 
 
 @contextlib.contextmanager
