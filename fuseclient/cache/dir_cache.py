@@ -30,6 +30,10 @@ _FORMER_MAX: Final = 10_000
 _DIRECTORY: Final = 4  # S_IFDIR >> 12
 
 
+def _place(parent: int, item: DirItem) -> Place:
+    return item.ino, parent, item.name, item.type == _DIRECTORY
+
+
 class DirCache:
     __slots__ = ("_added", "_dirs", "_kept", "_limit", "_removed", "_windows", "get", "huge")
 
@@ -103,7 +107,7 @@ class DirCache:
         found.changed(name)
         item = found.remove(name)
         if item is not None:
-            self._removed.append((item.ino, parent, name, item.type == _DIRECTORY))
+            self._removed.append(_place(parent, item))
         return item
 
     def doubt(self, parent: int, name: bytes) -> None:
@@ -111,7 +115,7 @@ class DirCache:
         found = self._dirs.get(parent)
         if found is not None:
             if (item := found.names.get(name)) is not None:
-                self._removed.append((item.ino, parent, name, item.type == _DIRECTORY))
+                self._removed.append(_place(parent, item))
             found.doubt_name(name)
         for window in self._windows.get(parent, ()):
             window.doubt_name(name)
@@ -124,13 +128,13 @@ class DirCache:
         """Former names, and then the cached ones. The cache may change during the iteration."""
         yield from (*self._kept, *self._removed)
         for found in list(self._dirs.values()):
-            yield from ((item.ino, found.ino, item.name, item.type == _DIRECTORY) for item in list(found.names.values()))
+            yield from (_place(found.ino, item) for item in list(found.names.values()))
 
     def clear(self, open_files: Container[int] = ()) -> None:
         """`places` keeps the names of directories and open files: programs go on using them without a lookup."""
         for found in self._dirs.values():
             used = [item for item in found.names.values() if item.type == _DIRECTORY or item.ino in open_files]
-            self._kept.extend([(item.ino, found.ino, item.name, item.type == _DIRECTORY) for item in used])
+            self._kept.extend([_place(found.ino, item) for item in used])
             found.forget()
         for windows in self._windows.values():
             for window in windows:
