@@ -108,7 +108,7 @@ class ChangelogService(AdminPortService, changelog_pb2_grpc.ChangelogServicer):
         log = self._log()
         if request.once or request.now or request.path:
             await self._reported(request.volume, call)
-        wanted = self._wanted(request) if call.tenant is None else _wanted_by(call.tenant, request)
+        wanted = await self._wanted(request) if call.tenant is None else _wanted_by(call.tenant, request)
         describer = Describer(self._txn, log.formers, Paths(self._txn, log.formers, call.entries_max), wanted)
         after, digest = (log.last.index, log.last.digest) if request.now else (request.after, request.digest)
         yield self._changes([], after, digest)  # tells the reader the position from which it gets every change
@@ -146,13 +146,17 @@ class ChangelogService(AdminPortService, changelog_pb2_grpc.ChangelogServicer):
     def _changes(self, found: list[changelog_pb2.Change], index: int, digest: bytes) -> changelog_pb2.Changes:
         return changelog_pb2.Changes(changes=found, index=index, digest=digest, now_ns=machine.last_time(self._txn))
 
-    def _wanted(self, request: changelog_pb2.WatchRequest) -> Wanted:
-        """The filter for a request. Raises AdminError, FsError."""
+    async def _wanted(self, request: changelog_pb2.WatchRequest) -> Wanted:
+        """The filter for a request. Raises AdminError, FsError, ReplicationError."""
         if not request.volume:
             if request.path:
                 raise AdminError(errno.EINVAL, "no-volume", "a path needs a volume")
             return Wanted(done=request.done)
-        volume = self._find(request.volume)
+        try:
+            volume = self._find(request.volume)
+        except AdminError:
+            await self._current()  # a node that has just started may not have applied the volume's creation yet
+            volume = self._find(request.volume)
         path = request.path.strip(b"/")
         if len(path) > wire.PATH_BYTES_MAX:
             raise AdminError(errno.ENAMETOOLONG, "bad-path", f"the path is longer than {wire.PATH_BYTES_MAX} bytes")

@@ -155,3 +155,13 @@ async def test_readers_do_not_delay_a_stop(tmp_path):
         await until_followed(stub)
         await harness.server.stop()
         assert (await asyncio.wait_for(waiting, DEADLINE_S))[:2] == (Code.UNAVAILABLE, "stopping")
+
+
+async def test_a_node_that_is_behind_catches_up_before_it_denies_a_volume(tmp_path, monkeypatch):
+    async with serving(tmp_path, volume=False) as harness, feed(harness) as stub:
+
+        async def catch_up(service):
+            await harness.make_volume()
+
+        monkeypatch.setattr("metaserver.changelog.feed.ChangelogService._current", catch_up)
+        assert await changes(stub, 0, volume="vol") == []
