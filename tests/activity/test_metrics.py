@@ -88,8 +88,10 @@ async def test_a_mirror_has_its_metrics_and_lags_while_its_source_is_silent(tmp_
         assert {name: row for name, row in found.rows().items() if "_mirror_" in name} == documented(OF_MIRRORS)
         assert [found(f"keelfs_mirror_{name}") for name in ("data_pending_bytes", "data_failing", "halted")] == [9, 0, 0]
         assert found("keelfs_backup_late") is None
+        follower = copy.server.leader_state.follower
+        await until(lambda: not follower.heard.trouble)  # at first, the source "has not been reached yet"
         await source.server.ports.stop(0)
-        await until(lambda: copy.server.leader_state.follower.heard.trouble)
+        await until(lambda: follower.heard.trouble)
         lags = [(await scrape(copy.server))("keelfs_mirror_lag_seconds") for _ in range(2)]
         assert 0 < lags[0] < lags[1]
 
