@@ -10,6 +10,7 @@ from typing import Final
 from fuseclient.kernel.loop import KernelDriver
 from fuseclient.session.session import Session
 from keelfs.main import main
+from metaserver.activity import leader_activity, sampler
 from metaserver.activity.directories import Directories
 from metaserver.replica.observers import Observers
 from metaserver.session.session_streams import SessionStreams
@@ -43,6 +44,8 @@ def _switch(number: int, frame: object) -> None:
 
 
 if __name__ == "__main__":
+    # Counting is on in one turn of three. With its usual period, the leader would take a whole second's samples in that third.
+    vars(leader_activity)["PERIOD_S"] = 3 * sampler.PERIOD_S
     signal.signal(OFF, _switch)
     signal.signal(ON, _switch)
     main()

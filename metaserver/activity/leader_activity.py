@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 from metaserver.activity.directories import Directories
 from metaserver.activity.mount_reports import SLOT_S, WINDOW_S
-from metaserver.activity.sampler import Sampler
+from metaserver.activity.sampler import PERIOD_S, Sampler
 from metaserver.activity.tally import LEADER, Tally
 
 if TYPE_CHECKING:
@@ -70,7 +70,7 @@ class LeaderActivity:
 
     async def run(self) -> None:
         for second in itertools.count(1):
-            await asyncio.sleep(1.0)
+            await asyncio.sleep(PERIOD_S)
             self._sampler.restart()
             self.directories.sampler.restart()
             if second % SLOT_S == 0:

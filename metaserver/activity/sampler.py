@@ -7,23 +7,30 @@ from typing import TYPE_CHECKING, Final
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
-#: The first so many events after `restart` are all samples. After each so many more samples, the gaps are twice as long.
+PERIOD_S: Final = 1.0
+#: So many samples of a period have its first gap. After a period with fewer than twice as many events, they have no gaps.
 RUN: Final = 32
+#: After that, the gaps double with each so many samples.
+_STEP: Final = 12
 
 
 class Sampler:
-    """Call `restart` once a second. Then 1,000 events a second give 160 samples, and 100,000 give 370.
+    """Call `restart` every PERIOD_S. A steady stream gives about RUN samples in a period, and a sudden 100,000 events give 175.
 
     `draw` returns random numbers from 0 to 1. With fixed gaps, a program that alternates two operations would show only one.
     """
 
     def __init__(self, draw: Callable[[], float]) -> None:
         self._draw = draw
-        self._taken = 0
+        self._taken = 0  # samples in this period
+        self._events = 0  # that they stand for
+        self._first_gap = self._mean_gap = 1
         self._skip = 0  # events before the next sample
 
     def restart(self) -> None:
-        self._taken = self._skip = 0
+        self._first_gap = self._mean_gap = max(1, self._events // RUN)
+        self._taken = self._events = 0
+        self._skip = int(self._draw() * self._mean_gap)
 
     def pick(self, count: int) -> Sequence[tuple[int, int]]:
         """The samples among the next `count` events: the position of each, and how many events it stands for."""
@@ -32,8 +39,9 @@ class Sampler:
             return ()
         picked = []
         while self._skip < 0:
-            picked.append((count + self._skip, 1 << self._taken // RUN))
+            picked.append((count + self._skip, self._mean_gap))
             self._taken += 1
-            mean_gap = 1 << self._taken // RUN
-            self._skip += 1 + int(self._draw() * (2 * mean_gap - 1))
+            self._events += self._mean_gap
+            self._mean_gap = self._first_gap << max(0, (self._taken - RUN) // _STEP + 1)
+            self._skip += 1 + int(self._draw() * (2 * self._mean_gap - 1))
         return picked

@@ -23,6 +23,7 @@ def test_few_events_are_all_samples() -> None:
     sampler = Sampler(random.Random(1).random)
     sampler.pick(10_000)
     sampler.restart()
+    sampler.restart()  # a quiet period
     assert [*sampler.pick(3), *sampler.pick(0), *sampler.pick(RUN - 3)] == [(at, 1) for at in (*range(3), *range(RUN - 3))]
 
 
@@ -35,8 +36,8 @@ def test_samples_estimate_operations_that_alternate(batch: int) -> None:
             for at, weight in sampler.pick(batch):
                 counted[at % 2] += weight
                 samples += 1
-    assert samples < 20 * 300
-    assert dict(counted) == pytest.approx({0: 100_000, 1: 100_000}, rel=0.1)
+    assert samples < 20 * 50
+    assert dict(counted) == pytest.approx({0: 100_000, 1: 100_000}, rel=0.15)
 
 
 def encoded(**fields: object) -> bytes:
