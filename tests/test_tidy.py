@@ -47,6 +47,8 @@ ONLY_IN = {
     "uvicorn": ("keelfs/dashboard/",),
     "jinja2": ("keelfs/dashboard/",),
     "jwt": ("metaserver/access/tokens.py",),
+    "lightkube": ("keelfs/kubernetes/api.py",),
+    "httpx2": ("keelfs/kubernetes/api.py",),
     "typer": ("keelfs/",),
     "rich": ("keelfs/", "bench/"),
 }

@@ -1,0 +1,7 @@
+"""`keelfs csi ...`: the parts of the Kubernetes driver, one file each. They import the Kubernetes client only when they run."""
+
+from __future__ import annotations
+
+import typer
+
+app = typer.Typer(help="Run the parts of the Kubernetes driver.", no_args_is_help=True)

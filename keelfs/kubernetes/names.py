@@ -1,0 +1,23 @@
+"""The names under which KeelFS appears in Kubernetes, and the standard ones that it reads."""
+
+from __future__ import annotations
+
+from typing import Final
+
+DRIVER: Final = "csi.keelfs.io"
+NAMESPACE: Final = "keelfs"  # of the driver and its mount pods, by default
+PREFIX: Final = "keelfs.io/"  # of our labels, annotations and finalizers
+
+#: Kubernetes reserves the parameters and volume attributes that begin with these.
+CSI_PREFIX: Final = "csi.storage.k8s.io/"
+RESERVED_PREFIXES: Final = (CSI_PREFIX, "storage.kubernetes.io/")
+
+#: Parameters that a provisioner adds to those of the class. CreateVolume copies the first two into the volume attributes.
+CLAIM_NAME: Final = f"{CSI_PREFIX}pvc/name"
+CLAIM_NAMESPACE: Final = f"{CSI_PREFIX}pvc/namespace"
+PV_NAME: Final = f"{CSI_PREFIX}pv/name"
+
+#: Volume attributes that the kubelet adds for NodePublishVolume.
+POD_NAME: Final = f"{CSI_PREFIX}pod.name"
+POD_NAMESPACE: Final = f"{CSI_PREFIX}pod.namespace"
+POD_UID: Final = f"{CSI_PREFIX}pod.uid"

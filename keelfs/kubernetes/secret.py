@@ -1,0 +1,106 @@
+"""The Secret that leads to a KeelFS cluster: its servers, a client certificate, and perhaps the keys of the bucket.
+
+No message quotes a value of it.
+"""
+
+from __future__ import annotations
+
+import base64
+import contextlib
+import os
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, Final, Self
+
+from cryptography import x509
+
+from fuseclient.errors import ClientError
+from fuseclient.tls import TlsFiles
+from fuseclient.volume_url import Address, VolumeUrl, parse_address
+from keelfs.exit_codes import ExitCode
+from metaserver.access import tokens
+from metaserver.access.policy import Denied
+from metaserver.core.access.grant import Grant, Mode, Role
+from raft.peer.certificates import alternative_names, principals
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator, Mapping
+
+STORE_VARIABLES: Final = ("AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY", "AWS_SESSION_TOKEN", "AWS_DEFAULT_REGION")
+_TLS_KEYS: Final = ("ca.crt", "tls.crt", "tls.key")
+_SERVERS_MAX: Final = 16
+
+
+@dataclass(frozen=True, slots=True)
+class Secret:
+    """`ca`, `cert`, `key`: PEM. They are empty for a cluster without TLS."""
+
+    servers: tuple[Address, ...]
+    ca: str = field(default="", repr=False)
+    cert: str = field(default="", repr=False)
+    key: str = field(default="", repr=False)
+    store_variables: tuple[tuple[str, str], ...] = field(default=(), repr=False)
+
+    @classmethod
+    def parse(cls, given: Mapping[str, str]) -> Self:
+        """From the `secrets` of a CSI request. Raises ClientError."""
+        if not given:
+            raise _wrong("is missing; name it in the class (csi.storage.k8s.io/*-secret-name) or in the PersistentVolume")
+        needed = ("servers",) if given.get("insecure", "").strip() == "true" else ("servers", *_TLS_KEYS)
+        if missing := [key for key in needed if not given.get(key)]:
+            raise _wrong(f"lacks {', '.join(missing)}; add the missing keys")
+        try:
+            servers = tuple(parse_address(part.strip()) for part in given["servers"].split(",")[:_SERVERS_MAX])
+        except ClientError:
+            raise _wrong("has a wrong value for servers; write host[:port],...") from None
+        ca, cert, key = (given[name] if name in needed else "" for name in _TLS_KEYS)
+        return cls(servers, ca, cert, key, tuple((name, given[name].strip()) for name in STORE_VARIABLES if given.get(name)))
+
+    @property
+    def insecure(self) -> bool:
+        return not self.ca
+
+    def url(self, volume: str, path: str = "") -> VolumeUrl:
+        return VolumeUrl(self.servers, volume, path.encode())
+
+    def token(self, volume: str, path: str, label: str, now_s: float, ttl_s: int, *, read_only: bool = False) -> str:
+        """Sign a token for one directory. Raises ClientError."""
+        try:
+            chain = x509.load_pem_x509_certificates(self.cert.encode())
+            name = principals(alternative_names(chain[0])[1])[0].name
+        except (ValueError, IndexError):
+            raise _wrong("has no KeelFS client certificate in tls.crt; create one with `keelfs certs client`") from None
+        limit = Grant(name, Role.MOUNT, volume, path.encode(), mode=Mode.READ_ONLY if read_only else Mode.READ_WRITE)
+        try:
+            return tokens.create(limit, label, now_s, ttl_s, chain, self.key.encode())
+        except Denied as error:
+            raise _wrong(f"cannot sign a token: {error}") from None
+
+    @contextlib.contextmanager
+    def files(self) -> Iterator[TlsFiles | None]:
+        """The certificates as files in this process's memory, so that the key never reaches a disk. None: without TLS. Raises
+        ClientError."""
+        if self.insecure:
+            yield None
+            return
+        with contextlib.ExitStack() as stack:
+            paths = []
+            for name, text in zip(_TLS_KEYS, (self.ca, self.cert, self.key), strict=True):
+                file = stack.enter_context(open(os.memfd_create(name), "wb", buffering=0))
+                file.write(text.encode())
+                paths.append(Path(f"/proc/self/fd/{file.fileno()}"))
+            files = TlsFiles(*paths)
+            try:
+                files.context()
+            except ClientError:
+                raise _wrong("cannot be used: ca.crt, tls.crt and tls.key must be PEM, and the key must fit tls.crt") from None
+            yield files
+
+
+def values(secret: Mapping[str, Any]) -> dict[str, str]:
+    """The data of a Secret object of the API, as a CSI request carries them."""
+    return {key: base64.b64decode(value).decode(errors="replace") for key, value in (secret.get("data") or {}).items()}
+
+
+def _wrong(what: str) -> ClientError:
+    return ClientError(f"the Secret {what}", exit_code=ExitCode.USAGE)
