@@ -1,0 +1,92 @@
+"""Passes the FUSE descriptor of a mount between processes, over a Unix socket in the state directory.
+
+A client connects and gets one byte with the descriptor. Neither side trusts the other, or the directory: no call follows a
+symbolic link in it or waits for long. The directory's path may be longer than a socket's address.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import socket
+import stat
+from typing import TYPE_CHECKING, Final
+
+if TYPE_CHECKING:
+    from pathlib import Path
+
+HOLDER_SOCKET: Final = "holder.sock"
+SPARE_SOCKET: Final = "spare.sock"
+_FUSE_DEVICE: Final = os.makedev(10, 229)
+
+
+def listen(path: Path, *, owner: tuple[int, int] | None = None) -> socket.socket:
+    """A non-blocking socket at `path`, in place of any file there. Only its `owner` (user, group; by default this process's)
+    and root may connect. Raises OSError."""
+    with contextlib.ExitStack() as stack:
+        directory = os.open(path.parent, os.O_PATH | os.O_DIRECTORY | os.O_NOFOLLOW)
+        stack.callback(os.close, directory)
+        with contextlib.suppress(FileNotFoundError):
+            os.unlink(path.name, dir_fd=directory)
+        listener = stack.enter_context(socket.socket(socket.AF_UNIX))
+        os.fchmod(listener.fileno(), 0o600)  # the file gets this mode
+        listener.bind(f"/proc/self/fd/{directory}/{path.name}")
+        if owner is not None:
+            bound = _open_socket(path)
+            stack.callback(os.close, bound)
+            os.chown(f"/proc/self/fd/{bound}", *owner)
+        listener.listen()
+        listener.setblocking(False)
+        return listener.dup()
+
+
+def give(listener: socket.socket, fd: int) -> None:
+    """Send `fd` to a client that waits at the listener. Call this when the listener is readable. Never blocks or raises."""
+    with contextlib.suppress(OSError), listener.accept()[0] as client:
+        client.setblocking(False)
+        socket.send_fds(client, [b"F"], [fd])
+
+
+def connect(path: Path, timeout_s: float) -> socket.socket:
+    """A connection to the socket at `path`, with a timeout for each call. Raises OSError."""
+    target = _open_socket(path)
+    line = socket.socket(socket.AF_UNIX)
+    try:
+        line.settimeout(timeout_s)
+        line.connect(f"/proc/self/fd/{target}")
+    except OSError:
+        line.close()
+        raise
+    finally:
+        os.close(target)
+    return line
+
+
+def fetch(path: Path, timeout_s: float = 2.0) -> int | None:
+    """The descriptor that is served at `path`; the caller closes it. None: no process serves it, or it is not /dev/fuse."""
+    try:
+        with connect(path, timeout_s) as line:
+            _, fds, _, _ = socket.recv_fds(line, 1, 1)
+    except OSError:
+        return None
+    if len(fds) == 1 and _is_fuse(fds[0]):
+        os.set_inheritable(fds[0], False)
+        return fds[0]
+    for fd in fds:
+        os.close(fd)
+    return None
+
+
+def _is_fuse(fd: int) -> bool:
+    found = os.fstat(fd)
+    return stat.S_ISCHR(found.st_mode) and found.st_rdev == _FUSE_DEVICE
+
+
+def _open_socket(path: Path) -> int:
+    """A descriptor that names the socket file. A file with several names may be another service's socket."""
+    fd = os.open(path, os.O_PATH | os.O_NOFOLLOW)
+    found = os.fstat(fd)
+    if not stat.S_ISSOCK(found.st_mode) or found.st_nlink > 1:
+        os.close(fd)
+        raise ConnectionRefusedError(f"{path} is not a socket")
+    return fd

@@ -1,0 +1,60 @@
+"""The status file of a state directory: what the holder tells processes that must not touch the mount."""
+
+from __future__ import annotations
+
+import enum
+import json
+import os
+import stat
+from dataclasses import asdict, dataclass
+from typing import TYPE_CHECKING, Final
+
+if TYPE_CHECKING:
+    from pathlib import Path
+
+STATUS_FILE: Final = "status.json"
+_BYTES_MAX: Final = 64 << 10
+_TEXT_MAX: Final = 2000
+
+
+class State(enum.StrEnum):
+    STARTING = "starting"  # also during a takeover
+    SERVING = "serving"
+    FAILED = "failed"
+    ENDED = "ended"  # unmounted
+
+
+@dataclass(frozen=True, slots=True)
+class Status:
+    """`takeovers`: how many workers have continued the mount after another one. `holder`: its host name."""
+
+    state: State = State.STARTING
+    error: str = ""
+    version: str = ""
+    takeovers: int = 0
+    holder: str = ""
+
+
+def write_status(directory: Path, status: Status) -> None:
+    """Raises OSError."""
+    replace_file(directory / STATUS_FILE, json.dumps(asdict(status)))
+
+
+def read_status(directory: Path) -> Status | None:
+    """None if the file is missing or malformed. It may be hostile: this follows no link, never blocks, and cuts long texts."""
+    try:
+        with open(os.open(directory / STATUS_FILE, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK), "rb") as file:
+            if not stat.S_ISREG(os.fstat(file.fileno()).st_mode):
+                return None
+            found = json.loads(file.read(_BYTES_MAX))
+        error, version, holder = (str(found[name])[:_TEXT_MAX] for name in ("error", "version", "holder"))
+        return Status(State(found["state"]), error, version, int(found["takeovers"]), holder)
+    except (OSError, ValueError, KeyError, TypeError, OverflowError, RecursionError):
+        return None
+
+
+def replace_file(path: Path, text: str) -> None:
+    """Write a file so that readers see the old or the new text. Raises OSError."""
+    draft = path.with_suffix(".new")
+    draft.write_text(text)
+    draft.replace(path)
