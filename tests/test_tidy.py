@@ -10,7 +10,7 @@ import pytest
 
 ROOT = Path(__file__).resolve().parent.parent
 PACKAGES = ("keelfs", "metaserver", "raft", "protos", "fuseclient")
-TOOLS = ("bench", "jepsen")  # that nothing of the product may import
+TOOLS = ("bench", "jepsen", "images")  # that nothing of the product may import
 MODULES = sorted(
     path
     for package in (*PACKAGES, *TOOLS)
@@ -29,6 +29,7 @@ MAY_IMPORT = {
     "fuseclient/lease": {"fuseclient", "protos", "metaserver.core", "metaserver.wire", "metaserver.lease"},
     "keelfs": {"metaserver", "fuseclient", "protos", "raft"},
     "bench": {"fuseclient", "protos", "metaserver", "raft", "keelfs"},
+    "images": set(),
     "jepsen/checkers": {"jepsen.errors", "jepsen.history"},
     "jepsen": {"fuseclient", "protos", "metaserver", "raft", "keelfs"},
 }
@@ -81,6 +82,7 @@ BASES = {
     "ClientError",
     "BenchError",
     "HarnessError",
+    "ImageError",
 }
 
 VAGUE = {"utils", "util", "common", "helpers", "helper", "misc"}

@@ -1,0 +1,1 @@
+"""Builds the container image of KeelFS, without a registry, a container engine or root: `python -m images`."""
