@@ -6,7 +6,6 @@ import contextlib
 import os
 import sys
 from dataclasses import replace
-from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any, Final
 
@@ -160,8 +159,9 @@ def _metrics(address: str) -> Metrics:
     if not address:
         return contextlib.nullcontext
     from keelfs.metrics import catalog, endpoint
+    from metaserver.port.health import can_vote
 
-    return partial(endpoint.serving, address, catalog.SERVER)
+    return lambda node: endpoint.serving(address, catalog.SERVER, node, lambda: can_vote(node.resources.replicator.status()))
 
 
 def _serve(config: ServerConfig, ready: Ready, backup_check_s: float, metrics: Metrics) -> int:

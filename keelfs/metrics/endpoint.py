@@ -1,4 +1,4 @@
-"""Answers `GET /metrics` on the event loop of a server or mount.
+"""Answers `GET /metrics` on the event loop of a server or mount. A server also answers `GET /ready`, for probes without TLS.
 
 The HTTP server of prometheus-client starts a thread for every connection, without a limit, and would read state that belongs to
 the event loop. This one has the limits of the other ports.
@@ -37,7 +37,9 @@ _ANSWER: Final = (
 
 
 @contextlib.asynccontextmanager
-async def serving(address: str, metrics: Sequence[Group[Source, Any]], source: Source) -> AsyncIterator[int]:
+async def serving(
+    address: str, metrics: Sequence[Group[Source, Any]], source: Source, is_ready: Callable[[], bool] | None = None
+) -> AsyncIterator[int]:
     """Serve the metrics of `source`, and yield the port. Raises ServerError."""
     one_at_a_time, next_s = asyncio.Lock(), 0.0
 
@@ -53,7 +55,7 @@ async def serving(address: str, metrics: Sequence[Group[Source, Any]], source: S
                 next_s = ended_s + min(_PAUSE_FACTOR * (ended_s - began_s), _PAUSE_MAX_S)
 
     listener = Listener(
-        lambda opening: _Scrape(opening, render),
+        lambda opening: _Scrape(opening, render, is_ready),
         limits=_LIMITS,
         on_fatal=lambda error: _log.error("the metrics port could not accept a connection", exc_info=error),
     )
@@ -71,7 +73,8 @@ async def serving(address: str, metrics: Sequence[Group[Source, Any]], source: S
 class _Scrape(asyncio.Protocol):
     """One request. The connection stays an opening, so newer ones displace it if it is silent."""
 
-    def __init__(self, opening: Opening, render: Callable[[], Awaitable[bytes]]) -> None:
+    def __init__(self, opening: Opening, render: Callable[[], Awaitable[bytes]], is_ready: Callable[[], bool] | None) -> None:
+        self._is_ready = is_ready
         self._opening = opening
         self._render = render
         self._request = b""
@@ -97,6 +100,8 @@ class _Scrape(asyncio.Protocol):
             except Exception as error:  # looking must never stop a server or a mount
                 _log.error("the metrics could not be collected", exc_info=error)
                 status, body = b"500 Internal Server Error", b"The metrics could not be collected; see the log.\n"
+        elif self._is_ready is not None and self._request.startswith(b"GET /ready "):
+            status, body = (b"200 OK", b"ready\n") if self._is_ready() else (b"503 Service Unavailable", b"not ready\n")
         if not self._transport.is_closing():
             self._transport.write(_ANSWER % (status, len(body), body))
             self._transport.close()

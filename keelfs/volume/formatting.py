@@ -61,8 +61,10 @@ def check_store(store: str, name: str) -> bool:
             return next(iter(opened.list(f"{name}/")), None) is None
 
 
-def create_volume(client: AdminClient, name: str, settings: dict[str, Any]) -> admin_pb2.Volume:
-    """Create the volume. Its root directory belongs to the caller. Raises ClientError."""
+def create_volume(
+    client: AdminClient, name: str, settings: dict[str, Any], owner: tuple[int, int] | None = None
+) -> admin_pb2.Volume:
+    """Create the volume. Its root directory belongs to `owner` (user, group), or else to the caller. Raises ClientError."""
     existing = {volume.name for volume in client.volumes()}  # first, so that without a server nothing is created in the store
     if name in existing:
         raise ClientError(f"volume {name!r} exists already; mount it, or choose another name", errno=errno.EEXIST)
@@ -73,6 +75,7 @@ def create_volume(client: AdminClient, name: str, settings: dict[str, Any]) -> a
             "volume is no longer needed, start its cluster and remove it with 'keelfs volume destroy'."
         )
     settings = settings | {"durability": settings.get("durability") or site_settings().default_durability}
-    made = client.create_volume(name, json.dumps(settings), uid=os.getuid(), gid=os.getgid(), mode=0o755)
+    uid, gid = owner or (os.getuid(), os.getgid())
+    made = client.create_volume(name, json.dumps(settings), uid=uid, gid=gid, mode=0o755)
     store_owner.claim_at(client, made, store_owner.Effort.FORCED)  # the store has no other volume's objects
     return made

@@ -29,6 +29,11 @@ def is_close(status: ReplicatorStatus) -> bool:
     return status.leader is not None and status.index_committed - status.index_applied <= LAG_MAX
 
 
+def can_vote(status: ReplicatorStatus) -> bool:
+    """Whether the node counts for the majority now, so that another one may be stopped."""
+    return is_close(status) and status.role in ("leader", "follower", "single")
+
+
 class Health:
     """The answers of the health service. They are NOT_SERVING until `tell` changes them."""
 

@@ -4,4 +4,8 @@ from __future__ import annotations
 
 import typer
 
+from keelfs.commands.csi import meta
+
 app = typer.Typer(help="Run the parts of the Kubernetes driver.", no_args_is_help=True)
+app.command("setup")(meta.setup)
+app.command("join")(meta.join)

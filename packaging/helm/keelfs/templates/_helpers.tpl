@@ -1,0 +1,49 @@
+{{- define "keelfs.image" -}}
+{{ .Values.image.repository }}:{{ .Values.image.tag | default .Chart.AppVersion }}
+{{- end }}
+
+{{/* These two take (list . "COMPONENT"). */}}
+{{- define "keelfs.selector" -}}
+app.kubernetes.io/name: keelfs
+app.kubernetes.io/component: {{ index . 1 }}
+{{- end }}
+
+{{- define "keelfs.labels" -}}
+{{ include "keelfs.selector" . }}
+app.kubernetes.io/instance: {{ (first .).Release.Name }}
+{{- end }}
+
+{{/* For every pod's spec. Service links would be variables that begin with KEELFS_, like the settings. */}}
+{{- define "keelfs.podDefaults" -}}
+enableServiceLinks: false
+{{- with .Values.image.pullSecrets }}
+imagePullSecrets:
+  {{- range . }}
+  - name: {{ . }}
+  {{- end }}
+{{- end }}
+{{- end }}
+
+{{/* The fields of a container's securityContext that the Pod Security Standard "restricted" asks for. */}}
+{{- define "keelfs.restricted" -}}
+runAsNonRoot: true
+runAsUser: 65532
+runAsGroup: 65532
+allowPrivilegeEscalation: false
+readOnlyRootFilesystem: true
+capabilities: {drop: [ALL]}
+seccompProfile: {type: RuntimeDefault}
+{{- end }}
+
+{{/* Fields of an unprivileged container of the KeelFS image. */}}
+{{- define "keelfs.container" -}}
+image: {{ include "keelfs.image" . }}
+imagePullPolicy: {{ .Values.image.pullPolicy }}
+terminationMessagePolicy: FallbackToLogsOnError
+securityContext:
+  {{- include "keelfs.restricted" . | nindent 2 }}
+{{- end }}
+
+{{- define "keelfs.bucketKeys" -}}
+envFrom: [{{ with .Values.store.secret }}{secretRef: {name: {{ . }}}}{{ end }}]
+{{- end }}

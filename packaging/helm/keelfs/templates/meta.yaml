@@ -1,0 +1,174 @@
+{{- if .Values.meta.enabled }}
+{{- $meta := .Values.meta }}
+{{- if and .Values.storageClass.enabled (eq ($meta.storage.className | default (ternary .Values.storageClass.name "" .Values.storageClass.isDefault)) .Values.storageClass.name) }}
+{{- fail "KeelFS cannot keep its metadata on KeelFS: set meta.storage.className to a class of local or block storage" }}
+{{- end }}
+apiVersion: v1
+kind: ServiceAccount
+metadata:
+  name: keelfs-meta
+  namespace: {{ .Release.Namespace }}
+  labels: {{- include "keelfs.labels" (list . "meta") | nindent 4 }}
+  annotations: {{ toJson $meta.serviceAccountAnnotations }}
+automountServiceAccountToken: false
+---
+# Any pod that is ready.
+apiVersion: v1
+kind: Service
+metadata:
+  name: keelfs-meta
+  namespace: {{ .Release.Namespace }}
+  labels: {{- include "keelfs.labels" (list . "meta") | nindent 4 }}
+spec:
+  selector: {{- include "keelfs.selector" (list . "meta") | nindent 4 }}
+  ports:
+    - {name: client, port: 7420}
+    - {name: admin, port: 7421}
+{{- range until (int $meta.replicas) }}
+---
+# A fixed address for one pod. A headless Service would leave the pod's old address in DNS caches.
+apiVersion: v1
+kind: Service
+metadata:
+  name: keelfs-meta-{{ . }}
+  namespace: {{ $.Release.Namespace }}
+  labels: {{- include "keelfs.labels" (list $ "meta") | nindent 4 }}
+spec:
+  selector:
+    statefulset.kubernetes.io/pod-name: keelfs-meta-{{ . }}
+  publishNotReadyAddresses: true
+  ports:
+    - {name: client, port: 7420}
+    - {name: admin, port: 7421}
+    - {name: peer, port: 7422}
+{{- end }}
+{{- if gt (int $meta.replicas) 1 }}
+---
+apiVersion: policy/v1
+kind: PodDisruptionBudget
+metadata:
+  name: keelfs-meta
+  namespace: {{ .Release.Namespace }}
+  labels: {{- include "keelfs.labels" (list . "meta") | nindent 4 }}
+spec:
+  maxUnavailable: 1
+  selector:
+    matchLabels: {{- include "keelfs.selector" (list . "meta") | nindent 6 }}
+{{- end }}
+---
+apiVersion: apps/v1
+kind: StatefulSet
+metadata:
+  name: keelfs-meta
+  namespace: {{ .Release.Namespace }}
+  labels: {{- include "keelfs.labels" (list . "meta") | nindent 4 }}
+spec:
+  replicas: {{ $meta.replicas }}
+  serviceName: keelfs-meta
+  podManagementPolicy: Parallel  # no pod is ready before a majority runs
+  minReadySeconds: {{ $meta.minReadySeconds }}
+  selector:
+    matchLabels: {{- include "keelfs.selector" (list . "meta") | nindent 6 }}
+  template:
+    metadata:
+      labels: {{- include "keelfs.labels" (list . "meta") | nindent 8 }}
+      annotations: {{ toJson (merge (dict "kubectl.kubernetes.io/default-container" "server") $meta.podAnnotations) }}
+    spec:
+      {{- include "keelfs.podDefaults" . | nindent 6 }}
+      serviceAccountName: keelfs-meta
+      priorityClassName: {{ quote $meta.priorityClassName }}
+      nodeSelector: {{ toJson $meta.nodeSelector }}
+      tolerations: {{ toJson $meta.tolerations }}
+      terminationGracePeriodSeconds: 60
+      securityContext: {fsGroup: 65532, fsGroupChangePolicy: OnRootMismatch}
+      affinity:
+        podAntiAffinity:
+          {{- $others := dict "matchLabels" (include "keelfs.selector" (list . "meta") | fromYaml) }}
+          {{- $node := dict "topologyKey" "kubernetes.io/hostname" "labelSelector" $others }}
+          {{- if eq $meta.antiAffinity "required" }}
+          requiredDuringSchedulingIgnoredDuringExecution:
+            - {{ toJson $node }}
+          {{- end }}
+          preferredDuringSchedulingIgnoredDuringExecution:
+            - weight: 100
+              podAffinityTerm: {{ toJson $node }}
+            - weight: 100
+              podAffinityTerm: {{ toJson (dict "topologyKey" "topology.kubernetes.io/zone" "labelSelector" $others) }}
+      initContainers:
+        - name: join
+          {{- include "keelfs.container" . | nindent 10 }}
+          args:
+            - csi
+            - join
+            - $(POD)
+            - --namespace={{ .Release.Namespace }}
+            - --data=/data/node
+            - --certs=/certs
+            - --admin-secret=/admin
+            - --record=/cluster/id
+          env:
+            - {name: POD, valueFrom: {fieldRef: {fieldPath: metadata.name}}}
+          resources: {{ toJson $meta.resources }}
+          volumeMounts:
+            - {name: data, mountPath: /data}
+            - {name: certs, mountPath: /certs}
+            - {name: admin, mountPath: /admin}
+            - {name: cluster, mountPath: /cluster}
+      containers:
+        - name: server
+          {{- include "keelfs.container" . | nindent 10 }}
+          args:
+            - server
+            - --data=/data/node
+            - --metrics=0.0.0.0:7423
+            - --session-ttl={{ $meta.sessionTtl }}
+            - --delete-delay={{ $meta.deleteDelay }}
+            {{- range $meta.extraArgs }}
+            - {{ quote . }}
+            {{- end }}
+          {{- include "keelfs.bucketKeys" . | nindent 10 }}
+          env:  # for commands in this container
+            - {name: POD, valueFrom: {fieldRef: {fieldPath: metadata.name}}}
+            - {name: KEELFS_TLS_CA, value: /certs/ca.crt}
+            - {name: KEELFS_TLS_CERT, value: /certs/$(POD).crt}
+            - {name: KEELFS_TLS_KEY, value: /certs/$(POD).key}
+          ports:
+            - {name: client, containerPort: 7420}
+            - {name: admin, containerPort: 7421}
+            - {name: peer, containerPort: 7422}
+            - {name: metrics, containerPort: 7423}
+          # A new node has started when it votes. The command promotes it once it has caught up, and does nothing for a voter.
+          startupProbe:
+            exec:
+              command: [sh, -c, "keelfs cluster promote $POD keel://keelfs-meta.{{ .Release.Namespace }}.svc,localhost --timeout 30s"]
+            periodSeconds: 2
+            timeoutSeconds: 90
+            failureThreshold: 100000
+          readinessProbe:
+            httpGet: {path: /ready, port: metrics}
+            periodSeconds: 2
+            timeoutSeconds: 5
+            failureThreshold: 5
+          resources: {{ toJson $meta.resources }}
+          volumeMounts:
+            - {name: data, mountPath: /data}
+            - {name: certs, mountPath: /certs}
+            - {name: tmp, mountPath: /tmp}
+      volumes:
+        - {name: certs, secret: {secretName: keelfs-meta, defaultMode: 288}}  # 0440
+        - {name: admin, secret: {secretName: keelfs-admin, defaultMode: 288}}
+        - {name: cluster, configMap: {name: keelfs-cluster, optional: true}}
+        - {name: tmp, emptyDir: {}}
+  volumeClaimTemplates:
+    - apiVersion: v1
+      kind: PersistentVolumeClaim
+      metadata:
+        name: data
+      spec:
+        accessModes: [ReadWriteOnce]
+        {{- with $meta.storage.className }}
+        storageClassName: {{ . }}
+        {{- end }}
+        resources:
+          requests: {storage: {{ $meta.storage.size }}}
+{{- end }}

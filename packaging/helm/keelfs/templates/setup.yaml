@@ -1,0 +1,94 @@
+{{- define "keelfs.setupJob" -}}
+{{- $ := first . }}
+backoffLimit: 1000
+template:
+  metadata:
+    labels: {{- include "keelfs.labels" (list $ "setup") | nindent 6 }}
+  spec:
+    {{- include "keelfs.podDefaults" $ | nindent 4 }}
+    serviceAccountName: keelfs-setup
+    restartPolicy: OnFailure
+    nodeSelector: {{ toJson $.Values.meta.nodeSelector }}
+    tolerations: {{ toJson $.Values.meta.tolerations }}
+    containers:
+      - name: setup
+        {{- include "keelfs.container" $ | nindent 8 }}
+        args:
+          - csi
+          - setup
+          - --replicas={{ $.Values.meta.replicas }}
+          - --days={{ $.Values.certificates.days }}
+          {{- range $.Values.certificates.clients }}
+          - --client={{ . }}
+          {{- end }}
+          {{- range rest . }}
+          - {{ quote . }}
+          {{- end }}
+        {{- include "keelfs.bucketKeys" $ | nindent 8 }}
+        resources:
+          requests: {cpu: 50m, memory: 128Mi}
+        volumeMounts:
+          - {name: tmp, mountPath: /tmp}
+    volumes:
+      - {name: tmp, emptyDir: {medium: Memory}}
+{{- end }}
+
+{{- if .Values.meta.enabled }}
+apiVersion: v1
+kind: ServiceAccount
+metadata:
+  name: keelfs-setup
+  namespace: {{ .Release.Namespace }}
+  labels: {{- include "keelfs.labels" (list . "setup") | nindent 4 }}
+  annotations: {{ toJson .Values.meta.serviceAccountAnnotations }}
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: Role
+metadata:
+  name: keelfs-setup
+  namespace: {{ .Release.Namespace }}
+  labels: {{- include "keelfs.labels" (list . "setup") | nindent 4 }}
+rules:
+  - {apiGroups: [""], resources: [secrets], verbs: [get, create, update]}
+  - {apiGroups: [""], resources: [configmaps], verbs: [create]}
+  - {apiGroups: [""], resources: [configmaps], resourceNames: [keelfs-cluster], verbs: [get]}
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: RoleBinding
+metadata:
+  name: keelfs-setup
+  namespace: {{ .Release.Namespace }}
+  labels: {{- include "keelfs.labels" (list . "setup") | nindent 4 }}
+roleRef: {apiGroup: rbac.authorization.k8s.io, kind: Role, name: keelfs-setup}
+subjects:
+  - {kind: ServiceAccount, name: keelfs-setup, namespace: {{ .Release.Namespace }}}
+---
+{{- $volume := .Values.volume }}
+{{- $job := include "keelfs.setupJob" (list .
+  (print "--volume=" $volume.name)
+  (print "--store=" (required "set store.url to a bucket, such as s3://my-bucket?region=eu-west-1" .Values.store.url))
+  (print "--data-access=" $volume.dataAccess)
+  (print "--backup-interval=" $volume.backupInterval)
+  (print "--backups=" (int $volume.backups))) }}
+# Certificates, the first volume and the driver's grant. A Job cannot be changed, so other values give another name.
+apiVersion: batch/v1
+kind: Job
+metadata:
+  name: keelfs-setup-{{ sha256sum $job | trunc 8 }}
+  namespace: {{ .Release.Namespace }}
+  labels: {{- include "keelfs.labels" (list . "setup") | nindent 4 }}
+spec: {{- trim $job | nindent 2 }}
+---
+apiVersion: batch/v1
+kind: CronJob
+metadata:
+  name: keelfs-renew
+  namespace: {{ .Release.Namespace }}
+  labels: {{- include "keelfs.labels" (list . "setup") | nindent 4 }}
+spec:
+  schedule: {{ quote .Values.certificates.schedule }}
+  concurrencyPolicy: Replace
+  successfulJobsHistoryLimit: 1
+  jobTemplate:
+    spec: {{- include "keelfs.setupJob" (list .) | trim | nindent 6 }}
+{{- end }}

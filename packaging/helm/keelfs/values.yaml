@@ -1,0 +1,56 @@
+# docs/reference/kubernetes.md describes these values. A Kubernetes cluster can have one release of this chart.
+
+image:
+  repository: localhost/keelfs
+  tag: ""  # default: the chart's appVersion
+  pullPolicy: IfNotPresent
+  pullSecrets: []  # names of Secrets
+
+# The bucket for file data and for backups of the metadata.
+store:
+  url: ""  # s3://BUCKET/PREFIX?endpoint=URL&region=NAME; required with meta.enabled
+  secret: ""  # a Secret with AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY; empty: the pods have a role
+
+# The metadata cluster. Switch it off if yours runs elsewhere, and create the Secret that storageClass.secret names.
+meta:
+  enabled: true
+  replicas: 3  # 1, 3 or 5
+  storage:
+    className: ""  # of local or block storage, never of KeelFS; empty: the default class
+    size: 20Gi
+  antiAffinity: required  # preferred: pods may share a node, and then fail together
+  minReadySeconds: 10  # pause between two pods in a rolling update
+  sessionTtl: 120s  # a mount pod may be gone for this long
+  deleteDelay: 30s  # to restore an old backup completely, deleted data must be kept for as long
+  extraArgs: []  # more options of `keelfs server`
+  resources:
+    requests: {cpu: 250m, memory: 512Mi}
+  nodeSelector: {}
+  tolerations: []
+  priorityClassName: ""
+  serviceAccountAnnotations: {}  # for a role with access to the bucket
+  podAnnotations:
+    prometheus.io/scrape: "true"
+    prometheus.io/port: "7423"
+
+# The first volume.
+volume:
+  name: main
+  dataAccess: presigned  # direct: add the keys of the bucket to the Secret keelfs-csi
+  backupInterval: 1h
+  backups: 24
+
+certificates:
+  days: 365  # a certificate is renewed when a third of this is left
+  schedule: "17 3 * * 1"  # of the CronJob that renews
+  clients: []  # more identities; each gets the Secret keelfs-client-NAME
+
+storageClass:
+  enabled: true
+  name: keelfs
+  isDefault: false
+  secret: keelfs-csi
+  reclaimPolicy: Delete
+  mountOptions: []
+  parameters:
+    directory: claims
