@@ -4,7 +4,7 @@ VENV   := .venv
 BIN    := $(VENV)/bin
 PROTOS := $(sort $(wildcard protos/*.proto))
 
-.PHONY: help setup setup-dev demo test test-sync lint protos protos-check lock soak posix-suite bench bench-goals jepsen jepsen-defects jepsen-long clean
+.PHONY: help setup setup-dev demo test test-sync lint protos protos-check lock soak image kubernetes manifests posix-suite bench bench-goals jepsen jepsen-defects jepsen-long clean
 
 help:            ## this list
 	@grep -hE '^[a-z-]+:.*##' $(MAKEFILE_LIST) | sed -E 's/:.*##/\t/' | expand -t 16
@@ -36,6 +36,15 @@ test-sync: setup-dev ## the tests with real mounts again, in volumes without exc
 soak: setup-dev  ## long runs: more rounds, more steps, radosgw
 	$(BIN)/python -m pytest -m soak
 
+image: setup     ## the container image, in dist/keelfs-image.tar; IMAGE=REPOSITORY:TAG names it
+	$(BIN)/python -m images $(if $(IMAGE),--name "$(IMAGE)")
+
+kubernetes: setup-dev ## all tests on a real Kubernetes, which they start; needs root and micromamba
+	KEELFS_TEST_KUBERNETES=required $(BIN)/python -m pytest tests/kubernetes
+
+manifests: setup-dev ## render packaging/kubernetes/keelfs.yaml from the Helm chart
+	$(BIN)/python -m tests.kubernetes manifests
+
 posix-suite: setup ## pjdfstest, which is not part of this: SUITE=a built checkout, NODES=1 or 3
 	tests/posix_suite.sh "$(SUITE)" $(or $(NODES),1)
 
@@ -64,6 +73,7 @@ lock: setup-dev  ## pin the dependencies anew
 	$(BIN)/python -m pip install -q pip-tools
 	$(BIN)/pip-compile -q --generate-hashes --no-emit-index-url --no-emit-trusted-host --no-emit-find-links --strip-extras --allow-unsafe --build-deps-for editable -o requirements.lock pyproject.toml
 	$(BIN)/pip-compile -q --generate-hashes --no-emit-index-url --no-emit-trusted-host --no-emit-find-links --strip-extras --allow-unsafe --build-deps-for editable --extra dev -c requirements.lock -o requirements-dev.lock pyproject.toml
+	$(BIN)/pip-compile -q --generate-hashes --no-emit-index-url --no-emit-trusted-host --no-emit-find-links --strip-extras --allow-unsafe --extra kubernetes -c requirements-dev.lock -o requirements-image.lock pyproject.toml
 
 clean:           ## remove what setup and tests made
 	rm -rf $(VENV) .mypy_cache .ruff_cache .pytest_cache .hypothesis

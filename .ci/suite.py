@@ -42,6 +42,7 @@ LIMIT_S = 20 * 60.0  # of a group: pytest cannot end a test that the kernel hold
 #: The longest first, and small ones at the end, so that no worker is left alone for long. What no group names is the last one.
 GROUPS: Final[tuple[tuple[str, ...], ...]] = (
     ("tests/keelfs",),
+    ("tests/kubernetes",),
     ("tests/integration/test_cluster_crash.py",),
     ("tests/fuse/test_fuse_applications.py", "tests/fuse/test_fuse_programs.py"),
     ("tests/integration/test_full_disk.py", "tests/integration/test_store_faults.py", "tests/integration/test_many_inodes.py"),

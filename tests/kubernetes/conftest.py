@@ -1,0 +1,82 @@
+"""One real cluster for all tests of this folder: see docs/TESTING.md."""
+
+from __future__ import annotations
+
+import os
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+import pytest
+
+from tests.kubernetes.harness import programs
+from tests.kubernetes.harness.cluster import Kubernetes, running
+from tests.kubernetes.harness.release import Release
+from tests.kubernetes.harness.report import describe
+
+if TYPE_CHECKING:
+    from collections.abc import Generator, Iterator
+
+    from tests.kubernetes.harness.namespace import Namespace
+
+_CLUSTERS: list[Kubernetes] = []  # that run now
+
+
+def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
+    for item in items:
+        if item.path.is_relative_to(Path(__file__).parent) and not any(map(item.get_closest_marker, ("soak", "timeout"))):
+            item.add_marker(pytest.mark.timeout(900))  # the first test also installs the programs and starts the cluster
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_runtest_makereport() -> Generator[None, pytest.TestReport, pytest.TestReport]:
+    report = yield
+    if report.failed and _CLUSTERS:
+        report.sections.append(("the cluster", describe(_CLUSTERS[-1])))
+    return report
+
+
+@pytest.fixture(scope="session")
+def machine() -> None:
+    """Skips the test if this machine cannot run a cluster. Under `make kubernetes` it fails instead."""
+    if lacking := programs.why_not():
+        (pytest.fail if os.environ.get("KEELFS_TEST_KUBERNETES") == "required" else pytest.skip)(f"Kubernetes needs {lacking}")
+
+
+@pytest.fixture(scope="session")
+def kubernetes(machine: None) -> Iterator[Kubernetes]:
+    """The shared cluster. A test leaves it as it has found it. KEELFS_TEST_CLUSTER names one that runs already."""
+    if kept := os.environ.get("KEELFS_TEST_CLUSTER"):
+        yield from _reported(Kubernetes(Path(kept)))
+    else:
+        with running() as cluster:
+            yield from _reported(cluster)
+
+
+@pytest.fixture
+def own_kubernetes(machine: None) -> Iterator[Kubernetes]:
+    """A new cluster without KeelFS, for one test of the soak. `Release(own_kubernetes).install()` installs the chart."""
+    with running() as cluster:
+        yield from _reported(cluster)
+
+
+@pytest.fixture(scope="session")
+def release(kubernetes: Kubernetes) -> Release:
+    """KeelFS in the shared cluster: three metadata pods, the driver, and the StorageClass `keelfs`."""
+    installed = Release(kubernetes)
+    if not installed.namespace.get("statefulset", "keelfs-meta"):
+        installed.install()
+    return installed
+
+
+@pytest.fixture
+def namespace(kubernetes: Kubernetes) -> Iterator[Namespace]:
+    """A new namespace in the shared cluster. It is deleted afterwards, in the background."""
+    made = kubernetes.new_namespace()
+    yield made
+    made.delete("namespace", made.name, wait=False)
+
+
+def _reported(cluster: Kubernetes) -> Iterator[Kubernetes]:
+    _CLUSTERS.append(cluster)
+    yield cluster
+    _CLUSTERS.remove(cluster)

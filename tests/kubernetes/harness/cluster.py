@@ -1,0 +1,157 @@
+"""A real Kubernetes on this machine, without a container engine. Several can run at once."""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import json
+import os
+import secrets
+import signal
+import subprocess
+import sys
+import tempfile
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+from typing import TYPE_CHECKING, Final
+
+from images.archive import write_archive
+from tests.kubernetes.harness import containers, control_plane, linux, programs
+from tests.kubernetes.harness.api import Api, Json, Refused
+from tests.kubernetes.harness.namespace import Namespace, eventually, is_ready
+from tests.kubernetes.harness.node import Node
+from tests.kubernetes.harness.site import LIMIT_S, ROOT, Site
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator, Sequence
+
+    from images.archive import Image
+
+_DISKS_PER_NODE: Final = 6
+_LOCAL_CLASS: Final = {
+    "apiVersion": "storage.k8s.io/v1",
+    "kind": "StorageClass",
+    "metadata": {"name": "local", "annotations": {"storageclass.kubernetes.io/is-default-class": "true"}},
+    "provisioner": "kubernetes.io/no-provisioner",
+    "volumeBindingMode": "WaitForFirstConsumer",
+}
+
+
+class Kubernetes:
+    """A cluster that runs in `directory`. It has two nodes, MinIO, and a default StorageClass `local` with some disks."""
+
+    def __init__(self, directory: Path) -> None:
+        self.site = Site(directory)
+        self.nodes = {node.name: node for node in (Node(self.site, 1), Node(self.site, 2))}
+
+    @functools.cached_property
+    def api(self) -> Api:
+        return Api(self.site)
+
+    def namespace(self, name: str = "") -> Namespace:
+        """An existing namespace, or all of them."""
+        return Namespace(self.site, self.api, name)
+
+    def new_namespace(self, name: str = "") -> Namespace:
+        made = self.namespace(name or f"test-{secrets.token_hex(3)}")
+        made.apply({"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": made.name}})
+        made.wait("serviceaccount", "default", bool)  # pods are refused until then
+        return made
+
+    def audit(self) -> list[Json]:
+        """The API server's audit events so far, without those of the tests and the control plane. A watch has two stages."""
+        return [json.loads(line) for line in (self.site.directory / "audit.json").read_text().split("\n")[:-1]]
+
+    def load(self, images: Sequence[Image]) -> None:
+        """Give every node these images. Pods that run keep their old ones."""
+        record = self.site.directory / "layers"
+        loaded = record.read_text().split() if record.exists() else []
+        archive = self.site.directory / "images.tar"
+        write_archive(images, archive, without=loaded)
+        with ThreadPoolExecutor() as pool:
+            list(pool.map(lambda node: node.load(archive), self.nodes.values()))
+        archive.unlink()
+        # Not the last layers: containerd deletes one when a newer image takes its name.
+        record.write_text("\n".join({*loaded, *(layer.digest for image in images for layer in image.layers[:2])}))
+
+    def wait_for_nodes(self) -> None:
+        for name in self.nodes:
+            self.namespace().wait("node", name, lambda node: is_ready(node) and not node["spec"].get("taints"))
+
+    def start(self) -> None:
+        with ThreadPoolExecutor() as pool:
+            images = pool.submit(containers.build, self.site.directory)
+            programs.install()
+            control_plane.write_credentials(self.site, self.nodes)
+            control_plane.start_api_server(self.site)
+            eventually(self._api_is_ready, "the API server")
+            control_plane.start_controllers(self.site)
+            list(pool.map(Node.power_on, self.nodes.values()))
+            self.load(images.result())
+        self.namespace("kube-system").apply(*control_plane.DNS_SERVICE, _LOCAL_CLASS)
+        for node in self.nodes.values():
+            self.namespace().apply(*(_local_disk(node, number) for number in range(_DISKS_PER_NODE)))
+        self.wait_for_nodes()
+
+    def stop(self) -> None:
+        keeper = int((self.site.directory / "keeper.pid").read_text())
+        assert linux.end(keeper, signal.SIGTERM, LIMIT_S), f"the cluster in {self.site.directory} does not end"
+
+    def _api_is_ready(self) -> bool:
+        assert not (ended := [path.stem for path in self.site.directory.glob("*.ended")]), f"{ended} did not start"
+        with contextlib.suppress(OSError, Refused):
+            return self.api.text("GET", "/readyz") == "ok"
+        return False
+
+
+def start_keeper(*, outlives_us: bool) -> tuple[Kubernetes, subprocess.Popen[bytes]]:
+    """The empty namespaces of a new cluster, and the process that owns them."""
+    directory = Path(tempfile.mkdtemp(prefix="keelfs-k8s-", dir=os.environ.get("KEELFS_TEST_DIR", "/var/tmp")))
+    directory.chmod(0o755)
+    with (directory / "keeper.log").open("w") as log:
+        keeper = subprocess.Popen(
+            [sys.executable, "-m", "tests.kubernetes.harness.keeper", directory, programs.CACHE],
+            cwd=ROOT,
+            env={},  # .ci/suite.py kills the processes that have a group's variables, before this one could clean up
+            stdin=subprocess.DEVNULL if outlives_us else subprocess.PIPE,
+            stdout=subprocess.PIPE,
+            stderr=log,
+            start_new_session=True,
+        )
+    (directory / "keeper.pid").write_text(str(keeper.pid))
+    assert keeper.stdout
+    (directory / "site.pid").write_bytes(keeper.stdout.readline())
+    return Kubernetes(directory), keeper
+
+
+@contextlib.contextmanager
+def running() -> Iterator[Kubernetes]:
+    """A new cluster, which ends with this process at the latest."""
+    cluster, keeper = start_keeper(outlives_us=False)
+    with keeper:  # it closes the pipe, and waits
+        try:
+            cluster.start()
+        except AssertionError as error:
+            error.add_note(program_logs(cluster))
+            raise
+        yield cluster
+
+
+def program_logs(cluster: Kubernetes) -> str:
+    """The ends of the logs of the control plane and the nodes."""
+    logs = (*cluster.site.directory.glob("*.log"), *cluster.site.directory.glob("node*/var/log/*.log"))
+    return "\n".join(f"--- {log}\n{log.read_text(errors='replace')[-1500:]}" for log in sorted(logs))
+
+
+def _local_disk(node: Node, number: int) -> Json:
+    path = f"var/lib/disks/{number}"
+    (node.disk / path).mkdir(parents=True)
+    here = {"matchExpressions": [{"key": "kubernetes.io/hostname", "operator": "In", "values": [node.name]}]}
+    spec = {
+        "storageClassName": "local",
+        "capacity": {"storage": "100Gi"},
+        "accessModes": ["ReadWriteOnce"],
+        "local": {"path": f"/{path}"},
+        "nodeAffinity": {"required": {"nodeSelectorTerms": [here]}},
+    }
+    return {"apiVersion": "v1", "kind": "PersistentVolume", "metadata": {"name": f"{node.name}-disk{number}"}, "spec": spec}

@@ -1,0 +1,52 @@
+"""The programs of the cluster. They come from conda-forge and Debian, into a cache that all checkouts share."""
+
+from __future__ import annotations
+
+import fcntl
+import hashlib
+import os
+import shutil
+import subprocess
+from pathlib import Path
+from typing import Final
+
+from images.sources import debian_files
+
+CACHE: Final = Path(os.environ.get("KEELFS_TEST_CACHE", "/var/tmp/keelfs-test-cache"))
+_CONDA: Final = (
+    *("kubernetes-server=1.34.3", "kubernetes-node=1.34.3", "kubernetes-client=1.34.3", "kubernetes-helm=4.2.0"),
+    *("etcd=3.4.16", "runc=1.4.1", "cni-plugins=1.3.0", "coredns=1.8.4", "minio-server=2025.01.20.14.49.07"),
+)
+#: Debian keeps only the newest build of a version, so the release fixes it: containerd 1.6.20 in Debian 12.
+_DEBIAN: Final = ("containerd",)
+PREFIX: Final = CACHE / f"programs-{hashlib.sha256(repr((_CONDA, _DEBIAN)).encode()).hexdigest()[:8]}"
+PATH: Final = f"{PREFIX}/bin:/usr/sbin:/usr/bin:/sbin:/bin"
+
+
+def why_not() -> str:
+    """What this machine lacks to run a cluster; empty if it has everything."""
+    if os.geteuid() != 0:
+        return "root"
+    if not os.path.exists("/dev/fuse"):
+        return "/dev/fuse"
+    needed = ("micromamba", "apt-get", "ip", "iptables", "nsenter", "fio", "git", "setfacl")
+    return ", ".join(name for name in needed if not shutil.which(name))
+
+
+def install() -> None:
+    """Fill the cache, unless that is done. Other processes wait meanwhile."""
+    CACHE.mkdir(parents=True, exist_ok=True)
+    with PREFIX.with_suffix(".lock").open("w") as lock:
+        fcntl.flock(lock, fcntl.LOCK_EX)
+        if (PREFIX / "complete").exists():
+            return
+        shutil.rmtree(PREFIX, ignore_errors=True)
+        command = ["micromamba", "create", "-y", "-q", "-p", str(PREFIX), "--override-channels", "-c", "conda-forge", *_CONDA]
+        done = subprocess.run(command, capture_output=True, text=True, check=False)
+        assert done.returncode == 0, f"{' '.join(command)} failed:\n{done.stdout}{done.stderr}"
+        for name, file in debian_files(_DEBIAN).items():
+            if name.startswith("usr/bin/"):
+                program = PREFIX / name.removeprefix("usr/")
+                program.write_bytes(file.data)
+                program.chmod(0o755)
+        (PREFIX / "complete").touch()

@@ -1,0 +1,69 @@
+"""The test cluster itself: pods reach each other, and nothing outlives the process that has started it."""
+
+from __future__ import annotations
+
+import subprocess
+import sys
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+import pytest
+
+from tests.kubernetes.harness import linux
+from tests.kubernetes.harness.cluster import start_keeper
+from tests.kubernetes.harness.namespace import eventually
+from tests.kubernetes.harness.site import ROOT
+
+if TYPE_CHECKING:
+    from tests.kubernetes.harness.cluster import Kubernetes
+
+#: Starts a cluster, prints its directory and the ID of a node's first process, and waits.
+_OWNER = """
+import time
+from tests.kubernetes.harness.cluster import running
+with running() as cluster:
+    print(cluster.site.directory, cluster.nodes["node1"].pid, flush=True)
+    time.sleep(1000)
+"""
+
+
+@pytest.mark.usefixtures("machine")
+def test_a_cluster_holds_no_copy_of_another_tests_mount(home: Path) -> None:
+    linux.mount("tmpfs", home, "tmpfs")
+    try:
+        cluster, keeper = start_keeper(outlives_us=False)
+        with keeper:
+            assert home in [each.point for each in linux.mounts()]
+            assert home not in [each.point for each in linux.mounts(cluster.site.pid)]
+    finally:
+        linux.detach(home)
+    assert not cluster.site.directory.exists()
+
+
+@pytest.mark.soak
+@pytest.mark.usefixtures("machine")
+def test_a_cluster_is_removed_after_a_sigkill_of_its_owner() -> None:
+    with subprocess.Popen([sys.executable, "-c", _OWNER], cwd=ROOT, stdout=subprocess.PIPE, text=True) as owner:
+        assert owner.stdout
+        name, node = owner.stdout.readline().split()
+        directory = Path(name)
+        assert linux.cgroups(directory.name)
+        owner.kill()
+    eventually(lambda: not directory.exists(), "the end of the cluster")
+    assert not Path("/proc", node).exists()
+    assert not linux.cgroups(directory.name)
+
+
+@pytest.mark.soak
+def test_the_workload_has_its_tools_and_a_node_comes_back_after_a_power_loss(own_kubernetes: Kubernetes) -> None:
+    namespace = own_kubernetes.new_namespace()
+    namespace.pod("tools", node="node2", restartPolicy="Always")
+    namespace.wait_ready("tools")
+    namespace.sh("tools", "cd /tmp; fio --name=a --size=1m --rw=write --verify=crc32c; setfacl -m u:7:r a.0.0; python3 -c 1")
+    namespace.sh("tools", "cd /tmp; git init -q a; git -C a -c user.name=a -c user.email=a commit --allow-empty -m a")
+    assert namespace.sh("tools", "cd /tmp; git clone -q file:///tmp/a b; git -C b log --format=%s") == "a"
+
+    own_kubernetes.nodes["node2"].power_off()
+    own_kubernetes.nodes["node2"].power_on()
+    eventually(lambda: namespace.exec("tools", "true", check=False).returncode == 0, "the pod's return")
+    assert namespace.sh("tools", "ls /tmp") == ""
