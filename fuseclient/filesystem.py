@@ -92,8 +92,8 @@ class FileSystem:
         )
         times = self._times = AccessTimes(known, options.atime)
         names = Namespace(known, listings := Listings(known, times, clock, options.page_entries, options.dir_cache_s))
-        files = self._files = FileIo(known, names, times, clock, options.open_cache_s)
-        locks = self._locks = Locks(known, files)
+        files = self.io = FileIo(known, names, times, clock, options.open_cache_s)
+        locks = self.locks = Locks(known, files)
         idle = self._idle = IdleChanges(known, 0 if options.strong else UNTOLD_MAX)
         attributes = Attributes(known, files, idle, clock, options.acl)
         meta.on_reset = self._reset
@@ -152,11 +152,11 @@ class FileSystem:
 
     def set_sync(self, sync: bool) -> None:
         """Choose whether every change is durable when its call returns, as with O_SYNC. Applies to open files too."""
-        self._files.sync = self._idle.sync = sync
+        self.io.sync = self._idle.sync = sync
 
     def set_terms(self, terms: Terms) -> None:
         """Refuse at once what the grant does not allow. Applies to open files too."""
-        self._files.terms = None if terms.read_write else terms
+        self.io.terms = None if terms.read_write else terms
         self._idle.restricted = terms.restricts
 
     def attach_kernel(self, cache: KernelCache) -> None:
@@ -177,7 +177,7 @@ class FileSystem:
 
     def fsync(self, ino: int, fh: int, datasync: bool) -> Awaitable[None] | None:
         telling = self._idle.told(ino)
-        storing = self._files.fsync(ino, fh, datasync)
+        storing = self.io.fsync(ino, fh, datasync)
         return self._durably(ino, telling, storing)
 
     def fsyncdir(self, ino: int, fh: int) -> Awaitable[None] | None:
@@ -219,14 +219,14 @@ class FileSystem:
             self.has_lost = True
 
     def _reset(self, reason: str) -> None:
-        self._files.denied = reason == DENIED
+        self.io.denied = reason == DENIED
         self.known.forget_all()
         self.known.room.reset(reason)
         if reason == EXPIRED:
             self.known.again.session_ended()
-            self._locks.session_ended()
-            self._files.session_ended()
+            self.locks.session_ended()
+            self.io.session_ended()
         else:
-            self._locks.stream_lost()
+            self.locks.stream_lost()
         if reason == RECONNECTED:
             self.known.reconnected()

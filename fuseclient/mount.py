@@ -64,6 +64,7 @@ if TYPE_CHECKING:
     from fuseclient.objects.object_store import ObjectStore
     from fuseclient.session.terms import Terms
     from fuseclient.statistics.meter import RequestMeter
+    from fuseclient.takeover.worker import Worker
     from fuseclient.volume_settings import VolumeSettings
     from fuseclient.volume_url import VolumeUrl
 
@@ -123,6 +124,12 @@ class MountConfig:
     statistics: bool = True
     statistics_socket: Path | None = None  # statistics/endpoint.py
     exporters: tuple[Exporter, ...] = ()
+    worker: Worker | None = None  # if the mount has a holder (docs/TAKEOVER.md)
+
+    @property
+    def mounts(self) -> bool:
+        """Whether this process calls mount(2). Otherwise the mount exists, and accessing it would wait for this process."""
+        return self.worker is None or self.worker.mounts
 
     def under(self, terms: Terms) -> MountConfig:
         """With the options that a grant implies."""
@@ -150,48 +157,75 @@ def run_mount(config: MountConfig, ready: Callable[[], None]) -> int:
     if config.consistency not in CONSISTENCY:
         raise ClientError(f"--consistency {config.consistency!r} is not one of {', '.join(CONSISTENCY)}", exit_code=2)
     options = config.mount_options()
-    kernel_mount.check_mountpoint(config.mountpoint, options)  # before anything is started
+    if config.mounts:
+        kernel_mount.check_mountpoint(config.mountpoint, options)  # before anything is started
     gc.set_threshold(50_000, 20, 50)
     return uvloop.run(_serve(config, options, ready))
 
 
 async def _serve(config: MountConfig, options: kernel_mount.MountOptions, ready: Callable[[], None]) -> int:
     async with contextlib.AsyncExitStack() as stack:
-        client = f"{socket.gethostname()}:{config.mountpoint} (process {os.getpid()})"
-        # With leases, the mount answers before the servers have a change.
-        kind = MetaClient if options.sync or options.dirsync else LeasingClient
-        meta = await kind.connect(config.url, client, access=config.access, consistency=CONSISTENCY[config.consistency])
-        stack.push_async_callback(meta.close)
-        if config.access.tls is not None:
-            stack.callback(asyncio.create_task(CertificateWatch(meta, config.access.tls, config.access.token).run()).cancel)
-        config = config.under(meta.terms)
-        options = config.mount_options()
-        _require_outside(config, meta.settings)
-        holder = Holder(meta.cluster, meta.settings.uuid)
-        prefix = meta.settings.objects(config.url.volume).prefix
-        store = await _open_store(meta, prefix, None if options.read_only else holder)
-        stack.callback(store.close)
-        room = QuotaReservation(meta)
-        data = _data_path(config, meta, store, stack, room)
-        await stack.enter_async_context(storing_status(config.status_socket, data, meta))
-        files = _file_system(config, options, meta, data, room)
-        meter = await _start_statistics(config, meta, store, data, files, stack)  # they outlast `close`, which may hang
-        stack.push_async_callback(files.close)
-        _follow_settings(meta, store, data, files, options)
-        await files.learn_root()
-        if not options.read_only and meta.terms.read_write:
-            stack.push_async_callback(_start_deletes(config, meta, store).close)
-
-        def announce() -> None:
-            log.info("mounted", url=str(config.url), mountpoint=str(config.mountpoint), driver=config.driver)
-            ready()
-
-        if meta.settings.acl and config.driver != "kernel":
-            log.warning("this driver has no ACLs: they are neither shown nor enforced on this mount", driver=config.driver)
-        async with _DRIVERS[config.driver](config, options, files, meter) as driver:
-            await _serve_driver(driver, announce)
-            log.info("unmounted", mountpoint=str(config.mountpoint))
+        with contextlib.nullcontext() if config.worker is None else config.worker.keeping_session():
+            files = await _serve_parts(config, options, ready, stack)
     return EXIT_LOST if files.has_lost else 0
+
+
+async def _connect(config: MountConfig, options: kernel_mount.MountOptions) -> MetaClient:
+    pid = os.getpid() if config.worker is None else os.getppid()  # the session outlasts a worker
+    name, consistency = f"{socket.gethostname()}:{config.mountpoint} (process {pid})", CONSISTENCY[config.consistency]
+    leases = not (options.sync or options.dirsync)  # with leases, the mount answers before the servers have a change
+    if config.worker is not None:
+        return await config.worker.connect(config.url, name, config.access, consistency, leases=leases)
+    return await (LeasingClient if leases else MetaClient).connect(
+        config.url, name, access=config.access, consistency=consistency
+    )
+
+
+async def _serve_parts(
+    config: MountConfig, options: kernel_mount.MountOptions, ready: Callable[[], None], stack: contextlib.AsyncExitStack
+) -> FileSystem:
+    """Start the parts, and serve until unmounted. `stack` shuts them down."""
+    worker = config.worker
+    meta = await _connect(config, options)
+    stack.push_async_callback(meta.close)
+    if config.access.tls is not None:
+        stack.callback(asyncio.create_task(CertificateWatch(meta, config.access.tls, config.access.token).run()).cancel)
+    config = config.under(meta.terms)
+    options = config.mount_options()
+    if config.mounts:
+        _require_outside(config, meta.settings)
+    holder = Holder(meta.cluster, meta.settings.uuid)
+    prefix = meta.settings.objects(config.url.volume).prefix
+    if worker is not None and worker.is_proven:  # a takeover must not wait for the store
+        with store_errors("the volume's object store does not work"):
+            store = VolumeStore(meta.settings, UrlSource(meta, time.monotonic))
+    else:
+        store = await _open_store(meta, prefix, None if options.read_only else holder)
+    stack.callback(store.close)
+    room = QuotaReservation(meta)
+    data = _data_path(config, meta, store, stack, room)
+    await stack.enter_async_context(storing_status(config.status_socket, data, meta))
+    files = _file_system(config, options, meta, data, room)
+    meter = await _start_statistics(config, meta, store, data, files, stack)  # they outlast `close`, which may hang
+    stack.push_async_callback(files.close)
+    _follow_settings(meta, store, data, files, options)
+    if worker is not None:
+        await worker.recover(data, files, config.buffer_bytes // 2)
+    await files.learn_root()
+    if not options.read_only and meta.terms.read_write:
+        stack.push_async_callback(_start_deletes(config, meta, store).close)
+
+    def announce() -> None:
+        event = "taken over" if worker is not None and worker.continues else "mounted"
+        log.info(event, url=str(config.url), mountpoint=str(config.mountpoint), driver=config.driver)
+        ready()
+
+    if meta.settings.acl and config.driver != "kernel":
+        log.warning("this driver has no ACLs: they are neither shown nor enforced on this mount", driver=config.driver)
+    async with _DRIVERS[config.driver](config, options, files, meter) as driver:
+        await _serve_driver(driver, announce)
+        log.info("unmounted", mountpoint=str(config.mountpoint))
+    return files
 
 
 async def _start_statistics(
@@ -209,8 +243,22 @@ async def _start_statistics(
         stack.callback(Reporter(statistics).close)
         await stack.enter_async_context(endpoint.serving(config.statistics_socket, statistics))
     for exporter in config.exporters:
-        await stack.enter_async_context(exporter(meta, statistics))
+        try:
+            await stack.enter_async_context(exporter(meta, statistics))
+        except ClientError:
+            if config.worker is None or not config.worker.is_proven:
+                raise
+            stack.callback(asyncio.create_task(_export_later(exporter, meta, statistics)).cancel)
     return None if statistics is None else statistics.requests
+
+
+async def _export_later(exporter: Exporter, meta: MetaClient, statistics: Statistics | None) -> None:
+    """A killed worker may keep its port until its successor serves."""
+    while True:
+        await asyncio.sleep(1)
+        with contextlib.suppress(ClientError):
+            async with exporter(meta, statistics):
+                await asyncio.Event().wait()
 
 
 def _follow_settings(
@@ -254,6 +302,8 @@ def _file_system(
     # The kernel lets root use any cached name. With squashing, no names are cached, so that every lookup comes here.
     squashed, strong = config.squash.who != "none", config.consistency == "strong"
     entry_ttl_s = 0.0 if squashed or strong else config.entry_ttl_s
+    # A kernel that enforces ACLs checks the caller's own uid, not the squashed one.
+    acl = meta.settings.acl and config.driver == "kernel" and config.squash.who != "all"
     chosen = Options(
         entry_ttl_s=entry_ttl_s,
         attr_ttl_s=0.0 if strong else config.attr_ttl_s,
@@ -262,8 +312,7 @@ def _file_system(
         open_cache_s=config.open_cache_s,
         strong=strong,
         atime=NOATIME if options.read_only else options.atime,
-        # A kernel that enforces ACLs checks the caller's own uid, not the squashed one.
-        acl=meta.settings.acl and config.driver == "kernel" and config.squash.who != "all",
+        acl=acl if config.worker is None else config.worker.has_acl(acl),
     )
     if squashed:
         return SquashedFileSystem(meta, data, config.squash, chosen, room=room)
@@ -332,7 +381,8 @@ def _data_path(
         except OSError as error:
             raise ClientError(f"cannot use the cache directory {config.cache_dir}: {error.strerror}") from error
         stack.callback(cache.close)
-    data = StoreDataPath(store, MetaSliceService(meta, room), settings, cache=cache, urls=store.urls)
+    write_log = None if config.worker is None else config.worker.journal.writes.file
+    data = StoreDataPath(store, MetaSliceService(meta, room), settings, cache=cache, urls=store.urls, log=write_log)
     if isinstance(meta, LeasingClient):
         meta.router.journal.use(Packer(data.pack_uploader, meta.slice_ids, LoopClock(), settings))
     return data
@@ -356,10 +406,14 @@ class Driver(Protocol):
 async def _kernel_driver(
     config: MountConfig, options: kernel_mount.MountOptions, files: FileSystem, meter: RequestMeter | None
 ) -> AsyncIterator[Driver]:
+    wanted = WANTED | InitFlag.POSIX_ACL if files.acl else WANTED
+    chosen = DriverOptions(wanted=int(wanted), suid=not options.nosuid)
+    if config.worker is not None:
+        async with config.worker.driver(config.mountpoint, options, chosen, files, meter) as recording:
+            yield recording
+        return
     mounted = await asyncio.to_thread(kernel_mount.mount, config.mountpoint, options)
     try:
-        wanted = WANTED | InitFlag.POSIX_ACL if files.acl else WANTED
-        chosen = DriverOptions(wanted=int(wanted), suid=not options.nosuid)
         driver = KernelDriver(mounted.fd, files, chosen, unmount=mounted.unmount, meter=meter)
         reading_ahead = asyncio.create_task(_read_ahead(driver, mounted))
         yield driver

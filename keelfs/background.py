@@ -20,7 +20,7 @@ if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
     from pathlib import Path
 
-_READY: Final = b"ready\n"
+READY: Final = b"ready\n"
 _FLAGS: Final = ("-d", "--background")
 _MESSAGE_MAX: Final = 64 << 10
 
@@ -33,16 +33,21 @@ class Ready:
 
     def tell(self) -> None:
         """Report that the command is ready."""
-        self._write(_READY)
+        self._write(READY)
         tell_ready()
 
     def fail(self, why: str) -> None:
         """Report that the command failed."""
         self._write(why.encode("utf-8", "surrogateescape"))
 
+    def close(self) -> None:
+        """In a forked process: leave the report to the parent."""
+        self._write(b"")
+
     def _write(self, data: bytes) -> None:
         if self._fd >= 0:
-            os.write(self._fd, data)
+            with contextlib.suppress(ConnectionError):  # the parent has stopped waiting
+                os.write(self._fd, data)
             os.close(self._fd)
             self._fd = -1
 
@@ -50,12 +55,16 @@ class Ready:
 def tell_ready() -> None:
     """Tell systemd that this process serves, for units of Type=notify (sd_notify(3)). Raises nothing: who started it
     finds out by its own timeout."""
-    path = os.environ.pop("NOTIFY_SOCKET", "")  # children do not inherit it: they are not the service
+    tell_systemd(os.environ.pop("NOTIFY_SOCKET", ""), "READY=1")  # children do not inherit it: they are not the service
+
+
+def tell_systemd(path: str, message: str) -> None:
+    """Send a message of sd_notify(3), if there is a socket."""
     if not path:
         return
     address = "\0" + path[1:] if path.startswith("@") else path
     with contextlib.suppress(OSError), socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM | socket.SOCK_CLOEXEC) as notify:
-        notify.sendto(b"READY=1", address)
+        notify.sendto(message.encode(), address)
 
 
 def spawn(arguments: Sequence[str], log: Path | None, env: Mapping[str, str] | None = None) -> subprocess.Popen[bytes]:
@@ -86,7 +95,7 @@ def spawn(arguments: Sequence[str], log: Path | None, env: Mapping[str, str] | N
             output.close()
     with os.fdopen(read_end, "rb") as pipe:
         answer = pipe.read(_MESSAGE_MAX)
-    if answer == _READY:
+    if answer == READY:
         return child
     code = child.wait()
     reason = answer.decode("utf-8", "replace") or f"it ended with exit code {code}" + (f"; see {log}" if log else "")

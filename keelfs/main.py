@@ -33,6 +33,7 @@ COMMANDS: Final = {
     "format": "volume.format_volume",
     "mount": "mount.mount",
     "umount": "mount.umount",
+    "upgrade": "mount.upgrade",
     "stop": "up.stop",
     "top": "observe.top.top",
     "status": "status.status",
@@ -68,7 +69,7 @@ COMMANDS: Final = {
 }
 #: Commands that ask no server, or find it without the options that say how to reach one.
 _LOCAL: Final = frozenset(
-    ("up", "server", "umount", "stop", "bench", "demo", "version", "install-mount-helper", "profile", "log")
+    ("up", "server", "umount", "upgrade", "stop", "bench", "demo", "version", "install-mount-helper", "profile", "log")
 )
 #: Commands that need only the client port, and so accept a token.
 _WITH_TOKEN: Final = frozenset(("mount", "clone", "compact", "doctor"))

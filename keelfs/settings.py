@@ -58,6 +58,7 @@ class Settings(BaseSettings):
     consistency: str = "session"
     squash: str = "none"
     driver: str = "kernel"
+    takeover: bool = False  # mounts have a holder
     default_durability: str = "async"  # of new volumes
     tls_ca: str = ""  # PEM files: the cluster's authority, and what this client shows; without any, plain text
     tls_cert: str = ""

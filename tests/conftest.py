@@ -24,6 +24,7 @@ REAL: Final = (
     "fuse/",
     "integration/",
     "pairs/",
+    "takeover/",
     "fsck/live/",
     "monitoring/test_live",
     "dashboard/test_browser",

@@ -35,6 +35,7 @@ if TYPE_CHECKING:
     from fuseclient.data.settings import DataSettings
     from fuseclient.data.slices import NewSlice
     from fuseclient.data.url_source import UrlSource
+    from fuseclient.data.writer import WriteLog
     from fuseclient.objects.object_store import ObjectStore
     from fuseclient.session.slice_service import MetaSliceService
 
@@ -59,8 +60,9 @@ class StoreDataPath:
         now_ns: Callable[[], int] = time.time_ns,
         threads: Executor | None = None,
         urls: UrlSource | None = None,
+        log: Callable[[int], WriteLog] | None = None,
     ) -> None:
-        """`threads` replaces all thread pools. `urls`: those that `store` uses."""
+        """`threads` replaces all thread pools. `urls`: those that `store` uses. `log`: makes one for an inode."""
         if not checksums_are_fast():
             _log.warning("checksums are computed in Python: reading and writing will be very slow")
         self.on_commit: Callable[[Attr, bool], None] | None = None
@@ -85,7 +87,7 @@ class StoreDataPath:
         self._compaction_source: BlockSource | None = None
         self.compacts = True  # in the background
         self._compaction = BackgroundCompaction(self.compactor, self._clock, lambda: self._budget.over, self._compacted)
-        self._hooks = FileHooks(self._dirtied, self._pressed, self._committed, self._closed)
+        self._hooks = FileHooks(self._dirtied, self._pressed, self._committed, self._closed, log)
         self._files: dict[int, StoredFile] = {}
         self._due_s: dict[StoredFile, float] = {}  # files that may be dirty -> when to flush them, oldest first
         self._flushing: dict[StoredFile, asyncio.Task[None]] = {}

@@ -31,6 +31,7 @@ if TYPE_CHECKING:
     from fuseclient.data.settings import DataSettings
     from fuseclient.data.slices import Extent, NewSlice
     from fuseclient.data.uploader import Uploader
+    from fuseclient.data.writer import WriteLog
     from fuseclient.operations import Buffer
     from fuseclient.session.slice_service import MetaSliceService
 
@@ -46,6 +47,7 @@ class FileHooks(NamedTuple):
     pressed: Callable[[], None]
     committed: Callable[[Attr, Sequence[NewSlice], int, bool], None]
     closed: Callable[[StoredFile], None]
+    log: Callable[[int], WriteLog] | None = None
 
 
 class StoredFile:
@@ -72,7 +74,8 @@ class StoredFile:
         self._resizing = False  # truncated here, but the metadata service was not informed yet
         self._maps = ChunkMaps(self.ino, fields.data_version, service, self._newer)
         told = WriterHooks(lambda: hooks.dirtied(self), hooks.pressed, self._committed_now)
-        self._writer = Writer(self.ino, settings, service, uploader, budget, now_ns, told)
+        log = None if hooks.log is None else hooks.log(self.ino)
+        self._writer = Writer(self.ino, settings, service, uploader, budget, now_ns, told, log)
         self._settings = settings
         self._source = source
 
@@ -121,6 +124,8 @@ class StoredFile:
     @mtime_ns.setter
     def mtime_ns(self, time_ns: int) -> None:
         self._writer.mtime_ns = time_ns
+        if self._writer.log is not None:
+            self._writer.log.dated(time_ns)
 
     def mixes(self, offset: int, length: int, append: bool) -> bool:
         dirty = self._writer.dirty
@@ -208,7 +213,10 @@ class StoredFile:
 
     def close(self) -> Awaitable[None] | None:
         self._hooks.closed(self)
-        return self._writer.abandon() if self._writer.dirty else None
+        if self._writer.dirty:
+            return self._writer.abandon()
+        self._writer.note_if_clean()
+        return None
 
     async def _seek(self, offset: int, *, want_data: bool) -> int:
         if self._is_displaced:

@@ -23,7 +23,7 @@ import asyncio
 import errno
 from itertools import groupby
 from operator import attrgetter
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import TYPE_CHECKING, Final, NamedTuple, Protocol
 
 import structlog
 
@@ -49,6 +49,24 @@ _COMMIT_INLINE_MAX: Final = 64 << 10  # the metadata service accepts no more in 
 _log = structlog.get_logger(__name__)
 
 
+class WriteLog(Protocol):
+    """Keeps a copy of a writer's dirty data for another process. `mark` stands for all writes so far."""
+
+    mark: int
+
+    def wrote(self, offset: int, data: memoryview, mtime_ns: int, *, append: bool, kill_priv: bool) -> Awaitable[None] | None:
+        """Returns an awaitable if the writer has to wait for room."""
+
+    def dated(self, mtime_ns: int) -> None:
+        """The next commit gives the file this time."""
+
+    def commits(self, mark: int, appended_end: int) -> None:
+        """The next commit completes the appends up to an offset; if that is 0, the other writes up to a mark."""
+
+    def stored(self, mark: int) -> None:
+        """All writes up to a mark are committed or discarded."""
+
+
 class WriterHooks(NamedTuple):
     """Callbacks of a writer. `dirtied`: the first byte became dirty. `pressed`: the buffer is full, and waiting alone will not
     empty it. `committed`: called in the step in which committed extents are dropped; the last argument tells whether appended
@@ -71,7 +89,9 @@ class Writer:
         budget: WriteBudget,
         now_ns: Callable[[], int],
         hooks: WriterHooks,
+        log: WriteLog | None = None,
     ) -> None:
+        self.log = log
         self._ino = ino
         self._service = service
         self._uploader = uploader
@@ -110,19 +130,24 @@ class Writer:
         self._kill_priv = self._kill_priv or kill_priv
         if dirty.ready:
             self._submit()
+        if self.log is not None:
+            waiting = self.log.wrote(offset, data, self.mtime_ns, append=append, kill_priv=kill_priv)
+            if waiting is not None:
+                return waiting
         return self._room() if self._budget.over else None
 
     async def flush(self) -> Attr | None:
         """Upload and commit all data that is dirty now. Returns the attributes of the last commit, if there was one."""
         self._seal()
         extents = self.dirty.sealed()
+        mark = 0 if self.log is None else self.log.mark
         if not extents:
             return None
         self._try_failed_again(extents)
         if self._has_uploads:
             await _uploaded(_carriers(extents))
         # Shielded: if the caller is interrupted, the answer to the commit must still be awaited, or it would be made twice.
-        return await eager.shielded(self._commit(extents))
+        return await eager.shielded(self._commit(extents, mark))
 
     async def cut(self, size: int) -> None:
         """Wait for the commit under way, then drop dirty data beyond `size`."""
@@ -132,6 +157,11 @@ class Writer:
             self._submit()
             self._discard(gone)
             self._failed = any(extent.carrier.error for extent in self.dirty.all_extents())
+            self.note_if_clean()
+
+    def note_if_clean(self) -> None:
+        if self.log is not None and not self.dirty:
+            self.log.stored(self.log.mark)
 
     def forsake(self) -> None:
         """Prevent all further commits; see data_api.py."""
@@ -144,6 +174,7 @@ class Writer:
             self.dirty.clear()
             self._failed = False
             discards = self._discard(extents)
+            self.note_if_clean()
         await asyncio.gather(*discards)
 
     # uploads
@@ -236,17 +267,21 @@ class Writer:
 
     # commits
 
-    async def _commit(self, extents: Sequence[DirtyExtent]) -> Attr | None:
+    async def _commit(self, extents: Sequence[DirtyExtent], mark: int) -> Attr | None:
+        """`mark`: of the log when the extents were sealed."""
         async with self._committing:
             left = [extent for extent in extents if not extent.gone]
             if len(left) == 1 and left[0].is_inline:  # a small file, the most frequent case
-                await self._store_batch(left, append=left[0].appended)
-                return self._last_attr
-            await self._durable(left)
-            for batch in _batches([extent for extent in left if not extent.appended]):
-                await self._store_batch(batch, append=False)
-            for batch in _batches([extent for extent in left if extent.appended]):
-                await self._store_batch(batch, append=True)
+                await self._store_batch(left, mark, append=left[0].appended)
+            else:
+                await self._durable(left)
+                batches = list(_batches([extent for extent in left if not extent.appended]))
+                for batch in batches:
+                    await self._store_batch(batch, mark if batch is batches[-1] else 0, append=False)
+                for batch in _batches([extent for extent in left if extent.appended]):
+                    await self._store_batch(batch, 0, append=True)
+            if self.log is not None:
+                self.log.stored(mark if self.dirty else self.log.mark)
             return self._last_attr
 
     async def _durable(self, extents: Sequence[DirtyExtent]) -> None:
@@ -258,9 +293,11 @@ class Writer:
                     raise FsError(error.errno, error.detail)
             await _uploaded(_carriers(extents))
 
-    async def _store_batch(self, batch: Sequence[DirtyExtent], *, append: bool) -> None:
+    async def _store_batch(self, batch: Sequence[DirtyExtent], mark: int, *, append: bool) -> None:
         if append and any(extent.unsure for extent in batch):
             raise FsError(errno.EIO, "it is unknown whether the appended data was committed")
+        if self.log is not None:
+            self.log.commits(mark, batch[-1].chunk * CHUNK_BYTES + batch[-1].end if append else 0)
         try:
             await self._commit_batch(batch, append=append)
         except Refusal as refusal:
@@ -325,6 +362,8 @@ def _batches(extents: Iterable[DirtyExtent]) -> Iterator[list[DirtyExtent]]:
         together = list(group)
         size = sum(extent.use for extent in together if extent.is_inline and not extent.behind)
         is_full = len(batch) + len(together) > _COMMIT_SLICES_MAX or inline_bytes + size > _COMMIT_INLINE_MAX
+        # One append may have crossed the end of a chunk. The log needs it in one commit.
+        is_full = is_full and not (together[0].appended and not together[0].pos)
         if batch and (is_full or batch[0].behind != together[0].behind):
             yield batch
             batch, inline_bytes = [], 0

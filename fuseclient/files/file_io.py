@@ -26,7 +26,7 @@ import time
 from collections.abc import Awaitable
 from typing import TYPE_CHECKING, Final
 
-from fuseclient.cache.attr import Attr, data_version_of, inode_flags_of, lacks_xattrs, mode_of, size_of, version_of
+from fuseclient.cache.attr import Attr, data_version_of, inode_flags_of, lacks_xattrs, mode_of, nlink_of, size_of, version_of
 from fuseclient.cache.recent import Recent
 from fuseclient.data.slices import CHUNK_BYTES, Extent
 from fuseclient.errors import FsError
@@ -37,7 +37,7 @@ from fuseclient.permission import enforced_cred, flags_allow, keeps_set_id, may_
 from protos import meta_pb2 as pb
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Sequence
+    from collections.abc import Callable, Iterable, Sequence
 
     from fuseclient.cache.metadata_cache import MetadataCache
     from fuseclient.files.access_times import AccessTimes
@@ -282,7 +282,23 @@ class FileIo:
             self._closed(file)
             return made
         made = self._handles.files[fh] = Handle(file, flags_of(fh))
+        if self._handles.is_lost(fh):
+            self.fence(fh)
+            made.losses = -1
         return made
+
+    def adopt(self, attr: Attr, handles: Iterable[int]) -> OpenFile:
+        """Take over a file that the session holds open, with the handles of another process. Call `adopted` afterwards."""
+        file = self._opening(attr)
+        file.holds, file.paged, file.gone = 1, True, not nlink_of(attr)
+        file.refresh(attr)
+        for fh in handles:
+            file.opens += 1
+            self._handles.files[fh] = Handle(file, flags_of(fh))
+        return file
+
+    def adopted(self, file: OpenFile) -> None:
+        self._closed(file)
 
     # reading
 
@@ -374,7 +390,7 @@ class FileIo:
         handle = self._handles.files.get(fh) or await self.handle(ino, fh)
         if handle.fenced:
             self._known.misplaced(ino)
-            raise FsError(errno.EIO, "a lock that was taken through this handle was lost with the session")
+            raise FsError(errno.EIO, "a lock or data of this handle was lost with the session")
         file = await self._current(ino, fh)
         if file.fixed & IMMUTABLE_FL:
             self._known.misplaced(ino)
@@ -391,6 +407,14 @@ class FileIo:
             waiting = self._put(handle, offset, memoryview(data)[:count], kill_priv)
         if waiting is not None:
             await waiting
+        return await self._finish_write(handle, fh, count)
+
+    async def written_before(self, ino: int, fh: int, count: int) -> int:
+        """Complete a write whose data another process has taken."""
+        return await self._finish_write(self._handles.files.get(fh) or await self.handle(ino, fh), fh, count)
+
+    async def _finish_write(self, handle: Handle, fh: int, count: int) -> int:
+        file, ino = handle.file, handle.file.ino
         if handle.only_appends and file.paged:
             await self._drop_pages(file)
         if handle.sync or self.sync:
@@ -415,7 +439,9 @@ class FileIo:
 
     def flush(self, ino: int, fh: int, lock_owner: int) -> Awaitable[None] | None:
         handle = self._handles.files.get(fh)
-        if handle is None or not handle.writable:
+        if handle is None:
+            return self._report_loss(ino, fh) if self._handles.is_lost(fh) else None
+        if not handle.writable:
             return None
         file = handle.file
         if handle.losses == file.losses and (not file.dirty or file.gone):
@@ -425,11 +451,15 @@ class FileIo:
     def fsync(self, ino: int, fh: int, datasync: bool) -> Awaitable[None] | None:
         handle = self._handles.files.get(fh)
         if handle is None:
-            return None
+            return self._report_loss(ino, fh) if self._handles.is_lost(fh) else None
         file = handle.file
         if handle.losses == file.losses and not file.dirty:
             return self._meta.visible(ino)
         return self._publish(file, handle)
+
+    async def _report_loss(self, ino: int, fh: int) -> None:
+        handle = await self.handle(ino, fh)
+        await self._publish(handle.file, handle)
 
     async def _publish(self, file: OpenFile, handle: Handle) -> None:
         await self._flush(file, handle)

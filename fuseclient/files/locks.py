@@ -22,7 +22,7 @@ from __future__ import annotations
 import asyncio
 import errno
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import TYPE_CHECKING, Final, NamedTuple, Protocol
 
 from fuseclient.cache.attr import data_version_of
 from fuseclient.errors import FsError
@@ -30,7 +30,7 @@ from fuseclient.operations import LockRange
 from protos import meta_pb2 as pb
 
 if TYPE_CHECKING:
-    from collections.abc import Awaitable
+    from collections.abc import Awaitable, Collection
 
     from fuseclient.cache.metadata_cache import MetadataCache
     from fuseclient.files.file_io import FileIo
@@ -59,6 +59,19 @@ class Asked:
     closed: bool = False
 
 
+class LockLog(Protocol):
+    """Learns of every lock that the service may hold for this mount, so that another process could release it."""
+
+    def locking(self, key: Key, fh: int) -> None:
+        """A lock is about to be requested."""
+
+    def locked_through(self, key: Key, handles: Collection[int]) -> None:
+        """The owner has locks through these handles at most."""
+
+    def waiting(self, seq: int) -> None: ...
+    def waited(self, seq: int) -> None: ...
+
+
 class Locks:
     """Wraps the flush and release of `files`."""
 
@@ -75,6 +88,7 @@ class Locks:
         self._waits: dict[int, asyncio.Future[bool]] = {}
         self._queued: set[int] = set()  # the waits that the service has confirmed
         self._resets = 0
+        self.log: LockLog | None = None
         known.on_lock_granted = self._granted
 
     # calls
@@ -131,26 +145,40 @@ class Locks:
         request = _set(key.ino, lock, wait=wait)
         self._asked.add(asked := Asked(key, fh))
         try:
+            if self.log is not None:
+                self.log.locking(key, fh)
             if wait and (drained := self._meta.drained()) is not None:  # the service may not know the file yet
                 await drained
             attr = bytes((await (self._wait(request) if wait else self._meta.change(request))).attr)
+            if asked.closed:
+                await self._meta.change(_set(key.ino, _everything(key), wait=False))
+                raise FsError(errno.EINTR, "the file was closed before the lock was granted")
+            self.adopt(key, fh)
         finally:
             self._asked.remove(asked)
-        if asked.closed:
-            await self._meta.change(_set(key.ino, _everything(key), wait=False))
-            raise FsError(errno.EINTR, "the file was closed before the lock was granted")
-        self._held.setdefault(key, set()).add(fh)
-        self._by_handle.setdefault(fh, set()).add(key)
+            self._note(key)
         if not attr:
             tick = self._known.attrs.tick
             attr = bytes((await self._meta.read(pb.Request(getattr=pb.GetAttr(ino=key.ino)))).attr)
         await self._see(attr, tick)
+
+    def adopt(self, key: Key, fh: int) -> None:
+        """The owner holds a lock through this handle."""
+        self._held.setdefault(key, set()).add(fh)
+        self._by_handle.setdefault(fh, set()).add(key)
+
+    def _note(self, key: Key) -> None:
+        """Call this when the service has answered."""
+        if self.log is not None:
+            self.log.locked_through(key, {*self._held.get(key, ()), *(one.fh for one in self._asked if one.key == key)})
 
     async def _wait(self, request: pb.Request) -> pb.Response:
         """Send `request` and return the answer once the lock is held. If cancelled: FsError EINTR, or the lock after all."""
         asked = self._meta.change(request)
         seq, resets = request.seq, self._resets
         granted = self._waits[seq] = asyncio.get_running_loop().create_future()
+        if self.log is not None:
+            self.log.waiting(seq)
         try:
             response = await asyncio.shield(asked)
             if response.count:
@@ -165,6 +193,8 @@ class Locks:
         finally:
             del self._waits[seq]
             self._queued.discard(seq)
+            if self.log is not None:
+                self.log.waited(seq)
 
     async def _give_up(self, asked: asyncio.Future[pb.Response], seq: int) -> pb.Response:
         """Cancel the wait, unless the lock was granted before. The request must have its answer first: it may be waiting for
@@ -198,6 +228,7 @@ class Locks:
             if lock.first == 0 and lock.last == LAST:
                 self._forget(key)
             await self._meta.change(_set(key.ino, lock, wait=False))
+            self._note(key)
 
     async def _store(self, ino: int, fh: int) -> None:
         storing = self._files.fsync(ino, fh, False)
@@ -213,6 +244,8 @@ class Locks:
                 for key in keys:
                     self._forget(key)
                 await asyncio.gather(*(self._meta.change(_set(ino, _everything(key), wait=False)) for key in keys))
+                for key in keys:
+                    self._note(key)
             finally:
                 self._files.release(ino, fh)  # after the locks: the service must not reap a file that is locked
 

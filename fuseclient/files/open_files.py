@@ -155,6 +155,16 @@ class Handles:
         self._next = 1
         self.files: dict[int, Handle] = {}
         self.dirs: dict[int, DirHandle] = {}
+        self._first = 0
+
+    def begin_at(self, number: int, *, above: int) -> None:
+        """Count on from `number`, and above a handle. Lower handles are those of other processes."""
+        self._next = max(number, (above >> _FLAG_BITS) + 1)
+        self._first = self._next << _FLAG_BITS
+
+    def is_lost(self, fh: int) -> bool:
+        """For a handle that is not in `files`: whether another process may have lost writes or locks that went through it."""
+        return fh < self._first and fh & _ACCMODE != os.O_RDONLY
 
     def open_file(self, file: OpenFile, flags: int) -> int:
         fh = self._next << _FLAG_BITS | _bits_of(flags)

@@ -52,13 +52,14 @@ from fuseclient.operations import FATTR_SIZE, Caller
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
+    from mmap import mmap
 
     from fuseclient.operations import Operations
     from fuseclient.statistics.meter import Lane, RequestMeter
 
 log = logging.getLogger(__name__)
 
-_BUFFER_BYTES: Final = MAX_WRITE_BYTES + p.IN_HEADER_BYTES + p.WRITE_IN.size + 4096
+BUFFER_BYTES: Final = MAX_WRITE_BYTES + p.IN_HEADER_BYTES + p.WRITE_IN.size + 4096
 _READ_AGAIN: Final = frozenset((errno.EINTR, errno.ENOENT))  # ENOENT: the request was withdrawn while being copied
 _GONE: Final = frozenset((errno.ENODEV, errno.ECONNABORTED, errno.ENOTCONN, errno.EPERM))
 CHANGE_GRACE_S: Final = 2.0
@@ -110,11 +111,7 @@ class KernelDriver:
         self._refusal = (0, 0)  # the last one: request and errno
         self._notifier = self._port.notifier
         self._check_lease = operations.check_lease
-        self._buffer = bytearray(_BUFFER_BYTES)
-        self._frame = memoryview(self._buffer)
-        # Unlike os.readv, this returns None if there is no request. An exception would cost more than the system call.
-        self._read: Callable[[], int | None] = functools.partial(io.FileIO(fd, closefd=False).readinto, self._buffer)
-        self._poller = Poller(self._read, self._options.poll_s)
+        self._read_into(bytearray(BUFFER_BYTES))
         self._routes: dict[int, Route] = {}
         self._control: dict[int, Callable[[codec.Header], None]] = {
             Opcode.INIT: self._on_init,
@@ -137,6 +134,13 @@ class KernelDriver:
         self._interrupted = 0
         self._ended: asyncio.Future[None] | None = None
         operations.attach_kernel(self._notifier)
+
+    def _read_into(self, buffer: bytearray | mmap) -> None:
+        self._buffer = buffer
+        self._frame = memoryview(buffer)
+        # Unlike os.readv, this returns None if there is no request. An exception would cost more than the system call.
+        self._read: Callable[[], int | None] = functools.partial(io.FileIO(self._fd, closefd=False).readinto, buffer)
+        self._poller = Poller(self._read, self._options.poll_s)
 
     # --- lifetime
 
@@ -438,6 +442,9 @@ class KernelDriver:
             self._end(error)
             return
         os.write(self._fd, replies.body(header.unique, init_reply(init, agreed, self._options)))
+        self._begin(agreed)
+
+    def _begin(self, agreed: Negotiated) -> None:
         self.agreed = agreed
         self._routes = routes(agreed.flags)
         if self._meter is not None:

@@ -16,6 +16,7 @@ VERSION_MAJOR: Final = 7
 MINOR_OLDEST: Final = 31
 MINOR_NEWEST: Final = 45
 ROOT_ID: Final = 1
+UNIQUE_RESEND: Final = 1 << 63  # in the number of a request that the kernel sends again
 
 
 class Opcode(enum.IntEnum):
@@ -77,6 +78,7 @@ class Notify(enum.IntEnum):
 
     INVAL_INODE = 2
     INVAL_ENTRY = 3
+    RESEND = 7  # since 7.40
     INC_EPOCH = 8  # since 7.44
 
 

@@ -76,6 +76,7 @@ class Journal:
         self._waiters: list[tuple[int, Callable[[], None]]] = []  # sorted by the change that they wait for
         self._unreported: set[int] = set()  # inodes with lost changes that no fsync has reported; ANY for the mount as a whole
         self._why_lost = ""
+        self.on_reported: Callable[[], None] = lambda: None  # an fsync has reported a loss
         self.packer: Packer | None = None
         self.last = 0
         self.cost_bytes = 0
@@ -83,6 +84,11 @@ class Journal:
 
     def __len__(self) -> int:
         return len(self._costs)
+
+    @property
+    def is_queueing(self) -> bool:
+        """Whether changes wait for a pack."""
+        return bool(self._queue)
 
     def use(self, packer: Packer) -> None:
         self.packer = packer
@@ -102,6 +108,18 @@ class Journal:
         if pack is not None and pack is not self._filling:
             self._filling, self._filling_since = pack, version
         self._queue.append(_Queued(request, version, pack))
+
+    def adopt(self, request: pb.Request, answer: _Answer) -> None:
+        """Add a change that another process has applied locally, and that the session has already."""
+        self.last += 1
+        self._order.append(self.last)
+        self._costs[self.last] = 0
+        answer.add_done_callback(partial(self._answered, request, self.last))
+
+    def report_loss(self, why: str) -> None:
+        """Changes of another process are lost, and no fsync has reported it."""
+        self._unreported.add(ANY)
+        self._why_lost = why
 
     def send(self, request: pb.Request, *, urgent: bool = True) -> _Answer:
         """Send a change that the service decides, after all local ones so far."""
@@ -229,6 +247,7 @@ class Journal:
             future.set_result(None)
         else:
             self._unreported -= {ANY, ino}
+            self.on_reported()
             future.set_exception(FsError(errno.EIO, f"changes in leased directories are lost: {self._why_lost}"))
 
 

@@ -50,6 +50,8 @@ class Router:
         self.held = HeldDirectories(link, clock_ns)
         self.state = self.held.state
         self.journal = self.held.journal
+        #: Gets each local change before the journal does, with its answer, and whether it has to wait for a pack.
+        self.on_change: Callable[[pb.Request, pb.Response, bool], None] | None = None
         self._link = link
         self._loop = asyncio.get_running_loop()
 
@@ -216,11 +218,14 @@ class Router:
             pack = packer.add(request.commit_slices, state.has_contents)
         elif kind == "create" and result.inode is not None:
             self._link.hold(result.inode.ino)
-        self.journal.add(request, state.version, cost_bytes, pack)
-        self.held.trim()
         frame = pb.ServerFrame()
         encode_result(frame, 0, result, shift=0)
-        return frame.responses[0]
+        response = frame.responses[0]
+        if self.on_change is not None:
+            self.on_change(request, response, pack is not None or self.journal.is_queueing)
+        self.journal.add(request, state.version, cost_bytes, pack)
+        self.held.trim()
+        return response
 
     def _change_there(self, request: pb.Request, kind: str, named: list[int]) -> _Answer:
         if kind == "commit_slices" and request.commit_slices.spills:

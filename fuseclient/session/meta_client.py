@@ -58,7 +58,7 @@ if TYPE_CHECKING:
 
     from fuseclient.clock import Clock, Timer
     from fuseclient.session.acknowledger import InEffect
-    from fuseclient.volume_url import VolumeUrl
+    from fuseclient.volume_url import Address, VolumeUrl
     from protos.client_stream import ClientStream, Disconnected
 
 LOST: Final = "lost"
@@ -594,6 +594,9 @@ class MetaClient:
         hint = ended.hint
         if hint is None:
             self._dialer.lost()
+        return await self._search_again(hint)
+
+    async def _search_again(self, hint: Address | None) -> ClientStream:
         while True:
             await self._clock.sleep(self._backoff.next())
             session = self._session.id

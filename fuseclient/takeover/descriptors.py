@@ -17,6 +17,8 @@ if TYPE_CHECKING:
 
 HOLDER_SOCKET: Final = "holder.sock"
 SPARE_SOCKET: Final = "spare.sock"
+CONTROL_SOCKET: Final = "control.sock"  # holder.py
+UPGRADE: Final = b"upgrade"
 _FUSE_DEVICE: Final = os.makedev(10, 229)
 
 

@@ -1,4 +1,4 @@
-"""`keelfs mount`, `keelfs umount` and `keelfs install-mount-helper`."""
+"""`keelfs mount`, `keelfs umount`, `keelfs upgrade` and `keelfs install-mount-helper`."""
 
 from __future__ import annotations
 
@@ -20,12 +20,12 @@ from keelfs.commands.connection import MetricsOption
 from keelfs.console import say
 from keelfs.exit_codes import ExitCode
 from keelfs.logs import configure_logs
-from keelfs.mounting.mounted import MountRecord, log_path, socket_path, statistics_socket_path
+from keelfs.mounting.mounted import MountRecord, log_path, socket_path, state_path, statistics_socket_path
 from keelfs.quantity import parse_duration, parse_size
 from keelfs.settings import TOKEN_VARIABLE, settings
 
 if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Sequence
+    from collections.abc import AsyncIterator, Callable, Iterator, Sequence
 
     from fuseclient.mount import Exporter, MountConfig
     from fuseclient.session.meta_client import MetaClient
@@ -61,6 +61,11 @@ ConsistencyOption = Annotated[
 TraceOption = Annotated[
     str, typer.Option(metavar="DURATION", help="Trace operations that take at least this long.", show_default="off")
 ]
+TakeoverOption = Annotated[
+    bool, typer.Option("--takeover", help="Survive the death of the mount's process, and allow upgrades.")
+]
+StateDirOption = Annotated[str, typer.Option(help="Directory of the takeover journal; implies --takeover.")]
+AttachOption = Annotated[bool, typer.Option("--attach", help="Serve a mount that another process has made; needs --state-dir.")]
 
 
 def mountpoint_argument(text: str) -> Any:
@@ -113,11 +118,15 @@ def mount(
     anon_uid: Annotated[int, typer.Option(help="User ID of squashed users.", min=0, max=2**32 - 2)] = 65534,
     anon_gid: Annotated[int, typer.Option(help="Group ID of squashed users.", min=0, max=2**32 - 2)] = 65534,
     driver: Annotated[str, typer.Option(help="FUSE driver: kernel (built in) or pyfuse3.", show_default="kernel")] = "",
+    takeover: TakeoverOption = False,
+    state_dir: StateDirOption = "",
+    attach: AttachOption = False,
     metrics: MetricsOption = "",
     trace_slow: TraceOption = "",
     log_level: Annotated[str, typer.Option(help="Log level: debug, info, warning or error.", show_default="info")] = "",
     log_format: Annotated[str, typer.Option(help="Log format: console or json.", show_default="console")] = "",
     ready_fd: Annotated[int, typer.Option(hidden=True)] = -1,
+    fuse_fd: Annotated[int, typer.Option(hidden=True)] = -1,
 ) -> None:
     """Mount a volume. Ctrl-C or `keelfs umount` ends it."""
     VolumeUrl.parse(url)
@@ -131,9 +140,7 @@ def mount(
 
     from fuseclient.mount import MountConfig
 
-    ready = Ready(ready_fd)
-    record = MountRecord(mountpoint)
-    try:
+    with _reporting(Ready(ready_fd)) as ready:
         config = MountConfig(
             url=VolumeUrl.parse(url),
             source=url,
@@ -156,13 +163,44 @@ def mount(
             statistics_socket=statistics_socket_path(mountpoint),
             exporters=_exporters(metrics, trace_slow),
         )
-        code = _run(config, record, ready)
+        state = _state_dir(
+            mountpoint, state_dir, takeover=takeover or (defaults.takeover and config.driver == "kernel"), attach=attach
+        )
+        raise typer.Exit(_run_recorded(config, ready, state, attach=attach, fuse_fd=fuse_fd))
+
+
+@contextlib.contextmanager
+def _reporting(ready: Ready) -> Iterator[Ready]:
+    try:
+        yield ready
     except (ClientError, typer.BadParameter) as error:
         ready.fail(str(error))
         raise
+
+
+def _state_dir(mountpoint: Path, text: str, *, takeover: bool, attach: bool) -> Path | None:
+    if attach and not text:
+        raise ClientError("--attach needs --state-dir, where it finds the mount", exit_code=ExitCode.USAGE)
+    return Path(os.path.realpath(text)) if text else state_path(mountpoint) if takeover else None
+
+
+def _run_recorded(config: MountConfig, ready: Ready, state: Path | None, *, attach: bool, fuse_fd: int) -> int:
+    """Serve the mount, with a holder if it has a `state` directory. Returns the exit code."""
+    record = MountRecord(config.mountpoint)
+
+    def on_ready() -> None:
+        record.write(config.source, config.access, config.cache_dir if config.cache_bytes else None, state)
+        ready.tell()
+
+    if state is None:
+        code = _run(config, on_ready)
+    else:
+        from keelfs.mounting.holding import HeldMount
+
+        code = HeldMount(config, _run, ready, on_ready).hold(state, attach=attach, fuse_fd=fuse_fd)
     if not code:  # otherwise the record tells `keelfs umount` that not everything was stored
         record.remove()
-    raise typer.Exit(code)
+    return code
 
 
 def _exporters(metrics: str, trace_slow: str) -> tuple[Exporter, ...]:
@@ -190,16 +228,12 @@ async def _serving_metrics(address: str, meta: MetaClient, statistics: Statistic
         raise ClientError(str(error), exit_code=ExitCode.USAGE) from error
 
 
-def _run(config: MountConfig, record: MountRecord, ready: Ready) -> int:
+def _run(config: MountConfig, on_ready: Callable[[], None]) -> int:
     """Mount, and return when the mount ends. A restored cluster has another ID than the one in the store's ownership record. If
     the old cluster no longer exists, this first takes over its objects. Raises ClientError."""
     from fuseclient.mount import ForeignObjects, run_mount
     from keelfs.admin_client import asked
     from keelfs.volume.store_owner import claim_at
-
-    def on_ready() -> None:
-        record.write(config.source, config.access, config.cache_dir if config.cache_bytes else None)
-        ready.tell()
 
     try:
         return run_mount(config, on_ready)
@@ -230,6 +264,13 @@ def install_mount_helper(
     except OSError as error:
         raise ClientError(f"cannot create {link}: {error.strerror}") from error
     say(f"{link} points to {program}; 'mount -t keelfs' and /etc/fstab work now")
+
+
+def upgrade(mountpoint: Annotated[Path, mountpoint_argument("Where the volume is mounted, with --takeover.")]) -> None:
+    """Continue a mount with the release that is installed now. Programs see a pause."""
+    from keelfs.mounting.upgrading import upgrade_mount
+
+    say(upgrade_mount(Path(os.path.abspath(mountpoint))))
 
 
 def umount(

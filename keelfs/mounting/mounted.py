@@ -40,6 +40,11 @@ def socket_path(mountpoint: Path) -> Path:
     return runtime_dir() / f"{_digest(mountpoint)}.sock"
 
 
+def state_path(mountpoint: Path) -> Path:
+    """The default state directory of a mount with a holder."""
+    return runtime_dir() / f"{_digest(mountpoint)}.state"
+
+
 def statistics_socket_path(mountpoint: Path, directory: Path | None = None) -> Path:
     """The socket on which the mount shows its statistics. `directory`: another runtime directory than ours."""
     return (directory or runtime_dir()) / f"{_digest(mountpoint)}.stat"
@@ -61,7 +66,7 @@ class MountRecord:
         self._path = runtime_dir() / f"{_name(mountpoint)}.json"
         self._mountpoint = mountpoint
 
-    def write(self, url: str, access: Access, cache_dir: Path | None = None) -> None:
+    def write(self, url: str, access: Access, cache_dir: Path | None = None, state_dir: Path | None = None) -> None:
         """Record that this process serves the mountpoint."""
         files = {f"tls_{name}": path for name, path in asdict(access.tls.files).items()} if access.tls is not None else {}
         files["token_file"] = access.token.path if access.token is not None else None
@@ -69,13 +74,21 @@ class MountRecord:
         with contextlib.suppress(OSError):  # a hint only
             pid = os.getpid()
             record = {"pid": pid, "started": _started(pid), "url": url, "mountpoint": str(self._mountpoint)}
-            cache = {"cache_dir": os.path.abspath(cache_dir)} if cache_dir is not None else {}
-            self._path.write_text(json.dumps(record | {"credentials": credentials} | cache))
+            directories = {"cache_dir": cache_dir, "state_dir": state_dir}
+            paths = {name: os.path.abspath(path) for name, path in directories.items() if path is not None}
+            self._path.write_text(json.dumps(record | {"credentials": credentials} | paths))
 
     def cache_dir(self) -> Path | None:
         """The directory of the mount's block cache, which need not exist."""
+        return self._directory("cache_dir")
+
+    def state_dir(self) -> Path | None:
+        """The state directory of a mount that has a holder."""
+        return self._directory("state_dir")
+
+    def _directory(self, name: str) -> Path | None:
         try:
-            return Path(json.loads(self._path.read_text())["cache_dir"])
+            return Path(json.loads(self._path.read_text())[name])
         except (OSError, ValueError, KeyError, TypeError):
             return None
 

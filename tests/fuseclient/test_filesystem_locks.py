@@ -251,7 +251,7 @@ async def test_lost_locks_are_forgotten_with_the_close(mount: Mount) -> None:
     await mount.fs.known.settled()
     await mount.flush(fh)
     mount.fs.release(mount.ino, fh)
-    assert mount.fs._locks._lost == {}
+    assert mount.fs.locks._lost == {}
     fresh = await mount.open()
     await mount.set(fresh, WRITE)
     await mount.set(fresh, FLOCK)

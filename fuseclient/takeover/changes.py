@@ -1,0 +1,187 @@
+"""The changes that the metadata service has not answered, and the session that they belong to.
+
+A change is recorded before it is sent or answered under a lease, and with its seq before it is sent (invariant T2). A successor
+resumes the session and sends the changes again, so the service applies each exactly once.
+"""
+
+from __future__ import annotations
+
+import errno
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Final, NamedTuple
+
+from fuseclient.takeover import records
+from protos import meta_pb2 as pb
+
+if TYPE_CHECKING:
+    from fuseclient.takeover.requests import Requests
+    from fuseclient.takeover.slots import Record, Slots
+    from fuseclient.takeover.writes import FileWrites, Writes
+
+#: Changes that a successor need not complete. It treats their seqs as answered.
+_DISPENSABLE: Final = frozenset(("lease_ids", "note_reads", "finish_deletes", "compact_chunk", "repack", "cancel_lock"))
+_SEQS: Final = 1024  # the session's record is written again after so many changes
+_UNKNOWN: Final = pb.Response(errno=errno.EIO, detail="the session ended before the change was answered").SerializeToString()
+
+
+class SavedSession(NamedTuple):
+    """`last_seq`: no change has a higher one."""
+
+    number: int
+    last_seq: int
+    volume_id: int
+    root: int
+    secret: bytes
+
+
+@dataclass(slots=True, eq=False)
+class Change:
+    """`response`: the answer under a lease. A commit covers the writes of `file` up to `mark`."""
+
+    request: pb.Request
+    kind: str
+    order: int
+    unique: int
+    response: bytes = b""
+    file: FileWrites | None = None
+    mark: int = 0
+    slot: int | None = None
+    seq: int = 0
+
+
+class Changes:
+    def __init__(self, slots: Slots, requests: Requests, writes: Writes) -> None:
+        self._slots = slots
+        self._requests = requests
+        self._writes = writes
+        self.session: SavedSession | None = None
+        self._session_slot: int | None = None
+        self.sent: dict[int, Change] = {}  # by seq
+        self.unsent: dict[int, Change] = {}  # made under a lease; by the id() of the request
+        self.loss_slot: int | None = None
+
+    # --- loading
+
+    def load_session(self, record: Record) -> None:
+        self._drop_session()
+        self.session = SavedSession._make((*records.SESSION_HEAD.unpack(record.head), self._slots.data(record.slot)))
+        self._session_slot = record.slot
+
+    def load(self, found: list[Record]) -> None:
+        """Call this after loading the writes and outcomes. A change that was recorded again with its seq may be there twice."""
+        by_order: dict[int, Change] = {}
+        for record in sorted(found, key=lambda one: (one.order, records.CHANGE_HEAD.unpack_from(one.head))):
+            seq, unique, mark = records.CHANGE_HEAD.unpack_from(record.head)
+            request = pb.Request.FromString(self._slots.data(record.slot))
+            file = self._writes.inherited.get(request.commit_slices.ino)
+            response = record.head[records.CHANGE_HEAD.size :]
+            if record.order in by_order:
+                self._drop(by_order[record.order])
+            kind = request.WhichOneof("op") or ""
+            by_order[record.order] = Change(request, kind, record.order, unique, response, file, mark, record.slot, seq)
+        for change in by_order.values():
+            if change.seq:
+                self.sent[change.seq] = change
+            else:
+                self.unsent[id(change.request)] = change
+            if change.unique:
+                self._requests.expect(change.unique)
+            if change.response:
+                self._took_effect(change, change.response)
+
+    # --- the session
+
+    def note_session(self, session: SavedSession) -> None:
+        """Record the session. It may use some seqs beyond `last_seq`, up to that of `self.session`."""
+        session = session._replace(last_seq=session.last_seq + _SEQS)
+        slot = self._slots.put(records.SESSION, self._slots.next_order(), records.SESSION_HEAD.pack(*session[:4]), session[4])
+        self._drop_session()
+        self.session, self._session_slot = session, slot
+
+    def end_session(self) -> dict[int, int]:
+        """Drop the session with its changes. Returns the kernel's request for each seq."""
+        self._drop_session()
+        uniques = {seq: change.unique for seq, change in self.sent.items()}
+        for change in (*self.sent.values(), *self.unsent.values()):
+            self._failed(change)
+            self._drop(change)
+        self.sent.clear()
+        self.unsent.clear()
+        return uniques
+
+    def _drop_session(self) -> None:
+        if self._session_slot is not None:
+            self._slots.drop(self._session_slot)
+        self.session = self._session_slot = None
+
+    def note_loss(self) -> None:
+        if self.loss_slot is None:
+            self.loss_slot = self._slots.put(records.LOSS, self._slots.next_order(), b"")
+
+    def loss_reported(self) -> None:
+        if self.loss_slot is not None:
+            self._slots.drop(self.loss_slot)
+            self.loss_slot = None
+
+    # --- one change
+
+    def made_here(self, request: pb.Request, response: pb.Response, waits: bool) -> None:
+        """A change was applied under a lease. Unless it `waits` for a pack, `submitted` follows at once."""
+        change = self.unsent[id(request)] = self._new(request, request.WhichOneof("op") or "", request.id)
+        change.response = response.SerializeToString()
+        if waits:
+            self._record(change)
+
+    def submitted(self, request: pb.Request, unique: int) -> None:
+        """The session has given a change its seq."""
+        if request.at_ns:
+            change = self.unsent.pop(id(request))
+        elif (kind := request.WhichOneof("op") or "") in _DISPENSABLE:
+            return
+        else:
+            change = self._new(request, kind, unique)
+        change.seq = request.seq
+        self.sent[change.seq] = change
+        self._record(change)
+
+    def answered(self, seq: int, response: pb.Response) -> None:
+        """Call this before the session acknowledges the seq: then the service forgets the result."""
+        change = self.sent.pop(seq, None)
+        if change is None:
+            return
+        if not response.errno:
+            is_open = change.unique in self._requests.open
+            self._took_effect(change, (change.response or response.SerializeToString()) if is_open else b"")
+        elif change.response or response.errno == errno.ESTALE:
+            self._failed(change)
+        self._drop(change)
+
+    def _new(self, request: pb.Request, kind: str, unique: int) -> Change:
+        change = Change(request, kind, self._slots.next_order(), unique)
+        if kind == "commit_slices":
+            change.file, change.mark = self._writes.committing.get(request.commit_slices.ino, (None, 0))
+        return change
+
+    def _record(self, change: Change) -> None:
+        head = records.CHANGE_HEAD.pack(change.seq, change.unique, change.mark) + change.response
+        slot = self._slots.put(records.CHANGE, change.order, head, change.request.SerializeToString())
+        self._drop(change)
+        change.slot = slot
+        if change.response and change.file is not None:
+            self._took_effect(change, b"")
+
+    def _took_effect(self, change: Change, response: bytes) -> None:
+        if change.file is not None:
+            change.file.committed(change.mark, append=change.request.commit_slices.append)
+        elif change.unique:
+            self._requests.keep(change.unique, change.kind, response)
+
+    def _failed(self, change: Change) -> None:
+        """The change is lost, or its outcome is unknown."""
+        if change.response:
+            self.note_loss()
+        self._requests.keep(change.unique, change.kind, _UNKNOWN, again=True)
+
+    def _drop(self, change: Change) -> None:
+        if change.slot is not None:
+            self._slots.drop(change.slot)

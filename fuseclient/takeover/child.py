@@ -1,0 +1,156 @@
+"""A worker as its holder sees it: a forked process that reports over a socket, one JSON object per message.
+
+{"mounted": true}                           with the FUSE descriptor
+{"continues": false, "modules": [...]}      it serves
+{"exit_code": 0}                            the mount has ended
+{"error": "...", "exit_code": 11}           it cannot serve
+"""
+
+from __future__ import annotations
+
+import contextlib
+import ctypes
+import gc
+import importlib
+import json
+import os
+import signal
+import socket
+import sys
+import time
+from pathlib import Path
+from typing import TYPE_CHECKING, Final, NoReturn
+
+from fuseclient.errors import ClientError
+from fuseclient.takeover.worker import exit_after, tell
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from fuseclient.takeover.worker import Worker
+
+_MESSAGE_BYTES: Final = 200 << 10
+_STOPPING: Final = (signal.SIGTERM, signal.SIGINT)
+_PR_SET_PDEATHSIG: Final = 1
+
+
+class Child:
+    """`exit_code`: set when the mount has ended. `error`: why the worker could not serve."""
+
+    def __init__(
+        self,
+        make: Callable[[socket.socket], Worker],
+        serve: Callable[[Worker, Callable[[], None]], int],
+        *,
+        dies_with_parent: bool,
+    ) -> None:
+        """Fork. The child calls `make`, then `serve`."""
+        self.serves = self.continues = self.was_told = False
+        self.told_s = 0.0
+        self.exit_code: int | None = None
+        self.error: ClientError | None = None
+        self._modules: list[str] = []
+        self._is_closed = False
+        self.channel, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
+        parent = os.getpid()
+        signal.pthread_sigmask(signal.SIG_BLOCK, _STOPPING)  # the child must not run the holder's handlers
+        self.pid = os.fork()
+        if not self.pid:
+            self.channel.close()
+            _run(theirs, make, serve, parent if dies_with_parent else 0)
+        signal.pthread_sigmask(signal.SIG_UNBLOCK, _STOPPING)
+        theirs.close()
+        self.channel.setblocking(False)
+
+    def receive(self) -> int | None:
+        """Take the waiting messages. Returns the FUSE descriptor, if one came."""
+        fd = None
+        with contextlib.suppress(BlockingIOError):
+            while not self._is_closed:
+                raw, fds, _, _ = socket.recv_fds(self.channel, _MESSAGE_BYTES, 1)
+                self._is_closed = not raw
+                message = json.loads(raw or "{}")
+                if fds:
+                    fd = fds[0]
+                    os.set_inheritable(fd, False)
+                elif "error" in message:
+                    self.error = ClientError(message["error"], exit_code=message["exit_code"])
+                elif "exit_code" in message:
+                    self.exit_code = message["exit_code"]
+                elif "continues" in message:
+                    self.serves, self.continues, self._modules = True, message["continues"], message["modules"]
+        return fd
+
+    def is_alive(self) -> bool:
+        """A killed worker may keep its end of the channel until the next one serves (worker_lock.py)."""
+        with contextlib.suppress(ChildProcessError):
+            while os.waitpid(-1, os.WNOHANG)[0]:
+                pass
+        if self._is_closed or (self._is_zombie() and not self._has_message()):
+            self.channel.close()
+            return False
+        return True
+
+    def _is_zombie(self) -> bool:
+        try:
+            state, parent = Path(f"/proc/{self.pid}/stat").read_text().rpartition(")")[2].split()[:2]
+        except (OSError, ValueError):
+            return False
+        return state == "Z" and int(parent) == os.getpid()
+
+    def _has_message(self) -> bool:
+        try:
+            return bool(self.channel.recv(1, socket.MSG_PEEK))
+        except BlockingIOError:
+            return False
+
+    def tell(self, number: signal.Signals) -> None:
+        """Ask the worker to end, once."""
+        if not self.was_told:
+            self.was_told, self.told_s = True, time.monotonic()
+            self._signal(number)
+
+    def kill(self) -> None:
+        self._signal(signal.SIGKILL)
+
+    def _signal(self, number: signal.Signals) -> None:
+        if not self._is_closed:
+            with contextlib.suppress(ProcessLookupError):
+                os.kill(self.pid, number)
+
+    def import_modules(self) -> None:
+        """Import what the worker has imported on its own, such as the S3 library. Later workers then start sooner."""
+        for name in self._modules:
+            with contextlib.suppress(Exception):  # some modules cannot be imported by name; the next worker tries again
+                importlib.import_module(name)
+        gc.freeze()
+
+
+def _run(
+    channel: socket.socket,
+    make: Callable[[socket.socket], Worker],
+    serve: Callable[[Worker, Callable[[], None]], int],
+    parent: int,
+) -> NoReturn:
+    """`parent`: the process with which the worker dies, or 0."""
+    try:
+        for number in _STOPPING:
+            signal.signal(number, signal.SIG_DFL)
+        signal.pthread_sigmask(signal.SIG_UNBLOCK, _STOPPING)
+        if parent:
+            ctypes.CDLL(None).prctl(_PR_SET_PDEATHSIG, int(signal.SIGKILL), 0, 0, 0)
+            if os.getppid() != parent:
+                os._exit(1)
+        inherited = set(sys.modules)
+        worker = make(channel)
+
+        def ready() -> None:
+            tell(
+                channel,
+                {"continues": worker.continues, "modules": [name for name in list(sys.modules) if name not in inherited]},
+            )
+
+        tell(channel, {"exit_code": serve(worker, ready)})
+    except BaseException as error:
+        exit_after(channel, error)
+    os._exit(0)

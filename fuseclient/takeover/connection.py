@@ -1,0 +1,126 @@
+"""The mount's connection to the kernel: what was negotiated at INIT, and the requests that a dead worker had in hand.
+
+A descriptor does not tell which mount it belongs to. But a new connection begins with INIT, so a worker reads one request
+first. If that is INIT, the state directory is left from another mount, or from before a reboot, and its contents do not count.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import errno
+import io
+import json
+import mmap
+import os
+from dataclasses import asdict, dataclass
+from typing import TYPE_CHECKING, Final
+
+from fuseclient.errors import ClientError
+from fuseclient.kernel import codec, replies
+from fuseclient.kernel import protocol as p
+from fuseclient.kernel.loop import BUFFER_BYTES
+from fuseclient.kernel.negotiation import Negotiated, init_reply, negotiate
+from fuseclient.kernel.protocol import InitFlag, Notify, Opcode
+from fuseclient.takeover.status import replace_file
+
+if TYPE_CHECKING:
+    from pathlib import Path
+
+    from fuseclient.kernel.negotiation import DriverOptions
+
+CONNECTION_FILE: Final = "connection.json"
+_REQUEST_FILE: Final = "request"
+_RESEND: Final = p.OUT_HEADER.pack(p.OUT_HEADER_BYTES, Notify.RESEND, 0)
+
+
+@dataclass(frozen=True, slots=True)
+class Saved:
+    """`source`: the volume and directory. `reply`: to INIT, in hex. `path`, `device`: of a mount that a worker has made."""
+
+    source: str
+    minor: int
+    flags: int
+    max_write: int
+    reply: str
+    path: str = ""
+    device: str | None = None
+
+    @property
+    def agreed(self) -> Negotiated:
+        return Negotiated(self.minor, self.flags, self.max_write)
+
+
+def load_saved(directory: Path) -> Saved | None:
+    """None if the file is missing or malformed. Fields of later releases are ignored."""
+    try:
+        found = json.loads((directory / CONNECTION_FILE).read_text())
+        return Saved(**{name: found[name] for name in Saved.__slots__})
+    except (OSError, ValueError, KeyError, TypeError):
+        return None
+
+
+class Connection:
+    """`saved`: None until INIT is answered. `first`: a request that was read and must be served. `buffer`: shared memory that
+    holds the last request read, for kernels that cannot send requests again."""
+
+    def __init__(self, directory: Path, fd: int) -> None:
+        """Have the kernel send unanswered requests again. Raises OSError, and ClientError if the mount cannot be continued."""
+        self.fd = fd
+        self._directory = directory
+        self.saved = load_saved(directory)
+        with open(os.open(directory / _REQUEST_FILE, os.O_RDWR | os.O_CREAT, 0o600), "rb") as file:
+            os.posix_fallocate(file.fileno(), 0, BUFFER_BYTES)
+            self.buffer = mmap.mmap(file.fileno(), BUFFER_BYTES)
+        if self.saved is not None:
+            self._write(bytes.fromhex(self.saved.reply))  # the worker may have died just before this
+            if self.resends:
+                self._write(_RESEND)
+            else:
+                self.refuse(self._header.unique)
+        self.first = self._read()
+        if self.first and self._header.opcode == Opcode.INIT:
+            (directory / CONNECTION_FILE).unlink(missing_ok=True)
+            self.saved, self.first = None, b""
+        if self.saved is None and self._header.opcode != Opcode.INIT:
+            raise ClientError(
+                f"cannot continue the mount: {directory / CONNECTION_FILE} is missing or damaged. Unmount, and mount again"
+            )
+
+    @property
+    def resends(self) -> bool:
+        return self.saved is not None and self.saved.agreed.has(InitFlag.HAS_RESEND)
+
+    @property
+    def _header(self) -> codec.Header:
+        return codec.Header._make(p.IN_HEADER.unpack_from(self.buffer))
+
+    def answer_init(self, options: DriverOptions, source: str, path: str, device: str | None) -> Saved:
+        """Raises OSError, and ClientError if the kernel is too old."""
+        header = self._header
+        init = codec.decoders(0)[Opcode.INIT](memoryview(self.buffer[: header.length]), header.length)
+        try:
+            agreed = negotiate(init, options)
+        except ClientError:
+            self._write(replies.error(header.unique, errno.EPROTO))
+            raise
+        reply = replies.body(header.unique, init_reply(init, agreed, options))
+        self.saved = Saved(source, *agreed, reply.hex(), path, device)
+        replace_file(self._directory / CONNECTION_FILE, json.dumps(asdict(self.saved)))
+        self._write(reply)
+        return self.saved
+
+    def refuse(self, unique: int) -> None:
+        """Answer a request with EIO, unless it has its answer."""
+        if unique:
+            self._write(replies.error(unique, errno.EIO))
+
+    def _read(self) -> bytes:
+        os.set_blocking(self.fd, False)
+        try:
+            return self.buffer[: io.FileIO(self.fd, closefd=False).readinto(self.buffer) or 0]
+        except OSError:  # unmounted: the worker stores what the journal has, and its driver ends at once
+            return b""
+
+    def _write(self, message: bytes) -> None:
+        with contextlib.suppress(OSError):  # no such request, or no such mount any more
+            os.write(self.fd, message)

@@ -1,0 +1,178 @@
+"""The kernel driver of a worker: records handles and unanswered requests, and continues where an earlier worker stopped."""
+
+from __future__ import annotations
+
+import asyncio
+import dataclasses
+import errno
+import struct
+import time
+from typing import TYPE_CHECKING, Any, Final
+
+import structlog
+
+from fuseclient.kernel import protocol as p
+from fuseclient.kernel.loop import KernelDriver
+from fuseclient.kernel.protocol import Opcode
+from fuseclient.kernel.routes import OnSignal
+from fuseclient.takeover.requests import CURRENT, WRITTEN
+
+if TYPE_CHECKING:
+    from collections.abc import Awaitable, Callable
+
+    from fuseclient.filesystem import FileSystem
+    from fuseclient.kernel import codec
+    from fuseclient.kernel.negotiation import DriverOptions, Negotiated
+    from fuseclient.kernel.routes import Port, Reply, Route
+    from fuseclient.operations import Caller
+    from fuseclient.statistics.meter import RequestMeter
+    from fuseclient.takeover.connection import Connection
+    from fuseclient.takeover.journal import Journal
+
+#: A request gets EIO when so many workers in a row have died before answering it.
+TRIES_MAX: Final = 10
+
+_NUMBER: Final = p.UNIQUE_RESEND - 1
+_unpack_start: Final = struct.Struct("<4xIQQ").unpack_from  # opcode, unique, node id
+_CREATING: Final = frozenset(map(int, (Opcode.CREATE, Opcode.TMPFILE)))
+_OPENING: Final = _CREATING | {int(Opcode.OPEN)}
+_NAMING: Final = _CREATING | set(map(int, (Opcode.MKDIR, Opcode.MKNOD, Opcode.SYMLINK, Opcode.LINK)))
+#: Requests that may write, or make a change that must happen only once.
+_CHANGING: Final = (_OPENING | _NAMING).union(
+    map(int, (Opcode.UNLINK, Opcode.RMDIR, Opcode.RENAME, Opcode.RENAME2, Opcode.SETATTR, Opcode.SETXATTR, Opcode.REMOVEXATTR)),
+    map(int, (Opcode.WRITE, Opcode.IOCTL, Opcode.FALLOCATE, Opcode.COPY_FILE_RANGE, Opcode.COPY_FILE_RANGE_64)),
+)
+
+_log = structlog.get_logger(__name__)
+
+
+class RecordingDriver(KernelDriver):
+    """Serves a connection whose INIT is answered."""
+
+    def __init__(
+        self,
+        connection: Connection,
+        files: FileSystem,
+        options: DriverOptions,
+        journal: Journal,
+        *,
+        unmount: Callable[[], None] | None,
+        meter: RequestMeter | None,
+    ) -> None:
+        self._resends = connection.resends
+        super().__init__(connection.fd, files, options, unmount=unmount, meter=meter)
+        if not self._resends:
+            self._read_into(connection.buffer)
+        self._connection = connection
+        self._files = files
+        self._journal = journal
+        self._recorded = journal.requests
+        self._continues = False
+        #: Handles of earlier workers, by the request that opened them.
+        self._opened_by = {handle.unique: (handle.ino, fh) for fh, handle in journal.handles.items()}
+        release = files.release
+
+        def release_recorded(ino: int, fh: int) -> None:
+            journal.closed(fh)
+            release(ino, fh)
+
+        files.release = release_recorded
+
+    def begin(self, agreed: Negotiated, *, continues: bool) -> None:
+        """Call this before `serve`. `continues`: an earlier worker has served the connection."""
+        self._begin(agreed)
+        self._continues = continues
+        if not continues:
+            return
+        write = self._routes[Opcode.WRITE]
+        self._write_data = write.call
+        self._routes[Opcode.WRITE] = dataclasses.replace(write, call=self._write_once)
+        if not self._resends:
+            for unique in self._recorded.tries:
+                self._connection.refuse(unique)
+        self._port.nodes.add_all(self._files.known.files)
+        self._files.known.forget_all()
+        self._files.known.reconnected()
+
+    async def serve(self) -> None:
+        asyncio.get_running_loop().call_soon(self._receive_resent)
+        await super().serve()
+
+    def stop_reading(self) -> list[asyncio.Future[Any]]:
+        """Leave further requests to a successor. Returns the operations under way, without waits for locks."""
+        self._loop.remove_reader(self._fd)
+        return [pending.future for pending in self._pending.values() if pending.route.on_signal is not OnSignal.CANCELS]
+
+    @property
+    def has_ended(self) -> bool:
+        return self._ended is not None and self._ended.done()
+
+    # --- requests
+
+    def _receive_resent(self) -> None:
+        first, read = self._connection.first, self._read
+
+        def read_until_empty() -> int | None:
+            size = read()
+            if size is None and self._read is read_until_empty:
+                self._read = read
+                self._recorded.all_resent()
+                self._opened_by.clear()
+            return size
+
+        if first:
+            self._buffer[: len(first)] = first
+            self._receive(len(first))
+        self._read = read_until_empty
+        self._on_readable()
+
+    def _receive(self, size: int) -> float:
+        opcode, unique, nodeid = _unpack_start(self._buffer)
+        if self._continues:
+            if nodeid > p.ROOT_ID and nodeid not in self._port.nodes:  # the kernel has it from an earlier worker
+                self._port.nodes.add(nodeid)
+            if unique & p.UNIQUE_RESEND and opcode in self._routes and not self._takes_again(opcode, unique):
+                return time.monotonic()
+        if opcode in _CHANGING:
+            self._recorded.begin(unique & _NUMBER)
+        return super()._receive(size)
+
+    def _takes_again(self, opcode: int, unique: int) -> bool:
+        opened = self._opened_by.pop(unique & _NUMBER, None)
+        if opened is not None:  # the kernel never got this handle
+            self._port.close(*opened)
+        if self._recorded.note_try(unique & _NUMBER, time.monotonic()) < TRIES_MAX or opcode == Opcode.SETLKW:
+            return True
+        _log.error("a request fails with EIO, because the mount's process died each time it came", request=Opcode(opcode).name)
+        self._send_error(unique, errno.EIO)
+        return False
+
+    def _write_once(self, port: Port, ino: int, request: codec.Write, caller: Caller) -> Any:
+        first = self._recorded.repeated(CURRENT.get(), WRITTEN)
+        if first is None:
+            return self._write_data(port, ino, request, caller)
+        request.data.release()
+        return self._files.io.written_before(ino, request.fh, first.count)
+
+    def _answer_later(
+        self, unique: int, route: Route, ino: int, request: Any, pid: int, awaitable: Awaitable[Any], port: Port | None = None
+    ) -> None:
+        if not self._resends:
+            self._recorded.note_try(unique, time.monotonic())
+        elif unique & p.UNIQUE_RESEND and route.opcode in _NAMING:  # the name may have changed since the recorded outcome
+            port = self._port.doubtful()
+        super()._answer_later(unique, route, ino, request, pid, awaitable, port)
+
+    # --- answers
+
+    def _send(self, unique: int, route: Route, ino: int, value: Any, reply: Reply) -> None:
+        if route.opcode in _OPENING:
+            file, opened = (value[0].ino, value[1]) if route.opcode in _CREATING else (ino, value)
+            self._journal.opened(file, opened.fh, unique & _NUMBER)
+        super()._send(unique, route, ino, value, reply)
+        if self._recorded.open:
+            self._recorded.answered(unique & _NUMBER)
+
+    def _send_error(self, unique: int, code: int) -> None:
+        super()._send_error(unique, code)
+        self._recorded.answered(unique & _NUMBER)

@@ -1,0 +1,185 @@
+"""The takeover journal of a mount: what a worker knows, and its successor cannot learn from the kernel or the servers.
+
+    requests.py   outcomes of the kernel's unanswered requests        changes.py   the session, and its unanswered changes
+    writes.py     written data that is not committed                  here         open files and locks
+
+The invariants are T1 to T6 in docs/INVARIANTS.md.
+"""
+
+from __future__ import annotations
+
+import struct
+from typing import TYPE_CHECKING, Final, NamedTuple
+
+import structlog
+from google.protobuf.message import DecodeError
+
+from fuseclient.errors import ClientError
+from fuseclient.files.locks import Key
+from fuseclient.takeover import records
+from fuseclient.takeover.changes import Changes
+from fuseclient.takeover.requests import Requests
+from fuseclient.takeover.slots import Damaged, Slots
+from fuseclient.takeover.writes import Writes
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Collection
+    from pathlib import Path
+
+    from fuseclient.takeover.slots import Record
+
+JOURNAL_FILE: Final = "journal"
+
+_log = structlog.get_logger(__name__)
+
+
+class OpenHandle(NamedTuple):
+    """`unique`: the request that opened it."""
+
+    ino: int
+    unique: int
+    slot: int
+
+
+class Journal:
+    """Implements LockLog (files/locks.py). Create it with `open_journal`."""
+
+    def __init__(self, slots: Slots) -> None:
+        """Raises Damaged."""
+        self.slots = slots
+        self.requests = Requests(slots)
+        self.writes = Writes(slots, self.requests)
+        self.changes = Changes(slots, self.requests, self.writes)
+        self.handles: dict[int, OpenHandle] = {}
+        self.locks: dict[Key, dict[int, int]] = {}  # the slots by handle
+        self.waits: dict[int, int] = {}  # the slots by seq
+        try:
+            self._load(slots.load())
+        except (struct.error, DecodeError, UnicodeDecodeError) as error:
+            raise Damaged(f"a record is malformed: {error}") from error
+        #: What earlier workers held, even if the session turns out to be over.
+        self.inherited_locks = [(key, fh) for key, handles in self.locks.items() for fh in handles]
+        if self.changes.session is None:
+            self.end_session()
+
+    def _load(self, found: list[Record]) -> None:
+        changes: list[Record] = []
+        loaders: dict[int, Callable[[Record], None]] = {
+            records.SESSION: self.changes.load_session,
+            records.CHANGE: changes.append,
+            records.WRITE: self.writes.load,
+            records.OUTCOME: self.requests.load,
+            records.TRIES: self.requests.load,
+            records.HANDLE: self._load_handle,
+            records.LOCK: self._load_lock,
+            records.WAIT: self._load_wait,
+            records.LOSS: self._load_loss,
+        }
+        for record in found:
+            if record.kind in loaders:
+                loaders[record.kind](record)
+            elif record.kind >= records.OPTIONAL:
+                self.slots.drop(record.slot)
+            else:
+                raise Damaged(f"a record is of the unknown kind {record.kind}")
+        self.changes.load(changes)
+
+    def _load_handle(self, record: Record) -> None:
+        ino, fh, unique = records.HANDLE_HEAD.unpack(record.head)
+        self.handles[fh] = OpenHandle(ino, unique, record.slot)
+
+    def _load_lock(self, record: Record) -> None:
+        ino, kind, owner, fh = records.LOCK_HEAD.unpack(record.head)
+        self.locks.setdefault(Key(ino, kind, owner), {})[fh] = record.slot
+
+    def _load_wait(self, record: Record) -> None:
+        self.waits[records.WAIT_HEAD.unpack(record.head)[0]] = record.slot
+
+    def _load_loss(self, record: Record) -> None:
+        self.changes.loss_slot = record.slot
+
+    def end_session(self) -> dict[int, int]:
+        """Drop what belongs to the session. Handles that lose writes or locks go first: a successor refuses writes through a
+        handle that it does not know (invariant T6). Returns the kernel's request for each unanswered seq."""
+        uniques = self.changes.end_session()
+        self.lose_writes({file.ino for file in self.writes.files})
+        for key, handles in list(self.locks.items()):
+            for fh in handles:
+                self.closed(fh)
+            self.locked_through(key, ())
+        for seq in list(self.waits):
+            self.waited(seq)
+        return uniques
+
+    def lose_writes(self, inodes: Collection[int]) -> None:
+        for fh in [fh for fh, handle in self.handles.items() if handle.ino in inodes]:
+            self.closed(fh)
+        for file in [file for file in self.writes.files if file.ino in inodes]:
+            file.stored(file.mark)
+
+    # --- open files
+
+    def opened(self, ino: int, fh: int, unique: int) -> None:
+        """Call this before the reply."""
+        slot = self.slots.put(records.HANDLE, self.slots.next_order(), records.HANDLE_HEAD.pack(ino, fh, unique))
+        self.handles[fh] = OpenHandle(ino, unique, slot)
+
+    def closed(self, fh: int) -> None:
+        handle = self.handles.pop(fh, None)
+        if handle is not None:
+            self.slots.drop(handle.slot)
+
+    # --- locks
+
+    def locking(self, key: Key, fh: int) -> None:
+        handles = self.locks.setdefault(key, {})
+        if fh not in handles:
+            handles[fh] = self.slots.put(records.LOCK, self.slots.next_order(), records.LOCK_HEAD.pack(*key, fh))
+
+    def locked_through(self, key: Key, handles: Collection[int]) -> None:
+        recorded = self.locks.get(key, {})
+        for fh in [fh for fh in recorded if fh not in handles]:
+            self.slots.drop(recorded.pop(fh))
+        if not recorded:
+            self.locks.pop(key, None)
+
+    def waiting(self, seq: int) -> None:
+        if seq not in self.waits:
+            self.waits[seq] = self.slots.put(records.WAIT, self.slots.next_order(), records.WAIT_HEAD.pack(seq))
+
+    def waited(self, seq: int) -> None:
+        if seq in self.waits:
+            self.slots.drop(self.waits.pop(seq))
+
+
+def open_journal(directory: Path, *, continues: bool) -> Journal:
+    """The journal in a state directory. `continues`: an earlier worker has served the mount, so there must be one. If it cannot
+    be used, the mount goes on with a new one, and reports the loss to programs. Raises ClientError."""
+    path = directory / JOURNAL_FILE
+    try:
+        if not continues:
+            path.unlink(missing_ok=True)
+            return _read(path)
+        try:
+            if not path.exists():
+                raise Damaged("it is missing")
+            return _read(path)
+        except Damaged as damage:
+            _log.error("the takeover journal cannot be used; unsynced changes and locks are lost", why=str(damage))
+        draft = path.with_suffix(".next")
+        draft.unlink(missing_ok=True)
+        journal = _read(draft)
+        journal.changes.note_loss()
+        draft.replace(path)
+    except OSError as error:
+        raise ClientError(f"cannot use the takeover journal {path}: {error.strerror}") from error
+    return journal
+
+
+def _read(path: Path) -> Journal:
+    slots = Slots(path)
+    try:
+        return Journal(slots)
+    except Damaged:
+        slots.close()
+        raise

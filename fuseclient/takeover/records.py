@@ -1,0 +1,31 @@
+"""The kinds of records in the takeover journal, and the layouts of their heads. All belong to slots.FORMAT_VERSION.
+
+`unique` is the kernel's number of a request, without the bit that marks it as sent again; 0 = none.
+"""
+
+from __future__ import annotations
+
+import struct
+from typing import Final
+
+SESSION: Final = 1
+CHANGE: Final = 2
+WRITE: Final = 3
+OUTCOME: Final = 4
+TRIES: Final = 5
+HANDLE: Final = 6
+LOCK: Final = 7
+WAIT: Final = 8
+LOSS: Final = 9  # no head: changes are lost, and no fsync has reported it
+#: A release drops unknown records from this kind on. So a later one may add such kinds without a new format.
+OPTIONAL: Final = 128
+
+SESSION_HEAD: Final = struct.Struct("<QQQQ")  # session, a bound on its seqs, volume, root; data: the secret
+#: seq (0: not sent yet), unique, the order of the last write that it commits; then the response under a lease. Data: Request
+CHANGE_HEAD: Final = struct.Struct("<QQQ")
+WRITE_HEAD: Final = struct.Struct("<QqQq??")  # inode, offset, unique, mtime, append, kill_priv; data: the bytes
+OUTCOME_HEAD: Final = struct.Struct("<Q")  # unique; then the name of the operation. Data: Response
+TRIES_HEAD: Final = struct.Struct("<QId")  # unique, how often it was sent again, when last (monotonic seconds)
+HANDLE_HEAD: Final = struct.Struct("<QQQ")  # inode, handle, unique
+LOCK_HEAD: Final = struct.Struct("<QBQQ")  # inode, kind, owner, handle
+WAIT_HEAD: Final = struct.Struct("<Q")  # seq

@@ -1,0 +1,107 @@
+"""Rebuilds the open files, written data and locks of earlier workers, before the successor reads a request.
+
+Recovery only reads records, or changes them as a serving worker does. So it may die at any point, too (invariant T5).
+"""
+
+from __future__ import annotations
+
+import asyncio
+import errno
+from typing import TYPE_CHECKING
+
+import structlog
+
+from fuseclient.errors import FsError
+from fuseclient.session.meta_api import EXPIRED
+from fuseclient.takeover.client import inherited_inodes
+from protos import meta_pb2 as pb
+
+if TYPE_CHECKING:
+    from fuseclient.files.open_files import OpenFile
+    from fuseclient.filesystem import FileSystem
+    from fuseclient.takeover.client import RecordingClient
+    from fuseclient.takeover.journal import Journal
+    from fuseclient.takeover.writes import Write, Writes
+
+_log = structlog.get_logger(__name__)
+
+
+async def recover(journal: Journal, meta: RecordingClient, files: FileSystem) -> None:
+    """The session may end at any `await`. Then the journal drops what is lost, so read it anew after each."""
+    held = inherited_inodes(journal)
+    await asyncio.gather(*(answer for _, answer in meta.inherited), return_exceptions=True)
+    await asyncio.gather(*(_cancel_wait(journal, meta, seq) for seq in list(journal.waits)))
+    asked = {ino: meta.read(pb.Request(getattr=pb.GetAttr(ino=ino))) for ino in held}
+    await asyncio.gather(*asked.values(), return_exceptions=True)
+    for ino, answer in asked.items():
+        error = answer.exception()
+        if error is not None:
+            _lose(journal, ino, error)
+    opened = _open(journal, meta, files, {ino: one.result().attr for ino, one in asked.items() if one.exception() is None})
+    for file in opened:
+        try:
+            await _write_again(journal.writes, file)
+        except FsError as error:
+            _lose(journal, file.ino, error)
+            file.losses += 1
+    journal.writes.inherited.clear()
+    for key, fh in journal.inherited_locks:
+        if fh not in journal.handles and fh in journal.locks.get(key, ()):  # closed, but the lock was not released yet
+            files.release(key.ino, fh)
+    for file in opened:
+        files.io.adopted(file)
+    if journal.changes.loss_slot is not None:
+        meta.report_loss()
+
+
+async def _cancel_wait(journal: Journal, meta: RecordingClient, seq: int) -> None:
+    """The kernel asks for the lock again. If it was granted meanwhile, its owner gets it at once."""
+    try:
+        await meta.change(pb.Request(cancel_lock=pb.CancelLock(seq=seq)))
+    except FsError as error:
+        _log.debug("a wait for a lock ended with its session", why=str(error))
+    journal.waited(seq)
+
+
+def _open(journal: Journal, meta: RecordingClient, files: FileSystem, attrs: dict[int, bytes]) -> list[OpenFile]:
+    handles: dict[int, set[int]] = {ino: set() for ino in attrs}
+    for fh, handle in journal.handles.items():
+        handles[handle.ino].add(fh)
+    for key, locked in journal.locks.items():
+        handles.get(key.ino, set()).update(locked)
+    opened = [files.io.adopt(files.known.learn(raw, files.known.attrs.tick), handles[ino]) for ino, raw in attrs.items()]
+    for key, fh in journal.inherited_locks:
+        files.locks.adopt(key, fh)
+    if meta.session_id != meta.inherited_session and meta.on_reset is not None:
+        meta.on_reset(EXPIRED)
+    return opened
+
+
+async def _write_again(writes: Writes, file: OpenFile) -> None:
+    left = writes.inherited.get(file.ino)
+    while left is not None and (write := left.oldest()) is not None:
+        if write.size and file.data.mixes(_offset(file, write), write.size, write.append):  # another mount has cut the file
+            await file.data.flush()
+            continue
+        writes.replaying = write
+        try:
+            data = memoryview(writes.slots.data(write.slot))
+            waiting = file.data.write(_offset(file, write), data, write.kill_priv, append=write.append)
+            file.data.mtime_ns = write.mtime_ns
+        finally:
+            writes.replaying = None
+        left.remove(write)
+        file.killing |= write.kill_priv
+        if waiting is not None:
+            await waiting
+
+
+def _offset(file: OpenFile, write: Write) -> int:
+    return file.data.append_at if write.append or not write.size else write.offset
+
+
+def _lose(journal: Journal, ino: int, error: BaseException) -> None:
+    if not (isinstance(error, FsError) and error.errno == errno.ENOENT):
+        _log.error("an open file cannot be taken over; its unsaved data is lost", ino=ino, why=str(error))
+        journal.changes.note_loss()
+    journal.lose_writes({ino})

@@ -1,0 +1,103 @@
+"""The kernel's unanswered requests, and what each has done so far.
+
+After a takeover the kernel sends such a request again, with the same number, and the worker runs it from the start. When it
+reaches a change that it has made before, it gets the recorded outcome instead (invariant T3).
+"""
+
+from __future__ import annotations
+
+from contextvars import ContextVar
+from typing import TYPE_CHECKING, Final
+
+from fuseclient.takeover import records
+from protos import meta_pb2 as pb
+
+if TYPE_CHECKING:
+    from fuseclient.takeover.slots import Record, Slots
+
+#: The request on whose behalf the code runs. Its tasks inherit the value.
+CURRENT: Final = ContextVar("request", default=0)
+WRITTEN: Final = "write"  # the name of a write's outcome
+#: Tries that lie further apart do not count as a series.
+SERIES_S: Final = 30.0
+_TRIES: Final = ""
+
+
+class Requests:
+    def __init__(self, slots: Slots) -> None:
+        self._slots = slots
+        #: By request: the slots of its records, by the name of the operation.
+        self.open: dict[int, dict[str, int]] = {}
+        #: By request: outcomes from earlier workers that it has not used yet.
+        self.earlier: dict[int, dict[str, pb.Response]] = {}
+        self.tries: dict[int, tuple[int, float]] = {}  # from earlier workers
+        self._expected: set[int] = set()  # requests of earlier workers that the kernel may send again
+
+    def load(self, record: Record) -> None:
+        if record.kind == records.TRIES:
+            unique, tries, at_s = records.TRIES_HEAD.unpack(record.head)
+            self.tries[unique], name = (tries, at_s), _TRIES
+            self.expect(unique)
+        else:
+            (unique,) = records.OUTCOME_HEAD.unpack_from(record.head)
+            name = record.head[records.OUTCOME_HEAD.size :].decode()
+            self.expect(unique)
+            self.earlier[unique][name] = pb.Response.FromString(self._slots.data(record.slot))
+        self._replace(unique, name, record.slot)
+
+    def expect(self, unique: int) -> None:
+        """An earlier worker may have left this request unanswered."""
+        self._expected.add(unique)
+        self.open.setdefault(unique, {})
+        self.earlier.setdefault(unique, {})
+
+    def begin(self, unique: int) -> None:
+        CURRENT.set(unique)
+        self.open.setdefault(unique, {})
+
+    def note_try(self, unique: int, now_s: float) -> int:
+        """Record that the request has reached a worker. Returns how many workers have died with it, in a series."""
+        self._expected.discard(unique)
+        tries, at_s = self.tries.pop(unique, (0, now_s))
+        tries = tries + 1 if now_s - at_s < SERIES_S else 1
+        head = records.TRIES_HEAD.pack(unique, tries, now_s)
+        self.open.setdefault(unique, {})
+        self._replace(unique, _TRIES, self._slots.put(records.TRIES, self._slots.next_order(), head))
+        return tries
+
+    def keep(self, unique: int, name: str, response: bytes, *, again: bool = False) -> None:
+        """Record the outcome of an unanswered request's first change of this kind. `again`: in place of the recorded one."""
+        kept = self.open.get(unique)
+        if kept is None or (name in kept and not again):
+            return
+        head = records.OUTCOME_HEAD.pack(unique) + name.encode()
+        self._replace(unique, name, self._slots.put(records.OUTCOME, self._slots.next_order(), head, response))
+        if unique in self._expected:
+            self.earlier[unique][name] = pb.Response.FromString(response)
+
+    def repeated(self, unique: int, name: str) -> pb.Response | None:
+        """The outcome of a change that the request has made under an earlier worker. It is returned once."""
+        earlier = self.earlier.get(unique)
+        return earlier.pop(name, None) if earlier else None
+
+    def answered(self, unique: int) -> None:
+        """Call this after the reply."""
+        kept = self.open.pop(unique, None)
+        if kept:
+            for slot in kept.values():
+                self._slots.drop(slot)
+        if self.earlier:
+            self.earlier.pop(unique, None)
+
+    def all_resent(self) -> None:
+        """The kernel's queue was empty, so earlier workers have answered the requests that did not come again."""
+        for unique in self._expected:
+            self.answered(unique)
+        self._expected.clear()
+        self.tries.clear()
+
+    def _replace(self, unique: int, name: str, slot: int) -> None:
+        kept = self.open[unique]
+        if name in kept:
+            self._slots.drop(kept[name])
+        kept[name] = slot

@@ -1,0 +1,219 @@
+"""A worker: the holder's child that serves the file system. fuseclient/mount.py assembles the mount, and calls these parts.
+
+A worker ends in one of three ways. After an unmount it stores everything and closes the session. When it is asked to leave, it
+stores what it can and keeps the session. After any failure it exits at once, because cleaning up would end the session.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import json
+import os
+import signal
+import socket
+import time
+from typing import TYPE_CHECKING, Any, Final, NoReturn
+
+import structlog
+
+from fuseclient.errors import ClientError, FsError
+from fuseclient.kernel import mount as kernel_mount
+from fuseclient.kernel.protocol import InitFlag
+from fuseclient.takeover.client import RecordingClient, RecordingLeasingClient
+from fuseclient.takeover.connection import CONNECTION_FILE, Connection
+from fuseclient.takeover.driver import RecordingDriver
+from fuseclient.takeover.journal import open_journal
+from fuseclient.takeover.recovery import recover
+from fuseclient.takeover.worker_lock import lock_for_life
+
+if TYPE_CHECKING:
+    from collections.abc import AsyncIterator, Callable, Iterator
+    from pathlib import Path
+
+    from fuseclient.data.data_path import StoreDataPath
+    from fuseclient.filesystem import FileSystem
+    from fuseclient.kernel.negotiation import DriverOptions
+    from fuseclient.statistics.meter import RequestMeter
+    from fuseclient.takeover.connection import Saved
+    from fuseclient.tls import Access
+    from fuseclient.volume_url import VolumeUrl
+    from protos import meta_pb2 as pb
+
+LEAVE_SIGNAL: Final = signal.SIGUSR1
+#: How long a leaving worker stores data while it still serves, and how long afterwards.
+STORE_S: Final = 5.0
+DRAIN_S: Final = 2.0
+_TRIM_S: Final = 10.0
+
+_log = structlog.get_logger(__name__)
+
+
+def tell(channel: socket.socket, message: dict[str, Any], *fds: int) -> None:
+    """Send the holder a message."""
+    with contextlib.suppress(OSError):  # the holder has died
+        socket.send_fds(channel, [json.dumps(message).encode()], fds)
+
+
+def exit_after(channel: socket.socket, error: BaseException) -> NoReturn:
+    """End the process without cleaning up."""
+    if isinstance(error, ClientError):
+        tell(channel, {"error": str(error), "exit_code": error.exit_code})
+    else:
+        _log.error("the mount's process has failed", exc_info=error)
+    os._exit(1)
+
+
+class Worker:
+    """`continues`: an earlier worker has served the mount. `is_proven`: one with the same settings."""
+
+    _meta: RecordingClient
+    _data: StoreDataPath
+
+    def __init__(
+        self,
+        directory: Path,
+        url: VolumeUrl,
+        fd: int | None,
+        channel: socket.socket,
+        *,
+        is_proven: bool,
+        replace_holder: Callable[[int], None] | None,
+    ) -> None:
+        """`fd`: None if this worker has to mount. `replace_holder` starts a holder with a descriptor; it is None if another
+        process owns the mount (--attach). Raises ClientError."""
+        self.is_proven = is_proven
+        self._directory = directory
+        self._channel = channel
+        self._replace_holder = replace_holder
+        self._source = f"{url.volume}/{os.fsdecode(url.subdir)}"
+        self._leaving: asyncio.Task[None] | None = None
+        try:
+            self._lock = lock_for_life(directory)
+            if fd is None:
+                (directory / CONNECTION_FILE).unlink(missing_ok=True)
+            self._connection = None if fd is None else Connection(directory, fd)
+        except OSError as error:
+            raise ClientError(f"cannot use the state directory {directory}: {error.strerror}") from error
+        self._saved = None if self._connection is None else self._connection.saved
+        self.continues = self._has_served = self._saved is not None
+        if self._saved is not None and self._saved.source != self._source:
+            raise ClientError(f"{directory} belongs to a mount of {self._saved.source}, not of {self._source}", exit_code=2)
+        self.journal = open_journal(directory, continues=self.continues)
+
+    @property
+    def mounts(self) -> bool:
+        """Whether this worker calls mount(2). The others must not access the mountpoint."""
+        return self._connection is None
+
+    def has_acl(self, wanted: bool) -> bool:
+        """Whether the kernel enforces ACLs."""
+        return wanted if self._saved is None else self._saved.agreed.has(InitFlag.POSIX_ACL)
+
+    @contextlib.contextmanager
+    def keeping_session(self) -> Iterator[None]:
+        """Exit at an exception, if a successor will need the session."""
+        try:
+            yield
+        except BaseException as error:
+            if self._has_served:
+                exit_after(self._channel, error)
+            raise
+
+    async def connect(
+        self, url: VolumeUrl, name: str, access: Access, consistency: pb.Consistency.ValueType, *, leases: bool
+    ) -> RecordingClient:
+        kind = RecordingLeasingClient if leases else RecordingClient
+        self._meta = await kind.start(url, name, access, consistency, self.journal)
+        return self._meta
+
+    async def recover(self, data: StoreDataPath, files: FileSystem, dirty_bytes_max: int) -> None:
+        """Connect the file system to the journal, and give it the state of earlier workers."""
+        journal, self._data = self.journal, data
+        journal.writes.store = data.store
+        journal.writes.bytes_max = min(journal.writes.bytes_max, dirty_bytes_max)
+        files.locks.log = journal
+        self._meta.on_repeated = files.known.forget_all
+        # No worker issues a handle per microsecond, so the numbers of earlier ones are lower.
+        files.known.handles.begin_at(time.monotonic_ns() // 1000, above=max(journal.handles, default=0))
+        if self.continues:
+            await recover(journal, self._meta, files)
+
+    @contextlib.asynccontextmanager
+    async def driver(
+        self,
+        mountpoint: Path,
+        options: kernel_mount.MountOptions,
+        chosen: DriverOptions,
+        files: FileSystem,
+        meter: RequestMeter | None,
+    ) -> AsyncIterator[RecordingDriver]:
+        connection, saved = await self._open(mountpoint, options, chosen)
+        self._has_served = True
+        mounted = kernel_mount.Mount(saved.path, connection.fd, saved.device)
+        mounted.set_read_ahead()
+        is_owner = self._replace_holder is not None
+        driver = RecordingDriver(connection, files, chosen, self.journal, unmount=mounted.unmount, meter=meter)
+        driver.begin(saved.agreed, continues=self.continues)
+        loop = asyncio.get_running_loop()
+        loop.add_signal_handler(LEAVE_SIGNAL, self._leave, driver)
+        if is_owner:
+            loop.add_reader(self._channel, self._holder_died, driver, connection.fd)
+        else:
+            driver.stop = lambda: self._left(driver)  # type: ignore[method-assign]
+        trimming = loop.create_task(self._trim())
+        yield driver
+        trimming.cancel()
+        if is_owner:
+            with contextlib.suppress(ClientError):
+                await asyncio.to_thread(mounted.unmount)
+
+    async def _open(
+        self, mountpoint: Path, options: kernel_mount.MountOptions, chosen: DriverOptions
+    ) -> tuple[Connection, Saved]:
+        if self._connection is not None:
+            return self._connection, self._saved or self._connection.answer_init(chosen, self._source, "", None)
+        mounted = await asyncio.to_thread(kernel_mount.mount, mountpoint, options)
+        tell(self._channel, {"mounted": True}, mounted.fd)
+        try:
+            connection = Connection(self._directory, mounted.fd)
+            return connection, connection.answer_init(chosen, self._source, mounted.path, mounted.device)
+        except BaseException:
+            await asyncio.to_thread(mounted.unmount)
+            raise
+
+    async def _trim(self) -> None:
+        while True:
+            await asyncio.sleep(_TRIM_S)
+            self.journal.slots.trim()
+
+    # --- leaving
+
+    def _holder_died(self, driver: RecordingDriver, fd: int) -> None:
+        asyncio.get_running_loop().remove_reader(self._channel)
+        if self._replace_holder is not None and not driver.has_ended:
+            _log.warning("the mount's holder has died; starting a new one")
+            self._replace_holder(fd)
+            self._leave(driver)
+
+    def _leave(self, driver: RecordingDriver) -> None:
+        self._leaving = self._leaving or asyncio.create_task(self._left(driver))
+
+    async def _left(self, driver: RecordingDriver) -> None:
+        """The journal has everything already. But other mounts should not wait for it, and the successor may come late."""
+        await asyncio.wait([asyncio.create_task(self._store([]))], timeout=STORE_S)
+        if driver.has_ended:  # unmounted: there will be no successor
+            return
+        await asyncio.wait([asyncio.create_task(self._store(driver.stop_reading()))], timeout=DRAIN_S)
+        self._meta.return_leases()
+        await asyncio.sleep(0.001)  # the event loop writes the frames
+        os._exit(0)
+
+    async def _store(self, first: list[asyncio.Future[Any]]) -> None:
+        if first:
+            await asyncio.wait(first)
+        await self._data.store()
+        with contextlib.suppress(FsError):
+            drained = self._meta.drained()
+            if drained is not None:
+                await drained

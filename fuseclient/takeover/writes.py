@@ -1,0 +1,153 @@
+"""Written data that is not committed yet. Each write is a record, until a recorded or answered commit covers it.
+
+A file's appends and its other writes are committed separately, each in the order of writing. So a commit covers all writes of
+one of the two sorts up to some order (invariant T4). A successor writes the remaining ones again.
+
+The records are bounded: at half of the limit all files are flushed, and at the limit writers wait for that.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import deque
+from typing import TYPE_CHECKING, Final, NamedTuple
+
+from fuseclient.takeover import records
+from fuseclient.takeover.requests import CURRENT, WRITTEN
+from protos import meta_pb2 as pb
+
+if TYPE_CHECKING:
+    from collections.abc import Awaitable, Callable, Coroutine
+
+    from fuseclient.takeover.requests import Requests
+    from fuseclient.takeover.slots import Record, Slots
+
+BYTES_MAX: Final = 128 << 20
+_EXTRA_BYTES: Final = 512  # of a record: its slot's header and waste, and the objects here
+_NO_OFFSET: Final = -1  # of a record that only sets the mtime
+
+
+class Write(NamedTuple):
+    """`offset`: where this worker has put the data; that of an append differs between workers."""
+
+    order: int
+    slot: int
+    size: int
+    offset: int
+    unique: int
+    mtime_ns: int
+    append: bool
+    kill_priv: bool
+
+
+class Writes:
+    """The writes of a mount. `store` flushes all files."""
+
+    def __init__(self, slots: Slots, requests: Requests) -> None:
+        self.slots = slots
+        self.bytes_max = BYTES_MAX
+        self.store: Callable[[], Coroutine[None, None, object]] | None = None
+        self.files: set[FileWrites] = set()  # those with records
+        self.inherited: dict[int, FileWrites] = {}  # by inode: writes of earlier workers that are not written again yet
+        self.replaying: Write | None = None
+        #: By inode: the file whose commit is about to be made, and the order up to which that covers writes.
+        self.committing: dict[int, tuple[FileWrites, int]] = {}
+        self._requests = requests
+        self._bytes = 0
+        self._fresh_bytes = 0  # since `store` was last called; data that cannot be stored must not cause a flush per write
+        self._storing: asyncio.Task[object] | None = None
+
+    def load(self, record: Record) -> None:
+        ino, offset, unique, mtime_ns, append, kill_priv = records.WRITE_HEAD.unpack(record.head)
+        size = len(self.slots.data(record.slot))
+        if ino not in self.inherited:
+            self.inherited[ino] = self.file(ino)
+        self.inherited[ino].add(Write(record.order, record.slot, size, offset, unique, mtime_ns, append, kill_priv))
+        self._bytes += size + _EXTRA_BYTES
+        if size:
+            self._requests.expect(unique)
+            self._requests.earlier[unique][WRITTEN] = pb.Response(count=size)
+
+    def file(self, ino: int) -> FileWrites:
+        return FileWrites(self, ino)
+
+    def grown(self, size: int) -> Awaitable[None] | None:
+        """Count a new record. Returns what the writer has to wait for."""
+        self._bytes += size + _EXTRA_BYTES
+        self._fresh_bytes += size + _EXTRA_BYTES
+        if self._storing is not None and not self._storing.done():
+            return _ended(self._storing) if size and self._bytes > self.bytes_max else None
+        if 2 * min(self._bytes, self._fresh_bytes) > self.bytes_max and self.store is not None:
+            self._fresh_bytes = 0
+            self._storing = asyncio.get_running_loop().create_task(self.store())
+        return None
+
+    def drop(self, write: Write) -> None:
+        if write.size and write.unique in self._requests.open:
+            self._requests.keep(write.unique, WRITTEN, pb.Response(count=write.size).SerializeToString())
+        self.slots.drop(write.slot)
+        self._bytes -= write.size + _EXTRA_BYTES
+
+
+class FileWrites:
+    """The records of one writer. Implements WriteLog (data/writer.py)."""
+
+    __slots__ = ("_all", "_queues", "ino", "mark")
+
+    def __init__(self, writes: Writes, ino: int) -> None:
+        self.ino = ino
+        self.mark = 0
+        self._all = writes
+        self._queues: tuple[deque[Write], deque[Write]] = (deque(), deque())  # other writes, appends
+
+    def wrote(self, offset: int, data: memoryview, mtime_ns: int, *, append: bool, kill_priv: bool) -> Awaitable[None] | None:
+        writes = self._all
+        if writes.replaying is not None:
+            self.add(writes.replaying._replace(offset=offset))
+            return None
+        order, unique = writes.slots.next_order(), CURRENT.get()
+        head = records.WRITE_HEAD.pack(self.ino, offset, unique, mtime_ns, append, kill_priv)
+        slot = writes.slots.put(records.WRITE, order, head, data)
+        self.add(Write(order, slot, len(data), offset, unique, mtime_ns, append, kill_priv))
+        return writes.grown(len(data))
+
+    def dated(self, mtime_ns: int) -> None:
+        replaying = self._all.replaying
+        if any(self._queues) if replaying is None else not replaying.size:
+            # Appends are committed last, and the last commit decides the time.
+            self.wrote(_NO_OFFSET, memoryview(b""), mtime_ns, append=bool(self._queues[True]), kill_priv=False)
+
+    def commits(self, mark: int, appended_end: int) -> None:
+        if appended_end:
+            mark = max((write.order for write in self._queues[True] if write.offset < appended_end and write.size), default=0)
+        self._all.committing[self.ino] = (self, mark)
+
+    def stored(self, mark: int) -> None:
+        self._all.committing.pop(self.ino, None)
+        self.committed(mark, append=False)
+        self.committed(mark, append=True)
+
+    def add(self, write: Write) -> None:
+        self._queues[write.append].append(write)
+        self.mark = write.order
+        self._all.files.add(self)
+
+    def committed(self, mark: int, *, append: bool) -> None:
+        """Drop the writes of one sort up to an order. The oldest go first: writing the newer ones again would do no harm."""
+        queue = self._queues[append]
+        while queue and queue[0].order <= mark:
+            self._all.drop(queue.popleft())
+        if not any(self._queues):
+            self._all.files.discard(self)
+
+    def oldest(self) -> Write | None:
+        return min((queue[0] for queue in self._queues if queue), default=None)
+
+    def remove(self, oldest: Write) -> None:
+        """Forget a write, whose record another FileWrites has taken."""
+        self._queues[oldest.append].popleft()
+        self.committed(0, append=False)
+
+
+async def _ended(task: asyncio.Task[object]) -> None:
+    await asyncio.wait([task])

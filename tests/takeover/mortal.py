@@ -1,0 +1,76 @@
+"""Runs a `keelfs mount` whose workers die at chosen steps. A prefix for Cluster.mount:
+
+    python mortal.py COUNTERS python -m keelfs mount ...
+
+A step is whatever another process can see: a request read, a record written or dropped, a reply, a frame to the servers.
+COUNTERS is a file with two numbers. Each step counts down the first that is not 0, and the worker dies when that reaches 0.
+
+Every worker dies at a lookup of POISON. With OLD_KERNEL in the environment, the mount does not ask for FUSE_NOTIFY_RESEND.
+"""
+
+from __future__ import annotations
+
+import mmap
+import os
+import signal
+import sys
+from typing import TYPE_CHECKING, Any, Final
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+POISON: Final = "poison"
+OLD_KERNEL: Final = "KEEL_TEST_OLD_KERNEL"
+
+
+def main() -> None:
+    import fuseclient.mount
+    import keelfs.main
+    from fuseclient.files.namespace import Namespace
+    from fuseclient.kernel import loop
+    from fuseclient.kernel.negotiation import WANTED
+    from fuseclient.kernel.protocol import InitFlag
+    from fuseclient.takeover.driver import RecordingDriver
+    from fuseclient.takeover.slots import Slots
+    from protos.client_stream import ClientStream
+
+    with open(sys.argv[1], "r+b") as file:
+        counters = memoryview(mmap.mmap(file.fileno(), 0)).cast("q")
+
+    def step(*_: Any) -> None:
+        at = 0 if counters[0] else 1
+        if counters[at]:
+            counters[at] -= 1
+            if not counters[at]:
+                os.kill(os.getpid(), signal.SIGKILL)
+
+    def poisoned(names: Namespace, parent: int, name: bytes, caller: Any) -> None:
+        if name == POISON.encode():
+            os.kill(os.getpid(), signal.SIGKILL)
+
+    for owner, name in ((Slots, "put"), (Slots, "drop"), (loop, "_write"), (ClientStream, "write")):
+        wrap(owner, name, after=step)
+    wrap(RecordingDriver, "_receive", before=step)
+    wrap(Namespace, "lookup", before=poisoned)
+    if os.environ.get(OLD_KERNEL):
+        vars(fuseclient.mount)["WANTED"] = WANTED & ~InitFlag.HAS_RESEND
+    sys.argv = ["keelfs", *sys.argv[5:]]
+    keelfs.main.main()
+
+
+def wrap(
+    owner: object, name: str, *, before: Callable[..., None] = lambda *_: None, after: Callable[[], None] = lambda: None
+) -> None:
+    original = getattr(owner, name)
+
+    def wrapped(*arguments: Any) -> Any:
+        before(*arguments)
+        result = original(*arguments)
+        after()
+        return result
+
+    setattr(owner, name, wrapped)
+
+
+if __name__ == "__main__":
+    main()
