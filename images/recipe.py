@@ -33,7 +33,9 @@ _DEBIAN: Final = (
     *("libc6", "libgcc-s1", "libstdc++6", "libssl3", "libffi8", "libexpat1", "libuuid1", "libsqlite3-0"),
     *("zlib1g", "libbz2-1.0", "liblzma5"),
 )
-_UNUSED_OF_DEBIAN: Final = re.compile(r"usr/share/(?!doc/[^/]+(/copyright)?$)|usr/sbin/|.*/gconv/|.*/(test|pydoc_data)/")
+_UNUSED_OF_DEBIAN: Final = re.compile(
+    r"usr/share/(?!doc/[^/]+(/copyright)?$)|usr/sbin/|.*/(gconv|test|pydoc_data)/|.*/sitecustomize\.py$"
+)
 #: Scripts, RECORD and WHEEL name the tools of this machine. Of all AWS services, KeelFS uses S3 and those for credentials.
 _UNUSED_OF_WHEELS: Final = re.compile(
     r"bin/|.*\.dist-info/(RECORD|WHEEL)$|.*\.(pyi|pyx|pxd|pxi|c|h)$|boto(3|core)/data/(?!(s3|sts|sso|sso-oidc|signin)/)[^/]+/"

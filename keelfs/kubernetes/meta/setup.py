@@ -31,12 +31,10 @@ _WAIT_S: Final = 300.0
 
 
 async def set_up(replicas: int, clients: Sequence[str], days: int, volume: str, settings: dict[str, Any]) -> None:
-    """Without a `volume`, only the Secrets. Raises ClientError."""
+    """Without a `volume`, only the Secrets and the record. Raises ClientError."""
     kubernetes = api.Api.connect("setup")
     try:
         secrets = await _write_secrets(kubernetes, issuing.Wanted(kubernetes.namespace, replicas, clients, days))
-        if not volume:
-            return
         if issuing.ADMIN not in secrets:
             raise ClientError(f"the certificates are supplied, but the Secret {issuing.ADMIN} is missing; create it")
         with (
@@ -44,7 +42,8 @@ async def set_up(replicas: int, clients: Sequence[str], days: int, volume: str, 
             closing(AdminClient(addresses.any_admin(kubernetes.namespace), tls=tls)) as cluster,
         ):
             await _record(kubernetes, await asyncio.to_thread(_cluster_id, cluster))
-            await asyncio.to_thread(_first_volume, cluster, volume, settings)
+            if volume:
+                await asyncio.to_thread(_first_volume, cluster, volume, settings)
     finally:
         await kubernetes.close()
 
