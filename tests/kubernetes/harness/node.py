@@ -7,7 +7,7 @@ import sys
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Final
 
-from tests.kubernetes.harness import linux
+from tests.kubernetes.harness import linux, registry
 from tests.kubernetes.harness.containers import PAUSE
 from tests.kubernetes.harness.control_plane import DNS
 from tests.kubernetes.harness.programs import PREFIX
@@ -26,6 +26,7 @@ sandbox_image = "{pause}"
 restrict_oom_score_adj = true  # root may lack CAP_SYS_RESOURCE
 disable_apparmor = true
 cni = {{ bin_dir = "{prefix}/lib/cni", conf_dir = "{directory}" }}
+registry.mirrors."{registry}".endpoint = ["http://{registry}"]
 """
 
 
@@ -109,7 +110,9 @@ class Node:
             ["kubelet", f"--config={here}/kubelet.json", f"--kubeconfig={here}.conf", f"--node-ip={self.address}"],
             ["kube-proxy", f"--kubeconfig={self.site.kubeconfig}", "--cluster-cidr=10.98.0.0/16", "--conntrack-max-per-core=0"],
         ]
-        (here / "containerd.toml").write_text(_CONTAINERD.format(pause=PAUSE, prefix=PREFIX, directory=here))
+        (here / "containerd.toml").write_text(
+            _CONTAINERD.format(pause=PAUSE, prefix=PREFIX, directory=here, registry=registry.NAME)
+        )
         (here / "kubelet.json").write_text(json.dumps(self._kubelet()))
         (here / "00-pods.conflist").write_text(json.dumps({"cniVersion": "0.4.0", "name": "pods", "plugins": plugins}))
         (here / "services.json").write_text(json.dumps(services))

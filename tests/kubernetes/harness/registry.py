@@ -1,0 +1,40 @@
+"""A container registry beside the control plane, and skopeo to push to it. Both come from Debian."""
+
+from __future__ import annotations
+
+import json
+from typing import TYPE_CHECKING, Final
+
+from images.sources import debian_files
+from tests.kubernetes.harness.site import ADDRESS
+
+if TYPE_CHECKING:
+    from pathlib import Path
+
+    from tests.kubernetes.harness.site import Site
+
+NAME: Final = f"{ADDRESS}:5000"  # without TLS
+_PACKAGES: Final = ("docker-registry", "skopeo", "libgpgme11", "libassuan0", "libgpg-error0", "libdevmapper1.02.1")
+_SKOPEO: Final = """#!/bin/sh
+export CONTAINERS_REGISTRIES_CONF={here}/registries.conf LD_LIBRARY_PATH=$(echo {here}/usr/lib/*-linux-gnu)
+exec {here}/usr/bin/skopeo --insecure-policy "$@"
+"""
+
+
+def start(site: Site) -> Path:
+    """Returns the directory of skopeo."""
+    here = site.directory / "registry"
+    for name, file in debian_files(_PACKAGES).items():
+        (here / name).parent.mkdir(parents=True, exist_ok=True)
+        if file.link:
+            (here / name).symlink_to(file.link)
+        else:
+            (here / name).write_bytes(file.data)
+            (here / name).chmod(file.mode)
+    settings = {"version": "0.1", "http": {"addr": NAME}, "storage": {"filesystem": {"rootdirectory": f"{here}/data"}}}
+    (here / "config.yml").write_text(json.dumps(settings))
+    (here / "registries.conf").write_text(f'[[registry]]\nlocation = "{NAME}"\ninsecure = true\n')
+    (here / "skopeo").write_text(_SKOPEO.format(here=here))
+    (here / "skopeo").chmod(0o755)
+    site.spawn("registry", here / "usr/bin/docker-registry", "serve", here / "config.yml")
+    return here
