@@ -7,6 +7,7 @@ run COMMAND...   run kubectl, helm or another program in the cluster's network
 node N COMMAND...  run a program inside node N
 show             print pods, events and logs
 down             remove the cluster
+manifests        render the plain manifests from the chart; it needs no cluster
 """
 
 from __future__ import annotations
@@ -16,7 +17,7 @@ import os
 import sys
 from pathlib import Path
 
-from tests.kubernetes.harness import containers
+from tests.kubernetes.harness import chart, containers
 from tests.kubernetes.harness.cluster import Kubernetes, start_keeper
 from tests.kubernetes.harness.release import Release
 from tests.kubernetes.harness.report import describe
@@ -64,6 +65,8 @@ def main(words: list[str]) -> None:
             print(describe(_kept()))
         case ["down"]:
             _kept().stop()
+        case ["manifests"]:
+            chart.MANIFESTS.write_text(chart.manifests())
         case _:
             sys.exit(__doc__)
 

@@ -5,9 +5,10 @@ from __future__ import annotations
 import json
 from typing import TYPE_CHECKING, Final
 
+from tests.kubernetes.harness.chart import CHART
 from tests.kubernetes.harness.control_plane import S3_ENDPOINT, S3_KEYS
 from tests.kubernetes.harness.namespace import eventually
-from tests.kubernetes.harness.site import LIMIT_S, ROOT
+from tests.kubernetes.harness.site import LIMIT_S
 
 if TYPE_CHECKING:
     import subprocess
@@ -15,7 +16,6 @@ if TYPE_CHECKING:
     from tests.kubernetes.harness.api import Json
     from tests.kubernetes.harness.cluster import Kubernetes
 
-CHART: Final = ROOT / "packaging/helm/keelfs"
 STORE: Final = f"s3://keelfs?endpoint={S3_ENDPOINT}"
 #: Three metadata pods on two nodes.
 VALUES: Final = {"store": {"url": STORE, "secret": "bucket"}, "meta": {"antiAffinity": "preferred", "minReadySeconds": 0}}

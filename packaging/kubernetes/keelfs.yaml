@@ -1,0 +1,441 @@
+# KeelFS without Helm: the chart with its default values. `make manifests` writes this file.
+# Replace localhost/keelfs and s3://my-bucket, and create the namespace and the Secret as in docs/guides/kubernetes.md.
+---
+# Source: keelfs/templates/meta.yaml
+apiVersion: policy/v1
+kind: PodDisruptionBudget
+metadata:
+  name: keelfs-meta
+  namespace: keelfs
+  labels:
+    app.kubernetes.io/name: keelfs
+    app.kubernetes.io/component: meta
+    app.kubernetes.io/instance: keelfs
+spec:
+  maxUnavailable: 1
+  selector:
+    matchLabels:
+      app.kubernetes.io/name: keelfs
+      app.kubernetes.io/component: meta
+---
+# Source: keelfs/templates/meta.yaml
+apiVersion: v1
+kind: ServiceAccount
+metadata:
+  name: keelfs-meta
+  namespace: keelfs
+  labels:
+    app.kubernetes.io/name: keelfs
+    app.kubernetes.io/component: meta
+    app.kubernetes.io/instance: keelfs
+  annotations: {}
+automountServiceAccountToken: false
+---
+# Source: keelfs/templates/setup.yaml
+apiVersion: v1
+kind: ServiceAccount
+metadata:
+  name: keelfs-setup
+  namespace: keelfs
+  labels:
+    app.kubernetes.io/name: keelfs
+    app.kubernetes.io/component: setup
+    app.kubernetes.io/instance: keelfs
+  annotations: {}
+---
+# Source: keelfs/templates/storage.yaml
+apiVersion: storage.k8s.io/v1
+kind: StorageClass
+metadata:
+  name: keelfs
+  labels:
+    app.kubernetes.io/name: keelfs
+    app.kubernetes.io/component: driver
+    app.kubernetes.io/instance: keelfs
+  annotations:
+    storageclass.kubernetes.io/is-default-class: "false"
+provisioner: csi.keelfs.io
+allowVolumeExpansion: true
+reclaimPolicy: Delete
+mountOptions: []
+parameters:
+  volume: "main"
+  directory: "claims"
+  csi.storage.k8s.io/provisioner-secret-name: keelfs-csi
+  csi.storage.k8s.io/provisioner-secret-namespace: keelfs
+  csi.storage.k8s.io/controller-expand-secret-name: keelfs-csi
+  csi.storage.k8s.io/controller-expand-secret-namespace: keelfs
+  csi.storage.k8s.io/node-stage-secret-name: keelfs-csi
+  csi.storage.k8s.io/node-stage-secret-namespace: keelfs
+
+---
+# Source: keelfs/templates/setup.yaml
+apiVersion: rbac.authorization.k8s.io/v1
+kind: Role
+metadata:
+  name: keelfs-setup
+  namespace: keelfs
+  labels:
+    app.kubernetes.io/name: keelfs
+    app.kubernetes.io/component: setup
+    app.kubernetes.io/instance: keelfs
+rules:
+  - {apiGroups: [""], resources: [secrets], verbs: [get, create, update]}
+  - {apiGroups: [""], resources: [configmaps], verbs: [create]}
+  - {apiGroups: [""], resources: [configmaps], resourceNames: [keelfs-cluster], verbs: [get]}
+---
+# Source: keelfs/templates/setup.yaml
+apiVersion: rbac.authorization.k8s.io/v1
+kind: RoleBinding
+metadata:
+  name: keelfs-setup
+  namespace: keelfs
+  labels:
+    app.kubernetes.io/name: keelfs
+    app.kubernetes.io/component: setup
+    app.kubernetes.io/instance: keelfs
+roleRef: {apiGroup: rbac.authorization.k8s.io, kind: Role, name: keelfs-setup}
+subjects:
+  - {kind: ServiceAccount, name: keelfs-setup, namespace: keelfs}
+---
+# Source: keelfs/templates/meta.yaml
+# Any pod that is ready.
+apiVersion: v1
+kind: Service
+metadata:
+  name: keelfs-meta
+  namespace: keelfs
+  labels:
+    app.kubernetes.io/name: keelfs
+    app.kubernetes.io/component: meta
+    app.kubernetes.io/instance: keelfs
+spec:
+  selector:
+    app.kubernetes.io/name: keelfs
+    app.kubernetes.io/component: meta
+  ports:
+    - {name: client, port: 7420}
+    - {name: admin, port: 7421}
+---
+# Source: keelfs/templates/meta.yaml
+# A fixed address for one pod. A headless Service would leave the pod's old address in DNS caches.
+apiVersion: v1
+kind: Service
+metadata:
+  name: keelfs-meta-0
+  namespace: keelfs
+  labels:
+    app.kubernetes.io/name: keelfs
+    app.kubernetes.io/component: meta
+    app.kubernetes.io/instance: keelfs
+spec:
+  selector:
+    statefulset.kubernetes.io/pod-name: keelfs-meta-0
+  publishNotReadyAddresses: true
+  ports:
+    - {name: client, port: 7420}
+    - {name: admin, port: 7421}
+    - {name: peer, port: 7422}
+---
+# Source: keelfs/templates/meta.yaml
+# A fixed address for one pod. A headless Service would leave the pod's old address in DNS caches.
+apiVersion: v1
+kind: Service
+metadata:
+  name: keelfs-meta-1
+  namespace: keelfs
+  labels:
+    app.kubernetes.io/name: keelfs
+    app.kubernetes.io/component: meta
+    app.kubernetes.io/instance: keelfs
+spec:
+  selector:
+    statefulset.kubernetes.io/pod-name: keelfs-meta-1
+  publishNotReadyAddresses: true
+  ports:
+    - {name: client, port: 7420}
+    - {name: admin, port: 7421}
+    - {name: peer, port: 7422}
+---
+# Source: keelfs/templates/meta.yaml
+# A fixed address for one pod. A headless Service would leave the pod's old address in DNS caches.
+apiVersion: v1
+kind: Service
+metadata:
+  name: keelfs-meta-2
+  namespace: keelfs
+  labels:
+    app.kubernetes.io/name: keelfs
+    app.kubernetes.io/component: meta
+    app.kubernetes.io/instance: keelfs
+spec:
+  selector:
+    statefulset.kubernetes.io/pod-name: keelfs-meta-2
+  publishNotReadyAddresses: true
+  ports:
+    - {name: client, port: 7420}
+    - {name: admin, port: 7421}
+    - {name: peer, port: 7422}
+---
+# Source: keelfs/templates/meta.yaml
+apiVersion: apps/v1
+kind: StatefulSet
+metadata:
+  name: keelfs-meta
+  namespace: keelfs
+  labels:
+    app.kubernetes.io/name: keelfs
+    app.kubernetes.io/component: meta
+    app.kubernetes.io/instance: keelfs
+spec:
+  replicas: 3
+  serviceName: keelfs-meta
+  podManagementPolicy: Parallel  # no pod is ready before a majority runs
+  minReadySeconds: 10
+  selector:
+    matchLabels:
+      app.kubernetes.io/name: keelfs
+      app.kubernetes.io/component: meta
+  template:
+    metadata:
+      labels:
+        app.kubernetes.io/name: keelfs
+        app.kubernetes.io/component: meta
+        app.kubernetes.io/instance: keelfs
+      annotations: {"kubectl.kubernetes.io/default-container":"server","prometheus.io/port":"7423","prometheus.io/scrape":"true"}
+    spec:
+      enableServiceLinks: false
+      serviceAccountName: keelfs-meta
+      priorityClassName: ""
+      nodeSelector: {}
+      tolerations: []
+      terminationGracePeriodSeconds: 60
+      securityContext: {fsGroup: 65532, fsGroupChangePolicy: OnRootMismatch}
+      affinity:
+        podAntiAffinity:
+          requiredDuringSchedulingIgnoredDuringExecution:
+            - {"labelSelector":{"matchLabels":{"app.kubernetes.io/component":"meta","app.kubernetes.io/name":"keelfs"}},"topologyKey":"kubernetes.io/hostname"}
+          preferredDuringSchedulingIgnoredDuringExecution:
+            - weight: 100
+              podAffinityTerm: {"labelSelector":{"matchLabels":{"app.kubernetes.io/component":"meta","app.kubernetes.io/name":"keelfs"}},"topologyKey":"kubernetes.io/hostname"}
+            - weight: 100
+              podAffinityTerm: {"labelSelector":{"matchLabels":{"app.kubernetes.io/component":"meta","app.kubernetes.io/name":"keelfs"}},"topologyKey":"topology.kubernetes.io/zone"}
+      initContainers:
+        - name: join
+          image: localhost/keelfs:0.1.0
+          imagePullPolicy: IfNotPresent
+          terminationMessagePolicy: FallbackToLogsOnError
+          securityContext:
+            runAsNonRoot: true
+            runAsUser: 65532
+            runAsGroup: 65532
+            allowPrivilegeEscalation: false
+            readOnlyRootFilesystem: true
+            capabilities: {drop: [ALL]}
+            seccompProfile: {type: RuntimeDefault}
+          args:
+            - csi
+            - join
+            - $(POD)
+            - --namespace=keelfs
+            - --data=/data/node
+            - --certs=/certs
+            - --admin-secret=/admin
+            - --record=/cluster/id
+          env:
+            - {name: POD, valueFrom: {fieldRef: {fieldPath: metadata.name}}}
+          resources: {"requests":{"cpu":"250m","memory":"512Mi"}}
+          volumeMounts:
+            - {name: data, mountPath: /data}
+            - {name: certs, mountPath: /certs}
+            - {name: admin, mountPath: /admin}
+            - {name: cluster, mountPath: /cluster}
+      containers:
+        - name: server
+          image: localhost/keelfs:0.1.0
+          imagePullPolicy: IfNotPresent
+          terminationMessagePolicy: FallbackToLogsOnError
+          securityContext:
+            runAsNonRoot: true
+            runAsUser: 65532
+            runAsGroup: 65532
+            allowPrivilegeEscalation: false
+            readOnlyRootFilesystem: true
+            capabilities: {drop: [ALL]}
+            seccompProfile: {type: RuntimeDefault}
+          args:
+            - server
+            - --data=/data/node
+            - --metrics=0.0.0.0:7423
+            - --session-ttl=120s
+            - --delete-delay=30s
+          envFrom: [{secretRef: {name: bucket}}]
+          env:  # for commands in this container
+            - {name: POD, valueFrom: {fieldRef: {fieldPath: metadata.name}}}
+            - {name: KEELFS_TLS_CA, value: /certs/ca.crt}
+            - {name: KEELFS_TLS_CERT, value: /certs/$(POD).crt}
+            - {name: KEELFS_TLS_KEY, value: /certs/$(POD).key}
+          ports:
+            - {name: client, containerPort: 7420}
+            - {name: admin, containerPort: 7421}
+            - {name: peer, containerPort: 7422}
+            - {name: metrics, containerPort: 7423}
+          # A new node has started when it votes. The command promotes it once it has caught up, and does nothing for a voter.
+          startupProbe:
+            exec:
+              command: [sh, -c, "keelfs cluster promote $POD keel://keelfs-meta.keelfs.svc,localhost --timeout 30s"]
+            periodSeconds: 2
+            timeoutSeconds: 90
+            failureThreshold: 100000
+          readinessProbe:
+            httpGet: {path: /ready, port: metrics}
+            periodSeconds: 2
+            timeoutSeconds: 5
+            failureThreshold: 5
+          resources: {"requests":{"cpu":"250m","memory":"512Mi"}}
+          volumeMounts:
+            - {name: data, mountPath: /data}
+            - {name: certs, mountPath: /certs}
+            - {name: tmp, mountPath: /tmp}
+      volumes:
+        - {name: certs, secret: {secretName: keelfs-meta, defaultMode: 288}}  # 0440
+        - {name: admin, secret: {secretName: keelfs-admin, defaultMode: 288}}
+        - {name: cluster, configMap: {name: keelfs-cluster, optional: true}}
+        - {name: tmp, emptyDir: {}}
+  volumeClaimTemplates:
+    - apiVersion: v1
+      kind: PersistentVolumeClaim
+      metadata:
+        name: data
+      spec:
+        accessModes: [ReadWriteOnce]
+        resources:
+          requests: {storage: 20Gi}
+
+---
+# Source: keelfs/templates/setup.yaml
+# Certificates, the first volume and the driver's grant. A Job cannot be changed, so other values give another name.
+apiVersion: batch/v1
+kind: Job
+metadata:
+  name: keelfs-setup-25d99edb
+  namespace: keelfs
+  labels:
+    app.kubernetes.io/name: keelfs
+    app.kubernetes.io/component: setup
+    app.kubernetes.io/instance: keelfs
+spec:
+  backoffLimit: 1000
+  template:
+    metadata:
+      labels:
+        app.kubernetes.io/name: keelfs
+        app.kubernetes.io/component: setup
+        app.kubernetes.io/instance: keelfs
+    spec:
+      enableServiceLinks: false
+      serviceAccountName: keelfs-setup
+      restartPolicy: OnFailure
+      nodeSelector: {}
+      tolerations: []
+      containers:
+        - name: setup
+          image: localhost/keelfs:0.1.0
+          imagePullPolicy: IfNotPresent
+          terminationMessagePolicy: FallbackToLogsOnError
+          securityContext:
+            runAsNonRoot: true
+            runAsUser: 65532
+            runAsGroup: 65532
+            allowPrivilegeEscalation: false
+            readOnlyRootFilesystem: true
+            capabilities: {drop: [ALL]}
+            seccompProfile: {type: RuntimeDefault}
+          args:
+            - csi
+            - setup
+            - --replicas=3
+            - --days=365
+            - "--volume=main"
+            - "--store=s3://my-bucket"
+            - "--data-access=presigned"
+            - "--backup-interval=1h"
+            - "--backups=24"
+          envFrom: [{secretRef: {name: bucket}}]
+          resources:
+            requests: {cpu: 50m, memory: 128Mi}
+          volumeMounts:
+            - {name: tmp, mountPath: /tmp}
+      volumes:
+        - {name: tmp, emptyDir: {medium: Memory}}
+---
+# Source: keelfs/templates/setup.yaml
+apiVersion: batch/v1
+kind: CronJob
+metadata:
+  name: keelfs-renew
+  namespace: keelfs
+  labels:
+    app.kubernetes.io/name: keelfs
+    app.kubernetes.io/component: setup
+    app.kubernetes.io/instance: keelfs
+spec:
+  schedule: "17 3 * * 1"
+  concurrencyPolicy: Replace
+  successfulJobsHistoryLimit: 1
+  jobTemplate:
+    spec:
+      backoffLimit: 1000
+      template:
+        metadata:
+          labels:
+            app.kubernetes.io/name: keelfs
+            app.kubernetes.io/component: setup
+            app.kubernetes.io/instance: keelfs
+        spec:
+          enableServiceLinks: false
+          serviceAccountName: keelfs-setup
+          restartPolicy: OnFailure
+          nodeSelector: {}
+          tolerations: []
+          containers:
+            - name: setup
+              image: localhost/keelfs:0.1.0
+              imagePullPolicy: IfNotPresent
+              terminationMessagePolicy: FallbackToLogsOnError
+              securityContext:
+                runAsNonRoot: true
+                runAsUser: 65532
+                runAsGroup: 65532
+                allowPrivilegeEscalation: false
+                readOnlyRootFilesystem: true
+                capabilities: {drop: [ALL]}
+                seccompProfile: {type: RuntimeDefault}
+              args:
+                - csi
+                - setup
+                - --replicas=3
+                - --days=365
+              envFrom: [{secretRef: {name: bucket}}]
+              resources:
+                requests: {cpu: 50m, memory: 128Mi}
+              volumeMounts:
+                - {name: tmp, mountPath: /tmp}
+          volumes:
+            - {name: tmp, emptyDir: {medium: Memory}}
+
+---
+# Source: keelfs/templates/storage.yaml
+apiVersion: storage.k8s.io/v1
+kind: CSIDriver
+metadata:
+  name: csi.keelfs.io
+  labels:
+    app.kubernetes.io/name: keelfs
+    app.kubernetes.io/component: driver
+    app.kubernetes.io/instance: keelfs
+spec:
+  attachRequired: false
+  podInfoOnMount: true
+  fsGroupPolicy: None  # the kubelet would change the group of every file, at the start of every pod
+  volumeLifecycleModes: [Persistent]

@@ -1,0 +1,33 @@
+"""The Helm chart without a cluster, and the plain manifests that are rendered from it."""
+
+from __future__ import annotations
+
+import subprocess
+from typing import Final
+
+from tests.kubernetes.harness import programs
+from tests.kubernetes.harness.site import ROOT
+
+CHART: Final = ROOT / "packaging/helm/keelfs"
+MANIFESTS: Final = ROOT / "packaging/kubernetes/keelfs.yaml"
+EXAMPLE: Final = ("--namespace=keelfs", "--set=store.url=s3://my-bucket", "--set=store.secret=bucket")
+_HEADER: Final = """\
+# KeelFS without Helm: the chart with its default values. `make manifests` writes this file.
+# Replace localhost/keelfs and s3://my-bucket, and create the namespace and the Secret as in docs/guides/kubernetes.md.
+"""
+
+
+def helm(*words: str) -> subprocess.CompletedProcess[str]:
+    programs.install()
+    return subprocess.run([programs.PREFIX / "bin/helm", *words], capture_output=True, text=True, check=False)
+
+
+def rendered(*settings: str) -> str:
+    """The chart with the example's values, and with settings such as `meta.replicas=1`."""
+    done = helm("template", "keelfs", str(CHART), "--include-crds", *EXAMPLE, *(f"--set={one}" for one in settings))
+    assert done.returncode == 0, done.stderr
+    return done.stdout
+
+
+def manifests() -> str:
+    return _HEADER + rendered()

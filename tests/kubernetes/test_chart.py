@@ -1,0 +1,78 @@
+"""The Helm chart, without a cluster."""
+
+from __future__ import annotations
+
+import re
+from typing import Any
+
+import pytest
+import yaml
+
+from images.recipe import NAME, VERSION
+from keelfs import __version__
+from tests.kubernetes.harness.chart import CHART, EXAMPLE, MANIFESTS, helm, manifests, rendered
+from tests.kubernetes.harness.site import ROOT
+
+pytestmark = pytest.mark.usefixtures("machine")
+
+
+def objects(*settings: str) -> dict[tuple[str, str], dict[str, Any]]:
+    return {(one["kind"], one["metadata"]["name"]): one for one in yaml.safe_load_all(rendered(*settings)) if one}
+
+
+def test_helm_finds_no_fault() -> None:
+    done = helm("lint", "--strict", str(CHART), *EXAMPLE)
+    assert done.returncode == 0, done.stdout + done.stderr
+
+
+def test_the_plain_manifests_are_what_the_chart_gives() -> None:
+    assert MANIFESTS.read_text() == manifests(), "run `make manifests`"
+
+
+def test_chart_image_and_program_have_one_version() -> None:
+    chart = yaml.safe_load((CHART / "Chart.yaml").read_text())
+    assert chart["version"] == chart["appVersion"] == VERSION == __version__
+    assert f"image: {NAME}\n" in MANIFESTS.read_text()
+
+
+def test_the_reference_names_every_value() -> None:
+    documented = set(re.findall(r"`([\w.]+)`", (ROOT / "docs/reference/kubernetes.md").read_text()))
+    missing = []
+    for top, below in yaml.safe_load((CHART / "values.yaml").read_text()).items():
+        names = [f"{top}.{key}" for key in below] if isinstance(below, dict) and top not in documented else [top]
+        missing += [name for name in names if not any(f"{one}.".startswith(f"{name}.") for one in documented)]
+    assert not missing
+
+
+@pytest.mark.parametrize(
+    ("setting", "message"),
+    [
+        ("store.url=", "set store.url"),
+        ("store.url=s3://key:secret@bucket", "/store/url"),
+        ("meta.replicas=2", "/meta/replicas"),
+        ("meta.replica=3", "replica"),
+        ("certificates.clients={admin}", "/certificates/clients"),
+        ("storageClass.isDefault=true", "cannot keep its metadata on KeelFS"),
+        ("meta.storage.className=keelfs", "cannot keep its metadata on KeelFS"),
+    ],
+)
+def test_a_wrong_value_is_refused(setting: str, message: str) -> None:
+    done = helm("template", "keelfs", str(CHART), *EXAMPLE, f"--set={setting}")
+    assert done.returncode != 0
+    assert message in done.stderr
+
+
+def test_the_driver_can_be_installed_without_a_metadata_cluster() -> None:
+    alone = objects("meta.enabled=false", "store.url=", "storageClass.isDefault=true")
+    assert ("StorageClass", "keelfs") in alone
+    assert not [name for _, name in alone if name.startswith(("keelfs-meta", "keelfs-setup", "keelfs-renew"))]
+
+
+def test_a_single_metadata_pod_does_not_block_a_drain() -> None:
+    assert ("PodDisruptionBudget", "keelfs-meta") in objects()
+    assert ("PodDisruptionBudget", "keelfs-meta") not in objects("meta.replicas=1")
+
+
+def test_more_replicas_restart_no_metadata_pod() -> None:
+    three, five = (objects(f"meta.replicas={count}")["StatefulSet", "keelfs-meta"]["spec"] for count in (3, 5))
+    assert three["template"] == five["template"]

@@ -1,0 +1,180 @@
+"""The chart's metadata cluster on a real Kubernetes."""
+
+from __future__ import annotations
+
+import contextlib
+import json
+from typing import TYPE_CHECKING
+
+import pytest
+
+from keelfs.kubernetes.secret import values
+from tests.activity.scraping import scrape_at
+from tests.kubernetes.harness.api import Refused
+from tests.kubernetes.harness.chart import MANIFESTS
+from tests.kubernetes.harness.containers import KEELFS_NEXT
+from tests.kubernetes.harness.control_plane import S3_KEYS
+from tests.kubernetes.harness.namespace import eventually, is_ready
+from tests.kubernetes.harness.release import STORE, Release
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+
+    from tests.kubernetes.harness.cluster import Kubernetes
+    from tests.kubernetes.harness.namespace import Namespace
+
+PODS = [f"keelfs-meta-{number}" for number in range(3)]
+#: Syncs a new file ten times a second until /tmp/stop appears, reads them all, and prints their number and the longest pause.
+_WRITER = """
+import os, time
+count, longest = 0, 0.0
+while not os.path.exists("/tmp/stop"):
+    began = time.monotonic()
+    with open(f"/data/{count}", "w") as file:
+        file.write(str(count) * 5000)
+        file.flush()
+        os.fsync(file.fileno())
+    count, longest = count + 1, max(longest, time.monotonic() - began)
+    time.sleep(0.1)
+assert all(open(f"/data/{number}").read() == str(number) * 5000 for number in range(count))
+print(f"{count} files, longest pause {longest:.1f} s")
+"""
+
+
+@contextlib.contextmanager
+def writing(namespace: Namespace, what: str) -> Iterator[None]:
+    """Meanwhile a pod writes to a claim, and must get no error."""
+    namespace.claim("data")
+    namespace.pod("writer", "data", script=f"python3 - <<'END'{_WRITER}END")
+    namespace.wait_ready("writer")
+    eventually(lambda: namespace.sh("writer", "ls /data"), "the first file")
+    yield
+    namespace.exec("writer", "touch", "/tmp/stop", check=False)
+    ended = namespace.wait("pod", "writer", lambda pod: pod["status"]["phase"] != "Running")
+    assert ended["status"]["phase"] == "Succeeded", namespace.logs("writer")
+    print(f"{what}: {namespace.logs('writer')}")
+
+
+def wait_until_healthy(release: Release, voters: int = 3) -> None:
+    release.wait()
+    healthy = f"{voters} of {voters} voters"
+    eventually(lambda: healthy in release.keelfs("cluster", "health", check=False).stdout, healthy)
+
+
+def cluster_id(release: Release, pod: str) -> str:
+    return str(json.loads(release.namespace.sh(pod, "cat /data/node/identity.json"))["cluster_id"])
+
+
+def certificates(release: Release) -> dict[str, dict[str, str]]:
+    return {name: values(release.namespace.get("secret", name)) for name in ("keelfs-ca", "keelfs-meta", "keelfs-csi")}
+
+
+def lose_disk(release: Release, pod: str) -> None:
+    release.namespace.delete("pvc", f"data-{pod}", wait=False)
+    release.namespace.delete("pod", pod)
+
+
+def test_one_install_gives_three_voters_and_a_volume_with_backups(release: Release) -> None:
+    wait_until_healthy(release)
+    assert "csi" in release.keelfs("grant", "list").stdout
+    volume = release.keelfs("volume", "show", "keel://localhost/main", "--json").stdout
+    assert '"presigned"' in volume
+    release.keelfs("backup", "run", "keel://localhost/main", "--on-server")
+
+
+def test_prometheus_finds_the_metrics(release: Release) -> None:
+    pod = release.namespace.get("pod", PODS[1])
+    with release.cluster.site.network():
+        scrape = scrape_at(f"{pod['status']['podIP']}:{pod['metadata']['annotations']['prometheus.io/port']}")
+    assert scrape("keelfs_node_read_only") == 0
+
+
+@pytest.mark.soak
+def test_a_rolling_restart_replaces_one_pod_at_a_time_and_programs_get_no_error(release: Release, namespace: Namespace) -> None:
+    before = {pod: release.namespace.get("pod", pod) for pod in PODS}
+
+    def all_are_new() -> bool:
+        ready = [pod for pod in release.namespace.list("pod", "app.kubernetes.io/component=meta") if is_ready(pod)]
+        assert len(ready) >= 2
+        return sum(pod["status"]["podIP"] != before[pod["metadata"]["name"]]["status"]["podIP"] for pod in ready) == 3
+
+    with writing(namespace, "rolling restart"):
+        release.namespace.kubectl("rollout", "restart", "statefulset/keelfs-meta")
+        eventually(all_are_new, "three pods with new addresses")
+        wait_until_healthy(release)
+    release.keelfs("cluster", "verify")
+
+
+@pytest.mark.soak
+def test_all_pods_come_back_at_once_with_new_addresses(release: Release, namespace: Namespace) -> None:
+    with writing(namespace, "all pods deleted"):
+        release.namespace.kubectl("delete", "pods", *PODS)
+        release.namespace.wait_ready(*PODS)
+        wait_until_healthy(release)
+
+
+@pytest.mark.soak
+def test_a_drain_may_evict_only_one_pod(release: Release) -> None:
+    def evict(pod: str) -> None:
+        eviction = {"apiVersion": "policy/v1", "kind": "Eviction", "metadata": {"name": pod}}
+        release.cluster.api.call("POST", f"{release.cluster.api.path('pod', 'keelfs', pod)}/eviction", eviction)
+
+    release.namespace.wait("pdb", "keelfs-meta", lambda budget: budget["status"]["disruptionsAllowed"])
+    evict(PODS[2])
+    with pytest.raises(Refused, match="disruption budget"):
+        evict(PODS[1])
+    release.namespace.wait_ready(*PODS)
+
+
+@pytest.mark.soak
+def test_a_first_pod_that_loses_its_disk_while_the_others_are_down_waits_for_them(
+    release: Release, namespace: Namespace
+) -> None:
+    own, before = release.namespace, cluster_id(release, PODS[0])
+    with writing(namespace, "a disk lost during an outage"):
+        own.patch("statefulset", "keelfs-meta", {"spec": {"replicas": 1}})
+        eventually(lambda: not any(own.get("pod", pod) for pod in PODS[1:]), "the end of the other pods")
+        lose_disk(release, PODS[0])
+        eventually(lambda: "waits until" in own.kubectl("logs", PODS[0], "-c", "join", check=False).stdout, "the refusal")
+        own.patch("statefulset", "keelfs-meta", {"spec": {"replicas": 3}})
+        own.wait_ready(*PODS)
+    assert "in place of the member that lost its disk" in own.logs(PODS[0], "join")
+    assert cluster_id(release, PODS[0]) == before
+    wait_until_healthy(release)
+    release.keelfs("cluster", "verify")
+
+
+@pytest.mark.soak
+def test_a_cluster_grows_is_upgraded_and_renews_its_certificates(own_kubernetes: Kubernetes) -> None:
+    release = Release(own_kubernetes)
+    release.install({"meta": {"replicas": 1}, "certificates": {"days": 30}})
+    first = certificates(release)
+    with writing(own_kubernetes.new_namespace(), "growth, upgrade and renewal"):
+        release.install({"meta": {"replicas": 1}, "certificates": {"days": 31}})
+        assert certificates(release) == first
+
+        release.install({"meta": {"replicas": 5}, "certificates": {"days": 31}})
+        wait_until_healthy(release, 5)
+
+        # Less than a third of the new lifetime is left.
+        release.install({"meta": {"replicas": 5}, "image": {"tag": KEELFS_NEXT.rpartition(":")[2]}})
+        renewed = certificates(release)
+        assert [name for name in first if first[name].items() & renewed[name].items() == first[name].items()] == ["keelfs-ca"]
+        wait_until_healthy(release, 5)
+        assert release.namespace.sh(PODS[0], "echo $IMAGE_TAG") == "next"
+
+        release.namespace.delete("secret", "keelfs-csi")
+        release.namespace.kubectl("create", "job", "now", "--from=cronjob/keelfs-renew")
+        release.wait()
+        assert release.namespace.get("secret", "keelfs-csi")
+
+
+@pytest.mark.soak
+def test_the_plain_manifests_give_working_claims(own_kubernetes: Kubernetes) -> None:
+    own = own_kubernetes.new_namespace("keelfs")
+    own.apply({"apiVersion": "v1", "kind": "Secret", "metadata": {"name": "bucket"}, "stringData": S3_KEYS})
+    text = MANIFESTS.read_text().replace("s3://my-bucket", STORE)
+    own_kubernetes.site.run("kubectl", "apply", "-f", "-", stdin=text)
+    # They ask for three nodes. On two, the third pod must wait.
+    with writing(own_kubernetes.new_namespace(), "plain manifests"):
+        eventually(lambda: any("anti-affinity" in event for event in own.events()), "the scheduler's refusal")

@@ -1,0 +1,120 @@
+"""The rules behind the chart's metadata cluster, without Kubernetes: certificates, and what a pod does with its disk."""
+
+from __future__ import annotations
+
+import socket
+import time
+from dataclasses import replace
+from typing import TYPE_CHECKING
+
+import pytest
+
+from fuseclient.errors import ClientError
+from keelfs.kubernetes.meta import issuing, membership
+from keelfs.kubernetes.meta.issuing import Secrets, Wanted, issue
+from keelfs.kubernetes.secret import Secret
+from keelfs.node import node_directory
+from metaserver.port.health import LAG_MAX, can_vote
+from raft.api import ReplicatorStatus
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterator
+    from pathlib import Path
+
+NOW_S = time.time()
+DAY_S = 86400
+WANTED = Wanted("storage", 3, ["vision"], 90)
+LEAVES = {"keelfs-meta", "keelfs-admin", "keelfs-csi", "keelfs-client-vision"}
+
+
+def changed(old: Secrets, new: Secrets) -> set[str]:
+    return {name for name in new if new[name] != old.get(name)}
+
+
+def test_a_clients_secret_is_what_the_driver_needs() -> None:
+    secret = Secret.parse(issue(WANTED, {}, NOW_S)["keelfs-client-vision"])
+    assert [server.host for server in secret.servers] == [f"keelfs-meta-{number}.storage.svc" for number in range(3)]
+    assert secret.token("main", "claims", "label", NOW_S, 60)
+
+
+def test_only_the_secret_of_the_ca_has_its_key() -> None:
+    issued = issue(WANTED, {}, NOW_S)
+    assert [name for name, values in issued.items() if issued[issuing.CA]["ca.key"] in values.values()] == [issuing.CA]
+    assert list(issued) == WANTED.secrets
+
+
+def test_certificates_are_renewed_when_a_third_of_their_time_is_left() -> None:
+    first = issue(WANTED, {}, NOW_S)
+    first["keelfs-csi"]["AWS_ACCESS_KEY_ID"] = "added by hand"
+    assert issue(WANTED, first, NOW_S + 59 * DAY_S) == first
+    renewed = issue(WANTED, first, NOW_S + 61 * DAY_S)
+    assert changed(first, renewed) == LEAVES
+    assert renewed["keelfs-csi"]["AWS_ACCESS_KEY_ID"] == "added by hand"
+
+
+def test_more_replicas_get_certificates_and_the_old_ones_stay() -> None:
+    three = issue(WANTED, {}, NOW_S)
+    five = issue(replace(WANTED, replicas=5), three, NOW_S)
+    assert three["keelfs-meta"].items() < five["keelfs-meta"].items()
+    assert five["keelfs-csi"] == three["keelfs-csi"] | {"servers": five["keelfs-csi"]["servers"]}
+    assert five["keelfs-csi"]["servers"].count(",") == 4
+
+
+def test_a_new_ca_is_first_trusted_and_then_signs() -> None:
+    old, new_ca = issue(WANTED, {}, NOW_S), issue(WANTED, {}, NOW_S)[issuing.CA]
+    both = {"ca.crt": old[issuing.CA]["ca.crt"] + new_ca["ca.crt"]}
+    trusted = issue(WANTED, old | {issuing.CA: old[issuing.CA] | both}, NOW_S)
+    assert trusted["keelfs-csi"] == old["keelfs-csi"] | both
+    signed = issue(WANTED, trusted | {issuing.CA: new_ca | both}, NOW_S)
+    assert changed(trusted, signed) == LEAVES | {issuing.CA}
+
+
+def test_without_the_cas_key_no_second_ca_replaces_the_certificates() -> None:
+    supplied = issue(WANTED, {}, NOW_S)
+    del supplied[issuing.CA]
+    assert issue(WANTED, supplied, NOW_S + 89 * DAY_S) == supplied
+
+
+@pytest.fixture
+def prepare_alone(tmp_path: Path) -> Iterator[Callable[[bool], str]]:
+    """Prepares tmp_path/node for the first pod, while no other pod answers."""
+    for name, text in issue(WANTED, {}, NOW_S)["keelfs-meta"].items():
+        (tmp_path / name).write_text(text)
+        (tmp_path / name).chmod(0o440)
+    node = membership.settings_of("keelfs-meta-0", "storage", tmp_path)
+    with socket.socket() as deaf:
+        deaf.bind(("127.0.0.1", 0))
+        others = f"127.0.0.1:{deaf.getsockname()[1]}"
+        yield lambda may_found: membership.prepare(tmp_path / "node", node, others, None, may_found=may_found)
+
+
+def test_an_empty_disk_starts_no_second_cluster(prepare_alone: Callable[[bool], str], tmp_path: Path) -> None:
+    with pytest.raises(ClientError, match="no server answers"):
+        prepare_alone(False)
+    assert not (tmp_path / "node").exists()
+
+
+def test_a_node_keeps_its_data_unless_its_join_was_interrupted(prepare_alone: Callable[[bool], str], tmp_path: Path) -> None:
+    assert "first node" in prepare_alone(True)
+    cluster = node_directory.cluster_id(tmp_path / "node")
+    assert "has its data" in prepare_alone(True)
+    assert node_directory.cluster_id(tmp_path / "node") == cluster
+
+    (tmp_path / "node.joining").touch()
+    with pytest.raises(ClientError):
+        prepare_alone(False)
+    assert not list(tmp_path.glob("node*"))
+
+
+@pytest.mark.parametrize(
+    ("role", "leader", "behind", "ready"),
+    [
+        ("leader", "a", 0, True),
+        ("follower", "a", LAG_MAX, True),
+        ("follower", "a", LAG_MAX + 1, False),
+        ("follower", None, 0, False),
+        ("learner", "a", 0, False),
+    ],
+)
+def test_a_pod_is_ready_when_it_counts_for_the_majority(role: str, leader: str | None, behind: int, ready: bool) -> None:
+    assert can_vote(ReplicatorStatus(role, 1, leader, behind, behind, 0, 0, 0)) is ready
