@@ -68,8 +68,18 @@ def capabilities_of(pid: int) -> int:
         return 0
     try:
         return capabilities if os.readlink(f"/proc/{pid}/ns/user") == os.readlink("/proc/self/ns/user") else 0
+    except PermissionError:  # this process is not root, as in a mount pod
+        return capabilities if _has_all_users(pid) else 0
     except OSError:
         return 0
+
+
+def _has_all_users(pid: int) -> bool:
+    """Whether a process is in the first user namespace, or in one that only the machine's root can have made."""
+    try:
+        return Path(f"/proc/{pid}/uid_map").read_text().split() == ["0", "0", str(2**32 - 1)]
+    except OSError:
+        return False
 
 
 def is_capable(caller: Caller, capability: int) -> bool:

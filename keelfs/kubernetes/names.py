@@ -21,3 +21,10 @@ PV_NAME: Final = f"{CSI_PREFIX}pv/name"
 POD_NAME: Final = f"{CSI_PREFIX}pod.name"
 POD_NAMESPACE: Final = f"{CSI_PREFIX}pod.namespace"
 POD_UID: Final = f"{CSI_PREFIX}pod.uid"
+
+#: The label of a mount pod, whose value its successors share, and its annotations. Only a mount for one claim has a handle.
+MOUNT_LABEL: Final = f"{PREFIX}mount"
+MOUNT_VOLUME: Final = f"{PREFIX}volume"
+MOUNT_PATH: Final = f"{PREFIX}path"
+MOUNT_SHARING: Final = f"{PREFIX}sharing"
+MOUNT_HANDLE: Final = f"{PREFIX}volume-handle"

@@ -117,6 +117,7 @@ class MountSettings(Strings):
     cache: Cache = ""
     cache_size: Quantity = ""
     warmup: Annotated[str, AfterValidator(_paths)] = ""  # paths in the claim, separated by commas; "/" = all of it
+    warmup_seconds: Annotated[int, Field(ge=1, le=3600)] = 60  # the application starts after this time at the latest
 
     def mount_attributes(self) -> dict[str, str]:
         """The settings that were given, as volume attributes."""

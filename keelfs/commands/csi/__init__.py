@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import typer
 
-from keelfs.commands.csi import meta
+from keelfs.commands.csi import meta, node
 
 app = typer.Typer(help="Run the parts of the Kubernetes driver.", no_args_is_help=True)
+app.command("node")(node.node)
 app.command("setup")(meta.setup)
 app.command("join")(meta.join)

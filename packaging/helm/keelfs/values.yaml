@@ -54,3 +54,26 @@ storageClass:
   mountOptions: []
   parameters:
     directory: claims
+
+# The node part of the driver: one privileged pod on each node.
+node:
+  kubeletDir: /var/lib/kubelet
+  kubeletPort: 10250  # 0: read pods from the API server
+  secrets: []  # more node-stage Secrets, as NAME or NAMESPACE/NAME, whose rotation reaches running mounts
+  admissionPolicy: true  # confines each node to its own mount pods
+  registrarImage: ""  # of the standard node-driver-registrar; empty: the driver registers itself
+  priorityClassName: system-node-critical  # also of the mount pods
+  resources:
+    requests: {cpu: 10m, memory: 128Mi}
+  nodeSelector: {}
+
+# Mount pods. A change of their image, resources or cache reaches running mounts.
+mount:
+  parameters:  # defaults for the parameters of a StorageClass; mountImage defaults to the chart's image
+    cache: emptyDir
+    cacheSize: 2Gi
+    mountMemoryLimit: 2Gi
+  mountOptions: []
+  rules: []  # each with nodeLabels, and the parameters and mountOptions for such nodes
+  cacheDirs: [/var/cache/keelfs]  # which `cache: hostPath:...` may name
+  cacheClaims: []  # which `cache: pvc:...` may name

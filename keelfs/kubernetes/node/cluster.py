@@ -1,0 +1,94 @@
+"""Everything that the node part asks of Kubernetes. It reads pods from its own kubelet, and never watches anything."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from http import HTTPStatus
+from pathlib import Path
+from typing import Final
+
+import httpx2
+import structlog
+
+from keelfs.kubernetes import api, secret
+from keelfs.kubernetes.api import Api, ApiError, Json
+
+_TOKEN: Final = Path("/var/run/secrets/kubernetes.io/serviceaccount/token")
+_KUBELET_S: Final = 5.0
+_KUBELET_AGAIN_S: Final = 60.0
+
+_log = structlog.get_logger(__name__)
+
+
+class Cluster:
+    """As one node sees it. `kubelet`: its URL; empty = ask the API server instead. Methods raise ApiError."""
+
+    def __init__(self, client: Api, node_name: str, kubelet: str) -> None:
+        self.namespace = client.namespace
+        self._api = client
+        self._node_name = node_name
+        self._kubelet = kubelet
+        self._kubelet_from_s = 0.0
+        self._pods: list[Json] = []
+        self._read_s = float("-inf")
+        self._reading = asyncio.Lock()
+
+    async def node(self) -> Json:
+        """The node's metadata."""
+        found = await self._api.get(api.NODE, self._node_name)
+        if found is None:
+            raise ApiError(f"there is no node {self._node_name}; check --node", HTTPStatus.NOT_FOUND)
+        return dict(found["metadata"])
+
+    async def pods(self, age_s: float = 0.0) -> list[Json]:
+        """The node's pods, as they were at most `age_s` ago. Without the kubelet, only those of the driver's namespace."""
+        oldest_s = time.monotonic() - age_s
+        async with self._reading:
+            if self._read_s < oldest_s:
+                began_s = time.monotonic()
+                found = await self._from_kubelet()
+                if found is None:
+                    found = (await self._api.listing(api.POD, self.namespace, fields=f"spec.nodeName={self._node_name}")).items
+                self._pods, self._read_s = found, began_s
+            return self._pods
+
+    async def create_pod(self, pod: Json) -> None:
+        """It is no error if the pod exists."""
+        try:
+            await self._api.create(api.POD, pod)
+        except ApiError as error:
+            if error.status != HTTPStatus.CONFLICT:
+                raise
+
+    async def delete_pod(self, name: str) -> None:
+        """Of a mount pod that holds no data, so it needs no time to end."""
+        await self._api.delete(api.POD, name, self.namespace, grace_s=1)
+
+    async def warn(self, pod: dict[str, str], reason: str, message: str) -> None:
+        """Raises nothing."""
+        await self._api.event({"apiVersion": "v1", "kind": "Pod", "metadata": pod}, reason, message, warning=True)
+
+    async def secret_of(self, volume: str) -> tuple[str, str] | None:
+        """The name and namespace of a PersistentVolume's node-stage Secret."""
+        found = await self._api.get(api.PERSISTENT_VOLUME, volume) or {}
+        reference = found.get("spec", {}).get("csi", {}).get("nodeStageSecretRef")
+        return (reference["name"], reference["namespace"]) if reference else None
+
+    async def secret(self, name: str, namespace: str) -> dict[str, str] | None:
+        found = await self._api.get(api.SECRET, name, namespace)
+        return None if found is None else secret.values(found)
+
+    async def _from_kubelet(self) -> list[Json] | None:
+        if not self._kubelet or time.monotonic() < self._kubelet_from_s:
+            return None
+        try:
+            headers = {"Authorization": f"Bearer {await asyncio.to_thread(_TOKEN.read_text)}"}
+            # Most kubelets sign their own certificates. The connection does not leave this machine.
+            async with httpx2.AsyncClient(verify=False, trust_env=False, timeout=_KUBELET_S) as http:
+                answer = (await http.get(f"{self._kubelet}/pods", headers=headers)).raise_for_status()
+            return list(answer.json()["items"] or ())
+        except (httpx2.HTTPError, httpx2.InvalidURL, OSError, ValueError, KeyError) as error:
+            _log.warning("cannot read the kubelet's pods; asking the API server for a while", why=str(error) or repr(error))
+            self._kubelet_from_s = time.monotonic() + _KUBELET_AGAIN_S
+            return None

@@ -1,0 +1,151 @@
+"""All mounts of the node: which one a volume uses, and the chores that concern them all."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import secrets
+import time
+from pathlib import Path
+from typing import TYPE_CHECKING, Final
+
+import structlog
+
+from fuseclient.errors import ClientError
+from fuseclient.kernel.mount import mounted_at
+from keelfs.console import second_text
+from keelfs.kubernetes.names import MOUNT_LABEL
+from keelfs.kubernetes.node import caches, child
+from keelfs.kubernetes.node.child_calls import Call
+from keelfs.kubernetes.node.credentials import Credentials
+from keelfs.kubernetes.node.mount import RECORD, Mount
+from keelfs.kubernetes.node.record import Record, Staged, remove_tree
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+
+    from keelfs.kubernetes.node.host import Host
+
+_EXPIRY_WARNING_S: Final = 7 * 24 * 3600
+
+_log = structlog.get_logger(__name__)
+
+
+class Mounts:
+    """Each runs in a task until it has ended."""
+
+    def __init__(self, host: Host) -> None:
+        self._host = host
+        self._directory = host.plugin_dir / "mounts"
+        self._tasks: dict[Mount, asyncio.Task[None]] = {}
+        self._secret_names: dict[str, tuple[str, str] | None] = {}  # by the key of the mount
+
+    def __iter__(self) -> Iterator[Mount]:
+        return iter(list(self._tasks))
+
+    def load(self) -> None:
+        """Continue with the mounts of a predecessor. Those that a reboot has taken away end. Raises OSError."""
+        self._directory.mkdir(0o700, parents=True, exist_ok=True)
+        self._host.key_dir.mkdir(0o700, parents=True, exist_ok=True)
+        for path in self._directory.glob(f"*/{RECORD}"):
+            try:
+                mount = Mount(self._host, path.parent, Record.model_validate_json(path.read_bytes()))
+            except ValueError:
+                _log.warning("the record of a mount is damaged", path=str(path))
+                continue
+            targets = [target for staged in mount.record.volumes.values() for target in staged.targets]
+            if not any(map(mounted_at, [mount.mountpoint, *targets])):
+                mount.record.volumes.clear()
+            self._start(mount)
+
+    async def close(self) -> None:
+        """Leave the mounts to their pods."""
+        tasks = list(self._tasks.values())
+        for task in tasks:
+            task.cancel()
+        await asyncio.gather(*tasks, return_exceptions=True)
+
+    def of(self, volume_id: str) -> Mount | None:
+        return next((mount for mount in self if volume_id in mount.record.volumes), None)
+
+    def add(self, volume_id: str, staged: Staged, wanted: Record, credentials: Credentials) -> Mount:
+        """Let a volume use the mount with the key of `wanted`, which may be a new one. Raises ClientError and OSError."""
+        mount = next((one for one in self if one.record.key == wanted.key and one.record.volumes), None)
+        if mount is None:
+            mount = Mount(self._host, self._directory / secrets.token_hex(6), wanted)
+            mount.home.mkdir(0o700)
+            self._start(mount)
+            mount.use(credentials)
+        mount.record.volumes[volume_id] = staged
+        mount.save()
+        return mount
+
+    async def release(self, mount: Mount, volume_id: str, wait_s: float = 0.0) -> None:
+        """The mount ends after its last volume. Waits for that at most `wait_s`."""
+        del mount.record.volumes[volume_id]
+        mount.save()
+        if not mount.record.volumes and wait_s:
+            await asyncio.wait([self._tasks[mount]], timeout=wait_s)
+
+    def _start(self, mount: Mount) -> None:
+        self._tasks[mount] = asyncio.create_task(mount.run())
+        self._tasks[mount].add_done_callback(lambda _: self._tasks.pop(mount))
+
+    async def renew_tokens(self) -> None:
+        """Sign new tokens, with the current Secrets where the driver may read them."""
+        read: dict[tuple[str, str], dict[str, str] | None] = {}
+        self._secret_names = {key: name for key, name in self._secret_names.items() if key in {one.record.key for one in self}}
+        for mount in self:
+            obstacle = ""
+            try:
+                if (name := await self._secret_name(mount)) is not None:
+                    if name not in read:
+                        read[name] = None  # after a refusal, too
+                        read[name] = await self._host.cluster.secret(*name)
+                    if values := read[name]:
+                        await mount.adopt(Credentials.parse(values))
+            except (ClientError, OSError) as error:
+                obstacle = f" ({error})"
+                _log.info("keeping the old Secret of a mount", mount=mount.home.name, why=str(error))
+            try:
+                await self._renew(mount, obstacle)
+            except (ClientError, OSError) as error:
+                _log.error("cannot renew the token of a mount", mount=mount.home.name, why=str(error))
+
+    async def _secret_name(self, mount: Mount) -> tuple[str, str] | None:
+        """CSI calls do not name the Secret. The kubelet's target paths end with PERSISTENT_VOLUME/mount."""
+        target = next((target for staged in mount.record.volumes.values() for target in staged.targets), None)
+        if mount.record.key not in self._secret_names and target is not None:
+            self._secret_names[mount.record.key] = await self._host.cluster.secret_of(Path(target).parent.name)
+        return self._secret_names.get(mount.record.key)
+
+    async def _renew(self, mount: Mount, obstacle: str) -> None:
+        if mount.credentials is None or not mount.record.volumes:
+            return
+        mount.use(mount.credentials)
+        expires_s = mount.credentials.expires_s(self._host, mount.record)
+        if expires_s < time.time() + _EXPIRY_WARNING_S:
+            advice = f"Renew it in the node-stage Secret, and list that Secret in the chart's value node.secrets{obstacle}"
+            await mount.warn("CertificateExpiring", f"the volume's certificate expires on {second_text(expires_s)}. {advice}")
+
+    async def remove_leftovers(self) -> None:
+        """Remove mount pods, directories, keys and caches that belong to no mount. Raises ClientError and OSError."""
+        for home in list(self._directory.iterdir()):
+            if not self._is_known(home.name):
+                await Call(child.remove, home / "mnt").result()
+                await remove_tree(home)
+        for path in self._host.key_dir.iterdir():
+            if not self._is_known(path.name):
+                with contextlib.suppress(OSError):
+                    path.unlink()
+        for pod in (one["metadata"] for one in await self._host.cluster.pods()):
+            if pod["namespace"] == self._host.cluster.namespace and MOUNT_LABEL in pod.get("labels", {}):
+                known = [name for mount in self for name in (mount.record.pod, *mount.record.earlier_pods)]
+                if pod["name"] not in known and "deletionTimestamp" not in pod:
+                    await self._host.cluster.delete_pod(pod["name"])
+        in_use = {mount.record.cache_name for mount in self}
+        for path in caches.expired(self._host.settings.cache_dirs, in_use, time.time()):
+            await remove_tree(path)
+
+    def _is_known(self, mount_id: str) -> bool:
+        return any(mount.home.name == mount_id for mount in self)

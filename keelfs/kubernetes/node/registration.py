@@ -1,0 +1,46 @@
+"""Registers the node part with its kubelet, as the standard node-driver-registrar would."""
+
+from __future__ import annotations
+
+import contextlib
+from typing import TYPE_CHECKING
+
+import structlog
+
+from keelfs.kubernetes.names import DRIVER
+from keelfs.kubernetes.serving import serving
+from protos import registration_pb2 as pb
+from protos import registration_pb2_grpc
+
+if TYPE_CHECKING:
+    import asyncio
+    from collections.abc import AsyncIterator
+    from pathlib import Path
+
+_log = structlog.get_logger(__name__)
+
+
+class _Registration(registration_pb2_grpc.RegistrationServicer):
+    def __init__(self, endpoint: Path, refused: asyncio.Event) -> None:
+        self._endpoint = endpoint
+        self._refused = refused
+
+    async def GetInfo(self, request: pb.InfoRequest, context: object) -> pb.PluginInfo:
+        return pb.PluginInfo(type="CSIPlugin", name=DRIVER, endpoint=str(self._endpoint), supported_versions=["1.0.0"])
+
+    async def NotifyRegistrationStatus(self, request: pb.RegistrationStatus, context: object) -> pb.RegistrationStatusResponse:
+        if request.plugin_registered:
+            _log.info("registered with the kubelet")
+        else:
+            _log.error("the kubelet has refused the driver", why=request.error)
+            self._refused.set()
+        return pb.RegistrationStatusResponse()
+
+
+@contextlib.asynccontextmanager
+async def registered(kubelet_dir: Path, endpoint: Path, refused: asyncio.Event) -> AsyncIterator[None]:
+    """Offer the CSI socket `endpoint` to the kubelet. After `refused`, the kubelet may ignore the offer until it is made anew."""
+    path = kubelet_dir / "plugins_registry" / f"{DRIVER}-reg.sock"
+    service = _Registration(endpoint, refused)
+    async with serving(path, lambda server: registration_pb2_grpc.add_RegistrationServicer_to_server(service, server)):
+        yield

@@ -1,0 +1,88 @@
+{{- $plugin := printf "%s/plugins/csi.keelfs.io" .Values.node.kubeletDir }}
+{{- $settings := pick .Values.mount "mountOptions" "rules" "cacheDirs" }}
+{{- $_ := set $settings "parameters" (merge (dict) .Values.mount.parameters (dict "mountImage" (include "keelfs.image" .))) }}
+{{- $_ = set $settings "imagePullSecrets" .Values.image.pullSecrets }}
+{{- $_ = set $settings "priorityClassName" .Values.node.priorityClassName }}
+{{- $_ = set $settings "topologyKeys" (.Values.topologyKeys | default list) -}}
+apiVersion: v1
+kind: ConfigMap
+metadata:
+  name: keelfs-node
+  namespace: {{ .Release.Namespace }}
+  labels: {{- include "keelfs.labels" (list . "node") | nindent 4 }}
+data:
+  settings.json: |
+    {{- toPrettyJson $settings | nindent 4 }}
+---
+apiVersion: apps/v1
+kind: DaemonSet
+metadata:
+  name: keelfs-node
+  namespace: {{ .Release.Namespace }}
+  labels: {{- include "keelfs.labels" (list . "node") | nindent 4 }}
+spec:
+  selector:
+    matchLabels: {{- include "keelfs.selector" (list . "node") | nindent 6 }}
+  updateStrategy:
+    rollingUpdate: {maxUnavailable: 10%}  # mounts work without it. Two pods on one node must never run at once
+  template:
+    metadata:
+      labels: {{- include "keelfs.labels" (list . "node") | nindent 8 }}
+      annotations:
+        keelfs.io/topology-keys: {{ join "," $settings.topologyKeys | quote }}  # the kubelet asks only when the driver starts
+    spec:
+      {{- include "keelfs.podDefaults" . | nindent 6 }}
+      serviceAccountName: keelfs-node
+      priorityClassName: {{ quote .Values.node.priorityClassName }}
+      hostPID: true  # the kernel numbers a mount's callers in the namespace of the process that has mounted
+      nodeSelector: {{ merge (dict "kubernetes.io/os" "linux") .Values.node.nodeSelector | toJson }}
+      tolerations: [{operator: Exists}]
+      containers:
+        - name: node
+          image: {{ include "keelfs.image" . }}
+          imagePullPolicy: {{ .Values.image.pullPolicy }}
+          terminationMessagePolicy: FallbackToLogsOnError
+          args:
+            - csi
+            - node
+            - --node=$(NODE)
+            - --settings=/etc/keelfs-node/settings.json
+            - --kubelet-dir={{ .Values.node.kubeletDir }}
+            {{- with .Values.node.kubeletPort }}
+            - --kubelet-host=$(NODE_IP)
+            - --kubelet-port={{ . }}
+            {{- end }}
+            {{- if .Values.node.registrarImage }}
+            - --external-registrar
+            {{- end }}
+          env:
+            - {name: NODE, valueFrom: {fieldRef: {fieldPath: spec.nodeName}}}
+            - {name: NODE_IP, valueFrom: {fieldRef: {fieldPath: status.hostIP}}}
+          securityContext: {privileged: true, runAsUser: 0, runAsGroup: 0, readOnlyRootFilesystem: true}
+          resources: {{ toJson .Values.node.resources }}
+          volumeMounts:
+            - {name: settings, mountPath: /etc/keelfs-node, readOnly: true}
+            - {name: kubelet, mountPath: {{ .Values.node.kubeletDir }}, mountPropagation: Bidirectional}
+            - {name: keys, mountPath: /run/keelfs-csi}
+            {{- range $number, $path := .Values.mount.cacheDirs }}
+            - {name: cache-{{ $number }}, mountPath: {{ quote $path }}}
+            {{- end }}
+        {{- with .Values.node.registrarImage }}
+        - name: registrar
+          image: {{ . }}
+          args: [--csi-address=/csi/csi.sock, --kubelet-registration-path={{ $plugin }}/csi.sock]
+          volumeMounts:
+            - {name: plugin, mountPath: /csi}
+            - {name: registry, mountPath: /registration}
+        {{- end }}
+      volumes:
+        - {name: settings, configMap: {name: keelfs-node}}
+        - {name: kubelet, hostPath: {path: {{ .Values.node.kubeletDir }}, type: Directory}}
+        - {name: keys, hostPath: {path: /run/keelfs-csi, type: DirectoryOrCreate}}
+        {{- range $number, $path := .Values.mount.cacheDirs }}
+        - {name: cache-{{ $number }}, hostPath: {path: {{ quote $path }}, type: DirectoryOrCreate}}
+        {{- end }}
+        {{- if .Values.node.registrarImage }}
+        - {name: plugin, hostPath: {path: {{ $plugin }}, type: DirectoryOrCreate}}
+        - {name: registry, hostPath: {path: {{ .Values.node.kubeletDir }}/plugins_registry, type: Directory}}
+        {{- end }}
