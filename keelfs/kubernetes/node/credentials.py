@@ -72,7 +72,7 @@ class Credentials:
         return min(one.not_valid_after_utc.timestamp() for one in tokens.parse(token).chain) if token else float("inf")
 
     async def terms(self, host: Host, record: Record) -> Terms:
-        """Ask the servers what the grant allows in the mount's directory. Raises ClientError if they refuse or do not answer."""
+        """Ask the servers what the grant allows in the mount's directory. Raises ClientError."""
         url = self.secret.url(record.volume, record.path)
         with self.secret.files() as files:
             token = TokenSource(self.token(host, record)) if files else None

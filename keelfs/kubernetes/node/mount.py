@@ -43,7 +43,7 @@ _BUSY_TICK_S: Final = 0.1  # while a call or a program waits
 _AFTER_ERROR_S: Final = 2.0
 _PROBE_S: Final = 2.0
 _RECREATED: Final = (
-    "the mount pod and the driver were lost at the same time, so the volume was mounted again, and changes that were not synced "
+    "the mount pod and the driver were lost at the same time, so the volume was mounted again, and unsynced changes "
     "may be lost. If the container gets 'Transport endpoint is not connected', delete this pod. With mountPropagation: "
     "HostToContainer, containers get the new mount without a restart"
 )

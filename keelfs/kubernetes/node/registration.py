@@ -39,7 +39,7 @@ class _Registration(registration_pb2_grpc.RegistrationServicer):
 
 @contextlib.asynccontextmanager
 async def registered(kubelet_dir: Path, endpoint: Path, refused: asyncio.Event) -> AsyncIterator[None]:
-    """Offer the CSI socket `endpoint` to the kubelet. After `refused`, the kubelet may ignore the offer until it is made anew."""
+    """Offer the CSI socket `endpoint` to the kubelet. After `refused`, the offer must be made again."""
     path = kubelet_dir / "plugins_registry" / f"{DRIVER}-reg.sock"
     service = _Registration(endpoint, refused)
     async with serving(path, lambda server: registration_pb2_grpc.add_RegistrationServicer_to_server(service, server)):

@@ -269,7 +269,7 @@ def _require_same(record: Record, staged: Staged, wanted: Record, asked: Staged)
         return volume.staging_path, volume.mode, mount.volume, f"{mount.path}/{volume.path}".strip("/")
 
     if place(record, staged) != place(wanted, asked):
-        why = f"the volume is staged at {staged.staging_path} with other arguments; give each PersistentVolume its own volumeHandle"
+        why = f"the volume is staged at {staged.staging_path} with other arguments; check that its volumeHandle is unique"
         raise CsiError(StatusCode.ALREADY_EXISTS, why)
 
 

@@ -1,6 +1,6 @@
 """The node settings: one JSON file from the chart's ConfigMap (docs/reference/kubernetes.md).
 
-A setting of a mount comes from the last rule that matches the node's labels, else from the StorageClass, else from the defaults.
+A mount's setting comes from the last rule that matches the node's labels, else from the StorageClass, else from the defaults.
 """
 
 from __future__ import annotations
