@@ -25,6 +25,8 @@ REAL: Final = (
     "integration/",
     "pairs/",
     "takeover/",
+    "csi/test_node_calls",
+    "csi/test_node_mounts",
     "fsck/live/",
     "monitoring/test_live",
     "dashboard/test_browser",

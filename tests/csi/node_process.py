@@ -1,0 +1,112 @@
+"""The node part as a program, in a cluster whose objects are files and whose pods are processes: see node_scene.py.
+
+    pods/NAME.json      a pod, with the number of its process      node.json      the node's metadata
+    events              a line for each event                      secret.json    the node-stage Secret
+    no-pods             while this file exists, pods are refused
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import dataclasses
+import json
+import os
+import select
+import signal
+import subprocess
+import sys
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, Final, cast
+
+from keelfs.kubernetes.api import ApiError
+from keelfs.kubernetes.node.daemon import running
+from keelfs.kubernetes.node.host import Host, Times
+from keelfs.kubernetes.serving import until_stopped
+
+if TYPE_CHECKING:
+    from keelfs.kubernetes.node.cluster import Cluster
+
+Json = dict[str, Any]
+
+IMAGE: Final = "keelfs:1"
+MISSING_IMAGE: Final = "missing:1"
+_TIMES: Final = Times(stage_s=120, unstage_s=120, complain_s=1, usage_s=60, settings_s=0.1, chores_s=0.5)
+
+
+def runs(pid: int) -> bool:
+    try:
+        with open(os.pidfd_open(pid), "rb") as process:
+            return not select.select([process], [], [], 0)[0]
+    except OSError:
+        return False
+
+
+class FileCluster:
+    """Like a kubelet whose back-off never ends, it does not restart containers."""
+
+    namespace = "keelfs"
+
+    def __init__(self, directory: Path) -> None:
+        self._directory = directory
+        self._processes: list[subprocess.Popen[bytes]] = []
+
+    async def node(self) -> Json:
+        return dict(self._read("node.json"))
+
+    async def pods(self, age_s: float = 0.0) -> list[Json]:
+        found = [json.loads(path.read_text()) for path in self._directory.glob("pods/*.json")]
+        for pod in found:
+            if not runs(pod["pid"]):
+                reason = "CrashLoopBackOff" if pod["pid"] else "ErrImagePull"
+                pod["status"] = {"containerStatuses": [{"state": {"waiting": {"reason": reason}}}]}
+        return found
+
+    async def create_pod(self, pod: Json) -> None:
+        if (self._directory / "no-pods").exists():
+            raise ApiError("exceeded quota", 403)
+        name, [container] = pod["metadata"]["name"], pod["spec"]["containers"]
+        path, state, pid = self._directory / f"pods/{name}.json", pod["spec"]["volumes"][0]["hostPath"]["path"], 0
+        if path.exists():
+            return
+        if container["image"] != MISSING_IMAGE:
+            words = [word.replace("=/state", f"={state}").replace("=/cache", f"={state}/cache") for word in container["args"]]
+            command = ["unshare", "--uts", "sh", "-c", 'hostname "$0"; exec "$@"', name, sys.executable, "-m", "keelfs", *words]
+            with (self._directory / "pods.log").open("ab") as log:
+                self._processes.append(subprocess.Popen(command, stdout=log, stderr=log, process_group=0))  # noqa: ASYNC220
+            pid = self._processes[-1].pid
+        path.with_suffix(".new").write_text(json.dumps({**pod, "metadata": {**pod["metadata"], "uid": name}, "pid": pid}))
+        path.with_suffix(".new").replace(path)
+
+    async def delete_pod(self, name: str) -> None:
+        with contextlib.suppress(FileNotFoundError):
+            if runs(pid := self._read(f"pods/{name}.json")["pid"]):
+                with contextlib.suppress(ProcessLookupError):
+                    os.killpg(pid, signal.SIGKILL)
+            (self._directory / f"pods/{name}.json").unlink()
+
+    async def warn(self, pod: dict[str, str], reason: str, message: str) -> None:
+        with (self._directory / "events").open("a") as events:
+            events.write(f"{pod['name']} {reason}: {message}\n")
+
+    async def secret_of(self, volume: str) -> tuple[str, str]:
+        return volume, "keelfs"
+
+    async def secret(self, name: str, namespace: str) -> dict[str, str]:
+        try:
+            return dict(self._read("secret.json"))
+        except FileNotFoundError:
+            raise ApiError("forbidden", 403) from None
+
+    def _read(self, name: str) -> Any:
+        return json.loads((self._directory / name).read_text())
+
+
+async def main(directory: Path, times: Times) -> None:
+    cluster = cast("Cluster", FileCluster(directory))
+    async with running(Host("node1", directory, directory / "keys", directory / "settings.json", cluster, times)):
+        await until_stopped()
+
+
+if __name__ == "__main__":
+    asyncio.run(main(Path(sys.argv[1]), dataclasses.replace(_TIMES, **json.loads(sys.argv[2]))))

@@ -1,0 +1,167 @@
+"""The life of a mount: its pods, its token, and what the node part does when they fail."""
+
+from __future__ import annotations
+
+import json
+import os
+import signal
+import subprocess
+from typing import TYPE_CHECKING
+
+import pytest
+from grpc import StatusCode
+
+from keelfs.kubernetes.serving import Mode
+from metaserver.access import tokens
+from tests.csi.node_process import MISSING_IMAGE
+from tests.csi.node_scene import Scene, capability, refused, staging
+from tests.waiting import wait_for
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+    from pathlib import Path
+
+    from tests.cluster import Cluster
+
+
+@pytest.fixture
+def scene(cluster: Cluster, home: Path) -> Iterator[Scene]:
+    with staging(cluster, home) as made:
+        yield made
+
+
+def wait_for_one_pod(scene: Scene, image: str, but: str = "") -> str:
+    """The name of the pod with this image, once it serves and is alone."""
+
+    def alone() -> list[str]:
+        pods, status = scene.pods(), json.loads((scene.state() / "status.json").read_text())
+        found = [(pod["metadata"]["name"], pod["spec"]["containers"][0]["image"]) for pod in pods]
+        return [status["holder"]] if found == [(status["holder"], image)] and status["holder"] != but else []
+
+    wait_for(alone, f"one pod with {image}", every_s=0.05)
+    return alone()[0]
+
+
+def token(scene: Scene) -> tokens.Token:
+    return tokens.parse((scene.state() / "token").read_text())
+
+
+def test_an_open_file_outlives_the_driver_and_then_the_mount_pod(scene: Scene) -> None:
+    with (scene.use() / "log").open("wb", buffering=0) as log:
+        first = wait_for_one_pod(scene, "keelfs:1")
+        log.write(b"a")
+        scene.kill_driver()
+        log.write(b"b")
+        (scene.state() / "spare.sock").unlink()
+        scene.start()
+        wait_for((scene.state() / "spare.sock").exists, "the spare descriptor")
+        scene.kill_pods()
+        log.write(b"c")
+        second = wait_for_one_pod(scene, "keelfs:1", but=first)
+        (scene.state() / "leaving").write_text(f"{second}\n")  # as the hook of a pod that is evicted
+        wait_for_one_pod(scene, "keelfs:1", but=second)
+        log.write(b"d")
+    scene.kill_pods()  # the unmount waits for a pod that stores the journal
+    scene.leave()
+    assert (scene.shared / "a/log").read_bytes() == b"abcd"
+
+
+def test_a_failed_upgrade_leaves_the_old_pod_and_a_rule_for_the_node_mends_it(scene: Scene) -> None:
+    with (scene.use() / "log").open("wb", buffering=0) as log:
+        scene.configure(MISSING_IMAGE)
+        wait_for(lambda: "p1 MountUpgradeFailed" in scene.events() and "ErrImagePull" in scene.events())
+        log.write(b"a")
+        rules = [{"nodeLabels": {"disk": disk}, "parameters": {"mountImage": f"keelfs:{disk}"}} for disk in ("ssd", "hdd")]
+        scene.configure(MISSING_IMAGE, rules=rules)
+        wait_for_one_pod(scene, "keelfs:ssd")
+        log.write(b"b")
+    scene.leave()
+    assert (scene.shared / "a/log").read_bytes() == b"ab"
+
+
+def test_a_mount_without_any_descriptor_is_made_again_and_reaches_running_containers(scene: Scene) -> None:
+    target = scene.use()
+    scene.call("PublishVolume", "a", "p2", readonly=True)
+    (scene.shared / "a/note").write_text("hello\n")
+    script = f"echo started; read line; cat {target}/note"
+    command = ["unshare", "--mount", "--propagation=slave", "sh", "-c", script]
+    with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as container:
+        assert container.stdout
+        container.stdout.readline()
+        scene.kill_driver()
+        scene.kill_pods()
+        scene.start()
+        wait_for(lambda: "p2 MountRecreated" in scene.events(), "the event")
+        assert container.communicate("\n")[0] == "hello\n"
+    assert len(scene.mounts()) == 5  # one more on each target
+    assert os.statvfs(scene.target("a", "p2")).f_flag & os.ST_RDONLY
+    scene.leave("a", "p1", "p2")
+
+
+def test_a_reboot_leaves_nothing_behind(scene: Scene) -> None:
+    scene.use()
+    scene.lose_power()
+    (scene.plugin / "mounts/damaged").mkdir()
+    (scene.plugin / "mounts/damaged/record.json").touch()
+    [pod] = scene.pods()
+    scene.write("pods/orphan.json", pod | {"metadata": pod["metadata"] | {"name": "orphan"}})
+    scene.start()
+    scene.insist("UnpublishVolume")
+
+
+def test_tokens_are_narrow_and_follow_the_secret(scene: Scene) -> None:
+    scene.use(volume_capability=capability(Mode.MULTI_NODE_READER_ONLY))
+    first = token(scene)
+    assert (first.limit.path.decode(), first.limit.mode, first.label) == (f"{scene.name}/a", "read-only", "node1")
+    assert not [path for path in scene.plugin.glob("mounts/*/[rs]*/*") if path.is_file() and b"PRIVATE" in path.read_bytes()]
+    assert "eyJ" not in json.dumps(scene.pods())
+
+    victim = scene.directory / "victim"
+    victim.touch()
+    (scene.state() / "store-keys").unlink()
+    (scene.state() / "store-keys").symlink_to(victim)
+    wait_for(lambda: not (scene.state() / "store-keys").is_symlink() and token(scene).starts_s > first.starts_s, "a renewal")
+    assert not victim.read_text()
+
+    scene.grant("other")
+    scene.write("secret.json", scene.secret_of("other"))
+    wait_for(lambda: "another name" in (scene.directory / "driver.log").read_text())
+    assert token(scene).chain == first.chain
+    scene.write("secret.json", scene.secret_of(scene.name))
+    wait_for(lambda: token(scene).chain != first.chain, "a token of the new certificate")
+    assert os.listdir(scene.target()) == []
+    scene.leave()
+
+
+def test_a_mount_that_cannot_start_says_why_and_goes_when_nobody_asks_again(cluster: Cluster, home: Path) -> None:
+    with staging(cluster, home, unclaimed_s=1) as scene:
+        with refused(StatusCode.UNAVAILABLE, "ErrImagePull", "check mountImage"):
+            scene.call("StageVolume", "a", "p1", {"mountImage": MISSING_IMAGE})
+        (home / "no-pods").touch()
+        with refused(StatusCode.UNAVAILABLE, "exceeded quota", "admission policies"):
+            scene.call("StageVolume", "b")
+
+
+def test_a_frozen_mount_is_reported_and_holds_up_no_call(cluster: Cluster, home: Path) -> None:
+    with staging(cluster, home, usage_s=0.5) as scene:
+        scene.use()
+        scene.call("PublishVolume", "a", "p2")
+        [pod] = scene.pods()
+        os.killpg(pod["pid"], signal.SIGSTOP)
+        condition = scene.call("GetVolumeStats").volume_condition
+        assert condition.abnormal
+        assert "did not answer" in condition.message
+        assert "p1 MountUnavailable" in scene.events()
+        scene.call("UnpublishVolume", "a", "p2")
+        os.killpg(pod["pid"], signal.SIGCONT)
+        scene.leave()
+
+
+@pytest.mark.soak
+def test_a_grant_that_squashes_users_works_for_all_of_them(scene: Scene) -> None:
+    os.chown(scene.shared / "a", 500, 500)
+    (scene.shared / "a").chmod(0o700)
+    scene.grant(scene.name, "--as", "500:500", "--replace")
+    subprocess.run(["touch", scene.use(volume_capability=capability(volume_mount_group="7")) / "file"], user=1000, check=True)
+    scene.leave()
+    assert (scene.shared / "a/file").stat().st_uid == 500

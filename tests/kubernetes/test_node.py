@@ -1,0 +1,73 @@
+"""Claims in pods: what applications see, and what one node may do."""
+
+from __future__ import annotations
+
+import copy
+import json
+from typing import TYPE_CHECKING
+
+from tests.kubernetes.harness.namespace import eventually
+from tests.kubernetes.mount_pods import ClaimMount, wait_for_event
+
+if TYPE_CHECKING:
+    from tests.kubernetes.harness.api import Json
+    from tests.kubernetes.harness.namespace import Namespace
+    from tests.kubernetes.harness.release import Release
+
+
+def test_users_on_two_nodes_share_a_claim_under_its_acls_and_quota(release: Release, namespace: Namespace) -> None:
+    namespace.claim("data", "8Mi")
+    namespace.pod("ann", "data", node="node1", securityContext={"runAsUser": 1001, "runAsGroup": 1001, "fsGroup": 3000})
+    namespace.pod("bob", "data", node="node2", securityContext={"runAsUser": 1002, "runAsGroup": 1002})
+    namespace.pod("isolated", "data", node="node1", hostUsers=False)
+    namespace.wait_ready("ann", "bob")
+
+    assert namespace.sh("ann", "umask 077; echo secret >/data/note; stat -c %u:%g /data/note") == "1001:3000"
+    assert "Permission denied" in namespace.sh("bob", "! cat /data/note 2>&1")
+    namespace.sh("ann", "setfacl -m u:1002:r /data/note")
+    assert namespace.sh("bob", "cat /data/note; if echo more >>/data/note; then echo wrote; fi") == "secret"
+
+    namespace.sh("ann", "dd if=/dev/zero of=/data/a bs=1M count=5 conv=fsync")
+    assert "quota exceeded" in namespace.sh("bob", "! dd if=/dev/zero of=/data/b bs=1M count=5 conv=fsync 2>&1")
+
+    wait_for_event(namespace, "isolated", "FailedMount", "hostUsers: false", "remove hostUsers")
+
+    mounts = [ClaimMount.of(release, namespace, "data", node) for node in ("node1", "node2")]
+    [pod] = mounts[0].pods()
+    inside = release.namespace.sh(pod["metadata"]["name"], "grep CapEff /proc/self/status; ! grep -rls 'PRIVATE KEY' /state")
+    assert inside.split() == ["CapEff:", "0" * 16]
+    _check_that_a_node_is_confined(release, pod)
+
+    for name in ("ann", "bob", "isolated"):
+        namespace.delete("pod", name, wait=False)
+    eventually(lambda: not any(mount.pods() for mount in mounts), "the end of the mount pods")
+
+
+def _check_that_a_node_is_confined(release: Release, mount_pod: Json) -> None:
+    """With the token of the node part on node1, which a compromised node has."""
+    [driver] = release.namespace.list("pod", "app.kubernetes.io/component=node", "spec.nodeName=node1")
+    token = release.namespace.sh(driver["metadata"]["name"], "cat /var/run/secrets/kubernetes.io/serviceaccount/token")
+
+    def refusal(*words: str, stdin: str = "") -> str:
+        return release.namespace.kubectl(f"--token={token}", *words, stdin=stdin, check=False).stderr
+
+    def creation(name: str, labels: Json | None = None, container: Json | None = None, **changes: object) -> Json:
+        spec = copy.deepcopy(mount_pod["spec"]) | changes
+        spec["containers"][0] |= container or {}
+        return {"apiVersion": "v1", "kind": "Pod", "metadata": {"name": f"keelfs-mount-{name}", "labels": labels}, "spec": spec}
+
+    volumes = mount_pod["spec"]["volumes"]
+    attempts = [
+        creation("elsewhere", nodeName="node2"),
+        creation("account", serviceAccountName="keelfs-node"),
+        creation("service", {"app.kubernetes.io/component": "meta"}),
+        creation("volume", volumes=[*volumes, {"name": "loot", "secret": {"secretName": "keelfs-admin"}}]),
+        creation("claim", volumes=[*volumes, {"name": "loot", "persistentVolumeClaim": {"claimName": "data-keelfs-meta-0"}}]),
+        creation("variables", container={"envFrom": [{"secretRef": {"name": "keelfs-admin"}}]}),
+        creation("pull", imagePullSecrets=[{"name": "keelfs-admin"}]),
+    ]
+    listed = json.dumps({"apiVersion": "v1", "kind": "List", "items": [creation("allowed"), *attempts]})
+    said = refusal("create", "--dry-run=server", "--validate=false", "--filename=-", stdin=listed)
+    assert said.count("ValidatingAdmissionPolicy") == len(attempts) == len(said.splitlines()), said
+    assert "its own node" in refusal("delete", "--dry-run=server", "--wait=false", "pod", "keelfs-meta-0")
+    assert "Forbidden" in refusal("get", "secret", "keelfs-admin")
