@@ -31,6 +31,30 @@ metadata:
   annotations: {}
 automountServiceAccountToken: false
 ---
+# Source: keelfs/templates/node-access.yaml
+apiVersion: v1
+kind: ServiceAccount
+metadata:
+  name: keelfs-node
+  namespace: keelfs
+  labels:
+    app.kubernetes.io/name: keelfs
+    app.kubernetes.io/component: node
+    app.kubernetes.io/instance: keelfs
+---
+# Source: keelfs/templates/node-access.yaml
+# Mount pods have no rights.
+apiVersion: v1
+kind: ServiceAccount
+metadata:
+  name: keelfs-mount
+  namespace: keelfs
+  labels:
+    app.kubernetes.io/name: keelfs
+    app.kubernetes.io/component: node
+    app.kubernetes.io/instance: keelfs
+automountServiceAccountToken: false
+---
 # Source: keelfs/templates/setup.yaml
 apiVersion: v1
 kind: ServiceAccount
@@ -42,6 +66,35 @@ metadata:
     app.kubernetes.io/component: setup
     app.kubernetes.io/instance: keelfs
   annotations: {}
+---
+# Source: keelfs/templates/node.yaml
+apiVersion: v1
+kind: ConfigMap
+metadata:
+  name: keelfs-node
+  namespace: keelfs
+  labels:
+    app.kubernetes.io/name: keelfs
+    app.kubernetes.io/component: node
+    app.kubernetes.io/instance: keelfs
+data:
+  settings.json: |
+    {
+      "cacheDirs": [
+        "/var/cache/keelfs"
+      ],
+      "imagePullSecrets": [],
+      "mountOptions": [],
+      "parameters": {
+        "cache": "emptyDir",
+        "cacheSize": "2Gi",
+        "mountImage": "localhost/keelfs:0.1.0",
+        "mountMemoryLimit": "2Gi"
+      },
+      "priorityClassName": "system-node-critical",
+      "rules": [],
+      "topologyKeys": []
+    }
 ---
 # Source: keelfs/templates/storage.yaml
 apiVersion: storage.k8s.io/v1
@@ -69,6 +122,46 @@ parameters:
   csi.storage.k8s.io/node-stage-secret-namespace: keelfs
 
 ---
+# Source: keelfs/templates/node-access.yaml
+apiVersion: rbac.authorization.k8s.io/v1
+kind: ClusterRole
+metadata:
+  name: keelfs-node
+  labels:
+    app.kubernetes.io/name: keelfs
+    app.kubernetes.io/component: node
+    app.kubernetes.io/instance: keelfs
+rules:
+  - {apiGroups: [""], resources: [nodes, persistentvolumes], verbs: [get]}
+  - {apiGroups: [""], resources: [events], verbs: [create]}
+  - {apiGroups: [""], resources: [nodes/pods], verbs: [get]}  # not nodes/proxy, which can run commands in every pod
+---
+# Source: keelfs/templates/node-access.yaml
+apiVersion: rbac.authorization.k8s.io/v1
+kind: ClusterRoleBinding
+metadata:
+  name: keelfs-node
+  labels:
+    app.kubernetes.io/name: keelfs
+    app.kubernetes.io/component: node
+    app.kubernetes.io/instance: keelfs
+roleRef: {apiGroup: rbac.authorization.k8s.io, kind: ClusterRole, name: keelfs-node}
+subjects: [{"kind":"ServiceAccount","name":"keelfs-node","namespace":"keelfs"}]
+---
+# Source: keelfs/templates/node-access.yaml
+apiVersion: rbac.authorization.k8s.io/v1
+kind: Role
+metadata:
+  name: keelfs-node
+  namespace: keelfs
+  labels:
+    app.kubernetes.io/name: keelfs
+    app.kubernetes.io/component: node
+    app.kubernetes.io/instance: keelfs
+rules:
+  - {apiGroups: [""], resources: [secrets], resourceNames: ["keelfs-csi"], verbs: [get]}
+  - {apiGroups: [""], resources: [pods], verbs: [create, delete, list]}  # list: only while the kubelet does not answer
+---
 # Source: keelfs/templates/setup.yaml
 apiVersion: rbac.authorization.k8s.io/v1
 kind: Role
@@ -83,6 +176,19 @@ rules:
   - {apiGroups: [""], resources: [secrets], verbs: [get, create, update]}
   - {apiGroups: [""], resources: [configmaps], verbs: [create]}
   - {apiGroups: [""], resources: [configmaps], resourceNames: [keelfs-cluster], verbs: [get]}
+---
+# Source: keelfs/templates/node-access.yaml
+apiVersion: rbac.authorization.k8s.io/v1
+kind: RoleBinding
+metadata:
+  name: keelfs-node
+  namespace: keelfs
+  labels:
+    app.kubernetes.io/name: keelfs
+    app.kubernetes.io/component: node
+    app.kubernetes.io/instance: keelfs
+roleRef: {apiGroup: rbac.authorization.k8s.io, kind: Role, name: keelfs-node}
+subjects: [{"kind":"ServiceAccount","name":"keelfs-node","namespace":"keelfs"}]
 ---
 # Source: keelfs/templates/setup.yaml
 apiVersion: rbac.authorization.k8s.io/v1
@@ -176,6 +282,68 @@ spec:
     - {name: client, port: 7420}
     - {name: admin, port: 7421}
     - {name: peer, port: 7422}
+---
+# Source: keelfs/templates/node.yaml
+apiVersion: apps/v1
+kind: DaemonSet
+metadata:
+  name: keelfs-node
+  namespace: keelfs
+  labels:
+    app.kubernetes.io/name: keelfs
+    app.kubernetes.io/component: node
+    app.kubernetes.io/instance: keelfs
+spec:
+  selector:
+    matchLabels:
+      app.kubernetes.io/name: keelfs
+      app.kubernetes.io/component: node
+  updateStrategy:
+    rollingUpdate: {maxUnavailable: 10%}  # mounts work without it. Two pods on one node must never run at once
+  template:
+    metadata:
+      labels:
+        app.kubernetes.io/name: keelfs
+        app.kubernetes.io/component: node
+        app.kubernetes.io/instance: keelfs
+      annotations:
+        keelfs.io/topology-keys: ""  # the kubelet asks only when the driver starts
+    spec:
+      enableServiceLinks: false
+      serviceAccountName: keelfs-node
+      priorityClassName: "system-node-critical"
+      hostPID: true  # the kernel numbers a mount's callers in the namespace of the process that has mounted
+      nodeSelector: {"kubernetes.io/os":"linux"}
+      tolerations: [{operator: Exists}]
+      containers:
+        - name: node
+          image: localhost/keelfs:0.1.0
+          imagePullPolicy: IfNotPresent
+          terminationMessagePolicy: FallbackToLogsOnError
+          args:
+            - csi
+            - node
+            - --node=$(NODE)
+            - --settings=/etc/keelfs-node/settings.json
+            - --kubelet-dir=/var/lib/kubelet
+            - --kubelet-host=$(NODE_IP)
+            - --kubelet-port=10250
+          env:
+            - {name: NODE, valueFrom: {fieldRef: {fieldPath: spec.nodeName}}}
+            - {name: NODE_IP, valueFrom: {fieldRef: {fieldPath: status.hostIP}}}
+          securityContext: {privileged: true, runAsUser: 0, runAsGroup: 0, readOnlyRootFilesystem: true}
+          resources: {"requests":{"cpu":"10m","memory":"128Mi"}}
+          volumeMounts:
+            - {name: settings, mountPath: /etc/keelfs-node, readOnly: true}
+            - {name: kubelet, mountPath: /var/lib/kubelet, mountPropagation: Bidirectional}
+            - {name: keys, mountPath: /run/keelfs-csi}
+            - {name: cache-0, mountPath: "/var/cache/keelfs"}
+      volumes:
+        - {name: settings, configMap: {name: keelfs-node}}
+        - {name: kubelet, hostPath: {path: /var/lib/kubelet, type: Directory}}
+        - {name: keys, hostPath: {path: /run/keelfs-csi, type: DirectoryOrCreate}}
+        - {name: cache-0, hostPath: {path: "/var/cache/keelfs", type: DirectoryOrCreate}}
+
 ---
 # Source: keelfs/templates/meta.yaml
 apiVersion: apps/v1
@@ -439,3 +607,59 @@ spec:
   podInfoOnMount: true
   fsGroupPolicy: None  # the kubelet would change the group of every file, at the start of every pod
   volumeLifecycleModes: [Persistent]
+---
+# Source: keelfs/templates/node-access.yaml
+# Without this, the right to create pods would give one compromised node every other node, and every Secret of this namespace.
+apiVersion: admissionregistration.k8s.io/v1
+kind: ValidatingAdmissionPolicy
+metadata:
+  name: keelfs-node
+  labels:
+    app.kubernetes.io/name: keelfs
+    app.kubernetes.io/component: node
+    app.kubernetes.io/instance: keelfs
+spec:
+  failurePolicy: Fail
+  matchConstraints:
+    resourceRules:
+      - {apiGroups: [""], apiVersions: [v1], operations: [CREATE, DELETE], resources: [pods]}
+  matchConditions:
+    - name: node-part
+      expression: request.userInfo.username == 'system:serviceaccount:keelfs:keelfs-node'
+  variables:
+    - {name: deletes, expression: "request.operation == 'DELETE'"}
+    - {name: pod, expression: "request.operation == 'DELETE' ? oldObject : object"}
+  validations:
+    - message: the node part may create and delete only mount pods of its own node
+      expression: >-
+        [variables.pod.spec.?nodeName.orValue('')] == request.userInfo.extra['authentication.kubernetes.io/node-name']
+        && variables.pod.metadata.name.startsWith('keelfs-mount-')
+    - message: a mount pod cannot have the labels that Services select
+      expression: >-
+        variables.deletes || object.metadata.?labels.orValue({}).all(key, !key.startsWith('app.kubernetes.io/'))
+    - message: a mount pod has one container, and the service account keelfs-mount
+      expression: >-
+        variables.deletes || (object.spec.serviceAccountName == 'keelfs-mount' && size(object.spec.containers) == 1
+        && !has(object.spec.initContainers) && !has(object.spec.resourceClaims))
+    - message: a mount pod cannot refer to Secrets or ConfigMaps, except the chart's image.pullSecrets
+      expression: >-
+        variables.deletes || (
+        object.spec.containers.all(one, !has(one.envFrom) && one.?env.orValue([]).all(variable, !has(variable.valueFrom)))
+        && object.spec.?imagePullSecrets.orValue([]).all(one, one.name in []))
+    - message: a mount pod has only hostPath and emptyDir volumes, and the claims in the chart's mount.cacheClaims
+      expression: >-
+        variables.deletes || object.spec.?volumes.orValue([]).all(one, has(one.hostPath) || has(one.emptyDir)
+        || one.?persistentVolumeClaim.?claimName.orValue('') in [])
+---
+# Source: keelfs/templates/node-access.yaml
+apiVersion: admissionregistration.k8s.io/v1
+kind: ValidatingAdmissionPolicyBinding
+metadata:
+  name: keelfs-node
+  labels:
+    app.kubernetes.io/name: keelfs
+    app.kubernetes.io/component: node
+    app.kubernetes.io/instance: keelfs
+spec:
+  policyName: keelfs-node
+  validationActions: [Deny]

@@ -1,8 +1,8 @@
 """The node part as a program, in a cluster whose objects are files and whose pods are processes: see node_scene.py.
 
-    pods/NAME.json      a pod, with the number of its process      node.json      the node's metadata
-    events              a line for each event                      secret.json    the node-stage Secret
-    no-pods             while this file exists, pods are refused
+pods/NAME.json      a pod, with the number of its process      node.json      the node's metadata
+events              a line for each event                      secret.json    the node-stage Secret
+no-pods             while this file exists, pods are refused
 """
 
 from __future__ import annotations

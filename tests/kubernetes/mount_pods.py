@@ -38,7 +38,9 @@ class ClaimMount:
     @classmethod
     def of(cls, release: Release, namespace: Namespace, claim: str, node: str) -> ClaimMount:
         volume = namespace.wait("persistentvolumeclaim", claim, lambda found: found["spec"].get("volumeName"))
-        return cls(release, namespace.get("persistentvolume", volume["spec"]["volumeName"])["spec"]["csi"]["volumeHandle"], node)
+        return cls(
+            release, namespace.get("persistentvolume", volume["spec"]["volumeName"])["spec"]["csi"]["volumeHandle"], node
+        )
 
     def pods(self) -> list[Json]:
         found = self.release.namespace.list("pod", MOUNT_LABEL, f"spec.nodeName={self.node}")
