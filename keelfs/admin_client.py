@@ -164,11 +164,13 @@ class AdminClient:
 
     # the trash
 
-    def remove_tree(self, volume: str, path: bytes, *, skip_trash: bool) -> admin_pb2.RemoveTreeReply:
-        """Runs with the credentials of this process's user."""
-        who = (os.geteuid(), os.getegid(), os.getgroups())
+    def remove_tree(
+        self, volume: str, path: bytes, *, skip_trash: bool, ino: int = 0, as_root: bool = False
+    ) -> admin_pb2.RemoveTreeReply:
+        """Runs with the credentials of this process's user, or root's. `ino`: remove only this inode; ESTALE otherwise."""
+        who = (0, 0, []) if as_root else (os.geteuid(), os.getegid(), os.getgroups())
         request = admin_pb2.RemoveTreeRequest(
-            volume=volume, path=path, skip_trash=skip_trash, uid=who[0], gid=who[1], groups=who[2]
+            volume=volume, path=path, skip_trash=skip_trash, uid=who[0], gid=who[1], groups=who[2], ino=ino
         )
         return self._call("RemoveTree", request)  # type: ignore[no-any-return]
 

@@ -270,12 +270,15 @@ class RemoveTreeRequest(_message.Message):
     UID_FIELD_NUMBER: _builtins.int
     GID_FIELD_NUMBER: _builtins.int
     GROUPS_FIELD_NUMBER: _builtins.int
+    INO_FIELD_NUMBER: _builtins.int
     volume: _builtins.str
     path: _builtins.bytes
     """below the volume's root; symbolic links are not followed"""
     skip_trash: _builtins.bool
     uid: _builtins.int
     gid: _builtins.int
+    ino: _builtins.int
+    """not 0: ESTALE if the path leads to another inode"""
     @_builtins.property
     def groups(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
         """who asks: docs/TRASH.md says who may"""
@@ -289,10 +292,11 @@ class RemoveTreeRequest(_message.Message):
         uid: _builtins.int = ...,
         gid: _builtins.int = ...,
         groups: _abc.Iterable[_builtins.int] | None = ...,
+        ino: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["gid", b"gid", "groups", b"groups", "path", b"path", "skip_trash", b"skip_trash", "uid", b"uid", "volume", b"volume"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["gid", b"gid", "groups", b"groups", "ino", b"ino", "path", b"path", "skip_trash", b"skip_trash", "uid", b"uid", "volume", b"volume"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -20,6 +20,10 @@ _USAGE: Final = 2  # exit codes, see docs/reference/commands.md
 _DENIED: Final = 12
 
 
+#: Credentials for a store, as names and values of environment variables.
+Keys = tuple[tuple[str, str], ...]
+
+
 class ObjectStoreError(ClientError):
     """A call to the store failed. `transient`: a later retry may succeed (time-outs, 5xx, refused connections)."""
 

@@ -15,17 +15,17 @@ from fuseclient.objects.stores import open_store
 
 if TYPE_CHECKING:
     from fuseclient.objects.layout import ObjectNames
-    from fuseclient.objects.object_store import ObjectStore
+    from fuseclient.objects.object_store import Keys, ObjectStore
 
 _BATCH: Final = 1000
 #: Backups are removed as well, because they refer to the removed objects (keelfs/backup/backups.py).
 _BACKUPS: Final = "_backups"
 
 
-def purge_volume(store_url: str, objects: ObjectNames, uuid: str = "") -> int:
+def purge_volume(store_url: str, objects: ObjectNames, uuid: str = "", credentials: Keys = ()) -> int:
     """Delete the objects below the volume's prefixes, and return their number. `uuid`: of the volume. Raises ClientError;
     calling it again continues."""
-    store = open_store(store_url)
+    store = open_store(store_url, keys=credentials)
     removed = 0
     try:
         for origin in objects.origins.values():

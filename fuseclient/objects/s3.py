@@ -38,6 +38,8 @@ if TYPE_CHECKING:
 
     from mypy_boto3_s3 import S3Client
 
+    from fuseclient.objects.object_store import Keys
+
 _MISSING: Final = frozenset({"NoSuchKey", "404", "NotFound"})
 _DENIED: Final = frozenset(
     {
@@ -113,7 +115,10 @@ class Bucket(NamedTuple):
 class S3Store:
     """See the module docstring. Thread-safe."""
 
-    def __init__(self, bucket: Bucket, *, pool: int = 32, connect_s: float = 5.0, read_s: float = 30.0) -> None:
+    def __init__(
+        self, bucket: Bucket, *, pool: int = 32, connect_s: float = 5.0, read_s: float = 30.0, keys: Keys = ()
+    ) -> None:
+        """`keys`: they replace the credentials of this process."""
         self._bucket = bucket
         self._multi_delete = True
         config = Config(
@@ -129,7 +134,13 @@ class S3Store:
             response_checksum_validation="when_required",
         )
         with _errors("set up the S3 client"):
-            self._session = boto3.session.Session()
+            given = dict(keys).get
+            self._session = boto3.session.Session(
+                given("AWS_ACCESS_KEY_ID"),
+                given("AWS_SECRET_ACCESS_KEY"),
+                given("AWS_SESSION_TOKEN"),
+                given("AWS_DEFAULT_REGION"),
+            )
             self._s3: S3Client = self._session.client("s3", endpoint_url=bucket.endpoint, config=config)
 
     @property

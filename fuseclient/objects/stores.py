@@ -13,10 +13,10 @@ if TYPE_CHECKING:
     from collections.abc import Callable
 
     from fuseclient.objects.block import BlockId
-    from fuseclient.objects.object_store import ObjectStore
+    from fuseclient.objects.object_store import Keys, ObjectStore
 
 
-def _open_file(url: str, create: bool) -> ObjectStore:
+def _open_file(url: str, create: bool, keys: Keys) -> ObjectStore:
     from fuseclient.objects.local_dir import LocalDir
 
     parts = urlsplit(url)
@@ -25,16 +25,16 @@ def _open_file(url: str, create: bool) -> ObjectStore:
     return LocalDir(Path(unquote(parts.path)), create=create)
 
 
-def _open_s3(url: str, create: bool) -> ObjectStore:
+def _open_s3(url: str, create: bool, keys: Keys) -> ObjectStore:
     from fuseclient.objects.s3 import Bucket, S3Store  # here: importing boto3 takes a third of a second
 
-    return S3Store(Bucket.of(url))
+    return S3Store(Bucket.of(url), keys=keys)
 
 
-_KINDS: Final[dict[str, Callable[[str, bool], ObjectStore]]] = {"file": _open_file, "s3": _open_s3}
+_KINDS: Final[dict[str, Callable[[str, bool, Keys], ObjectStore]]] = {"file": _open_file, "s3": _open_s3}
 
 
-def open_store(url: str, *, create: bool = True) -> ObjectStore:
+def open_store(url: str, *, create: bool = True, keys: Keys = ()) -> ObjectStore:
     """Open the store at `url`. A missing directory is created, unless `create` is false. Raises ObjectStoreError."""
     scheme = urlsplit(url).scheme
     opener = _KINDS.get(scheme)
@@ -44,7 +44,7 @@ def open_store(url: str, *, create: bool = True) -> ObjectStore:
         if url and not scheme:
             hint = f"for the directory {url}, write file://{quote(os.path.abspath(url))}"
         raise StoreUrlError(f"a store's URL starts with one of {known}; {hint}")
-    return opener(url, create)
+    return opener(url, create, keys)
 
 
 def make_store(url: str) -> bool:

@@ -164,8 +164,8 @@ class Api:
     async def patch(
         self, kind: Kind, name: str, namespace: str, changes: Json, *, status: bool = False, strategic: bool = False
     ) -> Json:
-        """A merge patch (RFC 7386), or a strategic one. With `metadata.resourceVersion` in it, the server refuses it with 409 if
-        the object has changed. `status`: of that subresource."""
+        """A merge patch (RFC 7386), or a strategic one. With `metadata.resourceVersion` in it, the server refuses it with 409
+        if the object has changed. `status`: of that subresource."""
         form = f"application/{'strategic-' if strategic else ''}merge-patch+json"
         return await self._request("PATCH", kind.path(namespace, name) + ("/status" if status else ""), changes, form=form)
 

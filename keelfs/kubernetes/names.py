@@ -7,6 +7,7 @@ from typing import Final
 DRIVER: Final = "csi.keelfs.io"
 NAMESPACE: Final = "keelfs"  # of the driver and its mount pods, by default
 PREFIX: Final = "keelfs.io/"  # of our labels, annotations and finalizers
+PROBLEM: Final = f"{PREFIX}Problem"  # the type of a claim's condition; its message says what to do
 
 #: Kubernetes reserves the parameters and volume attributes that begin with these.
 CSI_PREFIX: Final = "csi.storage.k8s.io/"

@@ -1,6 +1,6 @@
 """What the CSI controller and node services share: gRPC on a Unix socket, the identity service, and the rules for calls.
 
-A handler raises CsiError, or any ClientError, and `code_of` finds the status code. Requests are never logged: they hold Secrets.
+A handler raises CsiError, or any ClientError, and `code_of` finds the status code. Requests hold Secrets: never log them.
 """
 
 from __future__ import annotations
@@ -155,7 +155,7 @@ class _Statuses(grpc.aio.ServerInterceptor):
             except Exception as error:
                 code, why = StatusCode.INTERNAL, f"{call} failed with {type(error).__name__}; see the driver's log"
                 _log.exception("a call failed unexpectedly", call=call)
-            await context.abort(code, why[:_DETAILS_MAX])
+            return await context.abort(code, why[:_DETAILS_MAX])
 
         return grpc.unary_unary_rpc_method_handler(answer, handler.request_deserializer, handler.response_serializer)
 

@@ -52,6 +52,8 @@ async def remove_tree(
     cred = remover(request, call)
     parent = reads.resolve(txn, volume.root, above)
     inode = reads.lookup(txn, parent.ino, name)
+    if request.ino and request.ino != inode.ino:
+        raise FsError(errno.ESTALE, "the path now leads to another file or directory")
     held = quotas.of_directory(txn, inode.ino) if inode.is_dir else None
     result = await writes.call(ops.RemoveTree(parent.ino, name, request.skip_trash, cred), by=call.identity)
     if result.errno:

@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import typer
 
-from keelfs.commands.csi import meta, node
+from keelfs.commands.csi import controller, meta, node
 
 app = typer.Typer(help="Run the parts of the Kubernetes driver.", no_args_is_help=True)
+app.command("controller")(controller.controller)
 app.command("node")(node.node)
 app.command("setup")(meta.setup)
 app.command("join")(meta.join)

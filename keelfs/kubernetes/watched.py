@@ -1,0 +1,83 @@
+"""A copy in memory of all objects of one kind, which one list and one watch keep current. Not for the node part."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from http import HTTPStatus
+from typing import TYPE_CHECKING, Final
+
+import structlog
+
+from keelfs.kubernetes.api import ApiError
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from keelfs.kubernetes.api import Api, Json, Kind
+
+_WAITS_S: Final = (0.5, 30.0)  # after a failure: the first and the longest
+
+_log = structlog.get_logger(__name__)
+
+
+def name_of(one: Json) -> str:
+    return str(one["metadata"]["name"])
+
+
+class Watched:
+    """`objects` has those for which `key` gives a key. It may lag, so read an object again before you act on its absence."""
+
+    def __init__(
+        self, api: Api, kind: Kind, key: Callable[[Json], str] = name_of, *, namespace: str = "", labels: str = ""
+    ) -> None:
+        self.objects: dict[str, Json] = {}
+        self.listeners: list[Callable[[str, Json], None]] = []  # of each change; of a deletion, with the last state
+        self._api = api
+        self._kind = kind
+        self._key = key
+        self._namespace = namespace
+        self._labels = labels
+
+    async def run(self) -> None:
+        """Until it is cancelled. A kind that the cluster does not know yet is empty."""
+        version, wait_s = "", _WAITS_S[0]
+        while True:
+            try:
+                version = version or await self._list()
+                changes = self._api.watch(self._kind, version, self._namespace, labels=self._labels)
+                async with contextlib.aclosing(changes):
+                    async for what, one in changes:
+                        version, wait_s = one["metadata"]["resourceVersion"], _WAITS_S[0]
+                        if what != "BOOKMARK":
+                            self._take(one, gone=what == "DELETED")
+            except ApiError as error:
+                version = "" if error.status else version
+                if error.status not in (HTTPStatus.GONE, HTTPStatus.NOT_FOUND):
+                    _log.warning("cannot follow the changes", kind=self._kind.name, why=str(error))
+            await asyncio.sleep(wait_s)
+            wait_s = min(2 * wait_s, _WAITS_S[1])
+
+    def resync(self) -> None:
+        """Tell the listeners of every object again. This makes no request."""
+        for one in list(self.objects.values()):
+            self._take(one, gone=False)
+
+    async def _list(self) -> str:
+        found = await self._api.listing(self._kind, self._namespace, labels=self._labels)
+        for key in self.objects.keys() - set(map(self._key, found.items)):
+            self._take(self.objects[key], gone=True)
+        for one in found.items:
+            self._take(one, gone=False)
+        return found.version
+
+    def _take(self, one: Json, *, gone: bool) -> None:
+        if not (key := self._key(one)):
+            return
+        one["metadata"].pop("managedFields", None)  # it is most of the memory
+        if gone:
+            self.objects.pop(key, None)
+        else:
+            self.objects[key] = one
+        for listener in self.listeners:
+            listener(key, one)
