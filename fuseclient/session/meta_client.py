@@ -226,8 +226,12 @@ class MetaClient:
 
     def tell(self, frame: pb.ClientFrame) -> None:
         """Send a frame without requests, if there is a stream."""
+        self._write(frame.SerializeToString())
+
+    def _write(self, frame: bytes) -> None:
+        """A frame after `detach` would make the server end the stream and keep the session."""
         if self._stream is not None and not self._goodbye_said:
-            self._stream.write(frame.SerializeToString())
+            self._stream.write(frame)
 
     # what the file system and the data path call
 
@@ -289,6 +293,7 @@ class MetaClient:
             self._broken = FsError(errno.EIO, "the metadata client is closed")
         task = self._task
         if task is not None and not task.done():
+            await asyncio.sleep(0)  # right after `connect`, the task has not taken the stream yet
             if self._session.unanswered:
                 self._drained = self._loop.create_future()
                 await asyncio.wait([self._drained, task], timeout=self._timeouts.close_s, return_when=asyncio.FIRST_COMPLETED)
@@ -424,7 +429,7 @@ class MetaClient:
         self._stream = stream
         self._outcome = self._loop.create_future()
         self._pulse = Pulse()
-        self._acknowledger = Acknowledger(stream.write, lambda notifications: self.in_effect(notifications))
+        self._acknowledger = Acknowledger(self._write, lambda notifications: self.in_effect(notifications))
         self._unanswered_frame = False
         self.connected = True
         stream.start(self)

@@ -442,6 +442,26 @@ async def test_close_waits_for_answers_then_says_goodbye(service: FakeMeta, cloc
     assert [frame.detach for frame in service.live.frames].count(True) == 1
 
 
+async def test_a_notice_that_crosses_the_goodbye_is_not_acknowledged(
+    service: FakeMeta, clock: ManualClock, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The server refused the frame after `detach`, and the session stayed until it expired."""
+    client, heard = await connected(service, clock), []
+    client.in_effect = heard.append
+    end = service.live.end
+    monkeypatch.setattr(service.live, "end", lambda code: service.live.write(pb.ServerFrame(notice=1)))
+    closing = asyncio.create_task(client.close())
+    await until(lambda: heard)
+    end(pb.End.OK)
+    await closing
+    assert service.live.frames[-1].detach
+
+
+async def test_a_client_that_closes_at_once_says_goodbye(service: FakeMeta, clock: ManualClock) -> None:
+    await (await connected(service, clock)).close()
+    assert [frame.detach for frame in service.live.frames].count(True) == 1
+
+
 async def test_close_is_bounded_when_the_server_is_away(service: FakeMeta) -> None:
     client = await connected(service, ManualClock(), timeouts=Timeouts(close_s=0.05))
     await service.stop()
