@@ -62,6 +62,7 @@ GROUPS: Final[tuple[tuple[str, ...], ...]] = (
     ("tests/sim",),
     ("tests/fuseclient",),
     ("tests/access",),
+    ("tests/csi",),
     ("tests/activity",),
     ("tests/kernel",),
 )

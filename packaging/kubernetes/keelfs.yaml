@@ -18,6 +18,17 @@ spec:
       app.kubernetes.io/name: keelfs
       app.kubernetes.io/component: meta
 ---
+# Source: keelfs/templates/controller.yaml
+apiVersion: v1
+kind: ServiceAccount
+metadata:
+  name: keelfs-controller
+  namespace: keelfs
+  labels:
+    app.kubernetes.io/name: keelfs
+    app.kubernetes.io/component: controller
+    app.kubernetes.io/instance: keelfs
+---
 # Source: keelfs/templates/meta.yaml
 apiVersion: v1
 kind: ServiceAccount
@@ -122,6 +133,26 @@ parameters:
   csi.storage.k8s.io/node-stage-secret-namespace: keelfs
 
 ---
+# Source: keelfs/templates/controller.yaml
+apiVersion: rbac.authorization.k8s.io/v1
+kind: ClusterRole
+metadata:
+  name: keelfs-controller
+  labels:
+    app.kubernetes.io/name: keelfs
+    app.kubernetes.io/component: controller
+    app.kubernetes.io/instance: keelfs
+rules:
+  - {apiGroups: [""], resources: [persistentvolumes], verbs: [get, list, watch, create, patch, delete]}
+  - {apiGroups: [""], resources: [persistentvolumeclaims], verbs: [get, list, watch]}
+  - {apiGroups: [""], resources: [persistentvolumeclaims/status], verbs: [patch]}
+  - {apiGroups: [""], resources: [events], verbs: [create]}
+  - {apiGroups: [""], resources: [nodes], verbs: [get]}
+  - {apiGroups: [storage.k8s.io], resources: [storageclasses, csinodes], verbs: [get]}
+  - {apiGroups: [snapshot.storage.k8s.io], resources: [volumesnapshots, volumesnapshotclasses], verbs: [get, list, watch]}
+  - {apiGroups: [snapshot.storage.k8s.io], resources: [volumesnapshotcontents], verbs: [get, list, watch, patch]}
+  - {apiGroups: [snapshot.storage.k8s.io], resources: [volumesnapshotcontents/status], verbs: [patch]}
+---
 # Source: keelfs/templates/node-access.yaml
 apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRole
@@ -136,6 +167,18 @@ rules:
   - {apiGroups: [""], resources: [events], verbs: [create]}
   - {apiGroups: [""], resources: [nodes/pods], verbs: [get]}  # not nodes/proxy, which can run commands in every pod
 ---
+# Source: keelfs/templates/controller.yaml
+apiVersion: rbac.authorization.k8s.io/v1
+kind: ClusterRoleBinding
+metadata:
+  name: keelfs-controller
+  labels:
+    app.kubernetes.io/name: keelfs
+    app.kubernetes.io/component: controller
+    app.kubernetes.io/instance: keelfs
+roleRef: {apiGroup: rbac.authorization.k8s.io, kind: ClusterRole, name: keelfs-controller}
+subjects: [{kind: ServiceAccount, name: keelfs-controller, namespace: keelfs}]
+---
 # Source: keelfs/templates/node-access.yaml
 apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRoleBinding
@@ -147,6 +190,21 @@ metadata:
     app.kubernetes.io/instance: keelfs
 roleRef: {apiGroup: rbac.authorization.k8s.io, kind: ClusterRole, name: keelfs-node}
 subjects: [{"kind":"ServiceAccount","name":"keelfs-node","namespace":"keelfs"}]
+---
+# Source: keelfs/templates/controller.yaml
+apiVersion: rbac.authorization.k8s.io/v1
+kind: Role
+metadata:
+  name: keelfs-controller
+  namespace: keelfs
+  labels:
+    app.kubernetes.io/name: keelfs
+    app.kubernetes.io/component: controller
+    app.kubernetes.io/instance: keelfs
+rules:
+  - {apiGroups: [""], resources: [secrets], verbs: [get]}
+  - {apiGroups: [""], resources: [configmaps], verbs: [get, list, watch, create, delete]}
+  - {apiGroups: [coordination.k8s.io], resources: [leases], verbs: [get, create, update]}
 ---
 # Source: keelfs/templates/node-access.yaml
 apiVersion: rbac.authorization.k8s.io/v1
@@ -176,6 +234,20 @@ rules:
   - {apiGroups: [""], resources: [secrets], verbs: [get, create, update]}
   - {apiGroups: [""], resources: [configmaps], verbs: [create]}
   - {apiGroups: [""], resources: [configmaps], resourceNames: [keelfs-cluster], verbs: [get]}
+---
+# Source: keelfs/templates/controller.yaml
+apiVersion: rbac.authorization.k8s.io/v1
+kind: RoleBinding
+metadata:
+  name: keelfs-controller
+  namespace: keelfs
+  labels:
+    app.kubernetes.io/name: keelfs
+    app.kubernetes.io/component: controller
+    app.kubernetes.io/instance: keelfs
+roleRef: {apiGroup: rbac.authorization.k8s.io, kind: Role, name: keelfs-controller}
+subjects: [{kind: ServiceAccount, name: keelfs-controller, namespace: keelfs}]
+
 ---
 # Source: keelfs/templates/node-access.yaml
 apiVersion: rbac.authorization.k8s.io/v1
@@ -344,6 +416,64 @@ spec:
         - {name: keys, hostPath: {path: /run/keelfs-csi, type: DirectoryOrCreate}}
         - {name: cache-0, hostPath: {path: "/var/cache/keelfs", type: DirectoryOrCreate}}
 
+---
+# Source: keelfs/templates/controller.yaml
+apiVersion: apps/v1
+kind: Deployment
+metadata:
+  name: keelfs-controller
+  namespace: keelfs
+  labels:
+    app.kubernetes.io/name: keelfs
+    app.kubernetes.io/component: controller
+    app.kubernetes.io/instance: keelfs
+spec:
+  replicas: 2
+  selector:
+    matchLabels:
+      app.kubernetes.io/name: keelfs
+      app.kubernetes.io/component: controller
+  template:
+    metadata:
+      labels:
+        app.kubernetes.io/name: keelfs
+        app.kubernetes.io/component: controller
+        app.kubernetes.io/instance: keelfs
+    spec:
+      enableServiceLinks: false
+      serviceAccountName: keelfs-controller
+      priorityClassName: ""
+      nodeSelector: {}
+      tolerations: []
+      topologySpreadConstraints:
+        - maxSkew: 1
+          topologyKey: kubernetes.io/hostname
+          whenUnsatisfiable: ScheduleAnyway
+          matchLabelKeys: [pod-template-hash]
+          labelSelector:
+            matchLabels:
+              app.kubernetes.io/name: keelfs
+              app.kubernetes.io/component: controller
+      containers:
+        - name: controller
+          image: localhost/keelfs:0.1.0
+          imagePullPolicy: IfNotPresent
+          terminationMessagePolicy: FallbackToLogsOnError
+          securityContext:
+            runAsNonRoot: true
+            runAsUser: 65532
+            runAsGroup: 65532
+            allowPrivilegeEscalation: false
+            readOnlyRootFilesystem: true
+            capabilities: {drop: [ALL]}
+            seccompProfile: {type: RuntimeDefault}
+          args:
+            - csi
+            - controller
+            - --check-interval=5m
+          resources: {"requests":{"cpu":"20m","memory":"128Mi"}}
+          volumeMounts: [{name: socket, mountPath: /csi}]
+      volumes: [{name: socket, emptyDir: {}}]
 ---
 # Source: keelfs/templates/meta.yaml
 apiVersion: apps/v1

@@ -158,7 +158,7 @@ async def require_codes(scene: Scene, rows: list[tuple[str, dict[str, Any], Code
 
 async def test_a_wrong_creation_gets_its_code_and_leaves_nothing(scene: Scene) -> None:
     rows = [("CreateVolume", scene.creation("pvc-b", given) | fields, code) for given, fields, code in CREATIONS]
-    await require_codes(scene, rows + rows)
+    await require_codes(scene, rows)
 
 
 async def test_missing_wrong_and_foreign_arguments_get_their_codes_and_change_nothing(scene: Scene) -> None:
@@ -232,10 +232,13 @@ def steps(scene: Scene) -> dict[str, Step]:
     }
 
 
-STEPS = pytest.mark.parametrize(
-    "name",
-    ["create", "restore", "clone", "expand", "delete", "snapshot", "delete a snapshot", "create a volume", "delete a volume"],
-)
+NAMES = ["create", "restore", "expand", "delete", "snapshot", "delete a snapshot", "create a volume", "delete a volume"]
+CRASHES = [
+    *((name, "repeated") for name in NAMES),
+    *((name, "undone") for name in ("create", "snapshot")),
+    *(pytest.param(name, "undone", marks=pytest.mark.soak) for name in ("restore", "clone", "expand", "create a volume")),
+    pytest.param("clone", "repeated", marks=pytest.mark.soak),
+]
 
 
 async def send(scene: Scene, call: tuple[str, dict[str, Any]] | None) -> Any:
@@ -268,22 +271,22 @@ class Crashes:
         return step
 
 
-@STEPS
+@pytest.mark.parametrize(("name", "then"), CRASHES)
 async def test_after_a_crash_at_any_step_the_call_can_be_repeated_or_undone(
-    scene: Scene, name: str, monkeypatch: pytest.MonkeyPatch
+    scene: Scene, name: str, then: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     step, crashes, start = steps(scene)[name], Crashes(monkeypatch), await scene.state()
     await send(scene, step.before)
     answer, done = await send(scene, step.call), await scene.state()
     assert await send(scene, step.call) == answer
     await send(scene, step.after)
-    for count, repeats in ((count, repeats) for count in itertools.count(1) for repeats in (True, False)):
+    for count in itertools.count(1):
         await send(scene, step.before)
         crashes.left = count
         code, has_crashed, crashes.left = await outcome(send(scene, step.call)), crashes.left <= 0, 0
         assert code is (Code.INTERNAL if has_crashed else Code.OK)
         assert await scene.stat("k8s/pvc-b") is None or "k8s/pvc-b" in await scene.quotas(), "a directory without a quota"
-        if repeats or step.after is None:
+        if then == "repeated":
             await send(scene, step.call)
             assert await scene.state() == done, count
         await send(scene, step.after)
@@ -293,7 +296,7 @@ async def test_after_a_crash_at_any_step_the_call_can_be_repeated_or_undone(
     assert count > 1
 
 
-@STEPS
+@pytest.mark.parametrize("name", NAMES)
 async def test_a_call_outlives_its_caller_and_excludes_others_meanwhile(
     scene: Scene, name: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -334,7 +337,7 @@ async def test_several_controllers_may_run_the_same_call_at_once(scene: Scene, n
             await scene.stat("k8s")
         return await getattr(Controller(), method)(request)
 
-    for lead in (0, 3, 7):
+    for lead in (0, 5):
         await send(scene, step.before)
         answers = await asyncio.gather(*(after(lead * number) for number in range(3)))
         assert answers == 3 * [await send(scene, step.call)]

@@ -77,3 +77,24 @@ mount:
   rules: []  # each with nodeLabels, and the parameters and mountOptions for such nodes
   cacheDirs: [/var/cache/keelfs]  # which `cache: hostPath:...` may name
   cacheClaims: []  # which `cache: pvc:...` may name
+
+# The part of the driver that creates, expands, snapshots and deletes volumes.
+controller:
+  replicas: 2  # one of them leads
+  builtin: true  # false: put the standard provisioner, resizer and snapshotter into extraContainers
+  extraContainers: []  # they find the socket at /csi/csi.sock in the volume `socket`
+  secretsInAllNamespaces: false  # true if a class names Secrets outside this namespace
+  checkInterval: 5m  # of the health of all claims
+  resources:
+    requests: {cpu: 20m, memory: 128Mi}
+  nodeSelector: {}
+  tolerations: []
+  priorityClassName: ""
+
+snapshots:
+  # Define the VolumeSnapshot kinds, and bind snapshots. auto: unless the cluster has the standard ones. Without access to the
+  # cluster, as with `helm template`, auto means false.
+  builtin: auto
+
+# Labels of nodes, such as topology.kubernetes.io/zone, for classes with `topology: first`.
+topologyKeys: []

@@ -1,0 +1,240 @@
+"""The built-in provisioner, resizer and snapshotter on the real cluster, when things go wrong."""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import time
+from typing import TYPE_CHECKING, Any
+
+import pytest
+
+from tests.kubernetes.harness.control_plane import S3_KEYS
+from tests.kubernetes.harness.namespace import eventually
+from tests.kubernetes.harness.release import STORE
+from tests.kubernetes.test_claims import GROUP, from_snapshot, is_cut, path_of, quotas, snapshot, volume_of
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+
+    from tests.kubernetes.harness.api import Json
+    from tests.kubernetes.harness.namespace import Namespace
+    from tests.kubernetes.harness.release import Release
+
+pytestmark = [pytest.mark.soak, pytest.mark.timeout(900)]
+
+CONTROLLER = "app.kubernetes.io/component=controller"
+BY_NAME = {"pathPattern": "${pvc.namespace}/${pvc.name}"}
+
+
+def new_class(namespace: Namespace, parameters: Json, secret: str = "keelfs-csi", **fields: Any) -> Json:
+    """A class with the name of the namespace. Returns the field of a claim that selects it."""
+    given = {} if "store" in parameters else {"volume": "main", "directory": "soak"}
+    given |= {"csi.storage.k8s.io/secret-name": secret, "csi.storage.k8s.io/secret-namespace": "keelfs"} | parameters
+    namespace.delete("storageclass", namespace.name)
+    head = {"apiVersion": "storage.k8s.io/v1", "kind": "StorageClass", "metadata": {"name": namespace.name}}
+    namespace.apply(head | {"provisioner": "csi.keelfs.io", "parameters": given} | fields)
+    return {"storageClassName": namespace.name}
+
+
+def copy_secret(release: Release, original: str, name: str, **more: str) -> None:
+    data = release.namespace.get("secret", original)["data"]
+    release.namespace.apply(
+        {"apiVersion": "v1", "kind": "Secret", "metadata": {"name": name}, "data": data, "stringData": more}
+    )
+
+
+def problem(claim: Json) -> str:
+    return "".join(one["message"] for one in claim["status"].get("conditions", ()) if one["type"] == "keelfs.io/Problem")
+
+
+def wait_for_problem(namespace: Namespace, claim: str, text: str) -> None:
+    namespace.wait("pvc", claim, lambda item: text in problem(item))
+    eventually(lambda: any(text in event for event in namespace.events(claim)), f"an event with {text!r}")
+
+
+def wait_until_gone(namespace: Namespace, volume: Json) -> None:
+    eventually(lambda: not namespace.get("pv", volume["metadata"]["name"]), "the end of the volume")
+
+
+@contextlib.contextmanager
+def no_controller(release: Release) -> Iterator[None]:
+    replicas = release.namespace.get("deployment", "keelfs-controller")["spec"]["replicas"]
+    release.namespace.patch("deployment", "keelfs-controller", {"spec": {"replicas": 0}})
+    try:
+        eventually(lambda: not release.namespace.list("pod", CONTROLLER), "the end of the controllers")
+        yield
+    finally:
+        release.namespace.patch("deployment", "keelfs-controller", {"spec": {"replicas": replicas}})
+        release.wait()
+
+
+def test_a_claim_says_what_is_wrong_and_binds_once_that_is_mended(release: Release, namespace: Namespace) -> None:
+    namespace.claim("data", **new_class(namespace, {"pathPattern": "shared"}))
+    wait_for_problem(namespace, "data", "claims would share a directory")
+    for parameters, secret, text in [
+        ({}, "${pvc.name}", "only for a Secret in the user's namespace"),
+        ({}, "of-${pvc.namespace}", f"the Secret 'of-{namespace.name}' does not exist"),
+    ]:
+        new_class(namespace, parameters, secret)
+        wait_for_problem(namespace, "data", text)
+    copy_secret(release, "keelfs-csi", f"of-{namespace.name}")
+    volume = volume_of(namespace, "data")
+    namespace.wait("pvc", "data", lambda item: not problem(item))
+
+    release.namespace.delete("secret", f"of-{namespace.name}")
+    namespace.delete("pvc", "data")
+    everywhere = release.cluster.namespace("")
+    eventually(lambda: "VolumeFailedDelete" in str(everywhere.events(volume["metadata"]["name"])), "the event")
+    copy_secret(release, "keelfs-csi", f"of-{namespace.name}")
+    wait_until_gone(namespace, volume)
+
+
+def test_a_retained_directory_is_neither_deleted_nor_given_to_the_next_claim(release: Release, namespace: Namespace) -> None:
+    chosen = new_class(namespace, BY_NAME, reclaimPolicy="Retain")
+    namespace.claim("data", **chosen)
+    volume = volume_of(namespace, "data")
+    namespace.delete("pvc", "data")
+    namespace.delete("pv", volume["metadata"]["name"])
+    namespace.claim("data", **chosen)
+    wait_for_problem(namespace, "data", "was not created for this claim")
+    namespace.delete("pvc", "data")
+    eventually(lambda: not release.namespace.list("configmap", "keelfs.io/provisioning"), "the end of the attempt")
+    assert quotas(release)[f"/soak/{namespace.name}/data"] == 1 << 30
+
+
+def test_claims_end_without_a_controller_and_their_data_follows(release: Release, namespace: Namespace) -> None:
+    namespace.claim("data")
+    volume = volume_of(namespace, "data")
+    namespace.apply(snapshot("kept", "data"))
+    content = namespace.wait("volumesnapshot", "kept", is_cut)["status"]["boundVolumeSnapshotContentName"]
+    with no_controller(release):
+        namespace.delete("pv", volume["metadata"]["name"], wait=False)  # before its claim, the order that leaks data
+        namespace.delete("namespace", namespace.name)
+    wait_until_gone(namespace, volume)
+    eventually(lambda: not namespace.get("volumesnapshotcontent", content), "the end of the snapshot")
+    assert path_of(volume) not in quotas(release)
+    assert "snapshot-" not in release.keelfs("summary", "keel://localhost/main/claims/.csi/snapshots").stdout
+
+
+def test_a_directory_whose_claim_was_deleted_before_it_got_a_volume_is_removed(release: Release, namespace: Namespace) -> None:
+    """The API server refuses the PersistentVolume, which leaves the same state as a crash after CreateVolume."""
+    topology = {"allowedTopologies": [{"matchLabelExpressions": [{"key": "zone", "values": ["not a label"]}]}]}
+    namespace.claim("data", **new_class(namespace, BY_NAME | {"topology": "allowed"}, **topology))
+    wait_for_problem(namespace, "data", "the Kubernetes API refused")
+    path = f"/soak/{namespace.name}/data"
+    assert path in quotas(release)
+    with no_controller(release):
+        namespace.delete("pvc", "data")
+    eventually(lambda: not release.namespace.list("configmap", "keelfs.io/provisioning"), "the end of the attempt")
+    assert path not in quotas(release)
+
+
+def test_many_claims_bind_while_the_leading_controller_is_killed(release: Release, namespace: Namespace) -> None:
+    chosen, names, began_s = new_class(namespace, BY_NAME), [f"claim-{number}" for number in range(100)], time.monotonic()
+    for name in names:
+        namespace.claim(name, "1Mi", **chosen)
+        if name == "claim-50":
+            leader = release.namespace.get("lease", "keelfs-controller")["spec"]["holderIdentity"]
+            pod = release.namespace.get("pod", leader)
+            container = pod["status"]["containerStatuses"][0]["containerID"].rpartition("/")[2]
+            release.cluster.nodes[pod["spec"]["nodeName"]].run("ctr", "-n", "k8s.io", "tasks", "kill", "-s", "KILL", container)
+    volumes = [volume_of(namespace, name) for name in names]
+    print(f"{len(names)} claims were bound after {time.monotonic() - began_s:.0f} s")
+    assert {path for path in quotas(release) if path.startswith(f"/soak/{namespace.name}/")} == set(map(path_of, volumes))
+    namespace.delete("namespace", namespace.name)
+    for volume in volumes:
+        wait_until_gone(namespace, volume)
+    assert not [path for path in quotas(release) if path.startswith(f"/soak/{namespace.name}/")]
+    assert not release.namespace.list("configmap", "keelfs.io/provisioning")
+    release.wait()
+
+
+def test_another_namespace_cannot_restore_or_clone(release: Release, namespace: Namespace) -> None:
+    namespace.claim("data")
+    volume = volume_of(namespace, "data")
+    namespace.apply(snapshot("secret", "data"))
+    content = namespace.wait("volumesnapshot", "secret", is_cut)["status"]["boundVolumeSnapshotContentName"]
+    thief = release.cluster.new_namespace()
+    thief.claim("alias", volumeName=volume["metadata"]["name"])
+    thief.apply(snapshot("by-content", source={"volumeSnapshotContentName": content}), snapshot("by-claim", "alias"))
+    thief.wait("volumesnapshot", "by-content", lambda item: "belongs to another" in str(item.get("status")))
+    thief.wait("volumesnapshot", "by-claim", lambda item: "is not bound" in str(item.get("status")))
+    forged = {"status": {"boundVolumeSnapshotContentName": content, "readyToUse": True}}
+    thief.kubectl("patch", "volumesnapshot", "by-content", "--subresource=status", "--type=merge", "-p", json.dumps(forged))
+    thief.claim("restored", dataSource=from_snapshot("by-content"))
+    thief.claim("cloned", dataSource={"kind": "PersistentVolumeClaim", "name": "alias"})
+    wait_for_problem(thief, "restored", "is not ready")
+    wait_for_problem(thief, "cloned", "is not bound")
+    thief.delete("namespace", thief.name)
+    namespace.claim("restored", dataSource=from_snapshot("secret"))
+    volume_of(namespace, "restored")
+
+
+def test_an_administrator_gives_a_retained_snapshot_to_another_name(release: Release, namespace: Namespace) -> None:
+    head = {"apiVersion": f"{GROUP}/v1", "metadata": {"name": namespace.name}}
+    namespace.apply(head | {"kind": "VolumeSnapshotClass", "driver": "csi.keelfs.io", "deletionPolicy": "Retain"})
+    namespace.apply(snapshot("first", "data", volumeSnapshotClassName=namespace.name))  # before its claim exists
+    namespace.claim("data")
+    name = namespace.wait("volumesnapshot", "first", is_cut)["status"]["boundVolumeSnapshotContentName"]
+    old = namespace.get("volumesnapshotcontent", name)
+    namespace.delete("volumesnapshot", "first")
+    namespace.delete("volumesnapshotcontent", name)
+    spec = {
+        "driver": "csi.keelfs.io",
+        "deletionPolicy": "Delete",
+        "source": {"snapshotHandle": old["status"]["snapshotHandle"]},
+        "volumeSnapshotRef": {"name": "second", "namespace": namespace.name},
+    }
+    metadata = {"name": namespace.name, "annotations": old["metadata"]["annotations"]}
+    namespace.apply(head | {"kind": "VolumeSnapshotContent", "metadata": metadata, "spec": spec})
+    namespace.apply(snapshot("second", source={"volumeSnapshotContentName": namespace.name}))
+    namespace.claim("restored", dataSource=from_snapshot("second"))
+    volume_of(namespace, "restored")
+    namespace.delete("volumesnapshot", "second")
+    eventually(lambda: not namespace.get("volumesnapshotcontent", namespace.name), "the end of the content")
+
+
+def test_an_ephemeral_volume_waits_for_its_pod_and_goes_with_it(release: Release, namespace: Namespace) -> None:
+    places = [{"matchLabelExpressions": [{"key": "kubernetes.io/hostname", "values": ["node2"]}]}]
+    chosen = new_class(namespace, {"topology": "allowed"}, volumeBindingMode="WaitForFirstConsumer", allowedTopologies=places)
+    spec = chosen | {"accessModes": ["ReadWriteOncePod"], "resources": {"requests": {"storage": "1Gi"}}}
+    namespace.pod("job", "unused", volumes=[{"name": "data", "ephemeral": {"volumeClaimTemplate": {"spec": spec}}}])
+    namespace.wait_ready("job")
+    namespace.sh("job", "echo scratch > /data/file")
+    volume = volume_of(namespace, "job-data")
+    assert "node2" in str(volume["spec"]["nodeAffinity"])
+    namespace.delete("pod", "job")
+    wait_until_gone(namespace, volume)
+
+
+def test_a_claim_with_a_volume_of_its_own(release: Release, namespace: Namespace) -> None:
+    copy_secret(release, "keelfs-admin", namespace.name, **S3_KEYS)
+    namespace.claim("data", **new_class(namespace, {"store": STORE, "dataAccess": "presigned"}, namespace.name))
+    namespace.pod("job", "data", script="head -c 5000000 /dev/urandom > /data/file; sync /data/file")
+    namespace.wait("pod", "job", lambda item: item["status"]["phase"] == "Succeeded")
+    volume = volume_of(namespace, "data")
+    name = volume["spec"]["csi"]["volumeAttributes"]["volume"]
+    count = f"from fuseclient.objects.stores import open_store; print(len(list(open_store({STORE!r}).list('{name}/'))))"
+    assert int(release.namespace.exec("keelfs-meta-0", "python3", "-c", count).stdout) > 2
+    namespace.delete("pod", "job")
+    namespace.delete("pvc", "data")
+    wait_until_gone(namespace, volume)
+    assert name not in release.keelfs("volume", "list").stdout
+    assert int(release.namespace.exec("keelfs-meta-0", "python3", "-c", count).stdout) == 0
+
+
+def test_a_claim_reports_that_it_is_full_or_missing(release: Release, namespace: Namespace) -> None:
+    release.install({"controller": {"checkInterval": "2s"}})
+    try:
+        namespace.claim("data", "1Mi")
+        namespace.pod("job", "data", script="head -c 1000000 /dev/zero > /data/file; sync /data/file")
+        wait_for_problem(namespace, "data", "90% of 1 MiB is used")
+        namespace.patch("pvc", "data", {"spec": {"resources": {"requests": {"storage": "2Mi"}}}})
+        namespace.wait("pvc", "data", lambda item: not problem(item))
+        namespace.delete("pod", "job")
+        url = f"keel://localhost/main{path_of(volume_of(namespace, 'data'))}"
+        release.keelfs("quota", "unset", url)
+        wait_for_problem(namespace, "data", "was moved or removed")
+    finally:
+        release.install()
