@@ -66,6 +66,7 @@ def test_an_open_file_outlives_the_driver_and_then_the_mount_pod(scene: Scene) -
     assert (scene.shared / "a/log").read_bytes() == b"abcd"
 
 
+@pytest.mark.soak
 def test_a_failed_upgrade_leaves_the_old_pod_and_a_rule_for_the_node_mends_it(scene: Scene) -> None:
     with (scene.use() / "log").open("wb", buffering=0) as log:
         scene.configure(MISSING_IMAGE)
@@ -98,6 +99,7 @@ def test_a_mount_without_any_descriptor_is_made_again_and_reaches_running_contai
     scene.leave("a", "p1", "p2")
 
 
+@pytest.mark.soak
 def test_a_reboot_leaves_nothing_behind(scene: Scene) -> None:
     scene.use()
     scene.lose_power()
@@ -142,6 +144,7 @@ def test_a_mount_that_cannot_start_says_why_and_goes_when_nobody_asks_again(clus
             scene.call("StageVolume", "b")
 
 
+@pytest.mark.soak
 def test_a_frozen_mount_is_reported_and_holds_up_no_call(cluster: Cluster, home: Path) -> None:
     with staging(cluster, home, usage_s=0.5) as scene:
         scene.use()

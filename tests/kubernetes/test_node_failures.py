@@ -1,0 +1,256 @@
+"""Programs in pods while mounts, drivers, servers and nodes fail. Run with `-s` to see the figures."""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import time
+from pathlib import Path
+from typing import TYPE_CHECKING, Final
+
+import pytest
+
+from keelfs.kubernetes.names import DRIVER, MOUNT_LABEL
+from tests.kubernetes.harness.containers import KEELFS, KEELFS_NEXT
+from tests.kubernetes.harness.namespace import eventually, is_ready
+from tests.kubernetes.mount_pods import ClaimMount, keelfs_mounts, storage_class, wait_for_event
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+
+    from tests.kubernetes.harness.namespace import Namespace
+    from tests.kubernetes.harness.release import Release
+
+pytestmark = pytest.mark.soak
+
+#: Each runs again and again until /tmp/stop exists, and its pod fails at the first error.
+FIO: Final = (
+    "fio --name=verify --filename=/data/fio --size=16m --rw=randwrite --bs=16k --rate=2m --ioengine=psync --fsync=128 "
+    "--verify=crc32c --verify_fatal=1 --verify_state_save=0 --randseed=$RANDOM --output=/dev/null"
+)
+GIT_SOURCE: Final = (
+    "git config --global user.name t; git config --global user.email t@example.org; git init -q /tmp/source; cd /tmp/source; "
+    "for i in $(seq 20); do mkdir d$i; for j in $(seq 10); do head -c $((i * j * 100)) /dev/urandom >d$i/f$j; done; "
+    "git add .; git commit -qm $i; done; cd /"
+)
+GIT: Final = (
+    "git clone -q --no-local /tmp/source /data/clone; git -C /data/clone fsck --full --no-progress; "
+    "diff -r /tmp/source/d20 /data/clone/d20; git -C /data/clone diff --quiet; rm -r /data/clone; sleep 1"
+)
+TRAINING: Final = Path(__file__).with_name("training_loop.py").read_text()
+
+
+def repeated(step: str, first: str = "true") -> str:
+    return f"{first}; n=0; while [ ! -e /tmp/stop ]; do {step}; n=$((n + 1)); echo $n; done"
+
+
+class Chaos:
+    """`phases`: the name, beginning and end of each kind of fault."""
+
+    def __init__(self, release: Release, namespace: Namespace) -> None:
+        self.release = release
+        self.namespace = namespace
+        self.mount = ClaimMount.of(release, namespace, "data", "node1")
+        self.phases: list[tuple[str, float, float]] = []
+
+    @contextlib.contextmanager
+    def phase(self, name: str) -> Iterator[None]:
+        began_s = time.time()
+        yield
+        self.progress()
+        self.phases.append((name, began_s, time.time()))
+
+    def progress(self) -> None:
+        """Wait for two more steps of the training."""
+        steps = len(self.namespace.logs("training").splitlines())
+
+        def has_moved() -> bool:
+            for pod in self.namespace.list("pod"):
+                assert is_ready(pod), self.namespace.logs(pod["metadata"]["name"])[-2000:]
+            return len(self.namespace.logs("training").splitlines()) > steps + 1
+
+        eventually(has_moved, "progress")
+
+    @contextlib.contextmanager
+    def takeover(self, image: str = "") -> Iterator[None]:
+        self.mount.serving()
+        before = self.mount.status()["takeovers"]
+        yield
+        self.mount.serving(before, image)
+        self.progress()
+
+    def exhaust_memory(self) -> None:
+        """Lower the container's limit until the kernel has killed its processes."""
+        name = self.mount.serving()["metadata"]["name"]
+        pod = self.release.namespace.wait("pod", name, is_ready)
+        container = pod["status"]["containerStatuses"][0]["containerID"].rpartition("/")[2]
+        script = (
+            'cd "$(find /sys/fs/cgroup/memory /sys/fs/cgroup/kubepods -name "$0" 2>/dev/null | head -1)"; '
+            "if [ -e memory.max ]; then echo 4M >memory.max; exit; fi; "
+            "for pid in $(cat cgroup.procs); do echo 1000 >/proc/$pid/oom_score_adj; done; "
+            "echo $(($(cat memory.usage_in_bytes) + 50000000)) >memory.limit_in_bytes; "
+            "echo $$ >cgroup.procs; exec tail /dev/zero"
+        )
+        self.release.cluster.nodes["node1"].run("sh", "-c", script, container, check=False)
+
+    def use_image(self, image: str) -> None:
+        settings = json.loads(self.release.namespace.get("configmap", "keelfs-node")["data"]["settings.json"])
+        settings["parameters"]["mountImage"] = image
+        self.release.namespace.patch("configmap", "keelfs-node", {"data": {"settings.json": json.dumps(settings)}})
+
+    @contextlib.contextmanager
+    def without_driver(self) -> Iterator[None]:
+        ours = self.release.namespace
+        ours.patch("daemonset", "keelfs-node", {"spec": {"template": {"spec": {"nodeSelector": {"nowhere": "true"}}}}})
+        ours.patch("deployment", "keelfs-controller", {"spec": {"replicas": 0}})
+        try:
+            eventually(lambda: not ours.list("pod", "app.kubernetes.io/component in (node,controller)"), "the driver's end")
+            yield
+        finally:
+            self.release.install()
+            ours.patch("daemonset", "keelfs-node", {"spec": {"template": {"spec": {"nodeSelector": {"nowhere": None}}}}})
+            self.release.wait()
+
+    def pauses(self) -> dict[str, float]:
+        """The longest step of the training in each phase, in seconds."""
+        steps = [[float(word) for word in line.split()] for line in self.namespace.logs("training").splitlines()]
+        return {
+            name: max(took_s for ended_s, took_s in steps if began_s <= ended_s <= end_s) for name, began_s, end_s in self.phases
+        }
+
+
+def test_programs_see_no_error_in_any_failure_of_their_mount(release: Release, namespace: Namespace) -> None:
+    namespace.claim("data")
+    namespace.pod("fio", "data", node="node1", script=repeated(FIO))
+    namespace.pod("git", "data", node="node1", script=repeated(GIT, GIT_SOURCE))
+    namespace.pod("training", "data", node="node1", script=f"exec python3 -u - <<'END'\n{TRAINING}\nEND")
+    namespace.wait_ready("fio", "git", "training")
+    chaos = Chaos(release, namespace)
+    chaos.progress()
+
+    with chaos.phase("no fault"):
+        time.sleep(5)
+    with chaos.phase("the worker is killed 20 times"):
+        for _ in range(20):
+            with chaos.takeover():
+                chaos.mount.kill(holder=False)
+    with chaos.phase("the mount pod runs out of memory 4 times"):
+        for _ in range(4):
+            with chaos.takeover():
+                chaos.exhaust_memory()
+    with chaos.phase("the mount pod is deleted"), chaos.takeover():
+        release.namespace.delete("pod", chaos.mount.serving()["metadata"]["name"], wait=False)
+    with chaos.phase("the driver is restarted"):
+        release.restart("daemonset/keelfs-node", "deployment/keelfs-controller")
+    for name, image in (("upgraded", KEELFS_NEXT), ("rolled back", KEELFS)):
+        with chaos.phase(f"the image is {name}"), chaos.takeover(image):
+            chaos.use_image(image)
+    with chaos.phase("the metadata leader is killed"):
+        leader = release.namespace.get("pod", release.leader())
+        container = leader["status"]["containerStatuses"][0]["containerID"].rpartition("/")[2]
+        release.cluster.nodes[leader["spec"]["nodeName"]].run("ctr", "-n", "k8s.io", "tasks", "kill", "-a", "-s", "9", container)
+    with chaos.phase("the driver is gone for a minute, and the worker is killed"), chaos.without_driver():
+        with chaos.takeover():
+            chaos.mount.kill(holder=False)
+        time.sleep(60)
+    with chaos.phase("holder and worker are killed after the driver's return"), chaos.takeover():
+        chaos.mount.kill(holder=True)
+
+    for name, pause_s in chaos.pauses().items():
+        print(f"longest pause {pause_s:5.1f} s: {name}")
+    for name in ("fio", "git", "training"):
+        namespace.sh(name, "touch /tmp/stop")
+        pod = namespace.wait("pod", name, lambda found: found["status"]["phase"] != "Running")
+        assert pod["status"]["phase"] == "Succeeded", namespace.logs(name)[-2000:]
+        print(f"{name}: {len(namespace.logs(name).splitlines())} rounds without an error")
+    print(*sorted({event for event in namespace.events("training") if event.startswith("Mount")}), sep="\n")
+    assert max(chaos.pauses().values()) < 60
+    eventually(lambda: not chaos.mount.pods(), "the end of the mount pod")
+
+
+def test_pods_of_a_node_without_power_start_elsewhere_and_nothing_stays(release: Release, namespace: Namespace) -> None:
+    """The node that loses its power is the one with fewer metadata pods."""
+    metadata_nodes = [pod["spec"]["nodeName"] for pod in release.namespace.list("pod", "app.kubernetes.io/component=meta")]
+    lost, other = sorted(release.cluster.nodes, key=metadata_nodes.count)
+    namespace.claim("data", accessModes=["ReadWriteOncePod"])
+    hold = "echo saved >/data/state; sync /data/state; exec flock /data/lock sh -c 'echo locked; sleep 100000'"
+    namespace.pod("before", "data", node=lost, script=hold)
+    namespace.wait_ready("before")
+    eventually(lambda: "locked" in namespace.logs("before"), "the lock")
+    volume = namespace.get("persistentvolumeclaim", "data")["spec"]["volumeName"]
+
+    release.cluster.nodes[lost].power_off()
+    began_s = time.monotonic()
+    try:
+        # An administrator or a fencing agent confirms the loss. Kubernetes then deletes the node's pods.
+        taint = {"key": "node.kubernetes.io/out-of-service", "value": "nodeshutdown", "effect": "NoExecute"}
+        namespace.wait("node", lost, lambda node: not is_ready(node))
+        namespace.patch("node", lost, {"spec": {"taints": [*namespace.get("node", lost)["spec"].get("taints", ()), taint]}})
+        eventually(lambda: not namespace.get("pod", "before"), "the end of the pod")
+        namespace.pod("after", "data", node=other, script="cat /data/state; flock /data/lock echo unlocked")
+        namespace.wait("pod", "after", lambda pod: pod["status"]["phase"] != "Pending")
+        print(f"the pod runs on another node after {time.monotonic() - began_s:.0f} s")
+        namespace.wait("pod", "after", lambda pod: pod["status"]["phase"] != "Running", 300)
+        assert namespace.logs("after").split() == ["saved", "unlocked"]
+        print(f"it has the lock after {time.monotonic() - began_s:.0f} s")
+        namespace.delete("pod", "after")
+        namespace.delete("persistentvolumeclaim", "data")
+        eventually(lambda: not namespace.get("persistentvolume", volume), "the end of the volume")
+    finally:
+        release.cluster.nodes[lost].power_on()
+        namespace.kubectl("taint", "node", lost, "node.kubernetes.io/out-of-service-", check=False)
+        release.cluster.wait_for_nodes()
+        release.wait()
+
+    kubelet = release.cluster.nodes[lost].disk / "var/lib/kubelet"
+    eventually(lambda: not release.namespace.list("pod", MOUNT_LABEL, f"spec.nodeName={lost}"), "the end of the mount pod")
+    eventually(lambda: not [*kubelet.glob(f"plugins/{DRIVER}/mounts/*"), *kubelet.glob(f"pods/*/volumes/*/{volume}")], "cleanup")
+    assert not keelfs_mounts(release, lost)
+
+
+def test_a_node_is_drained_while_a_program_saves_its_state(release: Release, namespace: Namespace) -> None:
+    """Only the test's pod and the mount pod are evicted. The class also has a cache on the node, and a warm-up."""
+    storage_class(release, "cached", cache="hostPath:/var/cache/keelfs", warmup="/")
+    namespace.claim("data", storageClassName="cached")
+    script = "trap 'sleep 10; head -c 5000000 /dev/urandom >/data/state; exit' TERM; echo started; sleep 100000 & wait"
+    namespace.pod("saver", "data", node="node1", script=script, terminationGracePeriodSeconds=120)
+    namespace.wait_ready("saver")
+    eventually(lambda: "started" in namespace.logs("saver"), "the start")
+    mount = ClaimMount.of(release, namespace, "data", "node1")
+    namespace.patch("pod", "saver", {"metadata": {"labels": {MOUNT_LABEL: mount.serving()["metadata"]["labels"][MOUNT_LABEL]}}})
+    try:
+        namespace.kubectl("drain", "node1", "--force", "--delete-emptydir-data", f"--pod-selector={MOUNT_LABEL}")
+    finally:
+        namespace.kubectl("uncordon", "node1")
+    eventually(lambda: not mount.pods(), "the end of the mount pod")
+
+    namespace.pod("reader", "data", node="node2")
+    namespace.wait_ready("reader")
+    cache = release.cluster.nodes["node2"].disk / "var/cache/keelfs"
+    eventually(lambda: sum(path.stat().st_size for path in cache.rglob("[0-9]*_*")) >= 5_000_000, "the warm cache")
+    assert namespace.sh("reader", "wc -c </data/state") == "5000000"
+
+
+def test_the_pod_says_why_its_volume_cannot_be_mounted(release: Release, namespace: Namespace) -> None:
+    secret = release.namespace.get("secret", "keelfs-csi")["data"]
+    for name, servers in (("unreachable", "bG9jYWxob3N0Ojk="), ("usual", secret["servers"])):  # localhost:9
+        namespace.apply({"apiVersion": "v1", "kind": "Secret", "metadata": {"name": name}, "data": secret | {"servers": servers}})
+    cases = {
+        "servers": ("unreachable", {}, "Check the metadata pods"),
+        "grant": ("usual", {"volume": "foreign"}, "its grant"),
+        "image": ("usual", {"mountImage": "localhost/missing:1"}, "check mountImage"),
+        "memory": ("usual", {"mountMemoryLimit": "24Mi"}, "raise mountMemoryLimit"),
+    }
+    for name, (secret_name, attributes, _) in cases.items():
+        volume, reference = f"{namespace.name}-{name}", {"name": secret_name, "namespace": namespace.name}
+        source = {"volumeHandle": volume, "volumeAttributes": {"volume": "main"} | attributes, "nodeStageSecretRef": reference}
+        spec = {"capacity": {"storage": "1Gi"}, "accessModes": ["ReadWriteMany"], "csi": {"driver": DRIVER, **source}}
+        namespace.apply({"apiVersion": "v1", "kind": "PersistentVolume", "metadata": {"name": volume}, "spec": spec})
+        namespace.claim(name, storageClassName="", volumeName=volume)
+        namespace.pod(name, name, node="node2")
+    for name, (_, _, remedy) in cases.items():
+        wait_for_event(namespace, name, "FailedMount", remedy)
+        print(next(event for event in namespace.events(name) if remedy in event))
+        namespace.delete("pod", name, wait=False)
+        namespace.delete("persistentvolume", f"{namespace.name}-{name}", wait=False)
+    eventually(lambda: not release.namespace.list("pod", MOUNT_LABEL, "spec.nodeName=node2"), "the end of the mount pods", 600)

@@ -1,0 +1,69 @@
+"""The requests of the node part to the API server, from the audit log. Run with `-s` to see the figures."""
+
+from __future__ import annotations
+
+import time
+from collections import Counter
+from typing import TYPE_CHECKING, Final
+
+import pytest
+
+from keelfs.kubernetes.names import MOUNT_LABEL
+from tests.kubernetes.harness.namespace import eventually, is_ready
+
+if TYPE_CHECKING:
+    from tests.kubernetes.harness.namespace import Namespace
+    from tests.kubernetes.harness.release import Release
+
+PODS: Final = 100
+CLAIMS: Final = 4
+IDLE_S: Final = 180
+_NODE: Final = "node1"
+
+
+class Audit:
+    """Counts the requests of the node part on one node, and those with which its kubelet checks callers."""
+
+    def __init__(self, release: Release) -> None:
+        self._cluster = release.cluster
+        self._seen = len(self._cluster.audit())
+
+    def since_last(self, what: str) -> Counter[str]:
+        events = self._cluster.audit()[self._seen :]
+        self._seen += len(events)
+        counts: Counter[str] = Counter()
+        for event in events:
+            user, resource = event["user"], event.get("objectRef", {}).get("resource", event["requestURI"])
+            node = user.get("extra", {}).get("authentication.kubernetes.io/node-name")
+            if user["username"].endswith(":keelfs-node") and node == [_NODE]:
+                assert event["verb"] not in ("list", "watch"), event
+                counts[f"{event['verb']} {resource}"] += 1
+            elif user["username"] == f"system:node:{_NODE}" and resource.endswith("reviews"):
+                counts[f"kubelet: {resource}"] += 1
+        print(f"{what}: {dict(counts)}")
+        return counts
+
+
+@pytest.mark.soak
+def test_a_node_with_a_hundred_pods_hardly_asks_the_api_server(release: Release, namespace: Namespace) -> None:
+    for number in range(CLAIMS):
+        namespace.claim(f"data{number}")
+    audit, others = Audit(release), len(release.cluster.namespace().list("pod", fields=f"spec.nodeName={_NODE}"))
+    assert others + PODS + CLAIMS <= int(namespace.get("node", _NODE)["status"]["capacity"]["pods"])
+
+    for number in range(PODS):
+        namespace.pod(f"p{number}", f"data{number % CLAIMS}", node=_NODE, automountServiceAccountToken=False, hostNetwork=True)
+    while not all(map(is_ready, namespace.list("pod"))):
+        time.sleep(3)
+    assert audit.since_last(f"{PODS} pods start with {CLAIMS} claims")["create pods"] == CLAIMS
+
+    time.sleep(IDLE_S)
+    assert not audit.since_last(f"they run for {IDLE_S} s")
+
+    release.restart("daemonset/keelfs-node")
+    time.sleep(10)
+    assert audit.since_last("the driver restarts, and does its hourly chores").total() <= CLAIMS + 8
+
+    namespace.kubectl("delete", "pods", "--all", "--wait=false")
+    eventually(lambda: not release.namespace.list("pod", MOUNT_LABEL, f"spec.nodeName={_NODE}"), "the end of the mounts", 600)
+    assert audit.since_last("the pods are deleted")["delete pods"] == CLAIMS
