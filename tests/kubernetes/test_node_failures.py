@@ -115,7 +115,8 @@ class Chaos:
         """The longest step of the training in each phase, in seconds."""
         steps = [[float(word) for word in line.split()] for line in self.namespace.logs("training").splitlines()]
         return {
-            name: max(took_s for ended_s, took_s in steps if began_s <= ended_s <= end_s) for name, began_s, end_s in self.phases
+            name: max(took_s for ended_s, took_s in steps if began_s <= ended_s <= end_s)
+            for name, began_s, end_s in self.phases
         }
 
 
@@ -148,7 +149,9 @@ def test_programs_see_no_error_in_any_failure_of_their_mount(release: Release, n
     with chaos.phase("the metadata leader is killed"):
         leader = release.namespace.get("pod", release.leader())
         container = leader["status"]["containerStatuses"][0]["containerID"].rpartition("/")[2]
-        release.cluster.nodes[leader["spec"]["nodeName"]].run("ctr", "-n", "k8s.io", "tasks", "kill", "-a", "-s", "9", container)
+        release.cluster.nodes[leader["spec"]["nodeName"]].run(
+            "ctr", "-n", "k8s.io", "tasks", "kill", "-a", "-s", "9", container
+        )
     with chaos.phase("the driver is gone for a minute, and the worker is killed"), chaos.without_driver():
         with chaos.takeover():
             chaos.mount.kill(holder=False)
@@ -204,7 +207,9 @@ def test_pods_of_a_node_without_power_start_elsewhere_and_nothing_stays(release:
 
     kubelet = release.cluster.nodes[lost].disk / "var/lib/kubelet"
     eventually(lambda: not release.namespace.list("pod", MOUNT_LABEL, f"spec.nodeName={lost}"), "the end of the mount pod")
-    eventually(lambda: not [*kubelet.glob(f"plugins/{DRIVER}/mounts/*"), *kubelet.glob(f"pods/*/volumes/*/{volume}")], "cleanup")
+    eventually(
+        lambda: not [*kubelet.glob(f"plugins/{DRIVER}/mounts/*"), *kubelet.glob(f"pods/*/volumes/*/{volume}")], "cleanup"
+    )
     assert not keelfs_mounts(release, lost)
 
 
@@ -234,7 +239,9 @@ def test_a_node_is_drained_while_a_program_saves_its_state(release: Release, nam
 def test_the_pod_says_why_its_volume_cannot_be_mounted(release: Release, namespace: Namespace) -> None:
     secret = release.namespace.get("secret", "keelfs-csi")["data"]
     for name, servers in (("unreachable", "bG9jYWxob3N0Ojk="), ("usual", secret["servers"])):  # localhost:9
-        namespace.apply({"apiVersion": "v1", "kind": "Secret", "metadata": {"name": name}, "data": secret | {"servers": servers}})
+        namespace.apply(
+            {"apiVersion": "v1", "kind": "Secret", "metadata": {"name": name}, "data": secret | {"servers": servers}}
+        )
     cases = {
         "servers": ("unreachable", {}, "Check the metadata pods"),
         "grant": ("usual", {"volume": "foreign"}, "its grant"),
