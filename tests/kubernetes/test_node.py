@@ -6,6 +6,7 @@ import copy
 import json
 from typing import TYPE_CHECKING
 
+from tests.kubernetes.harness.containers import WORKLOAD
 from tests.kubernetes.harness.namespace import eventually
 from tests.kubernetes.mount_pods import ClaimMount, wait_for_event
 
@@ -18,13 +19,24 @@ if TYPE_CHECKING:
 def test_users_on_two_nodes_share_a_claim_under_its_acls_and_quota(release: Release, namespace: Namespace) -> None:
     namespace.claim("data", "8Mi")
     namespace.pod("ann", "data", node="node1", securityContext={"runAsUser": 1001, "runAsGroup": 1001, "fsGroup": 3000})
-    namespace.pod("bob", "data", node="node2", securityContext={"runAsUser": 1002, "runAsGroup": 1002})
+    places = [
+        {"name": "data", "mountPath": "/data"},
+        {"name": "data", "mountPath": "/part", "subPath": "part", "readOnly": True},
+    ]
+    bob = {
+        "name": "main",
+        "image": WORKLOAD,
+        "volumeMounts": places,
+        "securityContext": {"runAsUser": 1002, "runAsGroup": 1002},
+    }
+    namespace.pod("bob", "data", node="node2", containers=[bob])
     namespace.pod("isolated", "data", node="node1", hostUsers=False)
     namespace.wait_ready("ann", "bob")
 
     assert namespace.sh("ann", "umask 077; echo secret >/data/note; stat -c %u:%g /data/note") == "1001:3000"
     assert "Permission denied" in namespace.sh("bob", "! cat /data/note 2>&1")
-    namespace.sh("ann", "setfacl -m u:1002:r /data/note")
+    namespace.sh("ann", "setfacl -m u:1002:r /data/note; touch /data/part/one")
+    assert namespace.sh("bob", "ls /part; ! touch /part/two 2>&1") == "one\ntouch: /part/two: Read-only file system"
     assert namespace.sh("bob", "cat /data/note; if echo more >>/data/note; then echo wrote; fi") == "secret"
 
     namespace.sh("ann", "dd if=/dev/zero of=/data/a bs=1M count=5 conv=fsync")

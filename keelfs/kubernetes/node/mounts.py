@@ -126,7 +126,9 @@ class Mounts:
         expires_s = mount.credentials.expires_s(self._host, mount.record)
         if expires_s < time.time() + _EXPIRY_WARNING_S:
             advice = f"Renew it in the node-stage Secret, and list that Secret in the chart's value node.secrets{obstacle}"
-            await mount.warn("CertificateExpiring", f"the volume's certificate expires on {second_text(expires_s)}. {advice}")
+            await mount.warn(
+                "CertificateExpiring", f"the volume's certificate expires on {second_text(int(expires_s))}. {advice}"
+            )
 
     async def remove_leftovers(self) -> None:
         """Remove mount pods, directories, keys and caches that belong to no mount. Raises ClientError and OSError."""

@@ -223,7 +223,8 @@ class NodeService(csi_pb2_grpc.NodeServicer):
         except ClientError as error:
             if error.errno not in (errno.ENOTEMPTY, errno.ENOTDIR):  # not made by this driver
                 raise ClientError(f"cannot unmount {path}: {error}", exit_code=error.exit_code) from error
-        if (mount := self._mounts.of(volume_id)) is not None and mount.record.volumes[volume_id].targets.pop(path, None):
+        if (mount := self._mounts.of(volume_id)) is not None:
+            mount.record.volumes[volume_id].targets.pop(path, None)
             mount.save()
 
     async def NodeGetVolumeStats(

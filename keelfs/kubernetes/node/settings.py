@@ -42,7 +42,8 @@ class NodeSettings(_Layer):
         """Keeps only the rules for a node with these labels. Raises ClientError."""
         try:
             found = cls.model_validate_json(text)
-            for layer in (found, *found.rules):
+            layers: list[_Layer] = [found, *found.rules]
+            for layer in layers:
                 MountSettings.parse(layer.parameters)
                 Options.parse(layer.mount_options)
         except ValidationError as error:
