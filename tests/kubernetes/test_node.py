@@ -18,6 +18,7 @@ if TYPE_CHECKING:
 
 def test_users_on_two_nodes_share_a_claim_under_its_acls_and_quota(release: Release, namespace: Namespace) -> None:
     namespace.claim("data", "8Mi")
+    namespace.pod("isolated", "data", node="node1", hostUsers=False)  # it must not hold up the others
     namespace.pod("ann", "data", node="node1", securityContext={"runAsUser": 1001, "runAsGroup": 1001, "fsGroup": 3000})
     places = [
         {"name": "data", "mountPath": "/data"},
@@ -30,7 +31,6 @@ def test_users_on_two_nodes_share_a_claim_under_its_acls_and_quota(release: Rele
         "securityContext": {"runAsUser": 1002, "runAsGroup": 1002},
     }
     namespace.pod("bob", "data", node="node2", containers=[bob])
-    namespace.pod("isolated", "data", node="node1", hostUsers=False)
     namespace.wait_ready("ann", "bob")
 
     assert namespace.sh("ann", "umask 077; echo secret >/data/note; stat -c %u:%g /data/note") == "1001:3000"
@@ -42,7 +42,9 @@ def test_users_on_two_nodes_share_a_claim_under_its_acls_and_quota(release: Rele
     namespace.sh("ann", "dd if=/dev/zero of=/data/a bs=1M count=5 conv=fsync")
     assert "quota exceeded" in namespace.sh("bob", "! dd if=/dev/zero of=/data/b bs=1M count=5 conv=fsync 2>&1")
 
-    wait_for_event(namespace, "isolated", "FailedMount", "hostUsers: false", "remove hostUsers")
+    wait_for_event(namespace, "isolated", "UserNamespaceUnsupported", "remove hostUsers")
+    wait_for_event(namespace, "isolated", "Failed")
+    assert namespace.get("pod", "isolated")["status"]["phase"] == "Pending"
 
     mounts = [ClaimMount.of(release, namespace, "data", node) for node in ("node1", "node2")]
     [pod] = mounts[0].pods()

@@ -50,7 +50,7 @@ _log = structlog.get_logger(__name__)
 
 
 class NodeService(csi_pb2_grpc.NodeServicer):
-    """One call at a time stages or unstages a volume, and one works on a target. Different pods get a volume in parallel."""
+    """One call at a time stages or unstages a volume, and one works on a target."""
 
     def __init__(self, host: Host, mounts: Mounts) -> None:
         self._host = host
@@ -160,7 +160,8 @@ class NodeService(csi_pb2_grpc.NodeServicer):
         pod = {field: request.volume_context.get(key, "")[:253] for field, key in _POD_FIELDS.items()}
         target = Target(read_only=request.readonly or mode in READ_ONLY_MODES, pod=pod if all(pod.values()) else {})
         if target.pod and not mounted_at(path) and await self._has_user_namespace(pod["uid"]):
-            raise CsiError(StatusCode.FAILED_PRECONDITION, _NO_USER_NAMESPACES)
+            # The container runtime refuses it. After an error here, the kubelet would hold up all pods of the volume.
+            await self._host.cluster.warn(pod, "UserNamespaceUnsupported", _NO_USER_NAMESPACES)
         mount, staged = self._admit(request, path, mode, target)
         if mount.is_bound(path):
             return
@@ -196,7 +197,7 @@ class NodeService(csi_pb2_grpc.NodeServicer):
         return mount, staged
 
     async def _has_user_namespace(self, uid: str) -> bool:
-        """False if it is not known. The container runtime then refuses the pod, with a less helpful message."""
+        """False if it is not known."""
         with contextlib.suppress(ClientError):
             for age_s in (math.inf, 0.0):
                 for pod in await self._host.cluster.pods(age_s):
