@@ -45,29 +45,34 @@ def repeated(step: str, first: str = "true") -> str:
 
 
 class Chaos:
-    """`phases`: the name, beginning and end of each kind of fault."""
+    """Faults for the mount of the claim `data` on node1."""
 
     def __init__(self, release: Release, namespace: Namespace) -> None:
         self.release = release
         self.namespace = namespace
         self.mount = ClaimMount.of(release, namespace, "data", "node1")
-        self.phases: list[tuple[str, float, float]] = []
 
     @contextlib.contextmanager
     def phase(self, name: str) -> Iterator[None]:
-        began_s = time.time()
+        """Reports the longest step of the training."""
+        first = len(self.steps())
         yield
         self.progress()
-        self.phases.append((name, began_s, time.time()))
+        longest_s = max(map(float, self.steps()[first:]))
+        print(f"longest pause {longest_s:5.1f} s: {name}", flush=True)
+        assert longest_s < 60
+
+    def steps(self) -> list[str]:
+        return self.namespace.logs("training").splitlines()
 
     def progress(self) -> None:
         """Wait for two more steps of the training."""
-        steps = len(self.namespace.logs("training").splitlines())
+        steps = len(self.steps())
 
         def has_moved() -> bool:
             for pod in self.namespace.list("pod"):
                 assert is_ready(pod), self.namespace.logs(pod["metadata"]["name"])[-2000:]
-            return len(self.namespace.logs("training").splitlines()) > steps + 1
+            return len(self.steps()) > steps + 1
 
         eventually(has_moved, "progress")
 
@@ -102,22 +107,15 @@ class Chaos:
     def without_driver(self) -> Iterator[None]:
         ours = self.release.namespace
         ours.patch("daemonset", "keelfs-node", {"spec": {"template": {"spec": {"nodeSelector": {"nowhere": "true"}}}}})
+        replicas = ours.get("deployment", "keelfs-controller")["spec"]["replicas"]
         ours.patch("deployment", "keelfs-controller", {"spec": {"replicas": 0}})
         try:
             eventually(lambda: not ours.list("pod", "app.kubernetes.io/component in (node,controller)"), "the driver's end")
             yield
         finally:
-            self.release.install()
+            ours.patch("deployment", "keelfs-controller", {"spec": {"replicas": replicas}})
             ours.patch("daemonset", "keelfs-node", {"spec": {"template": {"spec": {"nodeSelector": {"nowhere": None}}}}})
             self.release.wait()
-
-    def pauses(self) -> dict[str, float]:
-        """The longest step of the training in each phase, in seconds."""
-        steps = [[float(word) for word in line.split()] for line in self.namespace.logs("training").splitlines()]
-        return {
-            name: max(took_s for ended_s, took_s in steps if began_s <= ended_s <= end_s)
-            for name, began_s, end_s in self.phases
-        }
 
 
 def test_programs_see_no_error_in_any_failure_of_their_mount(release: Release, namespace: Namespace) -> None:
@@ -159,15 +157,12 @@ def test_programs_see_no_error_in_any_failure_of_their_mount(release: Release, n
     with chaos.phase("holder and worker are killed after the driver's return"), chaos.takeover():
         chaos.mount.kill(holder=True)
 
-    for name, pause_s in chaos.pauses().items():
-        print(f"longest pause {pause_s:5.1f} s: {name}")
     for name in ("fio", "git", "training"):
         namespace.sh(name, "touch /tmp/stop")
         pod = namespace.wait("pod", name, lambda found: found["status"]["phase"] != "Running")
         assert pod["status"]["phase"] == "Succeeded", namespace.logs(name)[-2000:]
         print(f"{name}: {len(namespace.logs(name).splitlines())} rounds without an error")
     print(*sorted({event for event in namespace.events("training") if event.startswith("Mount")}), sep="\n")
-    assert max(chaos.pauses().values()) < 60
     eventually(lambda: not chaos.mount.pods(), "the end of the mount pod")
 
 

@@ -1,4 +1,4 @@
-"""Uses /data as a training job does, until /tmp/stop exists. It runs in a pod, and prints the end and duration of each step.
+"""Uses /data as a training job does, until /tmp/stop exists. It runs in a pod, and prints the duration of each step.
 
 A step reads a batch from shards that stay open, appends to a log, and replaces a checkpoint. A lock is held all the time.
 """
@@ -34,7 +34,7 @@ while not os.path.exists("/tmp/stop"):
     (home / "checkpoint.new").replace(home / "checkpoint")
     assert (home / "checkpoint").read_bytes() == batch
     steps += 1
-    print(time.time(), time.monotonic() - began_s)
+    print(time.monotonic() - began_s)
     time.sleep(0.2)
 
 assert (home / "log").read_text().split() == [str(step) for step in range(steps)]
