@@ -120,14 +120,19 @@ class Api:
 
     async def listing(self, kind: Kind, namespace: str = "", *, labels: str = "", fields: str = "") -> Listing:
         """`labels`, `fields`: selectors, as for kubectl."""
-        items: list[Json] = []
+        pages = [page async for page in self.pages(kind, namespace, labels=labels, fields=fields)]
+        return Listing([one for page in pages for one in page.items], pages[-1].version)
+
+    async def pages(self, kind: Kind, namespace: str = "", *, labels: str = "", fields: str = "") -> AsyncGenerator[Listing]:
+        """The same in pieces, at least one."""
         query = {"labelSelector": labels, "fieldSelector": fields, "limit": str(_PAGE)}
         while True:
             page = await self._request("GET", kind.path(namespace), query=query)
-            items += [{"apiVersion": kind.api_version, "kind": kind.name, **one} for one in page["items"] or ()]
+            items = [{"apiVersion": kind.api_version, "kind": kind.name, **one} for one in page["items"] or ()]
+            yield Listing(items, page["metadata"]["resourceVersion"])
             query["continue"] = page["metadata"].get("continue", "")
             if not query["continue"]:
-                return Listing(items, page["metadata"]["resourceVersion"])
+                return
 
     async def watch(
         self, kind: Kind, version: str, namespace: str = "", *, labels: str = "", fields: str = ""

@@ -12,7 +12,7 @@ import structlog
 from keelfs.kubernetes.api import ApiError
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Awaitable, Callable
 
     from keelfs.kubernetes.api import Api, Json, Kind
 
@@ -23,6 +23,38 @@ _log = structlog.get_logger(__name__)
 
 def name_of(one: Json) -> str:
     return str(one["metadata"]["name"])
+
+
+async def follow(
+    api: Api,
+    kind: Kind,
+    relist: Callable[[], Awaitable[str]],
+    take: Callable[[Json, bool], None],
+    namespace: str = "",
+    *,
+    labels: str = "",
+    fields: str = "",
+    troubled: Callable[[str], None] = lambda _: None,
+) -> None:
+    """List, then watch, until it is cancelled. `relist` returns the list's version. `take` gets each changed object, and
+    whether it is gone. `troubled` gets each error, and "" for each answer."""
+    version, wait_s = "", _WAITS_S[0]
+    while True:
+        try:
+            version = version or await relist()
+            async with contextlib.aclosing(api.watch(kind, version, namespace, labels=labels, fields=fields)) as changes:
+                async for what, one in changes:
+                    version, wait_s = one["metadata"]["resourceVersion"], _WAITS_S[0]
+                    troubled("")
+                    if what != "BOOKMARK":
+                        take(one, what == "DELETED")
+        except ApiError as error:
+            version = version if error.status in (0, HTTPStatus.TOO_MANY_REQUESTS) else ""
+            if error.status not in (HTTPStatus.GONE, HTTPStatus.NOT_FOUND):
+                _log.warning("cannot follow the changes", kind=kind.name, why=str(error))
+                troubled(str(error))
+        await asyncio.sleep(wait_s)
+        wait_s = min(2 * wait_s, _WAITS_S[1])
 
 
 class Watched:
@@ -41,22 +73,7 @@ class Watched:
 
     async def run(self) -> None:
         """Until it is cancelled. A kind that the cluster does not know yet is empty."""
-        version, wait_s = "", _WAITS_S[0]
-        while True:
-            try:
-                version = version or await self._list()
-                changes = self._api.watch(self._kind, version, self._namespace, labels=self._labels)
-                async with contextlib.aclosing(changes):
-                    async for what, one in changes:
-                        version, wait_s = one["metadata"]["resourceVersion"], _WAITS_S[0]
-                        if what != "BOOKMARK":
-                            self._take(one, gone=what == "DELETED")
-            except ApiError as error:
-                version = "" if error.status else version
-                if error.status not in (HTTPStatus.GONE, HTTPStatus.NOT_FOUND):
-                    _log.warning("cannot follow the changes", kind=self._kind.name, why=str(error))
-            await asyncio.sleep(wait_s)
-            wait_s = min(2 * wait_s, _WAITS_S[1])
+        await follow(self._api, self._kind, self._list, self._take, self._namespace, labels=self._labels)
 
     def resync(self) -> None:
         """Tell the listeners of every object again. This makes no request."""
@@ -71,7 +88,7 @@ class Watched:
             self._take(one, gone=False)
         return found.version
 
-    def _take(self, one: Json, *, gone: bool) -> None:
+    def _take(self, one: Json, gone: bool) -> None:
         if not (key := self._key(one)):
             return
         one["metadata"].pop("managedFields", None)  # it is most of the memory
