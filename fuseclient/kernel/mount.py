@@ -134,6 +134,13 @@ def mount(mountpoint: str | os.PathLike[str], options: MountOptions | None = Non
     return Mount(path, fd, at.device if at else None)
 
 
+def mount_over(path: str, options: MountOptions) -> Mount:
+    """As root, mount on an absolute path without looking at it. So a dead mount may be there; it stays below the new one."""
+    fd = _mount_as_root(path, options)
+    at = mounted_at(path)
+    return Mount(path, fd, at.device if at else None)
+
+
 def check_mountpoint(mountpoint: str | os.PathLike[str], options: MountOptions) -> str:
     """Check that the mountpoint can be used, and return its absolute path. Raises MountError."""
     path = os.path.realpath(mountpoint)
@@ -323,6 +330,13 @@ def unmount(mountpoint: str | os.PathLike[str], *, lazy: bool = False, dead: boo
                 f"{path} is in use; end the programs that use it (fuser -vm {shlex.quote(path)}), or detach it now with --lazy"
             )
         raise MountError(f"cannot unmount {path}: {os.strerror(code)}")
+
+
+def abort(path: str) -> None:
+    """As root, end the connection of a mount, and leave it in place. Its callers get errors."""
+    busy = os.open(path, os.O_PATH)
+    ctypes.CDLL(None).umount2(os.fsencode(path), _MNT_FORCE)
+    os.close(busy)
 
 
 def _unmount_with_helper(path: str, *, lazy: bool) -> None:

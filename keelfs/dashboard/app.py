@@ -43,6 +43,7 @@ if TYPE_CHECKING:
 
     from keelfs.dashboard.clients import Clients
     from keelfs.dashboard.logins import Login
+    from keelfs.kubernetes.view.observer import Observer
 
     Handler = Callable[[Request], Awaitable[Response]]
 
@@ -76,6 +77,7 @@ class Options:
     https: bool = False  # browsers connect with TLS, whose certificate takes the place of `hosts`
     hosts: frozenset[str] = frozenset()  # names of this machine besides localhost; its addresses need not be listed
     allow_actions: bool = False
+    kubernetes: Observer | None = None
 
 
 class Dashboard:
@@ -148,7 +150,8 @@ class Dashboard:
     def _visit(self, request: Request, login: Login) -> Visit:
         line = Line(self._clients, login.name, login.token, request.client.host if request.client is not None else "")
         may_act = self._options.allow_actions and not login.looks_only
-        return Visit(login, line, self._answers, Fields(request.scope["query_string"]), may_act=may_act)
+        query = Fields(request.scope["query_string"])
+        return Visit(login, line, self._answers, query, may_act=may_act, kubernetes=self._options.kubernetes)
 
     async def _learn_grants(self, visit: Visit) -> None:
         visit.login.grants = (await self._answers.get(visit.line, questions.GRANTS)).value

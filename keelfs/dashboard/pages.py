@@ -11,6 +11,7 @@ from fuseclient.errors import ClientError
 from keelfs.changes import Position
 from keelfs.dashboard import advice, change_search, drawing, questions
 from keelfs.dashboard.answers import is_refusal
+from keelfs.dashboard.kubernetes import kubernetes
 from keelfs.exit_codes import ExitCode
 from keelfs.node.cluster_view import MIRROR_LAG_MAX_MS
 from metaserver.core.access.grant import Role, components
@@ -208,6 +209,7 @@ PAGES: Final = (
     Page("/quotas", "Quotas", quotas, _TENANT),
     Page("/sessions", "Sessions", sessions, _OPERATOR),
     Page("/session", "Session", session, _OPERATOR, below="/sessions"),
+    Page("/kubernetes", "Kubernetes", kubernetes, _OPERATOR),
     Page("/trash", "Trash", trash, ()),
     Page("/backups", "Backups", backups, _OPERATOR),
     Page("/mirrors", "Mirrors", mirrors, _OPERATOR),
@@ -216,4 +218,5 @@ PAGES: Final = (
 
 
 def menu(visit: Visit) -> list[Page]:
-    return [page for page in PAGES if not page.below and visit.has(page.roles)]
+    available = (page for page in PAGES if page.gather is not kubernetes or visit.kubernetes is not None)
+    return [page for page in available if not page.below and visit.has(page.roles)]

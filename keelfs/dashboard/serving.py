@@ -76,8 +76,8 @@ def behind_server(path: Path) -> socket.socket:
     return socket.create_server(path.name, family=socket.AF_UNIX)
 
 
-def serve(app: Starlette, listening: socket.socket, cert: Path | None, key: Path | None, ready: Callable[[], None]) -> None:
-    """Serve until SIGTERM or Ctrl-C; with a certificate, HTTPS. Raises ClientError."""
+def configure(app: Starlette, cert: Path | None, key: Path | None) -> uvicorn.Config:
+    """With a certificate, for HTTPS. Raises ClientError."""
     config = uvicorn.Config(
         app,
         http=_Connection,
@@ -98,6 +98,12 @@ def serve(app: Starlette, listening: socket.socket, cert: Path | None, key: Path
     except OSError as error:
         why = f"{cert} (--https-cert) and {key} (--https-key) cannot be used: {error}"
         raise ClientError(why, exit_code=ExitCode.USAGE) from error
+    return config
+
+
+def serve(app: Starlette, listening: socket.socket, cert: Path | None, key: Path | None, ready: Callable[[], None]) -> None:
+    """Serve until SIGTERM or Ctrl-C; with a certificate, HTTPS. Raises ClientError."""
+    config = configure(app, cert, key)
     signal.signal(signal.SIGTERM, signal.default_int_handler)  # uvicorn raises the signal again when it has stopped
     with contextlib.suppress(KeyboardInterrupt):
         ready()

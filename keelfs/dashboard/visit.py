@@ -17,6 +17,7 @@ if TYPE_CHECKING:
     from keelfs.dashboard.answers import Answer, Answers, Question
     from keelfs.dashboard.clients import Line
     from keelfs.dashboard.logins import Login
+    from keelfs.kubernetes.view.observer import Observer
 
 T = TypeVar("T")
 
@@ -56,9 +57,12 @@ class Fields:
 
 
 class Visit:
-    """`may_act`: the dashboard and the login both allow actions."""
+    """`may_act`: the dashboard and the login both allow actions. `kubernetes`: None without access to it."""
 
-    def __init__(self, login: Login, line: Line, answers: Answers, query: Fields, *, may_act: bool) -> None:
+    def __init__(
+        self, login: Login, line: Line, answers: Answers, query: Fields, *, may_act: bool, kubernetes: Observer | None = None
+    ) -> None:
+        self.kubernetes: Final = kubernetes
         self.login: Final = login
         self.line: Final = line
         self.query: Final = query

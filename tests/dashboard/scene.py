@@ -15,6 +15,8 @@ from playwright.sync_api import sync_playwright
 
 from tests.access.strict_s3 import strict_s3
 from tests.cluster import Cluster, keelfs
+from tests.csi.objects import busy_cluster
+from tests.csi.stored_api import StoredApi, stored_api
 from tests.dashboard.served import Served, dashboard, options_of
 from tests.integration.object_servers import KEY, SECRET
 
@@ -37,6 +39,7 @@ FILES: Final = {
     "builds/cache": 800,
     "archive.tar": 1100,
 }
+PODS: Final = 3000
 GROWING: Final = "runs/checkpoints"
 
 
@@ -47,6 +50,7 @@ class Scene:
     cluster: Cluster
     served: Served
     stack: contextlib.ExitStack
+    kubernetes: StoredApi
 
     @property
     def certs(self) -> Path:
@@ -86,8 +90,11 @@ def scene(home: Path, listen: str = "127.0.0.1:0") -> Iterator[Scene]:
         bucket.answer = lambda *request: time.sleep(0.4) or answer(*request)
         stack.enter_context(_repeated(lambda number: _allocate(fast / GROWING / f"step-{number}", 8)))
         stack.enter_context(_repeated(lambda number: _store(slow / f"result-{number % 4}")))
-        arguments = (cluster.address, "--allow-actions", *options_of(cluster.plan.certs, "ops"))
-        yield Scene(cluster, stack.enter_context(dashboard(home / "dashboard.log", *arguments, listen=listen)), stack)
+        arguments = (cluster.address, "--allow-actions", "--kubernetes", *options_of(cluster.plan.certs, "ops"))
+        kubernetes = stack.enter_context(stored_api(home))
+        kubernetes.put(*busy_cluster(PODS, time.time()))
+        served = dashboard(home / "dashboard.log", *arguments, listen=listen, kubeconfig=kubernetes.kubeconfig)
+        yield Scene(cluster, stack.enter_context(served), stack, kubernetes)
 
 
 def _fill(top: Path) -> None:

@@ -44,9 +44,11 @@ class Served(NamedTuple):
 
 
 @contextlib.contextmanager
-def dashboard(log: Path, *arguments: object, listen: str = "127.0.0.1:0") -> Iterator[Served]:
+def dashboard(log: Path, *arguments: object, listen: str = "127.0.0.1:0", kubeconfig: Path | None = None) -> Iterator[Served]:
     process = Process(["dashboard", "--listen", listen, *arguments], log)
-    process.env.pop("JOURNAL_STREAM", None)
+    for name in ("JOURNAL_STREAM", "KUBERNETES_SERVICE_HOST"):
+        process.env.pop(name, None)
+    process.env["KUBECONFIG"] = str(kubeconfig)
     log.write_text("")
     process.start()
     try:

@@ -16,6 +16,7 @@ from playwright.sync_api import expect
 from keelfs import __version__
 from keelfs.dashboard.pages import PAGES
 from tests.cluster import connect
+from tests.csi import objects
 from tests.dashboard import scene as scenes
 from tests.dashboard.served import dashboard, options_of, token_of
 from tests.waiting import DEADLINE_S
@@ -220,9 +221,35 @@ def test_a_quota_is_set(admin):
     expect(admin.row("Quotas", "test:/home")).to_contain_text("of 70 GiB")
 
 
+def test_kubernetes_leads_from_a_problem_to_its_pods_and_follows_changes(admin, scene):
+    admin.open("/kubernetes")
+    problems = admin.page.get_by_role("list", name="Problems").get_by_role("listitem")
+    expect(problems.first).to_contain_text("The node does not respond")
+    expect(admin.rows("Pods")).to_have_count(50)
+    admin.follow("Next")
+    admin.shows("51 to 100 of 3,00")
+    with admin.page.expect_navigation():
+        problems.filter(has_text="refuses the grant").get_by_role("link", name="1 pod").click()
+    expect(admin.rows("Pods")).to_have_text([re.compile("refused.*Pending.*refuses the grant", re.DOTALL)])
+    admin.follow("refused")
+    expect(admin.rows("Events")).to_contain_text("<b>has no grant</b>")
+    admin.follow("Clear the filters")
+    admin.page.get_by_role("searchbox").fill("late")
+    admin.press("Search")
+    admin.follow("Claims 0")
+    scene.cluster.keelfs("quota", "set", f"{scene.cluster.url}/speech/corpus", "--inodes", "1")
+    scene.kubernetes.put(*objects.bound("late", "vision", volume="test", path="speech/corpus"))
+    expect(admin.rows("Claims")).to_have_text([re.compile("late.*The claim is full.*test:/speech/corpus", re.DOTALL)])
+    admin.log_in("ops").open("/kubernetes?table=claims&search=late")
+    assert "corpus" not in admin.page.content()
+    expect(admin.rows("Claims")).to_have_count(1)
+    scene.cluster.keelfs("quota", "unset", f"{scene.cluster.url}/speech/corpus")
+    assert sorted(scene.kubernetes.lists.values()) == [1] * 7
+
+
 def test_an_operator_sees_no_names_and_makes_a_backup(tab):
     tab.log_in("ops").open("/")
-    assert tab.menu() == ["Overview", "Nodes", "Volumes", "Sessions", "Backups", "Mirrors"]
+    assert tab.menu() == ["Overview", "Nodes", "Volumes", "Sessions", "Kubernetes", "Backups", "Mirrors"]
     expect(tab.rows("Fastest-growing directories").first).to_contain_text("test:inode ")
     assert not re.search("checkpoints|speech", tab.page.content())
     for path in ("/space", "/quotas", "/trash", "/changelog"):
@@ -248,6 +275,7 @@ def test_a_tenant_sees_only_its_directory(tab):
     assert not re.search("datasets|checkpoints", tab.page.content())
     for path in ("/space?path=models", "/space?path=speech/../models", "/space?volume=remote", "/sessions", "/nodes", "/trash"):
         assert tab.open(path).status == 403, path
+    assert tab.open("/kubernetes").status == 403
 
 
 def test_hostile_names_are_only_text(admin, scene):
@@ -347,6 +375,7 @@ def test_every_page_suits_phones_screen_readers_and_the_dark(admin):
     admin.open("/sessions")
     session = admin.rows("Sessions").first.get_by_role("link").get_attribute("href")
     paths = [session if one.path == "/session" else f"{one.path}?volume=test" for one in PAGES]
+    paths = [f"{path}&search=refused" if path.startswith("/kubernetes") else path for path in paths]  # fewer rows are faster
     for path in (*paths, "/space?volume=test&path=builds", "/quota?volume=test", "/login?code=used"):
         page.set_viewport_size(LAPTOP)
         page.emulate_media(color_scheme="light")

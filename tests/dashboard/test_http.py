@@ -80,6 +80,11 @@ async def test_the_errors_of_a_session_include_those_of_its_store(cluster, admin
     assert re.search(r'data-label="Errors/s"[^>]*>\d', page.body)
 
 
+def test_kubernetes_has_no_page_without_access_to_it(admin):
+    assert "Kubernetes" not in admin.get("/").text
+    assert admin.get("/kubernetes").status == 404
+
+
 def test_nothing_is_shown_without_a_login(served):
     stranger = Visitor(served.origin)
     stranger.cookie = f"keelfs{served.origin.rpartition(':')[2]}=guess"

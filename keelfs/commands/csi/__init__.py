@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import typer
 
-from keelfs.commands.csi import controller, meta, node
+from keelfs.commands.csi import controller, meta, node, sidecar
 
 app = typer.Typer(help="Run the parts of the Kubernetes driver.", no_args_is_help=True)
 app.command("controller")(controller.controller)
 app.command("node")(node.node)
 app.command("setup")(meta.setup)
 app.command("join")(meta.join)
+app.command("webhook")(sidecar.webhook)
+app.command("mounter")(sidecar.mounter)

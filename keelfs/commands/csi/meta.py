@@ -21,6 +21,7 @@ def setup(
     replicas: Annotated[int, typer.Option(min=1, max=9, help="Number of metadata pods.")] = 3,
     days: Annotated[int, typer.Option(min=1, help="Days until a new certificate expires.")] = 365,
     client: Annotated[list[str] | None, typer.Option(help="Also issue a Secret for this identity. May be repeated.")] = None,
+    operator: Annotated[str, typer.Option(help="The same, and give this identity the role operator.")] = "",
     volume: Annotated[str, typer.Option(help="Create this volume if it is missing, and give the driver a grant for it.")] = "",
     store: Annotated[str, typer.Option(help="Object store of the volume.")] = "",
     data_access: Annotated[Literal["direct", "presigned"], typer.Option(help="How mounts reach the store.")] = "presigned",
@@ -39,7 +40,7 @@ def setup(
         "backup_interval_s": int(parse_duration(backup_interval)),
         "backup_count": backups,
     }
-    asyncio.run(set_up(replicas, client or (), days, volume, settings))
+    asyncio.run(set_up(replicas, [*(client or ()), *filter(None, [operator])], days, volume, settings, operator))
 
 
 def join(

@@ -18,6 +18,7 @@ from keelfs.background import Ready
 from keelfs.commands.connection import AdminOption, ServerArgument
 from keelfs.console import say, show
 from keelfs.exit_codes import ExitCode
+from keelfs.kubernetes.names import NAMESPACE
 from keelfs.logs import configure_logs
 from keelfs.settings import settings
 from keelfs.target import server_admin_addresses, settings_for
@@ -27,6 +28,7 @@ if TYPE_CHECKING:
     from fuseclient.tls import TlsFiles
     from keelfs.dashboard.clients import Clients
     from keelfs.dashboard.logins import Logins
+    from keelfs.kubernetes.view.observer import Observer
 
 
 def dashboard(
@@ -40,6 +42,10 @@ def dashboard(
     allow_actions: Annotated[
         bool, typer.Option("--allow-actions", help="Let visitors make the changes that their roles and logins allow.")
     ] = False,
+    kubernetes: Annotated[
+        bool, typer.Option("--kubernetes", help="Show pods and claims, with this pod's service account or $KUBECONFIG.")
+    ] = False,
+    driver_namespace: Annotated[str, typer.Option(help="Namespace of the Kubernetes driver.")] = NAMESPACE,
     admin_at: AdminOption = "",
     behind: Annotated[Path | None, typer.Option("--socket", hidden=True)] = None,
     ready_fd: Annotated[int, typer.Option(hidden=True)] = -1,
@@ -59,7 +65,8 @@ def dashboard(
         return
     host, port = _address(address, tls, cert, key)
     _require_role(clients)
-    made = Dashboard(clients, Options(cert is not None, frozenset({*names, host.lower()}), allow_actions))
+    observer = _observer(driver_namespace) if kubernetes else None
+    made = Dashboard(clients, Options(cert is not None, frozenset({*names, host.lower()}), allow_actions, observer))
     with serving.on_port(host, port) as listening:
         shown = socket.gethostname() if host in ("0.0.0.0", "::") else host
         origin = f"{'https' if cert else 'http'}://{Address(shown, listening.getsockname()[1])}"
@@ -69,6 +76,13 @@ def dashboard(
             Ready(ready_fd).tell()
 
         serving.serve(made.app, listening, cert, key, ready)
+
+
+def _observer(namespace: str) -> Observer:
+    from keelfs.kubernetes.api import Api
+    from keelfs.kubernetes.view.observer import Observer
+
+    return Observer(Api.connect("dashboard"), namespace)
 
 
 def _address(listen: str, tls: TlsFiles | None, cert: Path | None, key: Path | None) -> tuple[str, int]:
@@ -109,7 +123,7 @@ def _announce(origin: str, logins: Logins, tls: TlsFiles | None, allow_actions: 
         show(origin)
         return
     say(f"the dashboard is at {origin}; visitors get a token for it with: keelfs token login")
-    if "JOURNAL_STREAM" in os.environ and not sys.stdout.isatty():  # under systemd, stdout is a log
+    if {"JOURNAL_STREAM", "KUBERNETES_SERVICE_HOST"} & os.environ.keys() and not sys.stdout.isatty():  # stdout is a log
         return
     with contextlib.suppress(ClientError):  # a node's certificate cannot sign a login
         code = logins.offer(sign_login(tls, time.time(), actions=allow_actions))

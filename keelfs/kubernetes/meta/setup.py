@@ -30,8 +30,10 @@ _CHANGEABLE: Final = ("backup_interval_s", "backup_count")
 _WAIT_S: Final = 300.0
 
 
-async def set_up(replicas: int, clients: Sequence[str], days: int, volume: str, settings: dict[str, Any]) -> None:
-    """Without a `volume`, only the Secrets and the record. Raises ClientError."""
+async def set_up(
+    replicas: int, clients: Sequence[str], days: int, volume: str, settings: dict[str, Any], operator: str
+) -> None:
+    """Without a `volume`, only the Secrets and the record. `operator`: one of the clients, or empty. Raises ClientError."""
     kubernetes = api.Api.connect("setup")
     try:
         secrets = await _write_secrets(kubernetes, issuing.Wanted(kubernetes.namespace, replicas, clients, days))
@@ -44,6 +46,8 @@ async def set_up(replicas: int, clients: Sequence[str], days: int, volume: str, 
             await _record(kubernetes, await asyncio.to_thread(_cluster_id, cluster))
             if volume:
                 await asyncio.to_thread(_first_volume, cluster, volume, settings)
+            if operator:
+                await asyncio.to_thread(cluster.add_grant, grants.encode(Grant(operator, Role.OPERATOR)))
     finally:
         await kubernetes.close()
 

@@ -33,6 +33,27 @@ meta:
     prometheus.io/scrape: "true"
     prometheus.io/port: "7423"
 
+# Sidecars, for nodes without the driver's node part.
+webhook:
+  enabled: false
+  replicas: 2
+  tokenTtl: 12h
+  defaults: {}  # mount settings for classes that lack them, such as mountMemoryLimit
+  resources:
+    requests: {cpu: 50m, memory: 128Mi}
+  nodeSelector: {}
+  tolerations: []
+
+dashboard:
+  enabled: false
+  secret: keelfs-client-dashboard  # with the role operator
+  httpsSecret: ""  # a TLS Secret; empty: reach the dashboard with kubectl port-forward
+  allowActions: false
+  resources:
+    requests: {cpu: 50m, memory: 192Mi}
+  nodeSelector: {}
+  tolerations: []
+
 # The first volume.
 volume:
   name: main
@@ -59,7 +80,7 @@ storageClass:
 node:
   kubeletDir: /var/lib/kubelet
   kubeletPort: 10250  # 0: read pods from the API server
-  secrets: []  # more node-stage Secrets, as NAME or NAMESPACE/NAME, whose rotation reaches running mounts
+  secrets: []  # more node-stage Secrets, as NAME or NAMESPACE/NAME, that the nodes and the webhook may read
   admissionPolicy: true  # confines each node to its own mount pods
   registrarImage: ""  # of the standard node-driver-registrar; empty: the driver registers itself
   priorityClassName: system-node-critical  # also of the mount pods

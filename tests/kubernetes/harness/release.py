@@ -18,7 +18,11 @@ if TYPE_CHECKING:
 
 STORE: Final = f"s3://keelfs?endpoint={S3_ENDPOINT}"
 #: Three metadata pods on two nodes.
-VALUES: Final = {"store": {"url": STORE, "secret": "bucket"}, "meta": {"antiAffinity": "preferred", "minReadySeconds": 0}}
+VALUES: Final = {
+    "store": {"url": STORE, "secret": "bucket"},
+    "meta": {"antiAffinity": "preferred", "minReadySeconds": 0},
+    "webhook": {"enabled": True, "replicas": 1},
+}
 
 
 class Release:

@@ -21,6 +21,9 @@ template:
           {{- range $.Values.certificates.clients }}
           - --client={{ . }}
           {{- end }}
+          {{- if $.Values.dashboard.enabled }}
+          - --operator=dashboard
+          {{- end }}
           {{- range rest . }}
           - {{ quote . }}
           {{- end }}

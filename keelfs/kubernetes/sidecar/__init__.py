@@ -1,0 +1,1 @@
+"""Mounts inside an application's pod, for nodes without the driver's node part (docs/KUBERNETES.md#sidecars)."""

@@ -1,0 +1,120 @@
+{{- if .Values.webhook.enabled }}
+{{- $webhook := .Values.webhook }}
+# The webhook writes its certificate into this Secret, and into the configuration below.
+apiVersion: v1
+kind: Secret
+metadata:
+  name: keelfs-webhook
+  namespace: {{ .Release.Namespace }}
+  labels: {{- include "keelfs.labels" (list . "webhook") | nindent 4 }}
+---
+apiVersion: admissionregistration.k8s.io/v1
+kind: MutatingWebhookConfiguration
+metadata:
+  name: keelfs-webhook
+  labels: {{- include "keelfs.labels" (list . "webhook") | nindent 4 }}
+webhooks:
+  {{- range list "pod" "namespace" }}
+  - name: {{ . }}.sidecar.keelfs.io
+    admissionReviewVersions: [v1]
+    clientConfig:
+      service: {name: keelfs-webhook, namespace: {{ $.Release.Namespace }}, path: /mutate}
+    rules:
+      - {apiGroups: [""], apiVersions: [v1], resources: [pods], operations: [CREATE], scope: Namespaced}
+    matchConditions:
+      - name: has-claims
+        expression: has(object.spec.volumes) && object.spec.volumes.exists(v, has(v.persistentVolumeClaim) || has(v.ephemeral))
+    sideEffects: None
+    reinvocationPolicy: IfNeeded
+    timeoutSeconds: 10
+    namespaceSelector:
+      matchExpressions:
+        - {key: kubernetes.io/metadata.name, operator: NotIn, values: [kube-system, {{ $.Release.Namespace }}]}
+        {{- if eq . "namespace" }}
+        - {key: keelfs.io/sidecar, operator: In, values: ["true"]}
+    objectSelector:
+      matchExpressions:
+        - {key: keelfs.io/sidecar, operator: NotIn, values: ["true", "false"]}
+    failurePolicy: Ignore  # these pods may have nothing to do with KeelFS
+    {{- else }}
+    objectSelector:
+      matchLabels: {keelfs.io/sidecar: "true"}
+    failurePolicy: Fail
+    {{- end }}
+  {{- end }}
+---
+apiVersion: v1
+kind: Service
+metadata:
+  name: keelfs-webhook
+  namespace: {{ .Release.Namespace }}
+  labels: {{- include "keelfs.labels" (list . "webhook") | nindent 4 }}
+spec:
+  selector: {{- include "keelfs.selector" (list . "webhook") | nindent 4 }}
+  ports:
+    - {name: https, port: 443, targetPort: https}
+---
+apiVersion: apps/v1
+kind: Deployment
+metadata:
+  name: keelfs-webhook
+  namespace: {{ .Release.Namespace }}
+  labels: {{- include "keelfs.labels" (list . "webhook") | nindent 4 }}
+spec:
+  replicas: {{ $webhook.replicas }}
+  selector:
+    matchLabels: {{- include "keelfs.selector" (list . "webhook") | nindent 6 }}
+  template:
+    metadata:
+      labels: {{- include "keelfs.labels" (list . "webhook") | nindent 8 }}
+    spec:
+      {{- include "keelfs.podDefaults" . | nindent 6 }}
+      serviceAccountName: keelfs-webhook
+      nodeSelector: {{ toJson $webhook.nodeSelector }}
+      tolerations: {{ toJson $webhook.tolerations }}
+      topologySpreadConstraints:
+        - maxSkew: 1
+          topologyKey: kubernetes.io/hostname
+          whenUnsatisfiable: ScheduleAnyway
+          labelSelector:
+            matchLabels: {{- include "keelfs.selector" (list . "webhook") | nindent 14 }}
+      containers:
+        - name: webhook
+          {{- include "keelfs.container" . | nindent 10 }}
+          args:
+            - csi
+            - webhook
+            - --image={{ include "keelfs.image" . }}
+            - --pull-policy={{ .Values.image.pullPolicy }}
+            - --token-ttl={{ $webhook.tokenTtl }}
+            {{- range $name, $value := $webhook.defaults }}
+            - --default={{ $name }}={{ $value }}
+            {{- end }}
+          ports:
+            - {name: https, containerPort: 9443}
+          startupProbe:
+            httpGet: {path: /healthz, port: https, scheme: HTTPS}
+            periodSeconds: 1
+            timeoutSeconds: 5
+            failureThreshold: 300
+          livenessProbe:
+            httpGet: {path: /healthz, port: https, scheme: HTTPS}
+            timeoutSeconds: 10
+            failureThreshold: 6
+          lifecycle:
+            preStop: {exec: {command: [sleep, "3"]}}  # until the API servers have stopped calling this pod
+          resources: {{ toJson $webhook.resources }}
+{{- if gt (int $webhook.replicas) 1 }}
+---
+apiVersion: policy/v1
+kind: PodDisruptionBudget
+metadata:
+  name: keelfs-webhook
+  namespace: {{ .Release.Namespace }}
+  labels: {{- include "keelfs.labels" (list . "webhook") | nindent 4 }}
+spec:
+  maxUnavailable: 1
+  selector:
+    matchLabels: {{- include "keelfs.selector" (list . "webhook") | nindent 6 }}
+{{- end }}
+{{- end }}

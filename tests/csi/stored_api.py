@@ -1,0 +1,119 @@
+"""A Kubernetes API server that only stores objects. It ignores selectors. tests/kubernetes has the real one."""
+
+from __future__ import annotations
+
+import base64
+import contextlib
+import json
+import threading
+from collections import Counter
+from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from typing import TYPE_CHECKING, Any
+from urllib.parse import parse_qsl, urlsplit
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+    from pathlib import Path
+
+Json = dict[str, Any]
+
+
+def _key(one: Json) -> tuple[str, str, str]:
+    plural = one["kind"].lower() + ("es" if one["kind"].endswith("s") else "s")
+    return plural, one["metadata"].get("namespace", ""), one["metadata"].get("name") or one["metadata"]["generateName"]
+
+
+class StoredApi(ThreadingHTTPServer):
+    def __init__(self, home: Path) -> None:
+        super().__init__(("127.0.0.1", 0), _Handler)
+        self.objects: dict[tuple[str, str, str], Json] = {}  # by plural, namespace and name
+        self.changes: list[tuple[str, str, Json]] = []  # plural, type, object. A version is a length of this list
+        self.lists: Counter[str] = Counter()
+        self.refusal = 0  # a status for all requests
+        self.changed = threading.Condition()
+        self.kubeconfig = home / "kubeconfig"
+        config = {
+            "clusters": [{"name": "c", "cluster": {"server": f"http://127.0.0.1:{self.server_port}"}}],
+            "users": [{"name": "u", "user": {"token": "t"}}],
+            "contexts": [{"name": "x", "context": {"cluster": "c", "user": "u", "namespace": "keelfs"}}],
+        }
+        self.kubeconfig.write_text(json.dumps(config | {"current-context": "x"}))
+
+    def put(self, *objects: Json, change: str = "MODIFIED") -> None:
+        with self.changed:
+            for one in objects:
+                for key, text in one.pop("stringData", {}).items():
+                    one.setdefault("data", {})[key] = base64.b64encode(text.encode()).decode()
+                one["metadata"]["resourceVersion"] = str(len(self.changes) + 1)
+                self.changes.append((_key(one)[0], change, one))
+                self.objects[_key(one)] = one
+                if change == "DELETED":
+                    del self.objects[_key(one)]
+            self.changed.notify_all()
+
+    def all(self, plural: str) -> list[Json]:
+        with self.changed:
+            return [one for key, one in self.objects.items() if key[0] == plural]
+
+
+class _Handler(BaseHTTPRequestHandler):
+    server: StoredApi
+
+    def _serve(self) -> None:
+        url = urlsplit(self.path)
+        parts, query = url.path.partition("/v1/")[2].split("/"), dict(parse_qsl(url.query))
+        namespace, plural, name = (*(parts[1:] if parts[0] == "namespaces" else ["", *parts]), "")[:3]
+        body = json.loads(self.rfile.read(int(self.headers.get("Content-Length", 0))) or "{}")
+        old = self.server.objects.get((plural, namespace, name))
+        if self.server.refusal or (name and old is None):
+            self._answer({"message": "refused or not found"}, self.server.refusal or 404)
+        elif self.command == "GET":
+            self._answer(old) if old else self._watch(plural, query) if "watch" in query else self._list(plural, query)
+        elif old and old.get("type") != body.get("type"):
+            self._answer({"message": "type: field is immutable"}, 422)
+        else:
+            self.server.put((old or {}) | body | {"metadata": (old or {}).get("metadata", {}) | body["metadata"]})
+            self._answer(body)
+
+    do_GET = do_PUT = do_POST = do_PATCH = _serve
+
+    def _list(self, plural: str, query: dict[str, str]) -> None:
+        version, found = len(self.server.changes), self.server.all(plural)
+        start = int(query.get("continue", 0))
+        end = start + int(query["limit"])
+        self.server.lists[plural] += not start
+        metadata = {"resourceVersion": str(version), "continue": str(end) if end < len(found) else ""}
+        self._answer({"items": found[start:end], "metadata": metadata})
+
+    def _watch(self, plural: str, query: dict[str, str]) -> None:
+        self._answer(None)
+        version = int(query["resourceVersion"])
+        with self.server.changed, contextlib.suppress(OSError):
+            while not self.server.refusal:
+                for kind, change, one in self.server.changes[version:]:
+                    if kind == plural:
+                        self.wfile.write(json.dumps({"type": change, "object": one}).encode() + b"\n")
+                version = len(self.server.changes)
+                self.server.changed.wait(0.2)
+
+    def _answer(self, body: Json | None, status: int = 200) -> None:
+        with contextlib.suppress(OSError):
+            self.send_response(status)
+            self.end_headers()
+            self.wfile.write(b"" if body is None else json.dumps(body).encode())
+
+    def log_message(self, *_: object) -> None:
+        pass
+
+
+@contextlib.contextmanager
+def stored_api(home: Path) -> Iterator[StoredApi]:
+    with StoredApi(home) as server:
+        thread = threading.Thread(target=server.serve_forever, args=(0.01,))
+        thread.start()
+        try:
+            yield server
+        finally:
+            server.refusal = 503  # ends the watches
+            server.shutdown()
+            thread.join()

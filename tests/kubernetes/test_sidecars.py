@@ -1,0 +1,207 @@
+"""Sidecars in real pods."""
+
+from __future__ import annotations
+
+import base64
+import json
+
+import pytest
+
+from metaserver.access import tokens
+from tests.kubernetes.harness.api import Refused
+from tests.kubernetes.harness.containers import WORKLOAD
+from tests.kubernetes.harness.namespace import eventually
+
+ASKS = {"keelfs.io/sidecar": "true"}
+FILE_SYSTEM, MOUNTER = "keelfs-fs-data", "keelfs-mounter"
+#: Keeps one file open, and stops at the first error.
+WRITER = "trap exit TERM; exec 3>>/data/log; while :; do echo line >&3; sync /data/log; sleep 0.2; done"
+CLAIM_SPEC = {"storageClassName": "keelfs", "accessModes": ["ReadWriteMany"], "resources": {"requests": {"storage": "1Gi"}}}
+
+
+@pytest.fixture
+def team(release, namespace):
+    """A namespace that asks for sidecars, with the claim `data`."""
+    namespace.patch("namespace", namespace.name, {"metadata": {"labels": ASKS}})
+    namespace.claim("data")
+    return namespace
+
+
+def container(name, script, *mounts):
+    given = [{"name": "data", "mountPath": "/data"} | one for one in mounts or [{}]]
+    return {"name": name, "image": WORKLOAD, "command": ["sh", "-ec", script], "volumeMounts": given}
+
+
+def status_of(pod, name):
+    return next(one for one in pod["status"]["initContainerStatuses"] if one["name"] == name)
+
+
+def mounts_of(kubernetes, pod):
+    return [one for node in kubernetes.nodes.values() for one in node.mounts() if pod["metadata"]["uid"] in str(one.point)]
+
+
+def send(kubernetes, team, signal, *names):
+    """To all processes of these containers of the pod `app`. Returns when they run again."""
+    pod = team.get("pod", "app")
+    before = [status_of(pod, name) for name in names]
+    kills = (f"ctr -n k8s.io tasks kill --all -s {signal} {one['containerID'].rpartition('/')[2]}" for one in before)
+    kubernetes.nodes[pod["spec"]["nodeName"]].run("sh", "-ec", "; ".join(kills))
+    return lambda: team.wait(
+        "pod",
+        "app",
+        lambda now: all(
+            (new := status_of(now, one["name"]))["started"] and new["restartCount"] > one["restartCount"] for one in before
+        ),
+    )
+
+
+def still_writes(team):
+    size = team.sh("app", "stat -c %s /data/log", container="main")
+    eventually(lambda: team.sh("app", "stat -c %s /data/log", container="main") != size, "another line")
+
+
+def test_a_job_sees_its_claim_first_stores_everything_and_leaves_nothing(kubernetes, release, team):
+    """The claim is not bound yet, and the last files are never synced."""
+    write = "grep -q '/data fuse.keelfs' /proc/mounts; cat /data/first; mkdir /data/out"
+    write += "; for n in $(seq 50); do seq 9999 >/data/out/$n; done"
+    pod = {
+        "restartPolicy": "Never",
+        "terminationGracePeriodSeconds": 300,  # for a busy machine
+        "securityContext": {"runAsUser": 1000, "runAsNonRoot": True},
+        "initContainers": [container("first", "echo hello >/data/first")],
+        "containers": [container("main", write)],
+        "volumes": [{"name": "data", "persistentVolumeClaim": {"claimName": "data"}}],
+    }
+    job = {"backoffLimit": 0, "template": {"metadata": {"labels": ASKS}, "spec": pod}}
+    team.apply({"apiVersion": "batch/v1", "kind": "Job", "metadata": {"name": "job"}, "spec": job})
+    assert team.wait("job", "job", lambda job: job["status"].get("succeeded") or job["status"].get("failed"))["status"].get(
+        "succeeded"
+    )
+    (ended,) = team.list("pod")
+    assert [status_of(ended, name)["state"]["terminated"]["exitCode"] for name in (FILE_SYSTEM, MOUNTER)] == [0, 0]
+    assert "all data is stored" in team.logs(ended["metadata"]["name"], MOUNTER)
+    volume = team.get("pv", team.get("pvc", "data")["spec"]["volumeName"])["spec"]["csi"]
+    summary = release.keelfs("summary", f"keel://localhost/main/{volume['volumeAttributes']['path']}/out", "--json")
+    stored = json.loads(summary.stdout)
+    assert (stored["files"], stored["bytes"] >= 50 * 48_888) == (50, True)
+    eventually(lambda: not mounts_of(kubernetes, ended), "the end of the pod's mounts")
+
+
+@pytest.mark.soak
+def test_programs_only_pause_when_a_worker_or_either_container_is_killed(kubernetes, team):
+    team.pod("app", "data", script=WRITER, terminationGracePeriodSeconds=30)
+    team.wait_ready("app")
+    team.sh(
+        "app", "for p in /proc/[0-9]*; do [ $p = /proc/1 -o $p = /proc/$$ ] || kill -9 ${p#/proc/}; done", container=FILE_SYSTEM
+    )
+    still_writes(team)
+    assert status_of(team.get("pod", "app"), FILE_SYSTEM)["restartCount"] == 0
+    for name in (FILE_SYSTEM, MOUNTER, FILE_SYSTEM):
+        send(kubernetes, team, "KILL", name)()
+        still_writes(team)
+    pod = team.get("pod", "app")
+    team.delete("pod", "app")
+    assert not mounts_of(kubernetes, pod)
+
+
+@pytest.mark.soak
+def test_a_lost_mount_is_replaced_and_one_that_no_sidecar_unmounts_is_removed(kubernetes, team):
+    team.pod("app", "data")
+    team.wait_ready("app")
+    team.sh("app", "echo kept >/data/file; sync /data/file /data", container="main")
+    send(kubernetes, team, "KILL", FILE_SYSTEM, MOUNTER)()
+    assert team.sh("app", "cat /data/file", container="main") == "kept"
+    send(kubernetes, team, "STOP", FILE_SYSTEM, MOUNTER)  # so they miss SIGTERM
+    pod = team.get("pod", "app")
+    team.delete("pod", "app")
+    assert not mounts_of(kubernetes, pod)
+    team.pod("next", "data")
+    team.wait_ready("next")
+    assert team.sh("next", "cat /data/file", container="main") == "kept"
+
+
+@pytest.mark.soak
+def test_several_claims_with_sub_paths_read_only_and_ephemeral(team):
+    team.claim("fixed")
+    volumes = [
+        {"name": "data", "persistentVolumeClaim": {"claimName": "data"}},
+        {"name": "fixed", "persistentVolumeClaim": {"claimName": "fixed", "readOnly": True}},
+        {"name": "scratch", "ephemeral": {"volumeClaimTemplate": {"spec": CLAIM_SPEC}}},
+    ]
+    mounts = [{"name": name, "mountPath": f"/{name}"} for name in ("data", "fixed", "scratch")]
+    mounts += [{"mountPath": "/sub", "subPath": "a/b"}, {"mountPath": "/view", "readOnly": True}]
+    spec = {"containers": [container("main", "trap exit TERM; sleep 999 & wait", *mounts)], "volumes": volumes}
+    name = team.api.call("POST", team.api.path("pod", team.name), {"metadata": {"generateName": "app-"}, "spec": spec})[
+        "metadata"
+    ]["name"]
+    team.wait_ready(name)
+    assert (
+        team.sh(name, "echo x >/sub/f; flock /sub/f cat /view/a/b/f; touch /scratch/s; ls /scratch", container="main") == "x\ns"
+    )
+    for path in ("/fixed/f", "/view/f"):
+        assert "Read-only" in team.exec(name, "touch", path, container="main", check=False).stderr
+    assert team.sh(name, "grep CapEff /proc/1/status", container=FILE_SYSTEM).endswith("0" * 16)
+    team.delete("pod", name)
+    eventually(lambda: len(team.list("secret")) == len(team.list("pvc")) == 2, "the end of the ephemeral claim and its token")
+
+
+@pytest.mark.soak
+def test_tokens_are_renewed_also_for_a_deleted_claim_which_ends_with_its_last_pod(release, team):
+    def token():
+        return tokens.parse(base64.b64decode(team.get("secret", "keelfs-token-data")["data"]["token"]).decode())
+
+    release.install({"webhook": {"tokenTtl": "45s", "replicas": 2}})
+    try:
+        team.pod("app", "data", script=WRITER)
+        team.wait_ready("app")
+        first = token()
+        team.delete("pvc", "data", wait=False)
+        eventually(lambda: token().starts_s > first.expires_s + 5, "the end of the first token")
+        still_writes(team)
+    finally:
+        release.install()
+    team.delete("pod", "app")
+    eventually(lambda: not team.list("pvc") and not team.list("secret"), "the end of the claim and its token")
+
+
+@pytest.mark.soak
+def test_dry_runs_and_pods_that_pod_security_refuses_get_no_token(team):
+    spec = {
+        "containers": [container("main", "true")],
+        "volumes": [{"name": "data", "persistentVolumeClaim": {"claimName": "data"}}],
+    }
+    tried = team.api.call("POST", team.api.path("pod", team.name) + "?dryRun=All", {"metadata": {"name": "dry"}, "spec": spec})
+    assert tried["spec"]["initContainers"][-1]["name"] == MOUNTER
+    team.patch("namespace", team.name, {"metadata": {"labels": {"pod-security.kubernetes.io/enforce": "baseline"}}})
+    with pytest.raises(Refused, match=f"privileged.*{MOUNTER}"):
+        team.pod("app", "data")
+    assert not team.list("secret")
+
+
+@pytest.mark.soak
+def test_without_the_webhook_only_pods_that_ask_for_sidecars_wait(release, team):
+    release.namespace.patch("deployment", "keelfs-webhook", {"spec": {"replicas": 0}})
+    try:
+        eventually(lambda: not release.namespace.list("pod", "app.kubernetes.io/component=webhook"), "the end of the webhook")
+        team.pod("unlabelled", "data")
+        spec = team.get("pod", "unlabelled")["spec"]
+        with pytest.raises(Refused, match="failed calling webhook"):
+            team.apply({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": "asks", "labels": ASKS}, "spec": spec})
+    finally:
+        release.install()
+
+
+@pytest.mark.soak
+def test_the_webhook_can_neither_read_nor_write_other_secrets(release, team):
+    def refusal(namespace, *words, stdin=""):
+        return namespace.kubectl("--as=system:serviceaccount:keelfs:keelfs-webhook", *words, stdin=stdin, check=False).stderr
+
+    theirs = {"apiVersion": "v1", "kind": "Secret", "metadata": {"name": "keelfs-token-theirs"}}
+    team.apply(theirs)
+    assert "Forbidden" in refusal(team, "get", "secret", "keelfs-token-theirs")
+    assert "Forbidden" in refusal(release.namespace, "get", "secret", "keelfs-admin")
+    assert "may write only tokens" in refusal(team, "create", "secret", "generic", "other")
+    path = team.api.path("secret", team.name, "keelfs-token-theirs")
+    assert "immutable" in refusal(
+        team, "replace", f"--raw={path}", "-f", "-", stdin=json.dumps(theirs | {"type": "keelfs.io/token"})
+    )
