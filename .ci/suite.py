@@ -49,6 +49,7 @@ GROUPS: Final[tuple[tuple[str, ...], ...]] = (
     ("tests/test_docs_examples.py",),
     ("tests/fuse",),
     ("tests/pairs",),
+    ("tests/takeover",),
     ("tests/integration/test_cluster_damage.py",),
     ("tests/integration/test_cluster_network.py", "tests/integration/test_cluster_slow.py"),
     ("tests/integration",),
@@ -70,6 +71,7 @@ GROUPS: Final[tuple[tuple[str, ...], ...]] = (
 #: Folders and files of tests/ that create volumes and mount them.
 MOUNTING: Final = frozenset(
     {"keelfs", "integration", "fuse", "pairs", "fsck", "jepsen", "monitoring", "dashboard", "activity", "test_docs_examples.py"}
+    | {"takeover"}
 )
 
 _CLONE_NEWNS: Final = 0x20000

@@ -16,7 +16,6 @@ import json
 import os
 import signal
 import socket
-import sys
 import time
 from pathlib import Path
 from typing import TYPE_CHECKING, Final, NoReturn
@@ -40,7 +39,7 @@ class Child:
     def __init__(
         self,
         make: Callable[[socket.socket], Worker],
-        serve: Callable[[Worker, Callable[[], None]], int],
+        serve: Callable[[Worker], int],
         *,
         dies_with_parent: bool,
     ) -> None:
@@ -129,7 +128,7 @@ class Child:
 def _run(
     channel: socket.socket,
     make: Callable[[socket.socket], Worker],
-    serve: Callable[[Worker, Callable[[], None]], int],
+    serve: Callable[[Worker], int],
     parent: int,
 ) -> NoReturn:
     """`parent`: the process with which the worker dies, or 0."""
@@ -141,16 +140,7 @@ def _run(
             ctypes.CDLL(None).prctl(_PR_SET_PDEATHSIG, int(signal.SIGKILL), 0, 0, 0)
             if os.getppid() != parent:
                 os._exit(1)
-        inherited = set(sys.modules)
-        worker = make(channel)
-
-        def ready() -> None:
-            tell(
-                channel,
-                {"continues": worker.continues, "modules": [name for name in list(sys.modules) if name not in inherited]},
-            )
-
-        tell(channel, {"exit_code": serve(worker, ready)})
+        tell(channel, {"exit_code": serve(make(channel))})
     except BaseException as error:
         exit_after(channel, error)
     os._exit(0)

@@ -15,6 +15,7 @@ from fuseclient.errors import ClientError, FsError
 from fuseclient.lease.leasing_client import LeasingClient
 from fuseclient.operations import FATTR_CTIME
 from fuseclient.session.meta_client import MetaClient, Timeouts
+from fuseclient.session.meta_stream import StreamEnd
 from fuseclient.session.session import NEVER, Limits, Session
 from fuseclient.takeover.changes import SavedSession
 from fuseclient.takeover.requests import CURRENT
@@ -23,7 +24,7 @@ from protos import meta_pb2 as pb
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
 
-    from fuseclient.session.dialer import Found
+    from fuseclient.session.dialer import Found, NotFound
     from fuseclient.takeover.journal import Journal
     from fuseclient.tls import Access
     from fuseclient.volume_url import VolumeUrl
@@ -117,16 +118,26 @@ class RecordingClient(MetaClient):
     inherited: list[tuple[pb.Request, _Answer]]
     #: The session in which earlier workers held their files open; 0 = none.
     inherited_session = 0
+    _needs_session = False
 
     @classmethod
     async def start(
-        cls, url: VolumeUrl, name: str, access: Access, consistency: pb.Consistency.ValueType, journal: Journal
+        cls,
+        url: VolumeUrl,
+        name: str,
+        access: Access,
+        consistency: pb.Consistency.ValueType,
+        journal: Journal,
+        *,
+        needs_session: bool,
     ) -> Self:
-        """Like `connect`. If the journal has a session, this waits for the servers however long it takes."""
+        """Like `connect`. If the journal has a session, this waits for the servers however long it takes.
+        `needs_session`: raise ClientError rather than begin another session."""
         client = cls(url, name, access, LoopClock(), random.Random(), Timeouts(), Limits(), consistency)
         client._journal, client._repeated, client.inherited = journal, [], []
         before, client._session = client._session, RecordedSession(Limits(), journal)
         client._session.on_unheard = before.on_unheard
+        client._needs_session = needs_session
         saved = journal.changes.session
         if saved is not None:
             client._restore(saved)
@@ -145,7 +156,7 @@ class RecordingClient(MetaClient):
             for name, response in outcomes.items()
             if name in _OPENING and response.attr
         ]
-        for ino in (*inherited_inodes(journal), *created):
+        for ino in (*journal.inherited_inodes, *created):
             self.hold(ino)
         self._clock.call_later(_CREATED_S, lambda: self._release_created(created))
 
@@ -204,6 +215,15 @@ class RecordingClient(MetaClient):
         super()._adopt(found)
         self._session.note(self.volume_id, self.root)
 
+    def _expire(self, why: str) -> None:
+        if self._task is None and self._needs_session:
+            raise ClientError(f"cannot resume the session with {self.url}: {why}. Use the mount's servers and identity")
+        super()._expire(why)
+
+    def _denial(self, failed: NotFound) -> str:
+        is_refused = self._task is None and failed.end in (StreamEnd.DENIED, StreamEnd.INCOMPATIBLE)
+        return self._why(failed) if is_refused else super()._denial(failed)
+
     def _denied(self, why: str) -> None:
         """A successor with wrong credentials must not give up the session: the next one may have the right ones."""
         if self._task is None:
@@ -228,9 +248,3 @@ class RecordingLeasingClient(RecordingClient, LeasingClient):
 
     def return_leases(self) -> None:
         self.router.held.return_all()
-
-
-def inherited_inodes(journal: Journal) -> set[int]:
-    """The files that a successor has to open again."""
-    opened = {handle.ino for handle in journal.handles.values()}
-    return opened | {file.ino for file in journal.writes.files} | {key.ino for key in journal.locks}

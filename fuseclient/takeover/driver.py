@@ -68,6 +68,7 @@ class RecordingDriver(KernelDriver):
         self._journal = journal
         self._recorded = journal.requests
         self._continues = False
+        self.instead_of_stop: Callable[[RecordingDriver], None] | None = None
         #: Handles of earlier workers, by the request that opened them.
         self._opened_by = {handle.unique: (handle.ino, fh) for fh, handle in journal.handles.items()}
         release = files.release
@@ -97,6 +98,12 @@ class RecordingDriver(KernelDriver):
     async def serve(self) -> None:
         asyncio.get_running_loop().call_soon(self._receive_resent)
         await super().serve()
+
+    async def stop(self) -> None:
+        if self.instead_of_stop is None:
+            await super().stop()
+        else:
+            self.instead_of_stop(self)
 
     def stop_reading(self) -> list[asyncio.Future[Any]]:
         """Leave further requests to a successor. Returns the operations under way, without waits for locks."""

@@ -37,7 +37,6 @@ from fuseclient.takeover.status import State, Status, read_status, write_status
 from fuseclient.takeover.worker import LEAVE_SIGNAL, Worker
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
     from pathlib import Path
 
     from fuseclient.volume_url import VolumeUrl
@@ -57,8 +56,8 @@ _log = structlog.get_logger(__name__)
 class Command(Protocol):
     """The command that runs the holder."""
 
-    def serve(self, worker: Worker, ready: Callable[[], None]) -> int:
-        """In a worker: serve the mount and return the exit code. Call `ready` when it answers. Raises ClientError."""
+    def serve(self, worker: Worker) -> int:
+        """In a worker: serve the mount and return the exit code. Raises ClientError."""
 
     def ready(self) -> None:
         """The holder's first worker serves."""
@@ -144,10 +143,8 @@ class Holder:
         """Whether the state directory belongs to the mount on the mountpoint. Resolving its last name would access it."""
         saved, given = load_saved(self._plan.directory), self._plan.mountpoint
         path = os.path.join(os.path.realpath(given.parent), given.name)
-        if saved is None or (saved.path != path and mounted_at(path) is None and saved.path != _link_target(path)):
-            return False
-        found = mounted_at(path) or mounted_at(saved.path)
-        return found is not None and found.device == saved.device
+        found = mounted_at(path) or mounted_at(_link_target(path))
+        return saved is not None and found is not None and found.device == saved.device
 
     def _try_lock(self) -> bool:
         try:
@@ -229,7 +226,15 @@ class Holder:
                 line.close()
             os.close(self._lock)
             replacing = None if plan.attach else replace_holder
-            return Worker(plan.directory, plan.url, self._fd, channel, is_proven=self._has_served, replace_holder=replacing)
+            return Worker(
+                plan.directory,
+                plan.url,
+                self._fd,
+                channel,
+                is_proven=self._has_served,
+                is_on_trial=self._predecessor is not None,
+                replace_holder=replacing,
+            )
 
         return Child(make, command.serve, dies_with_parent=plan.attach)
 
@@ -258,14 +263,15 @@ class Holder:
     def _serving(self, child: Child) -> None:
         self._status = replace(self._status, takeovers=self._status.takeovers + 1 if child.continues else 0)
         self._tell(State.SERVING)
+        if self._has_served:
+            return
+        self._has_served = True
+        self._command.ready()  # first: the predecessor removes the mount's record if that is still its own
         if self._predecessor is not None:
             with contextlib.suppress(OSError), self._predecessor as line:
                 line.sendall(_SERVING)
             self._predecessor = None
-        if not self._has_served:
-            self._has_served = True
-            self._command.ready()
-            child.import_modules()
+        child.import_modules()
 
     def _ended(self, exit_code: int) -> int:
         for name in (CONNECTION_FILE, JOURNAL_FILE, "request"):

@@ -61,6 +61,9 @@ class Journal:
         self.inherited_locks = [(key, fh) for key, handles in self.locks.items() for fh in handles]
         if self.changes.session is None:
             self.end_session()
+        opened = {handle.ino for handle in self.handles.values()}
+        #: The files that a successor has to open again.
+        self.inherited_inodes = opened | {file.ino for file in self.writes.files} | {key.ino for key in self.locks}
 
     def _load(self, found: list[Record]) -> None:
         changes: list[Record] = []

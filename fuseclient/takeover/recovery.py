@@ -13,7 +13,6 @@ import structlog
 
 from fuseclient.errors import FsError
 from fuseclient.session.meta_api import EXPIRED
-from fuseclient.takeover.client import inherited_inodes
 from protos import meta_pb2 as pb
 
 if TYPE_CHECKING:
@@ -28,10 +27,9 @@ _log = structlog.get_logger(__name__)
 
 async def recover(journal: Journal, meta: RecordingClient, files: FileSystem) -> None:
     """The session may end at any `await`. Then the journal drops what is lost, so read it anew after each."""
-    held = inherited_inodes(journal)
     await asyncio.gather(*(answer for _, answer in meta.inherited), return_exceptions=True)
     await asyncio.gather(*(_cancel_wait(journal, meta, seq) for seq in list(journal.waits)))
-    asked = {ino: meta.read(pb.Request(getattr=pb.GetAttr(ino=ino))) for ino in held}
+    asked = {ino: meta.read(pb.Request(getattr=pb.GetAttr(ino=ino))) for ino in journal.inherited_inodes}
     await asyncio.gather(*asked.values(), return_exceptions=True)
     for ino, answer in asked.items():
         error = answer.exception()

@@ -40,7 +40,8 @@ _SLAB_BYTES: Final = 17 << _LARGEST
 _FILE_BYTES: Final = _HEADER_BYTES + SLABS_MAX * _SLAB_BYTES
 _SLOT: Final = struct.Struct("<IQII")  # after the kind: checksum, order, bytes of the head, bytes of data
 _HEAD_AT: Final = 1 + _SLOT.size
-_CHECKED_BYTES: Final = 512  # of the data; all of it would cost large writes a third of their speed
+_PRIME: Final = 2**32 - 5  # folds the numbers of a slot into the checksum's first value
+_CHECKED_BYTES: Final = 512  # of the data; all of it would slow large writes down
 
 _log = structlog.get_logger(__name__)
 
@@ -98,7 +99,7 @@ class Slots:
         start = at + _HEAD_AT
         checked = self._map[start : start + min(head_bytes + min(data_bytes, _CHECKED_BYTES), room)]
         kind = self._map[at]
-        if _HEAD_AT + head_bytes + data_bytes > room or crc32(checked, kind + order + data_bytes) != checksum:
+        if _HEAD_AT + head_bytes + data_bytes > room or crc32(checked, (kind + order + data_bytes) % _PRIME) != checksum:
             raise Damaged(f"the record at byte {at} has a wrong checksum")
         return Record(at, kind, order, checked[:head_bytes])
 
@@ -118,7 +119,7 @@ class Slots:
         if size > _LARGEST or not (self._free[size] or self._grow(size)):
             return self._miss()
         at, memory = self._free[size].pop(), self._map
-        checksum = crc32(head, kind + order + count)
+        checksum = crc32(head, (kind + order + count) % _PRIME)
         if count:
             checksum = crc32(data[:_CHECKED_BYTES], checksum)
             memory[at + data_at : at + data_at + count] = data

@@ -12,6 +12,7 @@ import json
 import os
 import signal
 import socket
+import sys
 import time
 from typing import TYPE_CHECKING, Any, Final, NoReturn
 
@@ -78,16 +79,19 @@ class Worker:
         channel: socket.socket,
         *,
         is_proven: bool,
+        is_on_trial: bool,
         replace_holder: Callable[[int], None] | None,
     ) -> None:
-        """`fd`: None if this worker has to mount. `replace_holder` starts a holder with a descriptor; it is None if another
-        process owns the mount (--attach). Raises ClientError."""
+        """`fd`: None if this worker has to mount. `is_on_trial`: the previous holder goes on if this worker fails.
+        `replace_holder` starts a holder with a descriptor; it is None with --attach. Raises ClientError."""
         self.is_proven = is_proven
+        self._is_on_trial = is_on_trial
         self._directory = directory
         self._channel = channel
         self._replace_holder = replace_holder
         self._source = f"{url.volume}/{os.fsdecode(url.subdir)}"
         self._leaving: asyncio.Task[None] | None = None
+        self._modules = set(sys.modules)
         try:
             self._lock = lock_for_life(directory)
             if fd is None:
@@ -124,7 +128,7 @@ class Worker:
         self, url: VolumeUrl, name: str, access: Access, consistency: pb.Consistency.ValueType, *, leases: bool
     ) -> RecordingClient:
         kind = RecordingLeasingClient if leases else RecordingClient
-        self._meta = await kind.start(url, name, access, consistency, self.journal)
+        self._meta = await kind.start(url, name, access, consistency, self.journal, needs_session=self._is_on_trial)
         return self._meta
 
     async def recover(self, data: StoreDataPath, files: FileSystem, dirty_bytes_max: int) -> None:
@@ -153,15 +157,20 @@ class Worker:
         mounted = kernel_mount.Mount(saved.path, connection.fd, saved.device)
         mounted.set_read_ahead()
         is_owner = self._replace_holder is not None
-        driver = RecordingDriver(connection, files, chosen, self.journal, unmount=mounted.unmount, meter=meter)
+        driver = RecordingDriver(
+            connection, files, chosen, self.journal, unmount=mounted.unmount if is_owner else None, meter=meter
+        )
         driver.begin(saved.agreed, continues=self.continues)
         loop = asyncio.get_running_loop()
         loop.add_signal_handler(LEAVE_SIGNAL, self._leave, driver)
         if is_owner:
             loop.add_reader(self._channel, self._holder_died, driver, connection.fd)
         else:
-            driver.stop = lambda: self._left(driver)  # type: ignore[method-assign]
+            driver.instead_of_stop = self._leave
         trimming = loop.create_task(self._trim())
+        # Before the first request: the holder must not take a request that kills workers for a failure to start.
+        modules = [name for name in list(sys.modules) if name not in self._modules]
+        tell(self._channel, {"continues": self.continues, "modules": modules})
         yield driver
         trimming.cancel()
         if is_owner:

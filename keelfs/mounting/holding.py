@@ -53,9 +53,9 @@ class HeldMount:
         plan = Plan(directory, config.url, config.mountpoint, config.version, attach, fuse_fd if fuse_fd >= 0 else None)
         return Holder(plan, self).run()
 
-    def serve(self, worker: Worker, ready: Callable[[], None]) -> int:
+    def serve(self, worker: Worker) -> int:
         self._report.close()
-        return self._run(replace(self._config, worker=worker), ready)
+        return self._run(replace(self._config, worker=worker), lambda: None)
 
     def ready(self) -> None:
         self._on_ready()

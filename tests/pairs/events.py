@@ -16,6 +16,7 @@ import pytest
 
 from tests.cluster import DURABILITY, VOLUME
 from tests.integration import failing_apply
+from tests.takeover.held import Held
 from tests.waiting import wait_for
 
 if TYPE_CHECKING:
@@ -44,6 +45,12 @@ def killed_mount(stage: Stage) -> list[Path]:
     """The second one: what features hold open is at the first."""
     stage.cluster.kill_mount("two")
     stage.cluster.mount("two")
+    return []
+
+
+def killed_worker(stage: Stage) -> list[Path]:
+    """Of the first mount, with all that features hold open. Not in EVENTS, because it needs a stage with takeover."""
+    Held(stage.cluster, "one").crash()
     return []
 
 

@@ -22,7 +22,9 @@ class Stage:
     """A server, a volume with a trash, and two mounts of it. With a `directory`, all places are in it, and a token confines the
     first mount to it."""
 
-    def __init__(self, home: Path, directory: str = "") -> None:
+    def __init__(self, home: Path, directory: str = "", *, takeover: bool = False) -> None:
+        """`takeover`: the first mount has a holder."""
+        self._options = ("--state-dir", home / "one.state") if takeover else ()
         self.directory = directory
         self.cluster = Cluster(home)
         self._numbers = itertools.count(1)
@@ -31,13 +33,13 @@ class Stage:
     def start(self) -> None:
         self.cluster.start("--trash-days", "1")
         if not self.directory:
-            for name in ("one", "two"):
-                self.cluster.mount(name)
+            self.cluster.mount("one", *self._options)
+            self.cluster.mount("two")
             return
         (self.cluster.mount("two") / self.directory).mkdir()
         url, token = f"{self.cluster.url}/{self.directory}", self.cluster.home / "token"
         self.run("token", "create", url, "--out", token)
-        self.cluster.mount("one", "--token-file", token, url=url)
+        self.cluster.mount("one", "--token-file", token, *self._options, url=url)
 
     @property
     def tops(self) -> tuple[Path, Path]:

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from tests.pairs.events import EVENTS, killed_server
+from tests.pairs.events import EVENTS, killed_server, killed_worker
 from tests.pairs.features import FEATURES, NO_PAIRS, seen, small_attributes
 from tests.pairs.place import Stage
 
@@ -114,3 +114,16 @@ def test_events_while_everything_is_in_use_under_a_token(home: Path, events: tup
         for event in events:
             happen(confined, event, in_use)
         assert [line for line in confined.cluster.log("n1").splitlines() if "access denied" in line] == []
+
+
+@pytest.mark.parametrize(
+    ("directory", "events"),
+    [pytest.param("team", (), id="token"), pytest.param("", EVENTS, id="all", marks=pytest.mark.soak)],
+)
+def test_takeovers_while_everything_is_in_use(home: Path, directory: str, events: tuple[Event, ...]) -> None:
+    with Stage(home, directory, takeover=True) as held:
+        held.start()
+        in_use = use_all(held)
+        happen(held, killed_worker, in_use)
+        for event in events:
+            happen(held, lambda stage, event=event: event(stage) + killed_worker(stage), in_use)  # type: ignore[misc]

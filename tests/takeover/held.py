@@ -12,6 +12,9 @@ import sys
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+from fuseclient.takeover import records
+from fuseclient.takeover.journal import JOURNAL_FILE
+from fuseclient.takeover.slots import Damaged, Slots
 from fuseclient.takeover.status import State, Status, read_status
 from keelfs.mounting.mounted import MountRecord
 from tests.takeover import mortal
@@ -53,6 +56,12 @@ class Held:
     def serves(self, takeovers: int = 0) -> None:
         """Wait until a worker serves, after at least so many takeovers."""
         wait_for(lambda: (status := self.status).state is State.SERVING and status.takeovers >= takeovers, "a worker to serve")
+
+    def waits_for_lock(self) -> bool:
+        with contextlib.suppress(Damaged), contextlib.closing(Slots(self.state / JOURNAL_FILE)) as slots:  # it is in use
+            kinds = {record.kind for record in slots.load()}
+            return records.WAIT in kinds and records.CHANGE not in kinds
+        return False
 
     def kill_worker(self) -> None:
         for pid in children(self.holder):
@@ -108,11 +117,11 @@ class Mortal(Held):
 
 
 @contextlib.contextmanager
-def mounted(mount: Held, *options: object) -> Iterator[None]:
+def mounted(mount: Held, *options: object, url: str = "") -> Iterator[None]:
     cluster = mount.cluster
     cluster.mount_prefix = (sys.executable, "-P", mortal.__file__, str(mount.file)) if isinstance(mount, Mortal) else ()
     try:
-        cluster.mount(mount.name, "--state-dir", mount.state, *options)
+        cluster.mount(mount.name, "--state-dir", mount.state, *options, url=url)
     finally:
         cluster.mount_prefix = ()
     try:

@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Final
 import pytest
 
 from tests.takeover.held import Mortal, mounted, require_clean
+from tests.waiting import wait_for
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
@@ -180,8 +181,8 @@ def die_at_steps(mount: Mortal, case: Case, steps: Iterator[int], *, twice: bool
 
 
 @pytest.mark.parametrize("case", CASES, ids=lambda case: case.__name__)
-def test_death_at_every_fourth_step(mortal: Mortal, case: Case) -> None:
-    die_at_steps(mortal, case, itertools.count(1 + CASES.index(case) % 4, 4), twice=False)
+def test_death_at_every_sixth_step(mortal: Mortal, case: Case) -> None:
+    die_at_steps(mortal, case, itertools.count(1 + CASES.index(case) % 6, 6), twice=False)
 
 
 @pytest.mark.soak
@@ -189,3 +190,13 @@ def test_death_at_every_fourth_step(mortal: Mortal, case: Case) -> None:
 @pytest.mark.parametrize("case", CASES, ids=lambda case: case.__name__)
 def test_death_at_every_step(mortal: Mortal, case: Case, twice: bool) -> None:
     die_at_steps(mortal, case, itertools.count(1), twice=twice)
+
+
+@pytest.mark.soak
+def test_death_at_a_mirror(cluster: Cluster) -> None:
+    with cluster.mirror("site") as mirror:
+        mirror.server.start()
+        wait_for(lambda: not mirror.keelfs("volume", "show", mirror.url, check=False).returncode, "the mirror", every_s=0.2)
+        with mounted(mount := Mortal(cluster, "mirrored"), url=mirror.url):
+            for case in (exchange_names, append, close_locked):
+                die_at_steps(mount, case, itertools.count(1, 2), twice=False)

@@ -1,0 +1,111 @@
+"""The files of a state directory, without a mount: the journal's slots, the sockets, the status."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import threading
+from typing import TYPE_CHECKING
+
+import pytest
+
+from fuseclient.errors import ClientError
+from fuseclient.takeover import descriptors, records, slots
+from fuseclient.takeover.journal import JOURNAL_FILE, open_journal
+from fuseclient.takeover.slots import Damaged, Slots
+from fuseclient.takeover.status import STATUS_FILE, State, Status, read_status, write_status
+
+if TYPE_CHECKING:
+    from pathlib import Path
+
+
+def contents(path: Path) -> list[tuple[int, bytes, bytes]]:
+    with contextlib.closing(Slots(path)) as found:
+        return [(record.kind, record.head, found.data(record.slot)) for record in found.load()]
+
+
+def test_records_of_every_size_come_back_in_order(tmp_path: Path) -> None:
+    sizes = [1 << 20, 0, *(17 * 2**k + more for k in (3, 4, 8, 15) for more in (-26, -25, -24))]
+    wanted = [(1 + at, b"head", os.urandom(size)) for at, size in enumerate(sizes)]
+    with contextlib.closing(Slots(tmp_path / "j")) as journal:
+        for kind, head, data in wanted:
+            journal.drop(journal.put(99, journal.next_order(), b"", bytes(len(data))))
+            journal.put(kind, journal.next_order(), head, data)
+    assert contents(tmp_path / "j") == wanted
+
+
+def test_a_trimmed_slab_serves_another_size(tmp_path: Path) -> None:
+    with contextlib.closing(Slots(tmp_path / "j")) as journal:
+        for slot in [journal.put(1, 1, b"", b"\xff" * (1 << 20)) for _ in range(10)]:
+            journal.drop(slot)
+        journal.trim()
+        assert (tmp_path / "j").stat().st_blocks * 512 < 2 << 20
+        journal.put(2, 2, b"small")
+    assert contents(tmp_path / "j") == [(2, b"small", b"")]
+
+
+def test_a_full_journal_is_whole_again_when_the_missing_records_are_dropped(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def no_space(*_: int) -> None:
+        raise OSError("no space")
+
+    with contextlib.closing(Slots(tmp_path / "j")) as journal:
+        journal.put(1, 1, b"kept")
+        monkeypatch.setattr(os, "posix_fallocate", no_space)
+        missing = journal.put(2, 2, b"", bytes(5000))
+        with pytest.raises(Damaged, match="no room"):
+            contents(tmp_path / "j")
+        journal.drop(missing)
+    assert contents(tmp_path / "j") == [(1, b"kept", b"")]
+
+
+@pytest.mark.parametrize("at", range(0, 28, 3))
+def test_a_changed_record_is_damage(tmp_path: Path, at: int) -> None:
+    with contextlib.closing(Slots(tmp_path / "j")) as journal:
+        slot = journal.put(1, 1, b"head", b"data")
+    with (tmp_path / "j").open("r+b") as file:
+        os.pwrite(file.fileno(), b"\x55", slot + at)
+    with pytest.raises(Damaged):
+        contents(tmp_path / "j")
+
+
+def test_a_journal_of_another_format_is_refused_and_kept(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    with monkeypatch.context() as later:
+        later.setattr(slots, "FORMAT_VERSION", slots.FORMAT_VERSION + 1)
+        Slots(tmp_path / JOURNAL_FILE).close()
+    for _ in range(2):
+        with pytest.raises(ClientError, match="the release that wrote it"):
+            open_journal(tmp_path, continues=True)
+
+
+@pytest.mark.parametrize(("kind", "is_lost"), [(records.OPTIONAL, False), (records.OPTIONAL - 1, True)])
+def test_only_optional_records_of_a_later_release_are_ignored(tmp_path: Path, kind: int, is_lost: bool) -> None:
+    with contextlib.closing(Slots(tmp_path / JOURNAL_FILE)) as later:
+        later.put(kind, 1, b"new")
+    journal = open_journal(tmp_path, continues=True)
+    journal.slots.close()
+    assert (journal.changes.loss_slot is not None) == is_lost
+
+
+def test_only_a_fuse_descriptor_is_fetched_and_no_link_is_followed(tmp_path: Path) -> None:
+    (folder := tmp_path / ("long" * 40)).mkdir()
+    with descriptors.listen(folder / "s") as listener, open(os.devnull) as wrong:
+        assert (folder / "s").stat().st_mode & 0o777 == 0o600
+        (folder / "link").symlink_to("s")
+        with pytest.raises(OSError, match="not a socket"):
+            descriptors.connect(folder / "link", 1)
+        listener.settimeout(60)
+        (giving := threading.Thread(target=descriptors.give, args=(listener, wrong.fileno()))).start()
+        assert descriptors.fetch(folder / "s", 60) is None
+        giving.join()
+
+
+def test_a_hostile_status_file_is_no_status(tmp_path: Path) -> None:
+    write_status(tmp_path, status := Status(State.SERVING, takeovers=2))
+    assert read_status(tmp_path) == status
+    (path := tmp_path / STATUS_FILE).rename(tmp_path / "other")
+    for make in (lambda: path.symlink_to("other"), lambda: os.mkfifo(path), lambda: path.write_text("[" * 100_000)):
+        make()
+        assert read_status(tmp_path) is None
+        path.unlink()
