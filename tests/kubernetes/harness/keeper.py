@@ -44,10 +44,15 @@ def _site(needed: list[Path]) -> NoReturn:
         signal.pause()
 
 
+def _end_with_input() -> None:
+    os.read(0, 1)
+    os.kill(os.getpid(), signal.SIGTERM)
+
+
 def main(directory: Path, needed: list[Path]) -> None:
     signal.pthread_sigmask(signal.SIG_BLOCK, _ENDING)
     if stat.S_ISFIFO(os.fstat(0).st_mode):  # a thread cannot be started after the unshare
-        threading.Thread(target=lambda: (os.read(0, 1), os.kill(os.getpid(), signal.SIGTERM)), daemon=True).start()
+        threading.Thread(target=_end_with_input, daemon=True).start()
     linux.unshare(linux.NEW_PIDS)
     site = os.fork()
     if not site:
