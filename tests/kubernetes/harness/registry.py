@@ -16,8 +16,8 @@ if TYPE_CHECKING:
 NAME: Final = f"{ADDRESS}:5000"  # without TLS
 _PACKAGES: Final = ("docker-registry", "skopeo", "libgpgme11", "libassuan0", "libgpg-error0", "libdevmapper1.02.1")
 _SKOPEO: Final = """#!/bin/sh
-export CONTAINERS_REGISTRIES_CONF={here}/registries.conf LD_LIBRARY_PATH=$(echo {here}/usr/lib/*-linux-gnu)
-exec {here}/usr/bin/skopeo --insecure-policy "$@"
+export LD_LIBRARY_PATH=$(echo {here}/usr/lib/*-linux-gnu)
+exec {here}/usr/bin/skopeo --insecure-policy --registries-conf={here}/registries.conf "$@"
 """
 
 
