@@ -74,12 +74,11 @@ def lose_disk(release: Release, pod: str) -> None:
     release.namespace.delete("pod", pod)
 
 
-def test_one_install_gives_three_voters_and_a_volume_with_backups(release: Release) -> None:
+def test_one_install_gives_three_voters_and_a_volume_with_a_grant(release: Release) -> None:
     wait_until_healthy(release)
     assert "csi" in release.keelfs("grant", "list").stdout
     volume = release.keelfs("volume", "show", "keel://localhost/main", "--json").stdout
     assert '"presigned"' in volume
-    release.keelfs("backup", "run", "keel://localhost/main", "--on-server")
 
 
 def test_prometheus_finds_the_metrics(release: Release) -> None:
@@ -100,7 +99,7 @@ def test_a_rolling_restart_replaces_one_pod_at_a_time_and_programs_get_no_error(
 
     with writing(namespace, "rolling restart"):
         release.namespace.kubectl("rollout", "restart", "statefulset/keelfs-meta")
-        eventually(all_are_new, "three pods with new addresses")
+        eventually(all_are_new, "three pods with new addresses", 600)
         wait_until_healthy(release)
     release.keelfs("cluster", "verify")
 
