@@ -37,6 +37,7 @@ if TYPE_CHECKING:
 Json = dict[str, Any]
 
 _TIMEOUT_S: Final = 30.0
+_KUBELET_S: Final = 5.0
 _WATCH_S: Final = 600  # the server ends a watch after this time, so a dead connection is noticed
 _PAGE: Final = 500
 _EVENT_AGAIN_S: Final = 600.0
@@ -220,6 +221,16 @@ class Api:
                 raise _refusal(response)
             answer: Json = response.json()
             return answer
+
+
+async def kubelet_pods(url: str, token: str) -> list[Json]:
+    """The pods that this machine's kubelet knows. Its certificate is not checked: most kubelets sign their own."""
+    with _translated():
+        async with httpx2.AsyncClient(verify=False, trust_env=False, timeout=_KUBELET_S) as http:
+            response = await http.get(f"{url}/pods", headers={"Authorization": f"Bearer {token}"})
+        if not response.is_success:
+            raise _refusal(response)
+        return list(response.json().get("items") or ())
 
 
 def timestamp(seconds: float) -> str:

@@ -8,14 +8,12 @@ from http import HTTPStatus
 from pathlib import Path
 from typing import Final
 
-import httpx2
 import structlog
 
 from keelfs.kubernetes import api, secret
 from keelfs.kubernetes.api import Api, ApiError, Json
 
 _TOKEN: Final = Path("/var/run/secrets/kubernetes.io/serviceaccount/token")
-_KUBELET_S: Final = 5.0
 _KUBELET_AGAIN_S: Final = 60.0
 
 _log = structlog.get_logger(__name__)
@@ -83,12 +81,8 @@ class Cluster:
         if not self._kubelet or time.monotonic() < self._kubelet_from_s:
             return None
         try:
-            headers = {"Authorization": f"Bearer {await asyncio.to_thread(_TOKEN.read_text)}"}
-            # Most kubelets sign their own certificates. The connection does not leave this machine.
-            async with httpx2.AsyncClient(verify=False, trust_env=False, timeout=_KUBELET_S) as http:
-                answer = (await http.get(f"{self._kubelet}/pods", headers=headers)).raise_for_status()
-            return list(answer.json()["items"] or ())
-        except (httpx2.HTTPError, httpx2.InvalidURL, OSError, ValueError, KeyError) as error:
-            _log.warning("cannot read the kubelet's pods; asking the API server for a while", why=str(error) or repr(error))
+            return await api.kubelet_pods(self._kubelet, await asyncio.to_thread(_TOKEN.read_text))
+        except (ApiError, OSError) as error:
+            _log.warning("cannot read the kubelet's pods; asking the API server for a while", why=str(error))
             self._kubelet_from_s = time.monotonic() + _KUBELET_AGAIN_S
             return None

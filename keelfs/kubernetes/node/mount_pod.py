@@ -136,14 +136,13 @@ def _cache(settings: MountSettings, name: str) -> tuple[Json, Json]:
 
 
 def is_spent(pod: Json) -> bool:
-    """Whether the pod will not serve again, or only after the kubelet's back-off, which begins with the second failure."""
-    container = _container(pod)
-    state = container.get("state", {})
+    """Whether the pod will not serve again, or perhaps only after the kubelet's back-off."""
+    state = _container(pod).get("state", {})
     return (
         "deletionTimestamp" in pod["metadata"]
         or pod.get("status", {}).get("phase") in ("Succeeded", "Failed")
         or state.get("waiting", {}).get("reason") == "CrashLoopBackOff"
-        or ("terminated" in state and container.get("restartCount", 0) > 0)
+        or "terminated" in state
     )
 
 
@@ -157,7 +156,7 @@ def trouble(pod: Json) -> str:
     reason = found.get("reason", "")
     if reason in ("", "ContainerCreating", "Completed"):
         return ""
-    last_line = found.get("message", "").strip().rpartition("\n")[2][:300]
+    last_line = "" if reason == "OOMKilled" else found.get("message", "").strip().rpartition("\n")[2][:300]
     remedy = _REMEDIES.get(reason, f"see kubectl describe pod {where}")
     return f"the mount pod fails with {reason}{f' ({last_line})' if last_line else ''}; {remedy}"
 
