@@ -17,7 +17,7 @@ if TYPE_CHECKING:
 
 PODS: Final = 100
 CLAIMS: Final = 4
-IDLE_S: Final = 180
+IDLE_S: Final = 120  # the kubelet asks for the usage of each volume in this time
 _NODE: Final = "node1"
 
 

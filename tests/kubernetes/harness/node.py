@@ -130,6 +130,7 @@ class Node:
             "failSwapOn": False,
             "failCgroupV1": False,
             "oomScoreAdj": 0,
+            "maxPods": 150,
             "syncFrequency": "10s",  # how soon a pod sees a changed Secret or ConfigMap
             # The disk is the machine's: however full it is, no pod is evicted and no image is deleted.
             "evictionHard": {"memory.available": "100Mi"},
