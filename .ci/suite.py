@@ -71,7 +71,6 @@ GROUPS: Final[tuple[tuple[str, ...], ...]] = (
 #: Folders and files of tests/ that create volumes and mount them.
 MOUNTING: Final = frozenset(
     {"keelfs", "integration", "fuse", "pairs", "fsck", "jepsen", "monitoring", "dashboard", "activity", "test_docs_examples.py"}
-    | {"takeover"}
 )
 
 _CLONE_NEWNS: Final = 0x20000

@@ -64,6 +64,7 @@ class Writes:
             self.inherited[ino] = self.file(ino)
         self.inherited[ino].add(Write(record.order, record.slot, size, offset, unique, mtime_ns, append, kill_priv))
         self._bytes += size + _EXTRA_BYTES
+        self._fresh_bytes = self._bytes
         if size:
             self._requests.expect(unique)
             self._requests.earlier[unique][WRITTEN] = pb.Response(count=size)

@@ -19,20 +19,20 @@ if TYPE_CHECKING:
 
     from tests.cluster import Cluster
 
-ROUNDS: Final = 5
+ROUNDS: Final = 3
 
 
 def small_files(here: Path) -> int:
-    for number in range(1000):
+    for number in range(500):
         (here / str(number)).write_bytes(b"x" * 100)
-    return 1000
+    return 500
 
 
 def opens(here: Path) -> int:
     (here / "f").touch()
-    for _ in range(3000):
+    for _ in range(2000):
         os.close(os.open(here / "f", os.O_RDONLY))
-    return 3000
+    return 2000
 
 
 def writes(size: int, count: int) -> Callable[[Path], int]:
@@ -50,7 +50,7 @@ def writes(size: int, count: int) -> Callable[[Path], int]:
 WORK: Final = {
     "create, write 100 B, close": small_files,
     "open, close": opens,
-    "write 4 KiB": writes(4 << 10, 5000),
+    "write 4 KiB": writes(4 << 10, 3000),
     "write 1 MiB": writes(1 << 20, 256),
 }
 

@@ -53,7 +53,7 @@ class Programs:
         """Checked against a model, during the run and on another mount afterwards."""
         (self.here / "calls").mkdir()
         words = ["-m", "tests.integration.crash_load", self.here / "calls", self.local, str(random.random()), str(THREADS)]
-        with subprocess.Popen([sys.executable, *words], cwd=ROOT) as load:
+        with subprocess.Popen([sys.executable, *map(str, words)], cwd=ROOT) as load:
             while not (self.stop.wait(0.1) and (self.local / f"t{THREADS - 1}").exists()) and load.poll() is None:
                 pass
             load.terminate()

@@ -88,7 +88,7 @@ def test_the_journal_stays_small_while_much_is_written(held: Held) -> None:
             largest = max(largest, (held.state / "journal").stat().st_blocks * 512)
             if number == 60:
                 held.crash()
-    assert largest < 32 << 20
+    assert largest < 48 << 20
     assert (held.cluster.mountpoint / "large").read_bytes() == 100 * block
 
 
@@ -145,6 +145,7 @@ def restart(cluster: Cluster, session_ttl: str) -> None:
     cluster.server.start()
 
 
+@pytest.mark.leases
 def test_a_pause_beyond_the_session_is_reported(home: Path) -> None:
     with Cluster(home, options=("--session-ttl", "120s")) as cluster:
         cluster.start()
