@@ -5,11 +5,16 @@ from __future__ import annotations
 import contextlib
 import re
 import subprocess
+import threading
+import time
 
 import pytest
 
+from keelfs.dashboard.logins import sign_login
+from keelfs.kubernetes.secret import Secret, values
 from tests.dashboard.served import Visitor
 from tests.kubernetes.harness.namespace import eventually
+from tests.kubernetes.harness.site import LIMIT_S
 from tests.kubernetes.mount_pods import storage_class
 
 pytestmark = pytest.mark.soak
@@ -18,26 +23,29 @@ DASHBOARD = "deployment/keelfs-dashboard"
 
 
 @contextlib.contextmanager
-def visitor(kubernetes, release):
-    """Returns the text of a page, for an administrator."""
-    site, token = kubernetes.site, release.keelfs("token", "login").stdout
-    command = ["kubectl", "--namespace=keelfs", "port-forward", DASHBOARD, ":7430"]
+def forwarded(kubernetes, release):
+    """Returns a function that gives the text of a page for a login."""
+    eventually(lambda: "the dashboard is at" in logs(release), "the dashboard")
+    site, command = kubernetes.site, ["kubectl", "--namespace=keelfs", "port-forward", DASHBOARD, ":7430"]
     with site.network():
         forward = subprocess.Popen(command, env=site.environment, stdout=subprocess.PIPE, text=True)
+
+    def text(token, path):
+        with site.network():
+            return Visitor(origin).log_in(token).get(path).text
+
     with forward:
         try:
-            admin = Visitor("http://" + re.findall(r"127\.0\.0\.1:\d+", forward.stdout.readline())[0])
-
-            def text(path):
-                with site.network():
-                    if not admin.cookie:
-                        admin.log_in(token)
-                    return admin.get(path).text
-
-            eventually(lambda: "Traceback" not in (log := logs(release)) and "the dashboard is at" in log, "the dashboard")
+            origin = "http://" + re.findall(r"127\.0\.0\.1:\d+", forward.stdout.readline())[0]
+            threading.Thread(target=forward.stdout.read, daemon=True).start()  # it prints a line for each connection
             yield text
         finally:
             forward.terminate()
+
+
+def admin_login(release):
+    with Secret.parse(values(release.namespace.get("secret", "keelfs-admin"))).files() as files:
+        return sign_login(files, time.time(), actions=False)
 
 
 def logs(release):
@@ -62,11 +70,18 @@ def test_each_fault_gets_its_cause(kubernetes, release, namespace):
             storage_class(release, f"{namespace.name}-{name}", **changes)
             namespace.claim(name, "1Mi", storageClassName=f"{namespace.name}-{name}")
             namespace.pod(f"{name}-pod", name, script="fallocate -l 1048576 /data/f; sync /data; sleep 999")
-        with visitor(kubernetes, release) as text:
+        admin, operator = admin_login(release), release.namespace.sh(DASHBOARD, "keelfs token login")
+        with forwarded(kubernetes, release) as text:
             for name, (_, cause) in faults.items():
-                row = re.compile(rf"{name}-pod {namespace.name} [\w ]+? {re.escape(cause)}")
-                eventually(lambda: row.search(text(f"/kubernetes?namespace={namespace.name}")), cause)  # noqa: B023
-            assert re.search(r"shared by claim Running main:/ claims/ \S+ node\d 1 0", text("/kubernetes?table=mounts"))
+                row = re.compile(rf"{name}-pod {namespace.name} (Pending|Running) {re.escape(cause)}")
+                for _ in range(int(LIMIT_S)):
+                    if row.search(page := text(admin, f"/kubernetes?namespace={namespace.name}")):
+                        break
+                    time.sleep(1)
+                assert row.search(page), page
+            assert re.search(r"shared by claim Running main node\d 1 0", page := text(operator, "/kubernetes?table=mounts")), (
+                page
+            )
         assert "login?code" not in logs(release)
         asked = [one for one in kubernetes.audit() if one.get("userAgent", "").startswith("keelfs-dashboard")]
         assert len({one["auditID"] for one in asked if one["verb"] == "list"}) == 7

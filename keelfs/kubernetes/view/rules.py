@@ -98,6 +98,11 @@ def _unmounted(case: Case, pod: Pod) -> bool:
     return bool(pod.node) and case.is_starting and not pod.has_sidecars and pod.mounted is None
 
 
+def _not_pulled(case: Case, pod: Pod) -> object:
+    own = (one.said or one.waiting for one in pod.containers if one.waiting in _NOT_PULLED)
+    return next(own, "") or next((text for text in case.messages if any(reason in text for reason in _NOT_PULLED)), "")
+
+
 def _out_of_memory(case: Case, pod: Pod) -> object:
     """The node part replaces such a mount pod, and then only its event tells."""
     told = (one.message for one in case.events if "OOMKilled" in one.message and _is_recent(case, one.last_s))
@@ -133,7 +138,7 @@ RULES: Final = (
         "down",
         "The mount's image cannot be pulled",
         "Correct `mountImage` in the StorageClass or the node settings, or give the namespace {namespace} a pull secret.",
-        _of_pod(lambda _, pod: next((one.said or one.waiting for one in pod.containers if one.waiting in _NOT_PULLED), "")),
+        _of_pod(_not_pulled),
     ),
     Rule(
         "no-token",
