@@ -115,8 +115,9 @@ class Api:
 
     async def get(self, kind: Kind, name: str, namespace: str = "") -> Json | None:
         """None if it does not exist."""
-        with _unless_missing():
-            return await self._request("GET", kind.path(namespace, name)) if name else None
+        if name:
+            with _unless_missing():
+                return await self._request("GET", kind.path(namespace, name))
         return None
 
     async def listing(self, kind: Kind, namespace: str = "", *, labels: str = "", fields: str = "") -> Listing:

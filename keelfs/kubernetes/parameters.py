@@ -38,7 +38,7 @@ def quantity(text: str) -> int:
     found = re.fullmatch(_QUANTITY, text)
     if found is None:
         raise ClientError(f"{text[:40]!r} is not a quantity; write for example 10Gi", exit_code=ExitCode.USAGE)
-    return math.ceil(Fraction(found[1]) * _UNITS.get(found[2], 1) * 10 ** int(found[3] or 0))
+    return math.ceil(Fraction(f"{found[1]}e{found[3] or 0}") * _UNITS.get(found[2], 1))
 
 
 def _like(pattern: str, advice: str) -> AfterValidator:

@@ -95,7 +95,8 @@ class OneAtATime:
         """Raises what the operation raises, or CsiError (ABORTED) if another one is running for `key`."""
         if key in self._running:
             raise CsiError(StatusCode.ABORTED, f"another operation on {key[:128]} is in progress; try again")
-        task = self._running[key] = asyncio.create_task(operation())
+        task = asyncio.create_task(operation())
+        self._running[key] = task
         task.add_done_callback(lambda _: self._ended(key))
         await asyncio.wait([task])
         return task.result()

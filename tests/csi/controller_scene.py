@@ -19,7 +19,7 @@ from protos import csi_pb2 as csi
 from protos import meta_pb2 as pb
 from raft.peer.tls import TlsFiles
 from tests.access.granted import Site, secured
-from tests.waiting import until
+from tests.waiting import DEADLINE_S, until
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator
@@ -57,10 +57,10 @@ class Scene:
         paths = {"ca.crt": files.ca, "tls.crt": files.cert, "tls.key": files.key}
         return {"servers": self.site.admin.listen} | {key: _text(path) for key, path in paths.items()}
 
-    async def call(self, method: str, *, timeout_s: float = 60.0, **fields: Any) -> Any:
+    async def call(self, method: str, **fields: Any) -> Any:
         """A field that is None is left out."""
         request = getattr(csi, f"{method}Request")(**({"secrets": self.secret()} | fields))
-        return await getattr(csi_pb2_grpc.ControllerStub(self.channel), method)(request, timeout=timeout_s)
+        return await getattr(csi_pb2_grpc.ControllerStub(self.channel), method)(request, timeout=DEADLINE_S)
 
     def creation(self, name: str | None, given: dict[str, Any] | None = None, **fields: Any) -> dict[str, Any]:
         """The fields of CreateVolume. `given`: changes of the class."""

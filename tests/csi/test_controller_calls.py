@@ -29,7 +29,7 @@ if TYPE_CHECKING:
     from pathlib import Path
 
 VOLUME, SNAPSHOT = "vol/k8s:pvc-a", "vol/k8s@snapshot-a"
-BLOCK = csi.VolumeCapability(block={}, access_mode={"mode": Mode.SINGLE_NODE_WRITER})
+BLOCK = csi.VolumeCapability(block=csi.VolumeCapability.BlockVolume(), access_mode=Mode(mode=Mode.SINGLE_NODE_WRITER))
 BAD = Code.INVALID_ARGUMENT
 
 
@@ -62,9 +62,10 @@ async def test_the_driver_says_what_it_is_and_offers(scene: Scene) -> None:
     assert plugin.SerializeToString().hex() == "0a040a020801" + "0a0412020801"
     offered = await csi_pb2_grpc.ControllerStub(scene.channel).ControllerGetCapabilities(csi.ControllerGetCapabilitiesRequest())
     assert {one.rpc.type for one in offered.capabilities} == {1, 5, 7, 9, 13, 15}
+    raw: Callable[[str], Any] = scene.channel.unary_unary
     for method in ("ListVolumes", "ListSnapshots", "GetCapacity", "ControllerPublishVolume", "ControllerModifyVolume"):
-        assert await outcome(scene.channel.unary_unary(f"/csi.v1.Controller/{method}")(b"")) is Code.UNIMPLEMENTED
-    assert await outcome(scene.channel.unary_unary("/csi.v1.Controller/CreateVolume")(b"\xff\xff")) is not Code.OK
+        assert await outcome(raw(f"/csi.v1.Controller/{method}")(b"")) is Code.UNIMPLEMENTED
+    assert await outcome(raw("/csi.v1.Controller/CreateVolume")(b"\xff\xff")) is not Code.OK
 
 
 #: Changes of the class, changes of the request, and the code.

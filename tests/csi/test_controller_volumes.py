@@ -102,7 +102,9 @@ async def test_a_clone_beyond_the_limit_of_the_class_leaves_nothing(scene: Scene
     made = await scene.create("pvc-a", secrets=scene.secret("admin"))
     await scene.fill("k8s/pvc-a/file", MIB)
     async with scene.site.admin.admin_stub() as stub:
-        await stub.SetQuota(admin_pb2.SetQuotaRequest(whose={"volume": "vol", "path": b"k8s"}, bytes=MIB + 4096))
+        await stub.SetQuota(
+            admin_pb2.SetQuotaRequest(whose=admin_pb2.QuotaRequest(volume="vol", path=b"k8s"), bytes=MIB + 4096)
+        )
     before = await scene.state()
     for call in (
         scene.create("pvc-b", **source(made.volume_id)),

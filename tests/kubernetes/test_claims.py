@@ -41,7 +41,7 @@ def path_of(volume: Json) -> str:
 
 def quotas(release: Release) -> dict[str, int]:
     listed = json.loads(release.keelfs("quota", "list", "--json", "keel://localhost/main").stdout)
-    return {one["path"]: one["limits"]["bytes"] for one in listed}
+    return {one["path"]: one["limits"]["bytes"] for one in listed if one["path"]}
 
 
 def test_claim_write_expand_snapshot_restore_clone_delete(release: Release, namespace: Namespace) -> None:

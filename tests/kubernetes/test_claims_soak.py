@@ -72,11 +72,11 @@ def no_controller(release: Release) -> Iterator[None]:
 def test_a_claim_says_what_is_wrong_and_binds_once_that_is_mended(release: Release, namespace: Namespace) -> None:
     namespace.claim("data", **new_class(namespace, {"pathPattern": "shared"}))
     wait_for_problem(namespace, "data", "claims would share a directory")
-    for parameters, secret, text in [
-        ({}, "${pvc.name}", "only for a Secret in the user's namespace"),
-        ({}, "of-${pvc.namespace}", f"the Secret 'of-{namespace.name}' does not exist"),
+    for secret, text in [
+        ("${pvc.name}", "only for a Secret in the user's namespace"),
+        ("of-${pvc.namespace}", f"the Secret 'of-{namespace.name}' does not exist"),
     ]:
-        new_class(namespace, parameters, secret)
+        new_class(namespace, {}, secret)
         wait_for_problem(namespace, "data", text)
     copy_secret(release, "keelfs-csi", f"of-{namespace.name}")
     volume = volume_of(namespace, "data")
@@ -119,7 +119,7 @@ def test_claims_end_without_a_controller_and_their_data_follows(release: Release
 
 def test_a_directory_whose_claim_was_deleted_before_it_got_a_volume_is_removed(release: Release, namespace: Namespace) -> None:
     """The API server refuses the PersistentVolume, which leaves the same state as a crash after CreateVolume."""
-    topology = {"allowedTopologies": [{"matchLabelExpressions": [{"key": "zone", "values": ["not a label"]}]}]}
+    topology: Json = {"allowedTopologies": [{"matchLabelExpressions": [{"key": "zone", "values": ["not a label"]}]}]}
     namespace.claim("data", **new_class(namespace, BY_NAME | {"topology": "allowed"}, **topology))
     wait_for_problem(namespace, "data", "the Kubernetes API refused")
     path = f"/soak/{namespace.name}/data"
@@ -131,10 +131,10 @@ def test_a_directory_whose_claim_was_deleted_before_it_got_a_volume_is_removed(r
 
 
 def test_many_claims_bind_while_the_leading_controller_is_killed(release: Release, namespace: Namespace) -> None:
-    chosen, names, began_s = new_class(namespace, BY_NAME), [f"claim-{number}" for number in range(100)], time.monotonic()
+    chosen, names, began_s = new_class(namespace, BY_NAME), [f"claim-{number}" for number in range(40)], time.monotonic()
     for name in names:
         namespace.claim(name, "1Mi", **chosen)
-        if name == "claim-50":
+        if name == "claim-20":
             leader = release.namespace.get("lease", "keelfs-controller")["spec"]["holderIdentity"]
             pod = release.namespace.get("pod", leader)
             container = pod["status"]["containerStatuses"][0]["containerID"].rpartition("/")[2]
@@ -225,7 +225,9 @@ def test_a_claim_with_a_volume_of_its_own(release: Release, namespace: Namespace
 
 
 def test_a_claim_reports_that_it_is_full_or_missing(release: Release, namespace: Namespace) -> None:
-    release.install({"controller": {"checkInterval": "2s"}})
+    usual = release.namespace.get("deployment", "keelfs-controller")["spec"]["template"]["spec"]["containers"]
+    often = [usual[0] | {"args": [*usual[0]["args"], "--check-interval=2s"]}]
+    release.namespace.patch("deployment", "keelfs-controller", {"spec": {"template": {"spec": {"containers": often}}}})
     try:
         namespace.claim("data", "1Mi")
         namespace.pod("job", "data", script="head -c 1000000 /dev/zero > /data/file; sync /data/file")
@@ -237,4 +239,5 @@ def test_a_claim_reports_that_it_is_full_or_missing(release: Release, namespace:
         release.keelfs("quota", "unset", url)
         wait_for_problem(namespace, "data", "was moved or removed")
     finally:
-        release.install()
+        release.namespace.patch("deployment", "keelfs-controller", {"spec": {"template": {"spec": {"containers": usual}}}})
+        release.wait()

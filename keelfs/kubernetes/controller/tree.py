@@ -175,7 +175,7 @@ def admin_of(secret: Secret) -> Iterator[AdminClient]:
 async def opened(secret: Secret, volume: str, top: str) -> AsyncIterator[Tree | None]:
     """None if the volume or the directory does not exist. Raises ClientError."""
     with secret.files() as files, admin_of(secret) as admin:
-        session = await _attached(secret, volume, top, Access(files and files.context(), secret.insecure))
+        session = await _attached(secret, volume, top, Access(files.context() if files else None, secret.insecure))
         if session is None:
             yield None
             return
