@@ -353,6 +353,10 @@ class AdminClient:
         """Hand leadership to `name`, or to the best follower."""
         return self._call("TransferLeadership", admin_pb2.MemberRequest(name=name))  # type: ignore[no-any-return]
 
+    def finalize(self) -> admin_pb2.FinalizeReply:
+        """Raise the format of the state to the newest that all nodes support."""
+        return self._call("Finalize", admin_pb2.FinalizeRequest())  # type: ignore[no-any-return]
+
     def mark_digest(self) -> int:
         """Log a marker; every node digests its state at the returned index."""
         return int(self._call("MarkDigest", admin_pb2.MarkDigestRequest()).index)

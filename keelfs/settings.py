@@ -47,7 +47,7 @@ class Settings(BaseSettings):
     admin: str = ""  # empty: the port after the one of `listen` or of the URL
     session_ttl: str = "60s"
     delete_delay: str = "30s"
-    max_sessions: str = "1024"
+    max_sessions: str = "16384"
     cache_dir: str = ""  # empty: /var/cache/keelfs for root, ~/.cache/keelfs for others
     cache_size: str = "10GiB"
     buffer_size: str = "300MiB"

@@ -53,7 +53,7 @@ class ServerConfig:
     advertise_peer: str = ""
     tls: TlsFiles | None = None  # who is trusted, this node's certificate, its key; None: plaintext
     session_ttl_s: float = 60.0
-    sessions_max: int = 1024
+    sessions_max: int = 16384
     statistics: bool = True  # time requests, read the reports of mounts, keep the usage history
     in_flight_max: int = 8192  # changes of one session without result
     watches_per_stream: int = 100_000

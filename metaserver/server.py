@@ -26,6 +26,7 @@ import shlex
 import signal
 import sys
 import time
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
@@ -44,11 +45,12 @@ from metaserver.changelog.block import Point
 from metaserver.changelog.feed import ChangelogService
 from metaserver.changelog.log import Changelog
 from metaserver.config import EXIT_ADDRESS, EXIT_CONFIG, EXIT_CORRUPT, EXIT_DATA, EXIT_FAILURE, ServerConfig, ServerError
-from metaserver.core import reads
+from metaserver.core import machine, reads
+from metaserver.core.errors import CorruptState
 from metaserver.leader.leader_state import ServerResources
 from metaserver.leader.leadership import Leadership
 from metaserver.mirror.mirror_service import MirrorService
-from metaserver.port import dashboard_process, health
+from metaserver.port import dashboard_process, descriptors, health
 from metaserver.port.health import Health
 from metaserver.port.ports import Ports, Ready
 from metaserver.replica import waivers
@@ -119,7 +121,8 @@ class Server:
         make_replication: Callable[[ServerConfig, StateMachine], Replication] = replication_for,
     ) -> None:
         config.validate()
-        self.config = config
+        sessions_max = descriptors.sessions(config.sessions_max, descriptors.raised(config.sessions_max))
+        self.config = config = replace(config, sessions_max=sessions_max)
         self._end: asyncio.Future[ServerError | None] = asyncio.get_running_loop().create_future()
         self._tasks: list[asyncio.Task[None]] = []
         self._recovered = False
@@ -169,7 +172,13 @@ class Server:
     def _open_store(self) -> LayeredStore:
         directory = self.config.data_dir
         directory.mkdir(mode=0o700, parents=True, exist_ok=True)
-        return LayeredStore.open(directory / "state", map_bytes=self.config.map_bytes)
+        store = LayeredStore.open(directory / "state", map_bytes=self.config.map_bytes)
+        try:
+            machine.require_format(store)
+        except CorruptState as error:
+            store.close()
+            raise StoreVersion(str(error)) from error
+        return store
 
     def _open_changelog(self) -> Changelog | None:
         config, store = self.config, self.store

@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple, Protocol
 from google.protobuf.message import DecodeError
 
 from metaserver.core import entry as ops
+from metaserver.core.cluster import formats
 from metaserver.core.errors import CorruptState, FsError
 from metaserver.core.model import INLINE_MAX, SPILL_MAX, SYMLINK_MAX, XATTR_NAME_MAX, XATTR_VALUE_MAX, Ino
 from metaserver.core.ops import repack
@@ -365,7 +366,7 @@ def decode_change(raw: bytes) -> tuple[ops.Op, int]:
         raise CorruptState(f"the log holds an invalid request of {len(raw)} bytes") from error
     kind = request.WhichOneof("op")
     if kind not in CHANGES:
-        raise CorruptState(f"the log holds a request that is no change known to this version ({kind})")
+        raise CorruptState(f"the log holds a request that is no change known to this version: {formats.INSTALL_NEWER}")
     return CHANGES[kind].decode(getattr(request, kind)), request.at_ns
 
 

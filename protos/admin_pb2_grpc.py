@@ -185,6 +185,11 @@ class AdminStub:
                 request_serializer=protos_dot_admin__pb2.MemberRequest.SerializeToString,
                 response_deserializer=protos_dot_admin__pb2.MembersReply.FromString,
                 _registered_method=True)
+        self.Finalize = channel.unary_unary(
+                '/keelfs.admin.v1.Admin/Finalize',
+                request_serializer=protos_dot_admin__pb2.FinalizeRequest.SerializeToString,
+                response_deserializer=protos_dot_admin__pb2.FinalizeReply.FromString,
+                _registered_method=True)
         self.TransferLeadership = channel.unary_unary(
                 '/keelfs.admin.v1.Admin/TransferLeadership',
                 request_serializer=protos_dot_admin__pb2.MemberRequest.SerializeToString,
@@ -407,6 +412,13 @@ class AdminServicer:
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def Finalize(self, request, context):
+        """raise the format of the state to the newest of the leader
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
     def TransferLeadership(self, request, context):
         """name "" = the best follower
         """
@@ -593,6 +605,11 @@ def add_AdminServicer_to_server(servicer, server):
                     servicer.RemoveMember,
                     request_deserializer=protos_dot_admin__pb2.MemberRequest.FromString,
                     response_serializer=protos_dot_admin__pb2.MembersReply.SerializeToString,
+            ),
+            'Finalize': grpc.unary_unary_rpc_method_handler(
+                    servicer.Finalize,
+                    request_deserializer=protos_dot_admin__pb2.FinalizeRequest.FromString,
+                    response_serializer=protos_dot_admin__pb2.FinalizeReply.SerializeToString,
             ),
             'TransferLeadership': grpc.unary_unary_rpc_method_handler(
                     servicer.TransferLeadership,
@@ -1430,6 +1447,33 @@ class Admin:
             '/keelfs.admin.v1.Admin/RemoveMember',
             protos_dot_admin__pb2.MemberRequest.SerializeToString,
             protos_dot_admin__pb2.MembersReply.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def Finalize(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/keelfs.admin.v1.Admin/Finalize',
+            protos_dot_admin__pb2.FinalizeRequest.SerializeToString,
+            protos_dot_admin__pb2.FinalizeReply.FromString,
             options,
             channel_credentials,
             insecure,

@@ -76,6 +76,8 @@ class AdminStub:
     AddMember: _grpc.UnaryUnaryMultiCallable[_admin_pb2.AddMemberRequest, _admin_pb2.MembersReply]
     PromoteMember: _grpc.UnaryUnaryMultiCallable[_admin_pb2.MemberRequest, _admin_pb2.MembersReply]
     RemoveMember: _grpc.UnaryUnaryMultiCallable[_admin_pb2.MemberRequest, _admin_pb2.MembersReply]
+    Finalize: _grpc.UnaryUnaryMultiCallable[_admin_pb2.FinalizeRequest, _admin_pb2.FinalizeReply]
+    """raise the format of the state to the newest of the leader"""
     TransferLeadership: _grpc.UnaryUnaryMultiCallable[_admin_pb2.MemberRequest, _admin_pb2.MembersReply]
     """name "" = the best follower"""
     MarkDigest: _grpc.UnaryUnaryMultiCallable[_admin_pb2.MarkDigestRequest, _admin_pb2.MarkDigestReply]
@@ -133,6 +135,8 @@ class AdminAsyncStub(AdminStub):
     AddMember: _aio.UnaryUnaryMultiCallable[_admin_pb2.AddMemberRequest, _admin_pb2.MembersReply]  # type: ignore[assignment]
     PromoteMember: _aio.UnaryUnaryMultiCallable[_admin_pb2.MemberRequest, _admin_pb2.MembersReply]  # type: ignore[assignment]
     RemoveMember: _aio.UnaryUnaryMultiCallable[_admin_pb2.MemberRequest, _admin_pb2.MembersReply]  # type: ignore[assignment]
+    Finalize: _aio.UnaryUnaryMultiCallable[_admin_pb2.FinalizeRequest, _admin_pb2.FinalizeReply]  # type: ignore[assignment]
+    """raise the format of the state to the newest of the leader"""
     TransferLeadership: _aio.UnaryUnaryMultiCallable[_admin_pb2.MemberRequest, _admin_pb2.MembersReply]  # type: ignore[assignment]
     """name "" = the best follower"""
     MarkDigest: _aio.UnaryUnaryMultiCallable[_admin_pb2.MarkDigestRequest, _admin_pb2.MarkDigestReply]  # type: ignore[assignment]
@@ -367,6 +371,14 @@ class AdminServicer(metaclass=_abc_1.ABCMeta):
         request: _admin_pb2.MemberRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_admin_pb2.MembersReply, _abc.Awaitable[_admin_pb2.MembersReply]]: ...
+
+    @_abc_1.abstractmethod
+    def Finalize(
+        self,
+        request: _admin_pb2.FinalizeRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_admin_pb2.FinalizeReply, _abc.Awaitable[_admin_pb2.FinalizeReply]]:
+        """raise the format of the state to the newest of the leader"""
 
     @_abc_1.abstractmethod
     def TransferLeadership(

@@ -248,6 +248,7 @@ class Attached(_message.Message):
     VOLUME_ID_FIELD_NUMBER: _builtins.int
     ADDRESSES_FIELD_NUMBER: _builtins.int
     LIMITED_FIELD_NUMBER: _builtins.int
+    SESSIONS_FIELD_NUMBER: _builtins.int
     RENEWS_FIELD_NUMBER: _builtins.int
     CERTIFICATE_EXPIRES_S_FIELD_NUMBER: _builtins.int
     CLUSTER_FIELD_NUMBER: _builtins.int
@@ -265,6 +266,8 @@ class Attached(_message.Message):
     volume_id: _builtins.int
     limited: _builtins.bool
     """something in the volume has a limit on bytes: ask for room before taking data (ReserveRoom)"""
+    sessions: _builtins.int
+    """how many the leader has, about: a new leader needs time to take them all back"""
     renews: _builtins.bool
     """this stream has a lease, and ClientFrame.renew is answered"""
     certificate_expires_s: _builtins.int
@@ -290,6 +293,7 @@ class Attached(_message.Message):
         volume_id: _builtins.int = ...,
         addresses: _abc.Iterable[_builtins.str] | None = ...,
         limited: _builtins.bool = ...,
+        sessions: _builtins.int = ...,
         renews: _builtins.bool = ...,
         certificate_expires_s: _builtins.int = ...,
         cluster: _builtins.str = ...,
@@ -297,7 +301,7 @@ class Attached(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["addresses", b"addresses", "certificate_expires_s", b"certificate_expires_s", "cluster", b"cluster", "grant_json", b"grant_json", "limited", b"limited", "protocol", b"protocol", "renews", b"renews", "resumed", b"resumed", "root", b"root", "secret", b"secret", "session", b"session", "settings_json", b"settings_json", "ttl_ms", b"ttl_ms", "volume_id", b"volume_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["addresses", b"addresses", "certificate_expires_s", b"certificate_expires_s", "cluster", b"cluster", "grant_json", b"grant_json", "limited", b"limited", "protocol", b"protocol", "renews", b"renews", "resumed", b"resumed", "root", b"root", "secret", b"secret", "session", b"session", "sessions", b"sessions", "settings_json", b"settings_json", "ttl_ms", b"ttl_ms", "volume_id", b"volume_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -742,6 +746,7 @@ Global___ReadLink: _TypeAlias = ReadLink  # noqa: Y015
 class ReadDir(_message.Message):
     """One page of a directory, in cookie order, entries with cookie > after. Cookies are stable: an entry keeps its cookie as
     long as it exists in that directory, also when renamed within it; a cookie is never reused.
+    -> entries, eof, attr of the directory
     """
 
     DESCRIPTOR: _descriptor.Descriptor
@@ -751,10 +756,13 @@ class ReadDir(_message.Message):
     LIMIT_FIELD_NUMBER: _builtins.int
     ATTRS_FIELD_NUMBER: _builtins.int
     CRED_FIELD_NUMBER: _builtins.int
+    PACKED_LIMIT_FIELD_NUMBER: _builtins.int
     ino: _builtins.int
     after: _builtins.int
     limit: _builtins.int
     attrs: _builtins.bool
+    packed_limit: _builtins.int
+    """not 0: the answer may have packed_entries instead, and then up to so many, if that is more than `limit`"""
     @_builtins.property
     def cred(self) -> Global___Cred: ...
     def __init__(
@@ -765,10 +773,11 @@ class ReadDir(_message.Message):
         limit: _builtins.int = ...,
         attrs: _builtins.bool = ...,
         cred: Global___Cred | None = ...,
+        packed_limit: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["cred", b"cred"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["after", b"after", "attrs", b"attrs", "cred", b"cred", "ino", b"ino", "limit", b"limit"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["after", b"after", "attrs", b"attrs", "cred", b"cred", "ino", b"ino", "limit", b"limit", "packed_limit", b"packed_limit"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -2226,6 +2235,7 @@ class Response(_message.Message):
     EXISTED_FIELD_NUMBER: _builtins.int
     DATA_FIELD_NUMBER: _builtins.int
     ENTRIES_FIELD_NUMBER: _builtins.int
+    PACKED_ENTRIES_FIELD_NUMBER: _builtins.int
     EOF_FIELD_NUMBER: _builtins.int
     EXTENTS_FIELD_NUMBER: _builtins.int
     FIRST_FIELD_NUMBER: _builtins.int
@@ -2259,6 +2269,10 @@ class Response(_message.Message):
     @_builtins.property
     def entries(self) -> _containers.RepeatedCompositeFieldContainer[Global___DirEntry]: ...
     @_builtins.property
+    def packed_entries(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
+        """consecutive parts, each a Response with only `entries`, compressed with zlib"""
+
+    @_builtins.property
     def extents(self) -> _containers.RepeatedCompositeFieldContainer[Global___Extent]: ...
     @_builtins.property
     def statfs(self) -> Global___StatFsResult: ...
@@ -2291,6 +2305,7 @@ class Response(_message.Message):
         existed: _builtins.bool = ...,
         data: _builtins.bytes = ...,
         entries: _abc.Iterable[Global___DirEntry] | None = ...,
+        packed_entries: _abc.Iterable[_builtins.bytes] | None = ...,
         eof: _builtins.bool = ...,
         extents: _abc.Iterable[Global___Extent] | None = ...,
         first: _builtins.int = ...,
@@ -2307,7 +2322,7 @@ class Response(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["lease", b"lease", "lock", b"lock", "statfs", b"statfs"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["attr", b"attr", "count", b"count", "data", b"data", "detail", b"detail", "doomed", b"doomed", "entries", b"entries", "eof", b"eof", "errno", b"errno", "existed", b"existed", "extents", b"extents", "first", b"first", "id", b"id", "inline_data", b"inline_data", "lease", b"lease", "lock", b"lock", "other_attr", b"other_attr", "owners", b"owners", "parent2_attr", b"parent2_attr", "parent_attr", b"parent_attr", "removed", b"removed", "statfs", b"statfs", "unheard", b"unheard", "urls", b"urls"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["attr", b"attr", "count", b"count", "data", b"data", "detail", b"detail", "doomed", b"doomed", "entries", b"entries", "eof", b"eof", "errno", b"errno", "existed", b"existed", "extents", b"extents", "first", b"first", "id", b"id", "inline_data", b"inline_data", "lease", b"lease", "lock", b"lock", "other_attr", b"other_attr", "owners", b"owners", "packed_entries", b"packed_entries", "parent2_attr", b"parent2_attr", "parent_attr", b"parent_attr", "removed", b"removed", "statfs", b"statfs", "unheard", b"unheard", "urls", b"urls"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -2790,16 +2805,19 @@ class Members(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     ADDRESSES_FIELD_NUMBER: _builtins.int
+    SESSIONS_FIELD_NUMBER: _builtins.int
+    sessions: _builtins.int
     @_builtins.property
     def addresses(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
     def __init__(
         self,
         *,
         addresses: _abc.Iterable[_builtins.str] | None = ...,
+        sessions: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["addresses", b"addresses"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["addresses", b"addresses", "sessions", b"sessions"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

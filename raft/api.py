@@ -180,3 +180,4 @@ class ClusterControl(Protocol):
 class PeerProgress:
     reachable: bool
     match_index: int  # 0 unless this node leads
+    state_format: int = 0  # the newest that its state machine supports; 0: not known

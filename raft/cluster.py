@@ -86,6 +86,7 @@ class ClusterOptions:
     queue_bytes_max: int = 64 << 20
     batch_bytes_max: int = 4 << 20
     stop_s: float = 2.0  # how long `stop` waits for accepted proposals
+    state_format: int = 0  # the newest that the state machine supports; the other nodes are told
 
 
 class _Call:
@@ -221,6 +222,7 @@ class ClusterReplicator:
             on_connected=lambda name: self._input(lambda: self._node.connected(name)),
             on_disconnected=self._on_disconnected,
             on_refused=self._on_refused,
+            state_format=options.state_format,
             clock=time.monotonic,
             rng=self._rng,
         )
@@ -372,9 +374,9 @@ class ClusterReplicator:
     def progress(self) -> Mapping[str, PeerProgress]:
         connected, peers = self._transport.connected(), self._node.peers
         return {
-            member.name: PeerProgress(member.name in connected, peers[member.name].match if member.name in peers else 0)
-            for member in self._membership.members
-            if member.name != self._options.name
+            name: PeerProgress(name in connected, peers[name].match if name in peers else 0, self._transport.state_format(name))
+            for name in [member.name for member in self._membership.members]
+            if name != self._options.name
         }
 
     async def save_snapshot(self) -> Path:

@@ -32,10 +32,16 @@ PAGE_ENTRIES: Final = 1000
 MISSES: Final = 3
 MISSES_WITHIN_S: Final = 1.0
 PAGES_ON_TRUST: Final = 2  # pages that are prefetched without the directory being used again
+_PACKED_PAGES: Final = 3  # the leader may send so many at once when many mounts read a directory
 _DOTS_END: Final = 2
 _BATCH_MIN: Final = 32
 _LACKING_MAX: Final = 8
 _DIRECTORY: Final = 4  # S_IFDIR >> 12
+
+
+def page_request(ino: int, after: int, entries: int = PAGE_ENTRIES) -> pb.Request:
+    """For entries with their attributes."""
+    return pb.Request(readdir=pb.ReadDir(ino=ino, after=after, limit=entries, attrs=True, packed_limit=_PACKED_PAGES * entries))
 
 
 class Listings:
@@ -135,8 +141,7 @@ class Listings:
     async def _relearn(self, handle: DirHandle, directory: Directory, cookie: int) -> Sequence[DirItem]:
         """Fetch missing attributes of known entries with one request, instead of one for each."""
         tick = self._attrs.tick
-        asking = pb.ReadDir(ino=directory.ino, after=cookie, limit=self._page_entries, attrs=True)
-        response = await self._meta.read(pb.Request(readdir=asking))
+        response = await self._meta.read(page_request(directory.ino, cookie, self._page_entries))
         for entry in response.entries:
             if entry.attr:
                 self._learn(entry.ino, entry.attr, tick)
@@ -206,8 +211,7 @@ class Listings:
         asked = directory.ask()
         era = directory.era
         try:
-            asking = pb.ReadDir(ino=directory.ino, after=directory.cursor, limit=self._page_entries, attrs=True)
-            response = await self._meta.read(pb.Request(readdir=asking))
+            response = await self._meta.read(page_request(directory.ino, directory.cursor, self._page_entries))
             if response.attr:
                 self._known.learn(response.attr, tick)
             if era == directory.era:

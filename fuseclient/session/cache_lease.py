@@ -17,6 +17,8 @@ from protos.lease_times import TRUSTED_S
 
 #: A renewal is due after so long. Slightly less than two ticks (redial.py), so that every second tick sends one.
 RENEW_S: Final = 0.9
+#: Each renewal costs the leader a frame in either direction. So with this many sessions, a mount waits a second longer.
+CROWD: Final = 8192
 
 #: Seconds. The event loop's clock is cached, and does not count the time for which the machine was suspended.
 lease_time: Final = partial(time.clock_gettime, time.CLOCK_BOOTTIME)
@@ -42,11 +44,11 @@ class CacheLease:
         """The stream has delivered an answer, which may be cached."""
         self.lapses_s = self._until_s
 
-    def ask(self, now_s: float) -> bool:
-        """Whether the caller must send a renewal now. At most one is under way."""
+    def ask(self, now_s: float, sessions: int = 0) -> bool:
+        """Whether the caller must send a renewal now. At most one is under way. `sessions`: of the cluster."""
         if self.is_renewing or now_s < self._due_s:
             return False
-        self._asked_s, self._due_s = now_s, now_s + RENEW_S
+        self._asked_s, self._due_s = now_s, now_s + RENEW_S + min(sessions / CROWD, 1.0)
         return True
 
     def renewed(self) -> None:

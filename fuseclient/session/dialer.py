@@ -5,6 +5,8 @@
 
 - Attempts overlap, so that an address that never answers costs STAGGER_S and not a timeout. The first attempt to attach wins;
   the others are cancelled.
+- After a failover, thousands of clients queue at the new leader. Giving up, or trying other nodes, would only make more work.
+  So the waits grow by SESSION_S for each session of the cluster.
 - A verdict of the service (there is no such volume) ends the search, because it is the same on every node. An error of one
   connection (a wrong certificate, another protocol) does not.
 - Two addresses may lead to the same node. A cancelled attempt may then still take effect there and replace the stream that
@@ -17,7 +19,6 @@ import asyncio
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from fuseclient.errors import ClientError
-from fuseclient.session.cache_lease import lease_time
 from fuseclient.session.meta_stream import StreamEnd, StreamEnded, open_stream
 from fuseclient.session.redial import Endpoints, Round
 from fuseclient.volume_url import parse_address
@@ -32,6 +33,8 @@ if TYPE_CHECKING:
     from protos.client_stream import ClientStream
 
 STAGGER_S: Final = 0.3
+SESSION_S: Final = 0.001
+CROWD_MAX_S: Final = 15.0
 ABANDONED_FOR_S: Final = 60.0  # an attempt cancelled longer ago than this cannot take effect any more
 
 
@@ -61,7 +64,15 @@ class NotFound(ClientError):
     @property
     def may_pass(self) -> bool:
         """Whether nothing needs fixing and a node reported that none serves now: an election, or a start."""
-        return self.end is StreamEnd.LOST and any(ended.verdict for _, ended in self.failures)
+        return self.end is StreamEnd.LOST and any(ended.verdict or ended.reset for _, ended in self.failures)
+
+    @property
+    def is_crowded(self) -> bool:
+        """Whether this looks like the rush after a failover: one node did not answer in time, and another one names it as the
+        leader, or turns connections away."""
+        silent = {address for address, ended in self.failures if ended.pending}
+        is_busy = any(ended.reset or ended.hint in silent for _, ended in self.failures)
+        return self.end is StreamEnd.LOST and bool(silent) and is_busy
 
     @property
     def end(self) -> StreamEnd:
@@ -87,6 +98,8 @@ class Dialer:
         self._endpoints = Endpoints(named)
         self._abandoned_at_s = float("-inf")
         self._current: Address | None = None
+        self.sessions = 0  # of the cluster, about
+        self.crowd_s = 0.0  # how much longer an answer may take because of them
 
     @property
     def has_others(self) -> bool:
@@ -101,8 +114,10 @@ class Dialer:
     def recently_abandoned(self) -> bool:
         return self._clock.time() - self._abandoned_at_s < ABANDONED_FOR_S
 
-    def learn(self, texts: Iterable[str]) -> None:
-        """Update the addresses from a node's list of the cluster. Ignores malformed ones and those that `access` refuses."""
+    def learn(self, texts: Iterable[str], sessions: int) -> None:
+        """Take a node's list of the cluster, and its number of sessions. Ignores malformed addresses, and those that `access`
+        refuses."""
+        self.sessions, self.crowd_s = sessions, min(sessions * SESSION_S, CROWD_MAX_S)
         found = []
         for text in texts:
             try:
@@ -143,8 +158,7 @@ class Dialer:
 
     def _begin(self, address: Address, attach: pb.Attach, attempts: dict[asyncio.Task[Found], Address]) -> None:
         async def attempt() -> Found:
-            asked_s = lease_time()
-            stream, attached = await open_stream(address, attach, self._attach_s, self._access)
+            stream, attached, asked_s = await open_stream(address, attach, self._attach_s + 2 * self.crowd_s, self._access)
             return Found(stream, attach, attached, address, asked_s)
 
         attempts[asyncio.create_task(attempt(), name=f"attach at {address}")] = address
@@ -157,7 +171,8 @@ class Dialer:
         avoid: Address | None,
     ) -> Found | None:
         """Wait for an attempt to end, or until the next may begin. Records failures; returns the first that has attached."""
-        done, _ = await asyncio.wait(attempts, timeout=self._stagger_s if turn else None, return_when=asyncio.FIRST_COMPLETED)
+        stagger_s = self._stagger_s + self.crowd_s if turn else None
+        done, _ = await asyncio.wait(attempts, timeout=stagger_s, return_when=asyncio.FIRST_COMPLETED)
         for task in done:
             address = attempts[task]
             try:

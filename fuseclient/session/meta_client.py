@@ -71,6 +71,7 @@ HEARTBEATS_PER_TTL: Final = 4
 DENIALS: Final = 3  # some two seconds, so that a token that comes slightly late costs no session
 DENIED_WAITS_S: Final = (1.0, 10.0)  # the first and the longest wait after a denial
 _LATE_S: Final = 0.01  # callers get this long to use answers that arrive without a lease
+_PASSENGERS_FROM: Final = 1024  # sessions
 _NO_SESSION: Final = 2**63 - 1  # no session ever has this number
 _RENEW: Final = pb.ClientFrame(renew=True).SerializeToString()
 #: Exit codes of the process (keelfs/exit_codes.py) for problems that the user has to fix.
@@ -100,11 +101,12 @@ _log = structlog.get_logger(__name__)
 class Timeouts:
     """Timeouts in seconds. `read_s`, `change_s`: None = no limit. `attach_s`: one attempt at one node. `stagger_s`: its head
     start before the next node is tried in parallel. `election_s`: how long the first attach waits for a leader.
-    `full_s`: how long it waits at a limit of sessions."""
+    `full_s`: how long it waits at a limit of sessions; `crowded_s`: for a leader that is too busy to answer."""
 
     attach_s: float = 10.0
     election_s: float = 10.0
     full_s: float = 10.0  # the session of a crashed mount is replaced after so long
+    crowded_s: float = 60.0
     stagger_s: float = STAGGER_S
     read_s: float | None = None
     change_s: float | None = None
@@ -161,6 +163,7 @@ class MetaClient:
         self._lease = CacheLease()
         self._acknowledger: Acknowledger
         self._answered = 0
+        self._passenger = b""
         self._pump_due = False
         self._unanswered_frame = False  # nothing was answered since the last frame
         self._held_back: asyncio.TimerHandle | None = None
@@ -232,6 +235,13 @@ class MetaClient:
         """A frame after `detach` would make the server end the stream and keep the session."""
         if self._stream is not None and not self._goodbye_said:
             self._stream.write(frame)
+
+    def tell_soon(self, frame: pb.ClientFrame) -> None:
+        """Like `tell`. At a leader with thousands of sessions, it travels with the next renewal unless a newer one comes."""
+        if self._dialer.sessions < _PASSENGERS_FROM:
+            self.tell(frame)
+        else:
+            self._passenger = frame.SerializeToString()
 
     # what the file system and the data path call
 
@@ -392,7 +402,7 @@ class MetaClient:
             return
         self.check_lease()
         waiting = self._session.in_flight > 0 or self._lease.is_renewing
-        doubt = self._pulse.tick(stream.received, self._answered, waiting=waiting)
+        doubt = self._pulse.tick(stream.received, self._answered, waiting=waiting, patience_s=self._dialer.crowd_s)
         self._renew(stream)
         if doubt is Doubt.NONE:
             return
@@ -404,8 +414,9 @@ class MetaClient:
             stream.ping()
 
     def _renew(self, stream: ClientStream) -> None:
-        if not self._goodbye_said and self._lease.ask(lease_time()):
-            stream.write(_RENEW)
+        if not self._goodbye_said and self._lease.ask(lease_time(), self._dialer.sessions):
+            stream.write(_RENEW + self._passenger)
+            self._passenger = b""
 
     # one stream
 
@@ -532,7 +543,7 @@ class MetaClient:
         for notification in notifications:
             what = notification.WhichOneof("what")
             if what == "members":
-                self._dialer.learn(notification.members.addresses)
+                self._dialer.learn(notification.members.addresses, notification.members.sessions)
                 continue
             if what == "session_expired":
                 over = StreamEnded(StreamEnd.SESSION_OVER, notification.session_expired.reason or "expired")
@@ -564,7 +575,7 @@ class MetaClient:
         attach.session = _NO_SESSION
         del attach.open_inodes[:]
         try:
-            stream, _ = await open_stream(address, attach, self._timeouts.attach_s, self._access)
+            stream, *_ = await open_stream(address, attach, self._timeouts.attach_s, self._access)
         except StreamEnded as ended:
             return "" if ended.end is StreamEnd.SESSION_OVER else str(ended)
         await stream.close()
@@ -585,8 +596,8 @@ class MetaClient:
             try:
                 return await self._dialer.search(self._attach())
             except NotFound as failed:
-                is_full = failed.end is StreamEnd.FULL
-                patience_s = self._timeouts.full_s if is_full else self._timeouts.election_s
+                is_full, timeouts = failed.end is StreamEnd.FULL, self._timeouts
+                patience_s = timeouts.full_s if is_full else timeouts.crowded_s if failed.is_crowded else timeouts.election_s
                 if not (is_full or failed.may_pass) or self._clock.time() >= started_s + patience_s:
                     raise self._refusal(failed) from None
             await self._clock.sleep(self._backoff.next())
@@ -731,7 +742,7 @@ class MetaClient:
         self.certificate_expires_s = attached.certificate_expires_s
         self.ttl_s = max(attached.ttl_ms, 1) / 1000
         self._due = False
-        self._dialer.learn(attached.addresses)
+        self._dialer.learn(attached.addresses, attached.sessions)
         if self._tick_timer is None:
             self._tick_timer = self._clock.call_later(TICK_S, self._tick)
         if self._heartbeat is None:

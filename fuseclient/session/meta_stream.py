@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import enum
+import errno
 import socket
 import ssl
 from typing import TYPE_CHECKING, Final
@@ -11,6 +12,7 @@ from typing import TYPE_CHECKING, Final
 from google.protobuf.message import DecodeError
 
 from fuseclient.errors import ClientError
+from fuseclient.session.cache_lease import lease_time
 from fuseclient.tls import TLS_ADVICE
 from fuseclient.volume_url import Address, parse_address
 from protos import meta_pb2 as pb
@@ -64,22 +66,30 @@ _BY_CODE: Final = {
 class StreamEnded(ClientError):
     """The stream has ended. `end` classifies the cause, the text is for people. `verdict`: the service itself reported it, so
     it applies to the whole cluster, not only to this connection. `hint`: the leader, according to this node. `pending`: there
-    was no answer, and the attach may still take effect."""
+    was no answer, and the attach may still take effect. `reset`: the node has reset the connection, as a busy follower does."""
 
     def __init__(
-        self, end: StreamEnd, text: str, *, verdict: bool = False, hint: Address | None = None, pending: bool = False
+        self,
+        end: StreamEnd,
+        text: str,
+        *,
+        verdict: bool = False,
+        hint: Address | None = None,
+        pending: bool = False,
+        reset: bool = False,
     ) -> None:
         super().__init__(text)
         self.end = end
         self.verdict = verdict
         self.hint = hint
         self.pending = pending
+        self.reset = reset
 
 
 async def open_stream(
     address: Address, attach: pb.Attach, timeout_s: float, access: Access
-) -> tuple[ClientStream, pb.Attached]:
-    """Connect to a node and attach. Raises StreamEnded."""
+) -> tuple[ClientStream, pb.Attached, float]:
+    """Connect to a node and attach. Also returns the `lease_time` at which the attach was sent. Raises StreamEnded."""
     if (why := access.refusal(address)) is not None:
         raise StreamEnded(StreamEnd.DENIED, why)
     tls = access.tls.current() if access.tls is not None else None
@@ -87,6 +97,7 @@ async def open_stream(
     try:
         async with asyncio.timeout(timeout_s):
             stream = await ClientStream.connect(address.host, address.port, tls)
+            asked_s = lease_time()  # only now: a busy node lets a connection wait for longer than a lease lasts
             attached = await stream.attach(attach)
     except TimeoutError:
         raise StreamEnded(StreamEnd.LOST, f"no answer within {timeout_s:g} s", pending=True) from None
@@ -103,7 +114,7 @@ async def open_stream(
     if attached.protocol != PROTOCOL or not attached.session or not attached.root:
         stream.abort()
         raise StreamEnded(StreamEnd.INCOMPATIBLE, f"it uses protocol {attached.protocol}, and this client uses {PROTOCOL}")
-    return stream, attached
+    return stream, attached, asked_s
 
 
 def explained(ended: Disconnected) -> StreamEnded:
@@ -122,7 +133,7 @@ def explained(ended: Disconnected) -> StreamEnded:
         case FrameTooLong() | DecodeError():
             return StreamEnded(StreamEnd.LOST, f"the server sent what cannot be understood: {ended.cause}")
         case OSError() as error:
-            return StreamEnded(StreamEnd.LOST, error.strerror or str(error) or _CLOSED)
+            return StreamEnded(StreamEnd.LOST, error.strerror or str(error) or _CLOSED, reset=error.errno == errno.ECONNRESET)
         case _:
             return StreamEnded(StreamEnd.LOST, _CLOSED)
 

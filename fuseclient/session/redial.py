@@ -148,15 +148,16 @@ class Pulse:
         self._silent = 0
         self._stalled = 0
 
-    def tick(self, received: int, answered: int, *, waiting: bool) -> Doubt:
-        """`received`, `answered`: numbers of frames and answers so far. `waiting`: there are unanswered requests."""
+    def tick(self, received: int, answered: int, *, waiting: bool, patience_s: float = 0.0) -> Doubt:
+        """`received`, `answered`: numbers of frames and answers so far. `waiting`: there are unanswered requests.
+        `patience_s`: added to the wait before other nodes are asked."""
         self._silent = self._silent + 1 if received == self._received else 0
         self._stalled = self._stalled + 1 if waiting and answered == self._answered else 0
         self._received, self._answered = received, answered
         if self._silent >= LOST_TICKS:
             return Doubt.LOST
         doubt = Doubt.PING if self._silent == PING_TICKS else Doubt.NONE
-        stalled = self._stalled - STALL_TICKS
+        stalled = self._stalled - STALL_TICKS - int(patience_s / TICK_S)
         if stalled >= 0 and (stalled < PROBES_DENSE_TICKS or stalled % PROBES_SPARSE_TICKS == 0):
             doubt |= Doubt.PROBE
         return doubt

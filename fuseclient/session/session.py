@@ -21,6 +21,7 @@ from typing import TYPE_CHECKING, Final
 
 from fuseclient.errors import FsError, Refusal
 from protos import meta_pb2 as pb
+from protos import packed_entries
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
@@ -77,6 +78,7 @@ class Session:
         #: Called with inode and seq for an answer that says `unheard`, before its caller continues.
         self.on_unheard: Callable[[int, int], None] = lambda ino, seq: None
         self.round_trips: Durations | None = None
+        self.unpack: Callable[[pb.Response], None] = packed_entries.unpack
         self._last_id = 0
         self._pending: dict[int, _Pending] = {}  # unanswered, by id, so in the order of submission
         self.id = 0
@@ -224,6 +226,8 @@ class Session:
             future = pending.future
             if future.done():  # cancelled, or its deadline has passed
                 continue
+            if response.packed_entries:
+                self.unpack(response)
             if response.errno:
                 # ESTALE: the session had already ended. If the change was sent before, it may have taken effect then.
                 kind = FsError if response.errno == errno.ESTALE else Refusal

@@ -111,4 +111,4 @@ class Reporter:
         statistics = self._statistics
         self._timer = self._clock.call_later(INTERVAL_S * (1 - _JITTER * self._chance()), self._send)
         statistics.requests.next_period()
-        statistics.meta.tell(self._frame())
+        statistics.meta.tell_soon(self._frame())

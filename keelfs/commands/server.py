@@ -45,7 +45,7 @@ BackupOption = Annotated[
 AdvertiseAdminOption = Annotated[str, typer.Option(help="Administration address announced to others, if it is not --admin.")]
 InsecureOption = Annotated[bool | None, typer.Option(help="Listen without TLS. Anyone who reaches the ports has full access.")]
 RetentionOption = Annotated[str, typer.Option(help="How long deleted data is kept for a mirror that is offline or behind.")]
-SessionsOption = Annotated[str, typer.Option(help="Largest number of sessions; each mount needs one.", show_default="1024")]
+SessionsOption = Annotated[str, typer.Option(help="Largest number of sessions; each mount needs one.", show_default="16384")]
 VerifyOption = Annotated[
     str, typer.Option(help="How often the nodes of a cluster compare their whole states; 0 = never.", show_default="6h")
 ]

@@ -60,6 +60,8 @@ class NodeView:
     read_only: bool
     read_only_reason: str
     version: str
+    format: int
+    format_newest: int
     node_id: str
     certificate_expires_s: int
     certificate_expiring: bool
@@ -69,7 +71,8 @@ class NodeView:
 _MEMBER: Final = ("name", "incarnation", "client", "admin", "peer", "voter")
 _STATUS: Final = (
     *("role", "term", "leader", "index_applied", "index_committed", "index_last"),
-    *("read_only", "read_only_reason", "version", "node_id", "certificate_expires_s", "certificate_expiring"),
+    *("read_only", "read_only_reason", "node_id", "certificate_expires_s", "certificate_expiring"),
+    *("version", "format", "format_newest"),
 )
 
 

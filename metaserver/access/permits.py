@@ -1,7 +1,7 @@
 """A permit is a grant as it applies to one stream. This module makes their parts, and notices when one is out of date.
 
 Grants, the time and the tree change while a stream lasts. So the leader reviews a name's sessions when its grants change, and
-all sessions every second (invariant A5):
+1,024 sessions every second (invariant A5):
 
     the grant is revoked or has expired                the session is fenced and closed
     the grant has other terms, or another directory    the stream ends; the client resumes under the new terms
@@ -12,10 +12,11 @@ all sessions every second (invariant A5):
 from __future__ import annotations
 
 import errno
+import math
 import re
 from collections import defaultdict
 from dataclasses import dataclass, replace
-from functools import partial
+from functools import cached_property, partial
 from typing import TYPE_CHECKING, Final
 
 from metaserver.access.caller import Caller
@@ -54,7 +55,7 @@ def denied(refusal: Denied) -> Ending:
     return Ending(End.PERMISSION_DENIED, "denied", str(refusal), errno.EACCES)
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True)
 class Permit:
     """`volume` and `path` are what the caller has mounted. `grant` includes the limits of its token or mirror."""
 
@@ -63,6 +64,11 @@ class Permit:
     path: bytes
     grant: Grant
     subtree: Subtree
+
+    @cached_property
+    def expires_s(self) -> float:
+        """When the credential or the grant expires, since the epoch."""
+        return min(self.caller.expires_s or math.inf, self.grant.expires_s or math.inf)
 
 
 class Permits:

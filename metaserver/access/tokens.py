@@ -14,6 +14,7 @@ from __future__ import annotations
 
 import base64
 import datetime
+import functools
 import json
 import re
 from dataclasses import dataclass, replace
@@ -33,7 +34,7 @@ from metaserver.core.access.grant import NODE, Grant, Role
 from metaserver.core.errors import FsError
 from protos.framing import TOKEN_BYTES_MAX
 from raft.peer import verified
-from raft.peer.certificates import alternative_names, principals
+from raft.peer.certificates import Principal, alternative_names, principals
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -46,6 +47,9 @@ LABEL: Final = re.compile(r"[A-Za-z0-9._-]{1,64}")
 _CHAIN_MAX: Final = 4
 _TIME_MAX_S: Final = 2**36
 _LOGIN_LABEL: Final = "dashboard"
+_ISSUERS_KEPT: Final = 64
+
+_Chain = tuple[x509.Certificate, ...]
 
 
 class _Kind(NamedTuple):
@@ -60,6 +64,13 @@ class _Kind(NamedTuple):
 _TIMED: Final = {"aud": str, "nbf": int, "exp": int}
 _MOUNT: Final = _Kind("keelfs", {**_TIMED, "label": str, "limit": dict}, "keelfs token create")
 _LOGIN: Final = _Kind("keelfs-dashboard", {**_TIMED, "actions": bool}, "keelfs token login")
+
+
+class _Signer(NamedTuple):
+    chain: _Chain
+    key: ec.EllipticCurvePublicKey
+    issuers: tuple[Principal, ...]
+    certified_s: int  # when the first certificate expires
 
 
 class _Opened(NamedTuple):
@@ -135,9 +146,8 @@ def _open(kind: _Kind, text: str) -> _Opened:
     if len(text) > TOKEN_BYTES_MAX:
         raise kind.invalid(f"it is longer than {TOKEN_BYTES_MAX} bytes")
     try:
-        chain, claims = _signed(text)
-        issuers = principals(alternative_names(chain[0])[1])
-        certified_s = min(int(one.not_valid_after_utc.timestamp()) for one in chain)
+        chain, key, issuers, certified_s = _signer(text.partition(".")[0])
+        claims = json.loads(jwt.PyJWS([ALGORITHM]).decode(text, key, [ALGORITHM]))  # `jwt.decode` would read the clock
     except Exception as error:  # anybody can send these bytes, and the errors of the X.509 parser have no common base
         raise kind.invalid("it is damaged or altered, or not a KeelFS token") from error
     if len(issuers) != 1 or issuers[0].kind != "client":
@@ -146,21 +156,25 @@ def _open(kind: _Kind, text: str) -> _Opened:
     return _Opened(issuers[0].name, claims, min(claims["exp"], certified_s), chain)
 
 
-def _verified(
-    kind: _Kind, holder: Caller, starts_s: int, chain: Sequence[x509.Certificate], authorities: frozenset[bytes], now_s: float
-) -> Caller:
+def _verified(kind: _Kind, holder: Caller, starts_s: int, chain: _Chain, authorities: frozenset[bytes], now_s: float) -> Caller:
     """Check the CA and the time, and return the holder with its certificate."""
     untimely = _untimely(kind, starts_s, holder.expires_s, now_s)
     try:
-        trusted = PolicyBuilder().store(Store(list(map(x509.load_der_x509_certificate, authorities)))).time(_time(now_s))
-        trusted.build_client_verifier().verify(chain[0], list(chain[1:]))
-        certificate = verified.of_certificate(chain[0].public_bytes(Encoding.DER), authorities)
+        certificate = _trusted(chain, authorities, int(now_s))
     except Exception as error:  # as in `_open`: the library decodes some fields only now
         untrusted = kind.invalid("this cluster does not trust the certificate of its issuer")
         raise Denied(untimely) if untimely else untrusted from error
     if untimely:
         raise DeniedToken(untimely, Caller(holder.identity, holder.address))
     return replace(holder, certificate=certificate)
+
+
+@functools.lru_cache(maxsize=_ISSUERS_KEPT)
+def _trusted(chain: _Chain, authorities: frozenset[bytes], now_s: int) -> verified.Verified:
+    """Verify a chain. The result holds for this second, in which hundreds of tokens of one issuer may arrive."""
+    trusted = PolicyBuilder().store(Store(list(map(x509.load_der_x509_certificate, authorities)))).time(_time(now_s))
+    trusted.build_client_verifier().verify(chain[0], list(chain[1:]))
+    return verified.of_certificate(chain[0].public_bytes(Encoding.DER), authorities)
 
 
 def _untimely(kind: _Kind, starts_s: int, expires_s: float, now_s: float) -> str:
@@ -171,14 +185,16 @@ def _untimely(kind: _Kind, starts_s: int, expires_s: float, now_s: float) -> str
     return ""
 
 
-def _signed(text: str) -> tuple[tuple[x509.Certificate, ...], Any]:
-    """The certificates and the claims. PyJWT's checks of claims are not used, because they read the clock themselves."""
-    header = jwt.get_unverified_header(text)
+@functools.lru_cache(maxsize=_ISSUERS_KEPT)
+def _signer(encoded_header: str) -> _Signer:
+    """What a header claims. All tokens of one issuer have the same."""
+    header = jwt.get_unverified_header(f"{encoded_header}..")
     chain = tuple(x509.load_der_x509_certificate(base64.b64decode(one)) for one in header["x5c"][:_CHAIN_MAX])
     key = chain[0].public_key()
     if header["typ"] != TYPE or not isinstance(key, ec.EllipticCurvePublicKey):
         raise jwt.InvalidTokenError
-    return chain, json.loads(jwt.PyJWS([ALGORITHM]).decode(text, key, [ALGORITHM]))
+    certified_s = min(int(one.not_valid_after_utc.timestamp()) for one in chain)
+    return _Signer(chain, key, principals(alternative_names(chain[0])[1]), certified_s)
 
 
 def _require_claims(kind: _Kind, claims: Any) -> None:

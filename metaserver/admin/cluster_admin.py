@@ -21,6 +21,7 @@ from metaserver.admin.refusals import AdminPortService, answering, streaming
 from metaserver.core import entry as ops
 from metaserver.core.access import grant_table
 from metaserver.core.access.grant import NODE
+from metaserver.core.cluster import formats
 from metaserver.errors import AdminError
 from protos import admin_pb2
 from raft.api import PeerProgress
@@ -161,6 +162,24 @@ class ClusterAdmin(AdminPortService):
         name = await self._require_cluster().transfer(request.name)
         _log.info("leadership was transferred", to=name)
         return self.members()
+
+    @answering
+    async def Finalize(self, request: admin_pb2.FinalizeRequest, call: Call) -> admin_pb2.FinalizeReply:
+        """Raise the state's format to this release's newest, if every member is connected and supports it."""
+        leader_state, before, newest = self._reign(), formats.of_state(self._txn), formats.NEWEST
+        for name, peer in (self._cluster.progress() if self._cluster is not None else {}).items():
+            if not peer.reachable:
+                why = f"node {name} is not connected, so its release is unknown; start it, or remove it from the cluster"
+                raise AdminError(errno.EBUSY, "mixed-versions", why)
+            if (its := peer.state_format or formats.OLDEST) != newest:
+                why = f"node {name} supports format {its}, and the leader {newest}; install the same release on all nodes"
+                raise AdminError(errno.EBUSY, "mixed-versions", why)
+        if before < newest:
+            result = await leader_state.writes.call(ops.RaiseFormat(newest), by=call.identity)
+            if result.errno:
+                raise AdminError(result.errno, "refused", result.detail)
+            _log.info("the format of the state was raised", before=before, format=newest)
+        return admin_pb2.FinalizeReply(format_before=before, format=newest)
 
     def _require_cluster(self) -> ClusterControl:
         if self._cluster is None:

@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
 from metaserver.core import quarantine, reads
-from metaserver.core.cluster import succession
+from metaserver.core.cluster import formats, succession
 from metaserver.core.errors import CorruptState, FsError
 from metaserver.paced import paced
 from metaserver.replica import backup_state
@@ -78,6 +78,14 @@ def told_quarantine(volume: str, held: quarantine.Quarantine) -> admin_pb2.Quara
     return admin_pb2.Quarantine(volume=volume, index=held.index, since_ns=held.since_ns, reason=held.reason)
 
 
+def _format(txn: ReadTxn) -> int:
+    """0 if it is damaged."""
+    try:
+        return formats.of_state(txn)
+    except CorruptState:
+        return 0
+
+
 def orphan_count(txn: ReadTxn) -> int:
     """Inodes without a name."""
     return sum(1 for _ in itertools.islice(reads.orphans(txn), _COUNT_MAX))
@@ -95,6 +103,8 @@ async def reply(resources: ServerResources, leadership: Leadership, *, brief: bo
         reason = succession.text(fence)
     told = admin_pb2.StatusReply(
         version=version(),
+        format=_format(store),
+        format_newest=formats.NEWEST,
         time_ns=resources.clock_ns(),
         cluster_id=identity.cluster_id,
         node_id=identity.node_id,

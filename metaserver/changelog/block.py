@@ -20,6 +20,7 @@ import google_crc32c
 
 from metaserver.core.cluster.chain import DIGEST_BYTES, NO_DIGEST
 from metaserver.errors import MetaserverError
+from raft.errors import LogCorrupt
 
 VERSION: Final = 1
 
@@ -87,14 +88,15 @@ def _crc(data: bytes) -> bytes:
 
 
 def parse_segment(head: bytes) -> Point:
-    """Parse the header of a file. Raises Damaged."""
+    """Parse the header of a file. Raises Damaged, or LogCorrupt for another version: such a file must not be removed."""
     if len(head) != _SEGMENT.size:
         raise Damaged("the header of the file is incomplete")
     magic, version, index, digest, crc = _SEGMENT.unpack(head)
     if magic != _SEGMENT_MAGIC or crc != google_crc32c.value(head[:-_CRC]):
         raise Damaged("the header of the file is damaged")
     if version != VERSION:
-        raise Damaged(f"the file has version {version}, this program reads {VERSION}")
+        advice = "use the release that wrote it, or remove the directory `changelog` to lose its records"
+        raise LogCorrupt(f"a changelog file has version {version}, and this release reads {VERSION}; {advice}")
     return Point(index, digest)
 
 

@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     from collections.abc import Sequence
 
 VERSION: Final = 1
-#: The format of the whole state (keys.FORMAT). Another number means that an incompatible program wrote it.
+#: The format of a new state (keys.FORMAT). cluster/formats.py says how it is raised.
 FORMAT_VERSION: Final = 4
 MARK: Final = b"\x01"
 

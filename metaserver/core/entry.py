@@ -352,6 +352,11 @@ class RevokeGrant:
 
 
 @_value
+class RaiseFormat:
+    format: int
+
+
+@_value
 class CloseSession:
     session: int
     expired: bool
@@ -711,6 +716,7 @@ Op = (
     | FinishLoad
     | AddGrant
     | RevokeGrant
+    | RaiseFormat
 )
 
 

@@ -27,7 +27,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from metaserver.core import codec, entry, keys, quarantine, volumes
 from metaserver.core.access import grant_table
-from metaserver.core.cluster import claims, mirror, succession
+from metaserver.core.cluster import claims, formats, mirror, succession
 from metaserver.core.context import Context
 from metaserver.core.entry import MirrorRecord, Result
 from metaserver.core.errors import DETERMINISTIC, CorruptState, FsError
@@ -87,6 +87,7 @@ class Operation(NamedTuple):
     opens: bool = False  # its session holds the resulting file open
     in_quarantine: bool = False  # allowed on a damaged volume (quarantine.py)
     when_replaced: bool = False  # allowed after another cluster has taken over (succession.py)
+    since: int = 0  # the format of the state from which it may enter the log (cluster/formats.py)
     #: Applied instead when the operation fails on damage: for operations that must not fail.
     fallback: Callable[[WriteTxn, Context, Any], Result] | None = None
 
@@ -142,6 +143,7 @@ OPS: Final[dict[type, Operation]] = {
     entry.MirrorStore: Operation(lambda txn, _, op: mirror.keep(txn, op)),
     entry.AddGrant: Operation(grant_table.add, when_replaced=True),
     entry.RevokeGrant: Operation(grant_table.revoke, when_replaced=True),
+    entry.RaiseFormat: Operation(lambda txn, _, op: formats.raise_to(txn, op)),
 }
 
 #: How old a change may be that a client made under a lease. An older one, or one from the future, gets the entry's time.
@@ -283,9 +285,7 @@ def find_result(txn: ReadTxn, session: int, seq: int) -> Result | None:
 
 def require_format(txn: ReadTxn) -> None:
     """Raise CorruptState if the state was written in another format. Called first when a store is opened."""
-    value = txn.get(keys.FORMAT)
-    if value is not None and codec.decode_counter(value) != codec.FORMAT_VERSION:
-        raise CorruptState(f"the state has format {codec.decode_counter(value)}, this program knows {codec.FORMAT_VERSION}")
+    formats.require_known(formats.of_state(txn))
 
 
 def _apply_item(

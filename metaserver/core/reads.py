@@ -135,14 +135,19 @@ def readlink(txn: ReadTxn, ino: int) -> bytes:
     return target
 
 
+def listable(txn: ReadTxn, ino: int, cred: Cred) -> tuple[Inode, bytes]:
+    """A directory that `cred` may list, and the name that its listing leaves out, if any."""
+    directory = _require_directory(txn, ino)
+    require(txn, directory, READ, cred)
+    return directory, b"" if directory.parent else trash.hidden_name(txn, directory)
+
+
 def readdir(txn: ReadTxn, ino: int, after: int, limit: int, attrs: bool = False, cred: Cred = ROOT) -> Page:
     """At most `limit` entries with cookies greater than `after`. Cookies start at model.FIRST_COOKIE. "." and ".." are not
     listed, nor is the trash in its volume's root."""
-    directory = _require_directory(txn, ino)
-    require(txn, directory, READ, cred)
+    directory, hidden = listable(txn, ino, cred)
     if limit < 1:
         raise FsError(errno.EINVAL, "limit is at least 1")
-    hidden = b"" if directory.parent else trash.hidden_name(txn, directory)
     entries: list[DirEntry] = []
     pairs = txn.scan(keys.listings(ino), keys.listing(ino, after)) if after < 1 << 64 else iter(())
     for key, value in pairs:

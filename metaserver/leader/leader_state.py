@@ -22,7 +22,7 @@ from metaserver.access.permits import Permits
 from metaserver.activity.leader_activity import LeaderActivity
 from metaserver.activity.totals import Totals
 from metaserver.core import keys, machine, quarantine, reads, volumes
-from metaserver.core.cluster import mirror, succession
+from metaserver.core.cluster import formats, mirror, succession
 from metaserver.core.errors import CorruptState, FsError
 from metaserver.data.deleter import Deleter
 from metaserver.data.object_requests import ObjectRequests
@@ -46,6 +46,7 @@ from metaserver.mirror.other_cluster import OtherCluster
 from metaserver.mirror.progress_reports import Reports
 from metaserver.mirror.takeover import Predecessor, Siblings
 from metaserver.replica.observers import Observers
+from metaserver.session import listing_pages
 from metaserver.session.acknowledgements import LEASE_S, Acknowledgements
 from metaserver.session.attachments import Attachments
 from metaserver.session.cache_interest import CacheInterest
@@ -81,6 +82,7 @@ _log = structlog.get_logger(__name__)
 
 _DELETES_INTERVAL_S: Final = 2.0
 _MEMBERS_INTERVAL_S: Final = 1.0
+_SESSIONS_STEP: Final = 256
 _MIRRORS_INTERVAL_S: Final = 1.0
 _DAMAGED_S: Final = 10.0
 #: Logged and not answered yet; more operations wait and share the next entry.
@@ -128,6 +130,7 @@ class LeaderState:
         config, store = resources.config, resources.store
         self._resources = resources
         self._told_addresses = tuple(resources.addresses())
+        self._told_sessions = 0
         self._tasks: list[asyncio.Task[None]] = []
         self.has_ended = False
         self.barrier: Barrier | None = None
@@ -187,6 +190,8 @@ class LeaderState:
         self.limit_survey = LimitSurvey(store, resources.clock_ns, self.reservations)
         self.clones = Clones(store, resources.view, self.writes, self.deletes, resources.on_fatal)
         self._objects = ObjectRequests(resources)
+        self.pages = listing_pages.ListingPages(store)
+        store.on_written = self.pages.written
         self.activity = LeaderActivity(resources)
         self.streams = self._make_streams()
         self._space = self._make_space_watch()
@@ -293,6 +298,7 @@ class LeaderState:
             volume_of=partial(machine.volume_of, store),
             is_shared=resources.is_shared,
             shared_s=config.wait_max_s,
+            state_format=partial(formats.of_state, store),
         )
 
     def _make_lessor(self) -> Lessor:
@@ -321,6 +327,7 @@ class LeaderState:
             self.clones,
             self.lessor,
             self._objects,
+            self.pages,
             self._resources.on_damage,
         )
         attachments = Attachments(
@@ -409,18 +416,20 @@ class LeaderState:
         self._start(lambda: self.budgets.run(self.streams.fence), "limits")
         self._start(self.acknowledgements.run, "acknowledgements")
         self._start(lambda: self._every(LEASE_S / 25, self._look_at_leases), "leases")
+        self._start(lambda: self._every(listing_pages.UNUSED_S, self.pages.drop_unused), "listings")
         self._start(self.limit_survey.run, "limit survey")
         self._start(self.activity.run, "activity")
         self._start(lambda: self._every(space.INTERVAL_S, self._space.look), "space")
+        self._start(lambda: self._every(_MEMBERS_INTERVAL_S, self.tell_members), "members")
         if resources.in_cluster:
             self._start(lambda: self._every(min(resources.config.wait_max_s / 8, 1.0), self.give_up_stalled), "stalls")
-            self._start(lambda: self._every(_MEMBERS_INTERVAL_S, self.tell_members), "members")
         self._space.look()
 
     def end(self, ending: Ending, error: ReplicationError) -> None:
         """End the streams with `ending`, fail all waiting operations with `error`, and stop the tasks."""
         for task in self._tasks:
             task.cancel()
+        self._resources.store.on_written = None
         self.clones.end()
         self._objects.end()
         self.streams.close(ending)
@@ -458,10 +467,10 @@ class LeaderState:
         self.writes.give_up(NoQuorum(reason))
 
     def tell_members(self) -> None:
-        """Send clients the nodes' addresses when they have changed."""
-        addresses = tuple(self._resources.addresses())
-        if addresses != self._told_addresses:
-            self._told_addresses = addresses
+        """Send clients the nodes' addresses when they have changed, and the number of sessions when it has changed a lot."""
+        addresses, sessions, told = tuple(self._resources.addresses()), len(self.sessions), self._told_sessions
+        if addresses != self._told_addresses or abs(sessions - told) > max(_SESSIONS_STEP, told // 2):
+            self._told_addresses, self._told_sessions = addresses, sessions
             self.streams.announce_members()
 
     def _start(self, body: Callable[[], Awaitable[None]], name: str) -> None:

@@ -10,6 +10,7 @@ Rules
  - Results are returned by callbacks: at tens of thousands of operations a second, a task for each would cost more than the
    operation.
  - When space runs low, operations that consume it are refused with ENOSPC. Those that free space are accepted.
+ - An operation that is newer than the format of the state is refused with ENOSYS: a member may not know it.
  - An operation that is sent again may have taken effect already. It is never refused here, so that it gets its first result.
  - A refusal because of damage is returned only after a majority is known to have the same damage. If only this node has it, the
    node stops before that, and the operation has taken effect on the others.
@@ -100,11 +101,12 @@ class Writes:
         volume_of: Callable[[ops.Op], int] = lambda op: volumes.CLUSTER,
         is_shared: Callable[[int], bool] = lambda index: True,
         shared_s: float = 10.0,
+        state_format: Callable[[], int] = lambda: 0,
     ) -> None:
         """`on_fatal`: called with a bug in this module, after which nothing more is logged. `kept_result(session, seq)`: the
         result that the state keeps for an operation. `clock`: monotonic seconds. `volume_of`: the volume of one of the
         service's own operations (core/volumes.py). `is_shared`: whether a majority is known to have the same state at that
-        index; refusals because of damage wait for this up to `shared_s`."""
+        index; refusals because of damage wait for this up to `shared_s`. `state_format`: see core/cluster/formats.py."""
         self._replicator = replicator
         self._clock_ns = clock_ns
         self._entry_items = entry_items
@@ -118,6 +120,7 @@ class Writes:
         self._volume_of = volume_of
         self._is_shared = is_shared
         self._shared_s = shared_s
+        self._state_format = state_format
         self._last_volume = -1  # of the newest entry; -1: not known
         self._switched = -1  # the number of the first entry after the last change of volume
         self._now_ns = 0
@@ -173,7 +176,12 @@ class Writes:
         if self._stopping:
             done(NotLeader(None) if self._ended else Stopped("the server is stopping"))
             return
-        if self.space_short is not None and machine.OPS[type(item.op)].needs_space and not self._must_accept(item):
+        operation = machine.OPS[type(item.op)]
+        if operation.since and operation.since > self._state_format():
+            advice = "upgrade all nodes, then run `keelfs cluster finalize`"
+            done(Result(errno.ENOSYS, f"this operation needs a state of format {operation.since}; {advice}"))
+            return
+        if self.space_short is not None and operation.needs_space and not self._must_accept(item):
             done(Result(errno=errno.ENOSPC, detail=self.space_short))
             return
         self._queue.append(tuple.__new__(_Waiting, (item, request, done, volume)))  # half the time of _Waiting(...)

@@ -14,8 +14,9 @@ from functools import partial
 from typing import TYPE_CHECKING, Final
 
 from metaserver import wire
-from metaserver.core import codec, keys, reads
 from metaserver.core import entry as ops
+from metaserver.core import keys, reads
+from metaserver.core.cluster import formats
 from metaserver.core.errors import CorruptState, FsError
 from metaserver.core.inode.inode_flags import TRASH
 from metaserver.lease import records
@@ -133,7 +134,7 @@ class Lessor:
             self.admission.growth.note_lease(session)
         limit = lease.scope[0] if lease.scope else b""
         told = meta_pb2.Lease(
-            ino=ino, format=codec.FORMAT_VERSION, keys=found, values=found.values(), now_ns=self.clock_ns(), limit=limit
+            ino=ino, format=formats.of_state(self.txn), keys=found, values=found.values(), now_ns=self.clock_ns(), limit=limit
         )
         response.lease.CopyFrom(told)
         stream.account(told.ByteSize())

@@ -101,7 +101,7 @@ class LeaseTable:
         self._leases: dict[int, Lease] = {}  # by directory
         self._held: dict[int, set[int]] = {}  # directories by session
         self._recalls: dict[Wanted, _Recall] = {}
-        self._awaited: dict[int, set[int]] = {}  # volume -> earlier sessions that its grace period waits for
+        self._awaited: dict[int, dict[int, None]] = {}  # volume -> earlier sessions that its grace period waits for
         self._late: dict[int, _Late] = {}  # by session
         self._barred: Counter[int] = Counter()  # volumes in which no leases are granted now
         self.room = LeaseRoom(txn)
@@ -116,11 +116,11 @@ class LeaseTable:
         """Begin the grace period for these sessions of an earlier leadership."""
         for session in sessions:
             self._late[session.session] = _Late()
-            self._awaited.setdefault(session.volume, set()).add(session.session)
+            self._awaited.setdefault(session.volume, {})[session.session] = None
             self.wait([(session.session, EVERYTHING)], partial(self._is_back, session))
 
     def _is_back(self, session: Session) -> None:
-        self._awaited[session.volume].remove(session.session)
+        del self._awaited[session.volume][session.session]
         if not self._awaited[session.volume]:
             del self._awaited[session.volume]
 
@@ -138,10 +138,9 @@ class LeaseTable:
     def holds(self, session: int, ino: int) -> bool:
         return ino in self._held.get(session, ())
 
-    def hidden(self, session: int, ino: int) -> bool:
-        """Whether another session holds this directory, so that its attributes are not known here."""
-        lease = self._leases.get(ino)
-        return lease is not None and lease.session != session
+    def hidden_among(self, session: int, directories: frozenset[int]) -> frozenset[int]:
+        """Those that other sessions hold, so that their attributes are not known here."""
+        return frozenset(filter(self._leases.__contains__, directories)) - self._held.get(session, set())
 
     def others_hold(self, session: int) -> bool:
         """Whether any other session holds a lease."""
@@ -206,8 +205,9 @@ class LeaseTable:
         return [session for session, late in self._late.items() if ino in late.revoked]
 
     def grace(self, volume: int, session: int = 0) -> list[Wanted]:
-        """During a volume's grace period: one of the answers that a request of this session has to wait for."""
-        for other in self._awaited.get(volume, ()):
+        """During a volume's grace period: one of the answers that a request of this session has to wait for. It is the
+        one that `look` revokes last, so that a request does not wake up once for each of thousands."""
+        for other in reversed(self._awaited.get(volume, {})):
             if other != session:
                 return [(other, EVERYTHING)]
         return []

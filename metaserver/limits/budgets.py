@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, Final, TypeVar
 
 from metaserver.core.errors import FsError
 from metaserver.limits.turns import ALONE, SHARED, UNLIMITED, Share
+from metaserver.session import open_files
 from metaserver.session.streams import OVERWATCHED, SLOW
 from protos.lease_times import LEASE_S
 
@@ -41,6 +42,7 @@ OPEN_FENCED: Final = 2 * OPEN_MAX
 NUMBERS_PER_S: Final = 1 << 20
 NUMBERS_CREDIT_S: Final = 64.0
 SURVEY_S: Final = 1.0
+_SESSIONS_PER_SURVEY: Final = 4096  # with more, surveys are less frequent
 _RECOUNT_S: Final = 10.0  # counting locks is slow
 
 
@@ -90,8 +92,9 @@ class Budgets:
 
     def join(self, budget: Budget, stream: Stream) -> None:
         budget.streams.add(stream)
-        self._connected.add(budget)
-        self._set_allowances()
+        if budget not in self._connected:
+            self._connected.add(budget)
+            self._set_allowances()
 
     def leave(self, stream: Stream) -> None:
         """A stream has ended. Its connection and its watches may last for another lease period."""
@@ -112,7 +115,7 @@ class Budgets:
 
     async def run(self, fence: Callable[[int, str], None]) -> None:
         while True:
-            await asyncio.sleep(SURVEY_S)
+            await asyncio.sleep(SURVEY_S * (1 + len(self.sessions) // _SESSIONS_PER_SURVEY))
             await self.survey(fence)
 
     async def survey(self, fence: Callable[[int, str], None]) -> None:
@@ -130,7 +133,8 @@ class Budgets:
                 count = self.open_files.count_of_session
                 self.open_files.restrict(numbers, sum(map(count, numbers)) >= OPEN_MAX)
                 for number in _largest(numbers, count, OPEN_FENCED):
-                    fence(number, f"the sessions of its identity have more than {OPEN_FENCED} files open")
+                    if count(number) > open_files.RESTRICTED_MAX:  # thousands of modest mounts are no attack
+                        fence(number, f"the sessions of its identity have more than {OPEN_FENCED} files open")
                 await self._limit_locks(budget, numbers)
 
     def _limit_streams(self, streams: list[Stream]) -> None:
@@ -152,7 +156,9 @@ class Budgets:
 def _largest(holders: Iterable[_T], size: Callable[[_T], int], limit: int) -> Iterator[_T]:
     """The largest holders, until the others together are within the limit."""
     sizes = {one: size(one) for one in holders}
-    while sum(sizes.values()) > limit:
-        largest = max(sizes, key=sizes.__getitem__)
-        del sizes[largest]
+    total = sum(sizes.values())
+    for largest in sorted(sizes, key=sizes.__getitem__, reverse=True) if total > limit else ():
         yield largest
+        total -= sizes[largest]
+        if total <= limit:
+            return

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import replace
-from typing import TYPE_CHECKING, NamedTuple
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 from metaserver.access.policy import covering_grant
 from metaserver.core.access.grant import ALL_VOLUMES
@@ -13,6 +13,9 @@ if TYPE_CHECKING:
 
     from metaserver.access.permits import Permit
     from metaserver.access.policy import Policy
+
+#: One name leaves half of the server's sessions to others, but at most so many.
+RESERVE_MAX: Final = 4096
 
 
 class Occupant(NamedTuple):
@@ -32,8 +35,9 @@ class SessionLimit(NamedTuple):
 
 
 def of_name(policy: Policy, name: str, sessions_max: int) -> int:
-    """Half of the server's sessions, unless the name's grants state more."""
-    return max(sessions_max // 2, sum([one.sessions for one in policy.grants_of_name(name)]), 1)
+    """The server's sessions without a reserve for other names, unless the name's grants state more."""
+    stated = sum([one.sessions for one in policy.grants_of_name(name)])
+    return max(sessions_max // 2, sessions_max - RESERVE_MAX, stated, 1)
 
 
 def of_permit(policy: Policy, permit: Permit, name_max: int) -> list[SessionLimit]:

@@ -19,7 +19,8 @@ from __future__ import annotations
 
 import asyncio
 import math
-from collections import deque
+from collections import OrderedDict, deque
+from itertools import chain
 from typing import TYPE_CHECKING, Final, NamedTuple, TypeVar
 
 from metaserver.session.streams import BACKLOG_PAUSE_BYTES
@@ -69,10 +70,22 @@ class Share:
         self.writes = 0
         self.held_bytes = 0
         self.is_due = False  # a round is scheduled, and new work waits for it
-        self.waiting: Final[dict[Lane, None]] = {}  # lanes with work, the next one first
+        # Lanes with work, the next one first. There may be thousands, so no turn goes through all of them.
+        self.lanes: Final[OrderedDict[Lane, None]] = OrderedDict()
+        self.writers: Final[OrderedDict[Lane, None]] = OrderedDict()  # were next, but found no room in the write queue
+        self.recalled: Final[OrderedDict[Lane, None]] = OrderedDict()  # are in one of the other two as well
         self.served: Final = asyncio.Event()  # never stays set
         self.clones: Final = asyncio.Semaphore(CLONES_MAX)
         self._tasks: deque[asyncio.Future[None]] = deque()
+
+    @property
+    def waiting(self) -> bool:
+        """Whether a lane has work."""
+        return bool(self.lanes or self.writers)
+
+    def forget(self, lane: Lane) -> None:
+        for queue in (self.lanes, self.writers, self.recalled):
+            queue.pop(lane, None)
 
     def charge(self, seconds: float) -> None:
         self.debt_s += seconds
@@ -117,15 +130,24 @@ class Share:
         if self._tasks and not (task := self._tasks.popleft()).done():
             task.set_result(None)
         while self.debt_s < self.allowance.turn_s and (lane := self._next_lane()) is not None:
-            del self.waiting[lane]
+            self.forget(lane)
             lane.serve()
         self.served.set()
         self.served.clear()
 
     def _next_lane(self) -> Lane | None:
         """A mount that must answer a recall goes first."""
-        recalled = [lane for lane in self.waiting if lane.stream.recalls]
-        return next((lane for lane in (*recalled, *self.waiting) if lane.is_ready), None)
+        found, blocked = None, []
+        for lane in chain(self.recalled, self.writers if self.writes < self.allowance.writes else (), self.lanes):
+            if lane.is_ready:
+                found = lane
+                break
+            if lane.lacks_write_room:
+                blocked.append(lane)
+        for lane in blocked:
+            self.lanes.pop(lane, None)
+            self.writers[lane] = None
+        return found
 
 
 class _Job(NamedTuple):
@@ -218,7 +240,7 @@ class Lane:
     def _look(self) -> None:
         """The stream has sent answers, or has ended."""
         if self._frames or self._resumed:
-            self.share.wake()
+            self._wait()
 
     @property
     def may_write(self) -> bool:
@@ -227,11 +249,16 @@ class Lane:
         return share.writes < share.allowance.writes or (self.stream.recalls > 0 and share.writes < RECALLED_WRITES)
 
     @property
+    def lacks_write_room(self) -> bool:
+        queue = self._resumed or self._frames
+        return bool(queue) and queue[0].writes and not self.may_write
+
+    @property
     def is_ready(self) -> bool:
         queue, share, stream = self._resumed or self._frames, self.share, self.stream
         if not queue or stream.ending is not None:
             return bool(queue)
-        if (queue[0].writes and not self.may_write) or self._is_backed_up:
+        if self.lacks_write_room or self._is_backed_up:
             return False
         in_flight_max = self._in_flight_max if share.held_bytes <= SHARE_BYTES_MAX else IN_FLIGHT_MIN
         return queue is self._resumed or stream.in_flight < in_flight_max
@@ -245,14 +272,16 @@ class Lane:
         if self._frames or self._resumed:
             self._wait()
         else:
-            share.waiting.pop(self, None)
+            share.forget(self)
 
     @property
     def _is_backed_up(self) -> bool:
         return self.stream.backlog_bytes >= BACKLOG_PAUSE_BYTES
 
     def _wait(self) -> None:
-        self.share.waiting[self] = None
+        self.share.lanes[self] = None
+        if self.stream.recalls:
+            self.share.recalled[self] = None
         self.share.wake()
 
     def _run(self, queue: deque[_Job], work: Callable[[], None], size: int) -> None:

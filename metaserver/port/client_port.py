@@ -10,7 +10,7 @@ Rules
  - A connection is an opening (listener.py) until its session is attached: it has limited time to send its first frame, and
    limited memory.
  - Every client is told why its connection ends: in a last frame with `end`, or, if it speaks another protocol, in a form that
-   its program shows to people.
+   its program shows to people. A node that does not lead tells only REDIRECTS_PER_S clients with TLS.
  - A connection that does not read its last bytes is cut after LINGER_S.
 """
 
@@ -45,6 +45,7 @@ if TYPE_CHECKING:
 _log = structlog.get_logger(__name__)
 
 _WRITE_HIGH_BYTES: Final = 1 << 20
+REDIRECTS_PER_S: Final = 64
 #: The reasons that are counted. A client that is sent to the leader, or must open a new session, is not refused.
 _REFUSED: Final = (
     *("tls", "too-many-connections", "too-many-sessions", "denied", "wrong-secret"),
@@ -71,6 +72,17 @@ class FramedListener(Listener):
             tls=tls,
         )
         self.refused.update(dict.fromkeys(_REFUSED, 0))
+        self._current = current
+        self._redirects = (0, 0)  # a second, and how many it has had
+
+    def _sheds(self) -> bool:
+        """After a failover, thousands of clients ask a node that does not lead. They try the next one even without its answer,
+        which would cost both sides a handshake."""
+        if self._tls is None or not isinstance(self._current(), Ending):
+            return False
+        second, (counted, count) = int(time.monotonic()), self._redirects
+        self._redirects = second, count + 1 if second == counted else 1
+        return self._redirects[1] > REDIRECTS_PER_S
 
 
 class _Refusals:
@@ -178,9 +190,9 @@ class _Connection(asyncio.Protocol):
         self._waiting = self._loop.create_task(body)
 
     async def _attach(self, raw: bytes) -> None:
-        streams = self._current()
+        streams, self._opening.is_served = self._current(), True
         begun = streams if isinstance(streams, Ending) else await streams.begin(raw, self._caller)
-        self._waiting = None
+        self._waiting, self._opening.is_served = None, False
         if isinstance(begun, Ending):
             if begun.reason in _REFUSED:
                 self._refused[begun.reason] += 1

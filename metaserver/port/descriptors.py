@@ -21,7 +21,8 @@ _log = structlog.get_logger(__name__)
 
 RESERVED: Final = 512
 WANTED: Final = 1 << 16  # the limit that a server sets at its start, if the hard limit allows it
-ENOUGH: Final = 4224  # for the default number of sessions
+ENOUGH: Final = 4224  # for SESSIONS_MIN
+SESSIONS_MIN: Final = 1024
 ADMIN_COST: Final = 3  # descriptors per connection to the admin port (admin_port.py)
 _ADMIN: Final = PortLimits(settled=512, openings=128)
 _REPLACED_MAX: Final = 256  # connections of replaced streams that are still closing
@@ -42,6 +43,14 @@ def raised(sessions: int = 0) -> int:
         resource.setrlimit(resource.RLIMIT_NOFILE, (wanted, hard))
         return wanted
     return most if soft == unlimited else soft
+
+
+def sessions(wanted: int, limit: int) -> int:
+    """How many of the wanted sessions a server with `limit` descriptors accepts. The ports' other limits come first."""
+    most = SESSIONS_MIN + max(limit - ENOUGH, 0)
+    if wanted > most:
+        _log.warning("too few file descriptors for --max-sessions; raise LimitNOFILE", limit=limit, sessions=most)
+    return min(wanted, most)
 
 
 def shares(config: ServerConfig, limit: int) -> Shares:

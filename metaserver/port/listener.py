@@ -2,6 +2,7 @@
 
 - A new connection is an *opening* until its protocol reports it as settled. Openings are limited in number and memory. At
   a limit, the source with the most loses one. A source is a certificate's name, or none, and within that an IP address.
+- A crowd of honest clients, as after a failover, is not displaced but waits in the kernel's queue: see `_make_room`.
 - Settled connections have a limit of their own. Beyond it, new connections are closed at once. A protocol can limit a name to
   half.
 - When the process has no file descriptors left, the port pauses and tries again.
@@ -15,6 +16,7 @@ import asyncio
 import contextlib
 import operator
 import socket
+import struct
 import time
 from collections import Counter
 from dataclasses import dataclass
@@ -34,6 +36,10 @@ LINGER_S: Final = 5.0
 #: With thousands of connections, an iteration of the event loop takes long. One accept in each would starve new clients.
 _OPEN_PER_ACCEPT: Final = 256
 _ACCEPT_PAUSE_S: Final = 0.1  # after a failed accept: no descriptors are left, mostly
+_RESET: Final = struct.pack("ii", 1, 0)  # closing then sends a reset, after which clients try again
+_CROWD_PAUSE_S: Final = 0.02
+CROWD_PATIENCE_S: Final = 5.0  # an opening that is older may be displaced in any case
+_FLOOD_SHARE: Final = 8  # one source with more than this part of the openings is no crowd
 
 
 @dataclass(frozen=True, slots=True)
@@ -42,7 +48,7 @@ class PortLimits:
     openings: int = 512
     opening_s: float = 10.0  # for the first request, and as long again for the TLS handshake before it
     opening_bytes: int = 64 << 20  # buffered for all openings together
-    backlog: int = 512
+    backlog: int = 4096  # the kernel allows no more than net.core.somaxconn
 
 
 class Listener:
@@ -118,12 +124,31 @@ class Listener:
     def _accept(self, listening: socket.socket) -> None:
         """Accept connections. This is a callback and not a task: cancelling a task could lose an accepted connection."""
         try:
-            for _ in range(1 + self._accepted // _OPEN_PER_ACCEPT):
+            for at in range(1 + self._accepted // _OPEN_PER_ACCEPT):
+                if len(self._openings) >= self.limits.openings and (at or not self._make_room(listening)):
+                    return  # only the first one is known to wait
                 if (accepted := self._next(listening)) is None:
                     return
                 self._admit(accepted)
         except Exception as error:
             self._on_fatal(error)
+
+    def _make_room(self, listening: socket.socket) -> bool:
+        """Displace an opening, or else pause and return False. Cutting honest clients would waste their handshakes, and they
+        would only come again. So a young opening stays if it waits for the server, or if no source stands out."""
+        largest = _of_largest_source(dict.fromkeys(self._openings, 1))
+        oldest = largest[0]
+        is_flood = len(largest) * _FLOOD_SHARE > self.limits.openings and not oldest.is_served
+        if is_flood or time.monotonic() > oldest.began_s + CROWD_PATIENCE_S:
+            oldest.cut()
+            return True
+        self._pause(listening, _CROWD_PAUSE_S)
+        return False
+
+    def _pause(self, listening: socket.socket, seconds: float) -> None:
+        loop = asyncio.get_running_loop()
+        loop.remove_reader(listening)
+        loop.call_later(seconds, self._listen, listening)
 
     def _next(self, listening: socket.socket) -> socket.socket | None:
         try:
@@ -133,10 +158,12 @@ class Listener:
         except OSError as error:
             if self._notices.due("accept", error.errno):
                 _log.warning("connections cannot be accepted; trying again", reason=str(error))
-            loop = asyncio.get_running_loop()
-            loop.remove_reader(listening)
-            loop.call_later(_ACCEPT_PAUSE_S, self._listen, listening)
+            self._pause(listening, _ACCEPT_PAUSE_S)
         return None
+
+    def _sheds(self) -> bool:
+        """Whether a new connection is closed at once, although the port has room for it."""
+        return False
 
     def _admit(self, accepted: socket.socket) -> None:
         if self._accepted - len(self._openings) >= self.limits.settled:
@@ -145,8 +172,10 @@ class Listener:
                 _log.warning("connections are refused, because too many are open", limit=self.limits.settled)
             accepted.close()
             return
-        if len(self._openings) >= self.limits.openings:
-            _of_largest_source(dict.fromkeys(self._openings, 1))[0].cut()
+        if self._sheds():
+            accepted.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, _RESET)
+            accepted.close()
+            return
         self._accepted += 1
         opening = Opening(self, accepted)
         self._openings[opening] = 0
@@ -220,6 +249,8 @@ class Opening:
         peer = _peer_of(accepted)
         self.peer, self.address = str(peer), peer[0]
         self.name = ""  # in its certificate
+        self.began_s = time.monotonic()
+        self.is_served = False  # its first request has arrived, and has no answer yet
         self.limits = listener.limits
         self._listener = listener
         self._accepted: socket.socket | None = accepted

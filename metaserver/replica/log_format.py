@@ -15,6 +15,7 @@ from google.protobuf.message import DecodeError
 from metaserver import wire
 from metaserver.core import codec, volumes
 from metaserver.core import entry as ops
+from metaserver.core.cluster import formats
 from metaserver.core.errors import CorruptState
 from metaserver.core.model import Ino, Limits
 from protos import dump_pb2, meta_pb2, raft_pb2, wide_times
@@ -51,6 +52,11 @@ def _mirror_record(m: raft_pb2.MirrorRecord) -> ops.Op:
 
 def _turn_mirror(m: raft_pb2.TurnMirror) -> ops.Op:
     return ops.TurnMirror(m.cluster, m.source, m.digest, m.payload, decode_entry(m.index, m.payload))
+
+
+def _raise_format(m: raft_pb2.RaiseFormat) -> ops.Op:
+    formats.require_known(m.format)
+    return ops.RaiseFormat(m.format)
 
 
 def _begin_load(m: raft_pb2.BeginLoad) -> ops.Op:
@@ -233,6 +239,7 @@ SERVICE_OPS: Final = {  # by the name of the item's field
     "fence": _same(ops.Fence),
     "add_grant": _same(ops.AddGrant),
     "revoke_grant": _same(ops.RevokeGrant),
+    "raise_format": _same(ops.RaiseFormat)._replace(read=_raise_format),
 }
 _FIELDS: Final = {row.kind: name for name, row in SERVICE_OPS.items()}
 
@@ -280,7 +287,7 @@ def _decode_item(item: raft_pb2.Item) -> ops.Item:
         return _new(ops.Item, (item.session, item.seq, item.acked_seq, *wire.decode_change(item.client), item.identity))
     own = SERVICE_OPS.get(kind) if kind else None
     if kind is None or own is None:
-        raise CorruptState(f"a log item holds no operation that this version knows ({kind})")
+        raise CorruptState(f"a log item holds no operation that this version knows: {formats.INSTALL_NEWER}")
     return ops.Item(item.session, item.seq, item.acked_seq, own.read(getattr(item, kind)), 0, item.identity)
 
 

@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple, Protocol
 
 from metaserver.admin.cluster_admin import Snapshot
 from metaserver.config import EXIT_CONFIG, EXIT_CORRUPT, ServerError
+from metaserver.core.cluster import formats
 from raft.api import ClusterControl, Replicator
 from raft.consensus.membership import Membership
 from raft.local import LocalReplicator
@@ -88,7 +89,7 @@ def _cluster(config: ServerConfig, state: StateMachine, name: str, peer_listen: 
     from raft.log.wal import WalOptions
 
     journal = JournalOptions(WalOptions(segment_bytes=config.log_segment_bytes), retain_bytes=config.log_retain_bytes)
-    options = ClusterOptions(name=name, peer_listen=peer_listen, tls=config.tls, journal=journal)
+    options = ClusterOptions(name=name, peer_listen=peer_listen, tls=config.tls, journal=journal, state_format=formats.NEWEST)
     node = ClusterReplicator(config.data_dir, state, options)
     return Replication(node, node)
 

@@ -41,6 +41,9 @@ if TYPE_CHECKING:
     #: Sends the invalidations of an operation to the streams with these bits.
     _Touch = Callable[["CacheInterest", int, Op, Result], None]
 
+#: The watches of ended streams are removed together, when there is one such stream for so many others.
+_LEFT_SHARE: Final = 16
+
 
 class CacheInterest:
     """The table of watches. Sends the invalidations."""
@@ -58,9 +61,10 @@ class CacheInterest:
         self._acknowledgements = acknowledgements
         self._notified: set[Stream] = set()  # because of the current operation
         self._watches: dict[int, int] = {}  # inode -> bits of streams
-        self._streams: dict[int, Stream] = {}  # bit -> stream
-        self._taken = 0  # the bits of all streams
-        self._counts: dict[int, int] = {}  # bit -> watches
+        self._streams: dict[int, Stream] = {}  # by slot
+        self._taken = 0  # the bits of all streams, and `_left`
+        self._left = 0  # the bits of streams that have ended, which are still in `_watches`
+        self._counts: dict[int, int] = {}  # slot -> watches
         self._volumes: dict[int, int] = {}  # volume -> bits of its streams
         self._everything: dict[int, int] = {}  # volume -> bits of streams that get all changes
         self._sessions: dict[int, Stream] = {}
@@ -71,39 +75,46 @@ class CacheInterest:
         return len(self._watches)
 
     def count(self, stream: Stream) -> int:
-        return self._counts.get(stream.bit, 0)
+        return self._counts[stream.slot] if stream.bit else 0
 
     def holders(self, inode: Inode) -> set[int]:
         """The sessions with a shared lease on an inode: they may have cached its attributes, contents or entries."""
         watches = self._watches
         bits = watches.get(inode.ino, 0) | watches.get(inode.parent, 0) | self._everything.get(inode.volume, 0)
-        return {self._streams[bit].session for bit in _bits(bits)}
+        return {self._streams[slot].session for slot in _slots(bits & ~self._left)}
 
     def entry_holders(self, directory: Inode) -> set[int]:
         """Those of a directory's `holders` that may have cached its entries, and not only its attributes."""
         bits = self._watches.get(directory.ino, 0) | self._everything.get(directory.volume, 0)
-        return {self._streams[bit].session for bit in _bits(bits)}
+        return {self._streams[slot].session for slot in _slots(bits & ~self._left)}
 
     # --- streams ---
 
     def join(self, stream: Stream) -> None:
         """Start sending the stream invalidations for what it watches."""
         stream.bit = bit = ~self._taken & (self._taken + 1)  # the lowest free one
+        stream.slot = slot = bit.bit_length() - 1
         self._taken |= bit
-        self._streams[bit] = stream
-        self._counts[bit] = 0
+        self._streams[slot] = stream
+        self._counts[slot] = 0
         self._volumes[stream.volume] = self._volumes.get(stream.volume, 0) | bit
         self._sessions[stream.session] = stream
 
     def leave(self, stream: Stream) -> None:
         """Remove a stream that has ended."""
-        bit = stream.bit
-        if self._streams.get(bit) is not stream:  # removed before; another stream may have its bit by now
+        bit, slot = stream.bit, stream.slot
+        if self._streams.get(slot) is not stream:  # removed before; another stream may have its bit by now
             return
-        del self._streams[bit]
-        self._taken &= ~bit
-        self._forget_watches(bit)
-        del self._counts[bit]
+        del self._streams[slot]
+        stream.bit = 0
+        if self._counts.pop(slot):
+            self._left |= bit
+        else:
+            self._taken &= ~bit
+        if self._left.bit_count() > len(self._streams) // _LEFT_SHARE:
+            self._forget_watches(self._left)
+            self._taken &= ~self._left
+            self._left = 0
         for table in (self._volumes, self._everything):
             left = table.get(stream.volume, 0) & ~bit
             if left:
@@ -113,33 +124,33 @@ class CacheInterest:
         if self._sessions.get(stream.session) is stream:
             del self._sessions[stream.session]
 
-    def _forget_watches(self, bit: int) -> None:
-        if not self._counts[bit]:
-            return
-        if len(self._streams) <= (bit in self._streams):
-            self._watches.clear()
-        else:
-            keep = ~bit
-            self._watches = {ino: left for ino, bits in self._watches.items() if (left := bits & keep)}
-        self._counts[bit] = 0
+    def _forget_watches(self, gone: int) -> None:
+        """This visits the watches of all streams."""
+        watches = self._watches
+        for ino in [ino for ino, bits in watches.items() if bits & gone]:
+            if left := watches[ino] & ~gone:
+                watches[ino] = left
+            else:
+                del watches[ino]
 
     # --- watches ---
 
     def watch(self, stream: Stream, ino: int) -> None:
         """Record that the stream may have cached this inode and, for a directory, its entries."""
         bits = self._watches.get(ino, 0)
-        bit = stream.bit
+        bit, slot = stream.bit, stream.slot
         if bits & bit or not bit or self._everything.get(stream.volume, 0) & bit:
             return
-        self._watches[ino] = bits | bit
-        self._counts[bit] += 1
-        if self._counts[bit] <= self._watches_max:
+        self._watches[ino] = bits | bit if bits else bit  # a high bit is a large object: share it
+        self._counts[slot] += 1
+        if self._counts[slot] <= self._watches_max:
             return
         if stream.guard is not None and not stream.guard.subtree.is_whole:
             stream.end(OVERWATCHED)
         else:
             self._everything[stream.volume] = self._everything.get(stream.volume, 0) | bit
             self._forget_watches(bit)
+            self._counts[slot] = 0
 
     def saw(self, stream: Stream, inode: Inode) -> None:
         """Record that the stream was sent an inode's attributes or contents. No new watch is needed if it watches the
@@ -190,8 +201,8 @@ class CacheInterest:
         self.watch(holder, directory.ino)
         others = self._volumes.get(directory.volume, 0) & ~holder.bit
         if others:
-            for bit in _bits(others & (self._watches.get(directory.ino, 0) | self._everything.get(directory.volume, 0))):
-                self._streams[bit].notify_directory(directory.ino)
+            for slot in _slots(others & (self._watches.get(directory.ino, 0) | self._everything.get(directory.volume, 0))):
+                self._streams[slot].notify_directory(directory.ino)
             self.tell_inode(others, directory, data=True)
             for file in files:
                 self.tell_inode(others, file, data=False)
@@ -213,8 +224,8 @@ class CacheInterest:
         assert isinstance(item.op, ops.Reap)
         for ino in item.op.inodes:
             bits = self._watches.pop(ino, 0)
-            for bit in _bits(bits):
-                self._counts[bit] -= 1
+            for slot in _slots(bits & ~self._left):
+                self._counts[slot] -= 1
 
     def _shown(self, author: Stream, op: Op, result: Result) -> None:
         """Record what the author can cache from the result: the names in the operation's directories, and the inodes."""
@@ -247,8 +258,8 @@ class CacheInterest:
             bits |= watches.get(inode.parent, 0)
         if via:
             bits |= watches.get(via, 0)
-        for bit in _bits(bits & others):
-            stream = self._streams[bit]
+        for slot in _slots(bits & others):
+            stream = self._streams[slot]
             if stream.guard is None or _sees(stream, inode) or self._has_just_left(stream, via):
                 stream.notify_inode(inode.ino, data)
             elif not self._end_watches(stream, inode):
@@ -265,7 +276,7 @@ class CacheInterest:
         for ino in watched:
             if left := self._watches.pop(ino) & ~stream.bit:
                 self._watches[ino] = left
-            self._counts[stream.bit] -= 1
+            self._counts[stream.slot] -= 1
             if ino != inode.ino or inode.is_dir:
                 stream.notify_directory(ino)
             stream.notify_inode(ino, True)
@@ -274,8 +285,8 @@ class CacheInterest:
     def tell_entry(self, others: int, directory: Inode, name: bytes) -> None:
         """Send invalidations of a name and of its directory."""
         bits = self._watches.get(directory.ino, 0) | self._everything.get(directory.volume, 0)
-        for bit in _bits(bits & others):
-            stream = self._streams[bit]
+        for slot in _slots(bits & others):
+            stream = self._streams[slot]
             if stream.guard is None or _sees(stream, directory, READ):
                 stream.notify_entry(directory.ino, name)
             else:
@@ -288,13 +299,13 @@ class CacheInterest:
         from now on, since they may still have its pages cached."""
         bits = self._watches.get(via, 0) & others
         self.tell_inode(others, inode, data=False, via=via)
-        for bit in _bits(bits):
-            self.watch(self._streams[bit], inode.ino)
+        for slot in _slots(bits):
+            self.watch(self._streams[slot], inode.ino)
 
     def everybody(self, others: int, inode: Inode) -> None:
         """Send an invalidation to all other streams of the volume, which watch the inode itself from now on."""
-        for bit in _bits(others):
-            stream = self._streams[bit]
+        for slot in _slots(others):
+            stream = self._streams[slot]
             if not _sees(stream, inode):
                 continue
             stream.notify_inode(inode.ino, False)
@@ -311,10 +322,10 @@ def _sees(stream: Stream, inode: Inode, mask: int = 0) -> bool:
         return False
 
 
-def _bits(mask: int) -> Iterator[int]:
+def _slots(mask: int) -> Iterator[int]:
     while mask:
         bit = mask & -mask
-        yield bit
+        yield bit.bit_length() - 1
         mask ^= bit
 
 

@@ -32,6 +32,9 @@ CLAIM_S: Final = 60.0
 CLAIMED_MAX: Final = 8192  # slices that one session may have claimed at a time
 #: Queue entries examined for one claim or one announcement. The queue may be long, and this runs on the event loop.
 SCAN_MAX: Final = 8192
+#: Every mount polls the queue. After a long scan has found nothing, the claims of that volume get nothing for a while.
+_LONG_SCAN: Final = 256
+_BARREN_S: Final = 1.0
 #: How many points record the log's progress within `delay_s`.
 _POINTS: Final = 16
 
@@ -71,6 +74,7 @@ class Deletes:
         self._claims: dict[int, _Claim] = {}
         self._held: list[int] = []  # log timestamps
         self._turn: dict[int, int] = {}  # the last session notified
+        self._barren_until_s: dict[int, float] = {}  # by volume
 
     @property
     def claimed(self) -> int:
@@ -80,6 +84,8 @@ class Deletes:
         """Claim slices for this session to delete: at most `limit` (0: the default), and none while it has CLAIMED_MAX."""
         self._note()
         now_s = self._clock()
+        if now_s < self._barren_until_s.get(volume, 0.0):
+            return []
         claimed = sum(claim.session == session and claim.lapses_s > now_s for claim in self._claims.values())
         limit = min(min(limit, CLAIM_LIMIT) or CLAIM_DEFAULT, CLAIMED_MAX - claimed)
         lapses_s = now_s + CLAIM_S
@@ -133,6 +139,7 @@ class Deletes:
         if needed_ns is not None:
             before_ns = min(before_ns, needed_ns)
         due: list[Doomed] = []
+        seen = 0
         for seen, slice_ in enumerate(self._doomed(0)):
             if len(due) >= limit or seen >= SCAN_MAX + len(self._claims):
                 break
@@ -141,6 +148,10 @@ class Deletes:
             claim = self._claims.get(slice_.slice)
             if claim is None or claim.lapses_s <= now_s:
                 due.append(slice_)
+        if limit > 0 and not due and seen >= _LONG_SCAN:
+            self._barren_until_s[volume] = now_s + _BARREN_S
+        else:
+            self._barren_until_s.pop(volume, None)
         return due
 
     def _note(self) -> None:

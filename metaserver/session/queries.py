@@ -22,6 +22,7 @@ from metaserver.core.lock.locks import F_UNLCK
 from metaserver.core.ops.lock import requested
 from metaserver.core.space import quotas
 from metaserver.data import object_requests
+from metaserver.session.listing_pages import PageKey
 from metaserver.session.open_files import too_many_open
 from metaserver.settings import is_presigned
 
@@ -37,6 +38,7 @@ if TYPE_CHECKING:
     from metaserver.lease.lessor import Lessor
     from metaserver.session.cache_interest import CacheInterest
     from metaserver.session.delete_leases import Deletes
+    from metaserver.session.listing_pages import ListingPages
     from metaserver.session.open_files import OpenFiles
     from metaserver.session.quota_reservations import Reservations
     from metaserver.session.sessions import LiveSession
@@ -62,6 +64,7 @@ class Queries:
     clones: Clones
     lessor: Lessor
     objects: object_requests.ObjectRequests
+    pages: ListingPages
     on_damage: Callable[[], None]
 
     def answer(self, session: LiveSession, stream: Stream, request: meta_pb2.Request, kind: str) -> None:
@@ -167,22 +170,16 @@ def _readlink(query: Queries, session: LiveSession, stream: Stream, r: meta_pb2.
 def _readdir(query: Queries, session: LiveSession, stream: Stream, r: meta_pb2.Request) -> None:
     m = r.readdir
     limit = min(m.limit or wire.READDIR_DEFAULT, stream.lane.share.allowance.entries)
-    page = reads.readdir(query.txn, m.ino, m.after, limit, m.attrs, wire.decode_cred(m.cred))
-    directory = _own(session, page.directory)
-    interest, ino = query.interest, directory.ino
+    directory, unlisted = reads.listable(query.txn, m.ino, wire.decode_cred(m.cred))
+    ino, interest = _own(session, directory).ino, query.interest
     interest.saw(stream, directory)
     interest.watch(stream, ino)
-    response = stream.frame.responses.add(id=r.id, attr=wire.encode_attr(directory), eof=page.eof)
-    add = response.entries.add
-    size, hidden = 0, query.lessor.table.hidden
-    for name, cookie, dentry, inode in page.entries:
-        size += len(name) + 160
-        if inode is None or hidden(session.id, dentry.ino):  # the client asks for the attributes if it needs them
-            add(name=name, cookie=cookie, ino=dentry.ino, type=dentry.type)
-            continue
-        if inode.parent != ino:
-            interest.watch(stream, inode.ino)
-        add(name=name, cookie=cookie, ino=dentry.ino, type=dentry.type, attr=wire.encode_attr(inode))
+    response = stream.frame.responses.add(id=r.id, attr=wire.encode_attr(directory))
+    key = PageKey(ino, m.after, limit, m.attrs, unlisted)
+    hidden_among = partial(query.lessor.table.hidden_among, session.id)
+    linked, size = query.pages.answer(response, key, m.packed_limit, hidden_among)
+    for one in linked:
+        interest.watch(stream, one)
     stream.account(size)
 
 

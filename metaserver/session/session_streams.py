@@ -14,6 +14,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import errno
+import itertools
 from functools import partial
 from typing import TYPE_CHECKING, Final
 
@@ -22,6 +23,7 @@ import structlog
 from metaserver import wire
 from metaserver.access import open_claims
 from metaserver.access.permits import REVIEW_S, Permit
+from metaserver.activity.mount_reports import REPORT_BYTES_MAX
 from metaserver.core import machine, reads
 from metaserver.core.access import grant as grants
 from metaserver.core.cluster import mirror
@@ -37,6 +39,7 @@ from metaserver.core.entry import (
 from metaserver.core.errors import CorruptState, FsError
 from metaserver.core.model import FENCED_SEQ
 from metaserver.limits.turns import Lane
+from metaserver.paced import paced
 from metaserver.session.read_barrier import NoQuorum
 from metaserver.session.renewals import Renewals
 from metaserver.session.requests import WAITING_BYTES, Requests
@@ -66,7 +69,11 @@ if TYPE_CHECKING:
 
 _log = structlog.get_logger(__name__)
 
-_REVIEWS: Final = 64  # take about a millisecond
+REVIEWS_PER_TURN: Final = 1024  # take some 30 ms
+#: A stream's frames without work cost its identity nothing, at about the rate at which a mount renews and reports. Otherwise
+#: thousands of idle mounts would use up their identity's share.
+_FREE_FRAME_S: Final = 0.6
+_FREE_FRAMES: Final = 4
 _ENCODED_BYTES: Final = 32  # memory of a request within a frame that waits, beyond its bytes on the wire
 
 
@@ -131,8 +138,8 @@ class SessionStreams:
             stream.end(ending)
 
     def announce_members(self) -> None:
-        """Send every client the current addresses of the nodes."""
-        members = Notification(members=meta_pb2.Members(addresses=self._resources.addresses()))
+        """Send every client the current addresses of the nodes, and the number of sessions."""
+        members = Notification(members=meta_pb2.Members(addresses=self._resources.addresses(), sessions=len(self._sessions)))
         for stream in self._streams:
             stream.notify(members)
 
@@ -192,13 +199,16 @@ class SessionStreams:
                 self._review(session)
 
     async def review_sessions(self) -> None:
-        """Check all sessions against their grants, again and again."""
-        while True:
+        """Check all sessions against their grants, again and again. Thousands take turns, but expiry does not wait."""
+        for turn in itertools.count():
             await asyncio.sleep(REVIEW_S)
-            for at, session in enumerate(self.all_sessions(), 1):
+            every, now_s = self.all_sessions(), self._resources.policy.clock()
+            turns = 1 + len(every) // REVIEWS_PER_TURN
+            due = every[turn % turns :: turns]
+            if turns > 1:
+                due += [one for one in every if one.permit is not None and one.permit.expires_s <= now_s]
+            async for session in paced(due):
                 self._review(session)
-                if at % _REVIEWS == 0:
-                    await asyncio.sleep(0)
 
     def all_sessions(self) -> list[LiveSession]:
         """At a mirror, this includes the sessions that it forwards."""
@@ -271,11 +281,14 @@ class SessionStreams:
             lane, began_s = stream.lane, session.heard_s
             frame = wire.decode_frame(raw)
             self._hear(session, stream, frame)
-            if lane.begin(began_s):
+            has_work = frame.requests or frame.released or frame.opened or frame.returned or stream.forwarded is not None
+            if not has_work and stream.free_until_s <= began_s and len(raw) <= REPORT_BYTES_MAX:
+                stream.free_until_s = max(stream.free_until_s, began_s - _FREE_FRAMES * _FREE_FRAME_S) + _FREE_FRAME_S
+            elif lane.begin(began_s):
                 self._handle(session, stream, frame, began_s)
                 lane.finish(began_s)
             else:
-                if frame.requests or frame.released or frame.opened or frame.returned or stream.forwarded is not None:
+                if has_work:
                     size = len(raw) + WAITING_BYTES + _ENCODED_BYTES * len(frame.requests)
                     lane.put_off(partial(self._handle, session, stream, frame, began_s), size)
                 lane.received(began_s)
@@ -401,6 +414,7 @@ class SessionStreams:
         source = mirror.find(self._txn)
         attached.cluster = source.cluster if source is not None else self._resources.cluster_id()
         attached.addresses.extend(self._resources.addresses())
+        attached.sessions = len(self._sessions)
         attached.limited = self._reservations.limited(volume.id) if forwarded is None else forwarded.limited
         self._reservations.drop_session(session.id)
         stream.cut()

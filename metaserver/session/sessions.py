@@ -49,6 +49,9 @@ SECRET_BYTES: Final = 32
 CLIENT_CHARS_MAX: Final = 1024
 UNUSED_TTL_S: Final = 10.0  # for a session without a stream whose client has sent nothing after attaching
 IDLE_S: Final = 10.0  # of silence, after which a session without a stream may be closed when the table is full
+#: A new leader's sessions live longer by RETURN_S for each one that is back, until none has come for RETURNING_S.
+RETURN_S: Final = 0.02
+RETURNING_S: Final = 15.0
 
 
 class AttachRefused(MetaserverError):
@@ -138,6 +141,7 @@ class Sessions:
         self._opening: dict[bytes, asyncio.Future[None]] = {}
         self._admitted: dict[bytes, Occupant] = {}  # those of `_opening` that are within their limits, and not open yet
         self._awaited = 0
+        self._returned, self._returned_s = 0, -math.inf  # awaited sessions that are back, and when the last one came
         self.ttl_s = ttl_s
         self.on_closed: list[Callable[[LiveSession], None]] = []
         self.on_all_back: list[Callable[[], None]] = []
@@ -291,6 +295,8 @@ class Sessions:
             session.stream.end(REPLACED)
         session.stream = stream
         self.heard(session)
+        if session.awaited:
+            self._returned, self._returned_s = self._returned + 1, session.heard_s
         self._is_back(session)
 
     def disconnect(self, session: LiveSession, stream: Stream) -> None:
@@ -333,7 +339,10 @@ class Sessions:
 
     def _is_overdue(self, session: LiveSession) -> bool:
         ttl_s = self.ttl_s if session.used or session.stream is not None else min(self.ttl_s, UNUSED_TTL_S)
-        return session.heard_s < self._clock() - ttl_s
+        now_s = self._clock()
+        if session.awaited and now_s < self._returned_s + RETURNING_S:  # its client may be waiting behind the others
+            ttl_s += self._returned * RETURN_S
+        return session.heard_s < now_s - ttl_s
 
     def _closed(self, session: LiveSession, *, expired: bool) -> None:
         self._live.pop(session.id, None)

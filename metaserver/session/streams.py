@@ -62,12 +62,13 @@ def broken(detail: str) -> Ending:
 
 
 class Stream:
-    """The server's end of one stream. `bit` identifies it in the table of watches."""
+    """The server's end of one stream. `slot` identifies it in the table of watches."""
 
     def __init__(self, *, volume: int = 0, session: int = 0) -> None:
         self.volume = volume
         self.session = session
-        self.bit = 0
+        self.slot = 0
+        self.bit = 0  # 1 << slot
         self.budget: Budget  # set when the stream is connected
         self.lane: Lane  # the same
         self.recalls = 0  # that the client has not answered, about
@@ -85,6 +86,7 @@ class Stream:
         self.acknowledges = False  # the client reports when invalidations are in effect
         self.leases = False  # the client may hold directories exclusively
         self.collected_until_s = 0.0  # until then, its share of time for granting leases is used up (lease/lessor.py)
+        self.free_until_s = 0.0  # until then, it has used up its free frames (session_streams.py)
         self.timed: dict[int, Callable[[], None]] = {}  # by request id: called when the answer leaves (activity/)
         self._notices = 0  # frames with invalidations so far
         self._invalidates = False  # `frame` has some

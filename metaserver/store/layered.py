@@ -31,7 +31,7 @@ from metaserver.store.pacing import STRETCH_KEYS
 from metaserver.store.view import View
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator
+    from collections.abc import Callable, Iterator, Sequence
     from pathlib import Path
 
     from metaserver.store.api import Incoming
@@ -53,6 +53,8 @@ class LayeredStore:
         self._reads: dict[bytes, bytes | None] = {}
         self._index_applied = self._index_frozen = disk.index
         self._digest = self._digest_frozen = disk.digest
+        #: Called at the end of each entry with its written keys and values, which it must not keep.
+        self.on_written: Callable[[Sequence[bytes]], None] | None = None
         self.put = self._hot.put
         self.delete = self._hot.delete
 
@@ -119,6 +121,8 @@ class LayeredStore:
         check_applied(self._index_applied, index)
         hot = self._hot
         self._digest = fold(self._digest, index, hot.trace)
+        if self.on_written is not None:
+            self.on_written(hot.trace)
         hot.settle()
         self._index_applied = index
 

@@ -16,7 +16,7 @@ from metaserver.store.errors import StoreClosed
 from metaserver.store.view import View
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator
+    from collections.abc import Callable, Iterator, Sequence
 
     from metaserver.store.api import Incoming, Pair
 
@@ -33,6 +33,7 @@ class MemoryStore:
         self._digest = NO_DIGEST
         self._trace: list[bytes] = []
         self._replaced: list[tuple[bytes, bytes | None]] = []
+        self.on_written: Callable[[Sequence[bytes]], None] | None = None  # as in LayeredStore
 
     @property
     def index_applied(self) -> int:
@@ -71,6 +72,8 @@ class MemoryStore:
     def mark_applied(self, index: int) -> None:
         check_applied(self._index_applied, index)
         self._digest = fold(self._digest, index, self._trace)
+        if self.on_written is not None:
+            self.on_written(self._trace)
         self._settle()
         self._index_applied = index
 

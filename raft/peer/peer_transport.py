@@ -108,6 +108,7 @@ class PeerTransport:
         rng: random.Random,
         limits: PeerLimits | None = None,
         on_refused: Callable[[str, str, str], None] = _nothing,
+        state_format: int = 0,
     ) -> None:
         """`on_refused(peer, reason, detail)`: a node of the cluster refuses this one; peer_admission.Reason lists the
         reasons.
@@ -128,6 +129,7 @@ class PeerTransport:
         self._on_connected = on_connected
         self._on_disconnected = on_disconnected
         self._on_refused = on_refused
+        self._state_format = state_format
         self._clock = clock
         self._rng = rng
         self._limits = limits or PeerLimits()
@@ -173,6 +175,11 @@ class PeerTransport:
 
     def connected(self) -> frozenset[str]:
         return frozenset(self._open)
+
+    def state_format(self, name: str) -> int:
+        """What a connected node has said in its Hello; otherwise 0."""
+        connection = self._open.get(name)
+        return connection.hello.state_format if connection is not None and connection.hello is not None else 0
 
     def reconcile(self) -> None:
         """The membership has changed: dial new members, disconnect removed ones."""
@@ -288,6 +295,7 @@ class PeerTransport:
             last_index=state.last_index,
             last_term=state.last_term,
             membership_index=self._membership().index,
+            state_format=self._state_format,
         )
 
     def made(self, connection: PeerConnection) -> None:

@@ -64,6 +64,7 @@ class Hello:
     last_term: int
     membership_index: int  # of its newest membership; 0 also when it has none
     protocol: int = PROTOCOL
+    state_format: int = 0  # the newest that its state machine supports
 
 
 @dataclass(frozen=True, slots=True)
@@ -171,6 +172,7 @@ _ROWS: Final = (
             "last_term": _ANY,
             "membership_index": _ANY,
             "protocol": _Number(1, (1 << 32) - 1),
+            "state_format": _Number(0, (1 << 32) - 1),
         },
     ),
     _Row(Welcome, "welcome", None, {"serial": _SOME}),

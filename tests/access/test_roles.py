@@ -53,6 +53,7 @@ EXPECTED = {
     "Admin.PromoteMember": ("", {"name": "n2"}),
     "Admin.RemoveMember": ("", {"name": "n2"}),
     "Admin.TransferLeadership": ("", {}),
+    "Admin.Finalize": ("", {}),
     "Admin.MarkDigest": ("operator", {}),
     "Admin.Digest": ("operator", {"index": 1, "timeout_ms": 1}),
     "Admin.SaveSnapshot": ("mirror reader", {}),

@@ -8,6 +8,7 @@ import math
 
 import pytest
 
+from bench.sessions.reports import latency
 from keelfs.node import certificate_use
 from metaserver.activity import hints, history, leader_activity
 from metaserver.activity.leader_activity import Load
@@ -23,7 +24,6 @@ from tests.access.admin_calls import line
 from tests.access.granted import secured
 from tests.activity.scraping import scrape
 from tests.activity.working import mkdir, report, write
-from tests.many_sessions import latency
 from tests.metaserver.mirrored import sites
 from tests.metaserver.stream_peer import serving
 

@@ -8,6 +8,7 @@ from collections import Counter
 
 import pytest
 
+from bench.sessions.reports import latency
 from metaserver.activity import history
 from metaserver.activity.directories import Growth, explaining
 from metaserver.activity.history import Sample
@@ -16,7 +17,6 @@ from metaserver.activity.sampler import RUN, Sampler
 from metaserver.core.model import Settings
 from protos.latency import BUCKETS
 from protos.report_pb2 import Latency, MountReport
-from tests.many_sessions import latency
 
 
 def test_few_events_are_all_samples() -> None:

@@ -10,6 +10,7 @@ import urllib.error
 
 import pytest
 
+from bench.sessions.reports import latency
 from keelfs.metrics import catalog, endpoint
 from keelfs.metrics.metric import Group, Metric
 from metaserver.activity import totals
@@ -23,7 +24,6 @@ from tests.access.admin_calls import line
 from tests.access.granted import secured
 from tests.activity.scraping import Row, documented, scrape, scrape_at
 from tests.activity.working import mkdir, report
-from tests.many_sessions import latency
 from tests.metaserver.mirrored import sites
 from tests.metaserver.stream_peer import serving
 from tests.waiting import until

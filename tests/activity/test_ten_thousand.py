@@ -10,6 +10,7 @@ from pathlib import Path
 
 import pytest
 
+from bench.sessions.reports import host_of
 from fuseclient.volume_url import VolumeUrl
 from keelfs.node.embedded import free_ports
 from keelfs.settings import settings
@@ -17,7 +18,7 @@ from protos import activity_pb2, meta_pb2
 from protos.framing import MAGIC, PING, framed
 from tests.activity.scraping import scrape_at
 from tests.cluster import Cluster
-from tests.many_sessions import host_of, many_sessions
+from tests.many_sessions import many_sessions
 
 SESSIONS = 10_000
 STALL_MAX_S = 0.1
@@ -56,7 +57,7 @@ class Pinger(threading.Thread):
 @pytest.mark.skipif(resource.getrlimit(resource.RLIMIT_NOFILE)[1] < SESSIONS + 4000, reason="needs more file descriptors")
 def test_ten_thousand_sessions(home: Path) -> None:
     metrics = f"127.0.0.1:{free_ports(1, 1)[0]}"
-    options = ("--max-sessions", SESSIONS + 2000, "--session-ttl", "60s", "--metrics", metrics, "--log-level", "warning")
+    options = ("--session-ttl", "60s", "--metrics", metrics, "--log-level", "warning")
     with Cluster(home, options=options) as cluster:
         cluster.start()
         empty, began_s = scrape_at(metrics), time.monotonic()

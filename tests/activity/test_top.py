@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING
 
 import pytest
 
+from bench.sessions.reports import host_of
 from keelfs.dashboard import pages
 from keelfs.exit_codes import ExitCode
 from keelfs.node import cluster_view
@@ -27,7 +28,7 @@ from protos import activity_pb2 as pb
 from tests.activity.scraping import documented, scrape_at
 from tests.cluster import Cluster, Process
 from tests.keelfs.fake_admin import FakeCluster, admin_of
-from tests.many_sessions import host_of, many_sessions
+from tests.many_sessions import many_sessions
 from tests.test_docs_operating import documented as json_keys
 from tests.waiting import wait_for
 

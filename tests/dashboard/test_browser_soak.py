@@ -11,6 +11,7 @@ import time
 
 import pytest
 
+from bench.sessions.reports import host_of
 from keelfs import own_certificates
 from keelfs.admin_client import asked
 from keelfs.volume.trash_view import require_directory
@@ -19,7 +20,7 @@ from protos.activity_pb2 import MountsRequest
 from tests.cluster import VOLUME, Cluster, connect
 from tests.dashboard.scene import chromium
 from tests.dashboard.served import dashboard, token_of
-from tests.many_sessions import host_of, many_sessions
+from tests.many_sessions import many_sessions
 
 FILES = int(os.environ.get("KEELFS_TREE", "1000000"))
 SESSIONS = int(os.environ.get("KEELFS_SESSIONS", "10000"))

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 import pytest
 from fake_meta_service import until
 
-from fuseclient.session import dialer, meta_client
+from fuseclient.session import meta_client, meta_stream
 from fuseclient.session.cache_lease import CacheLease
 from fuseclient.session.meta_client import LOST, MetaClient
 from fuseclient.volume_url import VolumeUrl
@@ -35,7 +35,7 @@ class Time:
 @pytest.fixture
 def time(monkeypatch: pytest.MonkeyPatch) -> Time:
     time = Time()
-    for module in (dialer, meta_client):
+    for module in (meta_client, meta_stream):
         monkeypatch.setattr(module, "lease_time", time)
     return time
 

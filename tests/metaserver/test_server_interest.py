@@ -298,7 +298,7 @@ async def test_watches_of_a_stream_that_ended_do_not_pass_to_the_next():
     first.readdir(bench.volume.root, b"")
     world.interest.leave(first.stream)
     heir = Reader(world, await bench.open_session())
-    assert heir.stream.bit == first.stream.bit
+    assert heir.stream.slot == first.stream.slot
     await bench.change(other.session, world.op("create", 0, b"a", 0, b"a"))
     assert not heir.stream.frame.notifications
 

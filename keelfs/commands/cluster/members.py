@@ -1,4 +1,4 @@
-"""`keelfs cluster promote|remove|transfer`: changes of a running cluster."""
+"""`keelfs cluster promote|remove|transfer|finalize`: changes of a running cluster."""
 
 from __future__ import annotations
 
@@ -65,3 +65,13 @@ def transfer(
             time.sleep(_POLL_S)
             reply = client.members()
     say(f"node {reply.leader} leads" if reply.leader else "leadership was transferred")
+
+
+def finalize(server: ServerArgument = "", admin_at: AdminOption = "") -> None:
+    """End an upgrade: turn on the new release's format. Afterwards no node can go back."""
+    with asked(server, admin_at) as client:
+        reply = client.finalize()
+    if reply.format == reply.format_before:
+        say(f"the state already has the newest format, {reply.format}")
+    else:
+        say(f"the state now has format {reply.format}, and had {reply.format_before}")

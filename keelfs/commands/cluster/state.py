@@ -61,7 +61,10 @@ def status(server: ServerArgument = "", admin_at: AdminOption = "", as_json: Jso
             ("may lose", f"{verdict.may_lose} of {len(view.voters)} voters"),
         )
     )
-    emit_table("", ("node", "role", "term", "applied", "lag", "connected", "clients", "note"), map(_row, view.nodes))
+    columns = ("node", "role", "term", "applied", "lag", "connected", "clients", "version", "note")
+    emit_table("", columns, map(_row, view.nodes))
+    if all(node.format_newest > node.format for node in view.nodes):
+        show("all nodes support a newer format; turn it on with: keelfs cluster finalize")
     show_backups(view.backups)
     show_cas(view.cas)
 
@@ -94,6 +97,7 @@ def _row(node: NodeView) -> tuple[object, ...]:
         lag,
         "yes" if node.reachable else "no",
         node.client,
+        node.version,
         note or ("its certificate expires soon" if node.certificate_expiring else ""),
     )
 

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 from metaserver.core import codec, keys, quarantine
 from metaserver.core.access import grant, grant_table
-from metaserver.core.cluster import claims, mirror, succession
+from metaserver.core.cluster import claims, formats, mirror, succession
 from metaserver.core.data import extents, slice_uses
 from metaserver.core.errors import CorruptState
 from metaserver.core.lock import locks
@@ -73,8 +73,8 @@ def _about(key: bytes, value: bytes) -> object:
     if key in (keys.EPOCH, keys.FENCE):
         return succession.decode(value)
     number = codec.decode_counter(value)
-    if key == keys.FORMAT and number != codec.FORMAT_VERSION:
-        raise CorruptState("another format")
+    if key == keys.FORMAT:
+        formats.require_known(number)
     return number
 
 

@@ -1,0 +1,1 @@
+"""Ten thousand mounts at one leader: `python -m bench.sessions`."""

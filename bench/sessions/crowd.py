@@ -1,0 +1,146 @@
+"""Thousands of simulated mounts in one child process, each with its own source address.
+
+    with Crowd(url, 10_000) as crowd:
+        crowd.ask("attach")
+
+The mounts use this user's certificate, or with `signer` each a token of its own. Mount N reports as `node-0000N:/mnt/data`. The
+last one waits for its object store, and is the slowest. Afterwards their sessions are silent until they expire.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import gc
+import itertools
+import json
+import logging
+import subprocess
+import sys
+import time
+from pathlib import Path
+from typing import Any, Final, Self
+
+import structlog
+import uvloop
+
+from bench.programs import BenchError
+from bench.sessions import reports
+from bench.sessions.shared_time import SharedTime
+from bench.sessions.simulated import SimulatedMount
+from fuseclient.session.token_source import TokenSource
+from fuseclient.tls import Access, TlsFiles
+from fuseclient.volume_url import VolumeUrl
+from keelfs.settings import settings
+from metaserver.access import tokens
+from metaserver.core.access.grant import Grant, Role
+from metaserver.port import descriptors
+from protos import meta_pb2 as pb
+from raft.peer.certificates import load_certificates
+
+DIRECTORY: Final = b"data"
+_TOKEN_S: Final = 3600
+_STARTING: Final = 32
+
+
+class Crowd:
+    """The parent's end. `signer`: a client's certificate, beside its key and ca.crt."""
+
+    def __init__(self, url: str, count: int, signer: Path | None = None) -> None:
+        command = [sys.executable, "-m", __name__, url, str(count), *([str(signer)] if signer else [])]
+        pipe = subprocess.PIPE
+        self._child = subprocess.Popen(command, cwd=Path(__file__).parents[2], stdin=pipe, stdout=pipe, text=True)
+        self.pid = self._child.pid
+
+    def ask(self, step: str) -> int:
+        """Run a method of `_Mounts`, and return its result. Raises BenchError."""
+        assert self._child.stdout is not None
+        print(step, file=self._child.stdin, flush=True)
+        answer = self._child.stdout.readline()
+        if not answer:
+            raise BenchError(f"the simulated mounts failed at the step {step!r}; see the error above")
+        return int(json.loads(answer))
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self._child.kill()
+        self._child.communicate()
+
+
+def _tokens(signer: Path, url: VolumeUrl, count: int) -> list[str]:
+    """Tokens with different labels for the URL's directory, as the CSI driver signs them."""
+    limit = Grant(signer.stem, Role.MOUNT, url.volume, url.subdir)
+    chain, key = load_certificates(signer), signer.with_suffix(".key").read_bytes()
+    return [tokens.create(limit, f"claim-{at}", time.time(), _TOKEN_S, chain, key) for at in range(count)]
+
+
+class _Mounts:
+    """The steps. Each one concerns all mounts, and raises if one of them fails."""
+
+    def __init__(self, url: VolumeUrl, count: int, signer: Path | None) -> None:
+        self._url = url
+        self._mounts: list[SimulatedMount] = []
+        self._sessions: list[int] = []
+        if signer is None:
+            self._access = [settings().access(url.addresses)] * count
+        else:
+            tls = TlsFiles(signer.with_name("ca.crt")).context()
+            self._access = [Access(tls, token=TokenSource(one)) for one in _tokens(signer, url, count)]
+
+    async def attach(self) -> int:
+        """Start the mounts, a few at a time. Returns the number of sessions."""
+        starting, clock = asyncio.Semaphore(_STARTING), SharedTime()
+
+        async def mount(number: int, access: Access) -> SimulatedMount:
+            async with starting:
+                name = f"{reports.host_of(number)}:/mnt/data"
+                made = await SimulatedMount.connect(self._url, name, access=access, clock=clock)
+            made.begin(number, is_slow=number == len(self._access) - 1)
+            return made
+
+        self._mounts = await asyncio.gather(*itertools.starmap(mount, enumerate(self._access)))
+        self._sessions = [one.session_id for one in self._mounts]
+        return len(set(self._sessions))
+
+    async def listing(self) -> int:
+        """Returns the number of entries that all have read together."""
+        return sum(await asyncio.gather(*[one.list_directory(DIRECTORY) for one in self._mounts]))
+
+    async def request(self) -> int:
+        """Every mount needs an answer. Returns how many still have their first session."""
+        await asyncio.gather(*[one.read(pb.Request(getattr=pb.GetAttr(ino=one.root))) for one in self._mounts])
+        return sum(one.session_id == session for one, session in zip(self._mounts, self._sessions, strict=True))
+
+    async def reconnects(self) -> int:
+        return sum(one.reconnects for one in self._mounts)
+
+    async def invalidations(self) -> int:
+        return sum(one.invalidations for one in self._mounts)
+
+
+class _Loop(uvloop.Loop):
+    """Connects from many addresses of the loopback network, because the server tells sources apart."""
+
+    _sources = itertools.cycle(f"127.1.{high}.{low}" for high in range(256) for low in range(1, 255))
+
+    async def create_connection(self, *args: Any, **options: Any) -> Any:
+        return await super().create_connection(*args, **options, local_addr=(next(self._sources), 0))
+
+
+async def _serve(mounts: _Mounts) -> None:
+    steps = asyncio.StreamReader()
+    await asyncio.get_running_loop().connect_read_pipe(lambda: asyncio.StreamReaderProtocol(steps), sys.stdin)
+    while step := (await steps.readline()).decode().strip():
+        print(json.dumps(await getattr(mounts, step)()), flush=True)
+
+
+if __name__ == "__main__":
+    descriptors.raised()
+    structlog.configure(
+        wrapper_class=structlog.make_filtering_bound_logger(logging.ERROR),
+        logger_factory=structlog.PrintLoggerFactory(sys.stderr),
+    )
+    gc.set_threshold(200_000, 50, 1000)  # a pause would hit all mounts at once
+    _url, _count, *_signer = sys.argv[1:]
+    _Loop().run_until_complete(_serve(_Mounts(VolumeUrl.parse(_url), int(_count), Path(_signer[0]) if _signer else None)))

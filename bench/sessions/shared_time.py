@@ -1,0 +1,60 @@
+"""Lets thousands of simulated mounts share one event loop, where real ones would have a CPU each."""
+
+from __future__ import annotations
+
+import math
+from collections import deque
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Final
+
+from fuseclient.clock import LoopClock
+
+if TYPE_CHECKING:
+    import asyncio
+    from collections.abc import Callable
+
+_SLOT_S: Final = 0.02
+_TURNS: Final = 4  # in one iteration of the loop
+
+
+@dataclass(slots=True)
+class _Timer:
+    callback: Callable[[], None] | None
+
+    def cancel(self) -> None:
+        self.callback = None
+
+
+class SharedTime(LoopClock):
+    """A Clock whose timers fire together in slots, because the loop's own timers would cost more than the renewals."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self._slots: dict[int, list[_Timer]] = {}
+        self._turns: deque[asyncio.Future[None]] = deque()
+
+    def call_later(self, delay_s: float, callback: Callable[[], None]) -> _Timer:
+        slot, timer = math.floor((self._loop.time() + delay_s) / _SLOT_S), _Timer(callback)
+        if slot not in self._slots:
+            self._slots[slot] = []
+            self._loop.call_at(slot * _SLOT_S, self._fire, slot)
+        self._slots[slot].append(timer)
+        return timer
+
+    def _fire(self, slot: int) -> None:
+        for timer in self._slots.pop(slot):
+            if timer.callback is not None:
+                timer.callback()
+
+    async def turn(self) -> None:
+        """Wait until this process has time to begin something. It never waits for a server, so any number may be under way."""
+        if not self._turns:
+            self._loop.call_soon(self._give_turns)
+        self._turns.append(self._loop.create_future())
+        await self._turns[-1]
+
+    def _give_turns(self) -> None:
+        for _ in range(min(_TURNS, len(self._turns))):
+            self._turns.popleft().set_result(None)
+        if self._turns:
+            self._loop.call_soon(self._give_turns)

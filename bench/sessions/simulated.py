@@ -1,0 +1,102 @@
+"""A mount without a kernel, caches and file data.
+
+It is the real metadata client, so it dials, renews its lease, acknowledges and times out as a mount does. This module adds
+what the other parts of a mount send: reports, polls of the delete queue, answers to recalls, access times.
+"""
+
+from __future__ import annotations
+
+import functools
+import random
+import time
+from typing import TYPE_CHECKING, Any, Final, cast
+
+from bench.sessions import reports
+from fuseclient.cache.attr import Attr
+from fuseclient.data.delete_worker import CLAIM_SLICES, POLL_S
+from fuseclient.files.listings import page_request
+from fuseclient.session.meta_client import MetaClient
+from fuseclient.statistics.reports import INTERVAL_S
+from keelfs import __version__
+from protos import meta_pb2 as pb
+from protos import packed_entries
+from protos.report_pb2 import MountReport
+
+if TYPE_CHECKING:
+    import asyncio
+
+    from bench.sessions.shared_time import SharedTime
+    from fuseclient.clock import Timer
+    from fuseclient.session.meta_stream import StreamEnded
+    from protos.client_stream import ClientStream
+
+_LOADS: Final = 4
+
+
+@functools.lru_cache(maxsize=256)
+def _summary(packed: bytes) -> tuple[int, int]:
+    """The number of entries in a page, and its last cookie. Real mounts have a CPU each; these share the work."""
+    page = pb.Response(packed_entries=[packed])
+    packed_entries.unpack(page)
+    return len(page.entries), page.entries[-1].cookie
+
+
+class SimulatedMount(MetaClient):
+    """Create it with `connect` and a SharedTime as its clock, then call `begin`."""
+
+    def __init__(self, *args: Any, **options: Any) -> None:
+        super().__init__(*args, **options)
+        self._session.unpack = lambda response: None
+        self.on_notification = self._notified
+        self.invalidations = 0
+        self._reporting: Timer | None = None
+        self._time = cast("SharedTime", self._clock)
+
+    def begin(self, number: int, *, is_slow: bool) -> None:
+        """Start to report and to poll."""
+        name = MountReport(version=__version__, host=reports.host_of(number), mountpoint="/mnt/data").SerializeToString()
+        self.on_stream = functools.partial(self._report, name, 1 + number % _LOADS, is_slow, time.monotonic())
+        self.on_stream()
+        self._poll()
+
+    async def list_directory(self, name: bytes) -> int:
+        """Read a directory below the root as `ls -l` does, and open a file there. Returns the number of entries."""
+        await self._time.turn()
+        ino = Attr((await self.read(pb.Request(lookup=pb.Lookup(parent=self.root, name=name)))).attr).ino
+        noted = self.change(pb.Request(note_reads=pb.NoteReads(inodes=[ino], atime_ns=time.time_ns())))
+        total, cookie, eof = 0, 0, False
+        while not eof:
+            page = await self.read(page_request(ino, cookie))
+            parts = list(map(_summary, page.packed_entries)) or [(len(page.entries), page.entries[-1].cookie)]
+            total, cookie, eof = total + sum(count for count, _ in parts), parts[-1][1], page.eof
+        await self.read(pb.Request(open=pb.Open(ino=ino + 1 + self.session_id % total, want_slices=True)))
+        await noted
+        return total
+
+    def _attach(self) -> pb.Attach:
+        attach = super()._attach()
+        attach.leases = True
+        return attach
+
+    async def _redial(self, ended: StreamEnded) -> ClientStream:
+        await self._time.turn()
+        return await super()._redial(ended)
+
+    def _notified(self, notification: pb.Notification) -> None:
+        if notification.HasField("recall"):
+            self.tell(pb.ClientFrame(returned=[notification.recall.ino]))
+        self.invalidations += notification.HasField("inval_entry")
+
+    def _report(self, name: bytes, load: int, is_slow: bool, began_s: float) -> None:
+        if self._reporting is not None:
+            self._reporting.cancel()
+        self._reporting = self._time.call_later(INTERVAL_S * random.uniform(0.9, 1.0), self.on_stream)
+        counters = reports.counters(load, 1 + int(time.monotonic() - began_s), is_slow)
+        self.tell_soon(pb.ClientFrame(report=name + counters))  # two encoded messages merge
+
+    def _poll(self) -> None:
+        def answered(answer: asyncio.Future[pb.Response]) -> None:
+            answer.exception()
+            self._time.call_later(POLL_S, self._poll)
+
+        self.read(pb.Request(claim_deletes=pb.ClaimDeletes(limit=CLAIM_SLICES))).add_done_callback(answered)

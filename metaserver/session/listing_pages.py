@@ -1,0 +1,167 @@
+"""Keeps encoded pages of listings, so that thousands of mounts that read one directory share the work.
+
+A page is kept when it is asked for a second time, and dropped when the store writes a key that it was made from. So it always
+equals what a read of the state would return, whichever operation has changed the state. Callers check permissions first: a page
+depends on no user.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from functools import cached_property
+from typing import TYPE_CHECKING, Final, NamedTuple
+
+from metaserver import wire
+from metaserver.core import keys, reads
+from metaserver.store.overlay import GROUP_BYTES
+from protos import meta_pb2, packed_entries
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterable
+
+    from metaserver.core.txn import ReadTxn
+
+    #: Returns those of some directories that other sessions hold.
+    _Hidden = Callable[[frozenset[int]], frozenset[int]]
+
+ENTRIES_MIN: Final = 32  # smaller pages are cheap to read again
+ENTRIES_MAX: Final = 1 << 17  # in all pages; each takes about 600 bytes
+PACKED_MAX: Final = 4096  # entries in one answer
+UNUSED_S: Final = 30.0
+_ASKED_MAX: Final = 4096
+_ENTRY_BYTES: Final = 160  # without its name
+
+
+class PageKey(NamedTuple):
+    """`unlisted`: the name that listings of this directory leave out."""
+
+    ino: int
+    after: int
+    limit: int
+    attrs: bool
+    unlisted: bytes
+
+
+@dataclass(frozen=True)
+class _Page:
+    encoded: bytes  # a Response with only `entries`
+    count: int
+    last: int  # cookie
+    eof: bool
+    directories: frozenset[int]  # among the entries
+    hidden: frozenset[int]  # those of them that have no attributes, because a mount holds them
+    linked: list[int]  # see `_add_entries`
+    sources: frozenset[bytes]  # the groups of keys that it was made from
+
+    @cached_property
+    def packed(self) -> bytes:
+        return packed_entries.pack(self.encoded)
+
+
+def _add_entries(response: meta_pb2.Response, read: reads.Page, hidden: frozenset[int]) -> list[int]:
+    """Encode entries, without the attributes of `hidden`. Returns those that a watch on the directory does not cover."""
+    add, ino, linked = response.entries.add, read.directory.ino, []
+    for name, cookie, dentry, inode in read.entries:
+        if inode is None or dentry.ino in hidden:  # the client asks for the attributes if it needs them
+            add(name=name, cookie=cookie, ino=dentry.ino, type=dentry.type)
+            continue
+        if inode.parent != ino:
+            linked.append(inode.ino)
+        add(name=name, cookie=cookie, ino=dentry.ino, type=dentry.type, attr=wire.encode_attr(inode))
+    return linked
+
+
+def _encode(read: reads.Page, directories: frozenset[int], hidden: frozenset[int]) -> _Page:
+    response, entries = meta_pb2.Response(), read.entries
+    linked = _add_entries(response, read, hidden)
+    sources = frozenset([keys.listings(read.directory.ino), *[keys.inode(dentry.ino) for _, _, dentry, _ in entries]])
+    return _Page(response.SerializeToString(), len(entries), entries[-1].cookie, read.eof, directories, hidden, linked, sources)
+
+
+class ListingPages:
+    """For one leadership, which passes the store's writes to `written`, and calls `drop_unused` every UNUSED_S."""
+
+    def __init__(self, txn: ReadTxn) -> None:
+        self._txn = txn
+        self._pages: dict[PageKey, _Page] = {}  # the oldest first
+        self._by_source: dict[bytes, set[PageKey]] = {}
+        self._asked: set[PageKey] = set()  # lately
+        self._entries = 0
+
+    def __len__(self) -> int:
+        return len(self._pages)
+
+    def answer(
+        self, response: meta_pb2.Response, key: PageKey, packed_limit: int, hidden_among: _Hidden
+    ) -> tuple[list[int], int]:
+        """Add entries and `eof` to an answer. Returns the inodes that need a watch of their own, and about how many bytes
+        were added. Raises what `reads.readdir` raises."""
+        page = self._kept(key, hidden_among)
+        if page is None:
+            read = reads.readdir(self._txn, key.ino, key.after, key.limit, key.attrs)
+            directories = frozenset([inode.ino for _, _, _, inode in read.entries if inode is not None and inode.is_dir])
+            hidden = hidden_among(directories)
+            if len(read.entries) < ENTRIES_MIN or not self._is_asked_again(key):
+                response.eof = read.eof
+                return _add_entries(response, read, hidden), sum([len(one.name) + _ENTRY_BYTES for one in read.entries])
+            self._keep(key, page := _encode(read, directories, hidden))
+        if not packed_limit:
+            response.MergeFromString(page.encoded)
+            response.eof = page.eof
+            return page.linked, len(page.encoded)
+        pages, room = [page], min(packed_limit, PACKED_MAX) - page.count
+        while not page.eof and room >= key.limit and (page := self._kept(key._replace(after=page.last), hidden_among)):
+            pages.append(page)
+            room -= page.count
+        response.packed_entries.extend([one.packed for one in pages])
+        response.eof = pages[-1].eof
+        return [ino for one in pages for ino in one.linked], sum([len(one.packed) for one in pages])
+
+    def _kept(self, key: PageKey, hidden_among: _Hidden) -> _Page | None:
+        page = self._pages.get(key)
+        if page is None or (page.directories and page.hidden != hidden_among(page.directories)):
+            return None
+        self._asked.add(key)
+        return page
+
+    def _is_asked_again(self, key: PageKey) -> bool:
+        is_again = key in self._asked
+        if len(self._asked) >= _ASKED_MAX + len(self._pages):
+            self._asked.clear()
+        self._asked.add(key)
+        return is_again
+
+    def _keep(self, key: PageKey, page: _Page) -> None:
+        self._drop(key)
+        self._asked.add(key)
+        self._pages[key] = page
+        self._entries += page.count
+        for source in page.sources:
+            self._by_source.setdefault(source, set()).add(key)
+        while self._entries > ENTRIES_MAX:
+            self._drop(next(iter(self._pages)))
+
+    def written(self, trace: Iterable[bytes]) -> None:
+        """`trace`: the keys that an entry has written. It may have other strings too."""
+        if not self._pages:
+            return
+        for source in self._by_source.keys() & {one[:GROUP_BYTES] for one in trace}:
+            for key in tuple(self._by_source.get(source, ())):
+                self._drop(key)
+
+    def drop_unused(self) -> None:
+        """Drop the pages that were not asked for since the last call."""
+        for key in self._pages.keys() - self._asked:
+            self._drop(key)
+        self._asked.clear()
+
+    def _drop(self, key: PageKey) -> None:
+        page = self._pages.pop(key, None)
+        if page is None:
+            return
+        self._asked.discard(key)  # a page that keeps changing is then kept every other time at most
+        self._entries -= page.count
+        for source in page.sources:
+            self._by_source[source].remove(key)
+            if not self._by_source[source]:
+                del self._by_source[source]

@@ -1,0 +1,37 @@
+"""`Response.packed_entries`: the entries of a listing as encoded Responses, compressed with zlib."""
+
+from __future__ import annotations
+
+import errno
+import zlib
+from typing import TYPE_CHECKING, Final
+
+from google.protobuf.message import DecodeError
+
+from protos.framing import SERVER_FRAME_BYTES_MAX
+
+if TYPE_CHECKING:
+    from protos import meta_pb2
+
+_LEVEL: Final = 1  # higher ones take several times as long, and save little
+
+
+def pack(encoded: bytes) -> bytes:
+    """`encoded`: a Response that has only `entries`."""
+    return zlib.compress(encoded, _LEVEL)
+
+
+def unpack(response: meta_pb2.Response) -> None:
+    """Replace `packed_entries` by `entries`. If they are damaged or too large, the response becomes the error EIO."""
+    parts, room = list(response.packed_entries), SERVER_FRAME_BYTES_MAX
+    response.ClearField("packed_entries")
+    try:
+        for part in parts:
+            inflater = zlib.decompressobj()
+            encoded = inflater.decompress(part, room + 1)
+            room -= len(encoded)
+            if room < 0 or not inflater.eof:
+                raise DecodeError
+            response.MergeFromString(encoded)
+    except (zlib.error, DecodeError):
+        response.errno, response.detail = errno.EIO, "the metadata service sent a listing that cannot be read"
