@@ -4,7 +4,7 @@ VENV   := .venv
 BIN    := $(VENV)/bin
 PROTOS := $(sort $(wildcard protos/*.proto))
 
-.PHONY: help setup setup-dev demo test test-sync lint protos protos-check lock soak image kubernetes manifests posix-suite bench bench-goals jepsen jepsen-defects jepsen-long clean
+.PHONY: help setup setup-dev demo test test-sync lint protos protos-check lock soak upgrade-test image kubernetes manifests posix-suite bench bench-goals jepsen jepsen-defects jepsen-long clean
 
 help:            ## this list
 	@grep -hE '^[a-z-]+:.*##' $(MAKEFILE_LIST) | sed -E 's/:.*##/\t/' | expand -t 16
@@ -44,6 +44,9 @@ kubernetes: setup-dev ## all tests on a real Kubernetes, which they start; needs
 
 manifests: setup-dev ## render packaging/kubernetes/keelfs.yaml from the Helm chart
 	$(BIN)/python -m tests.kubernetes manifests
+
+upgrade-test: setup-dev ## the last release (.ci/last-release) against this code, under load, forwards and back
+	$(BIN)/python -m pytest -s -m soak tests/integration/test_rolling_upgrade.py
 
 posix-suite: setup ## pjdfstest, which is not part of this: SUITE=a built checkout, NODES=1 or 3
 	tests/posix_suite.sh "$(SUITE)" $(or $(NODES),1)

@@ -1,0 +1,190 @@
+"""The last release and this code work together: three nodes and a mirror change release one by one, forwards and back, while
+a mount of each release writes, and reads what the other one wrote. `make upgrade-test` runs it."""
+
+from __future__ import annotations
+
+import contextlib
+import itertools
+import json
+import os
+import random
+import subprocess
+import sys
+import threading
+import time
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+import pytest
+
+from jepsen.programs import Program
+from tests.cluster import Cluster
+from tests.waiting import wait_for
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+ROOT = Path(__file__).parents[2]
+SIZES = (100, 50_000, 300, 1_500_000)  # inline, in a pack, inline, in a block of its own
+KEPT = 60  # files of each mount: enough for the leader to keep and pack the listing
+
+
+def last_release(directory: Path) -> Path:
+    """Unpack the commit that .ci/last-release names."""
+    commit = (ROOT / ".ci/last-release").read_text().strip()
+    archive = subprocess.run(["git", "-C", ROOT, "archive", commit], capture_output=True, check=False)
+    if archive.returncode:
+        why = archive.stderr.decode().strip()
+        pytest.fail(f"this checkout lacks the last release, {commit} ({why}); get the whole history: git fetch --unshallow")
+    directory.mkdir()
+    subprocess.run(["tar", "-x", "-C", directory], input=archive.stdout, check=True)
+    asked = [sys.executable, "-c", "import metaserver; print(metaserver.__file__)"]
+    assert subprocess.check_output(asked, env=os.environ | running(directory), text=True).startswith(str(directory))
+    return directory
+
+
+def running(release: Path) -> dict[str, str]:
+    """The variables with which Python runs that code, also in child processes."""
+    return {"PYTHONPATH": str(release), "PYTHONSAFEPATH": "1"}
+
+
+def contents(name: str) -> bytes:
+    return random.Random(name).randbytes(SIZES[int(name.partition("-")[2]) % len(SIZES)])
+
+
+class Writer(threading.Thread):
+    """Writes files in a directory of its own, publishes them in a shared one, and checks the newest of the other writer."""
+
+    def __init__(self, mount: Path) -> None:
+        super().__init__(daemon=True, name=mount.name)
+        self.mount, self.other = mount, self
+        self.published: list[str] = []
+        self.longest_s = 0.0
+        self.error: Exception | None = None
+        self.has_ended = threading.Event()
+
+    def run(self) -> None:
+        try:
+            (self.mount / self.name).mkdir()
+            while not self.has_ended.wait(0.05):
+                began_s = time.monotonic()
+                self._step(f"{self.name}-{len(self.published)}")
+                self.longest_s = max(self.longest_s, time.monotonic() - began_s)
+        except Exception as error:
+            self.error = error
+
+    def _step(self, name: str) -> None:
+        draft, shared = self.mount / self.name / name, self.mount / "shared"
+        draft.write_bytes(contents(name))
+        os.setxattr(draft, "user.name", name.encode())
+        draft.rename(shared / name)
+        self.published.append(name)
+        if len(self.published) > KEPT:
+            (shared / self.published[-KEPT - 1]).unlink()
+        for newest in self.other.published[-1:]:
+            assert newest in os.listdir(shared)
+            assert (shared / newest).read_bytes() == contents(newest)
+            assert os.getxattr(shared / newest, "user.name") == newest.encode()
+
+
+def advance(writers: Sequence[Writer], steps: int) -> None:
+    for one, goal in [(one, len(one.published) + steps) for one in writers]:
+        wait_for(lambda one=one, goal=goal: one.error or len(one.published) >= goal, f"the mount {one.name}")
+        assert one.error is None, f"on the mount {one.name}: {one.error!r}"
+
+
+def replace(cluster: Cluster, name: str, release: Path) -> None:
+    """Stop a node, and prepare its start with that release."""
+    before = cluster.nodes[name]
+    assert before.stop() == 0
+    cluster.nodes[name] = Program(before.arguments, before.log, env=running(release))
+
+
+def command(release: Path, cluster: Cluster, *arguments: object) -> str:
+    words = [sys.executable, "-m", "keelfs", *map(str, arguments)]
+    done = subprocess.run(words, env=cluster.env | running(release), capture_output=True, text=True, check=False)
+    assert done.returncode == 0, f"{arguments}: {done.stdout}{done.stderr}"
+    return done.stdout
+
+
+def start_mirror(source: Cluster, old: Path) -> Cluster:
+    (source.home / "mirror").mkdir()
+    mirror = Cluster(source.home / "mirror")
+    source.keelfs("certs", "node", "m1", "--dir", source.plan.certs, "--host", "127.0.0.1")
+    place = ("--data", mirror.data(), "--name", "m1", "--listen", mirror.address, "--certs", source.plan.certs)
+    command(old, source, "mirror", "create", "--source", source.address, *place)
+    replace(mirror, "n1", old)
+    mirror.server.start()
+    return mirror
+
+
+def mirror_follows(source: Cluster, mirror: Cluster) -> None:
+    """A mirror compares the digest of each record, and halts if it differs."""
+    with source.admin(source.leader()) as leader:
+        index = leader.status(brief=True).index_applied
+
+    def look() -> bool:
+        status = json.loads(source.keelfs("mirror", "status", mirror.address, "--json", check=False).stdout or "{}")
+        assert not status.get("halted"), status
+        return status.get("index", 0) >= index
+
+    wait_for(look, "the mirror", every_s=0.2)
+
+
+def roll(cluster: Cluster, release: Path, writers: Sequence[Writer]) -> None:
+    """Change the nodes one by one. In each mixed cluster, both releases lead."""
+    for name in cluster.nodes:
+        replace(cluster, name, release)
+        advance(writers, 5)
+        cluster.nodes[name].start()
+        for leader in dict.fromkeys((name, "n3")):
+            cluster.healthy()
+            if cluster.leader() != leader:
+                cluster.keelfs("cluster", "transfer", cluster.address, "--to", leader)
+            advance(writers, 15)
+        cluster.same_state()
+
+
+@pytest.mark.soak
+def test_the_last_release_and_this_code_work_together(home: Path) -> None:
+    old = last_release(home / "release")
+    with Cluster(home, 3) as cluster, contextlib.ExitStack() as stack:
+        for name in cluster.nodes:
+            replace(cluster, name, old)
+        cluster.found()
+        command(old, cluster, "format", cluster.url, "--store", cluster.store)
+        mirror = stack.enter_context(start_mirror(cluster, old))
+        for name, release in (("old", old), ("new", ROOT)):
+            (home / name).mkdir()
+            words = ["mount", cluster.url, home / name, "--cache-dir", home / f"{name}.cache"]
+            cluster.mounts[name] = Program(words, home / f"{name}.log", env=cluster.env | running(release))
+            cluster.mounts[name].start()
+        (home / "old/shared").mkdir()
+        writers = [Writer(home / name) for name in cluster.mounts]
+        for one, other in itertools.permutations(writers):
+            one.other = other
+            one.start()
+            stack.callback(one.has_ended.set)
+        advance(writers, 10)
+        for step, release in (("mirror", ROOT), ("nodes", ROOT), ("mirror", old), ("nodes", old), ("nodes", ROOT)):
+            if step == "nodes":
+                roll(cluster, release, writers)
+            else:
+                replace(mirror, "n1", release)
+                mirror.server.start()
+            mirror_follows(cluster, mirror)
+        assert "already has" in cluster.keelfs("cluster", "finalize", cluster.address).stderr
+        advance(writers, 5)
+        for one in writers:
+            one.has_ended.set()
+            one.join()
+            assert one.error is None
+            print(f"\nthe {one.name} mount wrote {len(one.published)} files; its longest step took {one.longest_s:.1f} s")
+        wanted = {name: contents(name) for one in writers for name in one.published[-KEPT:]}
+        for one in writers:
+            assert {path.name: path.read_bytes() for path in (one.mount / "shared").iterdir()} == wanted
+            assert "the session has ended" not in cluster.log(one.name)
+            cluster.unmount(one.name)
+        for release in (old, ROOT):
+            command(release, cluster, "cluster", "verify", cluster.address)
+            command(release, cluster, "fsck", cluster.url, "--deep")
