@@ -29,8 +29,10 @@ if TYPE_CHECKING:
     from fuseclient.takeover.connection import Connection
     from fuseclient.takeover.journal import Journal
 
-#: A request gets EIO when so many workers in a row have died before answering it.
+#: A request gets EIO when so many workers in a row have died while they ran it.
 TRIES_MAX: Final = 10
+#: Or so many while it waited. That is seldom its fault: an fsync may wait for a slow store while workers are killed.
+_BLAME_MAX: Final = 100
 
 _NUMBER: Final = p.UNIQUE_RESEND - 1
 _unpack_start: Final = struct.Struct("<4xIQQ").unpack_from  # opcode, unique, node id
@@ -135,24 +137,31 @@ class RecordingDriver(KernelDriver):
 
     def _receive(self, size: int) -> float:
         opcode, unique, nodeid = _unpack_start(self._buffer)
-        if self._continues:
-            if nodeid > p.ROOT_ID and nodeid not in self._port.nodes:  # the kernel has it from an earlier worker
-                self._port.nodes.add(nodeid)
-            if unique & p.UNIQUE_RESEND and opcode in self._routes and not self._takes_again(opcode, unique):
-                return time.monotonic()
+        if self._continues and nodeid > p.ROOT_ID and nodeid not in self._port.nodes:
+            self._port.nodes.add(nodeid)  # the kernel has it from an earlier worker
         if opcode in _CHANGING:
             self._recorded.begin(unique & _NUMBER)
+        if unique & p.UNIQUE_RESEND and opcode in self._routes:
+            return self._receive_again(size, opcode, unique)
         return super()._receive(size)
 
-    def _takes_again(self, opcode: int, unique: int) -> bool:
-        opened = self._opened_by.pop(unique & _NUMBER, None)
+    def _receive_again(self, size: int, opcode: int, unique: int) -> float:
+        number, now_s = unique & _NUMBER, time.monotonic()
+        opened = self._opened_by.pop(number, None)
         if opened is not None:  # the kernel never got this handle
             self._port.close(*opened)
-        if self._recorded.note_try(unique & _NUMBER, time.monotonic()) < TRIES_MAX or opcode == Opcode.SETLKW:
-            return True
-        _log.error("a request fails with EIO, because the mount's process died each time it came", request=Opcode(opcode).name)
-        self._send_error(unique, errno.EIO)
-        return False
+        blame = self._recorded.came_again(number, now_s)
+        if blame >= _BLAME_MAX and opcode != Opcode.SETLKW:
+            _log.error(
+                "a request fails with EIO, because the mount's process died each time it came", request=Opcode(opcode).name
+            )
+            self._send_error(unique, errno.EIO)
+            return now_s
+        self._recorded.note_try(number, blame + _BLAME_MAX // TRIES_MAX, now_s)
+        now_s = super()._receive(size)
+        if unique in self._pending:
+            self._recorded.note_try(number, blame + 1, now_s)
+        return now_s
 
     def _write_once(self, port: Port, ino: int, request: codec.Write, caller: Caller) -> Any:
         first = self._recorded.repeated(CURRENT.get(), WRITTEN)
@@ -165,7 +174,7 @@ class RecordingDriver(KernelDriver):
         self, unique: int, route: Route, ino: int, request: Any, pid: int, awaitable: Awaitable[Any], port: Port | None = None
     ) -> None:
         if not self._resends:
-            self._recorded.note_try(unique, time.monotonic())
+            self._recorded.note_try(unique, 0, time.monotonic())
         elif unique & p.UNIQUE_RESEND and route.opcode in _NAMING:  # the name may have changed since the recorded outcome
             port = self._port.doubtful()
         super()._answer_later(unique, route, ino, request, pid, awaitable, port)

@@ -55,15 +55,17 @@ class Requests:
         CURRENT.set(unique)
         self.open.setdefault(unique, {})
 
-    def note_try(self, unique: int, now_s: float) -> int:
-        """Record that the request has reached a worker. Returns how many workers have died with it, in a series."""
+    def came_again(self, unique: int, now_s: float) -> int:
+        """The kernel has sent the request again. Returns its blame for the deaths of workers, if they form a series."""
         self._expected.discard(unique)
-        tries, at_s = self.tries.pop(unique, (0, now_s))
-        tries = tries + 1 if now_s - at_s < SERIES_S else 1
-        head = records.TRIES_HEAD.pack(unique, tries, now_s)
+        blame, at_s = self.tries.pop(unique, (0, now_s))
+        return blame if now_s - at_s < SERIES_S else 0
+
+    def note_try(self, unique: int, blame: int, now_s: float) -> None:
+        """Record that this worker has the request, and its blame if the worker dies now."""
+        head = records.TRIES_HEAD.pack(unique, blame, now_s)
         self.open.setdefault(unique, {})
         self._replace(unique, _TRIES, self._slots.put(records.TRIES, self._slots.next_order(), head))
-        return tries
 
     def keep(self, unique: int, name: str, response: bytes, *, again: bool = False) -> None:
         """Record the outcome of an unanswered request's first change of this kind. `again`: in place of the recorded one."""

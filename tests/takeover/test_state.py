@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING
 
 import pytest
 
+from fuseclient.takeover.driver import TRIES_MAX
 from tests.cluster import Cluster
 from tests.takeover.held import Held, children, mounted, require_clean
 from tests.waiting import wait_for
@@ -66,6 +67,28 @@ def test_a_wait_for_a_lock_goes_on(held: Held) -> None:
             waiting.result()
         fcntl.flock(file, fcntl.LOCK_UN)
         fcntl.flock(other, fcntl.LOCK_EX | fcntl.LOCK_NB)
+
+
+def test_a_slow_request_is_not_blamed_for_the_deaths_of_workers(held: Held) -> None:
+    cluster = held.cluster
+    (cluster.mountpoint / "slow").write_bytes(b"x" * 100_002)
+    with (cluster.mountpoint / "slow").open() as written:
+        os.fsync(written.fileno())
+    [block] = [path for path in cluster.objects() if path.name.endswith("_100002")]
+    block.rename(aside := block.with_name("aside"))
+    os.mkfifo(block)  # reading it waits
+    with ThreadPoolExecutor() as threads:
+        fd = os.open(held.path / "slow", os.O_RDONLY | os.O_DIRECT)  # the kernel repeats no such read by itself
+        reading = threads.submit(os.read, fd, 4096)
+        for kill in reversed(range(TRIES_MAX + 2)):
+            wait_for(lambda: reading.done() or waits_in(children(held.holder)[0], "wait_for_partner", "fifo_open"), "the read")
+            if not kill:
+                aside.replace(block)
+            held.crash()
+        try:
+            assert reading.result() == b"x" * 4096
+        finally:
+            os.close(fd)
 
 
 def test_the_kernel_drops_pages_of_files_that_it_had_before(held: Held) -> None:
