@@ -117,6 +117,7 @@ class MetaClient:
     """See the module docstring. Create it with `connect`. Implements MetaApi (meta_api.py)."""
 
     last_words = b""  # a serialized ClientFrame, which becomes part of the one that detaches
+    _passenger = b""  # the same for the next renewal
 
     def __init__(
         self,
@@ -163,7 +164,6 @@ class MetaClient:
         self._lease = CacheLease()
         self._acknowledger: Acknowledger
         self._answered = 0
-        self._passenger = b""
         self._pump_due = False
         self._unanswered_frame = False  # nothing was answered since the last frame
         self._held_back: asyncio.TimerHandle | None = None

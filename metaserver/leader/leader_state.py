@@ -129,8 +129,7 @@ class LeaderState:
         """`log_ns`: the latest timestamp known to be in the log."""
         config, store = resources.config, resources.store
         self._resources = resources
-        self._told_addresses = tuple(resources.addresses())
-        self._told_sessions = 0
+        self._told_addresses, self._told_sessions = tuple(resources.addresses()), 0
         self._tasks: list[asyncio.Task[None]] = []
         self.has_ended = False
         self.barrier: Barrier | None = None
