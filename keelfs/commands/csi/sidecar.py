@@ -27,7 +27,7 @@ def webhook(
         typer.Option("--default", metavar="NAME=VALUE", help="A mount setting for classes that lack it. May be repeated."),
     ] = None,
     token_ttl: Annotated[str, typer.Option(help="Lifetime of the sidecars' tokens, at most 24h.")] = "12h",
-    listen: Annotated[str, typer.Option(help="Address for the API server, host:port.")] = "0.0.0.0:9443",
+    where: Annotated[str, typer.Option("--listen", help="Address for the API server, host:port.")] = "0.0.0.0:9443",
 ) -> None:
     """Add sidecars that mount claims to pods, and renew their tokens."""
     from fuseclient.volume_url import parse_address
@@ -38,7 +38,7 @@ def webhook(
 
     configure_logs(settings().log_level, settings().log_format, None)
     given = MountSettings.parse({name: value for name, _, value in (one.partition("=") for one in defaults or ())})
-    address, ttl_s = parse_address(listen), int(parse_duration(token_ttl))
+    address, ttl_s = parse_address(where), int(parse_duration(token_ttl))
     if not _TTL_RANGE_S[0] <= ttl_s <= _TTL_RANGE_S[1]:
         raise ClientError("--token-ttl must be between 30s and 24h", exit_code=ExitCode.USAGE)
 
