@@ -42,6 +42,14 @@ class PageKey(NamedTuple):
     unlisted: bytes
 
 
+class _Read(NamedTuple):
+    """See `_Page`."""
+
+    page: reads.Page
+    directories: frozenset[int]
+    hidden: frozenset[int]
+
+
 @dataclass(frozen=True)
 class _Page:
     encoded: bytes  # a Response with only `entries`
@@ -97,25 +105,37 @@ class ListingPages:
         """Add entries and `eof` to an answer. Returns the inodes that need a watch of their own, and about how many bytes
         were added. Raises what `reads.readdir` raises."""
         page = self._kept(key, hidden_among)
+        was_kept = page is not None
         if page is None:
-            read = reads.readdir(self._txn, key.ino, key.after, key.limit, key.attrs)
-            directories = frozenset([inode.ino for _, _, _, inode in read.entries if inode is not None and inode.is_dir])
-            hidden = hidden_among(directories)
-            if len(read.entries) < ENTRIES_MIN or not self._is_asked_again(key):
-                response.eof = read.eof
-                return _add_entries(response, read, hidden), sum([len(one.name) + _ENTRY_BYTES for one in read.entries])
-            self._keep(key, page := _encode(read, directories, hidden))
+            read = self._read(key, hidden_among)
+            if len(read.page.entries) < ENTRIES_MIN or not self._is_asked_again(key):
+                response.eof, size = read.page.eof, sum([len(one.name) + _ENTRY_BYTES for one in read.page.entries])
+                return _add_entries(response, read.page, read.hidden), size
+            self._keep(key, page := _encode(*read))
         if not packed_limit:
             response.MergeFromString(page.encoded)
             response.eof = page.eof
             return page.linked, len(page.encoded)
         pages, room = [page], min(packed_limit, PACKED_MAX) - page.count
-        while not page.eof and room >= key.limit and (page := self._kept(key._replace(after=page.last), hidden_among)):
+        while not pages[-1].eof and room >= key.limit:
+            following = key._replace(after=pages[-1].last)
+            page = self._kept(following, hidden_among)
+            if page is None and was_kept:  # mounts that read in step never find the next page kept; one read for each request
+                was_kept = False
+                if len((read := self._read(following, hidden_among)).page.entries) >= ENTRIES_MIN:
+                    self._keep(following, page := _encode(*read))
+            if page is None:
+                break
             pages.append(page)
             room -= page.count
         response.packed_entries.extend([one.packed for one in pages])
         response.eof = pages[-1].eof
         return [ino for one in pages for ino in one.linked], sum([len(one.packed) for one in pages])
+
+    def _read(self, key: PageKey, hidden_among: _Hidden) -> _Read:
+        page = reads.readdir(self._txn, key.ino, key.after, key.limit, key.attrs)
+        directories = frozenset([inode.ino for _, _, _, inode in page.entries if inode is not None and inode.is_dir])
+        return _Read(page, directories, hidden_among(directories))
 
     def _kept(self, key: PageKey, hidden_among: _Hidden) -> _Page | None:
         page = self._pages.get(key)

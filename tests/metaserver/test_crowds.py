@@ -103,6 +103,17 @@ async def test_kept_pages_are_shared_and_follow_every_change(served: Harness, mo
     assert not len(pages)
 
 
+async def test_mounts_that_read_in_step_get_several_pages_at_once(served: Harness) -> None:
+    peer = await served.peer()
+    await fill(peer, peer.root)
+    counts = []
+    for _ in range(3):
+        page = await peer.read(readdir=pb.ReadDir(ino=peer.root, limit=PAGE, attrs=True, packed_limit=4096))
+        packed_entries.unpack(page)
+        counts.append(len(page.entries))
+    assert counts == [PAGE, PAGE, 2 * PAGE]
+
+
 async def test_a_kept_page_hides_a_directory_that_is_leased_later(served: Harness) -> None:
     writer, reader = await served.peer(), await served.peer()
     inner = ino_of(await writer.change(mkdir=pb.MkDir(parent=writer.root, name=b"d", mode=0o755)))
