@@ -235,10 +235,10 @@ def steps(scene: Scene) -> dict[str, Step]:
 
 NAMES = ["create", "restore", "expand", "delete", "snapshot", "delete a snapshot", "create a volume", "delete a volume"]
 CRASHES = [
-    *((name, "repeated") for name in NAMES),
-    *((name, "undone") for name in ("create", "snapshot")),
-    *(pytest.param(name, "undone", marks=pytest.mark.soak) for name in ("restore", "clone", "expand", "create a volume")),
-    pytest.param("clone", "repeated", marks=pytest.mark.soak),
+    *((name, "repeated") for name in ("restore", "expand", "delete", "snapshot", "delete a snapshot", "delete a volume")),
+    ("create", "undone"),
+    *(pytest.param(name, "repeated", marks=pytest.mark.soak) for name in ("create", "clone", "create a volume")),
+    *(pytest.param(name, "undone", marks=pytest.mark.soak) for name in ("restore", "snapshot", "expand", "create a volume")),
 ]
 
 
