@@ -121,8 +121,8 @@ def test_tokens_are_narrow_and_follow_the_secret(scene: Scene) -> None:
 
     victim = scene.directory / "victim"
     victim.touch()
-    (scene.state() / "store-keys").unlink()
-    (scene.state() / "store-keys").symlink_to(victim)
+    (scene.directory / "link").symlink_to(victim)
+    (scene.directory / "link").replace(scene.state() / "store-keys")
     wait_for(lambda: not (scene.state() / "store-keys").is_symlink() and token(scene).starts_s > first.starts_s, "a renewal")
     assert not victim.read_text()
 
