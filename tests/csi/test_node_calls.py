@@ -170,9 +170,10 @@ def test_pods_get_a_volume_in_parallel_and_each_in_its_own_way(scene: Scene) -> 
         scene.call("PublishVolume", "a", "alone", volume_capability=capability(Mode.SINGLE_NODE_SINGLE_WRITER))
 
     scene.cluster.keelfs("quota", "set", scene.shared / "a", "--bytes", "8MiB")
+    wait_for(lambda: scene.call("GetVolumeStats").usage[0].total == 8 << 20, "the quota")  # a mount caches statfs for a second
     stats = scene.call("GetVolumeStats")
     assert not stats.volume_condition.abnormal
-    assert (stats.usage[0].total, stats.usage[0].used + stats.usage[0].available) == (8 << 20, 8 << 20)
+    assert stats.usage[0].used + stats.usage[0].available == 8 << 20
     scene.leave("a", *pods, "first", "second")
 
 
