@@ -82,6 +82,11 @@ def has_ended(pid: int) -> bool:
         return True
 
 
+def listens(port: int) -> bool:
+    with socket.socket() as probe:
+        return probe.connect_ex(("127.0.0.1", port)) == 0
+
+
 def test_upgrade_and_a_release_that_does_not_start(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
     mount, installed = Held(cluster, "upgraded"), cluster.home / "installed"
     installed.mkdir()
@@ -98,6 +103,7 @@ def test_upgrade_and_a_release_that_does_not_start(cluster: Cluster, monkeypatch
             refused = cluster.keelfs("upgrade", mount.path, check=False)
             assert "the old one still serves" in refused.stderr
             assert (refused.returncode, mount.holder) == (1, first)
+            mount.serves()  # the old holder listens again
             os.truncate(cluster.home / "upgraded.log", 0)
             (installed / "sitecustomize.py").write_text("import keelfs\nkeelfs.__version__ = '99.0'\n")
             assert "keelfs 99.0 serves" in cluster.keelfs("upgrade", mount.path).stderr
@@ -122,11 +128,13 @@ def test_the_worker_replaces_a_killed_holder(cluster: Cluster) -> None:
 
 
 def test_other_commands_work_after_a_takeover(cluster: Cluster) -> None:
-    mount, address = Held(cluster, "observed"), f"127.0.0.1:{free_port_pair()}"
+    mount, port = Held(cluster, "observed"), free_port_pair()
+    address = f"127.0.0.1:{port}"
     with mounted(mount, "--metrics", address):
         mount.crash()
         assert f"(process {mount.holder})" in cluster.keelfs("status", cluster.address).stdout
         (mount.path / "observed").mkdir()
+        wait_for(lambda: listens(port), "the metrics")  # the killed worker may have kept the port for a moment
         assert "mkdir" in cluster.keelfs("profile", mount.path).stdout
         with urllib.request.build_opener(urllib.request.ProxyHandler({})).open(f"http://{address}/metrics") as answer:
             assert b"mkdir" in answer.read()
@@ -214,7 +222,9 @@ class Node:
             folder.mkdir()
         for option, file in {"ca": files.ca, "cert": files.cert, "key": files.key}.items():
             shutil.copy(str(file), state / option)
-        subprocess.run(["chown", "-R", str(NOBODY), state, cluster.home / "objects"], check=True)
+        subprocess.run(["chown", "-R", str(NOBODY), state], check=True)
+        # The cluster's own mount may delete an object meanwhile, and chown then reports an error.
+        subprocess.run(["chown", "-Rf", str(NOBODY), cluster.home / "objects"], check=False)
 
     def holder(self, url: str = "") -> Process:
         state = self.mount.state
