@@ -20,7 +20,7 @@ if TYPE_CHECKING:
 
 #: Changes that a successor need not complete. It treats their seqs as answered.
 _DISPENSABLE: Final = frozenset(("lease_ids", "note_reads", "finish_deletes", "compact_chunk", "repack", "cancel_lock"))
-_SEQS: Final = 1024  # the session's record is written again after so many changes
+_SEQS: Final = 1024  # the session's record is written again after this many changes
 _UNKNOWN: Final = pb.Response(errno=errno.EIO, detail="the session ended before the change was answered").SerializeToString()
 
 

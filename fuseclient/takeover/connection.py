@@ -29,7 +29,7 @@ if TYPE_CHECKING:
     from fuseclient.kernel.negotiation import DriverOptions
 
 CONNECTION_FILE: Final = "connection.json"
-_REQUEST_FILE: Final = "request"
+REQUEST_FILE: Final = "request"
 _RESEND: Final = p.OUT_HEADER.pack(p.OUT_HEADER_BYTES, Notify.RESEND, 0)
 
 
@@ -68,7 +68,7 @@ class Connection:
         self.fd = fd
         self._directory = directory
         self.saved = load_saved(directory)
-        with open(os.open(directory / _REQUEST_FILE, os.O_RDWR | os.O_CREAT, 0o600), "rb") as file:
+        with open(os.open(directory / REQUEST_FILE, os.O_RDWR | os.O_CREAT, 0o600), "rb") as file:
             os.posix_fallocate(file.fileno(), 0, BUFFER_BYTES)
             self.buffer = mmap.mmap(file.fileno(), BUFFER_BYTES)
         if self.saved is not None:

@@ -29,9 +29,9 @@ if TYPE_CHECKING:
     from fuseclient.takeover.connection import Connection
     from fuseclient.takeover.journal import Journal
 
-#: A request gets EIO when so many workers in a row have died while they ran it.
+#: A request gets EIO when this many workers in a row have died while they ran it.
 TRIES_MAX: Final = 10
-#: Or so many while it waited. That is seldom its fault: an fsync may wait for a slow store while workers are killed.
+#: Or this many while it waited. That is rarely its fault: an fsync may wait for a slow store while workers are killed.
 _BLAME_MAX: Final = 100
 
 _NUMBER: Final = p.UNIQUE_RESEND - 1

@@ -30,7 +30,7 @@ from fuseclient.errors import ClientError
 from fuseclient.kernel.mount import mounted_at
 from fuseclient.takeover import descriptors
 from fuseclient.takeover.child import Child
-from fuseclient.takeover.connection import CONNECTION_FILE, load_saved
+from fuseclient.takeover.connection import CONNECTION_FILE, REQUEST_FILE, load_saved
 from fuseclient.takeover.descriptors import CONTROL_SOCKET, UPGRADE
 from fuseclient.takeover.journal import JOURNAL_FILE
 from fuseclient.takeover.status import State, Status, read_status, write_status
@@ -41,7 +41,7 @@ if TYPE_CHECKING:
 
     from fuseclient.volume_url import VolumeUrl
 
-#: A holder gives up when so many workers in a row have died before they served.
+#: A holder gives up when this many workers in a row have died before they served.
 DEATHS_MAX: Final = 10
 #: How long a worker may take to leave, or to start if another holder could serve instead. Well within a session's life.
 PATIENCE_S: Final = 15.0
@@ -274,7 +274,7 @@ class Holder:
         child.import_modules()
 
     def _ended(self, exit_code: int) -> int:
-        for name in (CONNECTION_FILE, JOURNAL_FILE, "request"):
+        for name in (CONNECTION_FILE, JOURNAL_FILE, REQUEST_FILE):
             (self._plan.directory / name).unlink(missing_ok=True)
         self._tell(State.ENDED, "some changes could not be stored" if exit_code else "")
         return exit_code

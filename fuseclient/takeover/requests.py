@@ -18,7 +18,7 @@ if TYPE_CHECKING:
 #: The request on whose behalf the code runs. Its tasks inherit the value.
 CURRENT: Final = ContextVar("request", default=0)
 WRITTEN: Final = "write"  # the name of a write's outcome
-#: Tries that lie further apart do not count as a series.
+#: Tries that are further apart do not count as a series.
 SERIES_S: Final = 30.0
 _TRIES: Final = ""
 

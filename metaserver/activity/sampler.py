@@ -8,9 +8,9 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
 PERIOD_S: Final = 1.0
-#: So many samples of a period have its first gap. After a period with fewer than twice as many events, they have no gaps.
+#: The samples of a period that use its first gap. They have no gaps if the last period had fewer than 2 * RUN events.
 RUN: Final = 32
-#: After that, the gaps double with each so many samples.
+#: After that, the gaps double every _STEP samples.
 _STEP: Final = 12
 
 

@@ -133,7 +133,7 @@ class Budgets:
                 count = self.open_files.count_of_session
                 self.open_files.restrict(numbers, sum(map(count, numbers)) >= OPEN_MAX)
                 for number in _largest(numbers, count, OPEN_FENCED):
-                    if count(number) > open_files.RESTRICTED_MAX:  # thousands of modest mounts are no attack
+                    if count(number) > open_files.RESTRICTED_MAX:  # thousands of modest mounts are not an attack
                         fence(number, f"the sessions of its identity have more than {OPEN_FENCED} files open")
                 await self._limit_locks(budget, numbers)
 

@@ -14,7 +14,7 @@ if TYPE_CHECKING:
     from metaserver.access.permits import Permit
     from metaserver.access.policy import Policy
 
-#: One name leaves half of the server's sessions to others, but at most so many.
+#: One name leaves half of the server's sessions to others, but at most this many.
 RESERVE_MAX: Final = 4096
 
 

@@ -10,7 +10,7 @@ Rules
  - A connection is an opening (listener.py) until its session is attached: it has limited time to send its first frame, and
    limited memory.
  - Every client is told why its connection ends: in a last frame with `end`, or, if it speaks another protocol, in a form that
-   its program shows to people. A node that does not lead tells only REDIRECTS_PER_S clients with TLS.
+   its program shows to people. With TLS, a node that does not lead answers only REDIRECTS_PER_S clients a second.
  - A connection that does not read its last bytes is cut after LINGER_S.
 """
 

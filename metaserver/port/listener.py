@@ -39,7 +39,7 @@ _ACCEPT_PAUSE_S: Final = 0.1  # after a failed accept: no descriptors are left, 
 _RESET: Final = struct.pack("ii", 1, 0)  # closing then sends a reset, after which clients try again
 _CROWD_PAUSE_S: Final = 0.02
 CROWD_PATIENCE_S: Final = 5.0  # an opening that is older may be displaced in any case
-_FLOOD_SHARE: Final = 8  # one source with more than this part of the openings is no crowd
+_FLOOD_SHARE: Final = 8  # a source with more than an eighth of the openings is a flood, not a crowd
 
 
 @dataclass(frozen=True, slots=True)

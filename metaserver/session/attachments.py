@@ -40,7 +40,7 @@ if TYPE_CHECKING:
 
 #: An identity may have two streams for each session that it is allowed, and so many more. Those that have just ended count.
 SPARE_STREAMS: Final = 64
-ATTACHING_MAX: Final = 512  # of one identity. With so many openings, the port lets further connections wait
+ATTACHING_MAX: Final = 512  # of one identity. With this many openings, the port makes further connections wait
 ATTACH_S: Final = 0.002  # the leader's time for a TLS handshake and an attach, about
 _TOO_OFTEN: Final = Ending(End.UNAVAILABLE, "failed", "this identity connects too often; try again in a few seconds")
 

@@ -41,7 +41,7 @@ if TYPE_CHECKING:
     #: Sends the invalidations of an operation to the streams with these bits.
     _Touch = Callable[["CacheInterest", int, Op, Result], None]
 
-#: The watches of ended streams are removed together, when there is one such stream for so many others.
+#: The watches of ended streams are removed together, when there is one such stream for this many live ones.
 _LEFT_SHARE: Final = 16
 
 

@@ -162,7 +162,7 @@ class ListingPages:
             self._drop(next(iter(self._pages)))
 
     def written(self, trace: Iterable[bytes]) -> None:
-        """`trace`: the keys that an entry has written. It may have other strings too."""
+        """`trace`: the keys that an entry has written. It also contains their values."""
         if not self._pages:
             return
         for source in self._by_source.keys() & {one[:GROUP_BYTES] for one in trace}:

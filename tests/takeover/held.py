@@ -27,7 +27,7 @@ if TYPE_CHECKING:
 
 
 def children(pid: int) -> list[int]:
-    """Those that live."""
+    """The child processes, without zombies."""
     found = []
     for child in Path(f"/proc/{pid}/task/{pid}/children").read_text().split():
         with contextlib.suppress(OSError):
