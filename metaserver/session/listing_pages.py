@@ -68,7 +68,8 @@ class _Page:
 
 def _add_entries(response: meta_pb2.Response, read: reads.Page, hidden: frozenset[int]) -> list[int]:
     """Encode entries, without the attributes of `hidden`. Returns those that a watch on the directory does not cover."""
-    add, ino, linked = response.entries.add, read.directory.ino, []
+    add, ino = response.entries.add, read.directory.ino
+    linked: list[int] = []
     for name, cookie, dentry, inode in read.entries:
         if inode is None or dentry.ino in hidden:  # the client asks for the attributes if it needs them
             add(name=name, cookie=cookie, ino=dentry.ino, type=dentry.type)
