@@ -62,6 +62,9 @@ class FileCluster:
                 pod["status"] = {"containerStatuses": [{"state": {"waiting": {"reason": reason}}}]}
         return found
 
+    async def pod(self, uid: str) -> None:
+        """No application pod is known."""
+
     async def create_pod(self, pod: Json) -> None:
         if (self._directory / "no-pods").exists():
             raise ApiError("exceeded quota", 403)

@@ -1,4 +1,4 @@
-"""The webhook, the renewer of tokens and the mounter, without a kubelet. tests/kubernetes/test_sidecar.py has real pods."""
+"""The webhook, the renewer of tokens and the mounter, without a kubelet. tests/kubernetes/test_sidecars.py has real pods."""
 
 from __future__ import annotations
 

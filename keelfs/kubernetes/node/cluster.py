@@ -51,6 +51,19 @@ class Cluster:
                 self._pods, self._read_s = found, began_s
             return self._pods
 
+    async def pod(self, uid: str) -> Json | None:
+        """A pod of any namespace; None if the kubelet does not know it or does not answer. It never asks the API server."""
+
+        def known() -> Json | None:
+            return next((pod for pod in self._pods if pod["metadata"]["uid"] == uid), None)
+
+        if known() is None and self._has_kubelet:
+            async with self._reading:
+                began_s = time.monotonic()
+                if known() is None and (found := await self._from_kubelet()) is not None:
+                    self._pods, self._read_s = found, began_s
+        return known()
+
     async def create_pod(self, pod: Json) -> None:
         """It is no error if the pod exists."""
         try:
@@ -77,8 +90,12 @@ class Cluster:
         found = await self._api.get(api.SECRET, name, namespace)
         return None if found is None else secret.values(found)
 
+    @property
+    def _has_kubelet(self) -> bool:
+        return bool(self._kubelet) and time.monotonic() >= self._kubelet_from_s
+
     async def _from_kubelet(self) -> list[Json] | None:
-        if not self._kubelet or time.monotonic() < self._kubelet_from_s:
+        if not self._has_kubelet:
             return None
         try:
             return await api.kubelet_pods(self._kubelet, await asyncio.to_thread(_TOKEN.read_text))

@@ -151,7 +151,10 @@ class Mount:
                 except Exception:
                     _log.exception("cannot maintain a mount", mount=self.home.name)
                     pause_s = _AFTER_ERROR_S
-                await self._complain()
+                try:
+                    await self._complain()
+                except Exception:  # a mount without its task would be removed as a leftover
+                    _log.exception("cannot report the problem of a mount", mount=self.home.name)
                 await asyncio.sleep(pause_s)
         finally:
             self._state.drop_spare()
@@ -221,10 +224,11 @@ class Mount:
         host, secret = self._host, self._own_credentials().secret
         if not host.metadata:
             raise ClientError("the driver has not read its settings and its Node yet; see its log")
-        if self._wanted is None or self._wanted[0] != (host.settings, secret):
+        inputs = host.settings, secret, host.metadata["uid"]  # Kubernetes deletes a pod whose owner is an earlier Node
+        if self._wanted is None or self._wanted[0] != inputs:
             pod = mount_pod.build(host, self.home.name, self.record, secret, self._state.path)
             caches.prepare(host.settings.for_mount(self.record.settings), self.record)
-            self._wanted = (host.settings, secret), pod, mount_pod.digest_of(pod, secret)
+            self._wanted = inputs, pod, mount_pod.digest_of(pod, secret)
         known = self._pods.trouble
         await self._pods.keep(*self._wanted[1:])
         if self._pods.trouble not in ("", known) and self.record.served and not self.is_serving:
@@ -241,7 +245,7 @@ class Mount:
         if has_holder and state is State.SERVING:
             self._served_s = time.monotonic()
         is_overdue = time.monotonic() > self._served_s + self._host.times.abandon_s
-        may_hold_data = self.record.served and self._state.has_spare and not is_overdue
+        may_hold_data = self.record.served and (has_holder or self._state.has_spare) and not is_overdue
         if not may_hold_data:
             self._state.drop_spare()
         if self._mounted is not None and (self.is_serving or not may_hold_data):

@@ -198,12 +198,8 @@ class NodeService(csi_pb2_grpc.NodeServicer):
 
     async def _has_user_namespace(self, uid: str) -> bool:
         """False if it is not known."""
-        with contextlib.suppress(ClientError):
-            for age_s in (math.inf, 0.0):
-                for pod in await self._host.cluster.pods(age_s):
-                    if pod["metadata"]["uid"] == uid:
-                        return pod["spec"].get("hostUsers") is False
-        return False
+        pod = await self._host.cluster.pod(uid)
+        return pod is not None and pod["spec"].get("hostUsers") is False
 
     async def NodeUnpublishVolume(
         self, request: csi.NodeUnpublishVolumeRequest, context: object

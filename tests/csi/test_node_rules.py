@@ -1,0 +1,105 @@
+"""Rare states of the node part, without mounts and processes."""
+
+from __future__ import annotations
+
+import asyncio
+from typing import TYPE_CHECKING, Any
+from unittest.mock import AsyncMock, Mock
+
+import pytest
+
+from fuseclient.kernel import mount as kernel_mount
+from fuseclient.takeover import descriptors
+from fuseclient.takeover.status import State, Status, write_status
+from keelfs.kubernetes import api
+from keelfs.kubernetes.node import mount as node_mount
+from keelfs.kubernetes.node.cluster import Cluster
+from keelfs.kubernetes.node.credentials import Credentials
+from keelfs.kubernetes.node.host import Host, Times
+from keelfs.kubernetes.node.record import Record, Staged
+from keelfs.kubernetes.node.settings import NodeSettings
+from tests.waiting import until
+
+if TYPE_CHECKING:
+    from pathlib import Path
+
+
+@pytest.fixture
+def cluster() -> Any:
+    return AsyncMock(Cluster, namespace="keelfs")
+
+
+@pytest.fixture
+def host(tmp_path: Path, cluster: Any) -> Host:
+    settings = NodeSettings(parameters={"mountImage": "keelfs:1"})
+    return Host("node1", tmp_path, tmp_path / "keys", tmp_path / "none", cluster, Times(complain_s=0), settings, {"uid": "old"})
+
+
+@pytest.fixture
+def fetch(monkeypatch: pytest.MonkeyPatch) -> Mock:
+    """Each step of a mount asks the holder for its descriptor, and gets none."""
+    monkeypatch.setattr(descriptors, "fetch", made := Mock(return_value=None))
+    return made
+
+
+@pytest.fixture
+def mount(host: Host, fetch: Mock, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> node_mount.Mount:
+    """It has served, and has lost its last volume. Then the driver has restarted."""
+    monkeypatch.setattr(kernel_mount, "mounted_at", lambda path: kernel_mount.MountedAt("0:1", path, "fuse.keelfs"))
+    monkeypatch.setattr(node_mount, "Call", lambda *_, **__: AsyncMock())
+    (tmp_path / "id/state").mkdir(parents=True)
+    write_status(tmp_path / "id/state", Status(State.SERVING, holder="first"))
+    record = Record(key="0", owner="0", volume="main", path="", handle="", settings={}, options=[], served=True, pod="first")
+    return node_mount.Mount(host, tmp_path / "id", record)
+
+
+async def test_a_pod_that_still_stores_data_is_not_deleted_for_lack_of_a_spare(
+    mount: node_mount.Mount, cluster: Any, fetch: Mock
+) -> None:
+    with descriptors.listen(mount.home / "state" / descriptors.HOLDER_SOCKET):
+        running = asyncio.create_task(mount.run())
+        await until(lambda: fetch.call_count > 1 or running.done())
+        cluster.delete_pod.assert_not_called()
+    await running
+    cluster.delete_pod.assert_called_once_with("first")
+
+
+async def test_a_mount_outlives_a_failure_to_report_its_problem(
+    mount: node_mount.Mount, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(mount, "warn", warn := AsyncMock(side_effect=RuntimeError))
+    with descriptors.listen(mount.home / "state" / descriptors.HOLDER_SOCKET):
+        running = asyncio.create_task(mount.run())
+        await until(lambda: warn.called or running.done())
+    await running
+    assert warn.called
+    assert not mount.home.exists()
+
+
+async def test_a_new_pod_belongs_to_the_node_that_has_registered_again(
+    mount: node_mount.Mount, host: Host, cluster: Any
+) -> None:
+    def owners() -> list[str]:
+        return [call.args[0]["metadata"]["ownerReferences"][0]["uid"] for call in cluster.create_pod.mock_calls]
+
+    mount.credentials = Credentials.parse({"servers": "meta", "insecure": "true"})
+    mount.record.volumes["a"] = Staged(staging_path="/staged", mode=1, path="")
+    running = asyncio.create_task(mount.run())
+    await until(owners)
+    host.metadata, count = {"uid": "new"}, len(owners())
+    mount.record.pod_digest = ""  # it needs another pod
+    await until(lambda: len(owners()) > count)
+    mount.record.volumes.clear()
+    await running
+    assert (owners()[0], owners()[-1]) == ("old", "new")
+
+
+async def test_an_application_pod_costs_one_request_to_the_kubelet_and_none_to_the_api_server(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    pod, client = {"metadata": {"uid": "1"}}, AsyncMock(api.Api, namespace="keelfs")
+    assert await Cluster(client, "node1", "").pod("1") is None
+    cluster = Cluster(client, "node1", "https://kubelet")
+    monkeypatch.setattr(cluster, "_from_kubelet", kubelet := AsyncMock(return_value=[pod]))
+    assert list(await asyncio.gather(cluster.pod("1"), cluster.pod("1"))) == [pod, pod]
+    assert (kubelet.call_count, client.mock_calls) == (1, [])
