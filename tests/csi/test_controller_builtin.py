@@ -4,13 +4,15 @@ from __future__ import annotations
 
 import asyncio
 from typing import Any
+from unittest.mock import AsyncMock
 
 import pytest
 
 from fuseclient.errors import ClientError
 from keelfs.kubernetes.api import CLAIM, CSI_NODE, NODE, ApiError, Json, Kind
-from keelfs.kubernetes.controller.builtin import claims
+from keelfs.kubernetes.controller.builtin import claims, health, secret_names
 from keelfs.kubernetes.controller.builtin.work_queue import WorkQueue
+from tests.csi.objects import bound
 from tests.waiting import until
 
 
@@ -36,7 +38,7 @@ def claim(**spec: Any) -> Json:
         ("secret", "", None),
     ],
 )
-def test_a_user_chooses_a_secret_only_in_the_own_namespace(name: str, namespace: str, found: tuple[str, str] | None) -> None:
+def test_users_choose_a_secret_only_in_their_own_namespace(name: str, namespace: str, found: tuple[str, str] | None) -> None:
     given = {"csi.storage.k8s.io/node-stage-secret-name": name, "csi.storage.k8s.io/node-stage-secret-namespace": namespace}
     if found:
         assert claims.secret_for("node-stage", claim(), {"parameters": given}) == found
@@ -90,3 +92,15 @@ async def test_a_key_runs_again_after_a_failure_or_a_change_but_never_twice_at_a
     running.cancel()
     await asyncio.wait([running])
     assert seen == 4 * ["begin", "end"]
+
+
+async def test_a_claim_that_cannot_be_changed_does_not_hide_the_health_of_the_next(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(health, "_quotas", lambda *_: {})
+    monkeypatch.setattr(secret_names.SecretName, "read", AsyncMock(return_value={"servers": "meta", "insecure": "true"}))
+    api, claimed, volumes = AsyncMock(), {}, {}
+    api.patch.side_effect = [ApiError("denied by a policy", 403), {}]
+    for name in ("first", "next"):
+        claimed[name], volumes[name] = bound(name)
+        volumes[name]["metadata"]["annotations"] = secret_names.SecretName("a", "b").annotations(secret_names.OF_VOLUME)
+    await health.check(api, claimed, volumes)
+    assert [call.args[:2] for call in api.event.mock_calls] == [(claimed["next"], "VolumeMissing")]

@@ -42,11 +42,15 @@ async def check(api: Api, claims: Mapping[str, Json], volumes: Mapping[str, Json
     for (secret, keelfs_volume), paths in groups.items():
         try:
             quotas = await asyncio.to_thread(_quotas, Secret.parse(await secret.read(api)), keelfs_volume)
-            for name, path in paths.items():
-                if at(claim := claims.get(name, {}), "status", "phase") == "Bound":
-                    await _report(api, claim, *problem(path, quotas.get(path)))
         except ClientError as error:
             _log.warning("cannot check the claims", volume=keelfs_volume, why=str(error))
+            continue
+        for name, path in paths.items():
+            if at(claim := claims.get(name, {}), "status", "phase") == "Bound":
+                try:
+                    await _report(api, claim, *problem(path, quotas.get(path)))
+                except ClientError as error:
+                    _log.warning("cannot report the health of a claim", volume=name, why=str(error))
 
 
 def problem(path: str, quota: admin_pb2.Quota | None) -> tuple[str, str]:
