@@ -308,6 +308,8 @@ metadata:
     app.kubernetes.io/instance: keelfs
 spec:
   selector:
+    app.kubernetes.io/name: keelfs
+    app.kubernetes.io/component: meta
     statefulset.kubernetes.io/pod-name: keelfs-meta-0
   publishNotReadyAddresses: true
   ports:
@@ -328,6 +330,8 @@ metadata:
     app.kubernetes.io/instance: keelfs
 spec:
   selector:
+    app.kubernetes.io/name: keelfs
+    app.kubernetes.io/component: meta
     statefulset.kubernetes.io/pod-name: keelfs-meta-1
   publishNotReadyAddresses: true
   ports:
@@ -348,6 +352,8 @@ metadata:
     app.kubernetes.io/instance: keelfs
 spec:
   selector:
+    app.kubernetes.io/name: keelfs
+    app.kubernetes.io/component: meta
     statefulset.kubernetes.io/pod-name: keelfs-meta-2
   publishNotReadyAddresses: true
   ports:

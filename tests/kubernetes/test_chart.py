@@ -76,3 +76,16 @@ def test_a_single_metadata_pod_does_not_block_a_drain() -> None:
 def test_more_replicas_restart_no_metadata_pod() -> None:
     three, five = (objects(f"meta.replicas={count}")["StatefulSet", "keelfs-meta"]["spec"] for count in (3, 5))
     assert three["template"] == five["template"]
+
+
+def test_every_service_selects_a_label_that_a_node_cannot_give_to_a_mount_pod() -> None:
+    found = objects("webhook.enabled=true", "dashboard.enabled=true")
+    selectors = [one["spec"]["selector"] for (kind, _), one in found.items() if kind == "Service"]
+    assert len(selectors) >= 5
+    assert [one for one in selectors if "app.kubernetes.io/component" not in one] == []
+
+
+@pytest.mark.parametrize(("version", "is_needed"), [("v1.34.1-gke.100", True), ("v1.34.1", False)])
+def test_critical_pods_get_the_quota_that_gke_asks_for(version: str, is_needed: bool) -> None:
+    done = helm("template", "keelfs", str(CHART), *EXAMPLE, f"--kube-version={version}")
+    assert (done.returncode, "kind: ResourceQuota" in done.stdout) == (0, is_needed), done.stderr

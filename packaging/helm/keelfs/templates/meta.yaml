@@ -35,6 +35,7 @@ metadata:
   labels: {{- include "keelfs.labels" (list $ "meta") | nindent 4 }}
 spec:
   selector:
+    {{- include "keelfs.selector" (list $ "meta") | nindent 4 }}
     statefulset.kubernetes.io/pod-name: keelfs-meta-{{ . }}
   publishNotReadyAddresses: true
   ports:

@@ -86,3 +86,18 @@ spec:
         - {name: plugin, hostPath: {path: {{ $plugin }}, type: DirectoryOrCreate}}
         - {name: registry, hostPath: {path: {{ .Values.node.kubeletDir }}/plugins_registry, type: Directory}}
         {{- end }}
+{{- if and (contains "-gke" .Capabilities.KubeVersion.GitVersion) (hasPrefix "system-" .Values.node.priorityClassName) }}
+---
+# Outside kube-system, GKE admits critical pods only if a quota covers them.
+apiVersion: v1
+kind: ResourceQuota
+metadata:
+  name: keelfs-node
+  namespace: {{ .Release.Namespace }}
+  labels: {{- include "keelfs.labels" (list . "node") | nindent 4 }}
+spec:
+  hard: {pods: 1G}
+  scopeSelector:
+    matchExpressions:
+      - {scopeName: PriorityClass, operator: In, values: [{{ .Values.node.priorityClassName }}]}
+{{- end }}
