@@ -101,6 +101,8 @@ class Holder:
         directory = self._plan.directory
         try:
             directory.mkdir(mode=0o700, parents=True, exist_ok=True)
+            if not self._plan.attach:  # otherwise the owner of the mount has chosen who shares the directory
+                _require_own(directory)
             self._lock = os.open(directory / "holder.lock", os.O_RDWR | os.O_CREAT, 0o600)
             if not self._acquire():
                 return 0
@@ -333,6 +335,15 @@ class Holder:
         _log.warning("the process that was to take over the mount has failed; this one goes on")
         self._listen()
         return False
+
+
+def _require_own(directory: Path) -> None:
+    """Another user could plant links in it, or a journal with changes to replay. Raises ClientError and OSError."""
+    found = directory.stat()
+    if found.st_uid != os.geteuid() or found.st_mode & 0o022:
+        raise ClientError(
+            f"other users can write to the state directory {directory}; choose a --state-dir of your own, with mode 0700"
+        )
 
 
 def _link_target(path: str) -> str:

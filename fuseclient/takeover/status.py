@@ -15,6 +15,7 @@ if TYPE_CHECKING:
 STATUS_FILE: Final = "status.json"
 _BYTES_MAX: Final = 64 << 10
 _TEXT_MAX: Final = 2000
+_WARY: Final = os.O_NOFOLLOW | os.O_NONBLOCK
 
 
 class State(enum.StrEnum):
@@ -43,7 +44,8 @@ def write_status(directory: Path, status: Status) -> None:
 def read_status(directory: Path) -> Status | None:
     """None if the file is missing or malformed. It may be hostile: this follows no link, never blocks, and cuts long texts."""
     try:
-        with open(os.open(directory / STATUS_FILE, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK), "rb") as file:
+        # With an opener, `open` also closes the descriptor when it refuses a directory.
+        with open(directory / STATUS_FILE, "rb", opener=lambda path, flags: os.open(path, flags | _WARY)) as file:
             if not stat.S_ISREG(os.fstat(file.fileno()).st_mode):
                 return None
             found = json.loads(file.read(_BYTES_MAX))

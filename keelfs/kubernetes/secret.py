@@ -53,8 +53,11 @@ class Secret:
             servers = tuple(parse_address(part.strip()) for part in given["servers"].split(",")[:_SERVERS_MAX])
         except ClientError:
             raise _wrong("has a wrong value for servers; write host[:port],...") from None
+        variables = tuple((name, given[name].strip()) for name in STORE_VARIABLES if given.get(name))
+        if wrong := [name for name, value in variables if not value.isprintable()]:  # a second line could run a command
+            raise _wrong(f"has a line break or a control character in {wrong[0]}; remove it")
         ca, cert, key = (given[name] if name in needed else "" for name in _TLS_KEYS)
-        return cls(servers, ca, cert, key, tuple((name, given[name].strip()) for name in STORE_VARIABLES if given.get(name)))
+        return cls(servers, ca, cert, key, variables)
 
     @property
     def insecure(self) -> bool:
@@ -68,7 +71,7 @@ class Secret:
         try:
             chain = x509.load_pem_x509_certificates(self.cert.encode())
             name = principals(alternative_names(chain[0])[1])[0].name
-        except (ValueError, IndexError):
+        except Exception:  # the errors of the X.509 parser have no common base
             raise _wrong("has no KeelFS client certificate in tls.crt; create one with `keelfs certs client`") from None
         limit = Grant(name, Role.MOUNT, volume, path.encode(), mode=Mode.READ_ONLY if read_only else Mode.READ_WRITE)
         try:

@@ -4,19 +4,19 @@ from __future__ import annotations
 
 import contextlib
 import os
+import signal
 import threading
-from typing import TYPE_CHECKING
+from pathlib import Path
+from typing import Any
 
 import pytest
 
 from fuseclient.errors import ClientError
 from fuseclient.takeover import descriptors, records, slots
+from fuseclient.takeover.holder import Holder, Plan
 from fuseclient.takeover.journal import JOURNAL_FILE, open_journal
 from fuseclient.takeover.slots import Damaged, Slots
 from fuseclient.takeover.status import STATUS_FILE, State, Status, read_status, write_status
-
-if TYPE_CHECKING:
-    from pathlib import Path
 
 
 def contents(path: Path) -> list[tuple[int, bytes, bytes]]:
@@ -109,3 +109,23 @@ def test_a_hostile_status_file_is_no_status(tmp_path: Path) -> None:
         make()
         assert read_status(tmp_path) is None
         path.unlink()
+
+
+def test_a_directory_in_place_of_the_status_costs_no_descriptor(tmp_path: Path) -> None:
+    (tmp_path / "status.json").mkdir()
+    assert read_status(tmp_path) is None
+    assert not [fd for fd in Path("/proc/self/fd").iterdir() if Path(os.path.realpath(fd)) == tmp_path / "status.json"]
+
+
+@pytest.mark.parametrize(("mode", "is_own"), [(0o1777, True), (0o770, True), (0o700, False)])
+def test_a_state_directory_that_another_user_can_write_is_refused(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, mode: int, is_own: bool
+) -> None:
+    tmp_path.chmod(mode)
+    monkeypatch.setattr(os, "geteuid", lambda: tmp_path.stat().st_uid + (not is_own))
+    monkeypatch.setattr(signal, "signal", lambda *_: None)
+    monkeypatch.setattr(Holder, "_acquire", lambda _: False)
+    unused: Any = None
+    with pytest.raises(ClientError, match="other users can write"):
+        Holder(Plan(tmp_path, unused, tmp_path / "mnt", "1"), unused).run()
+    assert not os.listdir(tmp_path)

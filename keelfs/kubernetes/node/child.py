@@ -22,6 +22,7 @@ _OPEN_TREE_CLONE, _MOVE_MOUNT_F_EMPTY_PATH, _MOUNT_ATTR_RDONLY, _MS_PRIVATE = 1,
 _MNT_DETACH, _UMOUNT_NOFOLLOW = 2, 8
 _GROUP_ACCESS = stat.S_IRWXG | stat.S_ISGID
 _READ_BYTES = 4 << 20
+_DEPTH_MAX = 200
 
 _libc = ctypes.CDLL(None, use_errno=True)
 
@@ -70,19 +71,20 @@ def warm(root: str, paths: list[str]) -> int:
     for path in paths:
         with contextlib.suppress(OSError):
             parent, name = os.path.split(path)
-            above = _open(root, parent, os.O_PATH)
-            total += _read(above, name or ".")
-            for _, _, names, directory in os.fwalk(name or ".", dir_fd=above):
-                total += sum(_read(directory, one) for one in names)
+            total += _read(_open(root, parent, os.O_PATH), name or ".", _DEPTH_MAX)
     return total
 
 
-def _read(directory: int, name: str) -> int:
+def _read(directory: int, name: str, depth: int) -> int:
+    """Not with os.fwalk, which opens the target of a link before it skips it. That may be a device of the node."""
     total = 0
     with contextlib.suppress(OSError):
         file = os.open(name, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK, dir_fd=directory)
         try:
-            while stat.S_ISREG(os.fstat(file).st_mode) and (count := len(os.read(file, _READ_BYTES))):
+            mode = os.fstat(file).st_mode
+            if stat.S_ISDIR(mode) and depth:
+                total += sum(_read(file, one, depth - 1) for one in os.listdir(file))
+            while stat.S_ISREG(mode) and (count := len(os.read(file, _READ_BYTES))):
                 total += count
         finally:
             os.close(file)

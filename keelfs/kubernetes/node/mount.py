@@ -65,6 +65,7 @@ class Mount:
         self._mounted = kernel_mount.mounted_at(self.mountpoint)
         self._must_rebind = bool(self._mounted)  # a predecessor may have died in the middle
         self._wanted: tuple[object, Json, str] | None = None
+        self._probe: Call | None = None
         self._error = ""
         self._served_s = time.monotonic()
         self._complaints_s: dict[str, float] = {}
@@ -185,8 +186,10 @@ class Mount:
         """Whether the connection to the kernel has ended, so that no pod can take it over."""
         if self._state.has_spare:
             return self._state.is_disconnected
+        if self._probe is None or self._probe.has_ended:  # a mount that sits on the request keeps its process alive
+            self._probe = Call(child.usage, self.mountpoint, "", limit_s=_PROBE_S)
         try:
-            await Call(child.usage, self.mountpoint, "", limit_s=_PROBE_S).result()
+            await self._probe.result()
         except ClientError as error:
             return error.errno in (errno.ENOTCONN, errno.ECONNABORTED, errno.ECONNREFUSED)
         return False

@@ -116,7 +116,8 @@ class Renewer:
         schedule.tried_s = now_s = self._clock()
         try:
             await _write(self._api, need, now_s, self._ttl_s)
-        except ClientError as error:
+        except Exception as failure:  # one odd object must not stop the webhook; the message might quote a Secret
+            error = failure if isinstance(failure, ClientError) else f"an unexpected {type(failure).__name__}; check the Secret"
             schedule.due_s, schedule.wait_s = now_s + schedule.wait_s, min(2 * schedule.wait_s, _AGAIN_MAX_S)
             _log.warning("no token was written", namespace=need.namespace, claim=need.claim, why=str(error))
             pod = {"name": self._users[schedule.pod].name, "namespace": need.namespace, "uid": schedule.pod}

@@ -45,6 +45,9 @@ async def check(api: Api, claims: Mapping[str, Json], volumes: Mapping[str, Json
         except ClientError as error:
             _log.warning("cannot check the claims", volume=keelfs_volume, why=str(error))
             continue
+        except Exception:  # one odd Secret or server must not stop the controller
+            _log.exception("cannot check the claims", volume=keelfs_volume)
+            continue
         for name, path in paths.items():
             if at(claim := claims.get(name, {}), "status", "phase") == "Bound":
                 try:

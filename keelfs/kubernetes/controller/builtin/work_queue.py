@@ -3,16 +3,21 @@
 from __future__ import annotations
 
 import asyncio
+import weakref
 from typing import TYPE_CHECKING, Final
 
 import structlog
 
 from fuseclient.errors import ClientError
+from keelfs.kubernetes.controller.builtin.objects import at
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
 
-WORKERS: Final = 16
+    from keelfs.kubernetes.api import Json
+
+WORKERS: Final = 32
+_SHARE: Final = 8  # of one namespace, whose clones or dead servers must not hold up the others
 WAITS_S: Final = (1.0, 60.0)  # after a failure: the first and the longest
 
 _log = structlog.get_logger(__name__)
@@ -22,28 +27,30 @@ class WorkQueue:
     def __init__(self, reconcile: Callable[[str], Awaitable[None]], waits_s: tuple[float, float] = WAITS_S) -> None:
         self._reconcile = reconcile
         self._waits_s = waits_s
-        self._ready: asyncio.Queue[str] = asyncio.Queue()
+        self._ready: asyncio.Queue[tuple[str, str]] = asyncio.Queue()
         self._changed: dict[str, asyncio.Event] = {}  # of the keys that are queued, running or waiting after a failure
         self._turns = asyncio.Semaphore(WORKERS)
+        self._shares: weakref.WeakValueDictionary[str, asyncio.Semaphore] = weakref.WeakValueDictionary()
 
-    def add(self, key: str, _object: object = None) -> None:
+    def add(self, key: str, one: Json | None = None) -> None:
         """A change shortens the wait after a failure."""
         if key in self._changed:
             self._changed[key].set()
         else:
             self._changed[key] = asyncio.Event()
-            self._ready.put_nowait(key)
+            self._ready.put_nowait((key, _namespace_of(one)))
 
     async def run(self) -> None:
         """Until it is cancelled."""
         async with asyncio.TaskGroup() as tasks:
             while True:
-                tasks.create_task(self._settle(await self._ready.get()))
+                tasks.create_task(self._settle(*await self._ready.get()))
 
-    async def _settle(self, key: str) -> None:
+    async def _settle(self, key: str, namespace: str) -> None:
         changed, wait_s = self._changed[key], self._waits_s[0]
+        share = self._shares.setdefault(namespace, asyncio.Semaphore(_SHARE))
         while True:
-            async with self._turns:
+            async with share, self._turns:
                 changed.clear()
                 is_done = await self._attempt(key)
             if is_done and not changed.is_set():
@@ -68,3 +75,9 @@ class WorkQueue:
         else:
             return True
         return False
+
+
+def _namespace_of(one: Json | None) -> str:
+    """Of the object, or of the claim or VolumeSnapshot that it belongs to."""
+    owner = at(one, "spec", "claimRef") or at(one, "spec", "volumeSnapshotRef") or at(one, "metadata")
+    return at(owner, "namespace") or ""

@@ -1,0 +1,134 @@
+"""What a tenant or a compromised mount pod can do costs only that tenant."""
+
+from __future__ import annotations
+
+import asyncio
+import errno
+import os
+import ssl
+import time
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+
+from fuseclient.errors import ClientError
+from keelfs.kubernetes.controller.builtin import health, secret_names
+from keelfs.kubernetes.controller.builtin.work_queue import WORKERS, WorkQueue
+from keelfs.kubernetes.node import child, mount
+from keelfs.kubernetes.node.record import Record
+from keelfs.kubernetes.secret import Secret
+from keelfs.kubernetes.sidecar.tokens import Need, Renewer, User
+from raft.peer.certificates import make_missing
+from tests.csi.objects import Json, bound, claim
+from tests.waiting import until
+
+
+def test_the_warm_up_opens_nothing_that_a_link_leads_to(tmp_path: Path) -> None:
+    """Opening /dev/watchdog would restart the node."""
+    (tmp_path / "claim/data/deep").mkdir(parents=True)
+    (tmp_path / "claim/data/deep/file").write_text("12345")
+    (tmp_path / "secret").write_text("of the node")
+    for link in ("claim/models", "claim/data/link"):
+        (tmp_path / link).symlink_to(tmp_path)
+    opened, real = [], os.open
+
+    def recording(*arguments: Any, **options: Any) -> int:
+        fd = real(*arguments, **options)
+        opened.append(Path(os.readlink(f"/proc/self/fd/{fd}")))
+        return fd
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(os, "open", recording)
+        assert child.warm(str(tmp_path / "claim"), ["models", "data", "data/deep/file", ""]) == 15
+    assert all(path.is_relative_to(tmp_path.resolve() / "claim") for path in opened)
+
+
+def test_a_bucket_key_cannot_add_a_line_to_the_credentials_file() -> None:
+    with pytest.raises(ClientError, match="AWS_SESSION_TOKEN"):
+        Secret.parse({"servers": "meta", "insecure": "true", "AWS_SESSION_TOKEN": "x\ncredential_process=sh"})
+
+
+def test_a_certificate_of_an_unknown_version_is_only_a_wrong_secret(tmp_path: Path) -> None:
+    make_missing(tmp_path, "csi", (), ())
+    good = ssl.PEM_cert_to_DER_cert((tmp_path / "csi.crt").read_text())
+    odd = ssl.DER_cert_to_PEM_cert(good.replace(b"\xa0\x03\x02\x01\x02", b"\xa0\x03\x02\x01\x07", 1))
+    secret = Secret.parse({"servers": "meta", "ca.crt": odd, "tls.crt": odd, "tls.key": (tmp_path / "csi.key").read_text()})
+    with pytest.raises(ClientError, match="no KeelFS client certificate"):
+        secret.token("main", "data", "label", time.time(), 60)
+
+
+class FailingApi:
+    """Stands for any failure that the code does not expect."""
+
+    def __init__(self) -> None:
+        self.requests = 0
+        self.events: list[str] = []
+
+    async def get(self, *_: object) -> Json:
+        self.requests += 1
+        raise ValueError("a value of the Secret")
+
+    async def event(self, about: Json, reason: str, message: str, *, warning: bool) -> None:
+        self.events.append(message)
+
+
+async def test_an_unexpected_failure_with_one_token_does_not_stop_the_webhook() -> None:
+    api: Any = FailingApi()
+    renewer = Renewer(api, 3600)
+    renewer.follow({"uid": User("app", (Need("team", "data", "token"),))})
+    await renewer.write_due()
+    assert len(api.events) == 1
+    assert "a value" not in api.events[0]
+
+
+async def test_an_unexpected_failure_with_one_secret_does_not_stop_the_controller() -> None:
+    api: Any = FailingApi()
+    volumes = {team: bound("data", team)[1] for team in ("one", "two")}
+    for team, volume in volumes.items():
+        volume["metadata"]["annotations"] = secret_names.SecretName("own", team).annotations(secret_names.OF_VOLUME)
+    await health.check(api, {}, volumes)
+    assert api.requests == 2
+
+
+@pytest.mark.parametrize("reference", ["", "claimRef", "volumeSnapshotRef"])
+async def test_slow_work_of_one_namespace_leaves_workers_for_the_others(reference: str) -> None:
+    begun: list[str] = []
+
+    async def reconcile(key: str) -> None:
+        begun.append(key)
+        await asyncio.Event().wait()
+
+    queue = WorkQueue(reconcile)
+    for key, namespace in [*((str(number), "greedy") for number in range(WORKERS)), ("last", "modest")]:
+        queue.add(key, {"metadata": {}, "spec": {reference: {"namespace": namespace}}} if reference else claim(key, namespace))
+    running = asyncio.create_task(queue.run())
+    try:
+        await until(lambda: len(begun) >= WORKERS or "last" in begun)
+        assert "last" in begun
+    finally:
+        running.cancel()
+        await asyncio.wait([running])
+
+
+async def test_a_mount_that_never_answers_holds_up_only_one_probe(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    calls = []
+
+    class Stuck:
+        has_ended = False
+
+        def __init__(self, *_: object, limit_s: float) -> None:
+            calls.append(self)
+
+        async def result(self) -> None:
+            raise ClientError("no answer", errno=errno.ETIMEDOUT)
+
+    monkeypatch.setattr(mount, "Call", Stuck)
+    host: Any = SimpleNamespace(key_dir=tmp_path)
+    record = Record(key="1", owner="1", volume="main", path="", handle="", settings={}, options=[])
+    probed = mount.Mount(host, tmp_path / "home", record)
+    assert [await probed._is_dead() for _ in range(3)] == [False] * 3  # noqa: SLF001
+    calls[0].has_ended = True
+    await probed._is_dead()  # noqa: SLF001
+    assert len(calls) == 2
