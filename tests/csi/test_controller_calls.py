@@ -200,6 +200,11 @@ async def test_a_wrong_secret_gets_its_code_and_changes_nothing(scene: Scene) ->
     assert not keys_in_memory()
 
 
+async def test_a_misspelled_volume_points_to_the_class_and_not_only_to_the_grant(scene: Scene) -> None:
+    with pytest.raises(grpc.aio.AioRpcError, match=r"no grant for 'vlo/k8s'.*`volume` and `directory` in the StorageClass"):
+        await scene.create("pvc-b", {"volume": "vlo"})
+
+
 def keys_in_memory() -> list[str]:
     return [fd for fd in os.listdir("/proc/self/fd") if "tls.key" in os.path.realpath(f"/proc/self/fd/{fd}")]
 

@@ -6,11 +6,12 @@ import socket
 import time
 from dataclasses import replace
 from typing import TYPE_CHECKING
+from unittest.mock import Mock
 
 import pytest
 
 from fuseclient.errors import ClientError
-from keelfs.kubernetes.meta import issuing, membership
+from keelfs.kubernetes.meta import issuing, membership, setup
 from keelfs.kubernetes.meta.issuing import Secrets, Wanted, issue
 from keelfs.kubernetes.secret import Secret
 from keelfs.node import node_directory
@@ -35,6 +36,12 @@ def test_a_clients_secret_is_what_the_driver_needs() -> None:
     secret = Secret.parse(issue(WANTED, {}, NOW_S)["keelfs-client-vision"])
     assert [server.host for server in secret.servers] == [f"keelfs-meta-{number}.storage.svc" for number in range(3)]
     assert secret.token("main", "claims", "label", NOW_S, 60)
+
+
+def test_a_store_that_does_not_work_points_to_the_charts_values(tmp_path: Path) -> None:
+    (tmp_path / "file").touch()
+    with pytest.raises(ClientError, match=r"object store does not work.*store\.url.*store\.secret"):
+        setup.first_volume(Mock(volumes=list), "main", {"store": f"file://{tmp_path}/file/objects"})
 
 
 def test_only_the_secret_of_the_ca_has_its_key() -> None:

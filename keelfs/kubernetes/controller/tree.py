@@ -193,6 +193,9 @@ async def _attached(secret: Secret, volume: str, top: str, access: Access) -> Me
     try:
         return await MetaClient.connect(secret.url(volume, top), name, access=access, timeouts=timeouts, consistency=pb.STRONG)
     except ClientError as error:
+        if error.exit_code == ExitCode.DENIED:  # the servers do not tell a client without a grant whether the volume exists
+            why = f"{error} Also check the spelling of `volume` and `directory` in the StorageClass."
+            raise ClientError(why, exit_code=error.exit_code, errno=error.errno) from error
         if error.exit_code != ExitCode.NO_VOLUME:
             raise
         return None

@@ -12,6 +12,7 @@ from contextlib import closing
 from typing import TYPE_CHECKING, Any, Final
 
 from fuseclient.errors import ClientError
+from fuseclient.objects.object_store import ObjectStoreError
 from keelfs.admin_client import AdminClient
 from keelfs.console import say
 from keelfs.exit_codes import ExitCode
@@ -28,6 +29,10 @@ if TYPE_CHECKING:
 RECORD: Final = "keelfs-cluster"  # a ConfigMap; see membership.py
 _CHANGEABLE: Final = ("backup_interval_s", "backup_count")
 _WAIT_S: Final = 300.0
+_STORE_ADVICE: Final = (
+    "Check the chart's value store.url, and the keys in the Secret that store.secret names. After you change the keys, restart "
+    "the metadata pods. See 'If the install fails' in docs/guides/kubernetes.md."
+)
 
 
 async def set_up(
@@ -45,7 +50,7 @@ async def set_up(
         ):
             await _record(kubernetes, await asyncio.to_thread(_cluster_id, cluster))
             if volume:
-                await asyncio.to_thread(_first_volume, cluster, volume, settings)
+                await asyncio.to_thread(first_volume, cluster, volume, settings)
             if operator:
                 await asyncio.to_thread(cluster.add_grant, grants.encode(Grant(operator, Role.OPERATOR)))
     finally:
@@ -89,12 +94,18 @@ async def _record(kubernetes: api.Api, cluster_id: str) -> None:
         await kubernetes.create(api.CONFIG_MAP, {"metadata": metadata, "data": {"id": cluster_id}})
 
 
-def _first_volume(cluster: AdminClient, name: str, settings: dict[str, Any]) -> None:
-    if name in {volume.name for volume in cluster.volumes()}:
-        changed = cluster.set_volume(name, json.dumps({key: settings[key] for key in _CHANGEABLE}))
-        store_owner.claim_at(cluster, changed)  # an earlier run may have ended before this step
-    else:
-        formatting.create_volume(cluster, name, settings, owner=(0, 0))
+def first_volume(cluster: AdminClient, name: str, settings: dict[str, Any]) -> None:
+    """Create or update the volume, and give the driver its grant. Raises ClientError."""
+    try:
+        if name in {volume.name for volume in cluster.volumes()}:
+            changed = cluster.set_volume(name, json.dumps({key: settings[key] for key in _CHANGEABLE}))
+            store_owner.claim_at(cluster, changed)  # an earlier run may have ended before this step
+        else:
+            formatting.create_volume(cluster, name, settings, owner=(0, 0))
+    except ClientError as error:
+        if not isinstance(error.__cause__, ObjectStoreError):
+            raise
+        raise ClientError(f"{str(error).rstrip('.')}. {_STORE_ADVICE}", exit_code=error.exit_code) from error
     if not any(grants.decode(one).volume == name for one in cluster.grants(issuing.DRIVER_IDENTITY).grants_json):
         cluster.add_grant(grants.encode(Grant(issuing.DRIVER_IDENTITY, Role.MOUNT, name, quotas=True)))
     say(f"volume {name} is ready")
