@@ -39,6 +39,9 @@ _ACCEPT_PAUSE_S: Final = 0.1  # after a failed accept: no descriptors are left, 
 _RESET: Final = struct.pack("ii", 1, 0)  # closing then sends a reset, after which clients try again
 _CROWD_PAUSE_S: Final = 0.02
 CROWD_PATIENCE_S: Final = 5.0  # an opening that is older may be displaced in any case
+#: An opening that waits for its client gets this long, plus _TURNS times the event loop's delay.
+CLIENT_PATIENCE_S: Final = 0.5
+_TURNS: Final = 10
 _FLOOD_SHARE: Final = 8  # a source with more than an eighth of the openings is a flood, not a crowd
 
 
@@ -73,6 +76,7 @@ class Listener:
         self._openings: dict[Opening, int] = {}  # with their buffered bytes, the oldest first
         self._names: dict[Opening, str] = {}
         self._opening_bytes = 0
+        self._late_s = 0.0  # how late the last pause ended
         self._shaking: set[asyncio.Task[None]] = set()
         self._transports: set[asyncio.Transport] = set()
         self._all_gone: asyncio.Future[None] | None = None
@@ -135,11 +139,13 @@ class Listener:
 
     def _make_room(self, listening: socket.socket) -> bool:
         """Displace an opening, or else pause and return False. Cutting honest clients would waste their handshakes, and they
-        would only come again. So a young opening stays if it waits for the server, or if no source stands out."""
+        would only come again. So a young opening stays if it waits for the server, or if no source stands out. If the server
+        has time to spare, the openings wait for their clients, and must not keep others out for long."""
         largest = _of_largest_source(dict.fromkeys(self._openings, 1))
         oldest = largest[0]
         is_flood = len(largest) * _FLOOD_SHARE > self.limits.openings and not oldest.is_served
-        if is_flood or time.monotonic() > oldest.began_s + CROWD_PATIENCE_S:
+        patience_s = CROWD_PATIENCE_S if oldest.is_served else min(CLIENT_PATIENCE_S + _TURNS * self._late_s, CROWD_PATIENCE_S)
+        if is_flood or time.monotonic() > oldest.began_s + patience_s:
             oldest.cut()
             return True
         self._pause(listening, _CROWD_PAUSE_S)
@@ -148,7 +154,11 @@ class Listener:
     def _pause(self, listening: socket.socket, seconds: float) -> None:
         loop = asyncio.get_running_loop()
         loop.remove_reader(listening)
-        loop.call_later(seconds, self._listen, listening)
+        loop.call_later(seconds, self._resume, listening, time.monotonic() + seconds)
+
+    def _resume(self, listening: socket.socket, due_s: float) -> None:
+        self._late_s = max(time.monotonic() - due_s, 0.0)
+        self._listen(listening)
 
     def _next(self, listening: socket.socket) -> socket.socket | None:
         try:

@@ -261,6 +261,7 @@ async def port_of(current: Any, limits: PortLimits) -> AsyncIterator[Any]:
 
 async def test_a_crowd_waits_for_the_port_and_loses_no_opening(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(listener, "CROWD_PATIENCE_S", 1000)
+    monkeypatch.setattr(listener, "CLIENT_PATIENCE_S", 1000)
     async with port_of(lambda: STARTING, PortLimits(openings=8, opening_s=1000)) as (port, connect):
         crowd = [await connect(source) for source in range(1, 21)]
         await until(lambda: port.counts()[0] == 8)
@@ -270,6 +271,15 @@ async def test_a_crowd_waits_for_the_port_and_loses_no_opening(monkeypatch: pyte
         silent = [await connect(source) for source in range(1, 10)]
         monkeypatch.setattr(listener, "CROWD_PATIENCE_S", 0)
         assert await silent[0][0].read() == b""
+
+
+async def test_silent_connections_from_many_addresses_do_not_count_as_a_crowd(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(listener, "CROWD_PATIENCE_S", 1000)
+    async with port_of(lambda: STARTING, PortLimits(openings=8, opening_s=1000)) as (_, connect):
+        _silent = [await connect(source) for source in range(1, 9)]
+        reader, writer = await connect(9)
+        writer.write(MAGIC + framed(b"x"))
+        assert STARTING.detail.encode() in await asyncio.wait_for(reader.read(), 60)
 
 
 async def test_a_node_that_does_not_lead_redirects_only_so_many(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
