@@ -404,11 +404,14 @@ spec:
             - --node=$(NODE)
             - --settings=/etc/keelfs-node/settings.json
             - --kubelet-dir=/var/lib/kubelet
+            - --ready-file=/dev/shm/ready
             - --kubelet-host=$(NODE_IP)
             - --kubelet-port=10250
           env:
             - {name: NODE, valueFrom: {fieldRef: {fieldPath: spec.nodeName}}}
             - {name: NODE_IP, valueFrom: {fieldRef: {fieldPath: status.hostIP}}}
+          startupProbe:  # until the driver has the spare descriptors, a mount dies with its pod
+            {exec: {command: [sh, -c, test -e /dev/shm/ready]}, periodSeconds: 2, timeoutSeconds: 10, failureThreshold: 300}
           securityContext: {privileged: true, runAsUser: 0, runAsGroup: 0, readOnlyRootFilesystem: true}
           resources: {"requests":{"cpu":"10m","memory":"128Mi"}}
           volumeMounts:

@@ -52,9 +52,8 @@ def test_an_open_file_outlives_the_driver_and_then_the_mount_pod(scene: Scene) -
         log.write(b"a")
         scene.kill_driver()
         log.write(b"b")
-        (scene.state() / "spare.sock").unlink()
         scene.start()
-        wait_for((scene.state() / "spare.sock").exists, "the spare descriptor")
+        scene.insist("PublishVolume")  # a driver that answers has the spare descriptor
         scene.kill_pods()
         log.write(b"c")
         second = wait_for_one_pod(scene, "keelfs:1", but=first)

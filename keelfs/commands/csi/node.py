@@ -21,6 +21,7 @@ def node(
     kubelet_host: Annotated[str, typer.Option(help="Address of the kubelet. Default: ask the API server for pods.")] = "",
     kubelet_port: Annotated[int, typer.Option(help="Port of the kubelet.", min=1, max=65535)] = 10250,
     key_dir: Annotated[Path, typer.Option(help="Directory in memory for the Secrets of mounts.")] = Path("/run/keelfs-csi"),
+    ready_file: Annotated[Path | None, typer.Option(help="Create this file once mounts can survive their pods.")] = None,
     external_registrar: Annotated[
         bool, typer.Option("--external-registrar", help="Leave the registration with the kubelet to the standard sidecar.")
     ] = False,
@@ -34,6 +35,9 @@ def node(
 
     configure_logs(settings().log_level, settings().log_format, None)
 
+    if ready_file is not None:
+        ready_file.unlink(missing_ok=True)  # of a predecessor that was killed
+
     async def run() -> None:
         async with contextlib.AsyncExitStack() as stack:
             client = Api.connect("node")
@@ -41,6 +45,9 @@ def node(
             cluster = Cluster(client, name, kubelet_host and f"https://{Address(kubelet_host, kubelet_port)}")
             host = Host(name, kubelet_dir.resolve(), key_dir, settings_file, cluster)
             await stack.enter_async_context(running(host, register=not external_registrar))
+            if ready_file is not None:
+                ready_file.touch()
+                stack.callback(ready_file.unlink, missing_ok=True)
             await until_stopped()
 
     asyncio.run(run())

@@ -28,7 +28,8 @@ _log = structlog.get_logger(__name__)
 
 @contextlib.asynccontextmanager
 async def running(host: Host, *, register: bool = True) -> AsyncIterator[None]:
-    """Serve PLUGIN_DIR/csi.sock. It starts without the API server, to hold the spare descriptors. Raises ClientError."""
+    """Serve PLUGIN_DIR/csi.sock. It starts without the API server, and has the spare descriptors on entry.
+    Raises ClientError."""
     mounts, times = Mounts(host), host.times
     service, endpoint = NodeService(host, mounts), host.plugin_dir / "csi.sock"
     try:
@@ -52,6 +53,8 @@ async def running(host: Host, *, register: bool = True) -> AsyncIterator[None]:
     async with contextlib.AsyncExitStack() as stack:
         stack.push_async_callback(mounts.close)
         stack.push_async_callback(service.close)
+        for mount in mounts:
+            await mount.spare_sought.wait()
         await stack.enter_async_context(
             serving(endpoint, lambda server: csi_pb2_grpc.add_NodeServicer_to_server(service, server), topology=True)
         )

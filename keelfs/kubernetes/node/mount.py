@@ -59,6 +59,7 @@ class Mount:
         self.home = home
         self.mountpoint = str(home / "mnt")
         self.credentials = Credentials.load(host.key_dir / home.name)
+        self.spare_sought = asyncio.Event()  # the spare descriptor is here, or no holder had one
         self._host = host
         self._state = StateDir(home / "state", record.user)
         self._pods = Succession(host, record, self._state, self.save)
@@ -162,8 +163,11 @@ class Mount:
 
     async def _step(self) -> bool:
         """Returns whether the mount has ended."""
-        if not self._state.has_spare:
-            await self._state.fetch_spare()
+        try:
+            if not self._state.has_spare:
+                await self._state.fetch_spare()
+        finally:
+            self.spare_sought.set()
         if self.is_serving:
             self._note_serving()
         if not self.record.volumes:

@@ -48,6 +48,7 @@ spec:
             - --node=$(NODE)
             - --settings=/etc/keelfs-node/settings.json
             - --kubelet-dir={{ .Values.node.kubeletDir }}
+            - --ready-file=/dev/shm/ready
             {{- with .Values.node.kubeletPort }}
             - --kubelet-host=$(NODE_IP)
             - --kubelet-port={{ . }}
@@ -58,6 +59,8 @@ spec:
           env:
             - {name: NODE, valueFrom: {fieldRef: {fieldPath: spec.nodeName}}}
             - {name: NODE_IP, valueFrom: {fieldRef: {fieldPath: status.hostIP}}}
+          startupProbe:  # until the driver has the spare descriptors, a mount dies with its pod
+            {exec: {command: [sh, -c, test -e /dev/shm/ready]}, periodSeconds: 2, timeoutSeconds: 10, failureThreshold: 300}
           securityContext: {privileged: true, runAsUser: 0, runAsGroup: 0, readOnlyRootFilesystem: true}
           resources: {{ toJson .Values.node.resources }}
           volumeMounts:
