@@ -68,8 +68,8 @@ def capabilities_of(pid: int) -> int:
         return 0
     try:
         return capabilities if os.readlink(f"/proc/{pid}/ns/user") == os.readlink("/proc/self/ns/user") else 0
-    except PermissionError:  # this process is not root, as in a mount pod
-        return capabilities if _has_all_users(pid) else 0
+    except PermissionError:  # normal for a mount that is not root, as in a mount pod
+        return capabilities if os.geteuid() != 0 and _has_all_users(pid) else 0
     except OSError:
         return 0
 
