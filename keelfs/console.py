@@ -21,6 +21,7 @@ from typing import TYPE_CHECKING, Any, Final
 import typer
 from rich.console import Console
 from rich.progress import BarColumn, DownloadColumn, Progress, ProgressColumn, TextColumn, TimeRemainingColumn
+from rich.segment import Segments
 from rich.table import Table
 from rich.text import Text
 
@@ -111,7 +112,8 @@ def emit_table(title: str, columns: Sequence[str], rows: Iterable[Sequence[objec
         table.add_column(column, overflow="fold")
     for row in rows:
         table.add_row(*(Text(plain(str(cell))) for cell in row))
-    out.print(table, width=None if out.is_terminal else TABLE_COLUMNS)
+    options = out.options if out.is_terminal else out.options.update_width(TABLE_COLUMNS)  # `print` can only narrow it
+    out.print(Segments(out.render(table, options)))
 
 
 def emit_fields(fields: Iterable[tuple[str, object]]) -> None:

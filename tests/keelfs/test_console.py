@@ -44,6 +44,11 @@ def test_people_see_escapes(write: object, capsys: pytest.CaptureFixture[str]) -
     assert not set(said) & set("\x1b\x07\r\u202e\udcff")
 
 
+def test_a_table_in_a_pipe_is_not_wrapped(capsys: pytest.CaptureFixture[str]) -> None:
+    console.emit_table("", ("name", "note"), [("x" * 200, "does not answer")])
+    assert f"{'x' * 200}  does not answer" in capsys.readouterr().out
+
+
 def test_a_duration_has_at_least_two_digits() -> None:
     seconds = (0, 0.000025, 0.00025, 0.000999, 0.00999, 0.04, 0.9999, 12.3, 3600)
     expected = ["0 ms", "0.025 ms", "0.25 ms", "1.0 ms", "10 ms", "40 ms", "1.0 s", "12 s", "3,600 s"]
