@@ -45,6 +45,8 @@ SETTINGS = {
 }
 STATUS = {
     "version": str,
+    "format": int,
+    "format_newest": int,
     "cluster_id": str,
     "node_id": str,
     "role": str,

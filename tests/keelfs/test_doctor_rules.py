@@ -151,7 +151,7 @@ def test_a_missing_fact_is_reported_once():
 
 
 def test_the_limit_of_descriptors_is_the_one_that_a_server_needs(tmp_path):
-    config = ServerConfig(tmp_path)
+    config = ServerConfig(tmp_path, sessions_max=descriptors.SESSIONS_MIN)
     plenty = descriptors.shares(config, descriptors.WANTED)
     assert descriptors.shares(config, descriptors.ENOUGH) == plenty != descriptors.shares(config, descriptors.ENOUGH - 1)
 
