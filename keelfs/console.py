@@ -113,7 +113,7 @@ def emit_table(title: str, columns: Sequence[str], rows: Iterable[Sequence[objec
     for row in rows:
         table.add_row(*(Text(plain(str(cell))) for cell in row))
     options = out.options if out.is_terminal else out.options.update_width(TABLE_COLUMNS)  # `print` can only narrow it
-    out.print(Segments(out.render(table, options)))
+    out.print(Segments(out.render(table, options.update(no_wrap=True, overflow="ignore"))))
 
 
 def emit_fields(fields: Iterable[tuple[str, object]]) -> None:
