@@ -8,6 +8,7 @@ from __future__ import annotations
 import base64
 import contextlib
 import os
+import re
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, Self
@@ -29,6 +30,7 @@ if TYPE_CHECKING:
 STORE_VARIABLES: Final = ("AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY", "AWS_SESSION_TOKEN", "AWS_DEFAULT_REGION")
 _TLS_KEYS: Final = ("ca.crt", "tls.crt", "tls.key")
 _SERVERS_MAX: Final = 16
+_CERTIFICATE: Final = re.compile(r"-----BEGIN CERTIFICATE-----[^-]*-----END CERTIFICATE-----")
 
 
 @dataclass(frozen=True, slots=True)
@@ -62,6 +64,11 @@ class Secret:
     @property
     def insecure(self) -> bool:
         return not self.ca
+
+    @property
+    def public_ca(self) -> str:
+        """What a mount pod or a sidecar gets of `ca`: its certificates, without anything else, such as the CA's key."""
+        return "".join(f"{one}\n" for one in _CERTIFICATE.findall(self.ca))
 
     def url(self, volume: str, path: str = "") -> VolumeUrl:
         return VolumeUrl(self.servers, volume, path.encode())

@@ -17,7 +17,9 @@ from fuseclient.errors import ClientError
 from keelfs.kubernetes.controller.builtin import health, secret_names
 from keelfs.kubernetes.controller.builtin.work_queue import WORKERS, WorkQueue
 from keelfs.kubernetes.node import child, mount
+from keelfs.kubernetes.node.credentials import Credentials
 from keelfs.kubernetes.node.record import Record
+from keelfs.kubernetes.node.state_dir import CA, StateDir
 from keelfs.kubernetes.secret import Secret
 from keelfs.kubernetes.sidecar.tokens import Need, Renewer, User
 from raft.peer.certificates import make_missing
@@ -48,6 +50,18 @@ def test_the_warm_up_opens_nothing_that_a_link_leads_to(tmp_path: Path) -> None:
 def test_a_bucket_key_cannot_add_a_line_to_the_credentials_file() -> None:
     with pytest.raises(ClientError, match="AWS_SESSION_TOKEN"):
         Secret.parse({"servers": "meta", "insecure": "true", "AWS_SESSION_TOKEN": "x\ncredential_process=sh"})
+
+
+def test_a_mount_pod_gets_no_key_that_lies_in_the_ca_file(tmp_path: Path) -> None:
+    make_missing(tmp_path, "csi", (), ())
+    ca, ca_key, cert, key = ((tmp_path / name).read_text() for name in ("ca.crt", "ca.key", "csi.crt", "csi.key"))
+    credentials = Credentials.parse({"servers": "meta", "ca.crt": ca + ca_key, "tls.crt": cert, "tls.key": key})
+    record = Record(key="0", owner="0", volume="main", path="data", handle="", settings={}, options=[])
+    host: Any = SimpleNamespace(name="node1", times=SimpleNamespace(token_s=60))
+    state = StateDir(tmp_path / "state", os.geteuid())
+    state.path.mkdir()
+    credentials.hand_to(state, host, record)
+    assert (state.path / CA).read_text() == ca
 
 
 def test_a_certificate_of_an_unknown_version_is_only_a_wrong_secret(tmp_path: Path) -> None:

@@ -92,5 +92,5 @@ class Credentials:
         """Write a new token, and what else the mount pod needs. Raises ClientError and OSError."""
         keys = [f"{name.lower()}={value}\n" for name, value in self.secret.store_variables if name != "AWS_DEFAULT_REGION"]
         state.put(STORE_KEYS, "".join(["[default]\n", *keys]))
-        state.put(CA, self.secret.ca)
+        state.put(CA, self.secret.public_ca)
         state.put(TOKEN, self.token(host, record))

@@ -7,7 +7,6 @@ if it is bound to the claim in the pod's own namespace. The renewer never reads 
 from __future__ import annotations
 
 import asyncio
-import re
 import time
 from dataclasses import dataclass
 from http import HTTPStatus
@@ -36,7 +35,6 @@ _REWRITE_S: Final = 10.0  # at least, between the writes for new pods
 _ROUND_S: Final = 0.5
 _WRITES_MAX: Final = 8  # in a round
 _LABEL_MAX: Final = 64
-_CERTIFICATE: Final = re.compile(r"-----BEGIN CERTIFICATE-----[^-]*-----END CERTIFICATE-----")
 
 _log = structlog.get_logger(__name__)
 
@@ -172,9 +170,4 @@ def _contents(volume: Json, secret: Secret, label: str, now_s: float, ttl_s: int
         for key, flag in ((layout.TOKEN, read_only), (layout.READ_ONLY_TOKEN, True))
     }
     arguments = " ".join([str(secret.url(place.volume, place.path)), *access, *options.arguments()])
-    return {layout.ARGUMENTS: arguments, layout.OPTIONS: ",".join(options.words), layout.CA: _certificates(secret.ca), **tokens}
-
-
-def _certificates(pem: str) -> str:
-    """Without anything else that the file may hold, such as the CA's key."""
-    return "".join(f"{one}\n" for one in _CERTIFICATE.findall(pem))
+    return {layout.ARGUMENTS: arguments, layout.OPTIONS: ",".join(options.words), layout.CA: secret.public_ca, **tokens}
