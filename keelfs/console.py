@@ -103,6 +103,11 @@ def _plain(value: object) -> object:
     raise TypeError(f"cannot write {type(value).__name__} as JSON")
 
 
+def table_width() -> int:
+    """The columns that a table may use."""
+    return out.width if out.is_terminal else TABLE_COLUMNS
+
+
 def emit_table(title: str, columns: Sequence[str], rows: Iterable[Sequence[object]]) -> None:
     """The command's answer, for people."""
     table = Table(
@@ -112,8 +117,8 @@ def emit_table(title: str, columns: Sequence[str], rows: Iterable[Sequence[objec
         table.add_column(column, overflow="fold")
     for row in rows:
         table.add_row(*(Text(plain(str(cell))) for cell in row))
-    options = out.options if out.is_terminal else out.options.update_width(TABLE_COLUMNS)  # `print` can only narrow it
-    out.print(Segments(out.render(table, options.update(no_wrap=True, overflow="ignore"))))
+    options = out.options.update(width=table_width(), no_wrap=True, overflow="ignore")  # `print` can only narrow the console
+    out.print(Segments(out.render(table, options)))
 
 
 def emit_fields(fields: Iterable[tuple[str, object]]) -> None:

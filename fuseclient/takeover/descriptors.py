@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import contextlib
 import os
+import select
 import socket
 import stat
 from typing import TYPE_CHECKING, Final
@@ -77,6 +78,13 @@ def fetch(path: Path, timeout_s: float = 2.0) -> int | None:
     for fd in fds:
         os.close(fd)
     return None
+
+
+def is_disconnected(fd: int) -> bool:
+    """Whether the kernel has ended the connection of a FUSE descriptor."""
+    poll = select.poll()
+    poll.register(fd, 0)  # errors are always reported
+    return bool(poll.poll(0))
 
 
 def _is_fuse(fd: int) -> bool:

@@ -35,6 +35,7 @@ from fuseclient.takeover.descriptors import CONTROL_SOCKET, UPGRADE
 from fuseclient.takeover.journal import JOURNAL_FILE
 from fuseclient.takeover.status import State, Status, read_status, write_status
 from fuseclient.takeover.worker import LEAVE_SIGNAL, Worker
+from fuseclient.takeover.worker_lock import try_lock
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -128,7 +129,7 @@ class Holder:
         """Get the lock, and the descriptor if there is a mount. False: stopped meanwhile."""
         plan, began_s = self._plan, time.monotonic()
         while self._stopping_s is None:
-            is_mine = self._try_lock()
+            is_mine = try_lock(self._lock)
             if is_mine and not plan.attach:
                 return True
             for name in (descriptors.HOLDER_SOCKET, descriptors.SPARE_SOCKET):
@@ -148,17 +149,10 @@ class Holder:
         found = mounted_at(path) or mounted_at(_link_target(path))
         return saved is not None and found is not None and found.device == saved.device
 
-    def _try_lock(self) -> bool:
-        try:
-            fcntl.flock(self._lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
-        except BlockingIOError:
-            return False
-        return True
-
     def _ask_for_hand_over(self) -> bool:
         with contextlib.suppress(OSError), descriptors.connect(self._plan.directory / CONTROL_SOCKET, 2 * PATIENCE_S) as line:
             line.sendall(_HAND_OVER)
-            if line.recv(64) == _YOURS and self._try_lock():
+            if line.recv(64) == _YOURS and try_lock(self._lock):
                 self._predecessor = line.dup()
                 return True
         return False
@@ -328,7 +322,7 @@ class Holder:
                 self._command.replaced_by(pid)
                 return True
         began_s = time.monotonic()
-        while not self._try_lock():
+        while not try_lock(self._lock):
             if self._is_late(began_s):
                 return True
             time.sleep(_TICK_S / 10)

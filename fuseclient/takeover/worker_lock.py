@@ -32,7 +32,7 @@ def lock_for_life(directory: Path) -> object:
     os.posix_fallocate(fd, 0, _BYTES)
     mutex = (ctypes.c_char * _BYTES).from_buffer(mmap.mmap(fd, _BYTES))
     while True:
-        if _is_alone(fd):  # the mutex may be new, or left from before a reboot
+        if try_lock(fd):  # the mutex may be new, or left from before a reboot
             attributes = ctypes.create_string_buffer(_BYTES)
             libc.pthread_mutexattr_init(attributes)
             libc.pthread_mutexattr_setpshared(attributes, _SHARED)
@@ -47,7 +47,8 @@ def lock_for_life(directory: Path) -> object:
         time.sleep(_LOOK_AGAIN_S)
 
 
-def _is_alone(fd: int) -> bool:
+def try_lock(fd: int) -> bool:
+    """Take an exclusive file lock, unless another process has a lock."""
     try:
         fcntl.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
     except BlockingIOError:

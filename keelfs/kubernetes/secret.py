@@ -112,5 +112,10 @@ def values(secret: Mapping[str, Any]) -> dict[str, str]:
     return {key: base64.b64decode(value).decode(errors="replace") for key, value in (secret.get("data") or {}).items()}
 
 
+def encoded(given: Mapping[str, str]) -> dict[str, str]:
+    """The reverse of `values`: the `data` of a Secret object."""
+    return {key: base64.b64encode(value.encode()).decode() for key, value in given.items()}
+
+
 def _wrong(what: str) -> ClientError:
     return ClientError(f"the Secret {what}", exit_code=ExitCode.USAGE)

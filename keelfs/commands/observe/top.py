@@ -10,7 +10,7 @@ import typer
 
 from fuseclient.volume_url import SCHEME
 from keelfs.commands.connection import AdminOption, JsonOption, ServerArgument
-from keelfs.console import TABLE_COLUMNS, emit_json, out
+from keelfs.console import emit_json, out, table_width
 from keelfs.exit_codes import ExitCode
 from keelfs.quantity import parse_duration
 from keelfs.target import is_path, server_admin_addresses, volume_of
@@ -51,6 +51,6 @@ def top(
         elif is_live:
             LiveView(reader, volume, sort, interval_s).run(first)
         else:
-            for line in screen.lines_of(first, volume, sort, out.width if out.is_terminal else TABLE_COLUMNS, None):
+            for line in screen.lines_of(first, volume, sort, table_width(), None):
                 out.print(line)
             raise typer.Exit(ExitCode.OK if error is None else error.exit_code)

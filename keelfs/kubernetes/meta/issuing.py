@@ -6,7 +6,6 @@ have their Secret and the CA has none, the administrator supplies the certificat
 
 from __future__ import annotations
 
-import base64
 import tempfile
 from dataclasses import dataclass
 from pathlib import Path
@@ -67,11 +66,6 @@ def issue(wanted: Wanted, existing: Secrets, now_s: float) -> Secrets:
             old = existing.get(secret, {})
             made[secret] = old | trusted | servers | issuer.renewed(old, "tls", identity)
         return made
-
-
-def encoded(values: Mapping[str, str]) -> dict[str, str]:
-    """As the `data` of a Secret object."""
-    return {key: base64.b64encode(value.encode()).decode() for key, value in values.items()}
 
 
 class _Issuer:

@@ -65,7 +65,7 @@ async def _write_secrets(kubernetes: api.Api, wanted: issuing.Wanted) -> issuing
     except CertificateError as error:
         raise ClientError(f"cannot issue certificates with the Secret {issuing.CA}: {error}") from error
     for name, values in issued.items():
-        data = {"data": issuing.encoded(values)}
+        data = {"data": secret.encoded(values)}
         if name not in existing:
             metadata = {"name": name, "namespace": wanted.namespace, "labels": {"app.kubernetes.io/name": "keelfs"}}
             await kubernetes.create(api.SECRET, {"metadata": metadata} | data)

@@ -33,8 +33,8 @@ from keelfs.kubernetes.node.succession import Succession
 if TYPE_CHECKING:
     from pathlib import Path
 
+    from keelfs.kubernetes.api import Json
     from keelfs.kubernetes.node.host import Host
-    from keelfs.kubernetes.node.mount_pod import Json
     from keelfs.kubernetes.node.record import Record, Staged
 
 RECORD: Final = "record.json"

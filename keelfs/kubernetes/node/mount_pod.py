@@ -3,7 +3,7 @@ part allows exactly such pods."""
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Final
 
 from keelfs.kubernetes.mount_options import Options
 from keelfs.kubernetes.names import MOUNT_HANDLE, MOUNT_LABEL, MOUNT_PATH, MOUNT_SHARING, MOUNT_VOLUME
@@ -14,12 +14,11 @@ from keelfs.kubernetes.parameters import quantity
 if TYPE_CHECKING:
     from pathlib import Path
 
+    from keelfs.kubernetes.api import Json
     from keelfs.kubernetes.node.host import Host
     from keelfs.kubernetes.node.record import Record
     from keelfs.kubernetes.parameters import MountSettings
     from keelfs.kubernetes.secret import Secret
-
-Json = dict[str, Any]
 
 ACCOUNT: Final = "keelfs-mount"
 _STATE: Final = "/state"

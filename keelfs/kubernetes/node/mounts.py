@@ -7,7 +7,7 @@ import contextlib
 import secrets
 import time
 from pathlib import Path
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING
 
 import structlog
 
@@ -20,13 +20,13 @@ from keelfs.kubernetes.node.child_calls import Call
 from keelfs.kubernetes.node.credentials import Credentials
 from keelfs.kubernetes.node.mount import RECORD, Mount
 from keelfs.kubernetes.node.record import Record, Staged, remove_tree
+from protos.certificate_expiry import WARN_BEFORE_S
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
     from keelfs.kubernetes.node.host import Host
 
-_EXPIRY_WARNING_S: Final = 7 * 24 * 3600
 
 _log = structlog.get_logger(__name__)
 
@@ -124,7 +124,7 @@ class Mounts:
             return
         mount.use(mount.credentials)
         expires_s = mount.credentials.expires_s(self._host, mount.record)
-        if expires_s < time.time() + _EXPIRY_WARNING_S:
+        if expires_s < time.time() + WARN_BEFORE_S:
             advice = f"Renew it in the node-stage Secret, and list that Secret in the chart's value node.secrets{obstacle}"
             await mount.warn(
                 "CertificateExpiring", f"the volume's certificate expires on {second_text(int(expires_s))}. {advice}"

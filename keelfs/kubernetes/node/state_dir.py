@@ -9,7 +9,6 @@ import asyncio
 import contextlib
 import os
 import secrets
-import select
 from typing import TYPE_CHECKING, Final
 
 from fuseclient.takeover import descriptors
@@ -74,10 +73,7 @@ class StateDir:
     @property
     def is_disconnected(self) -> bool:
         """Whether the kernel has ended the spare's connection."""
-        poll = select.poll()
-        if self._spare is not None:
-            poll.register(self._spare[0], select.POLLERR)
-        return bool(poll.poll(0))
+        return self._spare is not None and descriptors.is_disconnected(self._spare[0])
 
     def keep_spare(self, fd: int) -> None:
         """Own `fd`, also after an error, and serve it to mount pods."""

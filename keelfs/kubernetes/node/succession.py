@@ -16,8 +16,8 @@ from keelfs.kubernetes.node import mount_pod
 if TYPE_CHECKING:
     from collections.abc import Callable
 
+    from keelfs.kubernetes.api import Json
     from keelfs.kubernetes.node.host import Host
-    from keelfs.kubernetes.node.mount_pod import Json
     from keelfs.kubernetes.node.record import Record
     from keelfs.kubernetes.node.state_dir import StateDir
 

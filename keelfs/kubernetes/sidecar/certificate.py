@@ -6,7 +6,6 @@ round after it is trusted, so no request fails.
 
 from __future__ import annotations
 
-import base64
 import datetime
 import os
 from typing import TYPE_CHECKING, Final
@@ -18,7 +17,7 @@ from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
 from fuseclient.errors import ClientError
 from keelfs.kubernetes.api import SECRET, Kind
-from keelfs.kubernetes.secret import values
+from keelfs.kubernetes.secret import encoded, values
 
 if TYPE_CHECKING:
     import ssl
@@ -50,11 +49,12 @@ class Certificate:
         data = values(secret)
         if _is_due(data.get("tls.crt", ""), now_s):
             data = {"previous.crt": data.get("tls.crt", ""), **_create(f"{NAME}.{self._api.namespace}.svc", now_s)}
-            await self._api.replace(SECRET, secret | {"data": {key: _encoded(text) for key, text in data.items()}})
+            await self._api.replace(SECRET, secret | {"data": encoded(data)})
         bundle = data["tls.crt"] + data.get("previous.crt", "")
-        outdated = [one for one in configuration["webhooks"] if one["clientConfig"].get("caBundle") != _encoded(bundle)]
+        trusting = encoded({"caBundle": bundle})
+        outdated = [one for one in configuration["webhooks"] if one["clientConfig"].get("caBundle") != trusting["caBundle"]]
         if outdated:
-            webhooks = [{"name": one["name"], "clientConfig": {"caBundle": _encoded(bundle)}} for one in outdated]
+            webhooks = [{"name": one["name"], "clientConfig": trusting} for one in outdated]
             version = {"resourceVersion": configuration["metadata"]["resourceVersion"]}
             await self._api.patch(CONFIGURATION, NAME, "", {"metadata": version, "webhooks": webhooks}, strategic=True)
         if self._shown != data["tls.crt"] and not (outdated and self._shown and self._shown in bundle):
@@ -89,7 +89,3 @@ def _create(host: str, now_s: float) -> dict[str, str]:
     pem = serialization.Encoding.PEM
     private = key.private_bytes(pem, serialization.PrivateFormat.PKCS8, serialization.NoEncryption())
     return {"tls.crt": certificate.public_bytes(pem).decode(), "tls.key": private.decode()}
-
-
-def _encoded(text: str) -> str:
-    return base64.b64encode(text.encode()).decode()

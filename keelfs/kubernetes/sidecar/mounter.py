@@ -86,7 +86,7 @@ class ClaimMount:
         """Serve the spare until `stop`. False: the mount is lost."""
         held_s = self._clock()
         while not stop.is_set():
-            if _is_disconnected(mount.fd) or self._clock() - held_s > ABANDONED_S:
+            if descriptors.is_disconnected(mount.fd) or self._clock() - held_s > ABANDONED_S:
                 return False
             _give(listener, mount.fd, _IDLE_STEP_S if self.has_served else _STEP_S)
             if self._has_holder():
@@ -143,9 +143,3 @@ def _or_exit(mount: ClaimMount, stop: threading.Event) -> bool:
 def _give(listener: socket.socket, fd: int, wait_s: float) -> None:
     if select.select([listener], [], [], wait_s)[0]:
         descriptors.give(listener, fd)
-
-
-def _is_disconnected(fd: int) -> bool:
-    poll = select.poll()
-    poll.register(fd, 0)  # errors are always reported
-    return bool(poll.poll(0))
