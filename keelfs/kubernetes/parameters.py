@@ -122,7 +122,7 @@ class MountSettings(Strings):
     def mount_attributes(self) -> dict[str, str]:
         """The settings that were given, as volume attributes."""
         given = self.model_dump(by_alias=True, exclude_unset=True, include=set(MountSettings.model_fields))
-        return {key: str(value).lower() if isinstance(value, bool) else str(value) for key, value in given.items()}
+        return {key: str(value) for key, value in given.items()}
 
 
 class VolumeAttributes(MountSettings):

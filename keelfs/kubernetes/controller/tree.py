@@ -31,6 +31,7 @@ if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Iterator
 
     from fuseclient.cache.attr import AttrFields
+    from fuseclient.tls import TlsFiles
     from keelfs.kubernetes.secret import Secret
 
 _STEP_S: Final = 30.0
@@ -165,16 +166,19 @@ class Tree:
 @contextlib.contextmanager
 def admin_of(secret: Secret) -> Iterator[AdminClient]:
     """Its calls block. Raises ClientError."""
-    with secret.files() as files:
-        addresses = [admin_address(server) for server in secret.servers]
-        with contextlib.closing(AdminClient(addresses, _STEP_S, tls=files, insecure=secret.insecure)) as admin:
-            yield admin
+    with secret.files() as files, _admin(secret, files) as admin:
+        yield admin
+
+
+def _admin(secret: Secret, files: TlsFiles | None) -> contextlib.closing[AdminClient]:
+    addresses = [admin_address(server) for server in secret.servers]
+    return contextlib.closing(AdminClient(addresses, _STEP_S, tls=files, insecure=secret.insecure))
 
 
 @contextlib.asynccontextmanager
 async def opened(secret: Secret, volume: str, top: str) -> AsyncIterator[Tree | None]:
     """None if the volume or the directory does not exist. Raises ClientError."""
-    with secret.files() as files, admin_of(secret) as admin:
+    with secret.files() as files, _admin(secret, files) as admin:
         session = await _attached(secret, volume, top, Access(files.context() if files else None, secret.insecure))
         if session is None:
             yield None
