@@ -17,7 +17,8 @@ from keelfs.kubernetes.names import DRIVER
 from keelfs.kubernetes.serving import Mode
 from protos import csi_pb2 as csi
 from protos import registration_pb2, registration_pb2_grpc
-from tests.csi.node_scene import Scene, capability, refused, staging
+from tests.csi.controller_scene import capability
+from tests.csi.node_scene import Scene, refused, staging
 from tests.waiting import wait_for
 
 if TYPE_CHECKING:

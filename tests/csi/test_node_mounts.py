@@ -13,8 +13,9 @@ from grpc import StatusCode
 
 from keelfs.kubernetes.serving import Mode
 from metaserver.access import tokens
+from tests.csi.controller_scene import capability
 from tests.csi.node_process import MISSING_IMAGE
-from tests.csi.node_scene import Scene, capability, refused, staging
+from tests.csi.node_scene import Scene, refused, staging
 from tests.waiting import wait_for
 
 if TYPE_CHECKING:

@@ -39,7 +39,7 @@ def test_the_reference_names_every_value() -> None:
     documented = set(re.findall(r"`([\w.]+)`", (ROOT / "docs/reference/kubernetes.md").read_text()))
     missing = []
     for top, below in yaml.safe_load((CHART / "values.yaml").read_text()).items():
-        names = [f"{top}.{key}" for key in below] if isinstance(below, dict) and top not in documented else [top]
+        names = [f"{top}.{key}" for key in below] if isinstance(below, dict) and below else [top]
         missing += [name for name in names if not any(f"{one}.".startswith(f"{name}.") for one in documented)]
     assert not missing
 

@@ -162,7 +162,7 @@ def mortal(cluster: Cluster, request: pytest.FixtureRequest) -> Iterator[Mortal]
 
 
 def die_at_steps(mount: Mortal, case: Case, steps: Iterator[int], *, twice: bool) -> None:
-    for step in steps:
+    for deaths, step in enumerate(steps):
         name = f"{mount.name}-{case.__name__}-{step}-{twice}"
         mount.serves()
         (mount.path / name).mkdir()
@@ -177,6 +177,7 @@ def die_at_steps(mount: Mortal, case: Case, steps: Iterator[int], *, twice: bool
         next(calls, None)
         if not has_died:
             assert step > 4, "the case has too few steps to test anything"
+            assert deaths, "the case ended before its first death"
             return
 
 

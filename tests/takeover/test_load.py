@@ -62,7 +62,7 @@ class Programs:
             assert crash_model.check(self.local / name, crash_model.look(self.there / "calls" / name), lost=False) == []
 
     def fio(self) -> None:
-        while shutil.which("fio") and not self.stop.is_set():
+        while not self.stop.is_set():
             run(f"{FIO} --directory={self.here}", self.here)
 
     def git(self) -> None:
