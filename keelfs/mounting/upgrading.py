@@ -26,7 +26,8 @@ def upgrade_mount(mountpoint: Path) -> str:
         raise ClientError(f"{mountpoint} is not a running KeelFS mount of this user", exit_code=ExitCode.USAGE)
     if directory is None:
         raise ClientError(
-            f"{mountpoint} was mounted without --takeover; unmount it, and mount it again", exit_code=ExitCode.USAGE
+            f"{mountpoint} was mounted without --takeover; unmount it, and mount it again with that option",
+            exit_code=ExitCode.USAGE,
         )
     try:
         with descriptors.connect(directory / descriptors.CONTROL_SOCKET, _WAIT_S) as line, line.makefile("rb") as said:
