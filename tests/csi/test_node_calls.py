@@ -5,6 +5,7 @@ from __future__ import annotations
 import errno
 import os
 import random
+import shutil
 import subprocess
 import time
 from typing import TYPE_CHECKING, Any, Final
@@ -171,10 +172,11 @@ def test_pods_get_a_volume_in_parallel_and_each_in_its_own_way(scene: Scene) -> 
         scene.call("PublishVolume", "a", "alone", volume_capability=capability(Mode.SINGLE_NODE_SINGLE_WRITER))
 
     scene.cluster.keelfs("quota", "set", scene.shared / "a", "--bytes", "8MiB")
-    wait_for(lambda: scene.call("GetVolumeStats").usage[0].total == 8 << 20, "the quota")  # a mount caches statfs for a second
+    # The mount caches statfs for a second, and the driver reuses its first answer for much longer.
+    wait_for(lambda: shutil.disk_usage(scene.target()).total == 8 << 20, "the quota")
     stats = scene.call("GetVolumeStats")
     assert not stats.volume_condition.abnormal
-    assert stats.usage[0].used + stats.usage[0].available == 8 << 20
+    assert stats.usage[0].total == stats.usage[0].used + stats.usage[0].available == 8 << 20
     scene.leave("a", *pods, "first", "second")
 
 

@@ -105,16 +105,20 @@ def test_a_mount_compacts_what_it_wrote_while_others_read_and_write(home: Path) 
                     if os.pread(file.fileno(), 9000, at) != wanted[at : at + 9000]:
                         wrong.append(f"at {at}")
 
+        def wait_for_compaction() -> None:
+            wait_for(lambda: len(Folder(home / "objects").keys()) < 20, "the mount to compact the file")
+
         reader = threading.Thread(target=read)
         reader.start()
         try:
+            wait_for_compaction()  # one that ends in the middle of a round leaves too few writes for another
             for _ in range(2):
                 with path.open("r+b", buffering=0) as file:
                     for at in range(0, 200 * 5000, 5000):
                         file.seek(at)
                         file.write(wanted[at : at + 4500])
                         os.fsync(file.fileno())
-                wait_for(lambda: len(Folder(home / "objects").keys()) < 20, "the mount to compact the file")
+                wait_for_compaction()
         finally:
             stop.set()
             reader.join()
