@@ -41,6 +41,8 @@ ONLY_IN = {
     "boto3": ("fuseclient/objects/",),
     "botocore": ("fuseclient/objects/",),
     "urllib3": ("fuseclient/objects/url_client.py",),
+    "lz4": ("fuseclient/objects/compression.py",),
+    "zstandard": ("fuseclient/objects/compression.py",),
     "pyfuse3": ("fuseclient/pyfuse3_driver.py",),
     "prometheus_client": ("keelfs/metrics/",),
     "opentelemetry": ("keelfs/metrics/tracing.py",),

@@ -91,12 +91,13 @@ class BlockCache:
         return self._used
 
     def read(self, key: str, offset: int = 0, length: int | None = None) -> bytes | None:
-        """The object's bytes, not verified. None if it is not cached."""
+        """The object's bytes, as from ObjectStore.get and not verified. None if it is not cached."""
         path = f"{self._root}/{key}"
         try:
             fd = os.open(path, os.O_RDONLY | os.O_NOFOLLOW | os.O_CLOEXEC)
             try:
                 size = os.fstat(fd).st_size
+                offset = max(size + offset, 0) if offset < 0 else offset
                 data = os.pread(fd, size - offset if length is None else length, offset)
             finally:
                 os.close(fd)

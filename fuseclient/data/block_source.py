@@ -39,7 +39,6 @@ if TYPE_CHECKING:
     from fuseclient.data.memory import BlockMemory, BlockRef
     from fuseclient.data.settings import DataSettings
     from fuseclient.data.slices import Extent
-    from fuseclient.objects.block import BlockId
     from fuseclient.objects.object_store import ObjectStore
 
     Buffer = bytes | bytearray | memoryview
@@ -84,6 +83,7 @@ class BlockSource:
         self._store = store
         self._settings = settings
         self._objects = settings.objects
+        self._codec = settings.codec
         self._memory = memory
         self._cache = cache
         self._threads = read_threads
@@ -91,7 +91,7 @@ class BlockSource:
         self._get_again = store.get_again if isinstance(store, SecondCopies) else store.get
         nearest = cache if cache is not None else store
         self._nowait = nearest if isinstance(nearest, NowaitReads) else None
-        self._scratch = memoryview(bytearray(settings.block_bytes))
+        self._scratch = memoryview(bytearray(block.object_bytes_max(settings.block_bytes)))
         self._trailers: dict[BlockRef, Trailer] = {}
         self._ranged: dict[BlockRef, int] = {}
         self._fetching: dict[tuple[BlockRef, int, int], asyncio.Task[list[bytes]]] = {}
@@ -207,14 +207,14 @@ class BlockSource:
         assert self._nowait is not None
         key = self._key(ref)
         trailer = self._trailers.get(ref)
-        start, length = block.segment_range(first, count, ref.size)
         try:
             if trailer is None:
-                size = block.trailer_bytes(ref.size)
-                if self._nowait.read_nowait(key, ref.size, self._scratch[:size]) != size:
+                start, length = self._codec.trailer_range(ref.size)
+                if (got := self._nowait.read_nowait(key, start, self._scratch[:length])) <= 0:
                     return None
-                trailer = block.parse_trailer(bytes(self._scratch[:size]), self._objects.block(key))
+                trailer = self._codec.parse_trailer(bytes(self._scratch[:got]), self._objects.block(key))
                 self._remember(ref, trailer)
+            start, length = block.segment_range(trailer, first, count)
             view = self._scratch[:length]
             if self._nowait.read_nowait(key, start, view) != length:
                 return None
@@ -292,15 +292,15 @@ class BlockSource:
         block_id = self._objects.block(key)
         if self._cache is not None and (data := self._cache.read(key)) is not None:
             try:
-                return block.split(data, block_id)
+                return self._codec.split(data, block_id)
             except BlockCorrupt:
                 self._cache.drop(key)
         data = self._store.get(key)
         try:
-            segments = block.split(data, block_id)
+            segments = self._codec.split(data, block_id)
         except BlockCorrupt:
             data = self._get_again(key)
-            segments = block.split(data, block_id)
+            segments = self._codec.split(data, block_id)
         self.fetched_bytes += len(data)
         if self._cache is not None:
             self._cache.add(key, (data,))
@@ -309,21 +309,20 @@ class BlockSource:
     def _load_range(self, ref: BlockRef, first: int, count: int) -> tuple[list[bytes], Trailer]:
         key = self._key(ref)
         block_id = self._objects.block(key)
-        start, length = block.segment_range(first, count, ref.size)
         known = self._trailers.get(ref)
         if self._cache is not None:
             try:
-                found = _ranged(self._cache.read, block_id, key, first, start, length, None)
+                found = self._codec.read_range(partial(self._cache.read, key), block_id, first, count)
                 if found is not None:
                     return found
             except BlockCorrupt:
                 self._cache.drop(key)
         try:
-            found = _ranged(self._store.get, block_id, key, first, start, length, known)
+            found = self._codec.read_range(partial(self._store.get, key), block_id, first, count, known)
         except BlockCorrupt:
-            found = _ranged(self._get_again, block_id, key, first, start, length, None)
+            found = self._codec.read_range(partial(self._get_again, key), block_id, first, count)
         assert found is not None  # a store raises an error where the cache returns None
-        self.fetched_bytes += length
+        self.fetched_bytes += block.segment_range(found[1], first, count)[1]
         return found
 
     def _key(self, ref: BlockRef) -> str:
@@ -333,29 +332,6 @@ class BlockSource:
 def _failed(ref: BlockRef, error: ObjectStoreError) -> FsError:
     _log.error("cannot read from the object store", wanted=str(ref), error=str(error))
     return FsError(errno.EIO, str(error))
-
-
-def _ranged(
-    get: Callable[[str, int, int], bytes | None],
-    block_id: BlockId,
-    key: str,
-    first: int,
-    start: int,
-    length: int,
-    trailer: Trailer | None,
-) -> tuple[list[bytes], Trailer] | None:
-    """Read some segments and the trailer with their checksums, in one or two reads."""
-    if trailer is None:
-        raw = get(key, block_id.size, block.trailer_bytes(block_id.size))
-        if raw is None:
-            return None
-        trailer = block.parse_trailer(raw, block_id)
-    data = get(key, start, length)
-    if data is None:
-        return None
-    if len(data) != length:
-        raise BlockCorrupt(f"{len(data)} bytes instead of {length} at {start}")
-    return block.verify(trailer, first, data), trailer
 
 
 def cut(segments: Sequence[bytes], start: int, length: int) -> list[Buffer]:

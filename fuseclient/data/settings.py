@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Final
 
 from fuseclient.data.slices import CHUNK_BYTES
 from fuseclient.objects.block import SEGMENT_BYTES
+from fuseclient.objects.codec import Codec
 from fuseclient.objects.layout import ObjectNames
 
 if TYPE_CHECKING:
@@ -33,6 +34,7 @@ class DataSettings:
     read_deadline_s: float = 30.0  # the same for a reader
     origins: Mapping[int, Origin] = field(default_factory=dict)  # where to find objects that came with a dump
     uuid: str = ""  # of the volume; recorded in every object written
+    codec: Codec = field(default_factory=Codec, compare=False)
 
     def __post_init__(self) -> None:
         if self.block_bytes % SEGMENT_BYTES or not 0 < self.block_bytes <= CHUNK_BYTES or CHUNK_BYTES % self.block_bytes:

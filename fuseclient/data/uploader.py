@@ -16,7 +16,6 @@ import structlog
 from fuseclient.data.memory import BlockRef
 from fuseclient.data.url_source import RENEWALS_MAX, UrlSource
 from fuseclient.errors import FsError
-from fuseclient.objects import block
 from fuseclient.objects.block import BlockId
 from fuseclient.objects.layout import object_key, object_keys
 from fuseclient.objects.object_store import ObjectDenied, ObjectStoreError, ObjectStoreFull, UrlNeeded
@@ -118,7 +117,7 @@ class Uploader:
                     raise
 
     def _put(self, key: str, payload: Buffer, block_id: BlockId) -> None:
-        parts = block.encode(payload, block_id)
+        parts = self._settings.codec.encode(payload, block_id)
         self._store.put(key, parts)
         if self._cache is not None:
             self._cache.add(key, parts)

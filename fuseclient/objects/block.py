@@ -1,14 +1,18 @@
-"""The format of an object: a block's payload, followed by a trailer with checksums for the whole block or aligned ranges.
+"""The format of an object: a block's segments, followed by a trailer that lets a reader verify any run of them.
 
-    payload      `payload_bytes` bytes
-    table        u32 CRC32C (Castagnoli) of each 64 KiB segment of the payload, the last one shorter
+                 version 2: plain                        version 3: compressed, encrypted or both
+    segments     the payload, in segments of 64 KiB      each one compressed if it shrinks, then encrypted
+    table        u32 CRC32C of each segment              the same, of the stored bytes; then u32 stored length of each
+    key          -                                       if encrypted: the object's own key, wrapped by a data key
     identity     IDENTITY below: which block this is
     footer       FOOTER below; its last field is the CRC32C of the trailer up to that field
 
-Integers are little-endian. The payload's size determines the trailer's length (trailer_bytes). So a reader, who knows the size
-from the object's name, can fetch the trailer and some segments, and verify only those. The trailer identifies the block, so an
-object stored under the wrong name is refused. `flags` is reserved for compression and encryption; readers refuse unknown flags.
-Writing does not copy the payload: `encode` returns parts. docs/OBJECTS.md describes the format, too.
+Integers are little-endian. The trailer identifies the block, so an object stored under the wrong name is refused. Readers
+refuse unknown flags. Writing a plain object does not copy the payload: `encode` returns parts. docs/OBJECTS.md describes the
+format, too.
+
+Code that only moves objects needs no key: it uses `check`, `object_bytes_max` and `is_length`. Code that needs the payload uses
+the volume's Codec (codec.py). A reader with a data key accepts only objects that were encrypted with it.
 
 Only this module encodes and decodes the format. It does no I/O.
 """
@@ -18,11 +22,15 @@ from __future__ import annotations
 import hashlib
 import struct
 from functools import lru_cache
+from itertools import accumulate, pairwise
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 import google_crc32c
 
 from fuseclient.errors import ClientError
+from fuseclient.objects import cipher
+from fuseclient.objects.cipher import TAG_BYTES, WRAPPED_BYTES, Cipher
+from fuseclient.objects.compression import Compression, compress, decompress
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -31,22 +39,28 @@ if TYPE_CHECKING:
 
 SEGMENT_BYTES: Final = 64 << 10
 BLOCK_BYTES_MAX: Final = 64 << 20
-VERSION: Final = 2
+PLAIN_VERSION: Final = 2
+SEALED_VERSION: Final = 3
 MAGIC: Final = b"KEELBLK\n"
 
 #: First half of the SHA-256 of the writing volume's uuid, slice, block.
 IDENTITY: Final = struct.Struct("<16sQI")
-#: The last bytes of an object of any version: magic, version, flags, log2 of the segment size, reserved, payload bytes, bytes
-#: before compression, CRC32C.
+#: The last bytes of an object of any version: magic, version, flags, log2 of the segment size, reserved, bytes of the stored
+#: segments, bytes of the payload, CRC32C.
 FOOTER: Final = struct.Struct("<8sBBBBIII")
 _SEGMENT_LOG2: Final = 16
 _CRC_BYTES: Final = 4
+_METHODS: Final = (Compression.NONE, Compression.LZ4, Compression.ZSTD)  # by the two lowest flags
+_ENCRYPTED: Final = 4
+_FLAGS: Final = {PLAIN_VERSION: (0,), SEALED_VERSION: (1, 2, _ENCRYPTED, _ENCRYPTED | 1, _ENCRYPTED | 2)}
+#: After a segment that does not shrink, this many are stored without trying. Model weights and media rarely shrink.
+_SKIPPED: Final = 7
 
 _crc32c = google_crc32c.value
 
 
 class BlockCorrupt(ClientError):
-    """The data is damaged: a checksum is wrong, or it is not a block at all."""
+    """The data is damaged or forged: a checksum or an authentication tag is wrong, or it is not a block at all."""
 
 
 class BlockId(NamedTuple):
@@ -61,6 +75,10 @@ class BlockId(NamedTuple):
 class Trailer(NamedTuple):
     payload_bytes: int
     crcs: tuple[int, ...]  # one per segment
+    starts: Sequence[int]  # the offset of each segment in the object, and then that of the trailer
+    flags: int
+    wrapped_key: bytes
+    cipher: Cipher | None = None
 
 
 def checksums_are_fast() -> bool:
@@ -68,64 +86,224 @@ def checksums_are_fast() -> bool:
     return bool(google_crc32c.implementation == "c")
 
 
+# --- lengths ---
+
+
 def segment_count(payload_bytes: int) -> int:
     return -(-payload_bytes // SEGMENT_BYTES)
 
 
-def trailer_bytes(payload_bytes: int) -> int:
-    """Length of the trailer for a payload of this size."""
-    return segment_count(payload_bytes) * _CRC_BYTES + IDENTITY.size + FOOTER.size
+def trailer_bytes(payload_bytes: int, flags: int = 0) -> int:
+    """Length of the trailer for a payload of this size; by default that of a plain object."""
+    table = segment_count(payload_bytes) * _CRC_BYTES * (2 if flags else 1)
+    return table + (WRAPPED_BYTES if flags & _ENCRYPTED else 0) + IDENTITY.size + FOOTER.size
+
+
+def trailer_bytes_max(payload_bytes: int) -> int:
+    return trailer_bytes(payload_bytes, _ENCRYPTED)
 
 
 def object_bytes(payload_bytes: int) -> int:
-    """Length of the object for a payload of this size."""
+    """Length of the plain object for a payload of this size."""
     return payload_bytes + trailer_bytes(payload_bytes)
 
 
-def encode(payload: Buffer, block: BlockId) -> tuple[Buffer, bytes]:
-    """The parts of the object: the payload itself, and its trailer."""
+def object_bytes_max(payload_bytes: int) -> int:
+    """Length of the longest object for a payload of this size: one that is encrypted and not compressed."""
+    return payload_bytes + segment_count(payload_bytes) * TAG_BYTES + trailer_bytes_max(payload_bytes)
+
+
+def is_length(length: int, payload_bytes: int, *, compressed: bool = False) -> bool:
+    """Whether the object for this payload can have this length. `compressed`: the volume may have compressed objects."""
+    if compressed:
+        return trailer_bytes(payload_bytes) < length <= object_bytes_max(payload_bytes)
+    return length in (object_bytes(payload_bytes), object_bytes_max(payload_bytes))
+
+
+def stated_bytes(tail: bytes, block: BlockId) -> int:
+    """Length of an object according to its trailer. `tail`: as for parse_trailer. Raises BlockCorrupt."""
+    trailer = _parse(tail, block)
+    return trailer.starts[-1] + trailer_bytes(block.size, trailer.flags)
+
+
+# --- writing ---
+
+
+def encode(
+    payload: Buffer, block: BlockId, compression: Compression = Compression.NONE, data_key: bytes | None = None
+) -> Sequence[Buffer]:
+    """The parts of the object. Those of a plain one are the payload itself, and its trailer. Each call with a key gives other
+    bytes."""
     size = len(payload)
     if size != block.size:
         raise ValueError(f"{block} has a payload of {size} bytes")
     if not 0 < size <= BLOCK_BYTES_MAX:
         raise ValueError(f"a block holds 1 to {BLOCK_BYTES_MAX} bytes, not {size}")
+    with memoryview(payload) as view:
+        segments: list[bytes | memoryview] = [view[at : at + SEGMENT_BYTES] for at in range(0, size, SEGMENT_BYTES)]
+    flags, wrapped_key = 0, b""
+    if compression is not Compression.NONE and _shrink(segments, compression):
+        flags = _METHODS.index(compression)
+    if data_key is not None:
+        flags |= _ENCRYPTED
+        key = cipher.new_key()
+        wrapped_key, encrypt = cipher.wrap(data_key, key), _cipher(key, block, flags).encrypt
+        segments = [encrypt(number, segment) for number, segment in enumerate(segments)]
     # The checksum function accepts only bytes objects. Copying a segment costs less than a quarter of its checksum, and avoids
     # a copy of the whole block.
-    with memoryview(payload) as view:
-        crcs = [_crc32c(bytes(view[at : at + SEGMENT_BYTES])) for at in range(0, size, SEGMENT_BYTES)]
-    table = struct.pack(f"<{len(crcs)}I", *crcs)
-    head = table + _identity(block) + FOOTER.pack(MAGIC, VERSION, 0, _SEGMENT_LOG2, 0, size, size, 0)[:-_CRC_BYTES]
-    return payload, head + _crc32c(head).to_bytes(_CRC_BYTES, "little")
+    lengths = [len(segment) for segment in segments]
+    table = [_crc32c(bytes(segment)) for segment in segments] + (lengths if flags else [])
+    footer = FOOTER.pack(MAGIC, SEALED_VERSION if flags else PLAIN_VERSION, flags, _SEGMENT_LOG2, 0, sum(lengths), size, 0)
+    head = struct.pack(f"<{len(table)}I", *table) + wrapped_key + _identity(block) + footer[:-_CRC_BYTES]
+    return *(segments if flags else [payload]), head + _crc32c(head).to_bytes(_CRC_BYTES, "little")
 
 
-def parse_trailer(data: bytes, block: BlockId) -> Trailer:
-    """Parse the data after the payload of `block`. Raises BlockCorrupt if it is damaged or belongs to another block."""
-    size = block.size
-    if len(data) < FOOTER.size:
-        raise BlockCorrupt(f"the trailer is {len(data)} bytes long, not {trailer_bytes(size)}")
-    magic, version, flags, segment_log2, _, stored, raw, crc = FOOTER.unpack_from(data, len(data) - FOOTER.size)
-    if magic != MAGIC:
-        raise BlockCorrupt("this is not a block: the magic number is missing")
-    if _crc32c(data[:-_CRC_BYTES]) != crc:
-        raise BlockCorrupt("the trailer's checksum is wrong")
-    if version != VERSION:
-        raise BlockCorrupt(
-            f"the object has format version {version}, and this keelfs reads version {VERSION}; use the keelfs that wrote it"
-        )
-    if flags or segment_log2 != _SEGMENT_LOG2:
-        raise BlockCorrupt(f"written by a newer KeelFS: flags {flags:#x}, segments 2**{segment_log2}")
-    if len(data) != trailer_bytes(size) or stored != size or raw != size:
-        raise BlockCorrupt(f"the payload is said to be {stored} bytes long, not {size}")
-    identity_at = segment_count(size) * _CRC_BYTES
-    if data[identity_at : identity_at + IDENTITY.size] != _identity(block):
+def _shrink(segments: list[bytes | memoryview], compression: Compression) -> bool:
+    """Replace the segments that compression shortens by a sixteenth or more. Returns whether there are any."""
+    number, has_shrunk = 0, False
+    while number < len(segments):
+        packed, size = compress(compression, segments[number]), len(segments[number])
+        if len(packed) < size - size // 16:
+            segments[number], has_shrunk = packed, True
+        else:
+            number += _SKIPPED
+        number += 1
+    return has_shrunk
+
+
+# --- reading ---
+
+
+def check(data: Buffer, block: BlockId) -> None:
+    """Verify the checksums and the identity of a whole object of any kind, without a key. This finds damage, but not forgery.
+    Raises BlockCorrupt."""
+    trailer = _parse(_tail(data, block), block)
+    with memoryview(data) as view:
+        _require_length(view, trailer)
+        for number, (start, end) in enumerate(pairwise(trailer.starts)):
+            _checked(trailer, number, view[start:end])
+
+
+def split(data: Buffer, block: BlockId, data_key: bytes | None = None) -> list[bytes]:
+    """The verified segments of a whole object's payload. Raises BlockCorrupt."""
+    trailer = parse_trailer(_tail(data, block), block, data_key)
+    with memoryview(data) as view:
+        _require_length(view, trailer)
+        return verify(trailer, 0, view[: trailer.starts[-1]])
+
+
+def parse_trailer(tail: bytes, block: BlockId, data_key: bytes | None = None) -> Trailer:
+    """Parse the trailer at the end of `tail`. `data_key`: None if the block must be plain. Raises BlockCorrupt if the trailer
+    is damaged, belongs to another block, or does not match the key."""
+    trailer = _parse(tail, block)
+    if data_key is None:
+        if trailer.wrapped_key:
+            raise BlockCorrupt("the object is encrypted, but the volume's settings say that its block is plain")
+        return trailer
+    if not trailer.wrapped_key:
+        raise BlockCorrupt("the object is not encrypted, but its block was: it has been replaced")
+    key = cipher.unwrap(data_key, trailer.wrapped_key)
+    if key is None:
+        raise BlockCorrupt("the key in the object's trailer was not made with this volume's key: the object has been changed")
+    return trailer._replace(cipher=_cipher(key, block, trailer.flags))
+
+
+def segment_range(trailer: Trailer, first: int, count: int) -> tuple[int, int]:
+    """Offset and length in the object of `count` segments from number `first` on."""
+    start = trailer.starts[first]
+    return start, trailer.starts[min(first + count, len(trailer.crcs))] - start
+
+
+def verify(trailer: Trailer, first: int, data: Buffer) -> list[bytes]:
+    """Verify `data`, which holds whole stored segments from number `first` on, and return their payload. Raises
+    BlockCorrupt."""
+    starts, segments = trailer.starts, []
+    payload_of = _unsealed if trailer.flags else _checked
+    number, at = first, 0
+    with memoryview(data) as view:
+        while at < len(view):
+            if number >= len(trailer.crcs):
+                raise BlockCorrupt(f"the block has no segment {number}")
+            end = at + starts[number + 1] - starts[number]
+            segments.append(payload_of(trailer, number, view[at:end]))
+            number, at = number + 1, end
+    return segments
+
+
+def _checked(trailer: Trailer, number: int, stored: memoryview) -> bytes:
+    segment = bytes(stored)
+    if _crc32c(segment) != trailer.crcs[number]:
+        raise BlockCorrupt(f"segment {number} does not match its checksum")
+    return segment
+
+
+def _unsealed(trailer: Trailer, number: int, stored: memoryview) -> bytes:
+    """An authentication tag proves more than the checksum, so only one of them is verified."""
+    segment = trailer.cipher.decrypt(number, stored) if trailer.cipher else _checked(trailer, number, stored)
+    if segment is None:
+        _checked(trailer, number, stored)
+        raise BlockCorrupt(f"segment {number} matches its checksum, but fails authentication: the object has been changed")
+    size = min(SEGMENT_BYTES, trailer.payload_bytes - number * SEGMENT_BYTES)
+    if len(segment) != size:
+        segment = decompress(_METHODS[trailer.flags & ~_ENCRYPTED], segment, size)
+        if segment is None:
+            raise BlockCorrupt(f"segment {number} does not decompress to {size} bytes")
+    return segment
+
+
+def _tail(data: Buffer, block: BlockId) -> bytes:
+    return bytes(data[-trailer_bytes_max(block.size) :])
+
+
+def _require_length(data: memoryview, trailer: Trailer) -> None:
+    length = trailer.starts[-1] + trailer_bytes(trailer.payload_bytes, trailer.flags)
+    if len(data) != length:
+        raise BlockCorrupt(f"the object has {len(data)} bytes, not {length}")
+
+
+def _parse(tail: bytes, block: BlockId) -> Trailer:
+    size, count = block.size, segment_count(block.size)
+    flags, stored, data = _footer(tail, size)
+    identity_at = len(data) - FOOTER.size - IDENTITY.size
+    if data[identity_at : -FOOTER.size] != _identity(block):
         raise BlockCorrupt(_foreign(data, identity_at, block))
-    return Trailer(size, struct.unpack_from(f"<{segment_count(size)}I", data))
+    starts, wrapped_key = [*range(0, size, SEGMENT_BYTES), size], b""
+    if flags:
+        lengths = struct.unpack_from(f"<{count}I", data, count * _CRC_BYTES)
+        tag = TAG_BYTES if flags & _ENCRYPTED else 0
+        if not all(0 < length - tag <= end - start for length, (start, end) in zip(lengths, pairwise(starts), strict=True)):
+            raise BlockCorrupt("the trailer gives a segment an impossible length")
+        starts, wrapped_key = [0, *accumulate(lengths)], data[2 * count * _CRC_BYTES : identity_at]
+    if starts[-1] != stored:
+        raise BlockCorrupt(f"the segments are said to be {stored} bytes long, not {starts[-1]}")
+    return Trailer(size, struct.unpack_from(f"<{count}I", data), starts, flags, wrapped_key)
 
 
-def split(data: bytes, block: BlockId) -> list[bytes]:
-    """The verified segments of a whole object."""
-    trailer = parse_trailer(data[block.size :], block)
-    return verify(trailer, 0, memoryview(data)[: block.size])
+def _footer(tail: bytes, size: int) -> tuple[int, int, bytes]:
+    """The flags, the length of the stored segments, and the intact trailer of a payload of `size` bytes."""
+    if len(tail) < FOOTER.size:
+        raise BlockCorrupt(f"the trailer is {len(tail)} bytes long, not {trailer_bytes(size)}")
+    magic, version, flags, segment_log2, _, stored, raw, crc = FOOTER.unpack_from(tail, len(tail) - FOOTER.size)
+    if magic != MAGIC:
+        raise BlockCorrupt("this is not a block, or its end is cut off: the magic number is missing")
+    if version not in _FLAGS:
+        known = " or ".join(map(str, _FLAGS))
+        raise BlockCorrupt(
+            f"the object has format version {version}, and this keelfs reads version {known}; use the keelfs that wrote it"
+        )
+    if flags not in _FLAGS[version] or segment_log2 != _SEGMENT_LOG2:
+        raise BlockCorrupt(f"damaged, or written by a newer KeelFS: flags {flags:#x}, segments 2**{segment_log2}")
+    if raw != size:
+        raise BlockCorrupt(f"the payload is said to be {raw} bytes long, not {size}")
+    length = trailer_bytes(size, flags)
+    data = tail[-length:]
+    if len(data) != length or _crc32c(data[:-_CRC_BYTES]) != crc:
+        raise BlockCorrupt("the trailer's checksum is wrong")
+    return flags, stored, data
+
+
+def _cipher(key: bytes, block: BlockId, flags: int) -> Cipher:
+    return Cipher(key, _identity(block) + struct.pack("<IB", block.size, flags))
 
 
 def _identity(block: BlockId) -> bytes:
@@ -141,24 +319,3 @@ def _foreign(data: bytes, at: int, block: BlockId) -> str:
     volume, slice_id, number = IDENTITY.unpack_from(data, at)
     whose = "" if volume == _digest(block.volume) else " of another volume"
     return f"the object holds block {number} of slice {slice_id}{whose}, not block {block.number} of slice {block.slice}"
-
-
-def segment_range(first: int, count: int, payload_bytes: int) -> tuple[int, int]:
-    """Offset and length of `count` segments from number `first` on."""
-    start = first * SEGMENT_BYTES
-    return start, min(start + count * SEGMENT_BYTES, payload_bytes) - start
-
-
-def verify(trailer: Trailer, first: int, data: Buffer) -> list[bytes]:
-    """Verify `data`, which holds whole segments from number `first` on, and return them. Raises BlockCorrupt."""
-    crcs: Sequence[int] = trailer.crcs
-    segments: list[bytes] = []
-    number = first
-    with memoryview(data) as view:
-        for at in range(0, len(view), SEGMENT_BYTES):
-            segment = bytes(view[at : at + SEGMENT_BYTES])
-            if number >= len(crcs) or _crc32c(segment) != crcs[number]:
-                raise BlockCorrupt(f"segment {number} does not match its checksum")
-            segments.append(segment)
-            number += 1
-    return segments

@@ -62,7 +62,7 @@ def copy_block(
     for _ in range(2):  # the damage may have happened in transit
         try:
             data = source.get(key)
-            block.split(data, wanted)
+            block.check(data, wanted)
         except ObjectMissing:
             return Outcome.MISSING
         except block.BlockCorrupt:
@@ -75,7 +75,7 @@ def copy_block(
 def _is_whole(store: ObjectStore, key: str, wanted: BlockId, pace: Pace) -> bool:
     pace.take(wanted.size)
     try:
-        block.split(store.get(key), wanted)
+        block.check(store.get(key), wanted)
     except block.BlockCorrupt:
         return False
     return True

@@ -83,11 +83,12 @@ class LocalDir:
             return
 
     def get(self, key: str, offset: int = 0, length: int | None = None) -> bytes:
-        if offset < 0 or (length is not None and length < 0):
+        if length is not None and length < 0:
             raise ValueError(f"no such range: {length} bytes at {offset}")
         fd = self._open(key)
         try:
             with _errors(f"read {key} in {self._root}"):
+                offset = _from_start(fd, offset)
                 if length is None:
                     length = max(os.fstat(fd).st_size - offset, 0)
                 data = os.pread(fd, length, offset)
@@ -290,6 +291,7 @@ def read_file_nowait(path: str, offset: int, into: memoryview) -> int:
     try:
         fd = os.open(path, os.O_RDONLY | os.O_NOFOLLOW | os.O_CLOEXEC)
         try:
+            offset = _from_start(fd, offset)
             got = os.preadv(fd, (into,), offset, os.RWF_NOWAIT)
             # Short: the end of the file, or the end of what is in memory.
             if got < len(into) and offset + got < os.fstat(fd).st_size:
@@ -299,6 +301,10 @@ def read_file_nowait(path: str, offset: int, into: memoryview) -> int:
             os.close(fd)
     except OSError:
         return -1
+
+
+def _from_start(fd: int, offset: int) -> int:
+    return max(os.fstat(fd).st_size + offset, 0) if offset < 0 else offset
 
 
 def write_all(fd: int, buffers: Iterable[bytes | bytearray | memoryview]) -> None:

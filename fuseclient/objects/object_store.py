@@ -93,7 +93,8 @@ class ObjectStore(Protocol):
         """Store the concatenation of `parts`, durably. Repeating this with the same bytes is harmless."""
 
     def get(self, key: str, offset: int = 0, length: int | None = None) -> bytes:
-        """Read the object, or `length` bytes of it from `offset` (fewer at its end). Raises ObjectMissing."""
+        """Read the object, or `length` bytes of it from `offset` (fewer at its end). A negative offset counts from the end, as
+        in a slice of Python. Raises ObjectMissing."""
 
     def size(self, key: str) -> int:
         """Size of the object in bytes. Raises ObjectMissing."""

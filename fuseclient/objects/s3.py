@@ -159,14 +159,19 @@ class S3Store:
             self._s3.put_object(Bucket=self._bucket.bucket, Key=self._name(key), Body=body)
 
     def get(self, key: str, offset: int = 0, length: int | None = None) -> bytes:
-        if offset < 0 or (length is not None and length < 0):
+        if length is not None and length < 0:
             raise ValueError(f"no such range: {length} bytes at {offset}")
         if length == 0:
             self.size(key)
             return b""
         extra: dict[str, Any] = {}
+        if offset < 0:
+            return self._get(key, offset, None, {"Range": f"bytes={offset}"})[:length]
         if offset or length is not None:
             extra["Range"] = f"bytes={offset}-" + ("" if length is None else str(offset + length - 1))
+        return self._get(key, offset, length, extra)
+
+    def _get(self, key: str, offset: int, length: int | None, extra: dict[str, Any]) -> bytes:
         with _errors(f"read {key}", key):
             try:
                 answer = self._s3.get_object(Bucket=self._bucket.bucket, Key=self._name(key), **extra)

@@ -162,7 +162,7 @@ class TieredStore:
                 return
             if data is None:
                 data = self._source.store().get(key)
-            block.split(data, self._block_of(key))
+            block.check(data, self._block_of(key))
             target.put(key, (data,))
             self.copied += 1
         except (ObjectStoreError, block.BlockCorrupt, ValueError) as error:

@@ -18,7 +18,7 @@ from urllib.parse import unquote, urlsplit
 
 import urllib3
 
-from fuseclient.objects.block import BLOCK_BYTES_MAX, object_bytes
+from fuseclient.objects.block import BLOCK_BYTES_MAX, object_bytes_max
 from fuseclient.objects.object_store import ObjectStoreError
 from fuseclient.objects.s3 import answered_error
 from fuseclient.objects.signing import put_headers
@@ -44,6 +44,9 @@ class UrlClient:
 
     def get(self, url: str, key: str, offset: int = 0, length: int | None = None) -> bytes:
         """See ObjectStore.get."""
+        if offset < 0:
+            status, data = self._send("GET", url, key, {"range": f"bytes={offset}"}, None, _BEYOND_END)
+            return b"" if status == _BEYOND_END else data[offset:][:length]
         end = None if length is None else offset + length
         headers = {"range": f"bytes={offset}-{'' if end is None else end - 1}"} if offset or end else {}
         status, data = self._send("GET", url, key, headers, None, _BEYOND_END)
@@ -78,7 +81,7 @@ class UrlClient:
                 method, url, redirect=False, body=body, headers=headers, retries=_RETRY, timeout=_TIMEOUT, preload_content=False
             )
             try:
-                most = object_bytes(BLOCK_BYTES_MAX)
+                most = object_bytes_max(BLOCK_BYTES_MAX)
                 is_bounded = answer.length_remaining is not None and answer.length_remaining <= most
                 data = answer.read(None if is_bounded else most, decode_content=False)
             finally:

@@ -47,7 +47,7 @@ def whole(directory: Path, names: ObjectNames, key: str) -> bytes | None:
     """An intact copy of the object from the cache, if there is one."""
     try:
         data = (directory / key).read_bytes()
-        block.split(data, names.block(key))
+        block.check(data, names.block(key))
     except (OSError, block.BlockCorrupt):
         return None
     return data

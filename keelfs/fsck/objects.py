@@ -126,7 +126,7 @@ def why_bad(store: ObjectStore, names: ObjectNames, key: str) -> str:
     why = ""
     for _ in range(2):
         try:
-            block.split(_get(store, key), names.block(key))
+            block.check(_get(store, key), names.block(key))
         except ObjectMissing:
             return _GONE
         except block.BlockCorrupt as error:

@@ -34,14 +34,14 @@ class MemoryStore:
 
     def get(self, key: str, offset: int = 0, length: int | None = None) -> bytes:
         _check(key)
-        if offset < 0 or (length is not None and length < 0):
+        if length is not None and length < 0:
             raise ValueError("no such range")
         with self._lock:
             self.gets.append((key, offset, length))
             if self.fail_gets:
                 raise self.fail_gets.pop(0)
             data = self._object(key)
-            return data[offset:] if length is None else data[offset : offset + length]
+            return data[offset:][:length]
 
     def size(self, key: str) -> int:
         return len(self._object(key))

@@ -81,8 +81,11 @@ def test_ranges(store: ObjectStore) -> None:
     assert store.get("v/x", 95, 50) == bytes(range(95, 100))
     assert store.get("v/x", 100, 5) == b""
     assert store.get("v/x", 10, 0) == b""
+    assert store.get("v/x", -10, 10) == bytes(range(90, 100))
+    assert store.get("v/x", -10, 2) == bytes([90, 91])
+    assert store.get("v/x", -500, 500) == bytes(range(100))
     with pytest.raises(ValueError, match="range"):
-        store.get("v/x", -1, 5)
+        store.get("v/x", 5, -1)
 
 
 def test_a_missing_object_is_named(store: ObjectStore) -> None:

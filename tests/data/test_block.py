@@ -43,7 +43,7 @@ def test_ranges_are_proved_alone(size: int, draw: st.DataObject) -> None:
     trailer = block.parse_trailer(data[size:], _block(size))
     first = draw.draw(st.integers(0, block.segment_count(size) - 1))
     count = draw.draw(st.integers(1, block.segment_count(size) - first))
-    start, length = block.segment_range(first, count, size)
+    start, length = block.segment_range(trailer, first, count)
     assert b"".join(block.verify(trailer, first, data[start : start + length])) == payload[start : start + length]
     if block.segment_count(size) > 1 and first:
         with pytest.raises(BlockCorrupt):

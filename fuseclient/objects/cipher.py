@@ -1,0 +1,53 @@
+"""Encrypts with AES-256-GCM, and wraps keys with AES key wrap (RFC 3394). Only this module calls these primitives."""
+
+from __future__ import annotations
+
+import secrets
+from typing import Final
+
+from cryptography.exceptions import InvalidTag
+from cryptography.hazmat.primitives.ciphers.aead import AESGCM
+from cryptography.hazmat.primitives.keywrap import InvalidUnwrap, aes_key_unwrap, aes_key_wrap
+
+KEY_BYTES: Final = 32
+WRAPPED_BYTES: Final = KEY_BYTES + 8
+TAG_BYTES: Final = 16
+_NONCE_BYTES: Final = 12
+
+
+def new_key() -> bytes:
+    return secrets.token_bytes(KEY_BYTES)
+
+
+def wrap(outer: bytes, key: bytes) -> bytes:
+    return aes_key_wrap(outer, key)
+
+
+def unwrap(outer: bytes, wrapped: bytes) -> bytes | None:
+    """None if `wrapped` was changed, or made with another key."""
+    try:
+        return aes_key_unwrap(outer, wrapped)
+    except InvalidUnwrap:
+        return None
+
+
+class Cipher:
+    """Encrypts numbered messages. The number is the nonce, so **a key must never encrypt two messages with one number**.
+    `context` is authenticated with each message. Thread-safe."""
+
+    __slots__ = ("_aead", "_context")
+
+    def __init__(self, key: bytes, context: bytes) -> None:
+        self._aead = AESGCM(key)
+        self._context = context
+
+    def encrypt(self, number: int, data: bytes | memoryview) -> bytes:
+        """The result is TAG_BYTES longer."""
+        return self._aead.encrypt(number.to_bytes(_NONCE_BYTES, "little"), data, self._context)
+
+    def decrypt(self, number: int, data: bytes | memoryview) -> bytes | None:
+        """None unless this key has encrypted exactly these bytes, with this number and context."""
+        try:
+            return self._aead.decrypt(number.to_bytes(_NONCE_BYTES, "little"), data, self._context)
+        except InvalidTag:
+            return None

@@ -1,0 +1,68 @@
+"""Turns the payloads of a volume's blocks into objects and back, with the volume's compression and keys."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import TYPE_CHECKING
+
+from fuseclient.objects import block
+from fuseclient.objects.block import BlockCorrupt
+from fuseclient.objects.compression import Compression
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Sequence
+
+    from fuseclient.objects.block import BlockId, Buffer, Trailer
+
+
+@dataclass(slots=True, eq=False)
+class Codec:
+    """A mount updates the fields when the volume's settings change. Any thread may call the methods. They raise BlockCorrupt,
+    or FsError with ENOKEY if this process lacks the block's key."""
+
+    compression: Compression | None = None  # of new objects; None if the volume never had any
+    data_key: Callable[[BlockId], bytes | None] | None = None  # of an encrypted volume; returns None for its plain blocks
+
+    @property
+    def is_encrypted(self) -> bool:
+        """If so, no payload may be written to a disk."""
+        return self.data_key is not None
+
+    def encode(self, payload: Buffer, block_id: BlockId) -> Sequence[Buffer]:
+        """The parts of the object."""
+        return block.encode(payload, block_id, self.compression or Compression.NONE, self._key(block_id))
+
+    def split(self, data: Buffer, block_id: BlockId) -> list[bytes]:
+        """The verified segments of a whole object's payload."""
+        return block.split(data, block_id, self._key(block_id))
+
+    def trailer_range(self, payload_bytes: int) -> tuple[int, int]:
+        """Offset and length of a read that includes an object's trailer. A negative offset counts from the object's end."""
+        if self.compression is None and self.data_key is None:
+            return payload_bytes, block.trailer_bytes(payload_bytes)
+        length = block.trailer_bytes_max(payload_bytes)
+        return -length, length
+
+    def parse_trailer(self, tail: bytes, block_id: BlockId) -> Trailer:
+        return block.parse_trailer(tail, block_id, self._key(block_id))
+
+    def read_range(
+        self, get: Callable[[int, int], bytes | None], block_id: BlockId, first: int, count: int, trailer: Trailer | None = None
+    ) -> tuple[list[bytes], Trailer] | None:
+        """Read and verify `count` segments from number `first` on, and the trailer unless it is known. `get` takes an offset
+        and a length, like ObjectStore.get. Returns None if `get` does."""
+        if trailer is None:
+            tail = get(*self.trailer_range(block_id.size))
+            if tail is None:
+                return None
+            trailer = self.parse_trailer(tail, block_id)
+        start, length = block.segment_range(trailer, first, count)
+        data = get(start, length)
+        if data is None:
+            return None
+        if len(data) != length:
+            raise BlockCorrupt(f"{len(data)} bytes instead of {length} at {start}")
+        return block.verify(trailer, first, data), trailer
+
+    def _key(self, block_id: BlockId) -> bytes | None:
+        return None if self.data_key is None else self.data_key(block_id)
