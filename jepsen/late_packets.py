@@ -25,7 +25,7 @@ if TYPE_CHECKING:
 
 QUEUE: Final = 1
 _NETLINK_NETFILTER: Final = 12
-_PACKET, _VERDICT, _CONFIG = (3 << 8 | kind for kind in range(3))  # of the subsystem for queues
+_PACKET, _VERDICT, CONFIG = (3 << 8 | kind for kind in range(3))  # of the subsystem for queues
 _HEADER: Final = struct.Struct("=IHHII")
 _FAMILY: Final = struct.Struct("!BBH")
 _ATTRIBUTE: Final = struct.Struct("=HH")
@@ -67,7 +67,7 @@ def open_queue() -> socket.socket:
     queue.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, _BUFFER_BYTES)
     queue.bind((0, 0))
     for setting in (_BIND, _NUMBERS_ONLY, _LONG):
-        queue.send(message(_CONFIG, setting))
+        queue.send(message(CONFIG, setting))
     return queue
 
 

@@ -29,6 +29,7 @@ MAY_IMPORT = {
     "fuseclient/lease": {"fuseclient", "protos", "metaserver.core", "metaserver.wire", "metaserver.lease"},
     "keelfs": {"metaserver", "fuseclient", "protos", "raft"},
     "bench": {"fuseclient", "protos", "metaserver", "raft", "keelfs"},
+    "bench/models": {"bench", "jepsen.errors", "jepsen.network", "jepsen.late_packets", "raft"},
     "images": set(),
     "jepsen/checkers": {"jepsen.errors", "jepsen.history"},
     "jepsen": {"fuseclient", "protos", "metaserver", "raft", "keelfs"},

@@ -1,0 +1,58 @@
+"""Delays packets by a fixed time, for kernels without netem: `python -m bench.models.delay SECONDS`.
+
+An iptables rule (link.py) puts the packets into the kernel's queue. This process learns only their numbers, and releases them
+in order. So TCP sees the delay in its handshake, its slow start and its window.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import select
+import socket
+import struct
+import sys
+import time
+from collections import deque
+from typing import Final
+
+from jepsen.late_packets import CONFIG, message, open_queue, packets
+
+_VERDICT_BATCH: Final = 3 << 8 | 3  # for all packets up to a number
+_VERDICT_HEADER: Final = 2
+_ACCEPT: Final = 1
+#: NFQA_CFG_MASK and NFQA_CFG_FLAGS with NFQA_CFG_F_GSO: the kernel does not cut large packets up for the queue.
+_KEEP_LARGE: Final = ((4, struct.pack("!I", 4)), (5, struct.pack("!I", 4)))
+_SO_RCVBUFFORCE: Final = 33
+_BUFFER_BYTES: Final = 32 << 20
+#: Under load, packets are handled in batches of this time, which saves CPU.
+_TICK_S: Final = 0.0005
+
+
+def serve(queue: socket.socket, delay_s: float) -> None:
+    waiting: deque[tuple[float, int]] = deque()  # when it is due, the packet's number
+    while True:
+        select.select([queue], [], [], max(0.0, waiting[0][0] - time.monotonic()) if waiting else None)
+        now = time.monotonic()
+        with contextlib.suppress(BlockingIOError):
+            while True:
+                waiting.extend((now + delay_s, number) for number in packets(queue.recv(4096, socket.MSG_DONTWAIT)))
+        last = None
+        while waiting and waiting[0][0] <= now:
+            last = waiting.popleft()[1]
+        if last is not None:
+            queue.send(message(_VERDICT_BATCH, (_VERDICT_HEADER, struct.pack("!II", _ACCEPT, last))))
+        time.sleep(_TICK_S)
+
+
+def main(delay_s: float) -> None:
+    os.setpriority(os.PRIO_PROCESS, 0, -20)  # a busy machine must not make the link longer
+    queue = open_queue()
+    queue.setsockopt(socket.SOL_SOCKET, _SO_RCVBUFFORCE, _BUFFER_BYTES)
+    queue.send(message(CONFIG, *_KEEP_LARGE))
+    print("ready", flush=True)
+    serve(queue, delay_s)
+
+
+if __name__ == "__main__":
+    main(float(sys.argv[1]))

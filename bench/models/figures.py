@@ -1,0 +1,55 @@
+"""A figure is a measurement beside its baseline from the same run. Their ratio is judged by a goal."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Final
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable
+
+#: In these units, less is better, and the ratio is the baseline divided by the measurement.
+_TIMES: Final = ("s", "ms")
+#: The ratio of amounts must stay below its goal.
+_AMOUNTS: Final = ("MB",)
+
+
+@dataclass(frozen=True, slots=True)
+class Figure:
+    what: str
+    unit: str
+    value: float
+    baseline: float
+    against: str  # what the baseline is
+    goal: float | None = None  # None: for information
+
+    @property
+    def ratio(self) -> float:
+        return self.baseline / self.value if self.unit in _TIMES else self.value / self.baseline
+
+    @property
+    def missed(self) -> bool:
+        return self.goal is not None and (self.ratio > self.goal if self.unit in _AMOUNTS else self.ratio < self.goal)
+
+    @property
+    def wanted(self) -> str:
+        return "" if self.goal is None else f"{'≤' if self.unit in _AMOUNTS else '≥'} {number(self.goal)}"
+
+
+def number(value: float) -> str:
+    """Three significant digits, without an exponent."""
+    return f"{value:,.0f}" if value >= 100 else f"{round(value, 4):.3g}"
+
+
+def mb_per_s(size: int, seconds: float) -> float:
+    return size / seconds / 1e6
+
+
+def table(figures: Iterable[Figure]) -> str:
+    """In Markdown."""
+    lines = ["| figure | measured | against | ratio | goal | reached |", "|---|---|---|---|---|---|"]
+    for one in figures:
+        reached = "" if one.goal is None else "**no**" if one.missed else "yes"
+        measured, against = f"{number(one.value)} {one.unit}", f"{number(one.baseline)} {one.unit}, {one.against}"
+        lines.append(f"| {one.what} | {measured} | {against} | {number(one.ratio)} | {one.wanted} | {reached} |")
+    return "\n".join(lines)

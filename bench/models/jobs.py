@@ -1,0 +1,125 @@
+"""What programs do with files, each in a process of its own. Readers check a sample of every read."""
+
+from __future__ import annotations
+
+import json
+import multiprocessing
+import os
+import random
+import struct
+import time
+from typing import TYPE_CHECKING, Final
+
+from bench.programs import BenchError
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterable, Sequence
+    from multiprocessing.connection import Connection
+    from pathlib import Path
+
+    Job = Callable[[], None]
+
+MIB: Final = 1 << 20
+PAGE_BYTES: Final = 4096
+HEADER_BYTES: Final = 64 << 10  # of a model
+_TENSOR_BYTES: Final = 8 * MIB
+_WRITE_BYTES: Final = 4 * MIB
+#: Files repeat random bytes with this period. It exceeds a block, so blocks differ and do not shrink.
+_PERIOD: Final = 5 * MIB + PAGE_BYTES
+_PATTERN: Final = memoryview(random.Random(0).randbytes(_PERIOD) * 2)
+
+
+def contents(offset: int, length: int) -> memoryview:
+    """At most _PERIOD bytes."""
+    return _PATTERN[offset % _PERIOD :][:length]
+
+
+def _check(path: Path, offset: int, data: bytes) -> None:
+    if not data or data != contents(offset, len(data)).tobytes():
+        raise BenchError(f"{path} has wrong bytes at {offset}")
+
+
+def _tensors(size: int) -> dict[str, tuple[int, int]]:
+    """Where each tensor of a model begins and ends, after the header."""
+    data = size - HEADER_BYTES
+    step = max(_TENSOR_BYTES, data // 512 // PAGE_BYTES * PAGE_BYTES)  # the names must fit into the header
+    return {f"layer{start // step:04}": (start, min(start + step, data)) for start in range(0, data, step)}
+
+
+def write_model(path: Path, size: int) -> None:
+    """A safetensors file of `size` bytes, a multiple of MIB, with fsync."""
+    index = {
+        name: {"dtype": "F16", "shape": [(end - start) // 2], "data_offsets": [start, end]}
+        for name, (start, end) in _tensors(size).items()
+    }
+    header = struct.pack("<Q", HEADER_BYTES - 8) + json.dumps(index).encode().ljust(HEADER_BYTES - 8)
+    with open(path, "wb", buffering=0) as file:
+        for offset in range(0, size, _WRITE_BYTES):
+            data = contents(offset, min(_WRITE_BYTES, size - offset))
+            file.write(data if offset else header + data[HEADER_BYTES:])
+        os.fsync(file.fileno())
+
+
+def read_model(path: Path, size: int) -> None:
+    """From the start to the end, 1 MiB at a time."""
+    buffer = bytearray(MIB)
+    with open(path, "rb", buffering=0) as file:
+        for end in range(MIB, size + 1, MIB):
+            if file.readinto(buffer) != MIB:
+                raise BenchError(f"{path} ends before byte {end}")
+            _check(path, end - PAGE_BYTES, bytes(buffer[-PAGE_BYTES:]))
+
+
+def model_loader() -> Callable[[Path, int], None]:
+    """A function that loads a model with the safetensors library, which maps the file and copies each tensor.
+
+    The libraries are imported now, so that a job's time does not include that.
+    """
+    import safetensors.numpy
+
+    def load(path: Path, size: int) -> None:
+        with safetensors.safe_open(path, "numpy") as model:
+            for name, (_, end) in _tensors(size).items():
+                _check(path, HEADER_BYTES + end - PAGE_BYTES, model.get_tensor(name)[-PAGE_BYTES // 2 :].tobytes())
+
+    return load
+
+
+def read_pages(path: Path, offsets: Iterable[int]) -> None:
+    with open(path, "rb", buffering=0) as file:
+        os.posix_fadvise(file.fileno(), 0, 0, os.POSIX_FADV_RANDOM)
+        for offset in offsets:
+            _check(path, offset, os.pread(file.fileno(), PAGE_BYTES, offset))
+
+
+def drop_pages(path: Path) -> None:
+    """The kernel forgets this file's pages. A mount's own caches stay."""
+    with open(path, "rb", buffering=0) as file:
+        os.posix_fadvise(file.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
+
+
+def together(jobs: Sequence[Job]) -> list[tuple[float, float]]:
+    """Start all at the same moment. Returns when each began and ended, by the monotonic clock. Raises BenchError."""
+    context = multiprocessing.get_context("fork")
+    barrier = context.Barrier(len(jobs))
+
+    def work(job: Job, answer: Connection) -> None:
+        barrier.wait()
+        began = time.monotonic()
+        job()
+        answer.send_bytes(struct.pack("dd", began, time.monotonic()))
+
+    pipes = [context.Pipe(duplex=False) for _ in jobs]
+    children = [context.Process(target=work, args=(job, pipe[1])) for job, pipe in zip(jobs, pipes, strict=True)]
+    try:
+        for child in children:
+            child.start()
+        for child in children:
+            child.join()
+    finally:
+        for child in children:
+            if child.is_alive():
+                child.kill()
+    if any(child.exitcode for child in children):
+        raise BenchError("a program on a mount failed; its error is shown above")
+    return [struct.unpack("dd", pipe[0].recv_bytes()) for pipe in pipes]

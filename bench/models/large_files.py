@@ -1,0 +1,73 @@
+"""Large files on one mount: against the local disk, against the link, and encrypted against plain."""
+
+from __future__ import annotations
+
+import statistics
+from collections import defaultdict
+from functools import partial
+from typing import TYPE_CHECKING, Final
+
+from bench.models import jobs
+from bench.models.figures import Figure, mb_per_s
+from bench.models.link import STORE
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterator, Mapping
+    from pathlib import Path
+
+    from bench.models.site import Site
+
+_WARM_MIB: Final = 512
+_COLD_MIB: Final = 768
+_SHARD_MIB: Final = 96
+_WRITERS: Final = 8
+_WARM_ROUNDS: Final = 7
+_LINK: Final = "plain TCP on the link"
+
+
+def _readers() -> dict[str, Callable[[Path, int], None]]:
+    return {"sequential read": jobs.read_model, "safetensors by mmap": jobs.model_loader()}
+
+
+def _warm_rates(site: Site, read: Callable[[Path, int], None], size: int, files: Mapping[str, Path]) -> dict[str, float]:
+    """The median MB/s of each file, in turns. A mount must serve from its cache, not from the pages of a past round."""
+    times_s = defaultdict(list)
+    for _ in range(_WARM_ROUNDS):
+        for name, path in files.items():
+            if path.parent.is_mount():
+                jobs.drop_pages(path)
+            times_s[name].append(site.timed(name, [partial(read, path, size)]).seconds)
+    return {name: mb_per_s(size, statistics.median(own)) for name, own in times_s.items()}
+
+
+def warm(site: Site) -> Iterator[Figure]:
+    size, name = site.settings.size(_WARM_MIB), "warm.safetensors"
+    (mount,) = site.mount([STORE])
+    local = site.fresh(name)
+    for path in (site.source / name, local):
+        jobs.write_model(path, size)
+    site.timed("fill the cache", [partial(jobs.read_model, mount / name, size)])
+    for how, read in _readers().items():
+        rates = _warm_rates(site, read, size, {"keelfs": mount / name, "local": local})
+        yield Figure(f"warm {how}, {size >> 20} MiB", "MB/s", rates["keelfs"], rates["local"], "a local file", 0.9)
+    local.unlink()
+
+
+def cold(site: Site) -> Iterator[Figure]:
+    size, name, host = site.settings.size(_COLD_MIB), "cold.safetensors", site.hosts[0]
+    jobs.write_model(site.source / name, size)
+    link = site.link.bytes_per_s(host, upload=False) / 1e6
+    for how, read in _readers().items():
+        with site.scope():
+            (mount,) = site.mount([host])
+            timing = site.timed(how, [partial(read, mount / name, size)])
+        yield Figure(f"cold {how}, {size >> 20} MiB", "MB/s", mb_per_s(size, timing.seconds), link, _LINK, 0.9)
+
+
+def checkpoint(site: Site) -> Iterator[Figure]:
+    size, host = site.settings.size(_SHARD_MIB), site.hosts[0]
+    link = site.link.bytes_per_s(host, upload=True) / 1e6
+    (mount,) = site.mount([host])
+    timing = site.timed("write", [partial(jobs.write_model, mount / f"shard{at}", size) for at in range(_WRITERS)])
+    what = f"{_WRITERS} processes write {size >> 20} MiB each, with fsync"
+    yield Figure(what, "MB/s", mb_per_s(_WRITERS * size, timing.seconds), link, _LINK, 0.9)

@@ -1,0 +1,198 @@
+"""The machines of the experiment, each a network namespace: MinIO behind the link, a metadata server, and hosts with mounts.
+
+MinIO keeps its objects in memory (/dev/shm), so that it does not compete with the caches for the disk.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import shutil
+import sys
+import tempfile
+from collections import defaultdict
+from dataclasses import dataclass
+from pathlib import Path
+from typing import TYPE_CHECKING, Final, NamedTuple
+
+from bench.models import jobs
+from bench.models.link import DELAY_COMMAND, STORE, Link
+from bench.processes import busy_s, cpu_s
+from bench.programs import BenchError, run, spawn, stop, wait_until
+from jepsen.network import Lab
+from raft.peer.certificates import make_missing
+
+if TYPE_CHECKING:
+    import subprocess
+    from collections.abc import Callable, Iterator, Sequence
+
+META: Final = "meta"  # a host
+VOLUME: Final = "models"
+KEY: Final = "benchmark"  # MinIO's user and password, in a network that nothing else reaches
+CACHE_MIB: Final = 10240
+_MINIO: Final = "minio-server=2025.01.20.14.49.07"
+_KEELFS: Final = (sys.executable, "-m", "keelfs")
+_ENVIRONMENT: Final = {
+    **dict.fromkeys(("AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY", "MINIO_ROOT_USER", "MINIO_ROOT_PASSWORD"), KEY),
+    "AWS_EC2_METADATA_DISABLED": "true",
+    "MINIO_BROWSER": "off",
+    "MINIO_UPDATE": "off",
+    "MINIO_CI_CD": "on",
+    **dict.fromkeys(("no_proxy", "NO_PROXY"), "*"),
+}
+
+
+@dataclass(frozen=True, slots=True)
+class Settings:
+    home: Path  # for programs that are fetched, and a directory for each run
+    mounts: int = 8
+    link_mbit: float = 1000
+    scale: float = 1.0  # of sizes and counts
+    minio: str = ""
+    juicefs: str = ""
+    mount_options: Sequence[str] = ()  # of every KeelFS mount
+
+    def size(self, mib: int) -> int:
+        """Bytes of a file that has `mib` MiB at full scale: whole blocks of 4 MiB."""
+        return max(1, round(mib * self.scale / 4)) * 4 * jobs.MIB
+
+
+class Timing(NamedTuple):
+    seconds: float  # from the common start to the end of the last job
+    mean_s: float  # of the jobs
+    store_bytes: int  # sent meanwhile
+
+
+class Site:
+    """`hosts`: those for mounts. `source`: a mount of VOLUME on the store's host and without a cache, to prepare files."""
+
+    def __init__(self, settings: Settings, home: Path, lab: Lab, stack: contextlib.ExitStack) -> None:
+        self.settings = settings
+        self.home = home
+        self.lab = lab
+        self.hosts = [host for host in lab.address if host not in (STORE, META)]
+        self.endpoint = f"http://{lab.address[STORE]}:9000"
+        self._stack = stack
+        self._roles: dict[str, list[subprocess.Popen[bytes]]] = defaultdict(list)
+        self._made = 0
+        self.link = Link(lab)
+        self.link.limit(settings.link_mbit)
+        self._start_servers()
+        self.format(VOLUME)
+        (self.source,) = self.mount([STORE], "--cache-size=0")
+
+    def _start_servers(self) -> None:
+        os.environ.update(_ENVIRONMENT)
+        delay = self.start("link", STORE, DELAY_COMMAND)
+        objects = self._stack.enter_context(tempfile.TemporaryDirectory(prefix="keelfs-bench-", dir="/dev/shm"))
+        minio = self.start("store", STORE, [find_minio(self.settings), "server", "--quiet", "--address=:9000", objects])
+        certs, address = self.home / "certs", self.lab.address[META]
+        make_missing(certs, "admin", ["server"], [address])
+        os.environ.update(
+            KEELFS_TLS_CA=f"{certs}/ca.crt", KEELFS_TLS_CERT=f"{certs}/admin.crt", KEELFS_TLS_KEY=f"{certs}/admin.key"
+        )
+        serving = ["server", f"--data={self.home}/meta", f"--listen={address}:7420", "--backup-check=0s"]
+        identity = [f"--tls-ca={certs}/ca.crt", f"--tls-cert={certs}/server.crt", f"--tls-key={certs}/server.key"]
+        server = self.start("metadata", META, [*_KEELFS, *serving, *identity])
+        wait_until(lambda: "ready" in delay.read_text(), "the link does not start", delay)
+        self.await_port(STORE, 9000, minio)
+        self.await_port(META, 7421, server)
+
+    def start(self, role: str, host: str, command: Sequence[str]) -> Path:
+        """Run a program on a host until the site or the enclosing `scope` ends. Returns its log."""
+        log = self.fresh(f"{role}-{host}").with_suffix(".log")
+        child = spawn([*self.lab.prefix(host), *command], log)
+        self._roles[role].append(child)
+        self._stack.callback(self._roles[role].remove, child)
+        self._stack.callback(stop, [child])
+        return log
+
+    def await_port(self, host: str, port: int, log: Path) -> None:
+        listing = [*self.lab.prefix(host), "ss", "-Hltn", f"sport = :{port}"]
+        wait_until(lambda: bool(run(listing)), f"nothing listens on port {port} of {host}", log)
+
+    def fresh(self, name: str) -> Path:
+        """A path that was not used before."""
+        self._made += 1
+        return self.home / f"{self._made}-{name}"
+
+    @contextlib.contextmanager
+    def scope(self) -> Iterator[None]:
+        """Programs and mounts that are started in this block end with it."""
+        outer = self._stack
+        try:
+            with contextlib.ExitStack() as self._stack:
+                yield
+        finally:
+            self._stack = outer
+
+    def keelfs(self, host: str, *words: object) -> str:
+        return run([*self.lab.prefix(host), *_KEELFS, *map(str, words)])
+
+    def url(self, volume: str) -> str:
+        return f"keel://{self.lab.address[META]}:7420/{volume}"
+
+    def format(self, volume: str, *options: str) -> None:
+        self.keelfs(STORE, "format", self.url(volume), f"--store=s3://keelfs?endpoint={self.endpoint}", *options)
+
+    def mount(self, hosts: Sequence[str], *options: str, volume: str = VOLUME) -> list[Path]:
+        """A mount of KeelFS with an empty cache on each host."""
+        command = [*_KEELFS, "mount", f"--cache-size={CACHE_MIB}MiB", *self.settings.mount_options, *options, self.url(volume)]
+        return self.mount_with(hosts, lambda cache: [*command, f"--cache-dir={cache}"])
+
+    def mount_with(self, hosts: Sequence[str], command: Callable[[Path], Sequence[str]]) -> list[Path]:
+        """`command` is given a cache directory, and returns all words but the mountpoint."""
+        logs = {}
+        for host in hosts:
+            place, cache = self.fresh(host), self.fresh("cache")
+            place.mkdir()
+            self._stack.callback(shutil.rmtree, cache, ignore_errors=True)
+            logs[place] = self.start("mounts", host, [*command(cache), str(place)])
+            self._stack.callback(_unmount, place)
+        for place, log in logs.items():
+            wait_until(place.is_mount, "a mount does not start", log)
+        return list(logs)
+
+    def pids(self, role: str) -> list[int]:
+        return [child.pid for child in self._roles[role] if child.poll() is None]
+
+    def timed(self, label: str, work: Sequence[jobs.Job]) -> Timing:
+        """Run the jobs together, and print where the CPU time went. Dirty pages of earlier steps are written first."""
+        run(["sync", "--file-system", str(self.home)])
+        sent, before = self.link.sent_bytes(), self._cpu_s()
+        spans = jobs.together(work)
+        used = ", ".join(f"{role} {seconds - before[role]:.2f}" for role, seconds in self._cpu_s().items())
+        timing = Timing(
+            seconds=max(end for _, end in spans) - min(began for began, _ in spans),
+            mean_s=sum(end - began for began, end in spans) / len(spans),
+            store_bytes=self.link.sent_bytes() - sent,
+        )
+        print(f"{label}: {timing.seconds:.3f} s, store sent {timing.store_bytes / 1e6:.1f} MB; CPU-s: {used}", file=sys.stderr)
+        return timing
+
+    def _cpu_s(self) -> dict[str, float]:
+        return {role: cpu_s(self.pids(role)) for role in self._roles} | {"machine": busy_s()}
+
+
+def _unmount(place: Path) -> None:
+    with contextlib.suppress(BenchError):  # it never came up
+        run(["umount", "-l", str(place)])
+
+
+def find_minio(settings: Settings) -> str:
+    """The given program, or the one in PATH, or that of conda-forge. Raises BenchError."""
+    prefix = settings.home / "minio"
+    program = settings.minio or shutil.which("minio") or f"{prefix}/bin/minio"
+    if program.startswith(f"{prefix}/") and not os.path.exists(program):
+        run(["micromamba", "create", "-y", "-q", "-p", str(prefix), "--override-channels", "-c", "conda-forge", _MINIO])
+    return program
+
+
+@contextlib.contextmanager
+def running(settings: Settings) -> Iterator[Site]:
+    """Raises BenchError, HarnessError."""
+    with contextlib.ExitStack() as stack:
+        home = Path(tempfile.mkdtemp(prefix="models-", dir=settings.home))
+        stack.callback(shutil.rmtree, home, ignore_errors=True)
+        lab = stack.enter_context(Lab([STORE, META], [f"host{number}" for number in range(settings.mounts)]))
+        yield Site(settings, home, lab, stack)
