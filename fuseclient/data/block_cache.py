@@ -7,6 +7,7 @@ Rules
  - Blocks are added in the background: `add` queues them, a thread writes them. If the queue is full, a block is not cached.
  - The least recently used files are removed first if the limit is exceeded or the disk has less than `reserve_bytes` free. The
    files' modification times record their use across restarts. They are set at most once a minute per file.
+ - A file is never evicted while a directory with its name exists below `pins` (warmup/pins.py).
  - Several mounts may share the directory. Files appear by rename and never change. Each mount occasionally scans the directory
    for the others' files. A file that another mount has evicted is a normal cache miss.
  - `identity` separates stores and volumes whose object keys may be equal. It must change when a volume is created anew.
@@ -57,7 +58,7 @@ class _Held:
 
 
 class BlockCache:
-    """See the module docstring. `read`, `read_nowait`, `add` and `drop` may be called from any thread."""
+    """See the module docstring. Thread-safe."""
 
     def __init__(
         self,
@@ -71,16 +72,20 @@ class BlockCache:
         self._top = os.path.join(os.fspath(directory), "blocks")
         self._root = directory_of(directory, identity)
         os.makedirs(self._root, mode=0o700, exist_ok=True)
-        self._limit_bytes = limit_bytes
+        self.pins = self._pin_of(self._root)
+        self.limit_bytes = limit_bytes
         self._reserve_bytes = reserve_bytes
         self._now_s = now_s
         self._lock = threading.Lock()
         self._index: dict[str, _Held] = {}  # path -> file, in the order of use
+        self._pinned: dict[str, _Held] = {}  # files that eviction has passed over
+        self._writing = threading.Lock()
+        self._queued: dict[str, Parts] = {}
         self._used = 0
         self._queued_bytes = 0
         self._scanned_s = 0.0
         self._queue: queue.SimpleQueue[tuple[str, Parts, int] | threading.Event | None] = queue.SimpleQueue()
-        self.hits = self.misses = self.dropped = 0
+        self.hits = self.misses = self.dropped = self.evictions = 0
         self._scan()
         self._thread = threading.Thread(target=self._work, name="block-cache", daemon=True)
         self._thread.start()
@@ -93,6 +98,9 @@ class BlockCache:
     def read(self, key: str, offset: int = 0, length: int | None = None) -> bytes | None:
         """The object's bytes, as from ObjectStore.get and not verified. None if it is not cached."""
         path = f"{self._root}/{key}"
+        if (parts := self._queued.get(path)) is not None:
+            self.hits += 1
+            return b"".join(parts)[offset:][:length]
         try:
             fd = os.open(path, os.O_RDONLY | os.O_NOFOLLOW | os.O_CLOEXEC)
             try:
@@ -105,6 +113,7 @@ class BlockCache:
             self.misses += 1
             self._forget(path)
             return None
+        self.hits += 1
         self._used_now(path, size)
         return data
 
@@ -113,23 +122,50 @@ class BlockCache:
         path = f"{self._root}/{key}"
         got = read_file_nowait(path, offset, into)
         if got > 0:
+            self.hits += 1
             self._used_now(path, 0)
         return got
+
+    def holds(self, key: str) -> bool:
+        """Whether the object is on the disk. Does not count as a use."""
+        return os.access(f"{self._root}/{key}", os.F_OK)
+
+    def renew(self, key: str) -> bool:
+        """Like `holds`, but counts as a use."""
+        path = f"{self._root}/{key}"
+        try:
+            self._used_now(path, os.lstat(path).st_size)
+        except OSError:
+            return False
+        return True
+
+    def put(self, key: str, parts: Parts) -> bool:
+        """Cache an object now. Blocks. Returns whether there was room for it."""
+        size = sum(map(len, parts))
+        if size <= self.limit_bytes:
+            self._write(f"{self._root}/{key}", parts, size)
+            self._queue.put(threading.Event())  # a scan may be due
+        return self.holds(key)
 
     def add(self, key: str, parts: Parts) -> None:
         """Cache an object, some time later. The parts must not change any more."""
         size = sum(map(len, parts))
         with self._lock:
-            if self._queued_bytes + size > QUEUE_BYTES_MAX or size > self._limit_bytes:
+            if self._queued_bytes + size > QUEUE_BYTES_MAX or size > self.limit_bytes:
                 return
             self._queued_bytes += size
+            self._queued[f"{self._root}/{key}"] = parts
         self._queue.put((f"{self._root}/{key}", parts, size))
 
     def drop(self, key: str) -> None:
         """Remove a damaged file."""
-        path = f"{self._root}/{key}"
         self.dropped += 1
-        _log.warning("a cached block is damaged; reading it from the store", path=path)
+        _log.warning("a cached block is damaged; reading it from the store", path=f"{self._root}/{key}")
+        self.remove(key)
+
+    def remove(self, key: str) -> None:
+        """Remove a file, even a pinned one."""
+        path = f"{self._root}/{key}"
         with contextlib.suppress(OSError):
             os.unlink(path)
         self._forget(path)
@@ -151,19 +187,22 @@ class BlockCache:
         while (job := self._queue.get()) is not None:
             if isinstance(job, threading.Event):
                 job.set()
-                continue
-            path, parts, size = job
-            try:
+            else:
+                self._write(*job)
+                with self._lock:
+                    self._queued.pop(job[0], None)
+                    self._queued_bytes -= job[2]
+            del job  # free the block now: the next job may be long in coming
+            if self._now_s() - self._scanned_s > _RESCAN_S:
+                self._scan()
+
+    def _write(self, path: str, parts: Parts, size: int) -> None:
+        try:
+            with self._writing:
                 self._store(path, parts, size)
                 self._make_room()
-                if self._now_s() - self._scanned_s > _RESCAN_S:
-                    self._scan()
-            except OSError as error:
-                _log.warning("cannot write to the block cache", path=path, error=str(error))
-            finally:
-                del parts, job  # free the block now: the next job may be long in coming
-                with self._lock:
-                    self._queued_bytes -= size
+        except OSError as error:
+            _log.warning("cannot write to the block cache", path=path, error=str(error))
 
     def _store(self, path: str, parts: Parts, size: int) -> None:
         if self._free_bytes() < self._reserve_bytes + size:
@@ -193,17 +232,25 @@ class BlockCache:
     def _make_room(self, extra: int = 0) -> None:
         """Remove the least recently used files until both limits are met."""
         short = max(self._reserve_bytes + extra - self._free_bytes(), 0)
-        while self._used + extra > self._limit_bytes or short > 0:
+        while self._used + extra > self.limit_bytes or short > 0:
             with self._lock:
                 path = next(iter(self._index), None)
             if path is None:
                 return
-            size = self._forget(path)
-            short -= size
+            if os.path.isdir(self._pin_of(path)):
+                with self._lock:
+                    if path in self._index:
+                        self._pinned[path] = self._index.pop(path)
+                continue
+            self.evictions += 1
+            short -= self._forget(path)
             with contextlib.suppress(OSError):
                 os.unlink(path)
             with contextlib.suppress(OSError):
                 os.rmdir(os.path.dirname(path))
+
+    def _pin_of(self, path: str) -> str:
+        return os.path.join(os.path.dirname(self._top), "pins") + path[len(self._top) :]
 
     def _free_bytes(self) -> int:
         info = os.statvfs(self._root)
@@ -229,13 +276,14 @@ class BlockCache:
         found.sort()
         with self._lock:
             self._index = {path: _Held(size, touched_s) for touched_s, path, size in found}
+            self._pinned = {}
             self._used = sum(size for _, _, size in found)
 
     def _used_now(self, path: str, size: int) -> None:
         """Record a use. `size` is needed for files new to the index (0: not known, the next scan finds it)."""
         now_s = self._now_s()
         with self._lock:
-            held = self._index.pop(path, None)
+            held = self._index.pop(path, None) or self._pinned.pop(path, None)
             if held is None:
                 if not size:
                     return
@@ -248,14 +296,13 @@ class BlockCache:
             stale = now_s - held.touched_s > _TOUCH_S
             if stale:
                 held.touched_s = now_s
-        self.hits += 1
         if stale:
             with contextlib.suppress(OSError):
                 os.utime(path, (now_s, now_s))
 
     def _forget(self, path: str) -> int:
         with self._lock:
-            held = self._index.pop(path, None)
+            held = self._index.pop(path, None) or self._pinned.pop(path, None)
             if held is None:
                 return 0
             self._used -= held.size

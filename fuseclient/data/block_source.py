@@ -95,6 +95,7 @@ class BlockSource:
         self._trailers: dict[BlockRef, Trailer] = {}
         self._ranged: dict[BlockRef, int] = {}
         self._fetching: dict[tuple[BlockRef, int, int], asyncio.Task[list[bytes]]] = {}
+        self._keeping: set[BlockRef] = set()  # see `keep`
         self._recent_packs: deque[BlockRef] = deque(maxlen=_RECENT_PACKS)
         self.fetched_bytes = 0
         self.prefetches = 0
@@ -158,8 +159,7 @@ class BlockSource:
                     pass  # the requested part may be undamaged
             return cut(await asyncio.shield(self._fetch(ref, first, last - first + 1)), start & _MASK, length)
         except BlockCorrupt as error:
-            _log.error("a block in the object store is damaged", key=self._key(ref), error=str(error))
-            raise FsError(errno.EIO, f"{self._key(ref)}: {error}") from error
+            raise self._damaged(ref, error) from error
 
     def prefetch(self, ref: BlockRef, place: Place | None = None) -> bool:
         """Start to fetch a block that will be needed; reading it reports errors. False: it is cached or being fetched."""
@@ -172,6 +172,25 @@ class BlockSource:
             self._fetch(ref, 0, 0).add_done_callback(_unheard)
         self.prefetches += 1
         return True
+
+    async def keep(self, ref: BlockRef, place: Place) -> bool:
+        """Fetch a block, and wait while it is written to the disk cache, which may refuse it. One call for a block at a time.
+        False: this mount gets no URL for it. Raises FsError or ObjectMissing."""
+        self._keeping.add(ref)
+        try:
+            for _ in range(RENEWALS_MAX):
+                try:
+                    await asyncio.shield(self._fetch(ref, 0, 0))
+                    return True
+                except UrlNeeded:
+                    assert self._urls is not None
+                    if not await self._insist(ref, partial(self._urls.for_reading, ref, place)):
+                        return False
+            raise FsError(errno.EIO, f"the store refuses the URLs for {self._key(ref)}")
+        except BlockCorrupt as error:
+            raise self._damaged(ref, error) from error
+        finally:
+            self._keeping.discard(ref)
 
     async def close(self) -> None:
         tasks = [*self._asking_ahead.values(), *self._fetching.values()]
@@ -303,7 +322,7 @@ class BlockSource:
             segments = self._codec.split(data, block_id)
         self.fetched_bytes += len(data)
         if self._cache is not None:
-            self._cache.add(key, (data,))
+            (self._cache.put if ref in self._keeping else self._cache.add)(key, (data,))
         return segments
 
     def _load_range(self, ref: BlockRef, first: int, count: int) -> tuple[list[bytes], Trailer]:
@@ -324,6 +343,10 @@ class BlockSource:
         assert found is not None  # a store raises an error where the cache returns None
         self.fetched_bytes += block.segment_range(found[1], first, count)[1]
         return found
+
+    def _damaged(self, ref: BlockRef, error: BlockCorrupt) -> FsError:
+        _log.error("a block in the object store is damaged", key=self._key(ref), error=str(error))
+        return FsError(errno.EIO, f"{self._key(ref)}: {error}")
 
     def _key(self, ref: BlockRef) -> str:
         return self._objects.key(ref.slice, ref.number, ref.size)

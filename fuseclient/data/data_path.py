@@ -10,7 +10,7 @@ from __future__ import annotations
 import asyncio
 import time
 from concurrent.futures import ThreadPoolExecutor
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Final, Protocol
 
 import structlog
 
@@ -24,6 +24,7 @@ from fuseclient.data.uploader import Uploader
 from fuseclient.errors import FsError
 from fuseclient.objects.block import checksums_are_fast
 from fuseclient.statistics.durations import Waits
+from fuseclient.warmup.blocks import Blocks
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Sequence
@@ -32,6 +33,7 @@ if TYPE_CHECKING:
     from fuseclient.cache.attr import Attr
     from fuseclient.clock import Clock, Timer
     from fuseclient.data.block_cache import BlockCache
+    from fuseclient.data.memory import BlockRef
     from fuseclient.data.settings import DataSettings
     from fuseclient.data.slices import NewSlice
     from fuseclient.data.url_source import UrlSource
@@ -44,6 +46,15 @@ _RETRY_S: Final = 30.0
 _PACK_THREADS: Final = 8
 
 _log = structlog.get_logger(__name__)
+
+
+class ReadObserver(Protocol):
+    """Learns from readers (warmup/learning.py)."""
+
+    def waits(self, file: StoredFile, offset: int, ref: BlockRef) -> None:
+        """A read at `offset` has to wait for a block."""
+
+    def closed(self, ino: int) -> None: ...
 
 
 class StoreDataPath:
@@ -66,6 +77,7 @@ class StoreDataPath:
         if not checksums_are_fast():
             _log.warning("checksums are computed in Python: reading and writing will be very slow")
         self.on_commit: Callable[[Attr, bool], None] | None = None
+        self.observer: ReadObserver | None = None
         self._settings = settings
         self._service = service
         self._clock = clock or LoopClock()
@@ -87,11 +99,15 @@ class StoreDataPath:
         self._compaction_source: BlockSource | None = None
         self.compacts = True  # in the background
         self._compaction = BackgroundCompaction(self.compactor, self._clock, lambda: self._budget.over, self._compacted)
-        self._hooks = FileHooks(self._dirtied, self._pressed, self._committed, self._closed, log)
+        self._hooks = FileHooks(self._dirtied, self._pressed, self._committed, self._closed, self._waits, log)
         self._files: dict[int, StoredFile] = {}
         self._due_s: dict[StoredFile, float] = {}  # files that may be dirty -> when to flush them, oldest first
         self._flushing: dict[StoredFile, asyncio.Task[None]] = {}
         self._timer: Timer | None = None
+
+    def blocks(self) -> Blocks | None:
+        """Create the means to fill the disk cache, if there is one."""
+        return None if self._cache is None else Blocks(self._service, self._source, self._cache, self._settings, self._clock)
 
     def file(self, attr: Attr) -> StoredFile:
         """The contents of a regular file; the same object for an inode until it is closed."""
@@ -192,6 +208,12 @@ class StoreDataPath:
             del self._files[file.ino]
         self._due_s.pop(file, None)
         self._compaction.closed(file.ino)
+        if self.observer is not None:
+            self.observer.closed(file.ino)
+
+    def _waits(self, file: StoredFile, offset: int, ref: BlockRef) -> None:
+        if self.observer is not None:
+            self.observer.waits(file, offset, ref)
 
     # compaction
 

@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import errno
 import os
-from functools import cached_property
+from functools import cached_property, partial
 from typing import TYPE_CHECKING, NamedTuple
 
 from fuseclient.cache.attr import Attr, data_bytes_of
@@ -27,7 +27,7 @@ if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
 
     from fuseclient.data.block_source import BlockSource
-    from fuseclient.data.memory import WriteBudget
+    from fuseclient.data.memory import BlockRef, WriteBudget
     from fuseclient.data.settings import DataSettings
     from fuseclient.data.slices import Extent, NewSlice
     from fuseclient.data.uploader import Uploader
@@ -41,12 +41,14 @@ _CHUNKS_MAX = FILE_SIZE_MAX // CHUNK_BYTES
 
 class FileHooks(NamedTuple):
     """Callbacks from a file to the data path. `committed` gets the new attributes, the committed slices, the number of bytes
-    that they replaced, and whether appended data was moved to another offset than this mount had assumed."""
+    that they replaced, and whether appended data was moved to another offset than this mount had assumed.
+    `waits`: see Reader."""
 
     dirtied: Callable[[StoredFile], None]
     pressed: Callable[[], None]
     committed: Callable[[Attr, Sequence[NewSlice], int, bool], None]
     closed: Callable[[StoredFile], None]
+    waits: Callable[[StoredFile, int, BlockRef], None]
     log: Callable[[int], WriteLog] | None = None
 
 
@@ -66,6 +68,7 @@ class StoredFile:
     ) -> None:
         fields = attr.fields
         self.ino = fields.ino
+        self.parent = fields.parent  # when it was opened; 0 if it has several names
         self._committed = fields.size
         self._allocated = data_bytes_of(attr)
         self._sparse = self._allocated < fields.size  # there may be holes before the end
@@ -81,7 +84,8 @@ class StoredFile:
 
     @cached_property
     def _reader(self) -> Reader:
-        return Reader(self.ino, self._settings, self._source, self._maps, self._writer.dirty, self._sizes)
+        waits = partial(self._hooks.waits, self)
+        return Reader(self.ino, self._settings, self._source, self._maps, self._writer.dirty, self._sizes, waits)
 
     @property
     def size(self) -> int:

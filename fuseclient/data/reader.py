@@ -65,7 +65,8 @@ class _MapUnknown(Exception):
 
 
 class Reader:
-    """Reads one file. `sizes` returns the file's size as this mount sees it, and the committed size."""
+    """Reads one file. `sizes` returns the file's size as this mount sees it, and the committed size. `waits` is told
+    the offset of each read that has to wait for a committed block, and the block."""
 
     def __init__(
         self,
@@ -75,7 +76,9 @@ class Reader:
         maps: ChunkMaps,
         dirty: DirtyFile,
         sizes: Callable[[], tuple[int, int]],
+        waits: Callable[[int, BlockRef], None],
     ) -> None:
+        self._waits = waits
         self._ino = ino
         self._block_bytes = settings.block_bytes
         self._source = source
@@ -134,6 +137,8 @@ class Reader:
     async def _fill(self, parts: list[Buffer | _Wanted], *, whole: bool) -> list[Buffer]:
         """Replace each _Wanted with its data."""
         wanted = [part for part in parts if isinstance(part, _Wanted)]
+        if wanted and wanted[0].place is not None:
+            self._waits(wanted[0].place.offset, wanted[0].ref)
         if len(wanted) == 1:
             found = [await self._source.read(*wanted[0], whole=whole)]
         else:

@@ -27,8 +27,8 @@ class DataSettings:
     inline_bytes: int = 4096
     buffer_bytes: int = 300 * MIB
     readahead_bytes: int = 32 * MIB  # the most to fetch ahead of one sequential reader
-    upload_threads: int = 8
-    read_threads: int = 16
+    upload_threads: int = 16
+    read_threads: int = 32
     flush_after_s: float = 5.0  # flush dirty data after this time
     upload_deadline_s: float = 600.0  # how long a writer waits for an unreachable store
     read_deadline_s: float = 30.0  # the same for a reader

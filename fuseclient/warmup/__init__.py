@@ -1,0 +1,1 @@
+"""Fills the disk cache before programs need it: on request (`keelfs warmup`), and from what readers do."""
