@@ -20,7 +20,7 @@ MOUNT_OPERATIONS: Final = (
     *("open", "read", "write", "flush", "fsync", "release", "xattr", "lock", "other"),
 )
 STORE_OPERATIONS: Final = ("get", "put", "delete", "other")
-CACHES: Final = ("metadata", "memory", "disk")
+CACHES: Final = ("metadata", "memory", "disk", "group")
 
 
 @dataclass(slots=True)

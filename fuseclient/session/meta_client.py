@@ -135,6 +135,8 @@ class MetaClient:
         self.on_deletes_waiting: Callable[[], None] | None = None
         self.on_reset: Callable[[str], None] | None = None
         self.on_stream: Callable[[], None] = lambda: None  # a new one takes frames
+        self.on_resumed: Callable[[], None] = lambda: None  # before that, if it is not the first
+        self.on_group_changed: Callable[[bytes], None] = lambda change: None
         self.in_effect: InEffect = lambda notifications: None
         self.root = 0
         self.ttl_s = 0.0
@@ -545,6 +547,9 @@ class MetaClient:
             if what == "members":
                 self._dialer.learn(notification.members.addresses, notification.members.sessions)
                 continue
+            if what == "group_changed":
+                self.on_group_changed(notification.group_changed)
+                continue
             if what == "session_expired":
                 over = StreamEnded(StreamEnd.SESSION_OVER, notification.session_expired.reason or "expired")
                 continue
@@ -725,6 +730,7 @@ class MetaClient:
         self._session.resume(found.attach.open_inodes)
         _log.info("the metadata service is back", url=str(self.url), session=attached.session)
         self._reset(RECONNECTED)
+        self.on_resumed()
 
     def _adopt(self, found: Found) -> None:
         attached = found.attached

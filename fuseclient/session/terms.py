@@ -9,7 +9,7 @@ from __future__ import annotations
 import errno
 import json
 import os
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Final
 
 from fuseclient.errors import ClientError, Refusal
@@ -56,6 +56,7 @@ class Terms:
     squash: bool = False  # every caller acts as the only one of `users`
     confined: bool = False  # to a directory
     expires_s: int = 0  # since the epoch; 0: never
+    scope: str = field(default="", compare=False)  # who may do what, as text; empty if the grant allows everything
 
     @classmethod
     def parse(cls, grant_json: str) -> Terms:
@@ -67,7 +68,9 @@ class Terms:
             expires_s = int(grant.get("expires_s", 0))
         except (ValueError, TypeError, OverflowError, AttributeError) as error:
             raise ClientError("the server has sent a grant that this client cannot read; use the same release") from error
-        return cls(mode == "read-only", mode == "append-only", users, groups, squash, "path" in grant, expires_s)
+        limits = [grant.get(name) for name in ("path", "mode", "users", "groups")]
+        scope = json.dumps([grant.get("name"), *limits]) if any(limits) else ""
+        return cls(mode == "read-only", mode == "append-only", users, groups, squash, "path" in grant, expires_s, scope)
 
     @property
     def read_write(self) -> bool:

@@ -56,7 +56,7 @@ class Statistics:
         report.mountpoint = _text(self.mountpoint)
         report.uptime_ms = round(1000 * (now_s - self._began_s))
         for counts, outcome in ((report.cache_hits, "hits"), (report.cache_misses, "misses")):
-            found = {"memory": data[f"memory_{outcome}"], "disk": data[f"cache_{outcome}"]}
+            found = {"memory": data[f"memory_{outcome}"], "disk": data[f"cache_{outcome}"], "group": data[f"group_{outcome}"]}
             counts.update({cache: count for cache, count in found.items() if count})
         report.dirty_bytes = data["dirty_bytes"]
         if isinstance(self.meta, LeasingClient):

@@ -292,6 +292,7 @@ RULES: Final[dict[str, Rule]] = {
     "readdir": Rule(_R, {"ino": (READ,)}, _readdir),
     "open": Rule(_R, more=_open),
     **dict.fromkeys(("read_slices", "file_urls", "read_block"), Rule(_R, {"ino": _CONTENTS})),
+    "join_group": Rule(_R),
     "probe_store": Rule(_R, more=_probe_store),
     "getxattr": Rule(_R, {"ino": ()}, _getxattr),
     "get_lock": Rule(_R, {"ino": (READ, WRITE)}),

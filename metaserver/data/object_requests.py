@@ -107,7 +107,8 @@ class ObjectRequests:
 
     async def file_urls(self, stream: Stream, m: pb.FileUrls) -> pb.Response:
         chunk, extent = self._extent(stream, m)
-        objects, guard, block_bytes = self.objects(stream.volume), stream.guard, self._block_bytes(stream)
+        objects = None if m.check else self.objects(stream.volume)
+        guard, block_bytes = stream.guard, self._block_bytes(stream)
         used = range(extent.off, extent.off + extent.length)
         if not used.start // block_bytes <= m.block <= used[-1] // block_bytes:
             raise _stale(m)
@@ -120,7 +121,7 @@ class ObjectRequests:
             if not is_readable:
                 break
             blocks.append(Block(m.slice, start // block_bytes, len(held)))
-        return pb.Response(urls=await objects.sign(blocks, writing=False))
+        return pb.Response(count=len(blocks)) if objects is None else pb.Response(urls=await objects.sign(blocks, writing=False))
 
     async def read_block(self, stream: Stream, m: pb.ReadBlock) -> pb.Response:
         _, extent = self._extent(stream, m)

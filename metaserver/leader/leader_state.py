@@ -24,6 +24,7 @@ from metaserver.activity.totals import Totals
 from metaserver.core import keys, machine, quarantine, reads, volumes
 from metaserver.core.cluster import formats, mirror, succession
 from metaserver.core.errors import CorruptState, FsError
+from metaserver.data import cache_groups
 from metaserver.data.deleter import Deleter
 from metaserver.data.object_requests import ObjectRequests
 from metaserver.leader import space
@@ -189,6 +190,7 @@ class LeaderState:
         self.limit_survey = LimitSurvey(store, resources.clock_ns, self.reservations)
         self.clones = Clones(store, resources.view, self.writes, self.deletes, resources.on_fatal)
         self._objects = ObjectRequests(resources)
+        self.groups = cache_groups.CacheGroups(resources.clock)
         self.pages = listing_pages.ListingPages(store)
         store.on_written = self.pages.written
         self.activity = LeaderActivity(resources)
@@ -269,7 +271,7 @@ class LeaderState:
         self._recall_forbidden()
 
     def _forget_session(self, session: LiveSession) -> None:
-        for table in (self.open_files, self.locks, self.reservations, self.lessor.admission, self.leases):
+        for table in (self.open_files, self.locks, self.reservations, self.lessor.admission, self.leases, self.groups):
             table.drop_session(session.id)
 
     def _make_forwarded_sessions(self, mirrors: mirror.Mirror, follower: Follower, reports: Reports) -> ForwardedSessions:
@@ -326,6 +328,7 @@ class LeaderState:
             self.clones,
             self.lessor,
             self._objects,
+            self.groups,
             self.pages,
             self._resources.on_damage,
         )
@@ -416,6 +419,7 @@ class LeaderState:
         self._start(self.acknowledgements.run, "acknowledgements")
         self._start(lambda: self._every(LEASE_S / 25, self._look_at_leases), "leases")
         self._start(lambda: self._every(listing_pages.UNUSED_S, self.pages.drop_unused), "listings")
+        self._start(lambda: self._every(cache_groups.SWEEP_S, self.groups.sweep), "cache groups")
         self._start(self.limit_survey.run, "limit survey")
         self._start(self.activity.run, "activity")
         self._start(lambda: self._every(space.INTERVAL_S, self._space.look), "space")
@@ -431,6 +435,7 @@ class LeaderState:
         self._resources.store.on_written = None
         self.clones.end()
         self._objects.end()
+        self.groups.end()
         self.streams.close(ending)
         self.leases.end()
         self.has_ended = True

@@ -32,6 +32,7 @@ if TYPE_CHECKING:
     from metaserver.core.codec import KeptAccount
     from metaserver.core.model import Inode
     from metaserver.core.txn import ReadTxn
+    from metaserver.data.cache_groups import CacheGroups
     from metaserver.leader.clones import Clones
     from metaserver.leader.orphans import Orphans
     from metaserver.leader.sweeper import Sweeper
@@ -64,6 +65,7 @@ class Queries:
     clones: Clones
     lessor: Lessor
     objects: object_requests.ObjectRequests
+    groups: CacheGroups
     pages: ListingPages
     on_damage: Callable[[], None]
 
@@ -313,6 +315,13 @@ def _clone_progress(query: Queries, session: LiveSession, stream: Stream, r: met
     stream.frame.responses.add(id=r.id, count=done, first=total)
 
 
+def _join_group(query: Queries, session: LiveSession, stream: Stream, r: meta_pb2.Request) -> None:
+    assert session.permit is not None
+    if stream.ending is None:  # otherwise the permit may be that of a newer stream
+        query.groups.join(stream, session.permit, r.join_group)
+        stream.frame.responses.add(id=r.id)
+
+
 def _object_request(query: Queries, session: LiveSession, stream: Stream, r: meta_pb2.Request) -> None:
     query.objects.begin(stream, r, partial(query.damaged, session))
 
@@ -337,5 +346,6 @@ QUERIES: Final[dict[str, Callable[[Queries, LiveSession, Stream, meta_pb2.Reques
     "confirm": _confirm,
     "acquire_lease": _acquire_lease,
     "clone_progress": _clone_progress,
+    "join_group": _join_group,
     **dict.fromkeys(object_requests.ANSWERS, _object_request),
 }

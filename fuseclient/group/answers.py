@@ -1,0 +1,236 @@
+"""Answers the requests of other members.
+
+Files leave the disk unverified: the reader verifies them, and asks again with FRESH if they are damaged. While a request waits,
+WAIT frames show that this member is alive. Shortly before the reader's deadline it answers NO, so that a slow store does not
+count against it.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+from concurrent.futures import ThreadPoolExecutor
+from functools import partial
+from typing import TYPE_CHECKING, Final, TypeVar
+
+from fuseclient.data.slices import CHUNK_BYTES
+from fuseclient.group import protocol
+from fuseclient.group.channel import MemberUnfit
+from fuseclient.group.protocol import NO, SMALL_BYTES, WAIT, YES, Kind, Op, data_frame
+from fuseclient.group.relay import Transfer, Wave
+from fuseclient.objects import block
+from fuseclient.objects.block import BlockCorrupt
+
+if TYPE_CHECKING:
+    from collections.abc import Awaitable, Callable
+
+    from fuseclient.data.memory import BlockRef
+    from fuseclient.data.settings import DataSettings
+    from fuseclient.group.channel import Channel
+    from fuseclient.group.holdings import Holdings
+    from fuseclient.group.protocol import Request
+    from fuseclient.group.relay import Lingering
+    from fuseclient.group.rights import Rights
+    from fuseclient.group.settings import GroupSettings
+    from fuseclient.objects.block import BlockId, Buffer
+
+    #: Takes an offset and a length, like ObjectStore.get.
+    Get = Callable[[int, int], Buffer | None]
+
+_DISK_THREADS: Final = 16
+_WAVE_S: Final = 1.0  # older relays may have dropped the block
+
+T = TypeVar("T")
+
+
+def parts_for(request: Request, block_id: BlockId, get: Get) -> list[Buffer] | None:
+    """The bytes of an object that answer a request. None if `get` returns None. Raises BlockCorrupt."""
+    if not request.segments:
+        data = get(0, block.object_bytes_max(block_id.size))
+        return [data] if data else None
+    length = block.trailer_bytes_max(block_id.size)
+    tail = get(-length, length)
+    if tail is None:
+        return None
+    data = get(*block.locate(bytes(tail), block_id, request.first, request.segments))
+    return None if data is None else [data, tail]
+
+
+def getter(data: Buffer) -> Get:
+    """For an object in memory."""
+    return lambda offset, length: memoryview(data)[offset:][:length]
+
+
+class Answers:
+    """`holdings`: None if this member has no weight. `receiving`: the blocks that it reads from others."""
+
+    def __init__(
+        self, data: DataSettings, settings: GroupSettings, holdings: Holdings | None, receiving: Lingering[Transfer], rights: Rights
+    ) -> None:
+        self._objects = data.objects
+        self._block_bytes = data.block_bytes
+        self._settings = settings
+        self._holdings = holdings
+        self._receiving = receiving
+        self._rights = rights
+        self._loop = asyncio.get_running_loop()
+        self._threads = ThreadPoolExecutor(_DISK_THREADS, thread_name_prefix="group-disk")
+        self._waves: dict[BlockRef, Wave] = {}
+        self._as_owner: dict[int, Callable[[Holdings, Channel, bytes, Request], Awaitable[None]]] = {
+            Op.FETCH: self._fetch,
+            **dict.fromkeys((Op.DIRECT, Op.FRESH, Op.COPY), self._send),
+            Op.HOLDS: self._holds,
+            Op.WARM: self._warm,
+            Op.EVICT: self._evict,
+            Op.PUT: self._put,
+        }
+
+    def close(self) -> None:
+        self._threads.shutdown(wait=False, cancel_futures=True)
+
+    async def answer(self, channel: Channel, asker: bytes, request: Request) -> None:
+        """Raises MemberFailed."""
+        op, ref = request.op, request.ref
+        if op == Op.PING:
+            await channel.send(YES)
+        elif op == Op.RELAY:  # the group has given out this block already
+            await self._relay(channel, ref)
+        elif op not in self._as_owner or self._holdings is None or not self._is_valid(request):
+            await channel.send(NO)
+        elif op == Op.PUT or self._rights.is_known(ref) or await self._rights.confirm(ref, request.place):
+            await self._as_owner[op](self._holdings, channel, asker, request)
+        else:
+            await channel.send(NO)
+
+    def _is_valid(self, request: Request) -> bool:
+        ref = request.ref
+        try:
+            self._objects.place(ref.slice)
+        except ValueError:
+            return False
+        is_block = 0 < ref.size <= self._block_bytes and ref.number < CHUNK_BYTES // self._block_bytes
+        return is_block and request.first + request.segments <= block.segment_count(ref.size)
+
+    async def _fetch(self, holdings: Holdings, channel: Channel, asker: bytes, request: Request) -> None:
+        ref = request.ref
+        if request.segments or ref.size <= SMALL_BYTES:
+            await self._send(holdings, channel, asker, request)
+            return
+        wave, now_s = self._waves.get(ref), self._loop.time()
+        if wave is None or now_s - wave.began_s > _WAVE_S:
+            wave = self._waves[ref] = Wave(now_s)
+        if (relay := wave.relay_for(asker)) is not None:
+            await channel.send(protocol.FRAME.pack(Kind.ELSEWHERE, 0, len(relay)), relay)
+            return
+        wave.sending += 1
+        try:
+            await self._send(holdings, channel, asker, request)
+        finally:
+            wave.sending -= 1
+            if not wave.sending and self._waves.get(ref) is wave:
+                del self._waves[ref]
+
+    async def _send(self, holdings: Holdings, channel: Channel, _: bytes, request: Request) -> None:
+        op, ref, key = request.op, request.ref, self._objects.key(*request.ref)
+        load = holdings.reload(ref, request.place) if op == Op.FRESH else holdings.loading(ref)
+        if load is None:
+            if await self._send_from_disk(holdings, channel, request, key):
+                return
+            if op != Op.COPY and not (request.segments and holdings.is_full):
+                load = holdings.load(ref, request.place)
+        may_wait = load is not None and (op != Op.COPY or load.needs_no_member)
+        data = await self._patiently(channel, load.data) if load is not None and may_wait else None
+        await _send_parts(channel, None if data is None else parts_for(request, self._objects.block(key), getter(data)))
+
+    async def _send_from_disk(self, holdings: Holdings, channel: Channel, request: Request, key: str) -> bool:
+        """False: the block is not there, and nothing was sent."""
+        cache = holdings.cache
+        if not request.segments and request.ref.size > SMALL_BYTES:
+            return await self._send_file(holdings, channel, key, block.object_bytes_max(request.ref.size))
+
+        def from_page_cache(offset: int, length: int) -> Buffer | None:
+            view = memoryview(bytearray(length))
+            got = cache.read_nowait(key, offset, view)
+            return None if got < 0 else view[:got]
+
+        block_id = self._objects.block(key)
+        try:
+            parts = parts_for(request, block_id, from_page_cache)
+            if parts is None and cache.holds(key):
+                parts = await self._loop.run_in_executor(self._threads, parts_for, request, block_id, partial(cache.read, key))
+        except BlockCorrupt:
+            cache.drop(key)
+            return False
+        if parts is not None:
+            await _send_parts(channel, parts)
+        return parts is not None
+
+    async def _send_file(self, holdings: Holdings, channel: Channel, key: str, size_max: int) -> bool:
+        opened = holdings.cache.open(key)
+        if opened is None:
+            return False
+        fd, size = opened
+        try:
+            if not 0 < size <= size_max:
+                holdings.cache.drop(key)
+                return False
+            await channel.send(data_frame(size, size))
+            await channel.send_file(fd, size, self._threads)
+            return True
+        finally:
+            os.close(fd)
+
+    async def _relay(self, channel: Channel, ref: BlockRef) -> None:
+        transfer, sent = self._receiving.get(ref), 0
+        while transfer is not None and not transfer.has_failed:
+            if (filled := transfer.filled) > sent:
+                await channel.send(data_frame(len(transfer.data), filled - sent), transfer.data[sent:filled])
+                sent = filled
+                if sent == len(transfer.data):
+                    return
+            elif not await self._patiently(channel, transfer.changed()):
+                break
+        await channel.send(NO)
+
+    async def _holds(self, holdings: Holdings, channel: Channel, _: bytes, request: Request) -> None:
+        await channel.send(YES if holdings.holds(request.ref) else NO)
+
+    async def _warm(self, holdings: Holdings, channel: Channel, _: bytes, request: Request) -> None:
+        await channel.send(YES if await self._patiently(channel, holdings.warm(request.ref, request.place)) else NO)
+
+    async def _evict(self, holdings: Holdings, channel: Channel, _: bytes, request: Request) -> None:
+        holdings.evict(request.ref)
+        await channel.send(YES)
+
+    async def _put(self, holdings: Holdings, channel: Channel, _: bytes, request: Request) -> None:
+        arriving: asyncio.Future[Buffer | None] = self._loop.create_future()
+        load = holdings.expect(request.ref, asyncio.shield(arriving))
+        if load is None:
+            await channel.send(NO)
+            return
+        transfer = Transfer(block.object_bytes_max(request.ref.size))
+        try:
+            await channel.send(YES)
+            if await protocol.read_answer(channel, transfer) is not True:
+                raise MemberUnfit("it has not sent its block")
+        finally:
+            arriving.set_result(transfer.data if transfer.is_complete else None)
+        await channel.send(YES if await self._patiently(channel, load.is_kept) else NO)
+
+    async def _patiently(self, channel: Channel, future: asyncio.Future[T]) -> T | None:
+        """The future's result, or None if the asker cannot wait that long."""
+        silence_s = self._settings.silence_s
+        while not future.done():
+            if self._loop.time() > channel.until_s - silence_s:
+                return None
+            await asyncio.wait([future], timeout=silence_s / 4)
+            if not future.done():
+                await channel.send(WAIT)
+        return future.result()
+
+
+def _send_parts(channel: Channel, parts: list[Buffer] | None) -> Awaitable[None]:
+    if parts is None:
+        return channel.send(NO)
+    size = sum(map(len, parts))
+    return channel.send(data_frame(size, size), *parts)

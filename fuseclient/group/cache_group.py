@@ -1,0 +1,272 @@
+"""This process as a member of a cache group: what the data path and warm-ups ask of the group.
+
+Rules
+ - A block's owner is the first member of its ranking that is not avoided. Only the owner keeps it on disk.
+ - The group never fails a read. If it has no verified bytes, the result is None, and the caller reads from the store.
+ - After damage, the owner fetches the block from the store again. If its answer is still wrong, it is avoided.
+ - Written blocks go to their owners in the background, after the store has them.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import errno
+from concurrent.futures import ThreadPoolExecutor
+from typing import TYPE_CHECKING, Final, TypeVar
+
+from fuseclient.errors import ClientError, FsError
+from fuseclient.group.answers import Answers, getter, parts_for
+from fuseclient.group.channel import MemberUnfit
+from fuseclient.group.holdings import Holdings
+from fuseclient.group.listener import Listener, open_port
+from fuseclient.group.membership import Membership
+from fuseclient.group.peers import Peers
+from fuseclient.group.protocol import SMALL_BYTES, Op, Request
+from fuseclient.group.relay import Lingering, Transfer
+from fuseclient.group.rights import Rights
+from fuseclient.objects import block
+from fuseclient.objects.block import SEGMENT_BYTES, BlockCorrupt
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Sequence
+
+    from fuseclient.data.block_cache import BlockCache
+    from fuseclient.data.memory import BlockRef
+    from fuseclient.data.settings import DataSettings
+    from fuseclient.data.url_source import Place, UrlSource
+    from fuseclient.group.placement import Member
+    from fuseclient.group.settings import GroupSettings
+    from fuseclient.objects.block import Buffer
+    from fuseclient.objects.object_store import ObjectStore
+    from fuseclient.session.meta_client import MetaClient
+
+_JOIN_S: Final = 5.0
+_LISTEN_AGAIN_S: Final = 1.0
+_OFFERS_BYTES_MAX: Final = 64 << 20
+_OFFER_BYTES_MIN: Final = 1 << 20  # each takes a connection
+_VERIFYING_THREADS: Final = 4
+
+T = TypeVar("T")
+
+
+class CacheGroup:
+    """Call `start`, and `close` after the data path's. `seed`: see `seed_of`. `hits` and `misses` count reads."""
+
+    def __init__(
+        self,
+        settings: GroupSettings,
+        seed: int,
+        meta: MetaClient,
+        store: ObjectStore,
+        data: DataSettings,
+        cache: BlockCache | None,
+        urls: UrlSource | None = None,
+    ) -> None:
+        self.settings = settings
+        self.membership = Membership(meta, settings, seed)
+        self.hits = self.misses = 0
+        self._servers = meta.url.addresses
+        self._objects, self._codec = data.objects, data.codec
+        self._loop = asyncio.get_running_loop()
+        self._peers = Peers(self.membership, settings)
+        self._holdings = None
+        if cache is not None and settings.weight:
+            self._holdings = Holdings(store, data, cache, urls, self.membership, self._peers)
+        self._receiving: Lingering[Transfer] = Lingering()
+        self._answers = Answers(data, settings, self._holdings, self._receiving, Rights(meta, settings.silence_s / 2))
+        self._threads = ThreadPoolExecutor(_VERIFYING_THREADS, thread_name_prefix="group-verify")
+        self._listener: Listener | None = None
+        self._starting: asyncio.Task[None] | None = None
+        self._offers: set[asyncio.Task[None]] = set()
+        self._offered_bytes = 0
+        self._is_behind = False  # so far that writers do not wait for the group
+
+    @property
+    def fetched_bytes(self) -> int:
+        """From the store, as an owner."""
+        return 0 if self._holdings is None else self._holdings.fetched_bytes
+
+    async def start(self) -> None:
+        """Listen and join; wait a few seconds for the list of members. Raises ClientError if it cannot listen."""
+        sock, host = await asyncio.to_thread(open_port, self.settings.listen, self._servers)
+        self._listener = Listener(sock, self.membership, self.settings, self._answers.answer)
+        self.membership.join(host, sock.getsockname()[1])
+        await self.membership.find(self.membership.key, _JOIN_S)
+
+    def start_behind(self) -> None:
+        """Start in the background, and keep trying: after a takeover, the former process may still have the port."""
+
+        async def insist() -> None:
+            while True:
+                with contextlib.suppress(ClientError):
+                    return await self.start()
+                await asyncio.sleep(_LISTEN_AGAIN_S)
+
+        self._starting = asyncio.create_task(insist())
+
+    async def close(self) -> None:
+        """Hand over the written blocks, and stop."""
+        if self._offers:
+            await asyncio.wait(self._offers, timeout=self.settings.deadline_s)
+        tasks = [*self._offers, *([self._starting] if self._starting is not None else [])]
+        for task in tasks:
+            task.cancel()
+        await asyncio.gather(*tasks, return_exceptions=True)
+        self.membership.leave()
+        for part in (self._listener, self._holdings, self._peers):
+            if part is not None:
+                await part.close()
+        self._answers.close()
+        self._threads.shutdown(wait=False)
+
+    # reading
+
+    async def read(self, ref: BlockRef, place: Place | None, first: int, count: int) -> list[bytes] | None:
+        """The verified payload of `count` segments from number `first` on. Raises FsError only for a missing key."""
+
+        def verified(data: Buffer) -> list[bytes]:
+            trailer = self._codec.parse_trailer(bytes(data[-block.trailer_bytes_max(ref.size) :]), block_id)
+            _, length = block.segment_range(trailer, first, count)
+            if len(data) < length:
+                raise BlockCorrupt(f"{len(data)} bytes instead of {length}")
+            return block.verify(trailer, first, memoryview(data)[:length])
+
+        block_id = self._objects.block(self._objects.key(*ref))
+        found = await self._read(Request(Op.FETCH, ref, place, first, count), verified)
+        return None if found is None else found[1]
+
+    async def read_whole(self, ref: BlockRef, place: Place | None) -> tuple[Buffer, list[bytes]] | None:
+        """The object as stored, and the verified payload of its segments. Raises FsError only for a missing key."""
+        block_id = self._objects.block(self._objects.key(*ref))
+        return await self._read(Request(Op.FETCH, ref, place), lambda data: self._codec.split(data, block_id))
+
+    async def _read(self, request: Request, verified: Callable[[Buffer], T]) -> tuple[Buffer, T] | None:
+        owner = self._owner(request.ref)
+        while owner is not None:
+            is_mine = owner.key == self.membership.key
+            data = await (self._load(request) if is_mine else self._receive(owner, request))
+            if data is None:
+                break
+            try:
+                is_small = len(data) <= SMALL_BYTES
+                found = verified(data) if is_small else await self._loop.run_in_executor(self._threads, verified, data)
+            except BlockCorrupt as error:
+                self._receiving.drop(request.ref)
+                if request.op != Op.FRESH:
+                    request = request._replace(op=Op.FRESH)
+                    continue
+                if not is_mine:
+                    self._peers.blame(owner, MemberUnfit(f"it sends wrong data: {error}"))
+                break
+            self.hits += 1
+            return data, found
+        self.misses += 1
+        return None
+
+    def _owner(self, ref: BlockRef) -> Member | None:
+        for member in self.membership.placement.ranked(ref):
+            if member.key not in self._peers.avoided:
+                return member
+        return None
+
+    async def _load(self, request: Request) -> Buffer | None:
+        """As the owner. The caller has looked at the disk."""
+        holdings, ref = self._holdings, request.ref
+        if holdings is None or (request.segments and holdings.is_full and not holdings.loading(ref)):
+            return None
+        load = (holdings.reload if request.op == Op.FRESH else holdings.load)(ref, request.place)
+        await asyncio.wait([load.data], timeout=self.settings.deadline_s)
+        data = load.data.result() if load.data.done() else None
+        if data is None or not request.segments:
+            return data
+        return b"".join(parts_for(request, self._objects.block(self._objects.key(*ref)), getter(data)) or ())
+
+    async def _receive(self, owner: Member, request: Request) -> Buffer | None:
+        ref = request.ref
+        if request.segments or ref.size <= SMALL_BYTES:
+            length = request.segments * SEGMENT_BYTES or ref.size
+            transfer = Transfer(block.object_bytes_max(length) + block.trailer_bytes_max(ref.size))
+            return transfer.data if await self._peers.ask(owner, request, transfer) is True else None
+        data, was_referred = await self._receive_and_relay(owner, request)
+        if data is None and was_referred:
+            data, _ = await self._receive_and_relay(owner, request._replace(op=Op.DIRECT))
+        return data
+
+    async def _receive_and_relay(self, owner: Member, request: Request) -> tuple[Buffer | None, bool]:
+        """The object, and whether the owner has named a relay. Other members can have the bytes as they arrive."""
+        transfer = Transfer(block.object_bytes_max(request.ref.size))
+        self._receiving.begin(request.ref, transfer)
+        try:
+            answer = await self._peers.ask(owner, request, transfer)
+            if isinstance(answer, bytes) and (relay := self.membership.members.get(answer)) is not None:
+                await self._peers.ask(relay, Request(Op.RELAY, request.ref), transfer)
+        finally:
+            if not transfer.is_complete:
+                transfer.fail()
+            self._receiving.end(request.ref, transfer, keep=transfer.is_complete)
+        return transfer.data if transfer.is_complete else None, isinstance(answer, bytes)
+
+    # writing
+
+    async def offer(self, ref: BlockRef, parts: Sequence[Buffer]) -> None:
+        """Send an object that is in the store to its owner. The parts must not change any more. This waits only while too much
+        is on its way; if that takes long, objects are left out until the group has caught up."""
+        while self._offered_bytes >= _OFFERS_BYTES_MAX:
+            if self._is_behind:
+                return
+            done, _ = await asyncio.wait(self._offers, timeout=self.settings.silence_s, return_when=asyncio.FIRST_COMPLETED)
+            self._is_behind = self._is_behind or not done
+        size = max(ref.size, _OFFER_BYTES_MIN)
+
+        def release(task: asyncio.Task[None]) -> None:
+            self._offers.discard(task)
+            self._offered_bytes -= size
+            self._is_behind = self._is_behind and self._offered_bytes > _OFFERS_BYTES_MAX // 2
+
+        self._offered_bytes += size
+        task = asyncio.create_task(self._hand_over(ref, parts))
+        self._offers.add(task)
+        task.add_done_callback(release)
+
+    async def _hand_over(self, ref: BlockRef, parts: Sequence[Buffer]) -> None:
+        owner = self._owner(ref)
+        if self._holdings is not None and (owner is None or owner.key == self.membership.key):
+            await self._holdings.keep(ref, parts)
+        elif owner is not None:
+            await self._peers.ask(owner, Request(Op.PUT, ref), body=parts)
+
+    # warm-ups
+
+    async def warm(self, ref: BlockRef, place: Place) -> None:
+        """Return when the block's owner has it on disk. No bytes come here. Raises FsError."""
+        tried = None
+        while (owner := self._owner(ref)) not in (None, tried):  # after a failure, another member stands in
+            assert owner is not None
+            if self._holdings is not None and owner.key == self.membership.key:
+                is_kept = await asyncio.shield(self._holdings.warm(ref, place))
+            else:
+                is_kept = await self._peers.ask(owner, Request(Op.WARM, ref, place)) is True
+            if is_kept:
+                return
+            if tried is not None:
+                break
+            tried = owner
+        if owner is None:
+            raise FsError(errno.EIO, f"no member of the cache group {self.settings.name} can keep it")
+        raise FsError(errno.EIO, f"the member at {owner.host}:{owner.port} cannot fetch it, or has no room for it")
+
+    async def holds(self, ref: BlockRef, place: Place) -> bool:
+        """Whether the block's owner has it."""
+        owner = self._owner(ref)
+        if owner is not None and owner.key != self.membership.key:
+            return await self._peers.ask(owner, Request(Op.HOLDS, ref, place)) is True
+        return self._holdings is not None and self._holdings.holds(ref)
+
+    async def evict(self, ref: BlockRef, place: Place) -> None:
+        """Remove a block from its owner, and from the members that stand in for it."""
+        for member in self.membership.placement.ranked(ref):
+            if member.key != self.membership.key:
+                await self._peers.ask(member, Request(Op.EVICT, ref, place))
+            elif self._holdings is not None:
+                self._holdings.evict(ref)

@@ -1,0 +1,158 @@
+"""Sends requests to other members, keeps the connections, and avoids members that have failed.
+
+A member that fails is left alone. After a pause a background task pings it, so readers never wait for it a second time while
+it is dead or frozen. The pause doubles with each failure, and is long for a member that lies or is slow: it would answer a ping.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from typing import TYPE_CHECKING, Final
+
+import structlog
+
+from fuseclient.data.memory import BlockRef
+from fuseclient.group import protocol
+from fuseclient.group.channel import Channel, MemberFailed, MemberSilent, MemberUnfit
+from fuseclient.group.protocol import Op, Request
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+    from fuseclient.group.membership import Membership
+    from fuseclient.group.placement import Member
+    from fuseclient.group.relay import Transfer
+    from fuseclient.group.settings import GroupSettings
+    from fuseclient.objects.block import Buffer
+
+PAUSE_S: Final = 1.0
+UNFIT_PAUSE_S: Final = 30.0
+_PAUSE_MAX_S: Final = 300.0
+_FORGIVEN_S: Final = 900.0
+_PING_PAUSE_MAX_S: Final = 10.0
+_NO_PEEKS_S: Final = 10.0
+_IDLE_MAX: Final = 512  # connections
+_IDLE_OF_MEMBER_MAX: Final = 32
+_PING: Final = Request(Op.PING, BlockRef(0, 0, 0))
+
+_log = structlog.get_logger(__name__)
+
+
+class Peers:
+    """`avoided`: the keys of members that are left alone. No method raises MemberFailed."""
+
+    def __init__(self, membership: Membership, settings: GroupSettings) -> None:
+        self._membership = membership
+        self._settings = settings
+        self._loop = asyncio.get_running_loop()
+        self._idle: dict[bytes, list[Channel]] = {}  # least recently used first
+        self._idle_count = 0
+        self._failures: dict[bytes, tuple[int, float]] = {}  # how many, and when the last one was
+        self._slow_to_peek: set[bytes] = set()
+        self.avoided: dict[bytes, asyncio.Task[None]] = {}
+
+    async def ask(
+        self, member: Member, request: Request, into: Transfer | None = None, body: Sequence[Buffer] = ()
+    ) -> bool | bytes:
+        """The member's answer, as from `read_answer`; False if it fails. `body`: the object of a PUT."""
+        if member.key in self.avoided:
+            return False
+        try:
+            return await self._exchange(member, request, self._settings.silence_s, into, body)
+        except MemberFailed as error:
+            self.blame(member, error)
+            return False
+
+    async def peek(self, member: Member, request: Request) -> bool:
+        """Whether the member says YES at once. A late answer is not a failure: the member may only be busy."""
+        if member.key in self.avoided or member.key in self._slow_to_peek:
+            return False
+        try:
+            return await self._exchange(member, request, self._settings.peek_s) is True
+        except MemberFailed:
+            self._slow_to_peek.add(member.key)
+            self._loop.call_later(_NO_PEEKS_S, self._slow_to_peek.discard, member.key)
+            return False
+
+    def blame(self, member: Member, error: MemberFailed) -> None:
+        """Avoid a member for a while."""
+        if member.key in self.avoided:
+            return
+        now_s = self._loop.time()
+        self._failures = {key: known for key, known in self._failures.items() if now_s - known[1] < _FORGIVEN_S}
+        count, _ = self._failures.get(member.key, (0, 0.0))
+        self._failures[member.key] = (min(count + 1, 16), now_s)
+        pause_s = min((UNFIT_PAUSE_S if isinstance(error, MemberUnfit) else PAUSE_S) * 2**count, _PAUSE_MAX_S)
+        _log.warning("avoiding a member of the cache group", host=member.host, port=member.port, why=str(error))
+        self._close_idle(member.key)
+        self.avoided[member.key] = asyncio.create_task(self._await_return(member, pause_s))
+
+    async def close(self) -> None:
+        tasks = list(self.avoided.values())
+        for task in tasks:
+            task.cancel()
+        await asyncio.gather(*tasks, return_exceptions=True)
+        for key in list(self._idle):
+            self._close_idle(key)
+
+    async def _await_return(self, member: Member, pause_s: float) -> None:
+        while member.key in self._membership.members:
+            await asyncio.sleep(pause_s)
+            try:
+                await self._exchange(member, _PING, self._settings.silence_s)
+            except MemberFailed:
+                pause_s = min(2 * pause_s, _PING_PAUSE_MAX_S)
+            else:
+                _log.info("a member of the cache group answers again", host=member.host, port=member.port)
+                break
+        del self.avoided[member.key]
+
+    async def _exchange(
+        self, member: Member, request: Request, silence_s: float, into: Transfer | None = None, body: Sequence[Buffer] = ()
+    ) -> bool | bytes:
+        """Raises MemberFailed. A kept connection may have been closed meanwhile; then a new one is tried."""
+        until_s = self._loop.time() + self._settings.deadline_s
+        while True:
+            kept = self._take_idle(member.key)
+            channel = kept or await Channel.connect(member.host, member.port, silence_s)
+            channel.silence_s, channel.until_s = silence_s, until_s
+            try:
+                if kept is None:
+                    await protocol.greet(channel, self._membership, member)
+                await channel.send(request.encode())
+                answer = await protocol.read_answer(channel, into)
+                if body and answer:
+                    size = sum(map(len, body))
+                    await channel.send(protocol.data_frame(size, size), *body)
+                    answer = await protocol.read_answer(channel, None)
+            except BaseException as error:
+                channel.close()
+                is_closed = isinstance(error, MemberFailed) and not isinstance(error, MemberSilent | MemberUnfit)
+                if kept is None or not is_closed or (into is not None and into.data):
+                    raise
+                self._close_idle(member.key)
+            else:
+                self._keep_idle(member.key, channel)
+                return answer
+
+    def _take_idle(self, key: bytes) -> Channel | None:
+        idle = self._idle.get(key)
+        if not idle:
+            return None
+        self._idle_count -= 1
+        return idle.pop()
+
+    def _keep_idle(self, key: bytes, channel: Channel) -> None:
+        idle = self._idle[key] = self._idle.pop(key, [])
+        if len(idle) >= _IDLE_OF_MEMBER_MAX:
+            channel.close()
+            return
+        idle.append(channel)
+        self._idle_count += 1
+        while self._idle_count > _IDLE_MAX:
+            self._close_idle(next(iter(self._idle)))
+
+    def _close_idle(self, key: bytes) -> None:
+        for channel in self._idle.pop(key, ()):
+            self._idle_count -= 1
+            channel.close()

@@ -1,0 +1,61 @@
+"""The options of a member of a cache group, and what follows from them."""
+
+from __future__ import annotations
+
+import contextlib
+import hashlib
+import os
+import secrets
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Final, Self
+
+from fuseclient.errors import ClientError
+from fuseclient.volume_url import Address, parse_address
+from protos.group_limits import NAME, WEIGHT_MAX
+
+if TYPE_CHECKING:
+    from pathlib import Path
+
+_USAGE: Final = 2
+_SEED_FILE: Final = "group-seed"
+
+
+@dataclass(frozen=True, slots=True)
+class GroupSettings:
+    """`listen`: by default the address from which this machine reaches the servers; port 0 is any free one."""
+
+    name: str
+    weight: int
+    listen: Address | None = None
+    silence_s: float = 2.0  # a member that sends nothing for this long has failed
+    deadline_s: float = 15.0  # the same if it takes this long for one block, including its wait for the store
+    peek_s: float = 0.2  # how long an owner waits to hear whether the next member has a block
+
+    @classmethod
+    def given(cls, name: str, weight: int | None, listen: str, cache_bytes: int) -> Self | None:
+        """From the command line; None without a name. The default weight is the cache's size in GiB. Raises ClientError."""
+        if not name:
+            if weight is not None or listen:
+                raise ClientError("--group-weight and --group-listen need --cache-group", exit_code=_USAGE)
+            return None
+        if not NAME.fullmatch(name):
+            raise ClientError("the name of a cache group has 1 to 63 letters, digits, '.', '_' and '-'", exit_code=_USAGE)
+        if weight and not cache_bytes:
+            raise ClientError("a member without a cache can have no weight; give --cache-size", exit_code=_USAGE)
+        address = None
+        if listen:
+            address = parse_address(listen)
+            if listen.endswith("]") or ":" not in listen:
+                address = Address(address.host, 0)
+        return cls(name, min(-(-cache_bytes >> 30), WEIGHT_MAX) if weight is None else weight, address)
+
+
+def seed_of(cache_dir: Path, place: str) -> int:
+    """The number that decides which blocks a member keeps. It stays the same for a cache directory and a `place`, such as a
+    mountpoint, so that a member finds its blocks again after a restart."""
+    path, token = cache_dir / _SEED_FILE, secrets.token_bytes(16)
+    with contextlib.suppress(OSError):  # without a cache directory any number will do
+        if not path.exists() or not path.stat().st_size:
+            path.write_bytes(token)
+        token = path.read_bytes()
+    return int.from_bytes(hashlib.blake2b(token + os.fsencode(place), digest_size=8).digest())

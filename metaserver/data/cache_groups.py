@@ -1,0 +1,178 @@
+"""The members of cache groups. The leader keeps them in memory, and tells each member about the others.
+
+Rules
+ - Members serve each other's reads, so only sessions that may trust each other are in one group (`_scope`).
+ - A member joins on each stream. It is removed with its session, or GRACE_S after its stream has ended.
+ - Members send no heartbeats. A change is encoded once, and large groups collect their changes before they are sent.
+ - A digest names a list of members. A member that brings the right one to a new leader gets nothing. While the others return,
+   for SETTLING_S, it keeps its old list, so that a failover moves no blocks.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import errno
+import hashlib
+import ipaddress
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING, Final
+
+from metaserver.core.access.grant import Mode
+from metaserver.core.errors import FsError
+from protos import meta_pb2 as pb
+from protos.group_limits import KEY_BYTES, MEMBERS_MAX, NAME, WEIGHT_MAX
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Hashable
+
+    from metaserver.access.permits import Permit
+    from metaserver.session.streams import Stream
+
+SWEEP_S: Final = 1.0
+GRACE_S: Final = 3.0
+SETTLING_S: Final = 10.0
+#: The pause between two announcements grows by this for each member, which takes the leader about a hundredth of it.
+_PAUSE_S: Final = 0.002
+_PAUSE_MAX_S: Final = 2.0
+
+
+def _scope(permit: Permit) -> Hashable:
+    """Sessions with the same scope may read the same files. They also have the same grant's name, unless each can overwrite
+    all of these files: then a forged block gives it no new power."""
+    grant = permit.grant
+    name = "" if grant.mode is Mode.READ_WRITE and not grant.users else grant.name
+    return permit.subtree.top, grant.mode, frozenset(grant.users), frozenset(grant.groups), name
+
+
+def _checked(m: pb.JoinGroup) -> pb.GroupMember:
+    """A copy of the member without unknown fields. Raises FsError."""
+    given = m.member
+    try:
+        host = str(ipaddress.ip_address(given.host.partition("%")[0]))
+    except ValueError:
+        host = ""
+    if not (NAME.fullmatch(m.name) and host and 0 < given.port < 65536):
+        raise FsError(errno.EINVAL, "a member of a cache group needs a valid name, an IP address and a port")
+    if len(given.key) != KEY_BYTES or given.weight > WEIGHT_MAX:
+        raise FsError(errno.EINVAL, f"a member has a key of {KEY_BYTES} bytes, and a weight of at most {WEIGHT_MAX}")
+    return pb.GroupMember(key=given.key, host=host, port=given.port, weight=given.weight, seed=given.seed)
+
+
+@dataclass(slots=True, eq=False)
+class _Member:
+    group: _Group
+    stream: Stream
+    entry: pb.GroupMember
+    known: int  # the digest of the list that it has; 0: none
+    ended_s: float | None = None  # when its stream was first seen ended
+
+    @property
+    def digest(self) -> int:
+        return int.from_bytes(hashlib.blake2b(self.entry.SerializeToString(), digest_size=8).digest())
+
+
+@dataclass(slots=True, eq=False)
+class _Group:
+    name: str
+    scope: Hashable
+    members: dict[bytes, _Member] = field(default_factory=dict)  # by key
+    digest: int = 0  # of all members, by exclusive or
+    announced: int = 0  # the digest at the last announcement
+    changed: set[bytes] = field(default_factory=set)  # keys, since then
+    quiet_until_s: float = 0.0
+    timer: asyncio.TimerHandle | None = None
+
+
+class CacheGroups:
+    """For one leadership. `clock` returns monotonic seconds."""
+
+    def __init__(self, clock: Callable[[], float]) -> None:
+        self._clock = clock
+        self._settled_s = clock() + SETTLING_S
+        self._is_settled = False
+        self._groups: dict[tuple[str, Hashable], _Group] = {}
+        self._members: dict[int, _Member] = {}  # by session
+
+    def join(self, stream: Stream, permit: Permit, m: pb.JoinGroup) -> None:
+        """Add the stream's session to a group, in place of any earlier entry. Raises FsError."""
+        entry, scope = _checked(m), _scope(permit)
+        self.drop_session(stream.session)
+        group = self._groups.setdefault((m.name, scope), _Group(m.name, scope))
+        if (former := group.members.get(entry.key)) is not None:  # its session has expired
+            self._remove(former)
+        if len(group.members) >= MEMBERS_MAX:
+            raise FsError(errno.EUSERS, f"the cache group {m.name} has {MEMBERS_MAX} members already")
+        member = group.members[entry.key] = self._members[stream.session] = _Member(group, stream, entry, m.known)
+        self._note_change(member)
+
+    def drop_session(self, session: int) -> None:
+        if (member := self._members.get(session)) is not None:
+            self._remove(member)
+
+    def name_of(self, session: int) -> str:
+        """The name of the session's group; empty if it has none."""
+        member = self._members.get(session)
+        return "" if member is None else member.group.name
+
+    def sweep(self) -> None:
+        """Call this every SWEEP_S."""
+        now_s = self._clock()
+        for member in [one for one in self._members.values() if one.stream.ending is not None]:
+            if member.ended_s is None:
+                member.ended_s = now_s
+            elif now_s - member.ended_s >= GRACE_S:
+                self._remove(member)
+        if not self._is_settled and now_s >= self._settled_s:
+            self._is_settled = True
+            for group in self._groups.values():
+                self._announce_soon(group)
+
+    def end(self) -> None:
+        for group in self._groups.values():
+            if group.timer is not None:
+                group.timer.cancel()
+
+    def _remove(self, member: _Member) -> None:
+        del self._members[member.stream.session], member.group.members[member.entry.key]
+        self._note_change(member)
+
+    def _note_change(self, member: _Member) -> None:
+        group = member.group
+        group.digest ^= member.digest
+        group.changed.add(member.entry.key)
+        self._announce_soon(group)
+
+    def _announce_soon(self, group: _Group) -> None:
+        if group.timer is None:
+            wait_s = max(group.quiet_until_s - self._clock(), 0)
+            group.timer = asyncio.get_running_loop().call_later(wait_s, self._announce, group)
+
+    def _announce(self, group: _Group) -> None:
+        """Send the changes to members that have the last list, and the whole list to the others."""
+        members, digest, whole = group.members, group.digest, b""
+        joined = [members[key].entry for key in group.changed if key in members]
+        changes = pb.GroupChange(joined=joined, left=group.changed - members.keys(), digest=digest).SerializeToString()
+        for member in members.values():
+            if member.known == digest or member.stream.ending is not None:
+                continue
+            if member.known and member.known == group.announced:
+                _tell(member, changes, digest)
+            elif self._is_settled or not member.known:
+                whole = whole or _whole(group)
+                _tell(member, whole, digest)
+        group.announced, group.timer = digest, None
+        group.changed.clear()
+        group.quiet_until_s = self._clock() + min(_PAUSE_S * len(members), _PAUSE_MAX_S)
+        if not members:
+            del self._groups[group.name, group.scope]
+
+
+def _whole(group: _Group) -> bytes:
+    entries = [member.entry for member in group.members.values()]
+    return pb.GroupChange(whole=True, joined=entries, digest=group.digest).SerializeToString()
+
+
+def _tell(member: _Member, change: bytes, digest: int) -> None:
+    member.known = digest
+    member.stream.notify(pb.Notification(group_changed=change))
+    member.stream.account(len(change))
