@@ -61,6 +61,8 @@ if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Callable
     from pathlib import Path
 
+    from fuseclient.group.cache_group import CacheGroup
+    from fuseclient.group.settings import GroupSettings
     from fuseclient.objects.object_store import ObjectStore
     from fuseclient.session.terms import Terms
     from fuseclient.statistics.meter import RequestMeter
@@ -110,6 +112,7 @@ class MountConfig:
     source: str = ""  # the URL as typed: `mount -a` compares it with the one in fstab
     options: tuple[str, ...] = ()
     cache_bytes: int = 10 << 30  # 0 = no cache on disk
+    group: GroupSettings | None = None
     buffer_bytes: int = 300 << 20
     attr_ttl_s: float = 1.0
     entry_ttl_s: float = 1.0
@@ -130,6 +133,10 @@ class MountConfig:
     def mounts(self) -> bool:
         """Whether this process calls mount(2). Otherwise the mount exists, and accessing it would wait for this process."""
         return self.worker is None or self.worker.mounts
+
+    def has_cache(self, settings: VolumeSettings) -> bool:
+        """A file:// store is cached only for a group: it is on a disk already."""
+        return bool(self.cache_bytes) and (self.group is not None or not is_local(settings.mirror_store or settings.store_url))
 
     def under(self, terms: Terms) -> MountConfig:
         """With the options that a grant implies."""
@@ -200,10 +207,10 @@ async def _serve_parts(
         with store_errors("the volume's object store does not work"):
             store = VolumeStore(meta.settings, UrlSource(meta, time.monotonic))
     else:
-        store = await _open_store(meta, prefix, None if options.read_only else holder)
+        store = await open_store(meta, prefix, None if options.read_only else holder)
     stack.callback(store.close)
     room = QuotaReservation(meta)
-    data = _data_path(config, meta, store, stack, room)
+    data = await _data_path(config, meta, store, stack, room)
     await stack.enter_async_context(storing_status(config.status_socket, data, meta))
     files = _file_system(config, options, meta, data, room)
     meter = await _start_statistics(config, meta, store, data, files, stack)  # they outlast `close`, which may hang
@@ -284,7 +291,7 @@ def _require_outside(config: MountConfig, settings: VolumeSettings) -> None:
     """Refuse a mountpoint that would hide the volume's store or the cache: the mount would wait for itself forever."""
     stores = [url for url in (settings.store_url, settings.mirror_store, settings.previous_store) if url and is_local(url)]
     needed = [(unquote(urlsplit(url).path), "the volume's data") for url in stores]
-    if config.cache_bytes and not is_local(settings.mirror_store or settings.store_url):
+    if config.has_cache(settings):
         needed.append((os.fspath(config.cache_dir), "the block cache"))
     mountpoint = os.path.realpath(config.mountpoint)
     for path, what in needed:
@@ -336,7 +343,7 @@ class ForeignObjects(ClientError):
     """According to the store, another cluster owns the volume's objects, so this mount must not write."""
 
 
-async def _open_store(meta: MetaClient, prefix: str, writer: Holder | None) -> VolumeStore:
+async def open_store(meta: MetaClient, prefix: str, writer: Holder | None) -> VolumeStore:
     """With presigned URLs, the server checks the ownership record, and the mount that it can reach the store."""
     urls = UrlSource(meta, time.monotonic)
     if not urls.is_used:
@@ -360,7 +367,7 @@ def _open_with_keys(settings: VolumeSettings, urls: UrlSource, prefix: str, writ
     return store
 
 
-def _data_path(
+async def _data_path(
     config: MountConfig, meta: MetaClient, store: VolumeStore, stack: contextlib.AsyncExitStack, room: QuotaReservation
 ) -> StoreDataPath:
     try:
@@ -375,22 +382,55 @@ def _data_path(
     except ValueError as error:
         raise ClientError(f"the volume cannot be mounted with these settings: {error}", exit_code=2) from error
     cache = None
-    if config.cache_bytes and not is_local(meta.settings.mirror_store or meta.settings.store_url):
-        try:
-            cache = BlockCache(config.cache_dir, cache_identity(meta.settings, meta.volume_id), config.cache_bytes)
-        except OSError as error:
-            raise ClientError(f"cannot use the cache directory {config.cache_dir}: {error.strerror}") from error
+    if config.has_cache(meta.settings):
+        cache = open_cache(config.cache_dir, config.cache_bytes, meta, in_group=config.group is not None)
         stack.callback(cache.close)
+    group = await _join_group(config, meta, store, settings, cache, stack)
     write_log = None if config.worker is None else config.worker.journal.writes.file
-    data = StoreDataPath(store, MetaSliceService(meta, room), settings, cache=cache, urls=store.urls, log=write_log)
+    data = StoreDataPath(
+        store, MetaSliceService(meta, room), settings, cache=cache, urls=store.urls, log=write_log, group=group
+    )
     if isinstance(meta, LeasingClient):
         meta.router.journal.use(Packer(data.pack_uploader, meta.slice_ids, LoopClock(), settings))
     return data
 
 
-def cache_identity(settings: VolumeSettings, volume_id: int) -> str:
-    """A cache key unique to this volume. Its number alone is not: a new cluster, perhaps on the same store, reuses numbers."""
-    return f"{settings.store_url}#{settings.uuid or volume_id}"
+async def _join_group(
+    config: MountConfig,
+    meta: MetaClient,
+    store: VolumeStore,
+    settings: DataSettings,
+    cache: BlockCache | None,
+    stack: contextlib.AsyncExitStack,
+) -> CacheGroup | None:
+    if config.group is None:
+        return None
+    from fuseclient.group.cache_group import CacheGroup  # here: most mounts need none of its imports
+    from fuseclient.group.settings import seed_of
+
+    seed = seed_of(config.cache_dir, os.fspath(config.mountpoint))
+    group = CacheGroup(config.group, seed, meta, store, settings, cache, store.urls)
+    stack.push_async_callback(group.close)
+    if config.worker is not None and config.worker.is_proven:
+        group.start_behind()
+    else:
+        await group.start()
+    return group
+
+
+def open_cache(directory: Path, limit_bytes: int, meta: MetaClient, *, in_group: bool) -> BlockCache:
+    """Raises ClientError."""
+    identity = cache_identity(meta.settings, meta.volume_id, meta.terms.scope if in_group else "")
+    try:
+        return BlockCache(directory, identity, limit_bytes)
+    except OSError as error:
+        raise ClientError(f"cannot use the cache directory {directory}: {error.strerror}") from error
+
+
+def cache_identity(settings: VolumeSettings, volume_id: int, scope: str = "") -> str:
+    """A cache key unique to this volume. Its number alone is not: a new cluster, perhaps on the same store, reuses numbers.
+    `scope`: of the grant, in a cache group. Its members can put blocks into the cache, which other tenants must not read."""
+    return f"{settings.store_url}#{settings.uuid or volume_id}{scope}"
 
 
 class Driver(Protocol):

@@ -34,6 +34,7 @@ COMMANDS: Final = {
     "mount": "mount.mount",
     "umount": "mount.umount",
     "upgrade": "mount.upgrade",
+    "cache": "cache.cache",
     "stop": "up.stop",
     "top": "observe.top.top",
     "status": "status.status",
@@ -72,7 +73,7 @@ _LOCAL: Final = frozenset(
     ("up", "server", "umount", "upgrade", "stop", "bench", "demo", "version", "install-mount-helper", "profile", "log")
 )
 #: Commands that need only the client port, and so accept a token.
-_WITH_TOKEN: Final = frozenset(("mount", "clone", "compact", "doctor"))
+_WITH_TOKEN: Final = frozenset(("mount", "cache", "clone", "compact", "doctor"))
 #: Commands that are of a class of their own.
 _CLASSES: Final = {"fsck": "FsckCommand"}
 

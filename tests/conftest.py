@@ -24,6 +24,7 @@ REAL: Final = (
     "fuse/",
     "integration/",
     "pairs/",
+    "group/test_mounts",
     "takeover/",
     "csi/test_node_calls",
     "csi/test_node_mounts",

@@ -126,6 +126,17 @@ class BlockCache:
             self._used_now(path, 0)
         return got
 
+    def open(self, key: str) -> tuple[int, int] | None:
+        """A descriptor of the object's file, which the caller closes, and its size. None if it is not on the disk."""
+        path = f"{self._root}/{key}"
+        try:
+            size = os.lstat(path).st_size
+            fd = os.open(path, os.O_RDONLY | os.O_NOFOLLOW | os.O_CLOEXEC)
+        except OSError:
+            return None
+        self._used_now(path, size)
+        return fd, size
+
     def holds(self, key: str) -> bool:
         """Whether the object is on the disk. Does not count as a use."""
         return os.access(f"{self._root}/{key}", os.F_OK)

@@ -1,4 +1,4 @@
-"""Reads blocks from the nearest place: memory, the disk cache, or the object store. It returns only verified data.
+"""Reads blocks from the nearest place: memory, the disk cache, the cache group, or the store. It returns only verified data.
 
 Rules
  - `read_now` answers on the event loop if no waiting is needed: for segments in memory, and for files in the kernel's page
@@ -39,6 +39,7 @@ if TYPE_CHECKING:
     from fuseclient.data.memory import BlockMemory, BlockRef
     from fuseclient.data.settings import DataSettings
     from fuseclient.data.slices import Extent
+    from fuseclient.group.cache_group import CacheGroup
     from fuseclient.objects.object_store import ObjectStore
 
     Buffer = bytes | bytearray | memoryview
@@ -76,7 +77,9 @@ class BlockSource:
         clock: Clock,
         urls: UrlSource | None = None,
         waits: Waits | None = None,
+        group: CacheGroup | None = None,
     ) -> None:
+        self._group = group
         self._waits = waits or Waits()
         self._urls = urls
         self._asking_ahead: dict[BlockRef, asyncio.Task[None]] = {}
@@ -123,7 +126,7 @@ class BlockSource:
         renewals = 0
         while True:
             try:
-                return await self._read(ref, start, length, packed, whole=whole)
+                return await self._read(ref, start, length, packed, place, whole=whole)
             except UrlNeeded as error:
                 renewals += 1
                 if renewals > RENEWALS_MAX:
@@ -140,7 +143,9 @@ class BlockSource:
             return []
         return await self._urls.read(ref, place, start, length)
 
-    async def _read(self, ref: BlockRef, start: int, length: int, packed: Extent | None, *, whole: bool) -> list[Buffer]:
+    async def _read(
+        self, ref: BlockRef, start: int, length: int, packed: Extent | None, place: Place | None, *, whole: bool
+    ) -> list[Buffer]:
         known = self._from_memory(ref, start, length)
         if known is not None:
             return known
@@ -153,11 +158,11 @@ class BlockSource:
         try:
             if wider is not None:
                 try:
-                    segments = await asyncio.shield(self._fetch(ref, *wider))
+                    segments = await asyncio.shield(self._fetch(ref, *wider, place))
                     return cut(segments[first - wider[0] : last + 1 - wider[0]], start & _MASK, length)
                 except BlockCorrupt:
                     pass  # the requested part may be undamaged
-            return cut(await asyncio.shield(self._fetch(ref, first, last - first + 1)), start & _MASK, length)
+            return cut(await asyncio.shield(self._fetch(ref, first, last - first + 1, place)), start & _MASK, length)
         except BlockCorrupt as error:
             raise self._damaged(ref, error) from error
 
@@ -169,7 +174,7 @@ class BlockSource:
             self._asking_ahead[ref] = asyncio.create_task(self._ask_ahead(self._urls, ref, place))
             self._asking_ahead[ref].add_done_callback(_unheard)
         else:
-            self._fetch(ref, 0, 0).add_done_callback(_unheard)
+            self._fetch(ref, 0, 0, place).add_done_callback(_unheard)
         self.prefetches += 1
         return True
 
@@ -180,7 +185,7 @@ class BlockSource:
         try:
             for _ in range(RENEWALS_MAX):
                 try:
-                    await asyncio.shield(self._fetch(ref, 0, 0))
+                    await asyncio.shield(self._fetch(ref, 0, 0, place))
                     return True
                 except UrlNeeded:
                     assert self._urls is not None
@@ -203,7 +208,7 @@ class BlockSource:
     async def _ask_ahead(self, urls: UrlSource, ref: BlockRef, place: Place) -> None:
         try:
             if await urls.for_reading(ref, place) and not self._memory.holds(ref):
-                self._fetch(ref, 0, 0).add_done_callback(_unheard)
+                self._fetch(ref, 0, 0, place).add_done_callback(_unheard)
         finally:
             del self._asking_ahead[ref]
 
@@ -246,21 +251,23 @@ class BlockSource:
             self._memory.add(ref, first, segments)
         return segments
 
-    def _fetch(self, ref: BlockRef, first: int, count: int) -> asyncio.Task[list[bytes]]:
+    def _fetch(self, ref: BlockRef, first: int, count: int, place: Place | None) -> asyncio.Task[list[bytes]]:
         """The task that fetches these segments, shared by all readers. count 0: the whole block."""
         wanted = (ref, first, count)
         task = self._fetching.get(wanted)
         if task is None:
-            task = asyncio.get_running_loop().create_task(self._run(wanted))
+            task = asyncio.get_running_loop().create_task(self._run(wanted, place))
             self._fetching[wanted] = task
         return task
 
-    async def _run(self, wanted: tuple[BlockRef, int, int]) -> list[bytes]:
+    async def _run(self, wanted: tuple[BlockRef, int, int], place: Place | None) -> list[bytes]:
         ref, first, count = wanted
         run = asyncio.get_running_loop().run_in_executor
         wait = self._waits.begin()
         try:
-            if count:
+            if self._group is not None and (shared := await self._from_group(self._group, ref, first, count, place)):
+                segments = shared
+            elif count:
                 segments, trailer = await self._insist(ref, lambda: run(self._threads, self._load_range, ref, first, count))
                 self._remember(ref, trailer)
                 self._promote(ref)
@@ -271,6 +278,26 @@ class BlockSource:
         finally:
             self._waits.end(wait)
             del self._fetching[wanted]
+
+    async def _from_group(
+        self, group: CacheGroup, ref: BlockRef, first: int, count: int, place: Place | None
+    ) -> list[bytes] | None:
+        """None if the disk cache has the block, or the group does not return it. A member with a weight keeps no copies, so
+        that the caches add up."""
+        cache, key = self._cache, self._key(ref)
+        if cache is not None and cache.holds(key):
+            return None
+        if count:
+            return await group.read(ref, place, first, count)
+        found = await group.read_whole(ref, place)
+        if found is None:
+            return None
+        data, segments = found
+        if cache is not None and ref in self._keeping:
+            await asyncio.get_running_loop().run_in_executor(self._threads, cache.put, key, (data,))
+        elif cache is not None and not group.settings.weight:
+            cache.add(key, (data,))
+        return segments
 
     def _promote(self, ref: BlockRef) -> None:
         """Fetch a whole block if small ranges of it are read repeatedly."""

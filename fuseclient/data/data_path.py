@@ -38,6 +38,7 @@ if TYPE_CHECKING:
     from fuseclient.data.slices import NewSlice
     from fuseclient.data.url_source import UrlSource
     from fuseclient.data.writer import WriteLog
+    from fuseclient.group.cache_group import CacheGroup
     from fuseclient.objects.object_store import ObjectStore
     from fuseclient.session.slice_service import MetaSliceService
 
@@ -72,12 +73,14 @@ class StoreDataPath:
         threads: Executor | None = None,
         urls: UrlSource | None = None,
         log: Callable[[int], WriteLog] | None = None,
+        group: CacheGroup | None = None,
     ) -> None:
         """`threads` replaces all thread pools. `urls`: those that `store` uses. `log`: makes one for an inode."""
         if not checksums_are_fast():
             _log.warning("checksums are computed in Python: reading and writing will be very slow")
         self.on_commit: Callable[[Attr, bool], None] | None = None
         self.observer: ReadObserver | None = None
+        self.group = group
         self._settings = settings
         self._service = service
         self._clock = clock or LoopClock()
@@ -89,11 +92,13 @@ class StoreDataPath:
         self._upload_threads = threads or ThreadPoolExecutor(settings.upload_threads, thread_name_prefix="upload")
         self._read_threads = threads or ThreadPoolExecutor(settings.read_threads, thread_name_prefix="fetch")
         self.fetches, self.uploads = Waits(), Waits()  # without those of compaction
-        self._source = BlockSource(store, settings, self._memory, cache, self._read_threads, self._clock, urls, self.fetches)
-        self._uploader = Uploader(store, settings, cache, self._upload_threads, self._clock, urls, self.uploads)
+        self._source = BlockSource(
+            store, settings, self._memory, cache, self._read_threads, self._clock, urls, self.fetches, group
+        )
+        self._uploader = Uploader(store, settings, cache, self._upload_threads, self._clock, urls, self.uploads, group)
         self._pack_threads = threads or ThreadPoolExecutor(_PACK_THREADS, thread_name_prefix="pack")
         #: For the packs of small files. Other mounts may wait for them, so they must not queue behind large files.
-        self.pack_uploader = Uploader(store, settings, cache, self._pack_threads, self._clock, urls, self.uploads)
+        self.pack_uploader = Uploader(store, settings, cache, self._pack_threads, self._clock, urls, self.uploads, group)
         self._store = store
         self._compaction_threads = threads or ThreadPoolExecutor(1, thread_name_prefix="compact")
         self._compaction_source: BlockSource | None = None
@@ -163,7 +168,7 @@ class StoreDataPath:
 
     def stats(self) -> dict[str, int]:
         """Counters and gauges, for users and for metrics."""
-        cache = self._cache
+        cache, group = self._cache, self.group
         return {
             "dirty_bytes": self._budget.used,
             "dirty_bytes_peak": self._budget.peak,
@@ -172,11 +177,13 @@ class StoreDataPath:
             "memory_bytes": self._memory.used,
             "memory_hits": self._source.memory_hits,
             "memory_misses": self._source.memory_misses,
-            "fetched_bytes": self._source.fetched_bytes,
+            "fetched_bytes": self._source.fetched_bytes + (group.fetched_bytes if group else 0),
             "prefetched_blocks": self._source.prefetches,
             "cache_bytes": cache.used if cache else 0,
             "cache_hits": cache.hits if cache else 0,
             "cache_misses": cache.misses if cache else 0,
+            "group_hits": group.hits if group else 0,
+            "group_misses": group.misses if group else 0,
             "open_files": len(self._files),
             "compacted_pieces": self._compaction.gain.pieces,
             "compacted_bytes": self._compaction.gain.copied_bytes,

@@ -22,12 +22,13 @@ from fuseclient.objects.object_store import ObjectDenied, ObjectStoreError, Obje
 from fuseclient.statistics.durations import Waits
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Coroutine
+    from collections.abc import Callable, Coroutine, Sequence
     from concurrent.futures import Executor
 
     from fuseclient.clock import Clock
     from fuseclient.data.block_cache import BlockCache
     from fuseclient.data.settings import DataSettings
+    from fuseclient.group.cache_group import CacheGroup
     from fuseclient.objects.block import Buffer
     from fuseclient.objects.object_store import ObjectStore
 
@@ -52,7 +53,9 @@ class Uploader:
         clock: Clock,
         urls: UrlSource | None = None,
         waits: Waits | None = None,
+        group: CacheGroup | None = None,
     ) -> None:
+        self._group = group
         self._waits = waits or Waits()
         self._urls = urls
         self._store = store
@@ -106,21 +109,25 @@ class Uploader:
 
     async def _attempt(self, key: str, payload: Buffer, block_id: BlockId) -> None:
         """Raises ObjectStoreError."""
+        ref = BlockRef(block_id.slice, block_id.number, block_id.size)
         for left in reversed(range(RENEWALS_MAX)):
             if self._urls is not None and self._urls.is_used:
-                await self._urls.for_writing(BlockRef(block_id.slice, block_id.number, block_id.size))
+                await self._urls.for_writing(ref)
             try:
-                await asyncio.get_running_loop().run_in_executor(self._threads, self._put, key, payload, block_id)
+                parts = await asyncio.get_running_loop().run_in_executor(self._threads, self._put, key, payload, block_id)
+                if self._group is not None:
+                    await self._group.offer(ref, parts)
                 return
             except UrlNeeded:
                 if not left:
                     raise
 
-    def _put(self, key: str, payload: Buffer, block_id: BlockId) -> None:
+    def _put(self, key: str, payload: Buffer, block_id: BlockId) -> Sequence[Buffer]:
         parts = self._settings.codec.encode(payload, block_id)
         self._store.put(key, parts)
-        if self._cache is not None:
+        if self._cache is not None and (self._group is None or not self._group.settings.weight):
             self._cache.add(key, parts)
+        return parts
 
     async def discard(self, slice_id: int, size: int) -> None:
         """Remove the objects of a slice that was never committed. A failure leaves garbage, which is harmless."""

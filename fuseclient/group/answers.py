@@ -65,7 +65,12 @@ class Answers:
     """`holdings`: None if this member has no weight. `receiving`: the blocks that it reads from others."""
 
     def __init__(
-        self, data: DataSettings, settings: GroupSettings, holdings: Holdings | None, receiving: Lingering[Transfer], rights: Rights
+        self,
+        data: DataSettings,
+        settings: GroupSettings,
+        holdings: Holdings | None,
+        receiving: Lingering[Transfer],
+        rights: Rights,
     ) -> None:
         self._objects = data.objects
         self._block_bytes = data.block_bytes

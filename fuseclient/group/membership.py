@@ -40,6 +40,7 @@ class Membership:
         self.members: dict[bytes, Member] = {}
         self.placement = Placement(())
         self.refusal = ""  # why the service has refused the last attempt
+        self.has_left = asyncio.Event()
         self._digest = 0
         self._changed = asyncio.Event()  # never stays set
         self._joining: asyncio.Task[None] | None = None
@@ -58,6 +59,7 @@ class Membership:
         if self._joining is not None:
             self._joining.cancel()
         self._set({})
+        self.has_left.set()
 
     async def find(self, key: bytes, wait_s: float) -> Member | None:
         """The member with this key. Its entry may still be on its way here."""
@@ -86,7 +88,9 @@ class Membership:
     async def _insist(self) -> None:
         while True:
             try:
-                await self._meta.read(pb.Request(join_group=pb.JoinGroup(name=self._name, member=self._entry, known=self._digest)))
+                await self._meta.read(
+                    pb.Request(join_group=pb.JoinGroup(name=self._name, member=self._entry, known=self._digest))
+                )
             except FsError as error:
                 why = "the metadata servers have no cache groups; upgrade them" if error.errno == errno.ENOSYS else error.detail
                 if why != self.refusal:

@@ -1,7 +1,7 @@
 """Sends requests to other members, keeps the connections, and avoids members that have failed.
 
 A member that fails is left alone. After a pause a background task pings it, so readers never wait for it a second time while
-it is dead or frozen. The pause doubles with each failure, and is long for a member that lies or is slow: it would answer a ping.
+it is dead or frozen. The pause doubles with each failure. It is long for a slow or lying member, which would answer a ping.
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
 """Lets members pass on a block while they receive it, so that an owner sends only a few copies, however many members ask.
 
-The owner sends a block to FANOUT members at a time. It refers further ones to those that asked before them, FANOUT to each. So a
+The owner sends a block to FANOUT members at a time. It refers the others to those that asked earlier, FANOUT to each. So a
 thousand members form a tree of five levels, through which the bytes flow at once.
 """
 

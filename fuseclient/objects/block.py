@@ -214,6 +214,11 @@ def segment_range(trailer: Trailer, first: int, count: int) -> tuple[int, int]:
     return start, trailer.starts[min(first + count, len(trailer.crcs))] - start
 
 
+def locate(tail: bytes, block: BlockId, first: int, count: int) -> tuple[int, int]:
+    """Like segment_range, without a key. `tail`: as for parse_trailer. Raises BlockCorrupt."""
+    return segment_range(_parse(tail, block), first, count)
+
+
 def verify(trailer: Trailer, first: int, data: Buffer) -> list[bytes]:
     """Verify `data`, which holds whole stored segments from number `first` on, and return their payload. Raises
     BlockCorrupt."""

@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 
 from fuseclient.errors import ClientError
+from fuseclient.group.settings import GroupSettings
 from fuseclient.volume_url import VolumeUrl
 from keelfs import __version__
 from keelfs.background import Ready, start_in_background
@@ -23,6 +24,7 @@ from keelfs.logs import configure_logs
 from keelfs.mounting.mounted import MountRecord, log_path, socket_path, state_path, statistics_socket_path
 from keelfs.quantity import parse_duration, parse_size
 from keelfs.settings import TOKEN_VARIABLE, settings
+from protos.group_limits import WEIGHT_MAX
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Callable, Iterator, Sequence
@@ -66,6 +68,24 @@ TakeoverOption = Annotated[
 ]
 StateDirOption = Annotated[str, typer.Option(help="Directory of the takeover journal; implies --takeover.")]
 AttachOption = Annotated[bool, typer.Option("--attach", help="Serve a mount that another process has made; needs --state-dir.")]
+CacheDirOption = Annotated[str, typer.Option(help="Directory of the block cache.", show_default="/var/cache/keelfs")]
+GroupWeightOption = Annotated[
+    int | None,
+    typer.Option(
+        help="This member's share of the group's blocks; 0 = none.",
+        show_default="the cache's size in GiB",
+        min=0,
+        max=WEIGHT_MAX,
+    ),
+]
+GroupListenOption = Annotated[
+    str,
+    typer.Option(
+        metavar="HOST[:PORT]",
+        help="Where other members reach this one.",
+        show_default="a free port, on the route to the servers",
+    ),
+]
 
 
 def mountpoint_argument(text: str) -> Any:
@@ -80,7 +100,8 @@ def mount_in_background(url: str, mountpoint: Path, arguments: Sequence[str]) ->
     say(f"{url} is mounted on {mountpoint} (process {pid}, log {log})")
 
 
-def _cache_dir(text: str) -> Path:
+def cache_directory(text: str) -> Path:
+    """The directory that an option or setting names, or the default one."""
     if text:
         return Path(text)
     return Path("/var/cache/keelfs") if os.geteuid() == 0 else Path.home() / ".cache/keelfs"
@@ -106,8 +127,11 @@ def mount(
     background: BackgroundOption = False,
     options: KernelOptions = [],  # noqa: B006
     read_only: Annotated[bool, typer.Option("--read-only", help="Mount read-only, as -o ro does.")] = False,
-    cache_dir: Annotated[str, typer.Option(help="Directory of the block cache.", show_default="/var/cache/keelfs")] = "",
+    cache_dir: CacheDirOption = "",
     cache_size: Annotated[str, typer.Option(help="Largest size of the block cache; 0 = no cache.", show_default="10GiB")] = "",
+    cache_group: Annotated[str, typer.Option(metavar="NAME", help="Share the block cache with this group.")] = "",
+    group_weight: GroupWeightOption = None,
+    group_listen: GroupListenOption = "",
     buffer_size: Annotated[str, typer.Option(help="Memory for write buffers and read-ahead.", show_default="300MiB")] = "",
     attr_cache: AttrCacheOption = "",
     entry_cache: EntryCacheOption = "",
@@ -140,14 +164,16 @@ def mount(
 
     from fuseclient.mount import MountConfig
 
-    with _reporting(Ready(ready_fd)) as ready:
+    with reporting(Ready(ready_fd)) as ready:
+        cache_bytes = parse_size(cache_size or defaults.cache_size)
         config = MountConfig(
             url=VolumeUrl.parse(url),
             source=url,
             mountpoint=mountpoint,
             options=_mount_options(options, read_only),
-            cache_dir=_cache_dir(cache_dir or defaults.cache_dir),
-            cache_bytes=parse_size(cache_size or defaults.cache_size),
+            cache_dir=cache_directory(cache_dir or defaults.cache_dir),
+            cache_bytes=cache_bytes,
+            group=GroupSettings.given(cache_group, group_weight, group_listen, cache_bytes),
             buffer_bytes=parse_size(buffer_size or defaults.buffer_size),
             attr_ttl_s=parse_duration(attr_cache or defaults.attr_cache),
             entry_ttl_s=parse_duration(entry_cache or defaults.entry_cache),
@@ -170,7 +196,8 @@ def mount(
 
 
 @contextlib.contextmanager
-def _reporting(ready: Ready) -> Iterator[Ready]:
+def reporting(ready: Ready) -> Iterator[Ready]:
+    """Pass an error on to the command that waits for this process."""
     try:
         yield ready
     except (ClientError, typer.BadParameter) as error:

@@ -121,7 +121,9 @@ class ObjectRequests:
             if not is_readable:
                 break
             blocks.append(Block(m.slice, start // block_bytes, len(held)))
-        return pb.Response(count=len(blocks)) if objects is None else pb.Response(urls=await objects.sign(blocks, writing=False))
+        return (
+            pb.Response(count=len(blocks)) if objects is None else pb.Response(urls=await objects.sign(blocks, writing=False))
+        )
 
     async def read_block(self, stream: Stream, m: pb.ReadBlock) -> pb.Response:
         _, extent = self._extent(stream, m)

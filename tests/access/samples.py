@@ -131,6 +131,7 @@ def other_requests(there: Sample) -> dict[str, Any]:
         "ask for a clone": pb.CloneProgress(seq=1),
         "return quota": pb.ReturnRoom(pool=1),
         "lease numbers": pb.LeaseIds(kind=1, count=1),
+        "join a cache group": pb.JoinGroup(name="g", member=pb.GroupMember(key=bytes(32), host="::1", port=1)),
         "probe the store": pb.ProbeStore(writing=True),
         "get URLs to upload": pb.SliceUrls(slice=1, size=1),
         "note reads": pb.NoteReads(inodes=[there.file], atime_ns=1 << 62),
