@@ -1,6 +1,7 @@
 """The link between the store and all other hosts: one rate in each direction, shared by all, and a round trip of 25 ms.
 
-The other hosts reach each other without a limit or a delay. A process on the store's own host bypasses the link.
+The other hosts reach each other without a limit or a delay. A mount on the store's own host has no delay to the store or to
+the metadata.
 """
 
 from __future__ import annotations
@@ -21,6 +22,7 @@ if TYPE_CHECKING:
     from jepsen.network import Lab
 
 STORE: Final = "store"  # a host
+META: Final = "meta"  # the host of the metadata
 ROUND_TRIP_S: Final = 0.025
 DELAY_COMMAND: Final = (sys.executable, "-m", "bench.models.delay", str(ROUND_TRIP_S))
 _MTU: Final = "9000"  # as in the networks of clouds
@@ -39,7 +41,8 @@ class Link:
             self._on(host, "ip", "link", "set", "eth0", "mtu", _MTU)
             # Linux's default, whatever this machine has chosen.
             self._on(host, "ip", "route", "replace", f"{address.rpartition('.')[0]}.0/24", "dev", "eth0", "congctl", "cubic")
-        self._on(STORE, "iptables", "-w", "-A", "INPUT", "-i", "eth0", "-p", "tcp", "-j", "NFQUEUE", "--queue-num", str(QUEUE))
+        delayed = ("-i", "eth0", "!", "-s", lab.address[META], "-p", "tcp")
+        self._on(STORE, "iptables", "-w", "-A", "INPUT", *delayed, "-j", "NFQUEUE", "--queue-num", str(QUEUE))
 
     def _on(self, host: str, *command: str) -> str:
         return run([*self._lab.prefix(host), *command])

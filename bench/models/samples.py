@@ -14,8 +14,8 @@ from typing import TYPE_CHECKING, Final
 
 from bench.models import jobs
 from bench.models.figures import Figure
-from bench.models.link import STORE
-from bench.models.site import CACHE_MIB, KEY, META
+from bench.models.link import META, STORE
+from bench.models.site import CACHE_MIB, KEY
 from bench.processes import with_descendants
 from bench.programs import BenchError, run
 from bench.systems import with_juicefs

@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from bench.models import jobs
-from bench.models.link import DELAY_COMMAND, STORE, Link
+from bench.models.link import DELAY_COMMAND, META, STORE, Link
 from bench.processes import busy_s, cpu_s
 from bench.programs import BenchError, run, spawn, stop, wait_until
 from jepsen.network import Lab
@@ -26,7 +26,6 @@ if TYPE_CHECKING:
     import subprocess
     from collections.abc import Callable, Iterator, Sequence
 
-META: Final = "meta"  # a host
 VOLUME: Final = "models"
 KEY: Final = "benchmark"  # MinIO's user and password, in a network that nothing else reaches
 CACHE_MIB: Final = 10240
