@@ -66,6 +66,7 @@ GROUPS: Final[tuple[tuple[str, ...], ...]] = (
     ("tests/csi",),
     ("tests/activity",),
     ("tests/kernel",),
+    ("tests/sealing",),
 )
 
 #: Folders and files of tests/ that create volumes and mount them.

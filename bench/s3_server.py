@@ -60,6 +60,8 @@ class Bucket:
         data = self._objects.get(key)
         if data is None:
             return Answer(HTTPStatus.NOT_FOUND, b"<Error><Code>NoSuchKey</Code></Error>")
+        if last := re.fullmatch(r"bytes=-(\d+)", byte_range):
+            byte_range = f"bytes={max(len(data) - int(last[1]), 0)}-"
         asked = re.fullmatch(r"bytes=(\d+)-(\d*)", byte_range)
         if asked is None:
             return Answer(body=data)

@@ -38,6 +38,7 @@ from fuseclient.kernel import mount as kernel_mount
 from fuseclient.kernel.loop import KernelDriver
 from fuseclient.kernel.negotiation import WANTED, DriverOptions
 from fuseclient.kernel.protocol import InitFlag
+from fuseclient.keys.keyring import unlocked_keyring
 from fuseclient.lease.leasing_client import LeasingClient
 from fuseclient.lease.packer import Packer
 from fuseclient.objects import ownership
@@ -63,6 +64,8 @@ if TYPE_CHECKING:
 
     from fuseclient.group.cache_group import CacheGroup
     from fuseclient.group.settings import GroupSettings
+    from fuseclient.keys.key_source import KeySource
+    from fuseclient.objects.codec import Codec
     from fuseclient.objects.object_store import ObjectStore
     from fuseclient.session.terms import Terms
     from fuseclient.statistics.meter import RequestMeter
@@ -122,6 +125,7 @@ class MountConfig:
     squash: Squash = Squash()  # noqa: RUF009  # a tuple: immutable
     driver: str = "kernel"
     access: Access = field(default_factory=Access)
+    keys: KeySource | None = None  # of an encrypted volume
     status_socket: Path | None = None  # storing_status.py
     version: str = ""  # for reports
     statistics: bool = True
@@ -201,6 +205,7 @@ async def _serve_parts(
     options = config.mount_options()
     if config.mounts:
         _require_outside(config, meta.settings)
+    keyring = await unlocked_keyring(meta, config.keys)
     holder = Holder(meta.cluster, meta.settings.uuid)
     prefix = meta.settings.objects(config.url.volume).prefix
     if worker is not None and worker.is_proven:  # a takeover must not wait for the store
@@ -210,13 +215,14 @@ async def _serve_parts(
         store = await open_store(meta, prefix, None if options.read_only else holder)
     stack.callback(store.close)
     room = QuotaReservation(meta)
-    data = await _data_path(config, meta, store, stack, room)
+    data = await _data_path(config, meta, store, stack, room, keyring.codec)
     await stack.enter_async_context(storing_status(config.status_socket, data, meta))
     files = _file_system(config, options, meta, data, room)
     meter = await _start_statistics(config, meta, store, data, files, stack)  # they outlast `close`, which may hang
     stack.push_async_callback(files.close)
     _follow_settings(meta, store, data, files, options)
     if worker is not None:
+        worker.journal.writes.encrypt_with(keyring.data_keys.values())
         await worker.recover(data, files, config.buffer_bytes // 2)
     await files.learn_root()
     if not options.read_only and meta.terms.read_write:
@@ -273,9 +279,10 @@ def _follow_settings(
 ) -> None:
     """Apply the volume's settings and the grant's terms, now and when they change. `dirsync` needs nothing here: the leader
     grants no leases."""
-    first = meta.terms
+    first, follow_keys = meta.terms, meta.on_settings
 
     def follow(settings: VolumeSettings) -> None:
+        follow_keys(settings)
         store.follow(settings)
         files.set_sync(options.sync or settings.durability is Durability.SYNC)
         files.set_terms(meta.terms)
@@ -368,7 +375,12 @@ def _open_with_keys(settings: VolumeSettings, urls: UrlSource, prefix: str, writ
 
 
 async def _data_path(
-    config: MountConfig, meta: MetaClient, store: VolumeStore, stack: contextlib.AsyncExitStack, room: QuotaReservation
+    config: MountConfig,
+    meta: MetaClient,
+    store: VolumeStore,
+    stack: contextlib.AsyncExitStack,
+    room: QuotaReservation,
+    codec: Codec,
 ) -> StoreDataPath:
     try:
         settings = DataSettings(
@@ -378,6 +390,7 @@ async def _data_path(
             block_bytes=meta.settings.block_bytes,
             inline_bytes=meta.settings.inline_bytes,
             buffer_bytes=config.buffer_bytes,
+            codec=codec,
         )
     except ValueError as error:
         raise ClientError(f"the volume cannot be mounted with these settings: {error}", exit_code=2) from error

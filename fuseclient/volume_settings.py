@@ -11,6 +11,8 @@ from enum import StrEnum
 from typing import TYPE_CHECKING, Final, TypeVar
 
 from fuseclient.errors import ClientError
+from fuseclient.keys.encryption import Encryption
+from fuseclient.objects.compression import Compression
 from fuseclient.objects.layout import ObjectNames, Origin
 
 if TYPE_CHECKING:
@@ -54,10 +56,12 @@ class VolumeSettings:
     previous_store: str = ""  # the store before a move or promotion, for objects not copied yet (`far_store` in the JSON)
     durability: Durability = Durability.ASYNC
     data_access: DataAccess = DataAccess.DIRECT
+    compression: Compression | None = None  # of new objects; None if the volume never had any
+    encryption: Encryption | None = None
 
     def objects(self, volume: str) -> ObjectNames:
         """The names of the volume's objects. `volume`: its name."""
-        return ObjectNames(self.prefix or volume, self.origins, self.uuid)
+        return ObjectNames(self.prefix or volume, self.origins, self.uuid, self.compression is not None)
 
     @classmethod
     def parse(cls, text: str) -> VolumeSettings:
@@ -91,7 +95,28 @@ class VolumeSettings:
             raise _wrong("'near_store' or 'far_store' is not a string")
         durability = _choice(found, "durability", Durability.ASYNC)
         access = _choice(found, "data_access", DataAccess.DIRECT)
-        return cls(store, block, inline, acl, uuid, found, prefix, origins, mirror, previous, durability, access)
+        compression = _choice(found, "compression", Compression.NONE) if "compression" in found else None
+        try:
+            encryption = Encryption.parse(found.pop("encryption")) if "encryption" in found else None
+        except ValueError as error:
+            raise _wrong(f"'encryption' is invalid: {error}") from None
+        inline = inline if encryption is None else 0  # whatever the server says: inline data is plain
+        return cls(
+            store,
+            block,
+            inline,
+            acl,
+            uuid,
+            found,
+            prefix,
+            origins,
+            mirror,
+            previous,
+            durability,
+            access,
+            compression,
+            encryption,
+        )
 
 
 def _choice(found: dict[str, object], key: str, default: _Choice) -> _Choice:

@@ -60,6 +60,7 @@ COMMANDS: Final = {
     "volume": "volume.app",
     "backup": "backup.app",
     "quota": "quota.app",
+    "key": "key.app",
     "token": "token.app",
     "certs": "certs.app",
     "grant": "grant.app",
@@ -74,6 +75,8 @@ _LOCAL: Final = frozenset(
 )
 #: Commands that need only the client port, and so accept a token.
 _WITH_TOKEN: Final = frozenset(("mount", "cache", "clone", "compact", "doctor"))
+#: Commands that accept the key of an encrypted volume.
+_WITH_KEY: Final = frozenset(("format", "mount", "compact", "fsck"))
 #: Commands that are of a class of their own.
 _CLASSES: Final = {"fsck": "FsckCommand"}
 
@@ -99,8 +102,9 @@ def make_app(names: Iterable[str] = COMMANDS) -> typer.Typer:
         elif name in _LOCAL:
             app.command(name)(command)
         else:
-            from keelfs.commands.connection import reaching, with_token
+            from keelfs.commands.connection import reaching, with_key, with_token
 
+            command = with_key(command) if name in _WITH_KEY else command
             kind = getattr(module, _CLASSES[name]) if name in _CLASSES else None
             app.command(name, cls=kind)(reaching(with_token(command) if name in _WITH_TOKEN else command))
     return app

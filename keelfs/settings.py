@@ -15,6 +15,7 @@ from pydantic import ValidationError
 from pydantic_settings import BaseSettings, PydanticBaseSettingsSource, SettingsConfigDict, TomlConfigSettingsSource
 
 from fuseclient.errors import ClientError
+from fuseclient.keys.key_source import KEY_VARIABLE, KeySource, forbid_core_dumps
 from fuseclient.session.token_source import TokenSource, token_in
 from fuseclient.tls import Access, TlsFiles
 from keelfs import own_certificates
@@ -65,6 +66,8 @@ class Settings(BaseSettings):
     tls_key: str = ""
     insecure: bool = False  # plain text to other machines
     token_file: str = ""  # a token instead of the certificate; KEELFS_TOKEN may hold the token itself
+    key_file: str = ""  # the key of an encrypted volume; KEELFS_KEY may hold the key itself
+    key_command: str = ""  # prints that key
     statistics: bool = True  # servers and mounts count their operations, and mounts report them
     log_level: str = "info"
     log_format: str = "console"
@@ -90,6 +93,17 @@ class Settings(BaseSettings):
         if TOKEN_VARIABLE in os.environ:
             return TokenSource(token_in(os.fsencode(os.environ[TOKEN_VARIABLE]), TOKEN_VARIABLE))
         return TokenSource.of_file(Path(self.token_file)) if self.token_file else None
+
+    def key_source(self) -> KeySource | None:
+        """Where the key of an encrypted volume comes from, if one is given. Such a process leaves no core file."""
+        if KEY_VARIABLE in os.environ:
+            source = KeySource(text=os.fsencode(os.environ[KEY_VARIABLE]))
+        elif self.key_file or self.key_command:
+            source = KeySource(self.key_file and os.path.abspath(self.key_file), self.key_command)
+        else:
+            return None
+        forbid_core_dumps()
+        return source
 
     @classmethod
     def settings_customise_sources(

@@ -10,6 +10,7 @@ backup_interval_s, backup_count   how often the metadata is saved to the store (
 trash_days       for how many days what is removed can be had back, 0 = not at all
 durability       the mount option that applies to all mounts: dirsync or sync; with async each mount chooses
 data_access      direct: mounts have keys of the store; presigned: they get URLs from the leader
+compression, encryption   of objects (core/data/sealing.py). Both are absent if the volume never had any
 
 backup_last_s and backup_error are noted with them: when the last backup was made, and why the last attempt failed.
 The server adds `uuid`, which nobody gives: it tells a volume from another that had the same name, store and slice numbers,
@@ -25,6 +26,8 @@ import re
 from typing import TYPE_CHECKING, Any, Final
 from urllib.parse import parse_qsl, urlsplit
 
+from metaserver.core.data import sealing
+from metaserver.core.errors import FsError
 from metaserver.core.model import CHUNK_BYTES, DURABILITIES, INLINE_MAX, TRASH_DAYS_MAX
 from metaserver.errors import AdminError
 
@@ -173,12 +176,34 @@ def fill(settings_json: str, uuid: str) -> str:
         raise SettingsError(f"settings are not JSON: {error}") from error
     if not isinstance(given, dict):
         raise SettingsError("settings must be a JSON object")
-    unknown = sorted(set(given) - set(_FIELDS))
+    known = [*_FIELDS, *sorted(sealing.SETTINGS)]
+    unknown = sorted(set(given) - set(known))
     if unknown:
-        raise SettingsError(f"unknown settings: {', '.join(unknown)[:200]}; known are {', '.join(_FIELDS)}")
+        raise SettingsError(f"unknown settings: {', '.join(unknown)[:200]}; known are {', '.join(known)}")
     filled = {name: check(given.get(name, default)) for name, (default, check) in _FIELDS.items()}
     _presigned_store(filled)
+    filled |= _sealing(given)
     return json.dumps(filled | {"uuid": uuid}, sort_keys=True, separators=(",", ":"))
+
+
+def _sealing(given: dict[str, Any]) -> dict[str, Any]:
+    found: dict[str, Any] = {}
+    try:
+        if "compression" in given:
+            found["compression"] = sealing.check_compression(given["compression"])
+        if "encryption" in given:
+            found |= {"encryption": sealing.check_encryption(given["encryption"]), "inline_bytes": 0}
+    except FsError as error:
+        raise SettingsError(error.detail) from error
+    return found
+
+
+def sealing_in(settings_json: str) -> frozenset[str]:
+    """Which of `compression` and `encryption` these settings, or changes of settings, have. Neither if they are invalid."""
+    try:
+        return sealing.SETTINGS.intersection(json.loads(settings_json).keys())
+    except (ValueError, AttributeError, RecursionError):
+        return frozenset()
 
 
 def block_bytes(settings_json: str) -> int:

@@ -141,6 +141,7 @@ class Attach(_message.Message):
     NEW_SECRET_FIELD_NUMBER: _builtins.int
     TOKEN_FIELD_NUMBER: _builtins.int
     ON_BEHALF_FIELD_NUMBER: _builtins.int
+    UNSEALS_FIELD_NUMBER: _builtins.int
     DIAGNOSTIC_FIELD_NUMBER: _builtins.int
     volume: _builtins.str
     subdir: _builtins.bytes
@@ -164,6 +165,8 @@ class Attach(_message.Message):
     """for a new session: 32 random bytes, its secret. Sent again, they give the same session again"""
     token: _builtins.str
     """counts instead of the connection's certificate (docs/GRANTS.md)"""
+    unseals: _builtins.bool
+    """this client knows compressed and encrypted volumes; others are refused there"""
     diagnostic: _builtins.bool
     """a new session that disturbs no mount: it recalls no lease, and replaces no session of its identity"""
     @_builtins.property
@@ -191,11 +194,12 @@ class Attach(_message.Message):
         new_secret: _builtins.bytes = ...,
         token: _builtins.str = ...,
         on_behalf: Global___OnBehalf | None = ...,
+        unseals: _builtins.bool = ...,
         diagnostic: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["on_behalf", b"on_behalf"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["acknowledges", b"acknowledges", "client", b"client", "consistency", b"consistency", "diagnostic", b"diagnostic", "leases", b"leases", "new_secret", b"new_secret", "on_behalf", b"on_behalf", "open_inodes", b"open_inodes", "protocol", b"protocol", "relayed", b"relayed", "secret", b"secret", "session", b"session", "subdir", b"subdir", "token", b"token", "volume", b"volume"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["acknowledges", b"acknowledges", "client", b"client", "consistency", b"consistency", "diagnostic", b"diagnostic", "leases", b"leases", "new_secret", b"new_secret", "on_behalf", b"on_behalf", "open_inodes", b"open_inodes", "protocol", b"protocol", "relayed", b"relayed", "secret", b"secret", "session", b"session", "subdir", b"subdir", "token", b"token", "unseals", b"unseals", "volume", b"volume"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1114,24 +1118,30 @@ Global___ProbeStore: _TypeAlias = ProbeStore  # noqa: Y015
 
 @_typing.final
 class SliceUrls(_message.Message):
+    """of a leased, uncommitted slice -> urls"""
+
     DESCRIPTOR: _descriptor.Descriptor
 
     SLICE_FIELD_NUMBER: _builtins.int
     BLOCK_FIELD_NUMBER: _builtins.int
     SIZE_FIELD_NUMBER: _builtins.int
+    STORED_BYTES_FIELD_NUMBER: _builtins.int
     slice: _builtins.int
     block: _builtins.int
     size: _builtins.int
+    stored_bytes: _builtins.int
+    """the length of the object; 0 = that of a plain one"""
     def __init__(
         self,
         *,
         slice: _builtins.int = ...,
         block: _builtins.int = ...,
         size: _builtins.int = ...,
+        stored_bytes: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["block", b"block", "size", b"size", "slice", b"slice"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["block", b"block", "size", b"size", "slice", b"slice", "stored_bytes", b"stored_bytes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -29,6 +29,7 @@ REAL: Final = (
     "csi/test_node_calls",
     "csi/test_node_mounts",
     "fsck/live/",
+    "sealing/test_live",
     "monitoring/test_live",
     "dashboard/test_browser",
     "keelfs/test_cli_",

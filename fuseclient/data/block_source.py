@@ -243,9 +243,9 @@ class BlockSource:
             if self._nowait.read_nowait(key, start, view) != length:
                 return None
             segments = block.verify(trailer, first, view)
-        except BlockCorrupt:
+        except (BlockCorrupt, FsError):
             self._trailers.pop(ref, None)
-            return None  # the slow path drops the damaged block and reads it again
+            return None  # the slow path drops a damaged block and reads it again, or looks for a new key
         if count == 1:
             # Small reads of one place tend to be repeated; large ones are as fast from the page cache.
             self._memory.add(ref, first, segments)

@@ -164,12 +164,12 @@ class Compactor:
             if len(data) != one.length:
                 raise FsError(errno.EIO, f"inline slice {one.slice} has fewer than {one.off + one.length} bytes")
             return data
-        found = b""
+        found: list[bytes | bytearray | memoryview] = []
         for index, start, length, size in block_ranges(one.size, one.off, one.length, self._block_bytes):
             ref = BlockRef(one.slice, index, size)
             here = self._source.read_now(ref, start, length)
-            found += b"".join(await self._source.read(ref, start, length, place=place, whole=True) if here is None else here)
-        return found
+            found += await self._source.read(ref, start, length, place=place, whole=True) if here is None else here
+        return b"".join(found)
 
     async def _give_up(self, number: int, size: int) -> None:
         self._service.settled(number)

@@ -18,7 +18,7 @@ from fuseclient.data.url_source import RENEWALS_MAX, UrlSource
 from fuseclient.errors import FsError
 from fuseclient.objects.block import BlockId
 from fuseclient.objects.layout import object_key, object_keys
-from fuseclient.objects.object_store import ObjectDenied, ObjectStoreError, ObjectStoreFull, UrlNeeded
+from fuseclient.objects.object_store import ObjectDenied, ObjectExists, ObjectStoreError, ObjectStoreFull, UrlNeeded
 from fuseclient.statistics.durations import Waits
 
 if TYPE_CHECKING:
@@ -110,11 +110,14 @@ class Uploader:
     async def _attempt(self, key: str, payload: Buffer, block_id: BlockId) -> None:
         """Raises ObjectStoreError."""
         ref = BlockRef(block_id.slice, block_id.number, block_id.size)
+        run = asyncio.get_running_loop().run_in_executor
+        parts: Sequence[Buffer] = ()
         for left in reversed(range(RENEWALS_MAX)):
-            if self._urls is not None and self._urls.is_used:
-                await self._urls.for_writing(ref)
+            if self._urls is not None and self._urls.is_used:  # a URL is for an object of one length
+                parts = parts or await run(self._threads, self._settings.codec.encode, payload, block_id)
+                await self._urls.for_writing(ref, sum(map(len, parts)))
             try:
-                parts = await asyncio.get_running_loop().run_in_executor(self._threads, self._put, key, payload, block_id)
+                parts = await run(self._threads, self._put, key, payload, block_id, parts)
                 if self._group is not None:
                     await self._group.offer(ref, parts)
                 return
@@ -122,9 +125,15 @@ class Uploader:
                 if not left:
                     raise
 
-    def _put(self, key: str, payload: Buffer, block_id: BlockId) -> Sequence[Buffer]:
-        parts = self._settings.codec.encode(payload, block_id)
-        self._store.put(key, parts)
+    def _put(self, key: str, payload: Buffer, block_id: BlockId, parts: Sequence[Buffer]) -> Sequence[Buffer]:
+        parts = parts or self._settings.codec.encode(payload, block_id)
+        try:
+            self._store.put(key, parts)
+        except ObjectExists as exists:  # an earlier attempt may have stored the payload under another object key
+            if not self._settings.codec.holds(exists.found, block_id, payload):
+                raise
+            parts = (exists.found,)
+            self._store.put(key, parts)  # for a second store
         if self._cache is not None and (self._group is None or not self._group.settings.weight):
             self._cache.add(key, parts)
         return parts

@@ -47,6 +47,7 @@ class Urls:
     put: tuple[str, ...]
     until_s: float
     is_refused: bool = False
+    stored_bytes: int = 0  # that `put` is for; see meta.proto's SliceUrls
 
 
 class UrlSource:
@@ -77,12 +78,13 @@ class UrlSource:
         response = await self._ask(pb.Request(probe_store=pb.ProbeStore(writing=writing)), "probe")
         return response.urls[0].key
 
-    async def for_writing(self, ref: BlockRef) -> None:
-        """Get the URLs for a block of a slice that is not committed yet."""
+    async def for_writing(self, ref: BlockRef, stored_bytes: int = 0) -> None:
+        """Get the URLs for a block of a slice that is not committed yet. `stored_bytes`: the length of the object to write."""
         key = self._objects.key(*ref)
         async with self._asking.setdefault(ref.slice, asyncio.Lock()):
-            if self.known(key) is None:
-                await self._ask(pb.Request(slice_urls=pb.SliceUrls(slice=ref.slice, block=ref.number, size=ref.size)), key)
+            if (urls := self.known(key)) is None or stored_bytes not in (0, urls.stored_bytes):
+                wanted = pb.SliceUrls(slice=ref.slice, block=ref.number, size=ref.size, stored_bytes=stored_bytes)
+                await self._ask(pb.Request(slice_urls=wanted), key)
 
     async def for_reading(self, ref: BlockRef, place: Place | None) -> bool:
         """Get the URLs for a block. False: there are none, use `read`. `place`: None for data that is not committed yet."""
@@ -130,11 +132,11 @@ class UrlSource:
                 raise ObjectDenied(error.detail) from error
             raise ObjectStoreError(error.detail, transient=error.errno in (errno.EAGAIN, errno.ENODEV)) from error
         for urls in response.urls:
-            self._keep(urls)
+            self._keep(urls, request.slice_urls.stored_bytes)
         return response
 
-    def _keep(self, urls: pb.BlockUrls) -> None:
-        self._known[urls.key] = Urls(tuple(urls.get), tuple(urls.put), self._clock() + _USED_S)
+    def _keep(self, urls: pb.BlockUrls, stored_bytes: int = 0) -> None:
+        self._known[urls.key] = Urls(tuple(urls.get), tuple(urls.put), self._clock() + _USED_S, stored_bytes=stored_bytes)
         self._known.move_to_end(urls.key)
         if len(self._known) > _KNOWN_MAX:
             self._known.popitem(last=False)

@@ -18,7 +18,7 @@ from fuseclient.errors import FsError
 from fuseclient.lease.demand import Demand
 from fuseclient.lease.journal import Journal, Sending
 from fuseclient.lease.local_state import LocalState
-from metaserver.core.codec import FORMAT_VERSION
+from metaserver.core.cluster import formats
 from metaserver.wire import RELEASED_MAX
 from protos import meta_pb2 as pb
 
@@ -115,7 +115,8 @@ class HeldDirectories:
         if self._stream is None:
             return
         touched = touched.union(*self._remote.values())
-        if lease.ino in touched or lease.format != FORMAT_VERSION:
+        # The known formats differ in no operation that a mount applies itself.
+        if lease.ino in touched or not formats.OLDEST <= lease.format <= formats.NEWEST:
             self._give_back(lease.ino)
             return
         settings = self._link.settings

@@ -120,10 +120,10 @@ def is_length(length: int, payload_bytes: int, *, compressed: bool = False) -> b
     return length in (object_bytes(payload_bytes), object_bytes_max(payload_bytes))
 
 
-def stated_bytes(tail: bytes, block: BlockId) -> int:
-    """Length of an object according to its trailer. `tail`: as for parse_trailer. Raises BlockCorrupt."""
-    trailer = _parse(tail, block)
-    return trailer.starts[-1] + trailer_bytes(block.size, trailer.flags)
+def stated_bytes(tail: bytes, payload_bytes: int) -> int:
+    """Length of an object according to the trailer at the end of `tail`. Raises BlockCorrupt."""
+    _, stored, trailer = _footer(tail, payload_bytes)
+    return stored + len(trailer)
 
 
 # --- writing ---

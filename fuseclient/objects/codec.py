@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import errno
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
+from fuseclient.errors import FsError
 from fuseclient.objects import block
 from fuseclient.objects.block import BlockCorrupt
 from fuseclient.objects.compression import Compression
@@ -30,11 +32,21 @@ class Codec:
 
     def encode(self, payload: Buffer, block_id: BlockId) -> Sequence[Buffer]:
         """The parts of the object."""
-        return block.encode(payload, block_id, self.compression or Compression.NONE, self._key(block_id))
+        key = self._key(block_id)
+        if key is None and self.is_encrypted:
+            raise FsError(errno.ENOKEY, f"slice {block_id.slice} is older than the volume's encryption; mount the volume again")
+        return block.encode(payload, block_id, self.compression or Compression.NONE, key)
 
     def split(self, data: Buffer, block_id: BlockId) -> list[bytes]:
         """The verified segments of a whole object's payload."""
         return block.split(data, block_id, self._key(block_id))
+
+    def holds(self, data: Buffer, block_id: BlockId, payload: Buffer) -> bool:
+        """Whether a whole object is intact and has this payload."""
+        try:
+            return b"".join(self.split(data, block_id)) == payload
+        except BlockCorrupt:
+            return False
 
     def trailer_range(self, payload_bytes: int) -> tuple[int, int]:
         """Offset and length of a read that includes an object's trailer. A negative offset counts from the object's end."""

@@ -21,10 +21,11 @@ if TYPE_CHECKING:
 
 
 class Inventory:
-    """The complete slices below one prefix. Objects of a wrong length are incomplete and do not count."""
+    """The complete slices below one prefix. Objects of an impossible length are incomplete and do not count."""
 
-    def __init__(self, prefix: str, block_bytes: int, found: Iterable[ObjectInfo]) -> None:
+    def __init__(self, prefix: str, block_bytes: int, found: Iterable[ObjectInfo], *, compressed: bool = False) -> None:
         self._block_bytes = block_bytes
+        self._compressed = compressed
         self._ended = SliceSet()
         self._full: dict[int, int] = {}  # slice -> blocks, all of them full
         for slice_id, objects in groupby(found, lambda info: slice_of(prefix, info.key)):
@@ -35,7 +36,7 @@ class Inventory:
         sizes: dict[int, int] = {}
         for info in objects:
             size = payload_bytes(info.key)
-            if size is not None and info.size == block.object_bytes(size):
+            if size is not None and block.is_length(info.size, size, compressed=self._compressed):
                 sizes[int(info.key.rpartition("_")[0].rpartition("_")[2])] = size
         last = len(sizes) - 1
         if not sizes or sizes.keys() != set(range(last + 1)) or any(sizes[index] != self._block_bytes for index in range(last)):

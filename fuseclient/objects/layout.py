@@ -122,6 +122,7 @@ class ObjectNames:
     prefix: str
     origins: Mapping[int, Origin] = field(default_factory=dict)
     uuid: str = ""
+    compressed: bool = False  # the name of an object may not tell its length
 
     def place(self, slice_id: int) -> tuple[Origin, int]:
         """The origin of a slice, with its prefix, and the slice's number there. Raises ValueError for an unknown origin."""

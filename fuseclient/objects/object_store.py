@@ -47,6 +47,14 @@ class ObjectMissing(ObjectStoreError):
         self.key = key
 
 
+class ObjectExists(ObjectStoreError):
+    """A store that replaces no objects has one with this name, and with the other contents in `found`."""
+
+    def __init__(self, key: str, found: bytes) -> None:
+        super().__init__(f"cannot write {key}: it exists with other contents", transient=False)
+        self.found = found
+
+
 class ObjectDenied(ObjectStoreError):
     """The credentials or permissions are not sufficient."""
 

@@ -9,7 +9,7 @@ from __future__ import annotations
 import time
 from typing import TYPE_CHECKING, Final
 
-from fuseclient.objects.object_store import ObjectDenied, ObjectMissing, ObjectStoreError, UrlNeeded
+from fuseclient.objects.object_store import ObjectDenied, ObjectExists, ObjectMissing, ObjectStoreError, UrlNeeded
 from fuseclient.objects.url_client import UrlClient
 
 if TYPE_CHECKING:
@@ -35,8 +35,8 @@ class PresignedStore:
         try:
             for put, get in zip(urls.put, urls.get, strict=False):
                 # The object exists if the answer to an earlier attempt was lost.
-                if not self._client.put(put, key, body) and self._client.get(get, key) != body:
-                    raise ObjectStoreError(f"cannot write {key}: it exists with other contents", transient=False)
+                if not self._client.put(put, key, body) and (found := self._client.get(get, key)) != body:
+                    raise ObjectExists(key, found)
         except ObjectDenied as error:
             raise self._refused(urls, error) from error
 

@@ -208,6 +208,7 @@ class TieredStore:
 def holds(store: ObjectStore, key: str, size: int) -> bool:
     """Whether the store has the object of a block of `size` bytes, judging by its length. Raises ObjectStoreError."""
     try:
-        return store.size(key) == block.object_bytes(size)
-    except ObjectMissing:
+        length, most = store.size(key), block.trailer_bytes_max(size)
+        return block.is_length(length, size) or length == block.stated_bytes(store.get(key, -most, most), size)
+    except (ObjectMissing, block.BlockCorrupt):
         return False

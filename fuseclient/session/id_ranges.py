@@ -76,6 +76,14 @@ class IdRanges:
             del self._unsettled[first], self._firsts[at]
             self._returned.append(first)
 
+    def skip_to(self, first: int) -> None:
+        """Give up the slice numbers below `first`."""
+        while self._ranges and self._ranges[0][0] < first:
+            skipped = self._ranges.popleft()
+            self._left -= len(skipped)
+            for number in skipped:
+                self.settled(number)
+
     def clear(self) -> None:
         """The session has ended, and its ranges with it."""
         self._ranges.clear()

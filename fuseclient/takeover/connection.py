@@ -78,6 +78,8 @@ class Connection:
             else:
                 self.refuse(self._header.unique)
         self.first = self._read()
+        if self.first and self._header.opcode == Opcode.WRITE:  # the volume may be encrypted
+            self.buffer[p.IN_HEADER.size : len(self.first)] = bytes(len(self.first) - p.IN_HEADER.size)
         if self.first and self._header.opcode == Opcode.INIT:
             (directory / CONNECTION_FILE).unlink(missing_ok=True)
             self.saved, self.first = None, b""

@@ -71,6 +71,7 @@ class Journal:
             records.SESSION: self.changes.load_session,
             records.CHANGE: changes.append,
             records.WRITE: self.writes.load,
+            records.ENCRYPTED_WRITE: self.writes.load,
             records.OUTCOME: self.requests.load,
             records.TRIES: self.requests.load,
             records.HANDLE: self._load_handle,

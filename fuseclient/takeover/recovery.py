@@ -83,7 +83,7 @@ async def _write_again(writes: Writes, file: OpenFile) -> None:
             continue
         writes.replaying = write
         try:
-            data = memoryview(writes.slots.data(write.slot))
+            data = memoryview(writes.data(write))
             waiting = file.data.write(_offset(file, write), data, write.kill_priv, append=write.append)
             file.data.mtime_ns = write.mtime_ns
         finally:

@@ -4,26 +4,32 @@ A file's appends and its other writes are committed separately, each in the orde
 one of the two sorts up to some order (invariant T4). A successor writes the remaining ones again.
 
 The records are bounded: at half of the limit all files are flushed, and at the limit writers wait for that.
+
+On an encrypted volume, each worker encrypts the data with a key of its own, which the records hold wrapped by a data key.
 """
 
 from __future__ import annotations
 
 import asyncio
+import errno
 from collections import deque
 from typing import TYPE_CHECKING, Final, NamedTuple
 
+from fuseclient.errors import FsError
+from fuseclient.objects import cipher
 from fuseclient.takeover import records
 from fuseclient.takeover.requests import CURRENT, WRITTEN
 from protos import meta_pb2 as pb
 
 if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable, Coroutine
+    from collections.abc import Awaitable, Callable, Coroutine, Iterable
 
     from fuseclient.takeover.requests import Requests
     from fuseclient.takeover.slots import Record, Slots
 
 BYTES_MAX: Final = 128 << 20
 _EXTRA_BYTES: Final = 512  # of a record: its slot's header and waste, and the objects here
+_CONTEXT: Final = b"takeover journal"
 _NO_OFFSET: Final = -1  # of a record that only sets the mtime
 
 
@@ -38,6 +44,7 @@ class Write(NamedTuple):
     mtime_ns: int
     append: bool
     kill_priv: bool
+    wrapped_key: bytes = b""
 
 
 class Writes:
@@ -52,22 +59,50 @@ class Writes:
         self.replaying: Write | None = None
         #: By inode: the file whose commit is about to be made, and the order up to which that covers writes.
         self.committing: dict[int, tuple[FileWrites, int]] = {}
+        self._data_keys: list[bytes] = []
+        self._cipher: cipher.Cipher | None = None
+        self._wrapped_key = b""
         self._requests = requests
         self._bytes = 0
         self._fresh_bytes = 0  # since `store` was last called; data that cannot be stored must not cause a flush per write
         self._storing: asyncio.Task[object] | None = None
 
     def load(self, record: Record) -> None:
-        ino, offset, unique, mtime_ns, append, kill_priv = records.WRITE_HEAD.unpack(record.head)
-        size = len(self.slots.data(record.slot))
+        ino, offset, unique, mtime_ns, append, kill_priv = records.WRITE_HEAD.unpack_from(record.head)
+        key = record.head[records.WRITE_HEAD.size :]
+        size = len(self.slots.data(record.slot)) - (cipher.TAG_BYTES if key else 0)
         if ino not in self.inherited:
             self.inherited[ino] = self.file(ino)
-        self.inherited[ino].add(Write(record.order, record.slot, size, offset, unique, mtime_ns, append, kill_priv))
+        self.inherited[ino].add(Write(record.order, record.slot, size, offset, unique, mtime_ns, append, kill_priv, key))
         self._bytes += size + _EXTRA_BYTES
         self._fresh_bytes = self._bytes
         if size:
             self._requests.expect(unique)
             self._requests.earlier[unique][WRITTEN] = pb.Response(count=size)
+
+    def encrypt_with(self, data_keys: Iterable[bytes]) -> None:
+        """`data_keys`: of the volume, oldest first; none if it is not encrypted."""
+        self._data_keys = list(data_keys)
+        if self._data_keys:
+            key = cipher.new_key()
+            self._cipher, self._wrapped_key = cipher.Cipher(key, _CONTEXT), cipher.wrap(self._data_keys[-1], key)
+
+    def put(self, order: int, head: bytes, data: memoryview) -> int:
+        """Add the record of a write, and return its slot."""
+        if self._cipher is None:
+            return self.slots.put(records.WRITE, order, head, data)
+        return self.slots.put(records.ENCRYPTED_WRITE, order, head + self._wrapped_key, self._cipher.encrypt(order, data))
+
+    def data(self, write: Write) -> bytes:
+        """The bytes of an inherited write. Raises FsError."""
+        stored = self.slots.data(write.slot)
+        if not write.wrapped_key:
+            return stored
+        key = next(filter(None, (cipher.unwrap(outer, write.wrapped_key) for outer in reversed(self._data_keys))), None)
+        data = None if key is None else cipher.Cipher(key, _CONTEXT).decrypt(write.order, stored)
+        if data is None:
+            raise FsError(errno.EIO, "a write in the takeover journal cannot be decrypted")
+        return data
 
     def file(self, ino: int) -> FileWrites:
         return FileWrites(self, ino)
@@ -108,7 +143,7 @@ class FileWrites:
             return None
         order, unique = writes.slots.next_order(), CURRENT.get()
         head = records.WRITE_HEAD.pack(self.ino, offset, unique, mtime_ns, append, kill_priv)
-        slot = writes.slots.put(records.WRITE, order, head, data)
+        slot = writes.put(order, head, data)
         self.add(Write(order, slot, len(data), offset, unique, mtime_ns, append, kill_priv))
         return writes.grown(len(data))
 

@@ -15,6 +15,7 @@ import typer
 from fuseclient.errors import ClientError
 from fuseclient.volume_url import SCHEME, VolumeUrl
 from keelfs.admin_client import asked
+from keelfs.background import Ready
 from keelfs.commands.connection import AdminOption, JsonOption
 from keelfs.commands.trash import EMPTY_TRASH
 from keelfs.console import command, counted, emit_fields, emit_json, err, fail, say, size_text
@@ -34,8 +35,12 @@ def compact(
         str, typer.Argument(metavar="PATH", help="A file or directory on a mount, or keel://host[:port]/volume[/path].")
     ],
     dry_run: Annotated[bool, typer.Option("--dry-run", help="Only report how much would be copied and freed.")] = False,
+    reencrypt: Annotated[
+        bool, typer.Option("--reencrypt", help="Instead, rewrite all data that has an older data key, or none.")
+    ] = False,
     admin_at: AdminOption = "",
     as_json: JsonOption = False,
+    ready_fd: Annotated[int, typer.Option(hidden=True)] = -1,
 ) -> None:
     """Defragment a file or directory tree, and free unused space in its objects. Files may be in use.
 
@@ -43,7 +48,8 @@ def compact(
     """
     configure_logs("warning", settings().log_format, None)
     start = _start(target)
-    report = _run(target, start, dry_run)
+    Ready(ready_fd).tell()
+    report = _run(target, start, dry_run, reencrypt)
     needs_backup = report.affects_backups and not dry_run
     if not as_json:
         _show(report, dry_run)
@@ -56,7 +62,7 @@ def compact(
         raise typer.Exit(ExitCode.PARTIAL)
 
 
-def _run(target: str, start: Start, dry_run: bool) -> Report:
+def _run(target: str, start: Start, dry_run: bool, reencrypt: bool) -> Report:
     from keelfs.volume import compaction
 
     has_begun = False
@@ -68,9 +74,8 @@ def _run(target: str, start: Start, dry_run: bool) -> Report:
             status.update(f"{report.files} files, {size_text(report.gain.copied_bytes)} {'to copy' if dry_run else 'copied'}")
 
         try:
-            return asyncio.run(
-                compaction.compact(start, settings_for(target).access(start.url.addresses), advance, dry_run=dry_run)
-            )
+            access, keys = settings_for(target).access(start.url.addresses), settings().key_source()
+            return asyncio.run(compaction.compact(start, access, advance, dry_run=dry_run, keys=keys, reencrypt=reencrypt))
         except BaseException:
             if has_begun and not dry_run:
                 say(f"warning: {_OLD_BACKUPS}; make a new backup with: {_backup_command(start.url)}")

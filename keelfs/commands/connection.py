@@ -16,6 +16,7 @@ from typing import Annotated, Any, Final, get_type_hints
 
 import typer
 
+from fuseclient.keys.key_source import KEY_VARIABLE
 from fuseclient.session.token_source import read_token
 from fuseclient.volume_settings import DataAccess, Durability
 from keelfs.settings import TOKEN_VARIABLE, settings
@@ -38,6 +39,8 @@ DashboardOption = Annotated[bool, typer.Option("--dashboard", help="Serve the da
 JsonOption = Annotated[bool, typer.Option("--json", help="Write JSON.")]
 _TokenFile = Annotated[str, typer.Option(help="File with a token, which replaces the client certificate.")]
 _TokenFd = Annotated[int, typer.Option(help="Read the token from this file descriptor; -1 = none.", max=2**31 - 1)]
+_KeyFile = Annotated[str, typer.Option(help="File with the key of an encrypted volume.")]
+_KeyCommand = Annotated[str, typer.Option(help="Shell command that prints that key, such as a call to a key service.")]
 _OPTIONS: Final = {
     "tls_ca": Annotated[str, typer.Option("--tls-ca", help="Certificate of the cluster's CA.")],
     "tls_cert": Annotated[str, typer.Option("--tls-cert", help="Certificate of this client.")],
@@ -86,6 +89,23 @@ def with_token(command: Callable[..., None]) -> Callable[..., None]:
 
     own = inspect.signature(command, eval_str=True).parameters.values()
     return with_parameters(run, [*own, option_of("token_file", _TokenFile, ""), option_of("token_fd", _TokenFd, -1)])
+
+
+def with_key(command: Callable[..., None]) -> Callable[..., None]:
+    """Add the options that say where the key of an encrypted volume comes from."""
+
+    @functools.wraps(command)
+    def run(key_file: str, key_command: str, **given: Any) -> None:
+        if key_file and key_command:
+            raise typer.BadParameter("give --key-file or --key-command, not both")
+        if key_file or key_command:
+            os.environ.pop(KEY_VARIABLE, None)
+            os.environ.update(KEELFS_KEY_FILE=key_file and os.path.abspath(key_file), KEELFS_KEY_COMMAND=key_command)
+            settings.cache_clear()
+        command(**given)
+
+    own = inspect.signature(command, eval_str=True).parameters.values()
+    return with_parameters(run, [*own, option_of("key_file", _KeyFile, ""), option_of("key_command", _KeyCommand, "")])
 
 
 class ReachingCommands(typer.Typer):

@@ -18,6 +18,7 @@ from keelfs.admin_client import admin, asked
 from keelfs.console import byte_progress, emit_json, fail, fail_by_bug, say, show, size_text
 from keelfs.exit_codes import ExitCode as CommandExit
 from keelfs.fsck.findings import ExitCode
+from keelfs.settings import settings
 from keelfs.target import is_path, mount_of
 
 if TYPE_CHECKING:
@@ -102,7 +103,8 @@ def fsck(
         _require_sense(target, data, deep, metadata_only, repair, yes)
         from keelfs.fsck.run import Wish, run
 
-        wish = Wish("" if data else volume_of(target), not metadata_only, deep, cache, repair, repair and yes)
+        keys = settings().key_source()
+        wish = Wish("" if data else volume_of(target), not metadata_only, deep, cache, repair, repair and yes, keys)
         with _source(target, data, admin_at) as source:
             found = run(source, wish, byte_progress, say)
         if as_json:

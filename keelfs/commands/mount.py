@@ -183,6 +183,7 @@ def mount(
             squash=_squash(squash or defaults.squash, anon_uid, anon_gid),
             driver=driver or defaults.driver,
             access=defaults.access(VolumeUrl.parse(url).addresses),
+            keys=defaults.key_source(),
             status_socket=socket_path(mountpoint),
             version=__version__,
             statistics=defaults.statistics,

@@ -181,7 +181,7 @@ def _serve(config: ServerConfig, ready: Ready, backup_check_s: float, metrics: M
             rounds.append(Rounds(backup_check_s, config.advertise_admin or addresses.admin, environment))
 
     try:
-        return serve(replace(config, buckets=BucketKeys()), serving, metrics)
+        return serve(replace(config, buckets=BucketKeys(settings().key_source())), serving, metrics)
     finally:
         for one in rounds:
             one.stop()

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 
 from fuseclient.errors import ClientError
+from fuseclient.objects.compression import Compression
 from fuseclient.volume_settings import VolumeSettings
 from fuseclient.volume_url import VolumeUrl
 from keelfs.admin_client import asked
@@ -34,6 +35,7 @@ if TYPE_CHECKING:
 app = ReachingCommands(help="List, show, change and delete volumes.", no_args_is_help=True)
 
 AclOption = Annotated[bool, typer.Option(help="Support POSIX ACLs.")]
+CompressionOption = Annotated[Compression | None, typer.Option(help="Compress new objects, as far as they shrink.")]
 _TRASH_HELP = "Keep removed files in .trash for this many days; 0 = no trash."
 TrashOption = Annotated[int, typer.Option(min=0, max=36500, help=_TRASH_HELP)]
 TargetArgument = Annotated[str, typer.Argument(metavar="URL|PATH", help="keel://host[:port]/volume, or a path on a mount.")]
@@ -67,6 +69,9 @@ def _show(volume: admin_pb2.Volume, as_json: bool) -> None:
     flat = {"created" if k == "created_ns" else k: time_text(v) if k == "created_ns" else v for k, v in flat.items()}
     if last_s := flat.pop("backup_last_s", 0):
         flat["last backup"] = second_text(last_s)
+    if encryption := flat.get("encryption"):
+        data_keys = counted(len(encryption["data_keys"]), "data key", "data keys")
+        flat["encryption"] = f"AES-256-GCM, volume key {encryption['key_id']}, {data_keys}"
     for limit in ("capacity_bytes", "capacity_inodes"):
         flat[limit] = flat.get(limit) or "no limit"
     emit_fields((name, size_text(value) if name in sizes and isinstance(value, int) else value) for name, value in flat.items())
@@ -83,10 +88,11 @@ def format_volume(
     trash_days: TrashOption = 1,
     durability: DurabilityOption = None,
     data_access: DataAccessOption = None,
+    compression: CompressionOption = None,
     admin_at: AdminOption = "",
     as_json: JsonOption = False,
 ) -> None:
-    """Create a volume. The credentials of its object store come from the environment."""
+    """Create a volume. The credentials of its object store come from the environment. With a key, it is encrypted."""
     from keelfs.volume.formatting import create_volume
 
     target = VolumeUrl.parse(url)
@@ -101,12 +107,15 @@ def format_volume(
         "durability": durability,
         "data_access": data_access or "direct",
     }
+    if compression not in (None, Compression.NONE):
+        wanted["compression"] = compression
     with asked(url, admin_at) as client:
         made = create_volume(client, target.volume, wanted)
     if as_json:
         emit_json(describe(made))
     else:
-        say(f"volume {made.name} is ready; mount it with: {command('mount', url)} MOUNTPOINT")
+        key = " and the same key" if VolumeSettings.parse(made.settings_json).encryption else ""
+        say(f"volume {made.name} is ready; mount it with: {command('mount', url)} MOUNTPOINT{key}")
 
 
 @app.command("list")
@@ -152,6 +161,7 @@ def set_volume(
     trash_days: Annotated[int | None, typer.Option(min=0, max=36500, help=_TRASH_HELP)] = None,
     durability: DurabilityOption = None,
     data_access: DataAccessOption = None,
+    compression: CompressionOption = None,
     store: Annotated[str, typer.Option(help="Move the data to this object store while the volume is in use.")] = "",
     admin_at: AdminOption = "",
     as_json: JsonOption = False,
@@ -168,6 +178,7 @@ def set_volume(
         "trash_days": trash_days,
         "durability": durability,
         "data_access": data_access,
+        "compression": compression,
     }
     changes = {name: value for name, value in wanted.items() if value is not None}
     if not changes and not store:

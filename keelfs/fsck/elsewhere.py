@@ -39,12 +39,12 @@ class Elsewhere:
         """Whether the store's listing contains an object that is missing or damaged in the first store."""
         return self._count(self._ask(lambda store: self._holds(store, fault)))
 
-    def why_bad(self, first: ObjectStore, key: str) -> str:
+    def why_bad(self, first: ObjectStore, verify: objects.Verify, key: str) -> str:
         """What is wrong with an object in the first store; "" if either store has it intact. Raises ObjectStoreError if the
         first store does not answer."""
         names = self._table.names
-        why = objects.why_bad(first, names, key)
-        return "" if why and self._count(self._ask(lambda store: not objects.why_bad(store, names, key))) else why
+        why = objects.why_bad(first, names, key, verify)
+        return "" if why and self._count(self._ask(lambda store: not objects.why_bad(store, names, key, verify))) else why
 
     def _count(self, has: bool) -> bool:
         with self._lock:  # objects are read by several threads
@@ -68,7 +68,9 @@ class Elsewhere:
         origin, number = table.names.place(table.number[fault.row])
         if origin.prefix not in self._inventories:
             listing = store.list(f"{origin.prefix}/chunks/")
-            self._inventories[origin.prefix] = Inventory(origin.prefix, table.block_bytes, listing)
+            self._inventories[origin.prefix] = Inventory(
+                origin.prefix, table.block_bytes, listing, compressed=table.names.compressed
+            )
         return self._inventories[origin.prefix].has(number, table.size[fault.row]) or holds(store, fault.key, fault.payload)
 
     def close(self) -> None:

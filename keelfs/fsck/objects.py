@@ -22,10 +22,13 @@ from fuseclient.objects.object_store import ObjectMissing, ObjectStoreError
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
 
+    from fuseclient.objects.block import BlockId
     from fuseclient.objects.layout import ObjectNames
     from fuseclient.objects.object_store import ObjectStore
     from keelfs.fsck.findings import Findings
     from keelfs.fsck.slice_table import SliceTable
+
+    Verify = Callable[[bytes, BlockId], object]  # raises BlockCorrupt
 
 THREADS: Final = 16
 _TRIES: Final = 3
@@ -56,8 +59,10 @@ def listed(store: ObjectStore, table: SliceTable, findings: Findings) -> Iterato
         table.seen[row] += 1
         findings.objects += 1
         findings.object_bytes += info.size
-        if info.size != block.object_bytes(size):
-            text = f"object {info.key} has {info.size} bytes, not {block.object_bytes(size)}"
+        if not block.is_length(info.size, size, compressed=table.names.compressed):
+            text = (
+                f"object {info.key} has {info.size} bytes, not {block.object_bytes(size)} (before compression and encryption)"
+            )
             yield Fault("O2", info.key, size, row, text)
     for row, seen in enumerate(table.seen):
         if seen < table.blocks(row):
@@ -90,7 +95,7 @@ def read(
 ) -> Iterator[Fault]:
     """Read every object except the `known` bad ones, several at a time, and verify its checksums. `why_bad`: as the function
     below, for the volume's stores. Raises ObjectStoreError."""
-    total = findings.object_bytes
+    total = sum(table.size)
     with ThreadPoolExecutor(THREADS, "fsck") as pool:
         waiting: deque[_Reading] = deque()
         try:
@@ -111,7 +116,7 @@ def _settled(one: _Reading, findings: Findings, advance: Callable[[int, int], No
     key, size, row, future = one
     why = future.result()
     findings.read_bytes += block.object_bytes(size)
-    advance(block.object_bytes(size), total)
+    advance(size, total)
     if why:
         number = "O1" if why == _GONE else "O3"
         yield Fault(number, key, size, row, f"object {key} {why}")
@@ -120,13 +125,13 @@ def _settled(one: _Reading, findings: Findings, advance: Callable[[int, int], No
 _GONE: Final = "is missing"
 
 
-def why_bad(store: ObjectStore, names: ObjectNames, key: str) -> str:
+def why_bad(store: ObjectStore, names: ObjectNames, key: str, verify: Verify = block.check) -> str:
     """What is wrong with an object; "" if it is intact. Damaged bytes are read again, because the transfer may have damaged
     them."""
     why = ""
     for _ in range(2):
         try:
-            block.check(_get(store, key), names.block(key))
+            verify(_get(store, key), names.block(key))
         except ObjectMissing:
             return _GONE
         except block.BlockCorrupt as error:

@@ -13,6 +13,9 @@ from functools import partial
 from typing import TYPE_CHECKING, Final
 
 from fuseclient.errors import ClientError
+from fuseclient.keys.key_source import KeySource, KeyUnusable
+from fuseclient.keys.keyring import Keyring
+from fuseclient.objects import block
 from fuseclient.objects.object_store import ObjectStoreError
 from fuseclient.objects.stores import open_store
 from fuseclient.volume_settings import VolumeSettings
@@ -55,6 +58,7 @@ class Wish:
     cache: Path | None = None
     repair: bool = False  # plan the repairs
     carry_out: bool = False  # and make them
+    keys: KeySource | None = None  # for `deep`
 
 
 def run(source: Source, wish: Wish, progress: Progress, say: Callable[[str], None]) -> Findings:
@@ -127,7 +131,7 @@ def _check_objects(source: Source, state: State, wish: Wish, findings: Findings,
     for volume in volumes:
         try:
             _check_volume(source, state, volume, tables[volume.id], wish, findings, progress)
-        except (ObjectStoreError, ValueError) as error:
+        except (ObjectStoreError, KeyUnusable, ValueError) as error:
             findings.trouble.append(f"the objects of volume {volume.name!r} could not be checked: {error}")
 
 
@@ -156,9 +160,10 @@ def _check_volume(
     with contextlib.closing(open_store(first)) as store, contextlib.closing(Elsewhere(second, table)) as other:
         faults = [fault for fault in objects.listed(store, table, findings) if not other.has(fault)]
         if wish.deep:
+            verify = _verifier(volume.name, settings, wish.keys, findings)
             known, other.found = {fault.key for fault in faults}, 0  # the listing has counted these already
             with progress(f"reading the objects of {volume.name}") as advance:
-                faults += objects.read(partial(other.why_bad, store), table, known, findings, advance)
+                faults += objects.read(partial(other.why_bad, store, verify), table, known, findings, advance)
         if other.found:
             findings.remarks.append(f"{other.found} objects of volume {volume.name} are intact only in {second}")
         if other.trouble:
@@ -175,6 +180,18 @@ def _check_volume(
             _restore(store, table, fault, directory, wish, findings)
         if directory is not None:
             cached_blocks.check(directory, table.names, wish.carry_out, findings)
+
+
+def _verifier(name: str, settings: VolumeSettings, keys: KeySource | None, findings: Findings) -> objects.Verify:
+    """Raises KeyUnusable."""
+    if settings.encryption is None:
+        return block.check
+    if keys is None:
+        findings.remarks.append(f"volume {name} is encrypted; without its key, fsck finds damaged objects, but not forged ones")
+        return block.check
+    keyring = Keyring(settings, keys)
+    keyring.unlock()
+    return keyring.codec.split
 
 
 def _files(state: State, slices: set[int]) -> dict[int, list[int]]:

@@ -222,7 +222,8 @@ class Worker:
         _copy_notes(self._open(place.source), self._open(place.target), prefix)
 
     def _inventory(self, place: Place, prefix: str) -> Inventory:
-        return self._insist(lambda: Inventory(prefix, place.block_bytes, self._open(place.target).list(f"{prefix}/chunks/")))
+        take = partial(Inventory, prefix, place.block_bytes, compressed=place.objects.compressed)
+        return self._insist(lambda: take(self._open(place.target).list(f"{prefix}/chunks/")))
 
     def _forget_removed(self) -> None:
         """Forget lost blocks that no file uses any longer, because they were removed at the source."""

@@ -22,8 +22,10 @@ from fuseclient.data.delete_worker import delete_slices
 from fuseclient.data.memory import BlockMemory, BlockRef
 from fuseclient.data.settings import DataSettings
 from fuseclient.data.slices import Extent
+from fuseclient.keys.key_source import KeySource, KeyUnusable
+from fuseclient.keys.keyring import Keyring
 from fuseclient.objects import ownership
-from fuseclient.objects.block import object_bytes
+from fuseclient.objects.block import object_bytes, object_bytes_max
 from fuseclient.objects.object_store import ObjectMissing, ObjectStoreError
 from fuseclient.objects.signing import put_headers
 from fuseclient.objects.stores import is_local, open_volume
@@ -115,7 +117,9 @@ class _Bucket:
 class _Volume:
     """Implements VolumeObjects."""
 
-    def __init__(self, name: str, settings: VolumeSettings, cluster: str, bucket: Callable[[str], _Bucket]) -> None:
+    def __init__(
+        self, name: str, settings: VolumeSettings, cluster: str, bucket: Callable[[str], _Bucket], keys: KeySource | None
+    ) -> None:
         self.identity = settings, cluster
         self._settings = settings
         self._names = settings.objects(name)
@@ -126,20 +130,26 @@ class _Volume:
         self._owned = _Cached(self._require_owned, self._primary.threads)
         self._store = _Cached(self._open, self._read[0].threads)
         self._source: BlockSource | None = None
+        self._keyring = Keyring(settings, keys)
+        self._unlocked = _Cached(self._unlock, self._primary.threads)
 
-    async def probe(self, *, writing: bool) -> pb.BlockUrls:
+    async def probe(self, *, writing: bool, relaying: bool) -> pb.BlockUrls:
         with _errors():
+            if relaying and self._keyring.codec.is_encrypted:
+                await self._unlocked.get()
             if writing and not self._settings.mirror_store:  # the store of a mirror's source may be away
                 await self._require_writable(0.0)
             return pb.BlockUrls(key=_ABSENT, get=[one.url("GET", _ABSENT, {}, time.time()) for one in await self._signers()])
 
-    async def sign(self, blocks: Sequence[Block], *, writing: bool) -> list[pb.BlockUrls]:
+    async def sign(self, blocks: Sequence[Block], *, writing: bool, stored_bytes: int = 0) -> list[pb.BlockUrls]:
+        if any(stored_bytes > object_bytes_max(block.size) for block in blocks):
+            raise FsError(errno.EINVAL, f"an object of {stored_bytes} bytes is too long for its block")
         with _errors():
             if writing:
                 await self._require_writable(_FRESH_S)
             signers, now_s, signed = await self._signers(), time.time(), []
             for block in blocks:
-                key, headers = self._names.key(*block), put_headers(object_bytes(block.size))
+                key, headers = self._names.key(*block), put_headers(stored_bytes or object_bytes(block.size))
                 put = [one.url("PUT", key, headers, now_s) for one in signers[: len(self._written)] if writing]
                 signed.append(pb.BlockUrls(key=key, get=[one.url("GET", key, {}, now_s) for one in signers], put=put))
             return signed
@@ -166,7 +176,21 @@ class _Volume:
     def _reading(self) -> DataSettings:
         """Without retries: the mount makes them."""
         names = self._names
-        return DataSettings(names.prefix, self._settings.block_bytes, read_deadline_s=0, origins=names.origins, uuid=names.uuid)
+        return DataSettings(
+            names.prefix,
+            self._settings.block_bytes,
+            read_deadline_s=0,
+            origins=names.origins,
+            uuid=names.uuid,
+            codec=self._keyring.codec,
+        )
+
+    def _unlock(self) -> None:
+        try:
+            self._keyring.unlock()
+        except KeyUnusable as error:
+            why = "a grant for a part of a volume reads some blocks through the server, which needs KEELFS_KEY_FILE for that"
+            raise KeyUnusable(f"{why}: {error}") from error
 
     def _free_memory(self) -> None:
         self._source = None
@@ -192,9 +216,10 @@ class _Volume:
 
 
 class BucketKeys:
-    """Implements Buckets, for the life of a server."""
+    """Implements Buckets, for the life of a server. `keys`: for the blocks of encrypted volumes that it reads for mounts."""
 
-    def __init__(self) -> None:
+    def __init__(self, keys: KeySource | None = None) -> None:
+        self._keys = keys
         self._bucket = cache(_Bucket)
         self._volumes: dict[str, _Volume] = {}
 
@@ -206,7 +231,7 @@ class BucketKeys:
         with _errors():
             settings, known = _parsed(settings_json), self._volumes.get(name)
         if known is None or known.identity != (settings, cluster):
-            known = self._volumes[name] = _Volume(name, settings, cluster, self._bucket)
+            known = self._volumes[name] = _Volume(name, settings, cluster, self._bucket, self._keys)
         return known
 
 

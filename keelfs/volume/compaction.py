@@ -16,8 +16,9 @@ from fuseclient.data.compaction import ASKED
 from fuseclient.data.compactor import Gain
 from fuseclient.data.data_path import StoreDataPath
 from fuseclient.data.settings import DataSettings
-from fuseclient.data.slices import CHUNK_BYTES
+from fuseclient.data.slices import CHUNK_BYTES, ZEROS
 from fuseclient.errors import ClientError, FsError
+from fuseclient.keys.keyring import unlocked_keyring
 from fuseclient.objects import ownership
 from fuseclient.objects.garbage import SliceSet
 from fuseclient.objects.object_store import ObjectMissing, ObjectStoreError, store_errors
@@ -26,7 +27,7 @@ from fuseclient.objects.stores import open_store, open_volume
 from fuseclient.session.meta_client import MetaClient, Timeouts
 from fuseclient.session.slice_service import MetaSliceService
 from keelfs.backup import backups
-from keelfs.volume.pack_survey import PackSurvey
+from keelfs.volume.pack_survey import COST_MAX, PackSurvey
 from keelfs.volume.repacker import Repacker
 from metaserver.core.tree import trash
 from protos import meta_pb2 as pb
@@ -35,13 +36,16 @@ if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Callable
 
     from fuseclient.data.compactor import Compactor
-    from fuseclient.data.slices import ChunkMap
+    from fuseclient.data.slices import ChunkMap, Extent
+    from fuseclient.keys.key_source import KeySource
+    from fuseclient.keys.keyring import Keyring
     from fuseclient.tls import Access
     from fuseclient.volume_settings import VolumeSettings
     from fuseclient.volume_url import VolumeUrl
 
 _FILES_AT_ONCE: Final = 8
 _FAILURES_SHOWN: Final = 100
+_REENCRYPTION_WALKS: Final = 5
 
 
 class Start(NamedTuple):
@@ -162,17 +166,73 @@ class Compaction:
                     raise FsError(errno.EIO, f"{missing}; `keelfs fsck` lists the files that use it") from missing
 
 
+class Reencryption(Compaction):
+    """A run that copies all data that lacks the newest data key, and no other. Files that share data go on sharing it, unless
+    some of them are outside the walk. The walk is repeated until it finds nothing, because files may move meanwhile."""
+
+    def __init__(
+        self, compactor: Compactor, service: MetaSliceService, settings: DataSettings, keyring: Keyring, *, dry_run: bool
+    ) -> None:
+        super().__init__(compactor, service, settings, dry_run=dry_run)
+        self._settings = settings
+        self._objects = settings.objects
+        self._keyring = keyring
+        self._has_found = False
+        self._keeps_sharing = True
+
+    async def run(self, meta: MetaClient, start: Start, advance: Callable[[Report], None]) -> Report:
+        for _ in range(_REENCRYPTION_WALKS):
+            self._survey, self._has_found = PackSurvey(self._settings, self._must_move), False
+            await super().run(meta, start, advance)
+            if not self._has_found or self._dry_run or self.report.failed:
+                return self.report
+            self._keeps_sharing = False
+        self.report.fail(start.path, "some data still has an older key, or none; repeat the command")
+        return self.report
+
+    def _must_move(self, one: Extent) -> bool:
+        if one.inline or one.slice == ZEROS:
+            return one.inline
+        return self._keyring.is_outdated(self._objects.block(self._objects.key(one.slice, 0, 1)))
+
+    async def _defragment(self, ino: int, chunk: int) -> ChunkMap:
+        known = await self._service.read_with_owners(ino, chunk)
+        if not any(map(self._must_move, known.extents)):
+            return known
+        self._has_found = True
+        if len(known.extents) > COST_MAX and not self._dry_run:  # too many for a survey
+            self.report.add({ino}, await self._compactor.compact(ino, chunk, ASKED))
+            return await self._service.read_with_owners(ino, chunk)
+        return known
+
+    async def _repack(self, ino: int, chunk: int, known: ChunkMap) -> None:
+        if not self._keeps_sharing:
+            self._survey, known = PackSurvey(self._settings, self._must_move), known._replace(owners={})
+        await super()._repack(ino, chunk, known)
+
+
 async def compact(
-    start: Start, access: Access, advance: Callable[[Report], None] = lambda report: None, *, dry_run: bool = False
+    start: Start,
+    access: Access,
+    advance: Callable[[Report], None] = lambda report: None,
+    *,
+    dry_run: bool = False,
+    keys: KeySource | None = None,
+    reencrypt: bool = False,
 ) -> Report:
-    """Compact everything from `start` down. `advance` is called after each file. Raises ClientError if it cannot begin."""
+    """Compact everything from `start` down, or `reencrypt` it. `advance` is called after each file. Raises ClientError if it
+    cannot begin."""
     async with contextlib.AsyncExitStack() as stack:
         volume = dataclasses.replace(start.url, subdir=b"")
         client = f"{socket.gethostname()}: keelfs compact (process {os.getpid()})"
         url = start.url if start.ino else volume  # as its mount does
         meta = await MetaClient.connect(url, client, access=access, timeouts=Timeouts(full_s=0.0))
         stack.push_async_callback(meta.close)
-        compaction = await _prepare(volume, meta, stack, dry_run)
+        if reencrypt and meta.settings.encryption is None:
+            raise ClientError(f"volume {volume.volume} is not encrypted; use `keelfs key enable`", exit_code=2)
+        keyring = await unlocked_keyring(meta, keys)
+        parts = await _prepare(volume, meta, stack, keyring)
+        compaction = Reencryption(*parts, keyring, dry_run=dry_run) if reencrypt else Compaction(*parts, dry_run=dry_run)
         compaction.report.has_trash = await _trash(meta) is not None
         report = await compaction.run(meta, start, advance)
         if report.gain.copied_bytes:
@@ -189,7 +249,9 @@ def _may_have_backups(settings: VolumeSettings, volume: str) -> bool:
         return True
 
 
-async def _prepare(volume: VolumeUrl, meta: MetaClient, stack: contextlib.AsyncExitStack, dry_run: bool) -> Compaction:
+async def _prepare(
+    volume: VolumeUrl, meta: MetaClient, stack: contextlib.AsyncExitStack, keyring: Keyring
+) -> tuple[Compactor, MetaSliceService, DataSettings]:
     found = meta.settings
     objects = found.objects(volume.volume)
     with store_errors("the volume's object store does not work"):
@@ -199,11 +261,13 @@ async def _prepare(volume: VolumeUrl, meta: MetaClient, stack: contextlib.AsyncE
         stack.callback(store.close)
         if not found.mirror_store:
             await asyncio.to_thread(ownership.require, store, objects.prefix, Holder(meta.cluster, found.uuid))
-    settings = DataSettings(objects.prefix, found.block_bytes, found.inline_bytes, origins=objects.origins, uuid=objects.uuid)
+    settings = DataSettings(
+        objects.prefix, found.block_bytes, found.inline_bytes, origins=objects.origins, uuid=objects.uuid, codec=keyring.codec
+    )
     service = MetaSliceService(meta)
     path = StoreDataPath(store, service, settings)
     stack.push_async_callback(path.close)
-    return Compaction(path.compactor(), service, settings, dry_run=dry_run)
+    return path.compactor(), service, settings
 
 
 async def _files(meta: MetaClient, start: Start, report: Report) -> AsyncIterator[tuple[bytes, Attr]]:

@@ -16,6 +16,7 @@ from urllib.parse import unquote, urlsplit
 
 from fuseclient.errors import ClientError
 from fuseclient.kernel.mount import mounted_at
+from fuseclient.keys.encryption import Encryption
 from fuseclient.objects.object_store import store_errors
 from fuseclient.objects.stores import is_local, make_store, open_store
 from keelfs.console import say
@@ -64,10 +65,13 @@ def check_store(store: str, name: str) -> bool:
 def create_volume(
     client: AdminClient, name: str, settings: dict[str, Any], owner: tuple[int, int] | None = None
 ) -> admin_pb2.Volume:
-    """Create the volume. Its root directory belongs to `owner` (user, group), or else to the caller. Raises ClientError."""
+    """Create the volume. Its root directory belongs to `owner` (user, group), or else to the caller. It is encrypted if this
+    process was given a key. Raises ClientError."""
     existing = {volume.name for volume in client.volumes()}  # first, so that without a server nothing is created in the store
     if name in existing:
         raise ClientError(f"volume {name!r} exists already; mount it, or choose another name", errno=errno.EEXIST)
+    if (keys := site_settings().key_source()) is not None:
+        settings = settings | {"encryption": Encryption.new(keys.read()[0]).describe()}
     if not check_store(settings["store"], name):
         raise ClientError(
             f"{settings['store']} already holds objects below {name}/: data of another volume of that name, whose cluster may "

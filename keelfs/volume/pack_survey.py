@@ -19,7 +19,7 @@ from fuseclient.objects.layout import ORIGIN_SHIFT
 from metaserver.core.ops.repack import CHUNKS_MAX
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping
+    from collections.abc import Callable, Mapping
 
     from fuseclient.data.settings import DataSettings
     from fuseclient.data.slices import ChunkMap, Extent
@@ -47,9 +47,10 @@ class LiveRange(NamedTuple):
 
 
 class PackSurvey:
-    """See the module docstring."""
+    """See the module docstring. With `must_move`, it finds the slices of these extents instead, however large and full."""
 
-    def __init__(self, settings: DataSettings) -> None:
+    def __init__(self, settings: DataSettings, must_move: Callable[[Extent], bool] | None = None) -> None:
+        self._must_move = must_move
         self._settings = settings
         self._waiting: dict[int, dict[Owner, list[Extent]]] = {}  # by slice
         self._count = 0  # of the extents in `_waiting`
@@ -74,7 +75,8 @@ class PackSurvey:
                 self._drop(number)
                 self._decided.update((number,))
                 live = _live_ranges(owners)
-                if extents[0].inline or not is_mostly_used(sum(one.extent.length for one in live), extents[0].size):
+                used = sum(one.extent.length for one in live)
+                if self._must_move or extents[0].inline or not is_mostly_used(used, extents[0].size):
                     found.append(live)
         if self._count > WAITING_MAX:
             self._narrow()
@@ -90,6 +92,8 @@ class PackSurvey:
     def _is_candidate(self, one: Extent) -> bool:
         if not self._first <= one.slice < self._end or one.slice in self._decided:
             return False
+        if self._must_move is not None:
+            return self._must_move(one)
         if one.inline:
             return one.size > self._settings.inline_bytes
         origin = self._settings.origins.get(one.slice >> ORIGIN_SHIFT)

@@ -25,14 +25,15 @@ from metaserver.admin.grant_admin import GrantAdmin
 from metaserver.admin.refusals import answering, streaming
 from metaserver.core import entry as ops
 from metaserver.core import quarantine, reads
-from metaserver.core.cluster import mirror, succession
+from metaserver.core.cluster import formats, mirror, succession
+from metaserver.core.data import sealing
 from metaserver.core.errors import CorruptState, FsError
 from metaserver.core.ops.repair import require_sane
 from metaserver.core.tree import trash
 from metaserver.data import buckets
 from metaserver.errors import AdminError
 from metaserver.replica import log_format, slices_in_use
-from metaserver.settings import check_stores, check_volume_name, fill, store_to_sign_for
+from metaserver.settings import check_stores, check_volume_name, fill, sealing_in, store_to_sign_for
 from protos import admin_pb2, admin_pb2_grpc, raft_pb2
 
 if TYPE_CHECKING:
@@ -126,12 +127,23 @@ class AdminService(ClusterAdmin, GrantAdmin, admin_pb2_grpc.AdminServicer):
         volume = self._find(request.name)
         check_stores(request.settings_json)
         await self._require_keys(volume.settings_json, request.settings_json)
+        self._require_sealable(leader_state, volume, request.settings_json)
         keeps_leases = _concerns_only_backups(request.settings_json)
         async with contextlib.nullcontext() if keeps_leases else leader_state.without_leases(volume.id):
             change = ops.SetVolume(volume.id, request.settings_json)
             _require(await leader_state.writes.call(change, by=call.identity), volume.name)
         _log.info("volume settings changed", volume=volume.name, changes=request.settings_json)
         return self._volume(self._find(request.name))
+
+    def _require_sealable(self, leader_state: LeaderState, volume: Volume, changes_json: str) -> None:
+        changed = sealing_in(changes_json)
+        if changed and formats.of_state(self._txn) < sealing.SINCE:
+            why = f"a change of {min(changed)} needs a state of format {sealing.SINCE}"
+            raise AdminError(errno.ENOSYS, "refused", f"{why}; upgrade all nodes, then run `keelfs cluster finalize`")
+        if "encryption" in changed - sealing_in(volume.settings_json):
+            clients = sum(session.volume == volume.id for session in leader_state.sessions)
+            if clients:  # they have no key, and could write no more
+                raise AdminError(errno.EBUSY, "refused", f"volume {volume.name!r} has {clients} mounts; unmount them first")
 
     async def _require_keys(self, settings_json: str, changes_json: str) -> None:
         """Refuse presigned URLs that would not work, before any mount depends on them."""

@@ -392,7 +392,8 @@ class SetVolume:
     @property
     def changes_rules(self) -> bool:
         """Whether this changes what mounts need to know to carry out operations themselves."""
-        return not {"acl", "data_access", "durability", "inline_bytes"}.isdisjoint(json.loads(self.settings_json))
+        rules = {"acl", "compression", "data_access", "durability", "encryption", "inline_bytes"}
+        return not rules.isdisjoint(json.loads(self.settings_json))
 
 
 @_value

@@ -27,11 +27,12 @@ class Block(NamedTuple):
 class VolumeObjects(Protocol):
     """The objects of one volume. The caller decides who may use them."""
 
-    async def probe(self, *, writing: bool) -> pb.BlockUrls:
-        """Check the keys and, for `writing`, the ownership record. Returns URLs of an object that does not exist."""
+    async def probe(self, *, writing: bool, relaying: bool) -> pb.BlockUrls:
+        """Check the keys; for `writing`, the ownership record; and for `relaying`, that `read` can decrypt. Returns URLs of an
+        object that does not exist."""
 
-    async def sign(self, blocks: Sequence[Block], *, writing: bool) -> list[pb.BlockUrls]:
-        """URLs to read the blocks and, for `writing`, to create them."""
+    async def sign(self, blocks: Sequence[Block], *, writing: bool, stored_bytes: int = 0) -> list[pb.BlockUrls]:
+        """URLs to read the blocks and, for `writing`, to create objects of `stored_bytes` each (0: plain ones)."""
 
     async def read(self, block: Block, start: int, length: int) -> bytes:
         """Verified bytes of a block."""

@@ -93,17 +93,21 @@ class ObjectRequests:
         stream.wake()
 
     async def probe_store(self, stream: Stream, m: pb.ProbeStore) -> pb.Response:
-        return pb.Response(urls=[await self.objects(stream.volume).probe(writing=m.writing)])
+        relaying = stream.guard is not None and not stream.guard.subtree.is_whole
+        return pb.Response(urls=[await self.objects(stream.volume).probe(writing=m.writing, relaying=relaying)])
 
     async def slice_urls(self, stream: Stream, m: pb.SliceUrls) -> pb.Response:
         if slice_leases.range_of(slice_leases.of_session(self._txn, stream.session), m.slice) is None:
             raise FsError(errno.ESTALE, f"slice {m.slice} is not leased to the session")
         block_bytes = self._block_bytes(stream)
-        count = min(BLOCKS_MAX if m.size == block_bytes else 1, CHUNK_BYTES // block_bytes - m.block)
+        # A URL is for one length, and compressed blocks differ in length.
+        is_compressed = "compression" in settings.sealing_in(reads.volume(self._txn, stream.volume).settings_json)
+        count = min(BLOCKS_MAX if m.size == block_bytes and not is_compressed else 1, CHUNK_BYTES // block_bytes - m.block)
         if count < 1 or not 0 < m.size <= block_bytes:
             raise FsError(errno.EINVAL, f"a slice has no block {m.block} of {m.size} bytes")
         blocks = [Block(m.slice, m.block + ahead, m.size) for ahead in range(count)]
-        return pb.Response(urls=await self.objects(stream.volume).sign(blocks, writing=self._is_unused(stream, m.slice)))
+        objects, writing = self.objects(stream.volume), self._is_unused(stream, m.slice)
+        return pb.Response(urls=await objects.sign(blocks, writing=writing, stored_bytes=m.stored_bytes))
 
     async def file_urls(self, stream: Stream, m: pb.FileUrls) -> pb.Response:
         chunk, extent = self._extent(stream, m)

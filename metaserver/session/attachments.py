@@ -20,6 +20,7 @@ from metaserver.lease import footprint
 from metaserver.limits import session_limits
 from metaserver.session.sessions import AttachRefused
 from metaserver.session.streams import Ending
+from metaserver.settings import sealing_in
 from protos import meta_pb2
 from protos.meta_pb2 import End
 
@@ -111,6 +112,9 @@ class Attachments:
 
     async def _attach(self, attach: meta_pb2.Attach, caller: Caller, grant: Grant, sessions_max: int) -> Attachment:
         volume = self._volume(attach.volume)
+        if not attach.unseals and sealing_in(volume.settings_json):  # an older client would write plain data
+            detail = f"volume {volume.name!r} is compressed or encrypted, and this client is too old for that; upgrade it"
+            raise AttachRefused(Ending(End.INVALID_ARGUMENT, "protocol", detail))
         if attach.subdir and not attach.session and not attach.diagnostic:
             await self.admission.reach(volume, attach.subdir)
         outer = self.permits.outer_grant(caller, attach.volume, attach.subdir)

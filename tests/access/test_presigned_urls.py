@@ -25,7 +25,11 @@ from fuseclient.data.data_path import StoreDataPath
 from fuseclient.data.settings import DataSettings
 from fuseclient.data.url_source import UrlSource
 from fuseclient.errors import FsError
+from fuseclient.keys.encryption import Encryption
+from fuseclient.keys.key_source import KeySource
+from fuseclient.keys.keyring import unlocked_keyring
 from fuseclient.objects import block, ownership
+from fuseclient.objects.object_store import ObjectStoreError
 from fuseclient.objects.s3 import Bucket, S3Store
 from fuseclient.objects.signing import put_headers
 from fuseclient.objects.volume_store import VolumeStore
@@ -72,11 +76,11 @@ async def new_slice(peer: Peer) -> int:
 class Scene:
     """eve has a grant for /home, as user 1000."""
 
-    async def build(self, site: Site, url: str, stack: AsyncExitStack) -> Scene:
+    async def build(self, site: Site, url: str, stack: AsyncExitStack, **more: object) -> Scene:
         self.site, self.stack, self.now_s = site, stack, 0.0
         self.store = stack.enter_context(closing(S3Store(Bucket.of(url))))
         self.store.make()
-        volume = await site.admin.make_volume(store=url, data_access="presigned", block_bytes=BLOCK, inline_bytes=0)
+        volume = await site.admin.make_volume(store=url, data_access="presigned", block_bytes=BLOCK, inline_bytes=0, **more)
         self.uuid = json.loads(volume.settings_json)["uuid"]
         self.admin = await site.admin.peer()
         self.home = await mkdir(self.admin, b"home")
@@ -100,14 +104,15 @@ class Scene:
     async def truncate(self, ino: int, size: int) -> None:
         ino_of(await self.admin.change(setattr=pb.SetAttr(ino=ino, valid=SetAttrValid.SIZE, size=size)))
 
-    async def opened(self, ino: int) -> Any:
+    async def opened(self, ino: int, keys: KeySource | None = None) -> Any:
         """The file in a new data path of eve's."""
         certs = self.site.certs
         access = Access(TlsFiles(certs / "ca.crt", certs / "eve.crt", certs / "eve.key").context())
         meta = await MetaClient.connect(VolumeUrl.parse(f"keel://{self.site.admin.listen}/vol/home"), "eve", access=access)
         self.stack.push_async_callback(meta.close)
         store = self.stack.enter_context(closing(VolumeStore(meta.settings, UrlSource(meta, lambda: self.now_s))))
-        self.path = StoreDataPath(store, MetaSliceService(meta), DataSettings("vol", BLOCK, 0, uuid=self.uuid), urls=store.urls)
+        settings = DataSettings("vol", BLOCK, 0, uuid=self.uuid, codec=(await unlocked_keyring(meta, keys)).codec)
+        self.path, self.urls = StoreDataPath(store, MetaSliceService(meta), settings, urls=store.urls), store.urls
         self.stack.push_async_callback(self.path.close)
         return self.path.file(Attr((await meta.read(pb.Request(getattr=pb.GetAttr(ino=ino)))).attr))
 
@@ -173,6 +178,7 @@ async def test_a_client_gets_no_url_for_what_is_not_its_own(scene: Scene) -> Non
         (stranger, {"slice": leased}, errno.ESTALE),
         (reader, {"slice": leased}, errno.EROFS),
         (scene.eve, {"slice": leased, "size": BLOCK + 1}, errno.EINVAL),
+        (scene.eve, {"slice": leased, "stored_bytes": block.object_bytes_max(4) + 1}, errno.EINVAL),
         (scene.eve, {"slice": leased, "block": 1024}, errno.EINVAL),
     ):
         assert (await peer.read(slice_urls=pb.SliceUrls(**{"size": 4} | fields))).errno == code, fields
@@ -265,6 +271,30 @@ async def test_lost_answers_and_refused_urls_are_retried(scene: Scene, s3: Stric
     with pytest.raises(FsError, match="keys and the clock") as refused:
         await contents(await scene.opened(ino))
     assert "X-Amz" not in str(refused.value)
+
+
+@with_faults
+@pytest.mark.parametrize("server_has_key", [True, False])
+async def test_compressed_and_encrypted_blocks(tmp_path: Path, s3: StrictBucket, server_has_key: bool) -> None:
+    keys, url = KeySource(text=b"1" * 64), f"s3://bucket?endpoint=http://127.0.0.1:{s3.port}"
+    data = b"".join(random.randbytes(count * 5000).ljust(BLOCK) for count in range(8))  # blocks of different lengths
+    async with secured(tmp_path, buckets=BucketKeys(keys if server_has_key else None)) as site, AsyncExitStack() as stack:
+        scene = await Scene().build(site, url, stack, compression="zstd", encryption=Encryption.new(*keys.read()).describe())
+        ino = await scene.file(scene.home)
+        file = await scene.opened(ino, keys)
+        if not server_has_key:
+            with pytest.raises(ObjectStoreError, match="needs KEELFS_KEY_FILE"):
+                await scene.urls.for_probe(writing=False)
+            return
+        await scene.urls.for_probe(writing=False)
+        file.write(0, memoryview(b"data"), False)
+        s3.failures = [503]  # the object is stored, and the retry has another object key
+        await file.flush()
+        assert s3.presigned[-5:] == ["PUT", "PUT", "GET", "PUT", "GET"]
+        file.write(0, memoryview(data), False)
+        await file.flush()
+        await scene.truncate(ino, len(data) - 9)  # the server reads the last block
+        assert await contents(await scene.opened(ino, keys)) == data[:-9]
 
 
 async def test_an_upload_does_not_take_another_object_for_its_own(scene: Scene) -> None:

@@ -11,6 +11,7 @@ from hypothesis import strategies as st
 
 from metaserver.core import codec, invariants, keys, machine, reads
 from metaserver.core import entry as e
+from metaserver.core.cluster import formats
 from metaserver.core.entry import ROOT, Entry, Item
 from metaserver.core.errors import CorruptState, FsError
 
@@ -173,8 +174,8 @@ def test_another_format_is_refused() -> None:
     world = World()
     machine.require_format(world.txn)
     machine.require_format(StrictTxn())
-    world.txn.data[keys.FORMAT] = codec.encode_counter(codec.FORMAT_VERSION + 1)
-    with pytest.raises(CorruptState, match=f"format {codec.FORMAT_VERSION + 1}"):
+    world.txn.data[keys.FORMAT] = codec.encode_counter(formats.NEWEST + 1)
+    with pytest.raises(CorruptState, match=f"format {formats.NEWEST + 1}"):
         machine.require_format(world.txn)
 
 

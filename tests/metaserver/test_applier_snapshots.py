@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any
 import pytest
 
 from metaserver.core import codec, keys
+from metaserver.core.cluster import formats
 from metaserver.core.cluster.chain import NO_DIGEST
 from metaserver.replica.applier import CAPTURES_MAX, Applier, Proposal
 from metaserver.store import state_stream
@@ -382,7 +383,7 @@ def broken_streams() -> dict[str, list[bytes]]:
         "key too long": [head(512, 0) + b"I" * 512 + end],
         "a key of the store": [head(7, 0) + b"\0keelfs" + end],
         "a value of 4 GiB": [head(2, 2**32 - 1) + b"Ia" + b"x" * 1000],
-        "another format of the state": stream_of({keys.FORMAT: codec.encode_counter(codec.FORMAT_VERSION + 1)}),
+        "another format of the state": stream_of({keys.FORMAT: codec.encode_counter(formats.NEWEST + 1)}),
         "a damaged format": stream_of({keys.FORMAT: b"?"}),
     }
 

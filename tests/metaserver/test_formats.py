@@ -29,7 +29,7 @@ if TYPE_CHECKING:
 
 pytestmark = pytest.mark.asyncio(loop_scope="session")
 
-OLD, NEW = formats.NEWEST, formats.NEWEST + 1
+OLD, NEW = formats.OLDEST, formats.OLDEST + 1
 
 
 async def finalize(harness: Harness) -> str:
@@ -49,6 +49,7 @@ async def refusal(directory: Path) -> str:
 
 
 async def test_the_format_is_raised_only_when_every_member_supports_it(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(formats, "NEWEST", OLD)
     async with grown(tmp_path) as nodes:
 
         async def answer() -> str:
@@ -93,7 +94,8 @@ async def test_a_new_operation_waits_for_its_format_which_an_old_release_refuses
 
 
 @pytest.mark.parametrize(
-    "item", [raft_pb2.Item(raise_format={"format": NEW}), raft_pb2.Item(seq=1), raft_pb2.Item(client=b"\xfa\x7f\x00")]
+    "item",
+    [raft_pb2.Item(raise_format={"format": formats.NEWEST + 1}), raft_pb2.Item(seq=1), raft_pb2.Item(client=b"\xfa\x7f\x00")],
 )
 async def test_a_log_entry_of_a_newer_release_says_what_to_do(item: raft_pb2.Item) -> None:
     with pytest.raises(CorruptState, match="install that release"):

@@ -20,7 +20,7 @@ if TYPE_CHECKING:
 
 #: Of a new cluster, and of a release that does not say which formats it supports.
 OLDEST: Final = codec.FORMAT_VERSION
-NEWEST: Final = 4
+NEWEST: Final = 5  # 5: compression and encryption can be changed (core/data/sealing.py)
 
 INSTALL_NEWER: Final = "a newer release has probably written it; install that release on this node"
 

@@ -1,0 +1,125 @@
+"""The data keys that one process has unwrapped, and the codec that uses them. It follows the volume's settings.
+
+A process that was given a key never writes plain data, whatever the metadata service says. It reads its source again when it
+meets a new data key, because the volume key may have been rotated.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import errno
+import math
+import threading
+import time
+from typing import TYPE_CHECKING, Final
+
+import structlog
+
+from fuseclient.errors import FsError
+from fuseclient.keys.encryption import Encryption
+from fuseclient.keys.key_source import KeyUnusable
+from fuseclient.objects.codec import Codec
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Mapping
+
+    from fuseclient.keys.key_source import KeySource
+    from fuseclient.objects.block import BlockId
+    from fuseclient.session.meta_client import MetaClient
+    from fuseclient.volume_settings import VolumeSettings
+
+_RETRY_S: Final = 1.0
+
+_log = structlog.get_logger(__name__)
+
+
+class Keyring:
+    """Without a `source`, the codec handles only plain blocks. `clock`: monotonic seconds."""
+
+    def __init__(self, settings: VolumeSettings, source: KeySource | None, clock: Callable[[], float] = time.monotonic) -> None:
+        self.codec = Codec()
+        self._source = source
+        self._clock = clock
+        self._encryption = Encryption()
+        self._opened: dict[str, bytes] = {}
+        self._lock = threading.Lock()
+        self._retry_s = -math.inf
+        self._why = "the key has not been read yet"
+        self._uuid = settings.uuid
+        self.follow(settings)
+
+    @property
+    def data_keys(self) -> Mapping[str, bytes]:
+        """By id, oldest first."""
+        return self._opened
+
+    @property
+    def first_slice(self) -> int:
+        """Slices from this number on get the newest data key."""
+        return (self._encryption.data_keys[-1].first.get(self._uuid) or 0) if self._encryption.data_keys else 0
+
+    def is_outdated(self, block: BlockId) -> bool:
+        """Whether a block lacks the newest data key."""
+        return self._encryption.key_of(block.volume, block.slice) is not self._encryption.data_keys[-1]
+
+    def follow(self, settings: VolumeSettings) -> None:
+        """Use these settings from now on. Never blocks. Encryption cannot be switched off."""
+        self.codec.compression = settings.compression
+        if settings.encryption is not None:
+            self._encryption = settings.encryption
+            self.codec.data_key = self._data_key
+
+    def unlock(self) -> None:
+        """Read the volume key and unwrap the data keys, if there are any. Blocks, and raises KeyUnusable."""
+        encryption = self._encryption
+        if self._source is None:
+            if encryption.data_keys:
+                raise KeyUnusable(
+                    f"the volume is encrypted, and needs the key with the ID {encryption.key_id}; give it with --key-file, "
+                    "--key-command or KEELFS_KEY. If the key is lost, the data cannot be recovered"
+                )
+        elif not encryption.data_keys:
+            raise KeyUnusable("a key is given, but the volume is not encrypted. Leave the key out, or run `keelfs key enable`")
+        else:
+            self._opened = self._opened | encryption.unwrap(self._source.read(), self._source)
+
+    def _data_key(self, block: BlockId) -> bytes | None:
+        wanted = self._encryption.key_of(block.volume, block.slice)
+        if wanted is None:
+            return None
+        if wanted.id not in self._opened and not _on_event_loop():
+            self._unlock_again(wanted.id)
+        if wanted.id not in self._opened:
+            raise FsError(errno.ENOKEY, self._why)
+        return self._opened[wanted.id]
+
+    def _unlock_again(self, wanted: str) -> None:
+        with self._lock:
+            if wanted in self._opened or self._clock() < self._retry_s:
+                return
+            try:
+                self.unlock()
+            except KeyUnusable as error:
+                self._retry_s, self._why = self._clock() + _RETRY_S, str(error)
+                _log.error("a block's key is missing", why=self._why)
+
+
+async def unlocked_keyring(meta: MetaClient, source: KeySource | None) -> Keyring:
+    """The keyring of a client's volume. It follows the settings through `meta.on_settings`. Raises KeyUnusable."""
+    keyring = Keyring(meta.settings, source)
+
+    def follow(settings: VolumeSettings) -> None:
+        keyring.follow(settings)
+        meta.slice_ids.skip_to(keyring.first_slice)  # new data gets the newest key
+
+    meta.on_settings = follow
+    await asyncio.to_thread(keyring.unlock)
+    return keyring
+
+
+def _on_event_loop() -> bool:
+    try:
+        asyncio.get_running_loop()
+    except RuntimeError:
+        return False
+    return True

@@ -1,0 +1,193 @@
+"""Sources of keys, the keys of a volume through rotations and dumps, and the metadata service's rules for them."""
+
+from __future__ import annotations
+
+import base64
+import errno
+import json
+import subprocess
+import sys
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+import grpc
+import pytest
+
+from fuseclient.errors import ClientError, FsError
+from fuseclient.keys.encryption import Encryption
+from fuseclient.keys.key_source import KeySource, KeyUnusable, key_id
+from fuseclient.keys.keyring import Keyring
+from fuseclient.objects.block import BlockCorrupt, BlockId
+from fuseclient.objects.layout import ObjectNames, Origin
+from fuseclient.volume_settings import VolumeSettings
+from metaserver.core.data import sealing
+from protos import admin_pb2
+from tests.metaserver.stream_peer import serving
+
+OLD, NEW = b"o" * 32, b"n" * 32
+
+
+def source_of(*keys: bytes) -> KeySource:
+    return KeySource(text="\n".join(key.hex() for key in keys).encode())
+
+
+def changed(
+    settings: dict[str, Any], keys: list[bytes], next_slice: int = 0, names: ObjectNames | None = None
+) -> dict[str, Any]:
+    """The settings after `keelfs key`. With `next_slice`, a data key is added."""
+    old = VolumeSettings.parse(json.dumps(settings)).encryption or Encryption()
+    new = old.rotated(keys, "", (names or ObjectNames("v", uuid=settings["uuid"])) if next_slice else None)
+    return settings | sealing.changed(settings, {"encryption": new.describe()}, next_slice)
+
+
+def keyring_of(settings: dict[str, Any], *keys: bytes) -> Keyring:
+    keyring = Keyring(VolumeSettings.parse(json.dumps(settings)), source_of(*keys) if keys else None)
+    keyring.unlock()
+    return keyring
+
+
+def test_a_file_a_command_and_the_environment_give_the_same_keys(tmp_path: Path) -> None:
+    text, file = b"# newest first\n%s\r\n\n %s" % (NEW.hex().encode(), base64.b64encode(OLD)), tmp_path / "key"
+    file.write_bytes(text)
+    with pytest.raises(KeyUnusable, match="chmod 600"):
+        KeySource(str(file)).read()
+    file.chmod(0o600)
+    for source in (KeySource(str(file)), KeySource(command=f"cat {file} | cat"), KeySource(text=text)):
+        assert source.read() == [NEW, OLD]
+        assert NEW.hex() not in f"{source} {source!r}"
+
+
+@pytest.mark.parametrize(
+    ("source", "why"),
+    [
+        (KeySource("/nowhere"), "cannot read the key file /nowhere: No such file"),
+        (KeySource(command=f"echo {NEW.hex()}; exit 3"), "failed with exit code 3"),
+        (KeySource(text=b""), "KEELFS_KEY holds no key"),
+        (KeySource(text=NEW.hex()[1:].encode()), "line 1 of KEELFS_KEY is not a key"),
+    ],
+)
+def test_a_bad_source_is_named_and_not_quoted(source: KeySource, why: str) -> None:
+    with pytest.raises(KeyUnusable, match=why) as refused:
+        source.read()
+    assert NEW.hex()[1:] not in str(refused.value)
+
+
+def test_a_missing_a_wrong_and_a_damaged_key_are_told_apart() -> None:
+    settings = {"encryption": Encryption.new(OLD).describe()}
+    with pytest.raises(KeyUnusable, match=f"is encrypted, and needs the key with the ID {key_id(OLD)}"):
+        keyring_of(settings)
+    with pytest.raises(KeyUnusable, match=f"wrong key: .* {key_id(OLD)}, and KEELFS_KEY has only {key_id(NEW)}"):
+        keyring_of(settings, NEW)
+    with pytest.raises(KeyUnusable, match="the volume is not encrypted"):
+        keyring_of({}, OLD)
+    settings["encryption"]["data_keys"][0]["wrapped"] = "0" * 80  # type: ignore[index]
+    with pytest.raises(KeyUnusable, match=r"is right, but data key .* is damaged"):
+        keyring_of(settings, OLD)
+    with pytest.raises(ClientError, match="'encryption' is invalid"):
+        keyring_of({"encryption": {"data_keys": []}}, OLD)
+
+
+def test_the_slice_number_decides_the_key_also_after_a_dump() -> None:
+    first = changed({"uuid": "a"}, [OLD], 100)
+    second = changed(first, [OLD], 200)
+    names = ObjectNames("v", {1: Origin("a", False, 250, "a")}, "b")
+    loaded = VolumeSettings.parse(json.dumps(changed(second | {"uuid": "b"}, [OLD], 50, names))).encryption
+    assert loaded is not None
+    one, two, three = loaded.data_keys
+    assert [loaded.key_of("a", number) for number in (99, 100, 199, 200, 250)] == [None, one, one, two, two]
+    assert [loaded.key_of("b", number) for number in (1, 49, 50)] == [two, two, three]
+
+
+def test_a_rotation_keeps_objects_readable_and_the_old_key_opens_no_new_data(tmp_path: Path) -> None:
+    before, after = BlockId("a", 100, 0, 4), BlockId("a", 200, 0, 4)
+    first = changed({"uuid": "a"}, [OLD], 100)
+    file, now_s = tmp_path / "key", [0.0]
+    file.touch(0o600)
+    file.write_text(OLD.hex())
+    running = Keyring(VolumeSettings.parse(json.dumps(first)), KeySource(str(file)), lambda: now_s[0])
+    running.unlock()
+    old_object, forged = (b"".join(running.codec.encode(b"data", one)) for one in (before, after))
+
+    rotated = changed(first, [NEW, OLD], 200)
+    codec = keyring_of(rotated, NEW).codec
+    assert codec.split(old_object, before) == [b"data"]
+    with pytest.raises(BlockCorrupt, match="not made with this volume's key"):
+        codec.split(forged, after)
+
+    new_object = b"".join(codec.encode(b"more", after))
+    running.follow(VolumeSettings.parse(json.dumps(rotated)))
+    assert running.codec.split(old_object, before) == [b"data"]
+    with pytest.raises(FsError, match="wrong key") as refused:
+        running.codec.split(new_object, after)
+    assert refused.value.errno == errno.ENOKEY
+    file.write_text(NEW.hex())
+    now_s[0] += 1
+    assert running.codec.split(new_object, after) == [b"more"]
+
+
+def test_a_server_cannot_make_a_mount_write_plain_data() -> None:
+    settings = changed({"uuid": "a"}, [OLD], 100) | {"inline_bytes": 4096}
+    keyring, parsed = keyring_of(settings, OLD), VolumeSettings.parse(json.dumps(settings))
+    assert parsed.inline_bytes == 0
+    keyring.follow(replace(parsed, encryption=None))
+    assert b"data" not in b"".join(keyring.codec.encode(b"data", BlockId("a", 100, 0, 4)))
+    with pytest.raises(FsError, match="older than the volume's encryption"):
+        keyring.codec.encode(b"data", BlockId("a", 99, 0, 4))
+
+
+def test_no_change_can_lose_a_data_key() -> None:
+    first = changed({"uuid": "a"}, [OLD], 100)
+    second = changed(first, [OLD], 200)
+    keys = second["encryption"]["data_keys"]
+    following = second["encryption"] | {"serial": 3}
+    for given, code in (
+        (changed(first, [NEW, OLD], 300)["encryption"], errno.EAGAIN),  # another administrator's
+        (following | {"data_keys": keys[1:]}, errno.EINVAL),
+        (following | {"data_keys": [keys[0] | {"first": {"a": 150}}, keys[1]]}, errno.EINVAL),
+        (following | {"data_keys": [*keys, keys[0] | {"first": {"b": None}}]}, errno.EINVAL),
+        (following | {"data_keys": keys * sealing.DATA_KEYS_MAX}, errno.E2BIG),
+        *((wrong, errno.EINVAL) for wrong in (None, [], {}, following | {"data_keys": [1]}, following | {"serial": "3"})),
+    ):
+        with pytest.raises(FsError) as refused:
+            sealing.changed(second, {"encryption": given}, 300)
+        assert refused.value.errno == code
+
+
+async def test_a_change_waits_for_the_format_and_keeps_old_clients_out(tmp_path: Path) -> None:
+    async with serving(tmp_path) as harness, harness.admin_stub() as stub:
+
+        async def refusal(**changes: object) -> str:
+            try:
+                await stub.SetVolume(admin_pb2.SetVolumeRequest(name="vol", settings_json=json.dumps(changes)))
+            except grpc.aio.AioRpcError as error:
+                return str(error.details())
+            return ""
+
+        await harness.peer(unseals=False)
+        assert "keelfs cluster finalize" in await refusal(compression="lz4")
+        await stub.Finalize(admin_pb2.FinalizeRequest())
+        assert "unmount them first" in await refusal(encryption=Encryption.new(OLD).describe())
+        assert "must be one of" in await refusal(compression="gzip")
+        assert not await refusal(compression="none")
+        await harness.peer(unseals=False)
+        assert not await refusal(compression="lz4")
+        with pytest.raises(Exception, match="too old"):
+            await harness.peer(unseals=False)
+        await harness.peer()
+
+
+@pytest.mark.skipif(not Path("/proc/sys/kernel/core_pattern").read_text().startswith("core"), reason="core files go elsewhere")
+def test_a_process_with_a_key_leaves_no_core_file(tmp_path: Path) -> None:
+    program = """if True:
+        import os, resource, sys
+        from fuseclient.keys.key_source import forbid_core_dumps
+        resource.setrlimit(resource.RLIMIT_CORE, (1 << 20, 1 << 20))
+        if sys.argv[2] == "key":
+            resource.setrlimit = lambda *_: None  # as for a program in core_pattern
+            forbid_core_dumps()
+        os.chdir(sys.argv[1])
+        os.abort()"""
+    for has, count in (("key", 0), ("none", 1)):
+        subprocess.run([sys.executable, "-c", program, tmp_path, has], check=False, cwd=Path(__file__).parents[2])
+        assert len(list(tmp_path.iterdir())) == count
