@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import contextlib
 import itertools
+import os
 import sys
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
@@ -98,6 +99,24 @@ def sync_and_back(stage: Stage) -> list[Path]:
     return []
 
 
+def compression(stage: Stage) -> list[Path]:
+    """It stays on, so later events meet objects of both versions, and a state of the newest format."""
+    stage.run("cluster", "finalize", stage.cluster.url)
+    stage.run("volume", "set", stage.cluster.url, "--compression", "lz4" if next(_NUMBERS) % 2 else "zstd")
+    return []
+
+
+def new_keys(stage: Stage) -> list[Path]:
+    """Not in EVENTS, because it needs an encrypted volume, with the key file in the environment."""
+    stage.run("cluster", "finalize", stage.cluster.url)
+    stage.run("key", "create", "--add", os.environ["KEELFS_KEY_FILE"])
+    said = stage.cluster.keelfs("key", "rotate", stage.cluster.url, "--reencrypt").stderr
+    process = Path(f"/proc/{said.partition('process ')[2].split()[0]}/cwd")
+    wait_for(lambda: not process.exists(), "the data to be rewritten")
+    assert stage.json("compact", stage.cluster.url, "--reencrypt", "--dry-run")["copied_bytes"] == 0
+    return []
+
+
 def quarantine(stage: Stage) -> list[Path]:
     """An operation fails while it is applied; the volume is repaired."""
     server, poison = stage.cluster.server, stage.tops[0] / "poison"
@@ -139,6 +158,7 @@ def mirror(stage: Stage) -> list[Path]:
 
 
 EVENTS: Final[tuple[Event, ...]] = (
+    compression,
     another_store,
     sync_and_back,
     restart,

@@ -11,12 +11,13 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from tests.pairs.events import EVENTS, killed_server, killed_worker
-from tests.pairs.features import FEATURES, NO_PAIRS, seen, small_attributes
+from tests.cluster import keelfs
+from tests.pairs.events import EVENTS, killed_server, killed_worker, new_keys
+from tests.pairs.features import FEATURES, NO_PAIRS, packs, seen, small_attributes, spilled_data
 from tests.pairs.place import Stage
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator
+    from collections.abc import Iterable, Iterator
     from pathlib import Path
 
     from _pytest.mark import ParameterSet
@@ -68,10 +69,10 @@ def in_use(stage: Stage) -> list[tuple[Place, Check]]:
     return use_all(stage)
 
 
-def use_all(stage: Stage) -> list[tuple[Place, Check]]:
+def use_all(stage: Stage, features: Iterable[Feature] = FEATURES) -> list[tuple[Place, Check]]:
     """Every feature, each in a place of its own, with what it holds open."""
     used = []
-    for feature in FEATURES:
+    for feature in features:
         place = stage.place(f"in-use-{feature.__name__}")
         stage.held.enter_context(place.held)
         used.append((place, feature(place)))
@@ -127,3 +128,15 @@ def test_takeovers_while_everything_is_in_use(home: Path, directory: str, events
         happen(held, killed_worker, in_use)
         for event in events:
             happen(held, lambda stage, event=event: event(stage) + killed_worker(stage), in_use)  # type: ignore[misc]
+
+
+@pytest.mark.soak
+def test_events_while_everything_is_in_use_on_an_encrypted_volume(home: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Such a volume has neither packs nor spills."""
+    keelfs("key", "create", home / "key")
+    monkeypatch.setenv("KEELFS_KEY_FILE", str(home / "key"))
+    with Stage(home, takeover=True) as encrypted:
+        encrypted.start()
+        in_use = use_all(encrypted, (one for one in FEATURES if one not in (packs, spilled_data)))
+        for event in (killed_worker, new_keys, killed_worker, *EVENTS):
+            happen(encrypted, event, in_use)

@@ -96,10 +96,11 @@ def places_with_marker(server: Cluster, name: str, store: str, key: tuple[object
     server.keelfs("backup", "run", url)
     with contextlib.closing(open_store(store)) as opened:
         objects = {one.key: opened.get(one.key) for one in opened.list("") if name in one.key}
-    backups = [data for key, data in objects.items() if key.startswith("_backups/")]
+    dump = (home / f"{name}.dump").read_bytes()
+    backups = [data for key, data in objects.items() if key.startswith("_backups/") and data.startswith(dump[:8])]
     assert backups
     assert any(path.is_file() for path in (home / f"{name}.cache").rglob("*_*_*"))
-    dumped = b"".join(map(unpacked, [(home / f"{name}.dump").read_bytes(), *backups]))
+    dumped = b"".join(map(unpacked, [dump, *backups]))
     if key:
         secret = Path(str(key[1])).read_bytes().strip()
         for form in (secret, bytes.fromhex(secret.decode())):
@@ -175,6 +176,7 @@ def test_a_volume_is_encrypted_later_and_gets_new_keys_while_it_is_mounted(serve
     server.keelfs("format", url, "--store", server.store, "--block-size", "256KiB")
     top = server.mount("later", url=url)
     (top / "d").mkdir()
+    (server.home / "refused").mkdir()
     files = {f"d/{size}": marked(size) for size in (100, 20_000, 30_000, MIB)}
     for name, data in files.items():
         (top / name).write_bytes(data)
@@ -188,7 +190,7 @@ def test_a_volume_is_encrypted_later_and_gets_new_keys_while_it_is_mounted(serve
         return int(json.loads(server.keelfs("compact", url, "--reencrypt", "--json", *key, *more).stdout)["copied_bytes"])
 
     def refusal(*given: object) -> str:
-        done = server.keelfs("mount", url, top, *given, check=False)
+        done = server.keelfs("mount", url, server.home / "refused", *given, check=False)
         assert done.returncode == 12
         return done.stderr
 

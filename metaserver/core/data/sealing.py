@@ -66,7 +66,7 @@ def _is_data_key(one: Any, may_be_open: bool) -> bool:
 
 def _next_encryption(settings: dict[str, Any], given: Any, next_slice: int) -> object:
     check_encryption(given, may_be_open=True)
-    old = check_encryption(settings["encryption"]) if "encryption" in settings else {"serial": 0, "data_keys": []}
+    old: Any = check_encryption(settings["encryption"]) if "encryption" in settings else {"serial": 0, "data_keys": []}
     if given["serial"] != old["serial"] + 1:
         raise FsError(errno.EAGAIN, "the volume's keys have changed meanwhile; repeat the command")
     count = len(old["data_keys"])
