@@ -1,13 +1,12 @@
-"""Encrypts with AES-256-GCM, and wraps keys with AES key wrap (RFC 3394). Only this module calls these primitives."""
+"""Encrypts with AES-256-GCM, and wraps keys with AES key wrap (RFC 3394). Only this module calls these primitives.
+
+The library is imported on first use, because a mount of a plain volume should start without it.
+"""
 
 from __future__ import annotations
 
 import secrets
 from typing import Final
-
-from cryptography.exceptions import InvalidTag
-from cryptography.hazmat.primitives.ciphers.aead import AESGCM
-from cryptography.hazmat.primitives.keywrap import InvalidUnwrap, aes_key_unwrap, aes_key_wrap
 
 KEY_BYTES: Final = 32
 WRAPPED_BYTES: Final = KEY_BYTES + 8
@@ -20,11 +19,15 @@ def new_key() -> bytes:
 
 
 def wrap(outer: bytes, key: bytes) -> bytes:
+    from cryptography.hazmat.primitives.keywrap import aes_key_wrap
+
     return aes_key_wrap(outer, key)
 
 
 def unwrap(outer: bytes, wrapped: bytes) -> bytes | None:
     """None if `wrapped` was changed, or made with another key."""
+    from cryptography.hazmat.primitives.keywrap import InvalidUnwrap, aes_key_unwrap
+
     try:
         return aes_key_unwrap(outer, wrapped)
     except InvalidUnwrap:
@@ -35,10 +38,14 @@ class Cipher:
     """Encrypts numbered messages. The number is the nonce, so **a key must never encrypt two messages with one number**.
     `context` is authenticated with each message. Thread-safe."""
 
-    __slots__ = ("_aead", "_context")
+    __slots__ = ("_aead", "_context", "_invalid")
 
     def __init__(self, key: bytes, context: bytes) -> None:
+        from cryptography.exceptions import InvalidTag
+        from cryptography.hazmat.primitives.ciphers.aead import AESGCM
+
         self._aead = AESGCM(key)
+        self._invalid = InvalidTag
         self._context = context
 
     def encrypt(self, number: int, data: bytes | memoryview) -> bytes:
@@ -49,5 +56,5 @@ class Cipher:
         """None unless this key has encrypted exactly these bytes, with this number and context."""
         try:
             return self._aead.decrypt(number.to_bytes(_NONCE_BYTES, "little"), data, self._context)
-        except InvalidTag:
+        except self._invalid:
             return None
