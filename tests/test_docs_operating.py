@@ -99,6 +99,7 @@ def options(name: str) -> set[str]:
 SHARED = {
     "[connection options](#connection-options)": "### Connection options",
     "[token options](#token-options)": "### Token options",
+    "[key options](#key-options)": "### Key options",
     "[node options](#node-options)": "### Node options",
 }
 
