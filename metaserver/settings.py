@@ -206,6 +206,12 @@ def sealing_in(settings_json: str) -> frozenset[str]:
         return frozenset()
 
 
+def with_sealing_of(other_json: str, settings_json: str) -> str:
+    """The settings of a stored volume, with the `compression` and `encryption` of other settings."""
+    taken = {name: json.loads(other_json)[name] for name in sealing_in(other_json)}
+    return json.dumps(json.loads(settings_json) | taken) if taken else settings_json
+
+
 def block_bytes(settings_json: str) -> int:
     """The size of a block of a stored volume."""
     return int(json.loads(settings_json).get("block_bytes", _FIELDS["block_bytes"][0]))

@@ -46,7 +46,7 @@ class Keyring:
         self._retry_s = -math.inf
         self._why = "the key has not been read yet"
         self._uuid = settings.uuid
-        self.follow(settings)
+        self.follow(settings, may_go_back=True)
 
     @property
     def data_keys(self) -> Mapping[str, bytes]:
@@ -62,10 +62,11 @@ class Keyring:
         """Whether a block lacks the newest data key."""
         return self._encryption.key_of(block.volume, block.slice) is not self._encryption.data_keys[-1]
 
-    def follow(self, settings: VolumeSettings) -> None:
-        """Use these settings from now on. Never blocks. Encryption cannot be switched off."""
+    def follow(self, settings: VolumeSettings, *, may_go_back: bool = False) -> None:
+        """Use these settings from now on. Never blocks. Encryption cannot be switched off, and older keys, as from a mirror
+        that lags, count only with `may_go_back`."""
         self.codec.compression = settings.compression
-        if settings.encryption is not None:
+        if settings.encryption is not None and (may_go_back or settings.encryption.serial >= self._encryption.serial):
             self._encryption = settings.encryption
             self.codec.data_key = self._data_key
 
@@ -106,10 +107,13 @@ class Keyring:
 
 async def unlocked_keyring(meta: MetaClient, source: KeySource | None) -> Keyring:
     """The keyring of a client's volume. It follows the settings through `meta.on_settings`. Raises KeyUnusable."""
-    keyring = Keyring(meta.settings, source)
+    keyring, cluster = Keyring(meta.settings, source), meta.cluster
 
     def follow(settings: VolumeSettings) -> None:
-        keyring.follow(settings)
+        nonlocal cluster
+        # A restored or promoted cluster may never have had the newest key. It has none of this mount's slice numbers either.
+        keyring.follow(settings, may_go_back=not meta.session_id or meta.cluster != cluster)
+        cluster = meta.cluster
         meta.slice_ids.skip_to(keyring.first_slice)  # new data gets the newest key
 
     meta.on_settings = follow

@@ -115,5 +115,5 @@ def _change(url: str, admin_at: str, *, enables: bool, reencrypt: bool) -> None:
         say(f"process {pid} rewrites the data (log {log}); to see what is left: {command(*rewrite, '--dry-run')}")
     elif enables:
         say(f"existing data stays plain; to encrypt it, run this with the key: {command(*rewrite)}")
-    if not enables:
+    if old.key_id not in ("", new.key_id):
         say(f"keep the old key {old.key_id} as long as you keep older backups and dumps")

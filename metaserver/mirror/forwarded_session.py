@@ -77,7 +77,9 @@ class ForwardedSession:
         ttl_s: float,
         limited: bool,
         arrived: Callable[[], int],
+        settings_json: str = "",
     ) -> None:
+        self.settings_json: Final = settings_json  # of the volume at the source
         self.session: Final = session
         self.strong: Final = strong
         self.ttl_s: Final = ttl_s

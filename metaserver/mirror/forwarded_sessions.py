@@ -93,6 +93,7 @@ class ForwardedSessions:
                 ttl_s=attached.ttl_ms / 1000,
                 limited=attached.limited,
                 arrived=self._arrived,
+                settings_json=attached.settings_json,
             )
         self._forwarded_sessions.add(forwarded)
         return forwarded

@@ -308,6 +308,8 @@ class Requests:
 
     def _return_result(self, stream: Stream, request_id: int, item: Item, result: Result) -> None:
         stream.in_flight -= 1
+        if stream.ending is not None and type(item.op) is LeaseIds:
+            return  # the numbers may need a new data key, so the client must attach and ask again
         if item.at_ns and result.inode is not None:  # the mount has computed the rest itself
             stream.frame.responses.add(id=request_id, attr=wire.encode_attr(result.inode))
         else:

@@ -45,6 +45,7 @@ from metaserver.session.renewals import Renewals
 from metaserver.session.requests import WAITING_BYTES, Requests
 from metaserver.session.sessions import AttachRefused
 from metaserver.session.streams import DETACHED, FAILED, FENCED, GONE, MOVED, STOPPING, Ending, Stream, broken
+from metaserver.settings import with_sealing_of
 from metaserver.store.errors import StoreFull
 from protos import meta_pb2
 from protos.lease_times import CACHED_S, LEASE_S
@@ -405,6 +406,8 @@ class SessionStreams:
             volume = reads.volume(self._txn, volume.id)  # its settings may have changed while the attach waited
         attached.settings_json = mirror.settings_for_mount(self._txn, volume)
         forwarded = stream.forwarded
+        if forwarded is not None:  # its slice numbers come from the source, and the state here may lack their key
+            attached.settings_json = with_sealing_of(forwarded.settings_json, attached.settings_json)
         attached.ttl_ms = int((self._sessions.ttl_s if forwarded is None else forwarded.ttl_s) * 1000)
         attached.resumed = resumed
         attached.renews = stream.acknowledges

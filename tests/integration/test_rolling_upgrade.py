@@ -18,6 +18,7 @@ from typing import TYPE_CHECKING
 import pytest
 
 from jepsen.programs import Program
+from metaserver.core.cluster import formats
 from tests.cluster import Cluster
 from tests.waiting import wait_for
 
@@ -173,7 +174,7 @@ def test_the_last_release_and_this_code_work_together(home: Path) -> None:
                 replace(mirror, "n1", release)
                 mirror.server.start()
             mirror_follows(cluster, mirror)
-        assert "already has" in cluster.keelfs("cluster", "finalize", cluster.address).stderr
+        assert f"format {formats.NEWEST}" in cluster.keelfs("cluster", "finalize", cluster.address).stderr
         advance(writers, 5)
         for one in writers:
             one.has_ended.set()

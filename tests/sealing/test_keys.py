@@ -22,7 +22,12 @@ from fuseclient.objects.block import BlockCorrupt, BlockId
 from fuseclient.objects.layout import ObjectNames, Origin
 from fuseclient.volume_settings import VolumeSettings
 from metaserver.core.data import sealing
+from metaserver.core.entry import Item, LeaseIds, SetVolume
+from metaserver.leader.writes import Writes
+from metaserver.settings import with_sealing_of
 from protos import admin_pb2
+from protos import meta_pb2 as pb
+from protos.client_stream import Disconnected
 from tests.metaserver.stream_peer import serving
 
 OLD, NEW = b"o" * 32, b"n" * 32
@@ -136,6 +141,42 @@ def test_a_server_cannot_make_a_mount_write_plain_data() -> None:
         keyring.codec.encode(b"data", BlockId("a", 99, 0, 4))
 
 
+def test_a_mirror_that_lags_takes_no_key_away() -> None:
+    first = changed({"uuid": "a"}, [OLD], 100)
+    second = changed(first, [OLD], 200)
+    keyring, lagging = keyring_of(second, OLD), VolumeSettings.parse(json.dumps(first))
+    keyring.follow(lagging)
+    assert keyring.first_slice == 200
+    keyring.follow(lagging, may_go_back=True)
+    assert keyring.first_slice == 100
+    assert json.loads(with_sealing_of(json.dumps(second), json.dumps(first | {"store": "own"}))) == second | {"store": "own"}
+
+
+async def test_no_client_gets_slice_numbers_before_it_knows_their_key(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The change of the key and a lease of numbers are applied in one step, before the stream has ended."""
+    async with serving(tmp_path) as harness, harness.admin_stub() as stub:
+        await stub.Finalize(admin_pb2.FinalizeRequest())
+        volume = await harness.make_volume("secret", encryption=Encryption.new(OLD).describe())
+        peer = await harness.peer(volume="secret")
+        submit, found = Writes.submit, VolumeSettings.parse(volume.settings_json)
+        assert found.encryption is not None
+        change = json.dumps({"encryption": found.encryption.rotated([OLD], "", found.objects("secret")).describe()})
+
+        def after_a_change(writes: Writes, item: Item, *rest: Any) -> None:
+            if isinstance(item.op, LeaseIds):
+                submit(writes, Item(0, 0, 0, SetVolume(volume.id, change)), None, lambda _: None, volume.id)
+                monkeypatch.undo()
+            submit(writes, item, *rest)
+
+        monkeypatch.setattr(Writes, "submit", after_a_change)
+        lease = pb.LeaseIds(kind=2, count=1)
+        with pytest.raises(Disconnected):
+            await peer.change(lease_ids=lease)
+        again = await harness.peer(volume="secret", session=peer.attached.session, secret=peer.attached.secret)
+        first = Keyring(VolumeSettings.parse(again.attached.settings_json), None).first_slice
+        assert (await again.change(seq=1, lease_ids=lease)).first == first > 0
+
+
 def test_no_change_can_lose_a_data_key() -> None:
     first = changed({"uuid": "a"}, [OLD], 100)
     second = changed(first, [OLD], 200)
@@ -172,7 +213,7 @@ async def test_a_change_waits_for_the_format_and_keeps_old_clients_out(tmp_path:
         assert not await refusal(compression="none")
         await harness.peer(unseals=False)
         assert not await refusal(compression="lz4")
-        with pytest.raises(Exception, match="too old"):
+        with pytest.raises(Disconnected, match="too old"):
             await harness.peer(unseals=False)
         await harness.peer()
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import errno
 import io
+import itertools
 import json
 import os
 import random
@@ -20,7 +21,7 @@ from fuseclient.objects.layout import ObjectNames
 from fuseclient.objects.stores import open_store
 from protos import dump_frames
 from tests.access.strict_s3 import strict_s3
-from tests.cluster import Cluster
+from tests.cluster import Cluster, Process
 from tests.integration.object_servers import CREDENTIALS
 from tests.sealing.test_sealed_blocks import with_checksums
 from tests.takeover.held import Held, children
@@ -229,3 +230,38 @@ def test_a_volume_is_encrypted_later_and_gets_new_keys_while_it_is_mounted(serve
     server.unmount("loaded")
     server.keelfs("fsck", "--deep", server.url_of("loaded"), *key)
     assert not any(MARKER in path.read_bytes() for path in server.objects("*_0_60000"))
+
+
+def test_a_group_serves_an_encrypted_volume_without_its_key(server: Cluster) -> None:
+    url, key, group = server.url_of("shared"), new_key(server, "shared"), ("--cache-group", "all")
+    server.keelfs("format", url, "--store", server.store, "--compression", "zstd", *key)
+    cache, data = server.home / "member.cache", marked(MIB) + bytes(MIB) + marked(MIB)
+    member = Process(["cache", url, *group, "--cache-dir", cache], server.home / "member.log")
+    member.start()
+    try:
+        options = (*key, *group, "--group-weight", 0, "--cache-size", 0)
+        (server.mount("writer", *options, url=url) / "file").write_bytes(data)
+        server.unmount("writer")
+        wait_for(lambda: any(cache.rglob(f"*_{len(data)}")), "the member to have the block")
+        top = server.mount("reader", *options, url=url)
+        server.objects(f"*_{len(data)}").pop().unlink()
+        with open(top / "file", "rb", buffering=0) as file:
+            assert os.pread(file.fileno(), 100, 5 * MIB // 2) == data[5 * MIB // 2 :][:100]
+            assert file.readall() == data
+        server.unmount("reader")
+    finally:
+        member.stop()
+    assert not any_has(cache, MARKER)
+
+
+@pytest.mark.leases
+def test_mounts_take_leases_in_the_newest_format(server: Cluster) -> None:
+    server.keelfs("format", server.url, "--store", server.store)
+    top, numbers = server.mount("leasing"), itertools.count()
+
+    def is_leased() -> bool:
+        (directory := top / str(next(numbers))).mkdir()
+        (directory / "file").touch()
+        return server.holder(directory) is not None
+
+    wait_for(is_leased, "a lease")

@@ -137,6 +137,8 @@ def descriptors(pid: int, *, is_server: bool) -> facts.Descriptors | facts.Unkno
         return facts.Descriptors(pid, is_server, int(limit), len(os.listdir(f"/proc/{pid}/fd")))
     except (FileNotFoundError, ProcessLookupError, IndexError):
         return facts.Unknown(f"process {pid} has ended, or runs in a container")
+    except PermissionError:
+        return facts.Unknown(f"only root may look at process {pid}: it is another user's, or has a volume's key")
 
 
 def space(use: str, path: Path) -> facts.Space:
