@@ -56,6 +56,7 @@ from fuseclient.statistics.reports import Reporter, Statistics
 from fuseclient.storing_status import storing_status
 from fuseclient.tls import Access
 from fuseclient.volume_settings import Durability
+from fuseclient.warmup.serving import warming
 from protos import meta_pb2 as pb
 
 if TYPE_CHECKING:
@@ -117,6 +118,7 @@ class MountConfig:
     cache_bytes: int = 10 << 30  # 0 = no cache on disk
     group: GroupSettings | None = None
     buffer_bytes: int = 300 << 20
+    prefetch: bool = True  # warmup/learning.py
     attr_ttl_s: float = 1.0
     entry_ttl_s: float = 1.0
     dir_cache_s: float = 0.0
@@ -225,6 +227,7 @@ async def _serve_parts(
         worker.journal.writes.encrypt_with(keyring.data_keys.values())
         await worker.recover(data, files, config.buffer_bytes // 2)
     await files.learn_root()
+    await stack.enter_async_context(warming(files, data, wants_cache=bool(config.cache_bytes), learns=config.prefetch))
     if not options.read_only and meta.terms.read_write:
         stack.push_async_callback(_start_deletes(config, meta, store).close)
 

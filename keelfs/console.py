@@ -20,7 +20,15 @@ from typing import TYPE_CHECKING, Any, Final
 
 import typer
 from rich.console import Console
-from rich.progress import BarColumn, DownloadColumn, Progress, ProgressColumn, TextColumn, TimeRemainingColumn
+from rich.progress import (
+    BarColumn,
+    DownloadColumn,
+    Progress,
+    ProgressColumn,
+    TextColumn,
+    TimeRemainingColumn,
+    TransferSpeedColumn,
+)
 from rich.segment import Segments
 from rich.table import Table
 from rich.text import Text
@@ -191,6 +199,16 @@ def byte_progress(description: str, total: int = 0) -> Iterator[Callable[[int, i
     with progress(description, DownloadColumn(binary_units=True)) as bar:
         task = bar.add_task(description, total=total)
         yield lambda count, size: bar.update(task, advance=count, total=size)
+
+
+@contextlib.contextmanager
+def rate_progress(description: str, total: int) -> Iterator[Callable[[int], None]]:
+    """The same with the rate, for a known total. Any thread may call the function."""
+    bar = progress(description, DownloadColumn(binary_units=True))
+    bar.columns = (*bar.columns, TransferSpeedColumn())
+    with bar:
+        task = bar.add_task(description, total=total)
+        yield lambda count: bar.advance(task, count)
 
 
 def advise_fsck(saved: str, url: str) -> None:

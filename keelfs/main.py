@@ -45,6 +45,7 @@ COMMANDS: Final = {
     "load": "dump.load",
     "summary": "summary.summary",
     "compact": "compact.compact",
+    "warmup": "warmup.warmup",
     "doctor": "observe.doctor.doctor",
     "gc": "gc.gc",
     "fsck": "fsck.fsck",
@@ -71,7 +72,20 @@ COMMANDS: Final = {
 }
 #: Commands that ask no server, or find it without the options that say how to reach one.
 _LOCAL: Final = frozenset(
-    ("up", "server", "umount", "upgrade", "stop", "bench", "demo", "version", "install-mount-helper", "profile", "log")
+    (
+        "up",
+        "server",
+        "umount",
+        "upgrade",
+        "stop",
+        "bench",
+        "demo",
+        "version",
+        "install-mount-helper",
+        "profile",
+        "log",
+        "warmup",
+    )
 )
 #: Commands that need only the client port, and so accept a token.
 _WITH_TOKEN: Final = frozenset(("mount", "cache", "clone", "compact", "doctor"))

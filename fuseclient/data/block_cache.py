@@ -86,6 +86,7 @@ class BlockCache:
         self._scanned_s = 0.0
         self._queue: queue.SimpleQueue[tuple[str, Parts, int] | threading.Event | None] = queue.SimpleQueue()
         self.hits = self.misses = self.dropped = self.evictions = 0
+        self.refusals = 0  # blocks that could not be written
         self._scan()
         self._thread = threading.Thread(target=self._work, name="block-cache", daemon=True)
         self._thread.start()
@@ -152,11 +153,9 @@ class BlockCache:
 
     def put(self, key: str, parts: Parts) -> bool:
         """Cache an object now. Blocks. Returns whether there was room for it."""
-        size = sum(map(len, parts))
-        if size <= self.limit_bytes:
-            self._write(f"{self._root}/{key}", parts, size)
-            self._queue.put(threading.Event())  # a scan may be due
-        return self.holds(key)
+        is_written = self._write(f"{self._root}/{key}", parts, sum(map(len, parts)))
+        self._queue.put(threading.Event())  # a scan may be due
+        return is_written
 
     def add(self, key: str, parts: Parts) -> None:
         """Cache an object, some time later. The parts must not change any more."""
@@ -207,19 +206,22 @@ class BlockCache:
             if self._now_s() - self._scanned_s > _RESCAN_S:
                 self._scan()
 
-    def _write(self, path: str, parts: Parts, size: int) -> None:
-        try:
-            with self._writing:
-                self._store(path, parts, size)
-                self._make_room()
-        except OSError as error:
-            _log.warning("cannot write to the block cache", path=path, error=str(error))
+    def _write(self, path: str, parts: Parts, size: int) -> bool:
+        with self._writing:
+            try:
+                if size <= self.limit_bytes and self._store(path, parts, size):
+                    self._make_room()
+                    return True
+            except OSError as error:
+                _log.warning("cannot write to the block cache", path=path, error=str(error))
+            self.refusals += 1
+            return False
 
-    def _store(self, path: str, parts: Parts, size: int) -> None:
+    def _store(self, path: str, parts: Parts, size: int) -> bool:
         if self._free_bytes() < self._reserve_bytes + size:
             self._make_room(size)
             if self._free_bytes() < self._reserve_bytes + size:
-                return
+                return False
         directory = os.path.dirname(path)
         temp = f"{directory}/{_TEMP_PREFIX}{secrets.token_hex(8)}"
         try:
@@ -239,6 +241,7 @@ class BlockCache:
         finally:
             os.close(fd)
         self._used_now(path, size)
+        return True
 
     def _make_room(self, extra: int = 0) -> None:
         """Remove the least recently used files until both limits are met."""

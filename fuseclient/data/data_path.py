@@ -24,7 +24,6 @@ from fuseclient.data.uploader import Uploader
 from fuseclient.errors import FsError
 from fuseclient.objects.block import checksums_are_fast
 from fuseclient.statistics.durations import Waits
-from fuseclient.warmup.blocks import Blocks
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Sequence
@@ -110,9 +109,9 @@ class StoreDataPath:
         self._flushing: dict[StoredFile, asyncio.Task[None]] = {}
         self._timer: Timer | None = None
 
-    def blocks(self) -> Blocks | None:
-        """Create the means to fill the disk cache, if there is one."""
-        return None if self._cache is None else Blocks(self._service, self._source, self._cache, self._settings, self._clock)
+    def for_warming(self) -> tuple[MetaSliceService, BlockSource, BlockCache | None, DataSettings]:
+        """The parts that fill the caches (warmup/serving.py)."""
+        return self._service, self._source, self._cache, self._settings
 
     def file(self, attr: Attr) -> StoredFile:
         """The contents of a regular file; the same object for an inode until it is closed."""

@@ -236,7 +236,8 @@ class Reader:
         for chunk, pos, length in chunk_ranges(*ahead):
             known = self._maps.get(chunk)
             if known is None:
-                return  # the first read of the chunk fetches the map, and prefetching continues then
+                stream.fetched_to = chunk * CHUNK_BYTES + pos  # the first read of the chunk fetches the map
+                return
             for at, amount, extent, off in extent_ranges(known.extents, pos, length):
                 if extent is None or extent.inline or extent.slice == ZEROS or self._is_packed(extent):
                     continue

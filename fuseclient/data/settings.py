@@ -26,7 +26,7 @@ class DataSettings:
     block_bytes: int = 4 * MIB
     inline_bytes: int = 4096
     buffer_bytes: int = 300 * MIB
-    readahead_bytes: int = 32 * MIB  # the most to fetch ahead of one sequential reader
+    readahead_bytes: int = 48 * MIB  # the most to fetch ahead of one sequential reader
     upload_threads: int = 16
     read_threads: int = 32
     flush_after_s: float = 5.0  # flush dirty data after this time

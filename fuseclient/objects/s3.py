@@ -116,7 +116,7 @@ class S3Store:
     """See the module docstring. Thread-safe."""
 
     def __init__(
-        self, bucket: Bucket, *, pool: int = 32, connect_s: float = 5.0, read_s: float = 30.0, keys: Keys = ()
+        self, bucket: Bucket, *, pool: int = 64, connect_s: float = 5.0, read_s: float = 30.0, keys: Keys = ()
     ) -> None:
         """`keys`: they replace the credentials of this process."""
         self._bucket = bucket

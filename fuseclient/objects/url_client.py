@@ -30,7 +30,7 @@ _CODE: Final = re.compile(rb"<Code>(\w{1,64})</Code>")
 _TIMEOUT: Final = urllib3.Timeout(connect=5.0, read=30.0)
 #: One quick retry, because a store may have closed an idle connection. The caller makes the others.
 _RETRY: Final = urllib3.Retry(1, respect_retry_after_header=False)
-_CONNECTIONS: Final = 32
+_CONNECTIONS: Final = 64
 _PARTIAL, _EXISTS, _BEYOND_END = 206, 412, 416
 
 logging.getLogger("urllib3").setLevel(logging.ERROR)  # it logs URLs

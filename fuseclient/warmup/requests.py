@@ -22,9 +22,9 @@ PIECE_BYTES: Final = 8 << 20
 #: The errors that have a special meaning.
 NO_CACHE: Final = errno.EOPNOTSUPP
 NO_GROUP: Final = errno.ENXIO
+NOT_IN_GROUP: Final = errno.EHOSTDOWN  # the block's owner has not kept it
 NO_ROOM: Final = errno.ENOSPC
 TOO_MANY_PINS: Final = errno.EDQUOT
-LOCAL_STORE: Final = errno.EALREADY
 STORE_AWAY: Final = errno.EAGAIN
 RELAYED: Final = errno.EREMOTE  # the grant allows no presigned URL for the whole block
 
@@ -36,9 +36,14 @@ class Action(enum.StrEnum):
     PIN = "pin"  # and fetch
     CHECK = "check"
     EVICT = "evict"
+    FINISH = "finish"  # of a whole file, after all its pieces are fetched
     GROUP_FETCH = "group-fetch"
     GROUP_CHECK = "group-check"
     GROUP_EVICT = "group-evict"
+
+    @property
+    def is_for_group(self) -> bool:
+        return self.startswith("group-")
 
 
 class Answer(NamedTuple):

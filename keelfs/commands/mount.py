@@ -66,6 +66,9 @@ TraceOption = Annotated[
 TakeoverOption = Annotated[
     bool, typer.Option("--takeover", help="Survive the death of the mount's process, and allow upgrades.")
 ]
+NoPrefetchOption = Annotated[
+    bool, typer.Option("--no-prefetch", help="Do not load whole models and directories of samples ahead of their readers.")
+]
 StateDirOption = Annotated[str, typer.Option(help="Directory of the takeover journal; implies --takeover.")]
 AttachOption = Annotated[bool, typer.Option("--attach", help="Serve a mount that another process has made; needs --state-dir.")]
 CacheDirOption = Annotated[str, typer.Option(help="Directory of the block cache.", show_default="/var/cache/keelfs")]
@@ -133,6 +136,7 @@ def mount(
     group_weight: GroupWeightOption = None,
     group_listen: GroupListenOption = "",
     buffer_size: Annotated[str, typer.Option(help="Memory for write buffers and read-ahead.", show_default="300MiB")] = "",
+    no_prefetch: NoPrefetchOption = False,
     attr_cache: AttrCacheOption = "",
     entry_cache: EntryCacheOption = "",
     dir_cache: DirCacheOption = "",
@@ -175,6 +179,7 @@ def mount(
             cache_bytes=cache_bytes,
             group=GroupSettings.given(cache_group, group_weight, group_listen, cache_bytes),
             buffer_bytes=parse_size(buffer_size or defaults.buffer_size),
+            prefetch=not no_prefetch,
             attr_ttl_s=parse_duration(attr_cache or defaults.attr_cache),
             entry_ttl_s=parse_duration(entry_cache or defaults.entry_cache),
             dir_cache_s=parse_duration(dir_cache or defaults.dir_cache),

@@ -31,6 +31,7 @@ _SETTINGS: Final = {
     "log_level": ("debug|info|warning|error", "debug, info, warning or error"),
     "log_format": ("console|json", "console or json"),
 }
+_SWITCHES: Final = ("no_prefetch",)
 _COUNT_MAX: Final = 64
 
 
@@ -50,8 +51,8 @@ class Options:
             name, _, value = word.partition("=")
             if name in _SETTINGS and not re.fullmatch(_SETTINGS[name][0], value, re.ASCII):
                 raise ClientError(f"the mount option {name} needs {_SETTINGS[name][1]}", exit_code=ExitCode.USAGE)
-            if name not in _SETTINGS and word not in _FLAGS:
-                known = ", ".join(sorted((*_FLAGS, *(f"{one}=" for one in _SETTINGS))))
+            if name not in _SETTINGS and word not in (*_FLAGS, *_SWITCHES):
+                known = ", ".join(sorted((*_FLAGS, *_SWITCHES, *(f"{one}=" for one in _SETTINGS))))
                 why = f"mountOptions cannot have {name[:40]!r}; the options are {known}"
                 raise ClientError(why, exit_code=ExitCode.USAGE)
         return cls(words)
@@ -60,7 +61,8 @@ class Options:
         """For `keelfs mount`."""
         flags = ",".join(word for word in self.words if word in _FLAGS)
         settings = [f"--{name.replace('_', '-')}={value}" for name, value in self._settings().items()]
-        return [*settings, *(("-o", flags) if flags else ())]
+        switches = [f"--{word.replace('_', '-')}" for word in _SWITCHES if word in self.words]
+        return [*settings, *switches, *(("-o", flags) if flags else ())]
 
     def for_kernel(self, source: str = "keelfs", *, squashed: bool = False) -> kernel_mount.MountOptions:
         """For mount(2). `squashed`: the grant maps all callers to one user, so the kernel must not check permissions."""

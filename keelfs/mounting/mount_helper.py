@@ -36,7 +36,7 @@ SETTINGS: Final = frozenset(
         *("cache_group", "group_weight", "group_listen"),
     )
 )
-SWITCHES: Final = frozenset(("insecure", "takeover"))
+SWITCHES: Final = frozenset(("insecure", "takeover", "no_prefetch"))
 
 
 class ExitCode(enum.IntEnum):
@@ -89,7 +89,7 @@ def translate(options: str, *, sloppy: bool = False) -> Wish:
         elif name in SETTINGS and is_set:
             arguments.append(f"--{name.replace('_', '-')}={value}")
         elif option in SWITCHES:
-            arguments.append(f"--{option}")
+            arguments.append(f"--{option.replace('_', '-')}")
         elif option in KERNELS:
             plain.append(option)
         elif name == "remount":

@@ -23,6 +23,8 @@ _MNT_DETACH, _UMOUNT_NOFOLLOW = 2, 8
 _GROUP_ACCESS = stat.S_IRWXG | stat.S_ISGID
 _READ_BYTES = 4 << 20
 _DEPTH_MAX = 200
+_PIECE_BYTES, _FETCH = 8 << 20, "keel.cache.fetch."  # see fuseclient/warmup/requests.py
+_FETCHES = 16
 
 _libc = ctypes.CDLL(None, use_errno=True)
 
@@ -66,7 +68,7 @@ def give_to_group(root: str, path: str, group: int, replace: bool) -> None:
 
 
 def warm(root: str, paths: list[str]) -> int:
-    """Read these files, and all files below these directories. Returns the number of bytes. Skips what it cannot read."""
+    """Cache these files, and all below these directories. Returns the number of bytes. Skips what it cannot read."""
     total = 0
     for path in paths:
         with contextlib.suppress(OSError):
@@ -81,7 +83,10 @@ def _read(directory: int, name: str, depth: int) -> int:
     with contextlib.suppress(OSError):
         file = os.open(name, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK, dir_fd=directory)
         try:
-            mode = os.fstat(file).st_mode
+            found = os.fstat(file)
+            mode = found.st_mode
+            if stat.S_ISREG(mode) and _PIECE_BYTES < found.st_size <= 512 * found.st_blocks and _fetch(file, found.st_size):
+                return found.st_size
             if stat.S_ISDIR(mode) and depth:
                 total += sum(_read(file, one, depth - 1) for one in os.listdir(file))
             while stat.S_ISREG(mode) and (count := len(os.read(file, _READ_BYTES))):
@@ -89,6 +94,19 @@ def _read(directory: int, name: str, depth: int) -> int:
         finally:
             os.close(file)
     return total
+
+
+def _fetch(file: int, size: int) -> bool:
+    """Let the mount load a large file into its cache, as `keelfs warmup` does. False: it cannot, so read the file. Small files
+    are always read, which makes the mount prefetch their directory."""
+    from concurrent.futures import ThreadPoolExecutor  # here: the other calls start faster without it
+
+    with contextlib.suppress(OSError), ThreadPoolExecutor(_FETCHES) as threads:
+        for first in range(0, size, 1024 * _PIECE_BYTES):
+            offsets = range(first, size, _PIECE_BYTES)[:1024]
+            list(threads.map(lambda offset: os.getxattr(file, f"{_FETCH}{offset}"), offsets))
+        return True
+    return False
 
 
 def _open(root: str, path: str, flags: int) -> int:

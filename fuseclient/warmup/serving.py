@@ -1,0 +1,83 @@
+"""Adds warm-up to a mount: answers the virtual attributes of requests.py, and lets the mount learn from its readers."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import errno
+import os
+from typing import TYPE_CHECKING, Final
+
+from fuseclient.clock import LoopClock
+from fuseclient.errors import FsError
+from fuseclient.warmup import requests
+from fuseclient.warmup.blocks import Blocks
+from fuseclient.warmup.learning import Learning
+from fuseclient.warmup.loaders import DiskLoader, GroupLoader
+from fuseclient.warmup.requests import NO_CACHE, NO_GROUP, Action, Answer
+from fuseclient.warmup.warmer import DiskWarmer, GroupWarmer
+
+if TYPE_CHECKING:
+    from collections.abc import AsyncIterator, Awaitable
+
+    from fuseclient.data.data_path import StoreDataPath
+    from fuseclient.filesystem import FileSystem
+    from fuseclient.operations import Caller
+
+#: They take cache from other users, so only root and the mount's own user may ask for them.
+_PRIVILEGED: Final = frozenset((Action.PIN, Action.EVICT, Action.GROUP_EVICT))
+
+
+class _Requests:
+    def __init__(self, files: FileSystem, *, wants_cache: bool) -> None:
+        self.disk: DiskWarmer | None = None
+        self.group: GroupWarmer | None = None
+        self._access = files.access
+        self._getxattr = files.getxattr
+        self._wants_cache = wants_cache
+
+    def getxattr(self, ino: int, name: bytes, caller: Caller) -> bytes | Awaitable[bytes]:
+        return self._answer(ino, name, caller) if name.startswith(requests.PREFIX) else self._getxattr(ino, name, caller)
+
+    async def _answer(self, ino: int, name: bytes, caller: Caller) -> bytes:
+        action, offset = requests.parse(name)
+        if action in _PRIVILEGED and caller.uid not in (0, os.geteuid()):
+            raise FsError(errno.EPERM)
+        if (checking := self._access(ino, os.R_OK, caller)) is not None:  # the kernel does not check squashed users
+            await checking
+        return (await self._act(action, ino, offset)).encode()
+
+    async def _act(self, action: Action, ino: int, offset: int) -> Answer:
+        if action is Action.FINISH:
+            return Answer()
+        if (warmer := self.group if action.is_for_group else self.disk) is not None:
+            return await warmer.act(action, ino, offset)
+        if action.is_for_group:
+            raise FsError(NO_GROUP)
+        if not self._wants_cache:
+            raise FsError(NO_CACHE)
+        return Answer()  # a file:// store needs no cache
+
+
+@contextlib.asynccontextmanager
+async def warming(files: FileSystem, data: StoreDataPath, *, wants_cache: bool, learns: bool) -> AsyncIterator[None]:
+    """`wants_cache`: the cache's size is not 0."""
+    (service, source, cache, settings), clock = data.for_warming(), LoopClock()
+    blocks, answers = Blocks(service, source, settings), _Requests(files, wants_cache=wants_cache)
+    async with contextlib.AsyncExitStack() as stack:
+        owners = None
+        if data.group is not None:
+            group = GroupLoader(data.group, 0 if cache is None else cache.limit_bytes, settings, clock)
+            stack.push_async_callback(group.close)
+            answers.group = GroupWarmer(blocks, group)
+            owners = group if data.group.settings.weight else None  # such a member keeps no copies of other members' blocks
+        if cache is not None:
+            disk = DiskLoader(cache, source, settings, clock)
+            stack.push_async_callback(disk.close)
+            answers.disk = DiskWarmer(blocks, disk, files.root)
+            stack.callback(asyncio.create_task(answers.disk.keep_sweeping(clock)).cancel)
+            if learns:
+                data.observer = learning = Learning(files.known.meta, blocks, owners or disk, cache, settings, clock)
+                stack.push_async_callback(learning.close)
+        files.getxattr = answers.getxattr
+        yield

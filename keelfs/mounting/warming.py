@@ -1,0 +1,214 @@
+"""Finds the files of `keelfs warmup`, and asks the mount for their pieces in parallel (fuseclient/warmup/requests.py)."""
+
+from __future__ import annotations
+
+import contextlib
+import errno
+import os
+import stat
+import threading
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING, Final, NamedTuple
+
+from fuseclient.errors import ClientError
+from fuseclient.warmup import requests
+from fuseclient.warmup.requests import PIECE_BYTES, Action, Answer
+from keelfs.exit_codes import ExitCode
+from keelfs.target import keelfs_mounts
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterable, Iterator, Sequence
+
+_FAILURES_MAX: Final = 100
+#: A thread takes neighbouring small files together, so that the threads wait for different packs.
+_BATCH_FILES: Final = 256
+_FINISHED_BYTES_MIN: Final = 4 << 20
+#: Errors that all files would get.
+_REFUSALS: Final = {
+    errno.ENODATA: ("the mount's release has no warm-up; upgrade the mount", ExitCode.FAILURE),
+    errno.EPERM: ("only root and the user who has mounted the volume may pin and evict", ExitCode.DENIED),
+    requests.NO_CACHE: ("the mount has no disk cache; mount with a --cache-size above 0", ExitCode.USAGE),
+    requests.NO_GROUP: ("the mount is in no cache group; mount with --cache-group, or leave out --group", ExitCode.USAGE),
+}
+#: Errors after which it is useless to go on.
+_STOPS: Final = {
+    requests.NO_ROOM: "the cache cannot be written: its disk has less than 1 GiB free, or fails; see the mount's log",
+    requests.TOO_MANY_PINS: "pins may take 90% of the cache; release some with --evict, or raise the mount's --cache-size",
+    requests.STORE_AWAY: "the object store does not answer; run the command again to continue",
+    errno.ENOTCONN: "the mount has ended; mount the volume, and run the command again to continue",
+}
+_REASONS: Final = {
+    errno.EIO: "its data is damaged, missing or denied in the object store; see the mount's log",
+    requests.NOT_IN_GROUP: "a member of the group cannot fetch its data, or has no room; see the logs of the members",
+    requests.RELAYED: "it shares a block with data that the grant does not allow, so the mount cannot cache it",
+    **_STOPS,
+}
+
+
+class File(NamedTuple):
+    path: str
+    size: int
+    is_sparse: bool
+
+
+class _Piece(NamedTuple):
+    file: File
+    offset: int
+
+    @property
+    def size(self) -> int:
+        return min(PIECE_BYTES, self.file.size - self.offset)
+
+
+@dataclass(slots=True)
+class Report:
+    """See Answer for the counts of bytes. `failures`: paths and reasons. `stopped`: why the work has ended early."""
+
+    stored: int = 0
+    cached: int = 0
+    pinned: int = 0
+    changed: int = 0
+    has_evicted: bool = False  # the cache has lacked room at some time
+    failed: set[str] = field(default_factory=set)
+    failures: list[tuple[str, str]] = field(default_factory=list)
+    stopped: str = ""
+
+    def add(self, answer: Answer) -> None:
+        self.stored += answer.stored
+        self.cached += answer.cached
+        self.pinned += answer.pinned
+        self.changed += answer.changed
+        self.has_evicted |= bool(answer.evictions)
+
+    def fail(self, path: str, why: str) -> None:
+        if path not in self.failed and len(self.failures) < _FAILURES_MAX:
+            self.failures.append((path, why))
+        self.failed.add(path)
+
+
+def find_files(paths: Iterable[str], report: Report) -> Iterator[File]:
+    """The regular files at and below these paths, each once. Links to files are followed if they lead to a KeelFS mount, as
+    in the Hugging Face cache. Links to directories are followed only in `paths`."""
+    mountpoints = tuple(os.path.join(one.mountpoint, "") for one in keelfs_mounts())
+    is_ours: dict[int, bool] = {}  # by device
+    seen: set[tuple[int, int]] = set()
+    for top in paths:
+        waiting = [top]
+        while waiting:
+            path = waiting.pop()
+            try:
+                found = os.stat(path)
+                if found.st_dev not in is_ours:
+                    is_ours[found.st_dev] = os.path.join(os.path.realpath(path), "").startswith(mountpoints)
+                if not is_ours[found.st_dev] and path == top:
+                    report.fail(path, "it is not on a KeelFS mount")
+                if not is_ours[found.st_dev] or (found.st_dev, found.st_ino) in seen:
+                    continue
+                seen.add((found.st_dev, found.st_ino))
+                if stat.S_ISDIR(found.st_mode):
+                    with os.scandir(path) as entries:
+                        waiting += reversed([one.path for one in entries if _is_wanted(one)])
+                elif stat.S_ISREG(found.st_mode):
+                    yield File(path, found.st_size, found.st_blocks * 512 < found.st_size)
+            except OSError as error:
+                report.fail(path, error.strerror or str(error))
+
+
+def _is_wanted(entry: os.DirEntry[str]) -> bool:
+    return entry.is_file() or entry.is_dir(follow_symlinks=False)
+
+
+def run(files: Sequence[File], action: Action, jobs: int, report: Report, advance: Callable[[int], None]) -> None:
+    """Apply the action to all files, and add the answers to `report`. `advance` gets the bytes of each piece. Raises
+    ClientError."""
+    _Run(_batches(files), action, report, advance).complete(jobs)
+
+
+def finish(files: Sequence[File], report: Report) -> None:
+    """Tell the mount which large files are complete now."""
+    whole = ([_Piece(one, 0)] for one in files if one.size >= _FINISHED_BYTES_MIN and one.path not in report.failed)
+    _Run(whole, Action.FINISH, report, lambda _: None).complete(4)
+
+
+class _Run:
+    def __init__(self, batches: Iterator[list[_Piece]], action: Action, report: Report, advance: Callable[[int], None]) -> None:
+        self._batches = batches
+        self._action = action
+        self._report = report
+        self._advance = advance
+        self._lock = threading.Lock()
+        self._error: BaseException | None = None
+
+    def complete(self, jobs: int) -> None:
+        # Daemons: after Ctrl-C the command must not wait for the mount's answers.
+        threads = [threading.Thread(target=self._work, daemon=True) for _ in range(jobs)]
+        for thread in threads:
+            thread.start()
+        for thread in threads:
+            thread.join()
+        if self._error is not None:
+            raise self._error
+
+    def _work(self) -> None:
+        try:
+            while True:
+                with self._lock:
+                    batch = next(self._batches, None)
+                if batch is None:
+                    return
+                for piece in batch:
+                    if self._error is not None or self._report.stopped:
+                        return
+                    self._ask(piece)
+        except Exception as error:
+            self._error = error
+
+    def _ask(self, piece: _Piece) -> None:
+        path = piece.file.path
+        try:
+            answer = Answer.decode(os.getxattr(path, requests.name_of(self._action, piece.offset)))
+        except OSError as error:
+            code = error.errno or errno.EIO
+            if code in _REFUSALS:
+                raise ClientError(f"{path}: {_REFUSALS[code][0]}", exit_code=_REFUSALS[code][1]) from error
+            with self._lock:
+                self._report.fail(path, _REASONS.get(code) or os.strerror(code))
+                self._report.stopped = self._report.stopped or _STOPS.get(code, "")
+        else:
+            with self._lock:
+                self._report.add(answer)
+        self._advance(piece.size)
+
+
+def _batches(files: Iterable[File]) -> Iterator[list[_Piece]]:
+    batch: list[_Piece] = []
+    size = 0
+    for piece in (_Piece(file, offset) for file in files for offset in _offsets(file)):
+        batch.append(piece)
+        size += piece.size
+        if 2 * size >= PIECE_BYTES or len(batch) == _BATCH_FILES:
+            yield batch
+            batch, size = [], 0
+    yield batch
+
+
+def _offsets(file: File) -> Iterator[int]:
+    """Of the pieces that may hold data. A sparse file can have too many to ask for each."""
+    offset = 0
+    if file.is_sparse:
+        with contextlib.suppress(OSError), open(file.path, "rb", buffering=0) as opened:  # the request reports an error
+            while (data := _next_data(opened.fileno(), offset)) is not None:
+                offset = data - data % PIECE_BYTES
+                yield offset
+                offset += PIECE_BYTES
+            return
+    yield from range(offset, file.size, PIECE_BYTES)
+
+
+def _next_data(fd: int, offset: int) -> int | None:
+    try:
+        return os.lseek(fd, offset, os.SEEK_DATA)
+    except OSError as error:
+        if error.errno != errno.ENXIO:
+            raise
+        return None

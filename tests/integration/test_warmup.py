@@ -1,0 +1,164 @@
+"""`keelfs warmup` on real mounts of a volume in S3."""
+
+from __future__ import annotations
+
+import errno
+import json
+import random
+import subprocess
+from contextlib import closing
+from typing import TYPE_CHECKING, Any
+
+import pytest
+
+from fuseclient.warmup.requests import PIECE_BYTES, Action, name_of
+from keelfs.kubernetes.node import child
+from tests.cluster import Cluster, keelfs
+from tests.integration.object_servers import Bucket
+from tests.waiting import wait_for
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+    from pathlib import Path
+
+MIB = 1 << 20
+SIZES = {"models/large": 9 * MIB, "models/deep/small": 100_000, "models/inline": 10, "other": 9 * MIB, "pinned": 6 * MIB}
+MODELS = 9 * MIB + 100_000
+NOBODY = 65534
+
+
+def contents(name: str) -> bytes:
+    return random.Random(name).randbytes(SIZES[name])
+
+
+@pytest.fixture(scope="module")
+def bucket(moto: int) -> Iterator[Bucket]:
+    with closing(Bucket(moto)) as made:
+        yield made
+
+
+@pytest.fixture(scope="module")
+def site(bucket: Bucket, module_home: Path) -> Iterator[Cluster]:
+    """`mnt` has written the files and has no cache. `r` has a cache of 12 MiB."""
+    with Cluster(module_home, store=bucket.url, env=bucket.env) as cluster:
+        cluster.start("--block-size", "1MiB")
+        root = cluster.mount("mnt", "--cache-size", "0")
+        (root / "models/deep").mkdir(parents=True)
+        for name in SIZES:
+            (root / name).write_bytes(contents(name))
+        (root / "models/link").symlink_to("large")
+        (root / "models/outside").symlink_to("/etc/passwd")
+        (root / "models/loop").symlink_to("..")
+        cluster.mount("r", "--cache-size", "12MiB")
+        yield cluster
+
+
+@pytest.fixture
+def r(site: Cluster) -> Path:
+    warmup(site.home / "r", "--evict")
+    return site.home / "r"
+
+
+def warmup(*words: object, code: int = 0, said: str = "") -> dict[str, Any]:
+    done = keelfs("warmup", *words, "--json", check=False, said=said)
+    assert done.returncode == code, done.stdout + done.stderr
+    found: dict[str, Any] = json.loads(done.stdout)
+    return found
+
+
+def test_a_warm_up_fetches_only_what_is_missing(r: Path) -> None:
+    assert warmup(r / "models", "--check", code=3)["cached_bytes"] == 0
+    assert warmup("--files-from", "-", said=f"{r}/models/deep/small\n")["fetched_bytes"] == 100_000
+    found = warmup(r / "models")
+    assert found.pop("seconds") > 0
+    assert found == {
+        "files": 3,
+        "bytes": MODELS,
+        "cached_bytes": MODELS,
+        "fetched_bytes": 9 * MIB,
+        "pinned_bytes": 0,
+        "evicted_bytes": 0,
+        "stopped": None,
+        "failed": 0,
+        "failures": [],
+    }
+    assert "(100%)" in keelfs("warmup", r / "models", "--check").stdout
+    assert warmup(r / "models/link", "--evict")["evicted_bytes"] == 9 * MIB
+    assert warmup(r / "models", "--check", code=3)["cached_bytes"] == 100_000
+
+
+def test_warm_files_need_no_store_and_lost_ones_are_named(site: Cluster, bucket: Bucket, r: Path) -> None:
+    before = bucket.keys()
+    for name in ("warm", "lost"):
+        (site.mountpoint / name).write_bytes(name.encode() * 500_000)
+    warmup(r / "warm")
+    for key in bucket.keys().keys() - before.keys():
+        bucket.delete(key)
+    found = warmup(r / "warm", r / "lost", r / "absent", "/etc/passwd", code=3)
+    assert {one["path"] for one in found["failures"]} == {str(r / "lost"), str(r / "absent"), "/etc/passwd"}
+    site.unmount("r")  # which empties its memory
+    assert (site.mount("r", "--cache-size", "12MiB") / "warm").read_bytes() == b"warm" * 500_000
+    for name in ("warm", "lost"):
+        (site.mountpoint / name).unlink()
+
+
+def test_pinned_files_stay_while_others_do_not_fit(r: Path) -> None:
+    assert warmup(r / "pinned", "--pin")["pinned_bytes"] == 6 * MIB
+    done = keelfs("warmup", r / "other", check=False)
+    assert done.returncode == 3
+    assert "cannot hold all" in done.stderr
+    assert warmup(r / "pinned", "--check")["cached_bytes"] == 6 * MIB
+    assert "90%" in warmup(r / "other", "--pin", code=3)["stopped"]
+
+
+def test_a_huge_sparse_file_costs_only_its_data(site: Cluster, r: Path) -> None:
+    with (site.mountpoint / "sparse").open("wb") as file:
+        file.seek(1 << 50)
+        file.write(b"x" * 10_000)
+    assert warmup(r / "sparse")["fetched_bytes"] == 10_000
+
+
+def test_mistakes_are_explained(site: Cluster, r: Path) -> None:
+    for words, text in (
+        ((site.mountpoint / "other",), "no disk cache"),
+        ((r / "other", "--group"), "no cache group"),
+        ((r, "--pin", "--evict"), "exclude each other"),
+    ):
+        done = keelfs("warmup", *words, check=False)
+        assert (done.returncode, text in done.stderr) == (2, True), done.stderr
+
+
+def _errno_as_nobody(path: Path, action: Action) -> int:
+    script = "import os, sys\ntry: os.getxattr(*sys.argv[1:])\nexcept OSError as error: sys.exit(error.errno)"
+    command = ["/usr/bin/python3", "-I", "-S", "-c", script, path.name, name_of(action, 0).decode()]
+    return subprocess.run(command, cwd=path.parent, user=NOBODY, group=NOBODY, extra_groups=[], check=False).returncode
+
+
+def test_other_users_warm_what_they_may_read_and_pin_nothing(site: Cluster, r: Path) -> None:
+    (site.mountpoint / "pinned").chmod(0o600)
+    (site.mountpoint / "other").chmod(0o644)
+    assert _errno_as_nobody(r / "other", Action.FETCH) == 0
+    assert _errno_as_nobody(r / "pinned", Action.FETCH) == errno.EACCES
+    assert _errno_as_nobody(r / "other", Action.PIN) == _errno_as_nobody(r / "other", Action.EVICT) == errno.EPERM
+    squashed = site.mount("squashed", "--squash", "all")
+    assert [one["why"] for one in warmup(squashed / "pinned", squashed / "other", code=3)["failures"]] == ["Permission denied"]
+    site.unmount("squashed")
+
+
+def test_the_node_part_of_kubernetes_uses_the_same_requests(r: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    assert SIZES["other"] > PIECE_BYTES
+    monkeypatch.delattr(child, "_READ_BYTES")  # it must not fall back to reading
+    assert child.warm(str(r), ["other"]) == SIZES["other"]
+    warmup(r / "other", "--check")
+
+
+def test_a_group_keeps_each_block_once(site: Cluster) -> None:
+    first = site.mount("first", "--cache-group", "g")
+    site.mount("second", "--cache-group", "g", "--driver", "pyfuse3")
+    wait_for(lambda: "members=2" in site.log("first"), "the second member")
+    assert warmup(first / "other", "--group")["fetched_bytes"] == 9 * MIB
+    assert warmup(site.home / "second/other", "--group")["fetched_bytes"] == 0
+    assert warmup(first / "other", "--group", "--check")["cached_bytes"] == 9 * MIB
+    assert warmup(first / "other")["cached_bytes"] == 9 * MIB
+    assert warmup(first / "other", "--group", "--evict")["evicted_bytes"] == 9 * MIB
+    assert warmup(site.home / "second/other", "--check", code=3)["cached_bytes"] == 0
