@@ -27,6 +27,7 @@ from jepsen.clock import Clock
 from jepsen.disk import Disk
 from jepsen.errors import HarnessError
 from jepsen.founding import PATIENCE_S, found_cluster, make_certificates
+from jepsen.group import BLOCK_BYTES, Group
 from jepsen.mirror import Mirror
 from jepsen.object_server import ObjectServer
 from jepsen.programs import KEELFS, Program, start_all
@@ -65,6 +66,7 @@ class Hosts:
     spare: str = ""
     mirror: str = ""
     subdir: str = ""  # each mount has a name of its own, with a grant for only this directory
+    caches: tuple[str, ...] = ()  # with these, the mounts form a cache group
 
 
 T = TypeVar("T")
@@ -105,6 +107,7 @@ class Cluster:
         self.programs = {name: self._server(name) for name in self._places}
         self.nodes = {name: self.programs[name] for name in hosts.nodes}
         self.mirror = Mirror(home, lab, self.plan, self._place(hosts.mirror), self._module) if hosts.mirror else None
+        self.group = Group(home, lab, self.plan, encrypted=equipment.key) if hosts.caches else None
         self.mounts = {
             name: self._mount(name, consistency) for name, consistency in zip(hosts.clients, hosts.consistency, strict=True)
         }
@@ -156,6 +159,8 @@ class Cluster:
             assert self.mirror is not None
             url = self.mirror.url
             options += ["--consistency", consistency]
+        if self.group is not None:
+            options += self.group.mount_options
         if self._subdir:
             url += f"/{self._subdir}"
             options += ["--tls-cert", self.plan.certs / f"{client}.crt", "--tls-key", self.plan.certs / f"{client}.key"]
@@ -174,11 +179,12 @@ class Cluster:
             disk.make()
         found_cluster(self.plan, self.nodes, self.connect)
         with self.connect(self.plan.nodes[0].admin) as leader:
-            create_volume(leader, VOLUME, self._start_store())
+            create_volume(leader, VOLUME, self._start_store() | ({"block_bytes": BLOCK_BYTES} if self.group else {}))
         if self._subdir:
             self._grant_subdir()
-        if self.mirror is not None:
-            self.mirror.start()
+        for other in (self.mirror, self.group):
+            if other is not None:
+                other.start()
         for client in self.mounts:
             self.mountpoint(client).mkdir(parents=True)
         start_all(self.mounts.values())
@@ -241,6 +247,8 @@ class Cluster:
             self.mirror.program.tell(signal.SIGCONT)
             if not self.mirror.program.runs:
                 self.mirror.program.start()
+        if self.group is not None:
+            self.group.mend()
         if were_full:
             self.await_health()  # a node looks for room only once a second
         for client, program in self.mounts.items():
@@ -321,7 +329,7 @@ class Cluster:
                 program.tell(how)
             for program in programs.values():
                 program.stop()
-        for other in (self.mirror, self.store):
+        for other in (self.mirror, self.store, self.group):
             if other is not None:
                 other.stop()
         for connection in self._clients.values():

@@ -8,10 +8,12 @@ the nemesis that must find it. Nothing of this is in the product: the harness st
 from __future__ import annotations
 
 import asyncio
+import hmac
 import os
 import sys
 import time
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
+from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any, Final
 
 if TYPE_CHECKING:
@@ -23,7 +25,7 @@ _LATER_S: Final = 0.2
 _SOME: Final = 50  # of so many operations one is mistreated
 
 
-def _patch(owner: Any, **parts: Any) -> None:
+def patch(owner: Any, **parts: Any) -> None:
     for name, part in parts.items():
         setattr(owner, name, part)
 
@@ -32,7 +34,7 @@ def never_syncs() -> None:
     """The log says that everything is durable, and keeps it in memory: what a power loss does to a node that forgot fsync."""
     from raft.log.journal import Journal
 
-    _patch(Journal, durable_index=property(lambda journal: journal.last_index), dirty=property(lambda journal: False))
+    patch(Journal, durable_index=property(lambda journal: journal.last_index), dirty=property(lambda journal: False))
 
 
 def writes_to_memory() -> None:
@@ -44,14 +46,14 @@ def writes_to_memory() -> None:
             count = os.pwrite(fd, data, offset)
             data, offset = data[count:], offset + count
 
-    _patch(RealDisk, write_durable=write)
+    patch(RealDisk, write_durable=write)
 
 
 def reads_alone() -> None:
     """A leader answers reads without asking whether it still leads, and never steps down by itself."""
     from raft.consensus.node import RaftNode
 
-    _patch(
+    patch(
         RaftNode,
         read=lambda node, token: node.events.read_ready(token, node.commit_index),
         _check_quorum=lambda node, now: None,
@@ -65,7 +67,7 @@ def commits_alone() -> None:
     def advance(node: Any) -> None:
         node.commit_index = max(node.commit_index, node.journal.durable_index)
 
-    _patch(RaftNode, _advance_commit=advance, _check_quorum=lambda node, now: None)
+    patch(RaftNode, _advance_commit=advance, _check_quorum=lambda node, now: None)
 
 
 def forgets_answers() -> None:
@@ -79,14 +81,14 @@ def forgets_answers() -> None:
             txn.delete(keys.result(item.session, item.seq))
         return original(txn, version, now_ns, accounting, item, fence)
 
-    _patch(machine, _apply_item=apply, find_result=lambda txn, session, seq: None)
+    patch(machine, _apply_item=apply, find_result=lambda txn, session, seq: None)
 
 
 def locks_for_all() -> None:
     """No lock is in the way of another one."""
     from metaserver.core.lock.locks import Lock
 
-    _patch(Lock, blocks=lambda lock, wanted: False)
+    patch(Lock, blocks=lambda lock, wanted: False)
 
 
 def reaps_too_early() -> None:
@@ -99,14 +101,14 @@ def reaps_too_early() -> None:
         original(orphans, inodes)
         orphans.end_grace()
 
-    _patch(Orphans, load=load)
+    patch(Orphans, load=load)
 
 
 def no_quotas() -> None:
     """Accounts are kept and never looked at."""
     from metaserver.core.space.accounts import UsageAccounting
 
-    _patch(UsageAccounting, _require=lambda *_: None)
+    patch(UsageAccounting, _require=lambda *_: None)
 
 
 def numbers_again() -> None:
@@ -120,7 +122,7 @@ def numbers_again() -> None:
         number = original(txn, key)
         return number - 1 if key == keys.NEXT_INO and txn.get(keys.inode(number - 1)) is None else number
 
-    _patch(inode_creation, counter=counter)
+    patch(inode_creation, counter=counter)
 
 
 class _Forgetful:
@@ -156,7 +158,7 @@ def skips_changes() -> None:
             if change.index % _SOME:
                 yield change
 
-    _patch(Describer, changes=changes)
+    patch(Describer, changes=changes)
 
 
 def answers_behind() -> None:
@@ -168,7 +170,7 @@ def answers_behind() -> None:
     def init(relay: Any, *words: Any, strong: bool, **options: Any) -> None:
         original(relay, *words, strong=False, **options)
 
-    _patch(ForwardedSession, __init__=init)
+    patch(ForwardedSession, __init__=init)
 
 
 def hears_nothing() -> None:
@@ -181,7 +183,7 @@ def hears_nothing() -> None:
         if not str(notification.WhichOneof("what")).startswith("inval"):
             original(knowledge, notification)
 
-    _patch(MetadataCache, notified=notified)
+    patch(MetadataCache, notified=notified)
 
 
 def closes_too_early() -> None:
@@ -194,7 +196,7 @@ def closes_too_early() -> None:
         await asyncio.sleep(_LATER_S)
         await original(io, file)
 
-    _patch(FileIo, flush=lambda *_: None, fsync=lambda *_: None, _store_behind=later)
+    patch(FileIo, flush=lambda *_: None, fsync=lambda *_: None, _store_behind=later)
 
 
 def acknowledges_too_early() -> None:
@@ -213,8 +215,8 @@ def acknowledges_too_early() -> None:
         acknowledger._pending[frame.notice] = True
         acknowledger._report()
 
-    _patch(Acknowledger, take=take)
-    _patch(KernelNotifier, _write=write_late)
+    patch(Acknowledger, take=take)
+    patch(KernelNotifier, _write=write_late)
 
 
 def returns_too_early() -> None:
@@ -228,15 +230,15 @@ def returns_too_early() -> None:
         await asyncio.sleep(_LATER_S)
         return await original(client, request)
 
-    _patch(Journal, when_answered=lambda journal, last, then: then())
-    _patch(MetaClient, change_behind=lambda client, request: asyncio.ensure_future(later(client, request)))
+    patch(Journal, when_answered=lambda journal, last, then: then())
+    patch(MetaClient, change_behind=lambda client, request: asyncio.ensure_future(later(client, request)))
 
 
 def ignores_recalls() -> None:
     """A mount answers a recall, and goes on using the directory as its own."""
     from fuseclient.lease.held_directories import HeldDirectories
 
-    _patch(HeldDirectories, recall=HeldDirectories._give_back)
+    patch(HeldDirectories, recall=HeldDirectories._give_back)
 
 
 def sends_backwards() -> None:
@@ -249,7 +251,33 @@ def sends_backwards() -> None:
         session._waiting.reverse()
         return original(session)
 
-    _patch(Session, _next_requests=next_requests)
+    patch(Session, _next_requests=next_requests)
+
+
+def trusts_strangers() -> None:
+    """A member of a cache group does not check the proof of the other side."""
+    from fuseclient.group import protocol
+
+    patch(protocol, hmac=SimpleNamespace(digest=hmac.digest, compare_digest=lambda one, other: True))
+
+
+def trusts_members() -> None:
+    """A mount does not verify the checksums of segments."""
+    from fuseclient.objects import block
+
+    patch(block, _checked=lambda trailer, number, stored: bytes(stored))
+
+
+def waits_for_members() -> None:
+    """A mount waits a minute for a silent member of its cache group."""
+    from fuseclient.group.peers import Peers
+
+    original = Peers.__init__
+
+    def patient(peers: Any, membership: Any, settings: Any) -> None:
+        original(peers, membership, replace(settings, silence_s=60.0, deadline_s=60.0))
+
+    patch(Peers, __init__=patient)
 
 
 @dataclass(frozen=True, slots=True)
@@ -287,6 +315,9 @@ _ALL: Final = (
     Defect("returns-too-early", MOUNT, "coherence", "none", returns_too_early),
     Defect("ignores-recalls", MOUNT, "coherence", "none", ignores_recalls),
     Defect("sends-backwards", MOUNT, "crash-order", "kill-client", sends_backwards),
+    Defect("trusts-strangers", MOUNT, "models", "group-impostor", trusts_strangers),
+    Defect("trusts-members", MOUNT, "models", "group-flip", trusts_members),
+    Defect("waits-for-members", MOUNT, "models", "group-freeze", waits_for_members),
 )
 DEFECTS: Final = {defect.name: defect for defect in _ALL}
 

@@ -37,7 +37,7 @@ class Judgement:
 def judge(history: History) -> Judgement:
     began = time.process_time()
     violations = [Violation("all is well in the end", problem) for problem in history.about["problems"]]
-    violations += _errors(history)
+    violations += _errors(history) + _delays(history)
     why = ""
     try:
         violations += WORKLOADS[history.about["workload"]].check(history.operations)
@@ -66,3 +66,13 @@ def _errors(history: History) -> list[Violation]:
     if hanging:
         found.append(Violation("everything ends", f"{len(hanging)} operations never had an answer", tuple(hanging[:_SHOWN])))
     return found
+
+
+def _delays(history: History) -> list[Violation]:
+    limit_s = NEMESES[history.about["nemesis"]].delay_max_s
+    late = [
+        operation for operation in history.operations if operation.known and operation.returned - operation.called > limit_s
+    ]
+    if not late:
+        return []
+    return [Violation("delays are bounded", f"{len(late)} operations took more than {limit_s:g} s", tuple(late[:_SHOWN]))]

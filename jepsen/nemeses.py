@@ -6,12 +6,13 @@ history.
 
 from __future__ import annotations
 
+import math
 from dataclasses import dataclass
 from importlib.util import find_spec
 from typing import TYPE_CHECKING, Final
 
 from jepsen import disk
-from jepsen.faults import clocks, disks, members, mirrors, networks, nodes, stores
+from jepsen.faults import clocks, disks, groups, members, mirrors, networks, nodes, stores
 
 if TYPE_CHECKING:
     from jepsen.faults.fault import Begin
@@ -22,7 +23,8 @@ class Equipment:
     """What a nemesis needs besides nodes, mounts and their network. Only that is made: it takes time.
 
     `disks` and `clocks`: one for each node. `store`: files are in a bucket on a server. `spare`: room for one more node.
-    `mirror`: a mirror of the cluster, which the workload has to bring.
+    `mirror`: a mirror of the cluster, which the workload has to bring. `group`: the same for a cache group. `key`: the
+    volume of that group is encrypted.
 
     `session_ttl_s`: longer than any fault lasts with what mends it, also on a busy machine, so that nothing is lost but by a
     defect. What a dead mount had locked is free only then.
@@ -33,6 +35,8 @@ class Equipment:
     store: bool = False
     spare: bool = False
     mirror: bool = False
+    group: bool = False
+    key: bool = False
     session_ttl_s: int = 60
 
     def why_not(self) -> str:
@@ -51,6 +55,7 @@ class Nemesis:
     """`faults`: one of them at a time, or up to `at_once` of them together. Each lasts between `lasts_s`.
 
     `spares_programs`: whatever it does, no program on a mount may see an error, but those that it `tells`.
+    `delay_max_s`: no operation may take longer.
     """
 
     name: str
@@ -61,6 +66,7 @@ class Nemesis:
     spares_programs: bool = True
     tells: tuple[str, ...] = ()
     needs: Equipment = _NOTHING
+    delay_max_s: float = math.inf
 
 
 _KILLS: Final = (nodes.kill_follower, nodes.kill_leader, nodes.kill_majority, nodes.kill_all)
@@ -93,6 +99,16 @@ _MIXED: Final = (
     *_CLOCKS,
 )
 _DISKS: Final = Equipment(disks=True)
+_GROUP: Final = (groups.kill_members, groups.freeze_members, groups.fill_members, groups.flip_cached_bits, groups.impostor)
+#: A read may wait 2 s for each of two silent members. The rest is for a busy machine. A freeze lasts longer.
+_GROUP_DELAY_S: Final = 7.0
+_FREEZE_S: Final = (8.0, 10.0)
+
+
+def _of_group(name: str, what: str, *faults: Begin, lasts_s: tuple[float, float] = (2.0, 5.0), key: bool = False) -> Nemesis:
+    return Nemesis(name, what, faults, lasts_s, needs=Equipment(group=True, key=key), delay_max_s=_GROUP_DELAY_S)
+
+
 _ALL: Final = (
     Nemesis("none", "nothing fails", ()),
     Nemesis("kill-leader", "SIGKILL to the node that leads", (nodes.kill_leader,)),
@@ -158,6 +174,14 @@ _ALL: Final = (
         (2.0, 8.0),
         needs=Equipment(store=True),
     ),
+    _of_group("group-kill", "SIGKILL to members of a cache group", groups.kill_members),
+    _of_group("group-freeze", "SIGSTOP to members of a cache group", groups.freeze_members, lasts_s=_FREEZE_S),
+    _of_group("group-full", "the disks of members are full", groups.fill_members),
+    _of_group("group-flip", "bits change in every block of a member", groups.flip_cached_bits),
+    _of_group("group-impostor", "a stranger at a member's address forges blocks", groups.impostor),
+    _of_group("group-liar", "a member forges blocks of an encrypted volume", groups.liar, key=True),
+    _of_group("group-old-key", "the volume gets a new key, and a member keeps the old one", groups.old_key, key=True),
+    _of_group("group", "each fault of members, on an encrypted volume", *_GROUP, groups.liar, groups.old_key, key=True),
     Nemesis(
         "mixed",
         "up to three faults together that programs must not notice: of nodes, networks, disks and clocks",

@@ -24,14 +24,14 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
 from fuseclient.errors import ClientError
-from jepsen import network, worker
+from jepsen import disk, group, network, worker
 from jepsen.cluster import STORE, Cluster, ClusterError, Hosts, wait_for
 from jepsen.faults.fault import NoEffect, told
 from jepsen.history import FAIL, INVOKE, NEMESIS, OK, Event, read_events, write
 from jepsen.janitor import Janitor, clean
 from jepsen.nemeses import NEMESES
 from jepsen.programs import KEELFS, ProgramError
-from jepsen.workloads import CONSISTENCY, WITH_DATA
+from jepsen.workloads import CONSISTENCY, WITH_DATA, WITH_GROUP
 from keelfs import __version__
 from protos.lease_times import CLOCK_RATE_MAX
 
@@ -81,16 +81,18 @@ def why_not(plan: Plan) -> str:
     if not os.path.exists("/dev/fuse"):
         return "needs /dev/fuse"
     if not suits(plan.workload, plan.nemesis):
-        return f"{plan.nemesis} does nothing to {plan.workload}, which has no {'mirror' if needs.mirror else 'data in a store'}"
-    if plan.subdir and plan.workload in ("calls", "changes"):
+        lack = "mirror" if needs.mirror else "cache group" if needs.group else "data in a store"
+        return f"{plan.nemesis} does nothing to {plan.workload}, which has no {lack}"
+    if plan.subdir and plan.workload in ("calls", "changes", *WITH_GROUP):
         return f"{plan.workload} needs mounts of the whole volume"
-    return network.why_not() or needs.why_not()
+    return network.why_not() or needs.why_not() or (disk.why_not() if plan.workload in WITH_GROUP else "")
 
 
 def suits(workload: str, nemesis: str) -> bool:
     """Whether the one can notice the other."""
     needs = NEMESES[nemesis].needs
-    return (workload in WITH_DATA or not needs.store) and (workload in CONSISTENCY or not needs.mirror)
+    wanted = ((needs.store, WITH_DATA), (needs.mirror, CONSISTENCY), (needs.group, WITH_GROUP))
+    return all(workload in suitable for is_needed, suitable in wanted if is_needed)
 
 
 def hosts(plan: Plan) -> Hosts:
@@ -103,6 +105,7 @@ def hosts(plan: Plan) -> Hosts:
         spare=f"n{plan.nodes + 1}" if NEMESES[plan.nemesis].needs.spare else "",
         mirror="m1" if any(consistency) else "",
         subdir=plan.subdir,
+        caches=group.HOSTS if plan.workload in WITH_GROUP else (),
     )
 
 
@@ -128,7 +131,7 @@ def run(plan: Plan, results: Path, tell: Callable[[str], None]) -> Path:
     course = Course()
     try:
         names, needs = hosts(plan), NEMESES[plan.nemesis].needs
-        servers = [*names.nodes, *filter(None, (names.spare, names.mirror)), *([STORE] if needs.store else [])]
+        servers = [*names.nodes, *names.caches, *filter(None, (names.spare, names.mirror)), *([STORE] if needs.store else [])]
         with network.Lab(servers, names.clients) as lab, _in_hub(lab):
             cluster = Cluster(home, lab, names, needs, _module(plan))
             if plan.workload == "coherence" and NEMESES[plan.nemesis].at_once > 1:

@@ -13,6 +13,7 @@ from jepsen.workloads.coherence import CoherenceWorkload
 from jepsen.workloads.crash_order import CrashOrderWorkload
 from jepsen.workloads.locks import LocksWorkload
 from jepsen.workloads.mirrors import MirrorsWorkload
+from jepsen.workloads.models import ModelsWorkload
 from jepsen.workloads.names import NamesWorkload
 from jepsen.workloads.numbers import NumbersWorkload
 from jepsen.workloads.register import RegisterWorkload
@@ -38,10 +39,13 @@ _ALL: Final[tuple[Workload, ...]] = (
     MirrorsWorkload(),
     CoherenceWorkload(),
     CrashOrderWorkload(),
+    ModelsWorkload(),
 )
 WORKLOADS: Final = {workload.name: workload for workload in _ALL}
 #: Those that write more than names and attributes: what happens to the object store matters to them.
-WITH_DATA: Final = ("appends", "versions", "unlinked", "coherence", "crash-order")
+WITH_DATA: Final = ("appends", "versions", "unlinked", "coherence", "crash-order", "models")
+#: Those whose mounts are in a cache group.
+WITH_GROUP: Final = ("models",)
 #: How many mounts a workload has, in turn, in runs of a matrix.
 MOUNTS: Final = {"coherence": (2, 3)}
 #: How each mount of a workload reads at the mirror, "" for one at the cluster itself, where not all are that.
