@@ -4,7 +4,7 @@ VENV   := .venv
 BIN    := $(VENV)/bin
 PROTOS := $(sort $(wildcard protos/*.proto))
 
-.PHONY: help setup setup-dev demo test test-sync lint protos protos-check lock soak upgrade-test image kubernetes manifests posix-suite bench bench-goals jepsen jepsen-defects jepsen-long clean
+.PHONY: help setup setup-dev demo test test-sync lint protos protos-check lock soak upgrade-test image kubernetes manifests posix-suite bench bench-goals bench-models jepsen jepsen-defects jepsen-long clean
 
 help:            ## this list
 	@grep -hE '^[a-z-]+:.*##' $(MAKEFILE_LIST) | sed -E 's/:.*##/\t/' | expand -t 16
@@ -56,6 +56,9 @@ bench: setup-dev ## ratios against a local directory and JuiceFS, written to ben
 
 bench-goals: setup-dev ## one round of the parts about small files; JUICEFS=its program, if it is not in PATH
 	$(BIN)/python -m bench metadata scenario modes s3 report --goals-only --rounds 1 --systems keelfs,juicefs,keelfs3,passthrough --juicefs "$(JUICEFS)"
+
+bench-models: setup-dev ## model data behind a limited link to MinIO: cache groups, passthrough, small files; updates docs/BENCHMARKS.md
+	$(BIN)/python -m bench.models --record --juicefs "$(JUICEFS)"
 
 jepsen: setup-dev ## real clusters under faults, their histories judged: 10 minutes; results in jepsen/results
 	$(BIN)/python -m jepsen matrix short

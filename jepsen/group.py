@@ -60,6 +60,7 @@ class Group:
         for disk in self.disks.values():
             disk.make()
         if self.key_file:
+            self.keelfs("cluster", "finalize", self.url)
             self.keelfs("key", "create", self.key_file)
             self.keelfs("key", "enable", self.url, "--key-file", self.key_file)
         start_all(self.members.values())

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import random
-import time
 from functools import partial
 from typing import TYPE_CHECKING, Final
 
@@ -25,13 +24,13 @@ _READS: Final = 100  # of each reader
 _SEGMENT_BYTES: Final = 64 << 10
 #: "Each byte once", with room for the headers of objects, HTTP and TCP.
 _ONCE: Final = 1.02
-_JOIN_S: Final = 2.0
 
 
 def members(site: Site) -> list[Path]:
     """A mount on each host, all in a new group."""
-    mounts = site.mount(site.hosts, f"--cache-group=group-{site.fresh('g').name}")
-    time.sleep(_JOIN_S)
+    mounts = site.mount(site.hosts, f"--cache-group={site.fresh('group').name}")
+    for mount in mounts:
+        site.await_log(mount, f"members={len(mounts)}")
     return mounts
 
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import statistics
 from collections import defaultdict
 from functools import partial
+from itertools import product
 from typing import TYPE_CHECKING, Final
 
 from bench.models import jobs
@@ -20,6 +21,9 @@ if TYPE_CHECKING:
 _WARM_MIB: Final = 512
 _COLD_MIB: Final = 768
 _SHARD_MIB: Final = 96
+_SEALED_MIB: Final = 256
+_SEALED_ROUNDS: Final = 3
+_CACHED: Final = "read from the disk cache"
 _WRITERS: Final = 8
 _WARM_ROUNDS: Final = 7
 _LINK: Final = "plain TCP on the link"
@@ -71,3 +75,35 @@ def checkpoint(site: Site) -> Iterator[Figure]:
     timing = site.timed("write", [partial(jobs.write_model, mount / f"shard{at}", size) for at in range(_WRITERS)])
     what = f"{_WRITERS} processes write {size >> 20} MiB each, with fsync"
     yield Figure(what, "MB/s", mb_per_s(_WRITERS * size, timing.seconds), link, _LINK, 0.9)
+
+
+def encrypted(site: Site) -> Iterator[Figure]:
+    """Behind the link both volumes wait for it. So they are also compared on the store's host, where the CPUs are the limit."""
+    size, key = site.settings.size(_SEALED_MIB), site.fresh("key")
+    site.keelfs(STORE, "key", "create", key)
+    volumes = {"encrypted": [f"--key-file={key}"], "plain": []}
+    for volume, options in volumes.items():
+        site.format(volume, *options)
+    for where, host, rounds in (("without the link", STORE, _SEALED_ROUNDS), ("over the link", site.hosts[0], 1)):
+        times_s = defaultdict(list)
+        with site.scope():
+            mounts = {volume: site.mount([host, host], *options, volume=volume) for volume, options in volumes.items()}
+            for number, (volume, (writer, reader)) in product(range(rounds), mounts.items()):
+                name = f"{host}-{number}"
+                steps = {
+                    "write": partial(jobs.write_model, writer / name),
+                    "cold read": partial(jobs.read_model, reader / name),
+                }
+                if host == STORE:
+                    steps[_CACHED] = partial(_read_again, reader / name)
+                for step, job in steps.items():
+                    times_s[step, volume].append(site.timed(f"{volume} {step} {where}", [partial(job, size)]).seconds)
+        for step in steps:
+            own, plain = (mb_per_s(size, statistics.median(times_s[step, volume])) for volume in volumes)
+            what = f"encrypted {step}, {size >> 20} MiB{'' if step == _CACHED else f', {where}'}"
+            yield Figure(what, "MB/s", own, plain, "plain", 0.8)
+
+
+def _read_again(path: Path, size: int) -> None:
+    jobs.drop_pages(path)
+    jobs.read_model(path, size)

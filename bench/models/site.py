@@ -73,6 +73,7 @@ class Site:
         self.endpoint = f"http://{lab.address[STORE]}:9000"
         self._stack = stack
         self._roles: dict[str, list[subprocess.Popen[bytes]]] = defaultdict(list)
+        self._logs: dict[Path, Path] = {}  # by mountpoint
         self._made = 0
         self.link = Link(lab)
         self.link.limit(settings.link_mbit)
@@ -150,7 +151,12 @@ class Site:
             self._stack.callback(_unmount, place)
         for place, log in logs.items():
             wait_until(place.is_mount, "a mount does not start", log)
+        self._logs |= logs
         return list(logs)
+
+    def await_log(self, mount: Path, words: str) -> None:
+        log = self._logs[mount]
+        wait_until(lambda: words in log.read_text(errors="replace"), f"a mount does not log {words!r}", log)
 
     def pids(self, role: str) -> list[int]:
         return [child.pid for child in self._roles[role] if child.poll() is None]

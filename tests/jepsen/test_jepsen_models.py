@@ -1,0 +1,40 @@
+"""The verdict on histories of the workload `models`: wrong bytes, and reads that wait too long."""
+
+from __future__ import annotations
+
+import pytest
+
+from jepsen.checkers.contents import RIGHT, difference
+from jepsen.history import NEMESIS, OK, History, Operation
+from jepsen.judge import judge
+from jepsen.run import Plan, hosts, suits
+
+
+@pytest.mark.parametrize(
+    ("found", "said"), [(b"abc", RIGHT), (b"abd", "a wrong byte at 102"), (b"ab", "2 bytes instead of 3")], ids=str
+)
+def test_a_read_reports_its_first_difference(found: bytes, said: str) -> None:
+    assert difference(found, b"abc", 100) == said
+
+
+@pytest.mark.parametrize(
+    ("nemesis", "result", "seconds", "laws"),
+    [
+        ("group-freeze", RIGHT, 2.5, []),
+        ("group-freeze", RIGHT, 8.0, ["delays are bounded"]),
+        ("kill-all", RIGHT, 8.0, []),
+        ("group-flip", "a wrong byte at 7", 0.1, ["no wrong byte"]),
+    ],
+)
+def test_wrong_and_late_reads_are_violations(nemesis: str, result: str, seconds: float, laws: list[str]) -> None:
+    read = Operation(0, 0, "read", "model0", [0, 4096], result, OK, 1.0, 1.0 + seconds)
+    fault = Operation(NEMESIS, 0, "fault", "", None, "cache1", OK, 0.0, 10.0)
+    history = History({"workload": "models", "nemesis": nemesis, "problems": []}, (read,), (fault,))
+    assert [violation.law for violation in judge(history).violations] == laws
+
+
+def test_only_a_workload_with_a_group_meets_the_faults_of_members() -> None:
+    assert suits("models", "group")
+    assert not suits("versions", "group")
+    assert hosts(Plan("models", "mixed")).caches
+    assert not hosts(Plan("versions", "mixed")).caches
