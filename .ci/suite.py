@@ -63,6 +63,7 @@ GROUPS: Final[tuple[tuple[str, ...], ...]] = (
     ("tests/sim",),
     ("tests/fuseclient",),
     ("tests/access",),
+    ("tests/group",),
     ("tests/csi",),
     ("tests/activity",),
     ("tests/kernel",),

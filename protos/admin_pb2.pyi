@@ -643,6 +643,8 @@ class SessionStatus(_message.Message):
     CA_FIELD_NUMBER: _builtins.int
     CERTIFICATE_EXPIRES_S_FIELD_NUMBER: _builtins.int
     CERTIFICATE_EXPIRING_FIELD_NUMBER: _builtins.int
+    CACHE_GROUP_FIELD_NUMBER: _builtins.int
+    CACHE_GROUP_MEMBERS_FIELD_NUMBER: _builtins.int
     session: _builtins.int
     client: _builtins.str
     volume: _builtins.str
@@ -655,6 +657,8 @@ class SessionStatus(_message.Message):
     certificate_expires_s: _builtins.int
     certificate_expiring: _builtins.bool
     """as in StatusReply; with a token, of its signer"""
+    cache_group: _builtins.str
+    cache_group_members: _builtins.int
     def __init__(
         self,
         *,
@@ -669,10 +673,12 @@ class SessionStatus(_message.Message):
         ca: _builtins.str = ...,
         certificate_expires_s: _builtins.int = ...,
         certificate_expiring: _builtins.bool = ...,
+        cache_group: _builtins.str = ...,
+        cache_group_members: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["ca", b"ca", "certificate_expires_s", b"certificate_expires_s", "certificate_expiring", b"certificate_expiring", "client", b"client", "connected", b"connected", "identity", b"identity", "open_files", b"open_files", "results_kept", b"results_kept", "session", b"session", "silent_ms", b"silent_ms", "volume", b"volume"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["ca", b"ca", "cache_group", b"cache_group", "cache_group_members", b"cache_group_members", "certificate_expires_s", b"certificate_expires_s", "certificate_expiring", b"certificate_expiring", "client", b"client", "connected", b"connected", "identity", b"identity", "open_files", b"open_files", "results_kept", b"results_kept", "session", b"session", "silent_ms", b"silent_ms", "volume", b"volume"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

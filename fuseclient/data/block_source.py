@@ -158,11 +158,11 @@ class BlockSource:
         try:
             if wider is not None:
                 try:
-                    segments = await asyncio.shield(self._fetch(ref, *wider, place))
+                    segments = await self._segments(ref, *wider, place)
                     return cut(segments[first - wider[0] : last + 1 - wider[0]], start & _MASK, length)
                 except BlockCorrupt:
                     pass  # the requested part may be undamaged
-            return cut(await asyncio.shield(self._fetch(ref, first, last - first + 1, place)), start & _MASK, length)
+            return cut(await self._segments(ref, first, last - first + 1, place), start & _MASK, length)
         except BlockCorrupt as error:
             raise self._damaged(ref, error) from error
 
@@ -265,12 +265,12 @@ class BlockSource:
         run = asyncio.get_running_loop().run_in_executor
         wait = self._waits.begin()
         try:
-            if self._group is not None and (shared := await self._from_group(self._group, ref, first, count, place)):
-                segments = shared
-            elif count:
+            if count:
                 segments, trailer = await self._insist(ref, lambda: run(self._threads, self._load_range, ref, first, count))
                 self._remember(ref, trailer)
                 self._promote(ref)
+            elif (shared := await self._whole_from_group(ref, place)) is not None:
+                segments = shared
             else:
                 segments = await self._insist(ref, lambda: run(self._threads, self._load_whole, ref))
             self._memory.add(ref, first, segments)
@@ -279,24 +279,33 @@ class BlockSource:
             self._waits.end(wait)
             del self._fetching[wanted]
 
-    async def _from_group(
-        self, group: CacheGroup, ref: BlockRef, first: int, count: int, place: Place | None
-    ) -> list[bytes] | None:
-        """None if the disk cache has the block, or the group does not return it. A member with a weight keeps no copies, so
-        that the caches add up."""
-        cache, key = self._cache, self._key(ref)
-        if cache is not None and cache.holds(key):
-            return None
-        if count:
-            return await group.read(ref, place, first, count)
-        found = await group.read_whole(ref, place)
-        if found is None:
+    async def _segments(self, ref: BlockRef, first: int, count: int, place: Place | None) -> list[bytes]:
+        """Like `_fetch`. A group answers small reads so fast that sharing them would cost more than it saves."""
+        if count and (group := self._group_for(ref)) is not None:
+            wait = self._waits.begin()
+            try:
+                segments = await group.read(ref, place, first, count)
+            finally:
+                self._waits.end(wait)
+            if segments is not None:
+                self._memory.add(ref, first, segments)
+                return segments
+        return await asyncio.shield(self._fetch(ref, first, count, place))
+
+    def _group_for(self, ref: BlockRef) -> CacheGroup | None:
+        """The cache group, unless the disk cache has the block."""
+        return None if self._group is None or (self._cache is not None and self._cache.holds(self._key(ref))) else self._group
+
+    async def _whole_from_group(self, ref: BlockRef, place: Place | None) -> list[bytes] | None:
+        """A member with a weight keeps no copies of others' blocks, so that the caches add up."""
+        group, cache = self._group_for(ref), self._cache
+        if group is None or (found := await group.read_whole(ref, place)) is None:
             return None
         data, segments = found
         if cache is not None and ref in self._keeping:
-            await asyncio.get_running_loop().run_in_executor(self._threads, cache.put, key, (data,))
+            await asyncio.get_running_loop().run_in_executor(self._threads, cache.put, self._key(ref), (data,))
         elif cache is not None and not group.settings.weight:
-            cache.add(key, (data,))
+            cache.add(self._key(ref), (data,))
         return segments
 
     def _promote(self, ref: BlockRef) -> None:

@@ -13,6 +13,7 @@ from fuseclient.errors import ClientError
 from fuseclient.kernel import mount as kernel_mount
 from fuseclient.mount import OPTIONS
 from keelfs.exit_codes import ExitCode
+from protos.group_limits import NAME
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
@@ -24,6 +25,8 @@ _ID: Final = (r"\d{1,9}", "a number")
 _SETTINGS: Final = {
     "buffer_size": (r"\d{1,6}([KMG]i?B?)", "a size such as 300MiB"),
     **dict.fromkeys(("attr_cache", "entry_cache", "dir_cache", "open_cache"), _DURATION),
+    "cache_group": (NAME.pattern, "a name of letters, digits, '.', '_' and '-'"),  # the grant confines the group
+    "group_weight": (r"\d{1,6}", "a number"),
     "consistency": ("local|session|strong", "local, session or strong"),
     "squash": ("none|root|all", "none, root or all"),
     "anon_uid": _ID,

@@ -178,6 +178,7 @@ async def sessions(
     """The status of these sessions."""
     names = {volume.id: volume.name for volume in reads.volumes(txn)}
     async for session in paced(wanted):
+        group, members = leader_state.groups.of_session(session.id)
         yield admin_pb2.SessionStatus(
             session=session.id,
             identity=session.identity,
@@ -186,6 +187,8 @@ async def sessions(
             connected=session.stream is not None,
             silent_ms=int(leader_state.sessions.silent_s(session) * 1000),
             open_files=leader_state.open_files.count_of_session(session.id),
+            cache_group=group,
+            cache_group_members=members,
             results_kept=reads.results_kept(txn, session.id),
             **_certificate(session.certificate),
         )

@@ -109,10 +109,10 @@ class CacheGroups:
         if (member := self._members.get(session)) is not None:
             self._remove(member)
 
-    def name_of(self, session: int) -> str:
-        """The name of the session's group; empty if it has none."""
+    def of_session(self, session: int) -> tuple[str, int]:
+        """The name of the session's group, and the number of its members. Empty and 0 if it has none."""
         member = self._members.get(session)
-        return "" if member is None else member.group.name
+        return ("", 0) if member is None else (member.group.name, len(member.group.members))
 
     def sweep(self) -> None:
         """Call this every SWEEP_S."""

@@ -45,7 +45,7 @@ def killed_server(stage: Stage) -> list[Path]:
 def killed_mount(stage: Stage) -> list[Path]:
     """The second one: what features hold open is at the first."""
     stage.cluster.kill_mount("two")
-    stage.cluster.mount("two")
+    stage.cluster.mount("two", *stage.options)
     return []
 
 

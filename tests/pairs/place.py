@@ -22,9 +22,10 @@ class Stage:
     """A server, a volume with a trash, and two mounts of it. With a `directory`, all places are in it, and a token confines the
     first mount to it."""
 
-    def __init__(self, home: Path, directory: str = "", *, takeover: bool = False) -> None:
-        """`takeover`: the first mount has a holder."""
-        self._options = ("--state-dir", home / "one.state") if takeover else ()
+    def __init__(self, home: Path, directory: str = "", *, takeover: bool = False, group: bool = False) -> None:
+        """`takeover`: the first mount has a holder. `group`: the mounts ask for the same cache group."""
+        self.options = ("--cache-group", "pairs") if group else ()
+        self._options = ("--state-dir", home / "one.state", *self.options) if takeover else self.options
         self.directory = directory
         self.cluster = Cluster(home)
         self._numbers = itertools.count(1)
@@ -34,7 +35,7 @@ class Stage:
         self.cluster.start("--trash-days", "1")
         if not self.directory:
             self.cluster.mount("one", *self._options)
-            self.cluster.mount("two")
+            self.cluster.mount("two", *self.options)
             return
         (self.cluster.mount("two") / self.directory).mkdir()
         url, token = f"{self.cluster.url}/{self.directory}", self.cluster.home / "token"

@@ -15,6 +15,7 @@ from tests.cluster import keelfs
 from tests.pairs.events import EVENTS, killed_server, killed_worker, new_keys
 from tests.pairs.features import FEATURES, NO_PAIRS, packs, seen, small_attributes, spilled_data
 from tests.pairs.place import Stage
+from tests.waiting import wait_for
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator
@@ -140,3 +141,13 @@ def test_events_while_everything_is_in_use_on_an_encrypted_volume(home: Path, mo
         in_use = use_all(encrypted, (one for one in FEATURES if one not in (packs, spilled_data)))
         for event in (killed_worker, new_keys, killed_worker, *EVENTS):
             happen(encrypted, event, in_use)
+
+
+@pytest.mark.parametrize("events", [pytest.param((), id="takeover"), pytest.param(EVENTS, id="all", marks=pytest.mark.soak)])
+def test_events_while_everything_is_in_use_in_a_cache_group(home: Path, events: tuple[Event, ...]) -> None:
+    with Stage(home, takeover=True, group=True) as shared:
+        shared.start()
+        in_use = use_all(shared)
+        for event in (killed_worker, *events):
+            happen(shared, event, in_use)
+        wait_for(lambda: [one["cache_group_members"] for one in shared.cluster.status()["sessions"]].count(2) == 2, "the group")

@@ -1,0 +1,19 @@
+"""The fixture that most tests of cache groups use."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+import pytest
+
+from tests.group.group_scene import Scene, staged
+
+if TYPE_CHECKING:
+    from collections.abc import AsyncIterator
+    from pathlib import Path
+
+
+@pytest.fixture
+async def scene(home: Path) -> AsyncIterator[Scene]:
+    async with staged(home) as made:
+        yield made

@@ -1,0 +1,158 @@
+"""A server and members of a cache group, all in this process. Their timeouts are so long that no busy machine reaches them."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import random
+from contextlib import AsyncExitStack, asynccontextmanager, closing
+from dataclasses import replace
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, Final
+
+from fuseclient.data.memory import BlockRef
+from fuseclient.group.settings import GroupSettings
+from fuseclient.group.standalone import CacheConfig, join
+from fuseclient.objects import block
+from fuseclient.objects.layout import ObjectNames
+from fuseclient.objects.stores import open_store
+from fuseclient.tls import Access, TlsFiles
+from fuseclient.volume_url import VolumeUrl
+from tests.access.granted import secured
+from tests.metaserver.stream_peer import serving
+from tests.waiting import until
+
+if TYPE_CHECKING:
+    from collections.abc import AsyncIterator, Awaitable, Callable
+
+    from fuseclient.group.cache_group import CacheGroup
+    from fuseclient.group.channel import Channel
+    from fuseclient.group.protocol import Request
+    from tests.access.granted import Site
+    from tests.metaserver.stream_peer import Harness
+
+BLOCK: Final = 512 << 10
+PATIENT: Final = GroupSettings("g", 1, silence_s=60, deadline_s=240, peek_s=60)
+
+
+class Scene:
+    """`members` by name. `site`: only with certificates."""
+
+    site: Site
+
+    def __init__(self, home: Path, served: Harness) -> None:
+        self.home, self.served = home, served
+        self.members: dict[str, CacheGroup] = {}
+        self.payloads: dict[BlockRef, bytes] = {}
+        self._stacks: dict[str, AsyncExitStack] = {}
+
+    async def make_volume(self, **settings: Any) -> None:
+        (self.home / "objects").mkdir()
+        self.settings = {"store": f"file://{self.home}/objects", "block_bytes": BLOCK, "inline_bytes": 0} | settings
+        volume = await self.served.make_volume(**self.settings)
+        self.objects = ObjectNames("vol", uuid=json.loads(volume.settings_json)["uuid"])
+
+    async def join(self, name: str, weight: int = 1, *, identity: str = "", path: str = "", at: str = "") -> CacheGroup:
+        """`at`: the address of another server."""
+        certs, stack = self.home / "certs", self._stacks.setdefault(name, AsyncExitStack())
+        files = TlsFiles(certs / "ca.crt", certs / f"{identity}.crt", certs / f"{identity}.key")
+        if identity:
+            self.site.client(identity)
+        url = VolumeUrl.parse(f"keel://{at or self.served.listen}/vol/{path}")
+        access = Access(files.context() if identity else None)
+        member = await join(CacheConfig(url, replace(PATIENT, weight=weight), self.home / name, 1 << 30, access), stack)
+        self.members[name] = member
+        await until(lambda: member.membership.key in member.membership.members)
+        return member
+
+    async def group(self, *weights: int, **options: Any) -> list[CacheGroup]:
+        """More members, when all know each other."""
+        made = [await self.join(f"m{len(self._stacks)}", weight, **options) for weight in weights]
+        await self.agreed()
+        return made
+
+    async def agreed(self) -> None:
+        keys = {one.membership.key for one in self.members.values()}
+        await until(lambda: all(one.membership.members.keys() == keys for one in self.members.values()), "one list of members")
+
+    async def stop(self, name: str) -> None:
+        self.members.pop(name, None)
+        await self._stacks[name].aclose()
+
+    async def close(self) -> None:
+        for name in self._stacks:
+            await self.stop(name)
+
+    def encoded(self, ref: BlockRef, payload: bytes, *sealing: Any) -> bytes:
+        return b"".join(block.encode(payload, self.objects.block(self.objects.key(*ref)), *sealing))
+
+    def stored(self, size: int = BLOCK, number: int = 0, payload: bytes = b"", *sealing: Any) -> BlockRef:
+        """A new object in the store, of the slice with this number."""
+        ref = BlockRef(number or 1000 + len(self.payloads), 0, size)
+        self.payloads[ref] = payload or random.Random(ref.slice).randbytes(size)
+        with closing(open_store(self.settings["store"])) as store:
+            store.put(self.objects.key(*ref), [self.encoded(ref, self.payloads[ref], *sealing)])
+        return ref
+
+    async def reads(self, member: CacheGroup, ref: BlockRef, place: Any = None) -> bool:
+        """Whether the group returns the block. Wrong bytes fail the test."""
+        found = await member.read_whole(ref, place)
+        assert found is None or b"".join(found[1]) == self.payloads[ref]
+        return found is not None
+
+    def fetched_bytes(self) -> int:
+        return sum(one.fetched_bytes for one in self.members.values())
+
+    def object_bytes(self) -> int:
+        return sum(block.object_bytes(ref.size) for ref in self.payloads)
+
+    def files(self, ref: BlockRef) -> list[Path]:
+        """In the members' caches."""
+        found = (Path(folder, self.objects.key(*ref)) for folder in self.home.glob("*/blocks/*"))
+        return [path for path in found if path.exists()]
+
+    async def at_rest(self) -> None:
+        """All blocks have reached the disks, and nothing lingers in memory."""
+        for member in self.members.values():
+            if (holdings := member._holdings) is not None:
+                await until(lambda holdings=holdings: not holdings._tasks)  # type: ignore[misc]
+                for ref in self.payloads:
+                    holdings._loads.drop(ref)
+
+
+def intercept(member: CacheGroup, answer: Callable[[Channel, Request], Awaitable[object]] | None = None) -> list[Request]:
+    """The requests that the member gets from now on. `answer` comes first; if it returns something true, that is all."""
+    listener, requests = member._listener, []
+    assert listener is not None
+    honest = listener._answer
+
+    async def recording(channel: Channel, key: bytes, request: Request) -> None:
+        requests.append(request)
+        if answer is None or not await answer(channel, request):
+            await honest(channel, key, request)
+
+    listener._answer = recording
+    return requests
+
+
+def impatient(member: CacheGroup, **timeouts: Any) -> None:
+    """Shorten the member's timeouts for its own requests."""
+    member._peers._settings = replace(member.settings, **timeouts)
+
+
+async def forever(*_: object) -> None:
+    await asyncio.Event().wait()
+
+
+@asynccontextmanager
+async def staged(home: Path, *, tls: bool = False, **settings: Any) -> AsyncIterator[Scene]:
+    async with AsyncExitStack() as stack:
+        if tls:
+            site = await stack.enter_async_context(secured(home))
+            scene = Scene(home, site.admin)
+            scene.site = site
+        else:
+            scene = Scene(home, await stack.enter_async_context(serving(home / "data", volume=False)))
+        stack.push_async_callback(scene.close)
+        await scene.make_volume(**settings)
+        yield scene

@@ -1,0 +1,286 @@
+"""Members that are damaged, full, silent, slow, lying, forged or revoked. `scene.reads` fails at any wrong byte."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import random
+import secrets
+from typing import TYPE_CHECKING, Any
+
+import pytest
+from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey
+
+from fuseclient.data.memory import BlockRef
+from fuseclient.group import protocol
+from fuseclient.group.channel import Channel, MemberFailed, MemberSilent
+from fuseclient.group.protocol import FRAME, WAIT, YES, Kind, Op, Request, data_frame
+from fuseclient.group.relay import Transfer
+from fuseclient.objects.compression import Compression
+from tests.group.group_scene import BLOCK, Scene, forever, impatient, intercept
+from tests.waiting import until
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+    from pathlib import Path
+
+    from fuseclient.group.cache_group import CacheGroup
+
+
+def flip(path: Path, at: int) -> None:
+    data = bytearray(path.read_bytes())
+    data[at] ^= 1
+    path.write_bytes(data)
+
+
+async def connected(member: CacheGroup) -> Channel:
+    entry = member.membership.members[member.membership.key]
+    return await Channel.connect(entry.host, entry.port, 60)
+
+
+async def is_closed(channel: Channel) -> bool:
+    """Whether the other side closes the connection without sending anything more."""
+    try:
+        await channel.receive(1)
+    except MemberFailed as error:
+        return not isinstance(error, MemberSilent)
+    finally:
+        channel.close()
+    return False
+
+
+DAMAGE: dict[str, Callable[[Path], object]] = {
+    "a bit of the payload": lambda path: flip(path, 5),
+    "a bit of the trailer": lambda path: flip(path, -30),
+    "cut short": lambda path: os.truncate(path, 1000),
+    "empty": lambda path: os.truncate(path, 0),
+    "too long": lambda path: os.truncate(path, 4 * BLOCK),
+}
+
+
+async def test_a_damaged_cache_is_repaired_from_the_store(scene: Scene) -> None:
+    owner, reader = await scene.group(1, 0)
+    for name, damage in DAMAGE.items():
+        for size, is_ranged in ((BLOCK, False), (BLOCK, True), (9000, False)):
+            ref = scene.stored(size)
+            assert await scene.reads(reader, ref)
+            await scene.at_rest()
+            [path] = scene.files(ref)
+            intact = path.read_bytes()
+            damage(path)
+            if is_ranged:
+                assert await reader.read(ref, None, 0, 1) == [scene.payloads[ref][: 1 << 16]], name
+            else:
+                assert await scene.reads(reader, ref), name
+            await scene.at_rest()
+            assert path.read_bytes() == intact, name
+    assert owner.fetched_bytes == 2 * scene.object_bytes()
+    assert not reader._peers.avoided
+
+
+async def test_damage_in_the_store_is_not_kept_and_counts_against_nobody(scene: Scene) -> None:
+    _, reader = await scene.group(1, 0)
+    ref = scene.stored()
+    flip(scene.home / "objects" / scene.objects.key(*ref), 0)
+    assert not await scene.reads(reader, ref)
+    assert not await scene.reads(reader, BlockRef(5, 0, 5))
+    assert (scene.files(ref), reader._peers.avoided) == ([], {})
+
+
+async def test_a_member_with_a_full_disk_passes_blocks_on_but_fetches_none_for_small_reads(
+    scene: Scene, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("fuseclient.group.holdings._FULL_S", 600)
+    monkeypatch.setattr("fuseclient.data.block_cache.BlockCache._free_bytes", lambda _: 0)
+    owner, reader = await scene.group(1, 0)
+    ref = scene.stored()
+    assert await scene.reads(reader, ref)
+    await scene.at_rest()
+    assert [await member.read(ref, None, 0, 1) for member in (owner, reader)] == [None, None]
+    assert (scene.files(ref), owner.fetched_bytes) == ([], scene.object_bytes())
+
+
+async def stalls_midway(channel: Channel, _: Request) -> None:
+    await channel.send(data_frame(BLOCK, BLOCK), b"x")
+    await forever()
+
+
+async def only_waits(channel: Channel, _: Request) -> None:
+    while True:
+        await channel.send(WAIT)
+        await asyncio.sleep(0.01)
+
+
+async def trickles(channel: Channel, _: Request) -> None:
+    await channel.send(data_frame(BLOCK, BLOCK))
+    while True:
+        await channel.send(b"x")
+        await asyncio.sleep(0.01)
+
+
+async def dies(channel: Channel, _: Request) -> None:
+    await channel.send(data_frame(BLOCK, BLOCK), b"x")
+    raise MemberFailed("killed")
+
+
+def says(*parts: bytes) -> Any:
+    async def answer(channel: Channel, _: Request) -> bool:
+        await channel.send(*parts)
+        return True
+
+    return answer
+
+
+FAULTS: dict[str, tuple[Any, dict[str, float]]] = {
+    "frozen": (forever, {"silence_s": 0.05}),
+    "frozen midway": (stalls_midway, {"silence_s": 0.05}),
+    "never done": (only_waits, {"deadline_s": 0.05}),
+    "slow": (trickles, {"deadline_s": 0.05}),
+    "killed midway": (dies, {}),
+    "noise": (says(data_frame(BLOCK, BLOCK), random.Random(0).randbytes(BLOCK)), {}),
+    "a huge answer": (says(data_frame(1 << 31, 1 << 31)), {}),
+    "more than announced": (says(data_frame(10, 11)), {}),
+    "no data": (says(YES), {}),
+    "an unknown frame": (says(FRAME.pack(99, 0, 0)), {}),
+}
+
+
+async def test_a_faulty_member_costs_one_failure_and_the_next_one_stands_in(
+    scene: Scene, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("fuseclient.group.peers.PAUSE_S", 300)
+    monkeypatch.setattr("fuseclient.group.peers.UNFIT_PAUSE_S", 300)
+    faulty, stand_in = await scene.group(1_000_000, 1)
+    impatient(stand_in, peek_s=0.05)
+    refs = [ref for ref in (scene.stored() for _ in range(4)) if getattr(faulty._owner(ref), "weight", 0) > 1]
+    for name, (answer, timeouts) in FAULTS.items():
+        [reader] = await scene.group(0)
+        intercept(faulty, answer)
+        impatient(reader, **timeouts)
+        assert not await scene.reads(reader, refs[0]), name
+        assert list(reader._peers.avoided) == [faulty.membership.key], name
+        impatient(reader)
+        assert all([await scene.reads(reader, ref) for ref in refs]), name
+
+
+async def test_a_member_that_answers_again_is_used_again(scene: Scene, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("fuseclient.group.peers.PAUSE_S", 0.001)
+    owner, reader = await scene.group(1, 0)
+    thawed, ref = asyncio.Event(), scene.stored()
+
+    async def frozen(channel: Channel, request: Request) -> None:
+        if not thawed.is_set():
+            raise MemberFailed("frozen")
+
+    asked = intercept(owner, frozen)
+    assert not await scene.reads(reader, ref)
+    await until(lambda: len(asked) > 3)
+    assert not await scene.reads(reader, ref)
+    assert [request.op for request in asked].count(Op.FETCH) == 1
+    thawed.set()
+    await until(lambda: scene.reads(reader, ref))
+
+
+async def test_a_connection_that_was_closed_meanwhile_is_no_failure(scene: Scene) -> None:
+    owner, reader = await scene.group(1, 0)
+    assert await scene.reads(reader, scene.stored())
+    assert owner._listener is not None
+    for channel in owner._listener._members:
+        channel.interrupt()
+    assert await scene.reads(reader, scene.stored())
+
+
+async def test_the_owner_serves_when_a_relay_fails_or_lies(scene: Scene) -> None:
+    owner, relay, reader = await scene.group(1, 0, 0)
+
+    async def refers(channel: Channel, request: Request) -> bool:
+        if request.op == Op.FETCH:
+            await channel.send(FRAME.pack(Kind.ELSEWHERE, 0, 32), relay.membership.key)
+        return request.op == Op.FETCH
+
+    intercept(owner, refers)
+    for answer in (None, says(data_frame(BLOCK, 1), b"x", protocol.NO), FAULTS["noise"][0], dies):
+        asked = intercept(relay, answer)
+        assert await scene.reads(reader, scene.stored())
+        assert [request.op for request in asked] == [Op.RELAY]
+    assert owner.membership.key not in reader._peers.avoided
+
+
+async def test_a_forged_block_with_valid_checksums_is_found_on_an_encrypted_volume(scene: Scene) -> None:
+    owner, reader = await scene.group(1, 0)
+    key = secrets.token_bytes(32)
+    reader._codec.data_key = lambda _: key
+    for forger_key in (None, secrets.token_bytes(32)):
+        ref = scene.stored(BLOCK, 0, b"", Compression.NONE, key)
+        forged = scene.encoded(ref, bytes(BLOCK), Compression.NONE, forger_key)
+        assert await reader._peers.ask(owner.membership.members[owner.membership.key], Request(Op.PUT, ref), body=[forged])
+        assert await scene.reads(reader, ref)
+    forged = scene.encoded(ref, bytes(BLOCK), Compression.NONE, forger_key)
+    intercept(owner, says(data_frame(len(forged), len(forged)), forged))
+    assert not await scene.reads(reader, ref)
+    assert list(reader._peers.avoided) == [owner.membership.key]
+
+
+async def test_a_stranger_gets_nothing_even_with_a_member_s_public_key_or_its_recorded_handshake(scene: Scene) -> None:
+    owner, member = await scene.group(1, 0)
+    assert owner._listener is not None
+    asked, request = intercept(owner), Request(Op.FETCH, scene.stored()).encode()
+    hello = protocol.MAGIC + member.membership.key + bytes(16)
+    secret = member.membership.secret_with(member.membership.members[owner.membership.key])
+    assert secret is not None
+
+    honest = await connected(owner)
+    await honest.send(hello)
+    recorded = protocol._proof(secret, b"client", hello + owner.membership.key + (await honest.receive(48))[:16])
+    await honest.send(recorded, Request(Op.PING, BlockRef(0, 0, 0)).encode())
+    assert await protocol.read_answer(honest, None)
+    honest.close()
+    for proof in (recorded, bytes(32), None):
+        channel = await connected(owner)
+        await channel.send(hello)
+        reflected = (await channel.receive(48))[16:]
+        await channel.send(proof or reflected, request)
+        assert await is_closed(channel)
+
+    owner._listener._settings = type(owner.settings)("g", 1, silence_s=0.05)
+    for words in (b"GET / HTTP/1.1\r\n" * 9, protocol.MAGIC + secrets.token_bytes(48) + bytes(32) + request, b""):
+        channel = await connected(owner)
+        await channel.send(words)
+        assert await is_closed(channel)
+    assert [one.op for one in asked] == [Op.PING]
+
+
+async def test_a_reader_refuses_a_process_at_a_member_s_address_that_has_another_key(scene: Scene) -> None:
+    owner, reader = await scene.group(1, 0)
+    owner.membership._private = X25519PrivateKey.generate()
+    asked = intercept(owner)
+    assert not await scene.reads(reader, scene.stored())
+    assert (asked, list(reader._peers.avoided)) == ([], [owner.membership.key])
+
+
+async def test_strangers_cannot_crowd_members_out(scene: Scene) -> None:
+    owner, reader = await scene.group(1, 0)
+    assert owner._listener is not None
+    owner._listener._strangers_max = 3
+    strangers = [await connected(owner) for _ in range(10)]
+    assert await scene.reads(reader, scene.stored())
+    assert await is_closed(strangers[0])
+    for channel in strangers[1:]:
+        channel.close()
+
+
+async def test_no_request_of_a_member_harms_the_owner(scene: Scene, caplog: pytest.LogCaptureFixture) -> None:
+    owner, member = await scene.group(1, 0)
+    good, rng = scene.stored(), random.Random(0)
+    entry = member.membership.members[owner.membership.key]
+    for _ in range(400):
+        ref = BlockRef(
+            *(rng.choice((own, own, own, 0, most)) for own, most in zip(good, (2**64 - 1, 2**32 - 1, 2**32 - 1), strict=True))
+        )
+        request = Request(rng.randrange(12), ref, None, *(rng.choice((0, 0, 1, 7, 8, 65535)) for _ in range(2)))
+        has_data = request.op in (Op.FETCH, Op.DIRECT, Op.FRESH, Op.RELAY, Op.COPY)
+        body = [b"not a block"] if request.op == Op.PUT else []
+        await member._peers.ask(entry, request, Transfer(2 * BLOCK) if has_data else None, body)
+        assert not member._peers.avoided, request
+    assert await scene.reads(member, good)
+    assert not [record for record in caplog.records if record.name == "asyncio"]

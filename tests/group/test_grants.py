@@ -1,0 +1,97 @@
+"""A member gets no block that its grant hides, and a revoked one gets nothing."""
+
+from __future__ import annotations
+
+from contextlib import closing
+from typing import TYPE_CHECKING
+
+import pytest
+
+from fuseclient.data.url_source import Place
+from fuseclient.group.protocol import Op, Request
+from fuseclient.group.relay import Transfer
+from fuseclient.objects.s3 import Bucket, S3Store
+from metaserver.core.access.grant import Mode
+from protos import meta_pb2 as pb
+from tests.access.samples import mkdir
+from tests.access.strict_s3 import strict_s3
+from tests.group.group_scene import BLOCK, Scene, staged
+from tests.integration.object_servers import CREDENTIALS
+from tests.metaserver.stream_peer import Peer, ino_of
+from tests.waiting import until
+
+if TYPE_CHECKING:
+    from pathlib import Path
+
+    from fuseclient.data.memory import BlockRef
+
+
+async def files(scene: Scene, admin: Peer, *parents: int) -> tuple[BlockRef, Place]:
+    """A block that is shared by one file in each directory, and the first file."""
+    number, size, inodes = (await admin.change(lease_ids=pb.LeaseIds(kind=2, count=1))).first, 1000 * len(parents), []
+    for at, parent in enumerate(parents):
+        inodes.append(ino_of(await admin.create(b"%d" % admin.seq, parent)))
+        part = pb.NewSlice(slice=number, size=size, off=1000 * at, len=1000, joins=at > 0)
+        ino_of(await admin.change(commit_slices=pb.CommitSlices(ino=inodes[-1], slices=[part])))
+    return scene.stored(size, number), Place(inodes[0], 0)
+
+
+@pytest.mark.parametrize("access", ["direct", "presigned"])
+async def test_an_owner_gives_out_only_what_the_grant_allows(home: Path, access: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    for name, value in CREDENTIALS.items():
+        monkeypatch.setenv(name, value)
+    with strict_s3() as bucket:
+        url = f"s3://bucket/data?endpoint=http://127.0.0.1:{bucket.port}"
+        with closing(S3Store(Bucket.of(url))) as store:
+            store.make()
+        async with staged(home, tls=True, store=url, data_access=access) as scene:
+            admin = await scene.served.peer()
+            team, other = await mkdir(admin, b"team"), await mkdir(admin, b"other")
+            await scene.site.grant("team", path=b"team")
+            owner, member = await scene.group(1, 0, identity="team", path="team")
+            own, own_pack = await files(scene, admin, team), await files(scene, admin, team, team)
+            foreign, mixed_pack = await files(scene, admin, other), await files(scene, admin, team, other)
+            assert [await scene.reads(member, *one) for one in (own, own_pack)] == [True, True]
+
+            assert owner._holdings is not None
+            entry = member.membership.members[owner.membership.key]
+            for _ in ("in the store", "in the owner's cache"):
+                for ref, place in (foreign, mixed_pack, (foreign[0], own[1]), (foreign[0], None)):
+                    for op in (Op.FETCH, Op.DIRECT, Op.FRESH, Op.RELAY, Op.COPY, Op.HOLDS, Op.WARM):
+                        assert await member._peers.ask(entry, Request(op, ref, place), Transfer(BLOCK)) is False, op
+                for ref, _place in (foreign, mixed_pack):
+                    assert await owner._holdings.keep(ref, [scene.encoded(ref, scene.payloads[ref])])
+            assert not member._peers.avoided
+
+
+async def test_tenants_share_neither_a_group_nor_a_cache(home: Path) -> None:
+    async with staged(home, tls=True) as scene:
+        await scene.site.grant("reader", mode=Mode.READ_ONLY)
+        await scene.site.grant("writer")
+        roots = []
+        for identity in ("reader", "writer"):
+            member = await scene.join("same directory", identity=identity)
+            assert len(member.membership.members) == 1
+            assert member._holdings is not None
+            roots.append(member._holdings.cache._root)
+        assert roots[0] != roots[1]
+
+
+async def test_the_key_of_a_revoked_member_is_worthless(home: Path) -> None:
+    async with staged(home, tls=True) as scene:
+        for name in ("stays", "goes", "narrowed"):
+            await scene.site.grant(name)
+        owner, revoked, narrowed = [
+            await scene.join(name, weight, identity=name) for name, weight in (("stays", 1), ("goes", 0), ("narrowed", 0))
+        ]
+        await scene.agreed()
+        ref, entry = scene.stored(), owner.membership.members[owner.membership.key]
+        assert await scene.reads(revoked, ref)  # and its connection stays open
+
+        await scene.site.revoke("goes")
+        await scene.site.grant("narrowed", mode=Mode.READ_ONLY)
+        await until(lambda: len(owner.membership.members) == 1 and narrowed.membership.has_left.is_set())
+        assert owner._listener is not None
+        owner._listener._settings = type(owner.settings)("g", 1, silence_s=0.05)
+        for former in (revoked, narrowed):
+            assert await former._peers.ask(entry, Request(Op.DIRECT, ref), Transfer(2 * BLOCK)) is False

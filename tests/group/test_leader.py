@@ -1,0 +1,137 @@
+"""The leader's table of members, with streams that lead nowhere and a clock of the test's own."""
+
+from __future__ import annotations
+
+import asyncio
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+
+from metaserver.core.access.grant import Grant, Mode, Role
+from metaserver.core.errors import FsError
+from metaserver.data.cache_groups import GRACE_S, SETTLING_S, CacheGroups
+from metaserver.session.streams import GONE, Stream
+from protos import meta_pb2 as pb
+
+
+def entry(number: int) -> pb.GroupMember:
+    return pb.GroupMember(key=number.to_bytes(32), host="10.0.0.1", port=1 + number, weight=1, seed=number)
+
+
+def told(stream: Stream) -> list[pb.GroupChange]:
+    notes = [note for raw in stream.gather() for note in pb.ServerFrame.FromString(raw).notifications]
+    return [pb.GroupChange.FromString(note.group_changed) for note in notes]
+
+
+class Leader:
+    def __init__(self) -> None:
+        self.now_s = 0.0
+        self.groups = CacheGroups(lambda: self.now_s)
+
+    def join(self, number: int, known: int = 0, top: int = 1, name: str = "g", member: Any = None, **grant: Any) -> Stream:
+        stream = Stream(session=number)
+        permit: Any = SimpleNamespace(grant=Grant(grant.pop("who", "a"), Role.MOUNT, **grant), subtree=SimpleNamespace(top=top))
+        self.groups.join(stream, permit, pb.JoinGroup(name=name, member=member or entry(number), known=known))
+        return stream
+
+    async def announce(self, after_s: float = 2.0) -> None:
+        """Let pending announcements go out, and time pass."""
+        while any(group.timer for group in self.groups._groups.values()):
+            await asyncio.sleep(0)
+        self.now_s += after_s
+
+
+async def test_a_thousand_members_get_changes_only_and_nothing_after_a_failover() -> None:
+    leader = Leader()
+    streams = [leader.join(number) for number in range(1000)]
+    await leader.announce()
+    [whole] = told(streams[0])
+    assert len(whole.joined) == 1000
+    for stream in streams:
+        stream.drop_unsent()
+    leader.groups.sweep()
+    await leader.announce()
+    assert not any(stream.backlog_bytes for stream in streams)
+
+    leader.groups.drop_session(999)
+    leader.join(1000)
+    await leader.announce()
+    [change] = told(streams[0])
+    assert (change.whole, list(change.joined), list(change.left)) == (False, [entry(1000)], [entry(999).key])
+
+    successor, streams = Leader(), []
+    for half in (range(500), (*range(500, 999), 1000)):
+        streams += [successor.join(number, change.digest) for number in half]
+        await successor.announce(SETTLING_S / 2)
+    successor.groups.sweep()
+    await successor.announce()
+    assert not any(stream.backlog_bytes for stream in streams)
+
+
+async def test_a_new_leader_drops_members_that_do_not_return() -> None:
+    leader = Leader()
+    old, new = leader.join(1, known=7), leader.join(2)
+    await leader.announce(SETTLING_S)
+    assert (len(told(old)), len(told(new))) == (0, 1)
+    leader.groups.sweep()
+    await leader.announce()
+    assert [(change.whole, len(change.joined)) for change in told(old)] == [(True, 2)]
+
+
+async def test_a_member_outlasts_its_stream_only_briefly() -> None:
+    leader = Leader()
+    witness, returning, gone = (leader.join(number) for number in range(3))
+    await leader.announce()
+    [whole] = told(witness)
+    returning.end(GONE)
+    gone.end(GONE)
+    leader.groups.sweep()
+    leader.join(1, whole.digest)
+    await leader.announce(GRACE_S)
+    assert told(witness) == []
+    leader.groups.sweep()
+    await leader.announce()
+    assert [list(change.left) for change in told(witness)] == [[entry(2).key]]
+    for session in (0, 1):
+        leader.groups.drop_session(session)
+    await leader.announce()
+    assert not leader.groups._groups
+
+
+READER: dict[str, Any] = {"mode": Mode.READ_ONLY}
+USER: dict[str, Any] = {"users": (1,), "groups": (1,)}
+
+
+@pytest.mark.parametrize(
+    ("first", "second", "share"),
+    [
+        ({}, {"who": "b"}, True),
+        (READER, READER, True),
+        (USER, USER, True),
+        ({}, {"name": "other"}, False),
+        ({}, {"top": 2}, False),
+        ({}, READER, False),
+        (READER, READER | {"who": "b"}, False),
+        (READER, {"mode": Mode.APPEND_ONLY}, False),
+        (USER, USER | {"who": "b"}, False),
+        (USER, USER | {"users": (2,)}, False),
+        (USER, USER | {"groups": (2,)}, False),
+    ],
+)
+async def test_only_sessions_that_may_trust_each_other_share(
+    first: dict[str, Any], second: dict[str, Any], share: bool
+) -> None:
+    leader = Leader()
+    leader.join(1, **first)
+    leader.join(2, **second)
+    await leader.announce()
+    assert leader.groups.of_session(1) == ("g", 2 if share else 1)
+
+
+@pytest.mark.parametrize("wrong", [{"key": b"short"}, {"host": "example.org"}, {"port": 1 << 16}, {"weight": 1 << 31}])
+async def test_an_invalid_member_is_refused(wrong: dict[str, Any]) -> None:
+    member = entry(1)
+    member.MergeFrom(pb.GroupMember(**wrong))
+    with pytest.raises(FsError, match="a member"):
+        Leader().join(1, member=member)

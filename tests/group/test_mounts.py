@@ -1,0 +1,127 @@
+"""Real mounts and `keelfs cache` in one group, with members that are killed, frozen, damaged and full."""
+
+from __future__ import annotations
+
+import contextlib
+import mmap
+import os
+import random
+import signal
+import subprocess
+import time
+from typing import TYPE_CHECKING
+
+import pytest
+
+from tests.cluster import Cluster, Process
+from tests.waiting import wait_for
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+    from pathlib import Path
+
+BLOCK = 512 << 10
+BLOCKS = 24
+DATA = random.Random(0).randbytes(BLOCKS * BLOCK)
+GROUP = ("--cache-group", "g")
+READER = (*GROUP, "--cache-size", "0", "--buffer-size", "4MiB")  # keeps hardly anything itself
+
+
+@contextlib.contextmanager
+def cache(cluster: Cluster, name: str, *options: object) -> Iterator[Process]:
+    words = ["cache", cluster.url, *GROUP, "--cache-dir", cluster.home / f"{name}.cache", *options]
+    process = Process(words, cluster.home / f"{name}.log", env=cluster.env)
+    process.start()
+    try:
+        yield process
+    finally:
+        process.tell(signal.SIGCONT)
+        process.stop()
+
+
+def members(cluster: Cluster) -> list[int]:
+    """The size of each member's group."""
+    return [one["cache_group_members"] for one in cluster.status()["sessions"] if one["cache_group"] == "g"]
+
+
+def cached(cluster: Cluster, name: str = "*") -> list[Path]:
+    return [path for path in cluster.home.glob(f"{name}.cache/blocks/*/*/chunks/*/*/*") if not path.name.startswith(".")]
+
+
+def check(path: Path, seed: int = 0) -> None:
+    """Small reads at random, then all of the file, without the kernel's cache."""
+    rng, fd = random.Random(seed), os.open(path, os.O_RDONLY | os.O_DIRECT)
+    try:
+        with mmap.mmap(-1, 4096) as page, mmap.mmap(-1, BLOCK) as whole:
+            for buffer, at in [
+                *((page, 4096 * rng.randrange(len(DATA) // 4096)) for _ in range(50)),
+                *((whole, BLOCK * number) for number in range(BLOCKS)),
+            ]:
+                assert os.preadv(fd, [buffer], at) == len(buffer)
+                assert buffer[:] == DATA[at : at + len(buffer)]
+    finally:
+        os.close(fd)
+
+
+def test_a_written_file_is_read_without_the_store_and_no_fault_reaches_a_program(home: Path) -> None:
+    with Cluster(home) as cluster:
+        cluster.start("--block-size", "512KiB")
+        with cache(cluster, "one") as one, cache(cluster, "two") as two:
+            writer, reader = cluster.mount("writer", *READER), cluster.mount("reader", *READER)
+            assert members(cluster) == [4] * 4
+            (writer / "model").write_bytes(DATA)
+            cluster.unmount("writer")
+            stored = cluster.objects(f"*_{BLOCK}")
+            assert sorted(path.name for path in cached(cluster)) == sorted(path.name for path in stored)
+            for path in stored:
+                path.rename(f"{path}.away")
+            check(reader / "model")
+            for path in stored:
+                os.rename(f"{path}.away", path)
+
+            for path in cached(cluster):
+                with path.open("r+b") as file:
+                    file.write(bytes([file.read(1)[0] ^ 1]) * 2)
+            check(reader / "model", 1)
+            one.tell(signal.SIGSTOP)
+            check(reader / "model", 2)
+            two.kill()
+            check(reader / "model", 3)
+            assert "avoiding a member" in cluster.log("reader")
+        assert one.wait() == 0
+        assert "Traceback" not in "".join(map(cluster.log, ("one", "two", "reader", "writer")))
+
+
+@pytest.mark.soak
+@pytest.mark.parametrize("driver", ["kernel", "pyfuse3"])
+def test_delays_are_bounded_with_a_full_disk_frozen_members_and_a_failover(home: Path, driver: str) -> None:
+    def timed(seed: int) -> float:
+        began_s = time.monotonic()
+        check(reader / "model", seed)
+        return round(time.monotonic() - began_s, 2)
+
+    with Cluster(home, 3) as cluster, contextlib.ExitStack() as stack:
+        cluster.start("--block-size", "512KiB")
+        (home / "full.cache").mkdir()
+        subprocess.run(["mount", "-t", "tmpfs", "-o", "size=1m", "none", home / "full.cache"], check=True)
+        stack.callback(subprocess.run, ["umount", "-l", home / "full.cache"], check=True)
+        _, frozen, killed = (stack.enter_context(cache(cluster, name)) for name in ("full", "frozen", "killed"))
+        (cluster.mount("writer") / "model").write_bytes(DATA)
+        reader = cluster.mount("reader", *READER, "--driver", driver)
+        took_s = {"full disk": timed(0)}
+        assert not cached(cluster, "full")
+
+        changes = cluster.log("reader").count("the cache group has changed")
+        cluster.kill(cluster.leader())
+        cluster.leader()
+        wait_for(lambda: members(cluster) == [4] * 4, "the members to return", every_s=0.2)
+        assert cluster.log("reader").count("the cache group has changed") == changes
+
+        frozen.tell(signal.SIGSTOP)
+        took_s |= {"frozen": timed(1), "still frozen": timed(2)}
+        killed.kill()
+        took_s["killed"] = timed(3)
+        wait_for(lambda: max(members(cluster)) <= 3, "the killed member to be removed", every_s=0.2)
+        print(took_s)
+        assert 2 <= took_s.pop("frozen") < 3.9
+        assert max(took_s.values()) < 1.9

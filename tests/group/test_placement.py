@@ -1,0 +1,80 @@
+"""The rules that need no connection: who owns a block, who relays it, and the options."""
+
+from __future__ import annotations
+
+import random
+from collections import Counter
+from typing import TYPE_CHECKING
+
+import pytest
+
+from fuseclient.data.memory import BlockRef
+from fuseclient.errors import ClientError
+from fuseclient.group.placement import Member, Placement
+from fuseclient.group.relay import FANOUT, LINGER_BYTES, Lingering, Wave
+from fuseclient.group.settings import GroupSettings, seed_of
+from fuseclient.volume_url import Address
+
+if TYPE_CHECKING:
+    from pathlib import Path
+
+BLOCKS = [BlockRef(number // 16 + 1, number % 16, 1) for number in range(6000)]
+
+
+def members(*weights: int) -> list[Member]:
+    return [Member(bytes([at]), "", 1, weight, random.Random(at).getrandbits(64)) for at, weight in enumerate(weights)]
+
+
+def owners(some: list[Member]) -> list[Member]:
+    placement = Placement(some)
+    return [placement.ranked(ref)[0] for ref in BLOCKS]
+
+
+def test_shares_follow_the_weights_in_any_order() -> None:
+    some = members(10, 10, 20, 60, 0)
+    shares = Counter(owners(some))
+    assert [shares[one] / len(BLOCKS) for one in some] == pytest.approx([0.1, 0.1, 0.2, 0.6, 0], rel=0.12)
+    assert owners(some[::-1]) == owners(some)
+    assert Placement(members(0)).ranked(BLOCKS[0]) == ()
+
+
+def test_a_member_takes_and_gives_up_only_its_own_share() -> None:
+    eight = members(*[1] * 8)
+    moved = [(ref, old, new) for ref, old, new in zip(BLOCKS, owners(eight[:7]), owners(eight), strict=True) if old != new]
+    assert len(moved) / len(BLOCKS) == pytest.approx(1 / 8, rel=0.12)
+    assert all(Placement(eight).ranked(ref)[:2] == (eight[7], old) for ref, old, _ in moved)
+
+
+def test_a_thousand_members_form_a_shallow_tree() -> None:
+    wave, depths, children = Wave(0.0), {}, Counter[bytes | None]()
+    for key in (number.to_bytes(2) for number in range(1000)):
+        relay = wave.relay_for(key)
+        wave.sending += relay is None
+        depths[key] = 1 if relay is None else depths[relay] + 1
+        children[relay] += 1
+    assert (max(children.values()), max(depths.values())) == (FANOUT, 5)
+
+
+async def test_lingering_blocks_have_a_limit_but_work_under_way_stays() -> None:
+    lingering, refs = Lingering[int](), [BlockRef(number, 0, LINGER_BYTES // 2) for number in range(4)]
+    for ref in refs:
+        lingering.begin(ref, ref.slice)
+    for ref in refs[1:]:
+        lingering.end(ref, ref.slice, keep=True)
+    assert [lingering.get(ref) for ref in refs] == [0, None, 2, 3]
+
+
+def test_a_member_has_the_same_seed_after_a_restart(tmp_path: Path) -> None:
+    (tmp_path / "other").mkdir()
+    assert seed_of(tmp_path, "/a") == seed_of(tmp_path, "/a")
+    assert len({seed_of(tmp_path, "/a"), seed_of(tmp_path, "/b"), seed_of(tmp_path / "other", "/a")}) == 3
+
+
+def test_the_options() -> None:
+    assert GroupSettings.given("", None, "", 1) is None
+    assert GroupSettings.given("g", None, "", 1) == GroupSettings("g", 1)
+    assert GroupSettings.given("g", None, "[::1]", 0) == GroupSettings("g", 0, Address("::1", 0))
+    assert GroupSettings.given("g", 0, "h:7", 1 << 40) == GroupSettings("g", 0, Address("h", 7))
+    for wrong in (("", 1, "", 1), ("", None, "h", 1), ("a/b", None, "", 1), ("g", 1, "", 0), ("g", 1, "h:x", 1)):
+        with pytest.raises(ClientError):
+            GroupSettings.given(*wrong)
