@@ -226,9 +226,10 @@ class Answers:
         """The future's result, or None if the asker cannot wait that long."""
         silence_s = self._settings.silence_s
         while not future.done():
-            if self._loop.time() > channel.until_s - silence_s:
+            left_s = channel.until_s - silence_s - self._loop.time()
+            if left_s <= 0:
                 return None
-            await asyncio.wait([future], timeout=silence_s / 4)
+            await asyncio.wait([future], timeout=min(silence_s / 4, left_s))
             if not future.done():
                 await channel.send(WAIT)
         return future.result()

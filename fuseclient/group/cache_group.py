@@ -22,6 +22,7 @@ from fuseclient.group.holdings import Holdings
 from fuseclient.group.listener import Listener, open_port
 from fuseclient.group.membership import Membership
 from fuseclient.group.peers import Peers
+from fuseclient.group.placement import RANKS
 from fuseclient.group.protocol import SMALL_BYTES, Op, Request
 from fuseclient.group.relay import Lingering, Transfer
 from fuseclient.group.rights import Rights
@@ -41,7 +42,7 @@ if TYPE_CHECKING:
     from fuseclient.objects.object_store import ObjectStore
     from fuseclient.session.meta_client import MetaClient
 
-_JOIN_S: Final = 5.0
+_JOIN_S: Final = 3.0
 _LISTEN_AGAIN_S: Final = 1.0
 _OFFERS_BYTES_MAX: Final = 64 << 20
 _OFFER_BYTES_MIN: Final = 1 << 20  # each takes a connection
@@ -67,14 +68,14 @@ class CacheGroup:
         self.membership = Membership(meta, settings, seed)
         self.hits = self.misses = 0
         self._servers = meta.url.addresses
-        self._objects, self._codec = data.objects, data.codec
+        self._objects, self.codec = data.objects, data.codec
         self._loop = asyncio.get_running_loop()
-        self._peers = Peers(self.membership, settings)
-        self._holdings = None
+        self.peers = Peers(self.membership, settings)
+        self.holdings = None
         if cache is not None and settings.weight:
-            self._holdings = Holdings(store, data, cache, urls, self.membership, self._peers)
-        self._receiving: Lingering[Transfer] = Lingering()
-        self._answers = Answers(data, settings, self._holdings, self._receiving, Rights(meta, settings.silence_s / 2))
+            self.holdings = Holdings(store, data, cache, urls, self.membership, self.peers)
+        self.receiving: Lingering[Transfer] = Lingering()
+        self.answers = Answers(data, settings, self.holdings, self.receiving, Rights(meta, settings.silence_s / 2))
         self._threads = ThreadPoolExecutor(_VERIFYING_THREADS, thread_name_prefix="group-verify")
         self._listener: Listener | None = None
         self._starting: asyncio.Task[None] | None = None
@@ -85,14 +86,14 @@ class CacheGroup:
     @property
     def fetched_bytes(self) -> int:
         """From the store, as an owner."""
-        return 0 if self._holdings is None else self._holdings.fetched_bytes
+        return 0 if self.holdings is None else self.holdings.fetched_bytes
 
     async def start(self) -> None:
         """Listen and join; wait a few seconds for the list of members. Raises ClientError if it cannot listen."""
         sock, host = await asyncio.to_thread(open_port, self.settings.listen, self._servers)
-        self._listener = Listener(sock, self.membership, self.settings, self._answers.answer)
+        self._listener = Listener(sock, self.membership, self.settings, self.answers)
         self.membership.join(host, sock.getsockname()[1])
-        await self.membership.find(self.membership.key, _JOIN_S)
+        await self.membership.find(self.membership.key, _JOIN_S + self.settings.silence_s)
 
     def start_behind(self) -> None:
         """Start in the background, and keep trying: after a takeover, the former process may still have the port."""
@@ -114,10 +115,10 @@ class CacheGroup:
             task.cancel()
         await asyncio.gather(*tasks, return_exceptions=True)
         self.membership.leave()
-        for part in (self._listener, self._holdings, self._peers):
+        for part in (self._listener, self.holdings, self.peers):
             if part is not None:
                 await part.close()
-        self._answers.close()
+        self.answers.close()
         self._threads.shutdown(wait=False)
 
     # reading
@@ -126,7 +127,7 @@ class CacheGroup:
         """The verified payload of `count` segments from number `first` on. Raises FsError only for a missing key."""
 
         def verified(data: Buffer) -> list[bytes]:
-            trailer = self._codec.parse_trailer(bytes(data[-block.trailer_bytes_max(ref.size) :]), block_id)
+            trailer = self.codec.parse_trailer(bytes(data[-block.trailer_bytes_max(ref.size) :]), block_id)
             _, length = block.segment_range(trailer, first, count)
             if len(data) < length:
                 raise BlockCorrupt(f"{len(data)} bytes instead of {length}")
@@ -139,10 +140,10 @@ class CacheGroup:
     async def read_whole(self, ref: BlockRef, place: Place | None) -> tuple[Buffer, list[bytes]] | None:
         """The object as stored, and the verified payload of its segments. Raises FsError only for a missing key."""
         block_id = self._objects.block(self._objects.key(*ref))
-        return await self._read(Request(Op.FETCH, ref, place), lambda data: self._codec.split(data, block_id))
+        return await self._read(Request(Op.FETCH, ref, place), lambda data: self.codec.split(data, block_id))
 
     async def _read(self, request: Request, verified: Callable[[Buffer], T]) -> tuple[Buffer, T] | None:
-        owner = self._owner(request.ref)
+        owner = self.owner(request.ref)
         while owner is not None:
             is_mine = owner.key == self.membership.key
             data = await (self._load(request) if is_mine else self._receive(owner, request))
@@ -152,27 +153,28 @@ class CacheGroup:
                 is_small = len(data) <= SMALL_BYTES
                 found = verified(data) if is_small else await self._loop.run_in_executor(self._threads, verified, data)
             except BlockCorrupt as error:
-                self._receiving.drop(request.ref)
+                self.receiving.drop(request.ref)
                 if request.op != Op.FRESH:
                     request = request._replace(op=Op.FRESH)
                     continue
                 if not is_mine:
-                    self._peers.blame(owner, MemberUnfit(f"it sends wrong data: {error}"))
+                    self.peers.blame(owner, MemberUnfit(f"it sends wrong data: {error}"))
                 break
             self.hits += 1
             return data, found
         self.misses += 1
         return None
 
-    def _owner(self, ref: BlockRef) -> Member | None:
+    def owner(self, ref: BlockRef) -> Member | None:
+        """None if the group has no member with a weight that is not avoided."""
         for member in self.membership.placement.ranked(ref):
-            if member.key not in self._peers.avoided:
+            if member.key not in self.peers.avoided:
                 return member
         return None
 
     async def _load(self, request: Request) -> Buffer | None:
         """As the owner. The caller has looked at the disk."""
-        holdings, ref = self._holdings, request.ref
+        holdings, ref = self.holdings, request.ref
         if holdings is None or (request.segments and holdings.is_full and not holdings.loading(ref)):
             return None
         load = (holdings.reload if request.op == Op.FRESH else holdings.load)(ref, request.place)
@@ -187,7 +189,7 @@ class CacheGroup:
         if request.segments or ref.size <= SMALL_BYTES:
             length = request.segments * SEGMENT_BYTES or ref.size
             transfer = Transfer(block.object_bytes_max(length) + block.trailer_bytes_max(ref.size))
-            return transfer.data if await self._peers.ask(owner, request, transfer) is True else None
+            return transfer.data if await self.peers.ask(owner, request, transfer) is True else None
         data, was_referred = await self._receive_and_relay(owner, request)
         if data is None and was_referred:
             data, _ = await self._receive_and_relay(owner, request._replace(op=Op.DIRECT))
@@ -196,15 +198,15 @@ class CacheGroup:
     async def _receive_and_relay(self, owner: Member, request: Request) -> tuple[Buffer | None, bool]:
         """The object, and whether the owner has named a relay. Other members can have the bytes as they arrive."""
         transfer = Transfer(block.object_bytes_max(request.ref.size))
-        self._receiving.begin(request.ref, transfer)
+        self.receiving.begin(request.ref, transfer)
         try:
-            answer = await self._peers.ask(owner, request, transfer)
+            answer = await self.peers.ask(owner, request, transfer)
             if isinstance(answer, bytes) and (relay := self.membership.members.get(answer)) is not None:
-                await self._peers.ask(relay, Request(Op.RELAY, request.ref), transfer)
+                await self.peers.ask(relay, Request(Op.RELAY, request.ref), transfer)
         finally:
             if not transfer.is_complete:
                 transfer.fail()
-            self._receiving.end(request.ref, transfer, keep=transfer.is_complete)
+            self.receiving.end(request.ref, transfer, keep=transfer.is_complete)
         return transfer.data if transfer.is_complete else None, isinstance(answer, bytes)
 
     # writing
@@ -230,43 +232,42 @@ class CacheGroup:
         task.add_done_callback(release)
 
     async def _hand_over(self, ref: BlockRef, parts: Sequence[Buffer]) -> None:
-        owner = self._owner(ref)
-        if self._holdings is not None and (owner is None or owner.key == self.membership.key):
-            await self._holdings.keep(ref, parts)
+        owner = self.owner(ref)
+        if self.holdings is not None and (owner is None or owner.key == self.membership.key):
+            await self.holdings.keep(ref, parts)
         elif owner is not None:
-            await self._peers.ask(owner, Request(Op.PUT, ref), body=parts)
+            await self.peers.ask(owner, Request(Op.PUT, ref), body=parts)
 
     # warm-ups
 
     async def warm(self, ref: BlockRef, place: Place) -> None:
         """Return when the block's owner has it on disk. No bytes come here. Raises FsError."""
-        tried = None
-        while (owner := self._owner(ref)) not in (None, tried):  # after a failure, another member stands in
-            assert owner is not None
-            if self._holdings is not None and owner.key == self.membership.key:
-                is_kept = await asyncio.shield(self._holdings.warm(ref, place))
+        for _ in range(RANKS):  # after a failure, the next member stands in
+            owner = self.owner(ref)
+            if owner is None:
+                raise FsError(errno.EIO, f"no member of the cache group {self.settings.name} can keep it")
+            if self.holdings is not None and owner.key == self.membership.key:
+                is_kept = await asyncio.shield(self.holdings.warm(ref, place))
             else:
-                is_kept = await self._peers.ask(owner, Request(Op.WARM, ref, place)) is True
+                is_kept = await self.peers.ask(owner, Request(Op.WARM, ref, place)) is True
             if is_kept:
                 return
-            if tried is not None:
+            if owner.key not in self.peers.avoided:
                 break
-            tried = owner
-        if owner is None:
-            raise FsError(errno.EIO, f"no member of the cache group {self.settings.name} can keep it")
+        assert owner is not None
         raise FsError(errno.EIO, f"the member at {owner.host}:{owner.port} cannot fetch it, or has no room for it")
 
     async def holds(self, ref: BlockRef, place: Place) -> bool:
         """Whether the block's owner has it."""
-        owner = self._owner(ref)
+        owner = self.owner(ref)
         if owner is not None and owner.key != self.membership.key:
-            return await self._peers.ask(owner, Request(Op.HOLDS, ref, place)) is True
-        return self._holdings is not None and self._holdings.holds(ref)
+            return await self.peers.ask(owner, Request(Op.HOLDS, ref, place)) is True
+        return self.holdings is not None and self.holdings.holds(ref)
 
     async def evict(self, ref: BlockRef, place: Place) -> None:
         """Remove a block from its owner, and from the members that stand in for it."""
         for member in self.membership.placement.ranked(ref):
             if member.key != self.membership.key:
-                await self._peers.ask(member, Request(Op.EVICT, ref, place))
-            elif self._holdings is not None:
-                self._holdings.evict(ref)
+                await self.peers.ask(member, Request(Op.EVICT, ref, place))
+            elif self.holdings is not None:
+                self.holdings.evict(ref)

@@ -18,10 +18,10 @@ from fuseclient.group import protocol
 from fuseclient.group.channel import Channel, MemberFailed
 
 if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable, Sequence
+    from collections.abc import Sequence
 
+    from fuseclient.group.answers import Answers
     from fuseclient.group.membership import Membership
-    from fuseclient.group.protocol import Request
     from fuseclient.group.settings import GroupSettings
     from fuseclient.volume_url import Address
 
@@ -65,19 +65,13 @@ def _descriptors() -> int:
 
 
 class Listener:
-    """`answer` gets the connection, the member's key and the request. It may raise MemberFailed."""
+    """Serves `sock`, and closes it in the end."""
 
-    def __init__(
-        self,
-        sock: socket.socket,
-        membership: Membership,
-        settings: GroupSettings,
-        answer: Callable[[Channel, bytes, Request], Awaitable[None]],
-    ) -> None:
+    def __init__(self, sock: socket.socket, membership: Membership, settings: GroupSettings, answers: Answers) -> None:
         self._sock = sock
         self._membership = membership
         self._settings = settings
-        self._answer = answer
+        self._answers = answers
         self._loop = asyncio.get_running_loop()
         descriptors = _descriptors()
         self._strangers_max, self._members_max = min(_STRANGERS_MAX, descriptors // 8), min(_CONNECTIONS_MAX, descriptors // 4)
@@ -127,7 +121,7 @@ class Listener:
                 if key not in self._membership.members:
                     return
                 channel.until_s = self._loop.time() + self._settings.deadline_s
-                await self._answer(channel, key, request)
+                await self._answers.answer(channel, key, request)
         except MemberFailed:
             pass  # only the side that asks has something to do about it
         finally:

@@ -101,9 +101,9 @@ async def greet(channel: Channel, membership: Membership, member: Member) -> Non
     await channel.send(hello)
     answer = bytes(await channel.receive(_NONCE_BYTES + _PROOF_BYTES))
     said, secret = hello + member.key + answer[:_NONCE_BYTES], membership.secret_with(member)
-    if secret is None or not hmac.compare_digest(answer[_NONCE_BYTES:], _proof(secret, b"server", said)):
+    if secret is None or not hmac.compare_digest(answer[_NONCE_BYTES:], proof(secret, b"server", said)):
         raise MemberUnfit("it cannot prove that it is this member")
-    await channel.send(_proof(secret, b"client", said))
+    await channel.send(proof(secret, b"client", said))
 
 
 async def admit(channel: Channel, membership: Membership) -> Member:
@@ -115,11 +115,12 @@ async def admit(channel: Channel, membership: Membership) -> Member:
         raise MemberFailed("it is not a member")
     nonce = secrets.token_bytes(_NONCE_BYTES)
     said = hello + membership.key + nonce
-    await channel.send(nonce, _proof(secret, b"server", said))
-    if not hmac.compare_digest(await channel.receive(_PROOF_BYTES), _proof(secret, b"client", said)):
+    await channel.send(nonce, proof(secret, b"server", said))
+    if not hmac.compare_digest(await channel.receive(_PROOF_BYTES), proof(secret, b"client", said)):
         raise MemberFailed("it cannot prove that it is this member")
     return member
 
 
-def _proof(secret: bytes, role: bytes, said: bytes) -> bytes:
+def proof(secret: bytes, role: bytes, said: bytes) -> bytes:
+    """Shows that one side knows the secret. `said`: the handshake so far, with both keys and both random numbers."""
     return hmac.digest(secret, role + said, "sha256")

@@ -26,13 +26,13 @@ class GroupSettings:
 
     name: str
     weight: int
-    listen: Address | None = None
-    silence_s: float = 2.0  # a member that sends nothing for this long has failed
-    deadline_s: float = 15.0  # the same if it takes this long for one block, including its wait for the store
-    peek_s: float = 0.2  # how long an owner waits to hear whether the next member has a block
+    listen: Address | None
+    silence_s: float  # a member that sends nothing for this long has failed
+    deadline_s: float  # the same if it takes this long for one block, including its wait for the store
+    peek_s: float  # how long an owner waits to hear whether the next member has a block
 
     @classmethod
-    def given(cls, name: str, weight: int | None, listen: str, cache_bytes: int) -> Self | None:
+    def given(cls, name: str, weight: int | None, listen: str, timeout_s: float, cache_bytes: int) -> Self | None:
         """From the command line; None without a name. The default weight is the cache's size in GiB. Raises ClientError."""
         if not name:
             if weight is not None or listen:
@@ -42,12 +42,15 @@ class GroupSettings:
             raise ClientError("the name of a cache group has 1 to 63 letters, digits, '.', '_' and '-'", exit_code=_USAGE)
         if weight and not cache_bytes:
             raise ClientError("a member without a cache can have no weight; give --cache-size", exit_code=_USAGE)
+        if timeout_s <= 0:
+            raise ClientError("--group-timeout must be longer than 0", exit_code=_USAGE)
         address = None
         if listen:
             address = parse_address(listen)
             if listen.endswith("]") or ":" not in listen:
                 address = Address(address.host, 0)
-        return cls(name, min(-(-cache_bytes >> 30), WEIGHT_MAX) if weight is None else weight, address)
+        weight = min(-(-cache_bytes >> 30), WEIGHT_MAX) if weight is None else weight
+        return cls(name, weight, address, timeout_s, 8 * timeout_s, timeout_s / 10)
 
 
 def seed_of(cache_dir: Path, place: str) -> int:

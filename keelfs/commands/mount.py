@@ -38,6 +38,7 @@ if TYPE_CHECKING:
 FSTAB_NOISE = {"defaults", "_netdev", "nofail", "auto", "noauto", "user", "nouser", "users", "comment"}
 #: The program that mount(8) runs for file systems of type keelfs.
 _HELPER = "mount.keelfs"
+GROUP_TIMEOUT = "2s"
 
 BackgroundOption = Annotated[
     bool, typer.Option("-d", "--background", help="Run in the background. Return when the volume is mounted.")
@@ -81,6 +82,7 @@ GroupWeightOption = Annotated[
         max=WEIGHT_MAX,
     ),
 ]
+GroupTimeoutOption = Annotated[str, typer.Option(help="How long a reader waits for a silent member.")]
 GroupListenOption = Annotated[
     str,
     typer.Option(
@@ -135,6 +137,7 @@ def mount(
     cache_group: Annotated[str, typer.Option(metavar="NAME", help="Share the block cache with this group.")] = "",
     group_weight: GroupWeightOption = None,
     group_listen: GroupListenOption = "",
+    group_timeout: GroupTimeoutOption = GROUP_TIMEOUT,
     buffer_size: Annotated[str, typer.Option(help="Memory for write buffers and read-ahead.", show_default="300MiB")] = "",
     no_prefetch: NoPrefetchOption = False,
     attr_cache: AttrCacheOption = "",
@@ -177,7 +180,7 @@ def mount(
             options=_mount_options(options, read_only),
             cache_dir=cache_directory(cache_dir or defaults.cache_dir),
             cache_bytes=cache_bytes,
-            group=GroupSettings.given(cache_group, group_weight, group_listen, cache_bytes),
+            group=GroupSettings.given(cache_group, group_weight, group_listen, parse_duration(group_timeout), cache_bytes),
             buffer_bytes=parse_size(buffer_size or defaults.buffer_size),
             prefetch=not no_prefetch,
             attr_ttl_s=parse_duration(attr_cache or defaults.attr_cache),

@@ -132,6 +132,10 @@ def status(server: ServerArgument = "", admin_at: AdminOption = "", as_json: Jso
         )
     if reply.refusals:
         emit_table("", ("denied most often", "refusals"), Counter(dict(reply.refusals)).most_common(_REFUSALS_SHOWN))
+    groups = Counter((s.cache_group, s.volume, s.cache_group_members) for s in reply.sessions if s.cache_group)
+    if groups:  # different grants can make several groups of one name
+        rows = [group for group, sessions in sorted(groups.items()) for _ in range(-(-sessions // group[2]))]
+        emit_table("", ("cache group", "volume", "members"), rows[:_SESSIONS_SHOWN])
     show_sessions(reply.sessions)
 
 

@@ -14,6 +14,7 @@ if TYPE_CHECKING:
 
 
 @pytest.fixture
-async def scene(home: Path) -> AsyncIterator[Scene]:
+async def scene(home: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Scene]:
+    monkeypatch.setattr("fuseclient.group.relay.LINGER_S", 0)
     async with staged(home) as made:
         yield made

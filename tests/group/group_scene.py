@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
 from fuseclient.data.memory import BlockRef
+from fuseclient.group.answers import Answers
 from fuseclient.group.settings import GroupSettings
 from fuseclient.group.standalone import CacheConfig, join
 from fuseclient.objects import block
@@ -18,6 +19,7 @@ from fuseclient.objects.layout import ObjectNames
 from fuseclient.objects.stores import open_store
 from fuseclient.tls import Access, TlsFiles
 from fuseclient.volume_url import VolumeUrl
+from keelfs.node.bucket_keys import BucketKeys
 from tests.access.granted import secured
 from tests.metaserver.stream_peer import serving
 from tests.waiting import until
@@ -32,7 +34,7 @@ if TYPE_CHECKING:
     from tests.metaserver.stream_peer import Harness
 
 BLOCK: Final = 512 << 10
-PATIENT: Final = GroupSettings("g", 1, silence_s=60, deadline_s=240, peek_s=60)
+PATIENT: Final = GroupSettings("g", 1, None, silence_s=60, deadline_s=240, peek_s=60)
 
 
 class Scene:
@@ -112,32 +114,28 @@ class Scene:
         return [path for path in found if path.exists()]
 
     async def at_rest(self) -> None:
-        """All blocks have reached the disks, and nothing lingers in memory."""
-        for member in self.members.values():
-            if (holdings := member._holdings) is not None:
-                await until(lambda holdings=holdings: not holdings._tasks)  # type: ignore[misc]
-                for ref in self.payloads:
-                    holdings._loads.drop(ref)
+        """All blocks have reached the disks, and have left the owners' memory."""
+        owners = [one.holdings for one in self.members.values() if one.holdings is not None]
+        await until(lambda: not any(owner.loading(ref) for owner in owners for ref in self.payloads))
 
 
 def intercept(member: CacheGroup, answer: Callable[[Channel, Request], Awaitable[object]] | None = None) -> list[Request]:
     """The requests that the member gets from now on. `answer` comes first; if it returns something true, that is all."""
-    listener, requests = member._listener, []
-    assert listener is not None
-    honest = listener._answer
+    requests = []
 
     async def recording(channel: Channel, key: bytes, request: Request) -> None:
         requests.append(request)
         if answer is None or not await answer(channel, request):
-            await honest(channel, key, request)
+            await Answers.answer(member.answers, channel, key, request)
 
-    listener._answer = recording
+    member.answers.answer = recording
     return requests
 
 
-def impatient(member: CacheGroup, **timeouts: Any) -> None:
-    """Shorten the member's timeouts for its own requests."""
-    member._peers._settings = replace(member.settings, **timeouts)
+def impatient(member: CacheGroup, **timeouts: float) -> None:
+    """Give a running member these timeouts, and the long ones otherwise."""
+    for name in ("silence_s", "deadline_s", "peek_s"):
+        object.__setattr__(member.settings, name, timeouts.get(name, getattr(PATIENT, name)))
 
 
 async def forever(*_: object) -> None:
@@ -148,7 +146,7 @@ async def forever(*_: object) -> None:
 async def staged(home: Path, *, tls: bool = False, **settings: Any) -> AsyncIterator[Scene]:
     async with AsyncExitStack() as stack:
         if tls:
-            site = await stack.enter_async_context(secured(home))
+            site = await stack.enter_async_context(secured(home, buckets=BucketKeys()))
             scene = Scene(home, site.admin)
             scene.site = site
         else:

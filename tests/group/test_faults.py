@@ -8,9 +8,6 @@ import random
 import secrets
 from typing import TYPE_CHECKING, Any
 
-import pytest
-from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey
-
 from fuseclient.data.memory import BlockRef
 from fuseclient.group import protocol
 from fuseclient.group.channel import Channel, MemberFailed, MemberSilent
@@ -23,6 +20,8 @@ from tests.waiting import until
 if TYPE_CHECKING:
     from collections.abc import Callable
     from pathlib import Path
+
+    import pytest
 
     from fuseclient.group.cache_group import CacheGroup
 
@@ -75,7 +74,7 @@ async def test_a_damaged_cache_is_repaired_from_the_store(scene: Scene) -> None:
             await scene.at_rest()
             assert path.read_bytes() == intact, name
     assert owner.fetched_bytes == 2 * scene.object_bytes()
-    assert not reader._peers.avoided
+    assert not reader.peers.avoided
 
 
 async def test_damage_in_the_store_is_not_kept_and_counts_against_nobody(scene: Scene) -> None:
@@ -84,7 +83,7 @@ async def test_damage_in_the_store_is_not_kept_and_counts_against_nobody(scene: 
     flip(scene.home / "objects" / scene.objects.key(*ref), 0)
     assert not await scene.reads(reader, ref)
     assert not await scene.reads(reader, BlockRef(5, 0, 5))
-    assert (scene.files(ref), reader._peers.avoided) == ([], {})
+    assert (scene.files(ref), reader.peers.avoided) == ([], {})
 
 
 async def test_a_member_with_a_full_disk_passes_blocks_on_but_fetches_none_for_small_reads(
@@ -152,13 +151,13 @@ async def test_a_faulty_member_costs_one_failure_and_the_next_one_stands_in(
     monkeypatch.setattr("fuseclient.group.peers.UNFIT_PAUSE_S", 300)
     faulty, stand_in = await scene.group(1_000_000, 1)
     impatient(stand_in, peek_s=0.05)
-    refs = [ref for ref in (scene.stored() for _ in range(4)) if getattr(faulty._owner(ref), "weight", 0) > 1]
+    refs = [ref for ref in (scene.stored() for _ in range(4)) if getattr(faulty.owner(ref), "weight", 0) > 1]
     for name, (answer, timeouts) in FAULTS.items():
         [reader] = await scene.group(0)
         intercept(faulty, answer)
         impatient(reader, **timeouts)
         assert not await scene.reads(reader, refs[0]), name
-        assert list(reader._peers.avoided) == [faulty.membership.key], name
+        assert list(reader.peers.avoided) == [faulty.membership.key], name
         impatient(reader)
         assert all([await scene.reads(reader, ref) for ref in refs]), name
 
@@ -183,11 +182,17 @@ async def test_a_member_that_answers_again_is_used_again(scene: Scene, monkeypat
 
 async def test_a_connection_that_was_closed_meanwhile_is_no_failure(scene: Scene) -> None:
     owner, reader = await scene.group(1, 0)
+    channels = []
+
+    async def note(channel: Channel, _: Request) -> None:
+        channels.append(channel)
+
+    intercept(owner, note)
+    for _ in range(2):
+        assert await scene.reads(reader, scene.stored())
+    channels[0].interrupt()
     assert await scene.reads(reader, scene.stored())
-    assert owner._listener is not None
-    for channel in owner._listener._members:
-        channel.interrupt()
-    assert await scene.reads(reader, scene.stored())
+    assert channels[0] is channels[1] is not channels[2]
 
 
 async def test_the_owner_serves_when_a_relay_fails_or_lies(scene: Scene) -> None:
@@ -203,27 +208,26 @@ async def test_the_owner_serves_when_a_relay_fails_or_lies(scene: Scene) -> None
         asked = intercept(relay, answer)
         assert await scene.reads(reader, scene.stored())
         assert [request.op for request in asked] == [Op.RELAY]
-    assert owner.membership.key not in reader._peers.avoided
+    assert owner.membership.key not in reader.peers.avoided
 
 
 async def test_a_forged_block_with_valid_checksums_is_found_on_an_encrypted_volume(scene: Scene) -> None:
     owner, reader = await scene.group(1, 0)
     key = secrets.token_bytes(32)
-    reader._codec.data_key = lambda _: key
+    reader.codec.data_key = lambda _: key
     for forger_key in (None, secrets.token_bytes(32)):
         ref = scene.stored(BLOCK, 0, b"", Compression.NONE, key)
         forged = scene.encoded(ref, bytes(BLOCK), Compression.NONE, forger_key)
-        assert await reader._peers.ask(owner.membership.members[owner.membership.key], Request(Op.PUT, ref), body=[forged])
+        assert await reader.peers.ask(owner.membership.members[owner.membership.key], Request(Op.PUT, ref), body=[forged])
         assert await scene.reads(reader, ref)
     forged = scene.encoded(ref, bytes(BLOCK), Compression.NONE, forger_key)
     intercept(owner, says(data_frame(len(forged), len(forged)), forged))
     assert not await scene.reads(reader, ref)
-    assert list(reader._peers.avoided) == [owner.membership.key]
+    assert list(reader.peers.avoided) == [owner.membership.key]
 
 
 async def test_a_stranger_gets_nothing_even_with_a_member_s_public_key_or_its_recorded_handshake(scene: Scene) -> None:
     owner, member = await scene.group(1, 0)
-    assert owner._listener is not None
     asked, request = intercept(owner), Request(Op.FETCH, scene.stored()).encode()
     hello = protocol.MAGIC + member.membership.key + bytes(16)
     secret = member.membership.secret_with(member.membership.members[owner.membership.key])
@@ -231,7 +235,7 @@ async def test_a_stranger_gets_nothing_even_with_a_member_s_public_key_or_its_re
 
     honest = await connected(owner)
     await honest.send(hello)
-    recorded = protocol._proof(secret, b"client", hello + owner.membership.key + (await honest.receive(48))[:16])
+    recorded = protocol.proof(secret, b"client", hello + owner.membership.key + (await honest.receive(48))[:16])
     await honest.send(recorded, Request(Op.PING, BlockRef(0, 0, 0)).encode())
     assert await protocol.read_answer(honest, None)
     honest.close()
@@ -242,7 +246,7 @@ async def test_a_stranger_gets_nothing_even_with_a_member_s_public_key_or_its_re
         await channel.send(proof or reflected, request)
         assert await is_closed(channel)
 
-    owner._listener._settings = type(owner.settings)("g", 1, silence_s=0.05)
+    impatient(owner, silence_s=0.05)
     for words in (b"GET / HTTP/1.1\r\n" * 9, protocol.MAGIC + secrets.token_bytes(48) + bytes(32) + request, b""):
         channel = await connected(owner)
         await channel.send(words)
@@ -252,16 +256,15 @@ async def test_a_stranger_gets_nothing_even_with_a_member_s_public_key_or_its_re
 
 async def test_a_reader_refuses_a_process_at_a_member_s_address_that_has_another_key(scene: Scene) -> None:
     owner, reader = await scene.group(1, 0)
-    owner.membership._private = X25519PrivateKey.generate()
+    owner.membership.secret_with = lambda member: secrets.token_bytes(32)
     asked = intercept(owner)
     assert not await scene.reads(reader, scene.stored())
-    assert (asked, list(reader._peers.avoided)) == ([], [owner.membership.key])
+    assert (asked, list(reader.peers.avoided)) == ([], [owner.membership.key])
 
 
-async def test_strangers_cannot_crowd_members_out(scene: Scene) -> None:
+async def test_strangers_cannot_crowd_members_out(scene: Scene, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("fuseclient.group.listener._STRANGERS_MAX", 3)
     owner, reader = await scene.group(1, 0)
-    assert owner._listener is not None
-    owner._listener._strangers_max = 3
     strangers = [await connected(owner) for _ in range(10)]
     assert await scene.reads(reader, scene.stored())
     assert await is_closed(strangers[0])
@@ -280,7 +283,7 @@ async def test_no_request_of_a_member_harms_the_owner(scene: Scene, caplog: pyte
         request = Request(rng.randrange(12), ref, None, *(rng.choice((0, 0, 1, 7, 8, 65535)) for _ in range(2)))
         has_data = request.op in (Op.FETCH, Op.DIRECT, Op.FRESH, Op.RELAY, Op.COPY)
         body = [b"not a block"] if request.op == Op.PUT else []
-        await member._peers.ask(entry, request, Transfer(2 * BLOCK) if has_data else None, body)
-        assert not member._peers.avoided, request
+        await member.peers.ask(entry, request, Transfer(2 * BLOCK) if has_data else None, body)
+        assert not member.peers.avoided, request
     assert await scene.reads(member, good)
     assert not [record for record in caplog.records if record.name == "asyncio"]

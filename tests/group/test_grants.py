@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from contextlib import closing
 from typing import TYPE_CHECKING
 
@@ -15,7 +16,7 @@ from metaserver.core.access.grant import Mode
 from protos import meta_pb2 as pb
 from tests.access.samples import mkdir
 from tests.access.strict_s3 import strict_s3
-from tests.group.group_scene import BLOCK, Scene, staged
+from tests.group.group_scene import BLOCK, Scene, impatient, staged
 from tests.integration.object_servers import CREDENTIALS
 from tests.metaserver.stream_peer import Peer, ino_of
 from tests.waiting import until
@@ -53,28 +54,25 @@ async def test_an_owner_gives_out_only_what_the_grant_allows(home: Path, access:
             foreign, mixed_pack = await files(scene, admin, other), await files(scene, admin, team, other)
             assert [await scene.reads(member, *one) for one in (own, own_pack)] == [True, True]
 
-            assert owner._holdings is not None
+            assert owner.holdings is not None
             entry = member.membership.members[owner.membership.key]
             for _ in ("in the store", "in the owner's cache"):
                 for ref, place in (foreign, mixed_pack, (foreign[0], own[1]), (foreign[0], None)):
                     for op in (Op.FETCH, Op.DIRECT, Op.FRESH, Op.RELAY, Op.COPY, Op.HOLDS, Op.WARM):
-                        assert await member._peers.ask(entry, Request(op, ref, place), Transfer(BLOCK)) is False, op
+                        assert await member.peers.ask(entry, Request(op, ref, place), Transfer(BLOCK)) is False, op
                 for ref, _place in (foreign, mixed_pack):
-                    assert await owner._holdings.keep(ref, [scene.encoded(ref, scene.payloads[ref])])
-            assert not member._peers.avoided
+                    assert await owner.holdings.keep(ref, [scene.encoded(ref, scene.payloads[ref])])
+            assert not member.peers.avoided
 
 
 async def test_tenants_share_neither_a_group_nor_a_cache(home: Path) -> None:
     async with staged(home, tls=True) as scene:
         await scene.site.grant("reader", mode=Mode.READ_ONLY)
         await scene.site.grant("writer")
-        roots = []
         for identity in ("reader", "writer"):
             member = await scene.join("same directory", identity=identity)
             assert len(member.membership.members) == 1
-            assert member._holdings is not None
-            roots.append(member._holdings.cache._root)
-        assert roots[0] != roots[1]
+        assert len(os.listdir(home / "same directory/blocks")) == 2
 
 
 async def test_the_key_of_a_revoked_member_is_worthless(home: Path) -> None:
@@ -91,7 +89,6 @@ async def test_the_key_of_a_revoked_member_is_worthless(home: Path) -> None:
         await scene.site.revoke("goes")
         await scene.site.grant("narrowed", mode=Mode.READ_ONLY)
         await until(lambda: len(owner.membership.members) == 1 and narrowed.membership.has_left.is_set())
-        assert owner._listener is not None
-        owner._listener._settings = type(owner.settings)("g", 1, silence_s=0.05)
+        impatient(owner, silence_s=0.05)
         for former in (revoked, narrowed):
-            assert await former._peers.ask(entry, Request(Op.DIRECT, ref), Transfer(2 * BLOCK)) is False
+            assert await former.peers.ask(entry, Request(Op.DIRECT, ref), Transfer(2 * BLOCK)) is False

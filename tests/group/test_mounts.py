@@ -6,6 +6,7 @@ import contextlib
 import mmap
 import os
 import random
+import re
 import signal
 import subprocess
 import time
@@ -24,6 +25,7 @@ BLOCK = 512 << 10
 BLOCKS = 24
 DATA = random.Random(0).randbytes(BLOCKS * BLOCK)
 GROUP = ("--cache-group", "g")
+PATIENT = ("--group-timeout", "60s")
 READER = (*GROUP, "--cache-size", "0", "--buffer-size", "4MiB")  # keeps hardly anything itself
 
 
@@ -66,9 +68,10 @@ def check(path: Path, seed: int = 0) -> None:
 def test_a_written_file_is_read_without_the_store_and_no_fault_reaches_a_program(home: Path) -> None:
     with Cluster(home) as cluster:
         cluster.start("--block-size", "512KiB")
-        with cache(cluster, "one") as one, cache(cluster, "two") as two:
-            writer, reader = cluster.mount("writer", *READER), cluster.mount("reader", *READER)
+        with cache(cluster, "one", *PATIENT) as one, cache(cluster, "two", *PATIENT) as two:
+            writer, reader = (cluster.mount(name, *READER, *PATIENT) for name in ("writer", "reader"))
             assert members(cluster) == [4] * 4
+            assert re.search(r"\bg +test +4\b", cluster.keelfs("status", cluster.address).stdout)
             (writer / "model").write_bytes(DATA)
             cluster.unmount("writer")
             stored = cluster.objects(f"*_{BLOCK}")
@@ -80,16 +83,16 @@ def test_a_written_file_is_read_without_the_store_and_no_fault_reaches_a_program
                 os.rename(f"{path}.away", path)
 
             for path in cached(cluster):
-                with path.open("r+b") as file:
-                    file.write(bytes([file.read(1)[0] ^ 1]) * 2)
+                path.write_bytes(bytes([(intact := path.read_bytes())[0] ^ 1]) + intact[1:])
             check(reader / "model", 1)
+            hasty = cluster.mount("hasty", *READER, "--group-timeout", "200ms")
             one.tell(signal.SIGSTOP)
-            check(reader / "model", 2)
+            check(hasty / "model", 2)
+            assert "avoiding a member" in cluster.log("hasty")
             two.kill()
-            check(reader / "model", 3)
-            assert "avoiding a member" in cluster.log("reader")
+            check(hasty / "model", 3)
         assert one.wait() == 0
-        assert "Traceback" not in "".join(map(cluster.log, ("one", "two", "reader", "writer")))
+        assert "Traceback" not in "".join(map(cluster.log, ("one", "two", "reader", "writer", "hasty")))
 
 
 @pytest.mark.soak

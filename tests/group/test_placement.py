@@ -71,10 +71,13 @@ def test_a_member_has_the_same_seed_after_a_restart(tmp_path: Path) -> None:
 
 
 def test_the_options() -> None:
-    assert GroupSettings.given("", None, "", 1) is None
-    assert GroupSettings.given("g", None, "", 1) == GroupSettings("g", 1)
-    assert GroupSettings.given("g", None, "[::1]", 0) == GroupSettings("g", 0, Address("::1", 0))
-    assert GroupSettings.given("g", 0, "h:7", 1 << 40) == GroupSettings("g", 0, Address("h", 7))
-    for wrong in (("", 1, "", 1), ("", None, "h", 1), ("a/b", None, "", 1), ("g", 1, "", 0), ("g", 1, "h:x", 1)):
+    def given(name: str, weight: int | None, listen: str, cache_bytes: int, timeout_s: float = 2) -> GroupSettings | None:
+        return GroupSettings.given(name, weight, listen, timeout_s, cache_bytes)
+
+    assert given("", None, "", 1) is None
+    assert given("g", None, "", 1) == GroupSettings("g", 1, None, 2, 16, 0.2)
+    assert given("g", None, "[::1]", 0) == GroupSettings("g", 0, Address("::1", 0), 2, 16, 0.2)
+    assert given("g", 0, "h:7", 1 << 40, 10) == GroupSettings("g", 0, Address("h", 7), 10, 80, 1)
+    for wrong in (("", 1, "", 1), ("", None, "h", 1), ("a/b", None, "", 1), ("g", 1, "", 0), ("g", 1, "", 1, 0)):
         with pytest.raises(ClientError):
-            GroupSettings.given(*wrong)
+            given(*wrong)

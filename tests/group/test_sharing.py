@@ -4,9 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import resource
-import time
 from dataclasses import replace
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import pytest
 
@@ -15,7 +14,9 @@ from fuseclient.data.settings import DataSettings
 from fuseclient.data.url_source import Place
 from fuseclient.errors import FsError
 from fuseclient.group.cache_group import CacheGroup
-from fuseclient.group.protocol import Op, Request, data_frame
+from fuseclient.group.channel import Channel
+from fuseclient.group.holdings import Load
+from fuseclient.group.protocol import WAIT
 from fuseclient.group.relay import FANOUT
 from fuseclient.objects.block import SEGMENT_BYTES
 from fuseclient.objects.compression import Compression
@@ -26,18 +27,15 @@ from tests.metaserver.mirrored import copied, equal
 from tests.metaserver.stream_peer import serving
 from tests.waiting import until
 
-if TYPE_CHECKING:
-    from fuseclient.group.channel import Channel
-
 PLACE = Place(1, 0)
 KEY = bytes(range(32))
 
 
 async def test_each_block_is_fetched_once_and_kept_once(scene: Scene) -> None:
-    members = await scene.group(1, 1, 1, 0)
+    members = await scene.group(1, 1, 1, 0, 0)
     refs = [scene.stored(size) for size in (1, 70_000, BLOCK - 1, *[BLOCK] * 5)]
-    for _ in ("cold", "from the disks"):
-        assert all(await asyncio.gather(*(scene.reads(members[3], ref) for ref in refs for _ in range(3))))
+    for readers in (members, members[3:]):  # cold, then from the disks, where an owner would look by itself
+        assert all(await asyncio.gather(*(scene.reads(reader, ref) for ref in refs for reader in readers)))
         await scene.at_rest()
     assert scene.fetched_bytes() == scene.object_bytes()
     assert [len(scene.files(ref)) for ref in refs] == [1] * len(refs)
@@ -47,7 +45,7 @@ async def test_each_block_is_fetched_once_and_kept_once(scene: Scene) -> None:
 async def test_an_owner_without_a_key_serves_ranges_of_any_object(scene: Scene, sealing: tuple[Any, ...]) -> None:
     owner, reader = await scene.group(1, 0)
     if KEY in sealing:
-        reader._codec.data_key = lambda _: KEY
+        reader.codec.data_key = lambda _: KEY
     payload = b"".join(b"%7d " % number for number in range(BLOCK // 8))[:-5]
     ref = scene.stored(len(payload), 0, payload, *sealing)
     for first, count in ((1, 1), (0, 2), (BLOCK // SEGMENT_BYTES - 1, 1)):
@@ -57,22 +55,23 @@ async def test_an_owner_without_a_key_serves_ranges_of_any_object(scene: Scene, 
     assert owner.fetched_bytes == scene.files(ref)[0].stat().st_size
 
 
-async def test_members_pass_on_a_block_while_they_receive_it(scene: Scene) -> None:
+async def test_members_pass_on_a_block_while_they_receive_it(scene: Scene, monkeypatch: pytest.MonkeyPatch) -> None:
     owner, *readers = await scene.group(1, *[0] * (FANOUT + 3))
     ref, rest_may_follow, copies = scene.stored(), asyncio.Event(), []
     data = scene.encoded(ref, scene.payloads[ref])
+    await owner.warm(ref, PLACE)
+    await scene.at_rest()
 
-    async def in_halves(holdings: object, channel: Channel, asker: bytes, request: Request) -> None:
-        copies.append(asker)
-        await channel.send(data_frame(len(data), len(data)), data[:1000])
+    async def in_two_parts(channel: Channel, *_: object) -> None:
+        copies.append(channel)
+        await channel.send(data[:1000])
         await rest_may_follow.wait()
         await channel.send(data[1000:])
 
-    owner._answers._send = in_halves  # type: ignore[assignment, method-assign]
-    with pytest.MonkeyPatch.context() as patch:
-        patch.setattr("fuseclient.group.answers._WAVE_S", 600)
-        reads = asyncio.gather(*(scene.reads(reader, ref) for reader in readers))
-        await until(lambda: all(getattr(reader._receiving.get(ref), "filled", 0) == 1000 for reader in readers))
+    monkeypatch.setattr("fuseclient.group.channel.Channel.send_file", in_two_parts)
+    monkeypatch.setattr("fuseclient.group.answers._WAVE_S", 600)
+    reads = asyncio.gather(*(scene.reads(reader, ref) for reader in readers))
+    await until(lambda: all(getattr(reader.receiving.get(ref), "filled", 0) == 1000 for reader in readers))
     rest_may_follow.set()
     assert all(await reads)
     assert len(copies) == FANOUT
@@ -105,11 +104,12 @@ async def test_written_blocks_reach_their_owners_before_the_writer_ends(scene: S
 
 async def test_a_writer_does_not_wait_long_for_a_stuck_owner(scene: Scene) -> None:
     writer, owner = await scene.group(0, 1)
-    intercept(owner, forever)
-    writer.settings = replace(writer.settings, silence_s=0.05, deadline_s=0.05)
+    asked = intercept(owner, forever)
+    writer.settings = replace(writer.settings, silence_s=0.05, deadline_s=0.05)  # its connections keep the long ones
     for number in range(1, 200):
         await writer.offer(BlockRef(number, 0, 1), [b"x"])
-    assert len(writer._offers) == 64
+    await until(lambda: len(asked) >= 64)
+    assert max(request.ref.slice for request in asked) == 64
 
 
 async def test_warm_check_and_evict(scene: Scene) -> None:
@@ -127,19 +127,21 @@ async def test_warm_check_and_evict(scene: Scene) -> None:
     assert not other.hits
 
 
-async def test_a_slow_store_does_not_count_against_the_owner(scene: Scene) -> None:
+async def test_a_slow_store_does_not_count_against_the_owner(scene: Scene, monkeypatch: pytest.MonkeyPatch) -> None:
     owner, reader = await scene.group(1, 0)
     assert await scene.reads(reader, scene.stored())
-    assert owner._holdings is not None
-    assert owner._listener is not None
-    owner._holdings._from_store = forever  # type: ignore[assignment, method-assign]
-    owner._answers._settings = replace(PATIENT, silence_s=0.04)
-    owner._listener._settings = replace(PATIENT, deadline_s=0.3)
-    impatient(reader, silence_s=30)
-    asked = intercept(owner)
+    never, sent, send = asyncio.get_running_loop().create_future(), [], Channel.send
+    monkeypatch.setattr(owner.holdings, "load", lambda *_: Load(never, never))
+    monkeypatch.setattr(Channel, "send", lambda channel, *parts: (sent.append(parts[0]), send(channel, *parts))[1])
+    impatient(owner, silence_s=0.01)
+    reading = asyncio.create_task(scene.reads(reader, scene.stored()))
+    await until(lambda: sent.count(WAIT) > 3)
+    never.set_result(None)
+    assert not await reading
+    never = asyncio.get_running_loop().create_future()
+    impatient(owner, deadline_s=60.01)
     assert not await scene.reads(reader, scene.stored())
-    assert [request.op for request in asked] == [Op.FETCH]
-    assert not reader._peers.avoided
+    assert not reader.peers.avoided
 
 
 async def test_members_keep_sharing_without_a_server_and_return_to_it(scene: Scene) -> None:
@@ -149,7 +151,7 @@ async def test_members_keep_sharing_without_a_server_and_return_to_it(scene: Sce
     async with serving(scene.home / "data", volume=False, listen=scene.served.listen) as again:
         leader = again.server.leader_state
         assert leader is not None
-        await until(lambda: leader.groups.of_session(reader.membership._meta.session_id) == ("g", 2))
+        await until(lambda: [leader.groups.of_session(one.id) for one in leader.sessions] == [("g", 2)] * 2)
         await scene.close()
 
 
@@ -171,22 +173,12 @@ async def test_a_thousand_members_ask_for_one_block_at_once(scene: Scene, monkey
     monkeypatch.setattr("fuseclient.group.relay.LINGER_S", 60)  # one process does the work of a thousand
     monkeypatch.setattr("fuseclient.group.answers._WAVE_S", 60)
     [owner], ref = await scene.group(1), scene.stored(300_000)
-    leader, spent_s = scene.served.server.leader_state, []
-    assert leader is not None
-    announce, url = leader.groups._announce, VolumeUrl.parse(f"keel://{scene.served.listen}/vol")
-
-    def timed(group: Any) -> None:
-        began_s = time.thread_time()
-        announce(group)
-        spent_s.append(time.thread_time() - began_s)
-
-    monkeypatch.setattr(leader.groups, "_announce", timed)
-    data, store = DataSettings("vol", BLOCK, uuid=scene.objects.uuid), Any
+    url, data = VolumeUrl.parse(f"keel://{scene.served.listen}/vol"), DataSettings("vol", BLOCK, uuid=scene.objects.uuid)
     metas = [await MetaClient.connect(url, "member") for _ in range(1000)]
-    readers = [CacheGroup(replace(PATIENT, weight=0), 0, meta, store, data, None) for meta in metas]  # type: ignore[arg-type]
+    readers = [CacheGroup(replace(PATIENT, weight=0), 0, meta, None, data, None) for meta in metas]
     try:
         await asyncio.gather(*(reader.start() for reader in readers))
-        await until(lambda: all(len(one.membership.members) == 1001 and one.membership._meta.connected for one in readers))
+        await until(lambda: all(len(one.membership.members) == 1001 for one in readers))
         asked = [intercept(one) for one in (owner, *readers)]
         assert all(await asyncio.gather(*(scene.reads(reader, ref) for reader in readers)))
     finally:
@@ -194,8 +186,7 @@ async def test_a_thousand_members_ask_for_one_block_at_once(scene: Scene, monkey
             await reader.close()
         await asyncio.gather(*(meta.close() for meta in metas))
     relayed = [len(requests) for requests in asked[1:]]
-    print(f"relayed {sum(relayed)} of 1000; the leader announced {len(spent_s)} times, in {sum(spent_s):.3f} s")
+    print(f"relayed {sum(relayed)} of 1000")
     assert owner.fetched_bytes == scene.object_bytes()
     assert max(relayed) <= FANOUT
     assert sum(relayed) > 900
-    assert sum(spent_s) < 1

@@ -93,6 +93,8 @@ SESSION = {
     "silent_ms": int,
     "open_files": int,
     "results_kept": int,
+    "cache_group": str,
+    "cache_group_members": int,
     "ca": str,
     "certificate_expires_s": int,
     "certificate_expiring": bool,
