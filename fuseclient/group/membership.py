@@ -48,14 +48,12 @@ class Membership:
     def join(self, host: str, port: int) -> None:
         """Join now, and on each new stream."""
         self._entry.host, self._entry.port = host, port
-        self._meta.on_group_changed = self._take
-        self._meta.on_resumed = self._join_again
-        self._join_again()
+        self._meta.membership = self
+        self.join_again()
 
     def leave(self) -> None:
         """Stop following. The service removes the member with its stream."""
-        self._meta.on_group_changed = lambda change: None
-        self._meta.on_resumed = lambda: None
+        self._meta.membership = None
         if self._joining is not None:
             self._joining.cancel()
         self._set({})
@@ -76,7 +74,8 @@ class Membership:
         except ValueError:
             return None
 
-    def _join_again(self) -> None:
+    def join_again(self) -> None:
+        """The session has a new stream."""
         if self._meta.terms.scope != self._scope:
             _log.warning("the grant has changed, so this process leaves its cache group; start it again", group=self._name)
             self.leave()
@@ -102,7 +101,8 @@ class Membership:
                 self.refusal = ""
                 return
 
-    def _take(self, raw: bytes) -> None:
+    def take(self, raw: bytes) -> None:
+        """Apply a GroupChange from the leader."""
         change = pb.GroupChange.FromString(raw)
         members = {} if change.whole else dict(self.members)
         for key in change.left:

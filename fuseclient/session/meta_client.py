@@ -57,6 +57,7 @@ if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Iterable
 
     from fuseclient.clock import Clock, Timer
+    from fuseclient.group.membership import Membership
     from fuseclient.session.acknowledger import InEffect
     from fuseclient.volume_url import Address, VolumeUrl
     from protos.client_stream import ClientStream, Disconnected
@@ -118,6 +119,7 @@ class MetaClient:
 
     last_words = b""  # a serialized ClientFrame, which becomes part of the one that detaches
     _passenger = b""  # the same for the next renewal
+    membership: Membership | None = None  # of a cache group
 
     def __init__(
         self,
@@ -135,8 +137,6 @@ class MetaClient:
         self.on_deletes_waiting: Callable[[], None] | None = None
         self.on_reset: Callable[[str], None] | None = None
         self.on_stream: Callable[[], None] = lambda: None  # a new one takes frames
-        self.on_resumed: Callable[[], None] = lambda: None  # before that, if it is not the first
-        self.on_group_changed: Callable[[bytes], None] = lambda change: None
         self.in_effect: InEffect = lambda notifications: None
         self.root = 0
         self.ttl_s = 0.0
@@ -547,8 +547,8 @@ class MetaClient:
             if what == "members":
                 self._dialer.learn(notification.members.addresses, notification.members.sessions)
                 continue
-            if what == "group_changed":
-                self.on_group_changed(notification.group_changed)
+            if what == "group_changed" and self.membership is not None:
+                self.membership.take(notification.group_changed)
                 continue
             if what == "session_expired":
                 over = StreamEnded(StreamEnd.SESSION_OVER, notification.session_expired.reason or "expired")
@@ -730,7 +730,8 @@ class MetaClient:
         self._session.resume(found.attach.open_inodes)
         _log.info("the metadata service is back", url=str(self.url), session=attached.session)
         self._reset(RECONNECTED)
-        self.on_resumed()
+        if self.membership is not None:
+            self.membership.join_again()
 
     def _adopt(self, found: Found) -> None:
         attached = found.attached

@@ -13,18 +13,17 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 
 from fuseclient.errors import ClientError
-from fuseclient.group.settings import GroupSettings
 from fuseclient.volume_url import VolumeUrl
 from keelfs import __version__
 from keelfs.background import Ready, start_in_background
-from keelfs.commands.connection import MetricsOption
+from keelfs.commands.cache_options import DEFAULT_CACHE, CacheOptions
+from keelfs.commands.connection import MetricsOption, grouped
 from keelfs.console import say
 from keelfs.exit_codes import ExitCode
 from keelfs.logs import configure_logs
 from keelfs.mounting.mounted import MountRecord, log_path, socket_path, state_path, statistics_socket_path
 from keelfs.quantity import parse_duration, parse_size
 from keelfs.settings import TOKEN_VARIABLE, settings
-from protos.group_limits import WEIGHT_MAX
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Callable, Iterator, Sequence
@@ -38,7 +37,6 @@ if TYPE_CHECKING:
 FSTAB_NOISE = {"defaults", "_netdev", "nofail", "auto", "noauto", "user", "nouser", "users", "comment"}
 #: The program that mount(8) runs for file systems of type keelfs.
 _HELPER = "mount.keelfs"
-GROUP_TIMEOUT = "2s"
 
 BackgroundOption = Annotated[
     bool, typer.Option("-d", "--background", help="Run in the background. Return when the volume is mounted.")
@@ -72,25 +70,6 @@ NoPrefetchOption = Annotated[
 ]
 StateDirOption = Annotated[str, typer.Option(help="Directory of the takeover journal; implies --takeover.")]
 AttachOption = Annotated[bool, typer.Option("--attach", help="Serve a mount that another process has made; needs --state-dir.")]
-CacheDirOption = Annotated[str, typer.Option(help="Directory of the block cache.", show_default="/var/cache/keelfs")]
-GroupWeightOption = Annotated[
-    int | None,
-    typer.Option(
-        help="This member's share of the group's blocks; 0 = none.",
-        show_default="the cache's size in GiB",
-        min=0,
-        max=WEIGHT_MAX,
-    ),
-]
-GroupTimeoutOption = Annotated[str, typer.Option(help="How long a reader waits for a silent member.")]
-GroupListenOption = Annotated[
-    str,
-    typer.Option(
-        metavar="HOST[:PORT]",
-        help="Where other members reach this one.",
-        show_default="a free port, on the route to the servers",
-    ),
-]
 
 
 def mountpoint_argument(text: str) -> Any:
@@ -103,13 +82,6 @@ def mount_in_background(url: str, mountpoint: Path, arguments: Sequence[str]) ->
     log = log_path(mountpoint)
     pid = start_in_background(arguments, log)
     say(f"{url} is mounted on {mountpoint} (process {pid}, log {log})")
-
-
-def cache_directory(text: str) -> Path:
-    """The directory that an option or setting names, or the default one."""
-    if text:
-        return Path(text)
-    return Path("/var/cache/keelfs") if os.geteuid() == 0 else Path.home() / ".cache/keelfs"
 
 
 def _mount_options(texts: list[str], read_only: bool) -> tuple[str, ...]:
@@ -126,18 +98,14 @@ def _squash(who: str, anon_uid: int, anon_gid: int) -> Squash:
     return Squash(who, anon_uid, anon_gid)
 
 
+@grouped
 def mount(
     url: Annotated[str, typer.Argument(metavar="URL", help="keel://host[:port]/volume[/subdir]")],
     mountpoint: Annotated[Path, mountpoint_argument("Empty directory.")],
     background: BackgroundOption = False,
     options: KernelOptions = [],  # noqa: B006
     read_only: Annotated[bool, typer.Option("--read-only", help="Mount read-only, as -o ro does.")] = False,
-    cache_dir: CacheDirOption = "",
-    cache_size: Annotated[str, typer.Option(help="Largest size of the block cache; 0 = no cache.", show_default="10GiB")] = "",
-    cache_group: Annotated[str, typer.Option(metavar="NAME", help="Share the block cache with this group.")] = "",
-    group_weight: GroupWeightOption = None,
-    group_listen: GroupListenOption = "",
-    group_timeout: GroupTimeoutOption = GROUP_TIMEOUT,
+    cache: CacheOptions = DEFAULT_CACHE,
     buffer_size: Annotated[str, typer.Option(help="Memory for write buffers and read-ahead.", show_default="300MiB")] = "",
     no_prefetch: NoPrefetchOption = False,
     attr_cache: AttrCacheOption = "",
@@ -172,15 +140,14 @@ def mount(
     from fuseclient.mount import MountConfig
 
     with reporting(Ready(ready_fd)) as ready:
-        cache_bytes = parse_size(cache_size or defaults.cache_size)
         config = MountConfig(
             url=VolumeUrl.parse(url),
             source=url,
             mountpoint=mountpoint,
             options=_mount_options(options, read_only),
-            cache_dir=cache_directory(cache_dir or defaults.cache_dir),
-            cache_bytes=cache_bytes,
-            group=GroupSettings.given(cache_group, group_weight, group_listen, parse_duration(group_timeout), cache_bytes),
+            cache_dir=cache.directory(),
+            cache_bytes=cache.limit_bytes(),
+            group=cache.group(),
             buffer_bytes=parse_size(buffer_size or defaults.buffer_size),
             prefetch=not no_prefetch,
             attr_ttl_s=parse_duration(attr_cache or defaults.attr_cache),
@@ -198,9 +165,8 @@ def mount(
             statistics_socket=statistics_socket_path(mountpoint),
             exporters=_exporters(metrics, trace_slow),
         )
-        state = _state_dir(
-            mountpoint, state_dir, takeover=takeover or (defaults.takeover and config.driver == "kernel"), attach=attach
-        )
+        takeover = takeover or (defaults.takeover and config.driver == "kernel")
+        state = _state_dir(mountpoint, state_dir, takeover=takeover, attach=attach)
         raise typer.Exit(_run_recorded(config, ready, state, attach=attach, fuse_fd=fuse_fd))
 
 

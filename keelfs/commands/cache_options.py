@@ -1,0 +1,57 @@
+"""The options of the block cache and its group, which `keelfs mount` and `keelfs cache` share."""
+
+from __future__ import annotations
+
+import os
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Annotated, Final
+
+import typer
+
+from fuseclient.group.settings import GroupSettings
+from keelfs.quantity import parse_duration, parse_size
+from keelfs.settings import settings
+from protos.group_limits import WEIGHT_MAX
+
+
+@dataclass(frozen=True, slots=True)
+class CacheOptions:
+    """For a command with `@grouped`. The methods raise ClientError or typer.BadParameter."""
+
+    cache_dir: Annotated[str, typer.Option(help="Directory of the block cache.", show_default="/var/cache/keelfs")] = ""
+    cache_size: Annotated[str, typer.Option(help="Largest size of the block cache; 0 = no cache.", show_default="10GiB")] = ""
+    cache_group: Annotated[str, typer.Option(metavar="NAME", help="Share the block cache with this group.")] = ""
+    group_weight: Annotated[
+        int | None,
+        typer.Option(
+            help="This member's share of the group's blocks; 0 = none.",
+            show_default="the cache's size in GiB",
+            min=0,
+            max=WEIGHT_MAX,
+        ),
+    ] = None
+    group_listen: Annotated[
+        str,
+        typer.Option(
+            metavar="HOST[:PORT]",
+            help="Where other members reach this one.",
+            show_default="a free port, on the route to the servers",
+        ),
+    ] = ""
+    group_timeout: Annotated[str, typer.Option(help="How long a reader waits for a silent member.")] = "2s"
+
+    def directory(self) -> Path:
+        if text := self.cache_dir or settings().cache_dir:
+            return Path(text)
+        return Path("/var/cache/keelfs") if os.geteuid() == 0 else Path.home() / ".cache/keelfs"
+
+    def limit_bytes(self) -> int:
+        return parse_size(self.cache_size or settings().cache_size)
+
+    def group(self) -> GroupSettings | None:
+        timeout_s = parse_duration(self.group_timeout)
+        return GroupSettings.given(self.cache_group, self.group_weight, self.group_listen, timeout_s, self.limit_bytes())
+
+
+DEFAULT_CACHE: Final = CacheOptions()
