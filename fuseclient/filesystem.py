@@ -51,6 +51,7 @@ class Options:
     negative_ttl_s: float = 1.0
     dir_cache_s: float = 0.0
     open_cache_s: float = 0.0
+    hold_after_s: float = 0.0  # see FileIo
     atime: str = RELATIME
     attrs_max: int = ATTRS_MAX
     entries_max: int = ENTRIES_MAX
@@ -92,7 +93,7 @@ class FileSystem:
         )
         times = self._times = AccessTimes(known, options.atime)
         names = Namespace(known, listings := Listings(known, times, clock, options.page_entries, options.dir_cache_s))
-        files = self.io = FileIo(known, names, times, clock, options.open_cache_s)
+        files = self.io = FileIo(known, names, times, clock, options.open_cache_s, options.hold_after_s)
         locks = self.locks = Locks(known, files)
         idle = self._idle = IdleChanges(known, 0 if options.strong else UNTOLD_MAX)
         attributes = Attributes(known, files, idle, clock, options.acl)

@@ -142,6 +142,9 @@ class BlockCache:
         """Whether the object is on the disk. Does not count as a use."""
         return os.access(f"{self._root}/{key}", os.F_OK)
 
+    def is_pinned(self, key: str) -> bool:
+        return os.path.isdir(f"{self.pins}/{key}")
+
     def renew(self, key: str) -> bool:
         """Like `holds`, but counts as a use."""
         path = f"{self._root}/{key}"

@@ -60,7 +60,11 @@ class FileIo:
         times: AccessTimes,
         clock: Callable[[], float] = time.monotonic,
         open_cache_s: float = 0.0,
+        hold_after_s: float = 0.0,
     ) -> None:
+        """`hold_after_s`: the server does not hear of an open from the open cache that lasts less than about this time."""
+        self._hold_after_s = hold_after_s
+        self._unheld: list[OpenFile] = []
         self._known = known
         self._times = times
         self._clock = clock
@@ -161,10 +165,23 @@ class FileIo:
         """Open without waiting for the server, which is told in the background that the file is open."""
         file = self._opening(attr)
         file.refresh(attr)
-        if not file.holds:
+        if self._hold_after_s:
+            if not self._unheld:
+                asyncio.get_running_loop().call_later(self._hold_after_s, self._hold_unheld)
+            self._unheld.append(file)
+        else:
+            self._hold_behind(file)
+        return self._opened(file, flags, attr)
+
+    def _hold_unheld(self) -> None:
+        files, self._unheld = self._unheld, []
+        for file in set(files):
+            self._hold_behind(file)
+
+    def _hold_behind(self, file: OpenFile) -> None:
+        if file.opens and not file.holds:
             file.opens += 1
             self._known.run_in_background(self._hold(file), f"holding inode {file.ino} open")
-        return self._opened(file, flags, attr)
 
     async def _hold(self, file: OpenFile) -> None:
         try:
@@ -184,6 +201,8 @@ class FileIo:
         known = self._attrs.get(ino)
         reads = flags & os.O_ACCMODE != os.O_WRONLY and not flags & os.O_TRUNC
         wanted = reads and (known is None or 0 < size_of(known) <= CHUNK_BYTES)
+        if known is not None and self._known.pages.get(ino) == data_version_of(known):
+            wanted = False  # the kernel probably has the pages, and sends no read
         asking = pb.Open(ino=ino, flags=flags & _FLAGS_SENT, want_slices=wanted, cred=cred_of(caller))
         try:
             response = await self._meta.read(pb.Request(open=asking))

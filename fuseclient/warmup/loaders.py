@@ -55,9 +55,6 @@ class Loader(abc.ABC):
         """False for a while after a block was refused."""
         return self._clock.time() >= self._full_until_s
 
-    def is_loading(self, ref: BlockRef) -> bool:
-        return ref in self._loading
-
     async def start(self, block: Block) -> asyncio.Task[bool] | None:
         """Wait for a turn, and begin to load a block. None: it is there. The task is shared, so do not cancel it. It returns
         whether the block had to be fetched, or raises FsError or ObjectMissing."""

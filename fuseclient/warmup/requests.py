@@ -3,7 +3,7 @@
     keel.cache.ACTION.OFFSET    acts on PIECE_BYTES of the file from OFFSET on. The value is an Answer: numbers and blanks
 
 So the kernel checks that the caller may read the file, and it works through bind mounts, in containers and with both drivers
-(docs/decisions/0068-warm-up.md). A mount of an older release answers ENODATA.
+(docs/decisions/0068-warm-up.md). A mount of an older release answers ENODATA or EOPNOTSUPP.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ PREFIX: Final = b"keel.cache."
 PIECE_BYTES: Final = 8 << 20
 
 #: The errors that have a special meaning.
-NO_CACHE: Final = errno.EOPNOTSUPP
+NO_CACHE: Final = errno.ENOMEDIUM
 NO_GROUP: Final = errno.ENXIO
 NOT_IN_GROUP: Final = errno.EHOSTDOWN  # the block's owner has not kept it
 NO_ROOM: Final = errno.ENOSPC
@@ -28,7 +28,7 @@ TOO_MANY_PINS: Final = errno.EDQUOT
 STORE_AWAY: Final = errno.EAGAIN
 RELAYED: Final = errno.EREMOTE  # the grant allows no presigned URL for the whole block
 
-_NAME: Final = re.compile(re.escape(PREFIX) + rb"([a-z-]{1,20})\.(\d{1,18})")
+_NAME: Final = re.compile(re.escape(PREFIX) + rb"([a-z-]{1,20})\.(\d{1,17})")
 
 
 class Action(enum.StrEnum):

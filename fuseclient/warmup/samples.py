@@ -27,6 +27,7 @@ from fuseclient.files.listings import page_request
 
 if TYPE_CHECKING:
     from fuseclient.clock import Clock
+    from fuseclient.data.memory import BlockRef
     from fuseclient.session.meta_api import MetaApi
     from fuseclient.warmup.blocks import Blocks
     from fuseclient.warmup.loaders import Loader
@@ -44,6 +45,7 @@ _IN_ORDER: Final = 3  # misses in a row that show a reader who follows the order
 _LISTED_MAX: Final = 1 << 20  # files of one directory
 _KNOWN_MAX: Final = 4 << 20  # files of all directories, 13 bytes each
 _DIRECTORIES_MAX: Final = 20_000
+_PACKS_MAX: Final = 8192
 _WAITING_MAX: Final = 256  # misses
 _MAPS_AT_ONCE: Final = 64
 _REGULAR: Final = stat.S_IFREG >> 12
@@ -91,6 +93,7 @@ class SamplePrefetch:
         self._last: Recent[int, int] = Recent(_DIRECTORIES_MAX)  # directory -> the file that was missed last
         self._surveys: dict[int, Survey] = {}  # oldest first
         self._known = 0
+        self._started: Recent[BlockRef, bool] = Recent(_PACKS_MAX)  # many files share a pack
         self._waiting: deque[tuple[int, int]] = deque(maxlen=_WAITING_MAX)  # directory, file
         self._misses = 0
         self._missed_s = -math.inf
@@ -106,6 +109,7 @@ class SamplePrefetch:
         now_s = self._clock.time()
         if now_s - self._missed_s > _FORGET_S:
             self._surveys.clear()
+            self._started.clear()
             self._known = self._loaded_bytes = 0
         self._misses = 1 if now_s - self._missed_s > _PAUSE_S else self._misses + 1
         self._missed_s = now_s
@@ -136,9 +140,11 @@ class SamplePrefetch:
     async def _load(self, inodes: list[int]) -> None:
         """A file that is gone, or that the grant does not allow, is skipped."""
         maps = await asyncio.gather(*(self._blocks.of(ino, 0) for ino in inodes), return_exceptions=True)
-        for block in {block.ref: block for one in maps if isinstance(one, list) for block in one}.values():
-            if self._loader.has_room and not self._loader.is_loading(block.ref) and await self._loader.start(block):
-                self._loaded_bytes += block.ref.size
+        for block in (block for one in maps if isinstance(one, list) for block in one):
+            if self._loader.has_room and not self._started.get(block.ref):
+                self._started.put(block.ref, True)
+                if await self._loader.start(block) is not None:
+                    self._loaded_bytes += block.ref.size
 
     async def _survey(self, directory: int) -> Survey:
         found: list[tuple[int, int]] = []

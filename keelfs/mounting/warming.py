@@ -25,7 +25,7 @@ _BATCH_FILES: Final = 256
 _FINISHED_BYTES_MIN: Final = 4 << 20
 #: Errors that all files would get.
 _REFUSALS: Final = {
-    errno.ENODATA: ("the mount's release has no warm-up; upgrade the mount", ExitCode.FAILURE),
+    **dict.fromkeys((errno.ENODATA, errno.EOPNOTSUPP), ("the mount's release has no warm-up; upgrade it", ExitCode.FAILURE)),
     errno.EPERM: ("only root and the user who has mounted the volume may pin and evict", ExitCode.DENIED),
     requests.NO_CACHE: ("the mount has no disk cache; mount with a --cache-size above 0", ExitCode.USAGE),
     requests.NO_GROUP: ("the mount is in no cache group; mount with --cache-group, or leave out --group", ExitCode.USAGE),
@@ -195,7 +195,7 @@ def _batches(files: Iterable[File]) -> Iterator[list[_Piece]]:
 def _offsets(file: File) -> Iterator[int]:
     """Of the pieces that may hold data. A sparse file can have too many to ask for each."""
     offset = 0
-    if file.is_sparse:
+    if file.is_sparse and file.size > PIECE_BYTES:
         with contextlib.suppress(OSError), open(file.path, "rb", buffering=0) as opened:  # the request reports an error
             while (data := _next_data(opened.fileno(), offset)) is not None:
                 offset = data - data % PIECE_BYTES

@@ -14,6 +14,7 @@ from test_filesystem_names import answer
 from fuseclient.files import access_times
 from fuseclient.files.access_times import BATCH_MAX, NOATIME, RELATIME, STRICTATIME
 from protos import meta_pb2 as pb
+from tests.waiting import until
 
 if TYPE_CHECKING:
     from fuseclient.filesystem import FileSystem
@@ -155,6 +156,31 @@ async def test_an_open_on_trust(meta: LocalMeta) -> None:
     assert await asked()
     meta.foreign(setattr=pb.SetAttr(ino=ino, valid=1, mode=0o600))
     assert await asked()
+
+
+async def test_only_opens_on_trust_that_last_are_held(meta: LocalMeta, monkeypatch: pytest.MonkeyPatch) -> None:
+    fs = mount(meta, open_cache_s=1000, hold_after_s=0.001, atime=NOATIME)
+    ino = meta.path(b"f").ino
+    await read_once(fs, ino)
+    asked, read = [], meta.read
+    monkeypatch.setattr(meta, "read", lambda request: asked.append(request) or read(request))
+    fs.release(ino, (await fs.open(ino, os.O_RDONLY, USER)).fh)
+    opened = await fs.open(ino, os.O_RDONLY, USER)
+    await until(lambda: asked)
+    await fs.known.settled()
+    assert (len(asked), meta.holds[ino]) == (1, 1)
+    fs.release(ino, opened.fh)
+    assert not meta.holds
+
+
+async def test_a_file_whose_pages_are_kept_is_opened_without_its_map(meta: LocalMeta, monkeypatch: pytest.MonkeyPatch) -> None:
+    ino = meta.path(b"f").ino
+    meta.foreign(setattr=pb.SetAttr(ino=ino, valid=8, size=100))
+    fs, asked, read = mount(meta, atime=NOATIME), [], meta.read
+    monkeypatch.setattr(meta, "read", lambda request: asked.append(request) or read(request))
+    for _ in range(2):
+        await read_once(fs, ino)
+    assert [one.open.want_slices for one in asked if one.HasField("open")] == [True, False]
 
 
 async def test_an_open_on_trust_of_what_is_gone(meta: LocalMeta) -> None:
