@@ -138,7 +138,8 @@ class Holdings:
 
     def evict(self, ref: BlockRef) -> None:
         self._loads.drop(ref)
-        self.cache.remove(self._objects.key(*ref))
+        if not self.cache.is_pinned(key := self._objects.key(*ref)):
+            self.cache.remove(key)
 
     async def close(self) -> None:
         for task in self._tasks:

@@ -149,3 +149,18 @@ def test_a_new_leader_signs_and_deletes(home: Path, s3: StrictBucket) -> None:
             path.unlink()
         cluster.unmount("mnt")
         wait_for(lambda: not blocks(place(s3)), "the leader to delete the objects")
+
+
+@pytest.mark.soak
+def test_a_warm_up_of_encrypted_data_needs_no_keys_of_the_store(home: Path, s3: StrictBucket) -> None:
+    key = ("--key-file", home / "key")
+    keelfs("key", "create", key[1])
+    with Cluster(home, store=place(s3)) as cluster:
+        cluster.start("--data-access", "presigned", "--compression", "lz4", *key)
+        cluster.env |= NO_KEYS
+        write(cluster.mount("writer", *key) / "a")
+        reader = cluster.mount("reader", *key)
+        assert "(100%)" in keelfs("warmup", "--pin", reader).stdout
+        s3.presigned.clear()
+        assert is_complete(reader / "a")
+        assert not s3.presigned

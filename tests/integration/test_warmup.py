@@ -162,3 +162,6 @@ def test_a_group_keeps_each_block_once(site: Cluster) -> None:
     assert warmup(first / "other")["cached_bytes"] == 9 * MIB
     assert warmup(first / "other", "--group", "--evict")["evicted_bytes"] == 9 * MIB
     assert warmup(site.home / "second/other", "--check", code=3)["cached_bytes"] == 0
+    warmup(first / "pinned", "--pin")
+    warmup(site.home / "second/pinned", "--group", "--evict")
+    warmup(first / "pinned", "--check")
