@@ -66,6 +66,7 @@ GROUPS: Final[tuple[tuple[str, ...], ...]] = (
     ("tests/group",),
     ("tests/csi",),
     ("tests/activity",),
+    ("tests/passthrough",),
     ("tests/kernel",),
     ("tests/sealing",),
 )

@@ -38,6 +38,7 @@ if TYPE_CHECKING:
     from fuseclient.data.data_api import DataPath
     from fuseclient.files.quota_reservation import QuotaReservation
     from fuseclient.operations import Caller, KernelCache, Opened
+    from fuseclient.passthrough.copies import Copies
     from fuseclient.session.meta_api import MetaApi
     from fuseclient.session.terms import Terms
 
@@ -68,6 +69,7 @@ class FileSystem:
     """Implements Operations. Create it on the event loop that makes all calls. `room`: the quota that data commits draw on."""
 
     has_lost = False
+    copies: Copies | None = None  # with passthrough
 
     def __init__(
         self,
@@ -176,6 +178,10 @@ class FileSystem:
             pages.drop(ino)
             former.drop(ino)
 
+    def written_before(self, ino: int, fh: int, offset: int, count: int) -> Awaitable[int]:
+        """Complete a write whose data an earlier worker has taken."""
+        return self.io.written_before(ino, fh, count)
+
     def fsync(self, ino: int, fh: int, datasync: bool) -> Awaitable[None] | None:
         telling = self._idle.told(ino)
         storing = self.io.fsync(ino, fh, datasync)
@@ -212,7 +218,7 @@ class FileSystem:
         self._times.close()
         self._idle.tell()
         await self.known.settled()
-        self.has_lost = bool(await self._data.close())
+        self.has_lost |= bool(await self._data.close())
         await self.known.settled()
         try:
             await self._settle(self.root)

@@ -46,6 +46,9 @@ from fuseclient.objects.object_store import store_errors
 from fuseclient.objects.ownership import Holder, NotOwner
 from fuseclient.objects.stores import is_local
 from fuseclient.objects.volume_store import VolumeStore
+from fuseclient.passthrough.backing import KernelRegistrar
+from fuseclient.passthrough.copies import Limits
+from fuseclient.passthrough.lifetime import passing_through
 from fuseclient.session.certificate_watch import CertificateWatch
 from fuseclient.session.meta_client import MetaClient
 from fuseclient.session.slice_service import MetaSliceService
@@ -121,6 +124,7 @@ class MountConfig:
     group: GroupSettings | None = None
     buffer_bytes: int = 300 << 20
     prefetch: bool = True  # warmup/learning.py
+    passthrough_bytes: int = 0  # 0 = no passthrough
     attr_ttl_s: float = 1.0
     entry_ttl_s: float = 1.0
     dir_cache_s: float = 0.0
@@ -171,6 +175,8 @@ def run_mount(config: MountConfig, ready: Callable[[], None]) -> int:
         raise ClientError(f"there is no driver {config.driver!r}; use {' or '.join(_DRIVERS)}", exit_code=2)
     if config.consistency not in CONSISTENCY:
         raise ClientError(f"--consistency {config.consistency!r} is not one of {', '.join(CONSISTENCY)}", exit_code=2)
+    if config.passthrough_bytes and config.driver != "kernel":
+        raise ClientError(f"--passthrough does not work with --driver {config.driver}; remove one of them", exit_code=2)
     options = config.mount_options()
     if config.mounts:
         kernel_mount.check_mountpoint(config.mountpoint, options)  # before anything is started
@@ -240,7 +246,8 @@ async def _serve_parts(
 
     if meta.settings.acl and config.driver != "kernel":
         log.warning("this driver has no ACLs: they are neither shown nor enforced on this mount", driver=config.driver)
-    async with _DRIVERS[config.driver](config, options, files, meter) as driver:
+    serving = _DRIVERS[config.driver](config, options, files, meter)
+    async with serving as driver, _passthrough(config, meta, data, files, driver):
         await _serve_driver(driver, announce)
         log.info("unmounted", mountpoint=str(config.mountpoint))
     return files
@@ -305,6 +312,8 @@ def _require_outside(config: MountConfig, settings: VolumeSettings) -> None:
     needed = [(unquote(urlsplit(url).path), "the volume's data") for url in stores]
     if config.has_cache(settings):
         needed.append((os.fspath(config.cache_dir), "the block cache"))
+    if config.passthrough_bytes:
+        needed.append((os.fspath(config.cache_dir), "the passthrough copies"))
     mountpoint = os.path.realpath(config.mountpoint)
     for path, what in needed:
         if os.path.commonpath((mountpoint, os.path.realpath(path))) == mountpoint:
@@ -467,7 +476,7 @@ class Driver(Protocol):
 async def _kernel_driver(
     config: MountConfig, options: kernel_mount.MountOptions, files: FileSystem, meter: RequestMeter | None
 ) -> AsyncIterator[Driver]:
-    wanted = WANTED | InitFlag.POSIX_ACL if files.acl else WANTED
+    wanted = WANTED | (InitFlag.POSIX_ACL if files.acl else 0) | (InitFlag.PASSTHROUGH if config.passthrough_bytes else 0)
     chosen = DriverOptions(wanted=int(wanted), suid=not options.nosuid)
     if config.worker is not None:
         async with config.worker.driver(config.mountpoint, options, chosen, files, meter) as recording:
@@ -483,6 +492,19 @@ async def _kernel_driver(
         with contextlib.suppress(ClientError):
             await asyncio.to_thread(mounted.unmount)
         mounted.close()
+
+
+def _passthrough(
+    config: MountConfig, meta: MetaClient, data: StoreDataPath, files: FileSystem, driver: Driver
+) -> contextlib.AbstractAsyncContextManager[None]:
+    if not isinstance(driver, KernelDriver):
+        return contextlib.nullcontext()
+    # A file that was read is copied only if its blocks can still be here. Otherwise the store would send them twice.
+    is_near = is_local(meta.settings.mirror_store or meta.settings.store_url)
+    read_bytes = config.passthrough_bytes if is_near else config.cache_bytes
+    limits = Limits(config.passthrough_bytes, read_bytes, lambda: not data.codec.is_encrypted)
+    registrar = KernelRegistrar(driver.fd) if config.worker is None else config.worker.registrar(driver.fd)
+    return passing_through(files, MetaSliceService(meta), registrar, limits, config.cache_dir, config.worker)
 
 
 async def _read_ahead(driver: KernelDriver, mounted: kernel_mount.Mount) -> None:

@@ -52,6 +52,7 @@ class Settings(BaseSettings):
     cache_dir: str = ""  # empty: /var/cache/keelfs for root, ~/.cache/keelfs for others
     cache_size: str = "10GiB"
     buffer_size: str = "300MiB"
+    passthrough: str = "0"
     attr_cache: str = "1s"
     entry_cache: str = "1s"
     dir_cache: str = "0s"

@@ -26,6 +26,7 @@ REAL: Final = (
     "pairs/",
     "group/test_mounts",
     "takeover/",
+    "passthrough/test_mounts",
     "csi/test_node_calls",
     "csi/test_node_mounts",
     "fsck/live/",

@@ -27,6 +27,10 @@ class FileData(Protocol):
         """The file's size as this mount sees it, including unflushed writes."""
 
     @property
+    def version(self) -> int:
+        """The data_version of the committed data that reads return."""
+
+    @property
     def dirty(self) -> bool:
         """Whether written data is not committed yet, or an error of a background upload is not reported yet."""
 

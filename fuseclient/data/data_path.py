@@ -81,6 +81,7 @@ class StoreDataPath:
         self.observer: ReadObserver | None = None
         self.group = group
         self._settings = settings
+        self.codec = settings.codec
         self._service = service
         self._clock = clock or LoopClock()
         self._now_ns = now_ns

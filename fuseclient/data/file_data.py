@@ -95,6 +95,10 @@ class StoredFile:
         return self._committed + dirty.end - dirty.tail
 
     @property
+    def version(self) -> int:
+        return self._maps.version
+
+    @property
     def append_at(self) -> int:
         dirty = self._writer.dirty
         return self.size if dirty.tail is None else dirty.end

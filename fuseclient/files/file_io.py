@@ -319,7 +319,24 @@ class FileIo:
     def adopted(self, file: OpenFile) -> None:
         self._closed(file)
 
+    async def open_own(self, ino: int) -> int:
+        """Open a file for the mount's own use. Returns a handle that the kernel does not know."""
+        file, _ = await self._ask_open(ino, os.O_RDONLY, _SYSTEM)
+        return self._handles.open_file(file, os.O_RDONLY)
+
+    def share(self, file: OpenFile) -> int:
+        """The same for a file that is open. This handle can write, too."""
+        file.opens += 1
+        return self._handles.open_file(file, os.O_RDWR)
+
     # reading
+
+    def read_unseen(self, ino: int) -> None:
+        """The kernel will send no READ for an open file, so the open counts for the access time."""
+        file = self._files[ino]
+        if file.unread:
+            file.unread = False
+            self._times.note_unasked(ino)
 
     def read(self, ino: int, fh: int, offset: int, size: int) -> Sequence[Buffer] | Awaitable[Sequence[Buffer]]:
         file = self._files.get(ino)

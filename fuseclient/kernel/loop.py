@@ -142,6 +142,10 @@ class KernelDriver:
         self._read: Callable[[], int | None] = functools.partial(io.FileIO(self._fd, closefd=False).readinto, buffer)
         self._poller = Poller(self._read, self._options.poll_s)
 
+    @property
+    def fd(self) -> int:
+        return self._fd
+
     # --- lifetime
 
     async def serve(self) -> None:

@@ -96,9 +96,10 @@ def init_reply(init: Init, agreed: Negotiated, options: DriverOptions) -> bytes:
         agreed.max_write // PAGE_BYTES,
         0,
         agreed.flags >> 32,
+        int(agreed.has(InitFlag.PASSTHROUGH)),  # the mount's stacking depth; with 1, an overlayfs still fits on top
     )
 
 
 def major_reply() -> bytes:
     """The reply body that tells a later kernel our major version."""
-    return p.INIT_OUT.pack(p.VERSION_MAJOR, p.MINOR_NEWEST, 0, 0, 0, 0, 0, 0, 0, 0, 0)
+    return p.INIT_OUT.pack(p.VERSION_MAJOR, p.MINOR_NEWEST, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0)

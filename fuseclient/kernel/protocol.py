@@ -107,6 +107,7 @@ class InitFlag(enum.IntFlag):
     INIT_EXT = 1 << 30
     HAS_EXPIRE_ONLY = 1 << 35
     DIRECT_IO_ALLOW_MMAP = 1 << 36
+    PASSTHROUGH = 1 << 37
     HAS_RESEND = 1 << 39
     HAS_SYNCFS = 1 << 44  # 7.47
 
@@ -121,6 +122,7 @@ FOPEN_KEEP_CACHE: Final = 1 << 1
 FOPEN_CACHE_DIR: Final = 1 << 3
 FOPEN_NOFLUSH: Final = 1 << 5
 FOPEN_PARALLEL_DIRECT_WRITES: Final = 1 << 6
+FOPEN_PASSTHROUGH: Final = 1 << 7
 
 FMODE_EXEC: Final = 1 << 5  # in the flags of an open: to execute a program. Not in fuse.h: it is the kernel's __FMODE_EXEC
 GETATTR_FH: Final = 1 << 0
@@ -193,10 +195,16 @@ STATX_OUT_HEAD: Final = struct.Struct("<QI20x")  # attr_valid and its nanosecond
 # mask blksize attributes, nlink uid gid mode, ino size blocks attributes_mask, atime btime ctime mtime, rdev and dev as
 # major and minor
 STATX: Final = struct.Struct("<IIQIIIH2xQQQQqI4xqI4xqI4xqI4xIIII112x")
-INIT_OUT: Final = struct.Struct("<IIIIHHIIHHI28x")
+INIT_OUT: Final = struct.Struct("<IIIIHHIIHHII24x")
 DIRENT: Final = struct.Struct("<QQII")  # ino off namelen type; then the name, padded to 8 bytes
 ENTRY_OUT_BYTES: Final = 128
 DIRENT_ALIGN: Final = 8
+
+# ioctls of /dev/fuse, since 7.40
+DEV_IOC_BACKING_OPEN: Final = 0x4010E501
+DEV_IOC_BACKING_CLOSE: Final = 0x4004E502
+BACKING_MAP: Final = struct.Struct("<i12x")  # fd
+BACKING_ID: Final = struct.Struct("<I")
 
 # notifications: the part after the header
 NOTIFY_INVAL_INODE_OUT: Final = struct.Struct("<Qqq")  # nodeid off len

@@ -73,7 +73,7 @@ def buffers(unique: int, pieces: Sequence[Buffer], size_max: int) -> list[Buffer
 
 
 def opened(unique: int, file: Opened) -> bytes:
-    return _HEADER(_OPEN_BYTES, 0, unique) + _OPEN(file.fh, _open_flags(file), 0)
+    return _HEADER(_OPEN_BYTES, 0, unique) + _OPEN(file.fh, _open_flags(file), file.backing)
 
 
 def written(unique: int, size: int) -> bytes:
@@ -126,6 +126,8 @@ def _open_flags(file: Opened) -> int:
         flags |= p.FOPEN_CACHE_DIR
     if file.direct_io:
         flags |= p.FOPEN_DIRECT_IO | p.FOPEN_PARALLEL_DIRECT_WRITES
+    if file.backing:
+        flags |= p.FOPEN_PASSTHROUGH
     return flags
 
 
@@ -212,7 +214,7 @@ class Replies:
 
     def created(self, unique: int, nodeid: int, attr: Attr, file: Opened) -> bytes:
         entry = _ENTRY_START(_CREATE_BYTES, 0, unique, nodeid) + self._rest(attr.raw) + attr.raw[:88]
-        return entry + _OPEN(file.fh, _open_flags(file), 0)
+        return entry + _OPEN(file.fh, _open_flags(file), file.backing)
 
     def directory_plus(self, items: Sequence[DirItem], size_max: int) -> Listing:
         """The body of a READDIRPLUS reply, with as many entries as fit.

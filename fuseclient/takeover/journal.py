@@ -2,6 +2,7 @@
 
     requests.py   outcomes of the kernel's unanswered requests        changes.py   the session, and its unanswered changes
     writes.py     written data that is not committed                  here         open files and locks
+    notes.py      what other parts leave for the successor
 
 The invariants are T1 to T6 in docs/INVARIANTS.md.
 """
@@ -18,6 +19,7 @@ from fuseclient.errors import ClientError
 from fuseclient.files.locks import Key
 from fuseclient.takeover import records
 from fuseclient.takeover.changes import Changes
+from fuseclient.takeover.notes import Notes
 from fuseclient.takeover.requests import Requests
 from fuseclient.takeover.slots import Damaged, Slots
 from fuseclient.takeover.writes import Writes
@@ -50,6 +52,7 @@ class Journal:
         self.requests = Requests(slots)
         self.writes = Writes(slots, self.requests)
         self.changes = Changes(slots, self.requests, self.writes)
+        self.notes = Notes(slots)
         self.handles: dict[int, OpenHandle] = {}
         self.locks: dict[Key, dict[int, int]] = {}  # the slots by handle
         self.waits: dict[int, int] = {}  # the slots by seq
@@ -78,6 +81,7 @@ class Journal:
             records.LOCK: self._load_lock,
             records.WAIT: self._load_wait,
             records.LOSS: self._load_loss,
+            records.NOTE: self.notes.load,
         }
         for record in found:
             if record.kind in loaders:

@@ -20,6 +20,7 @@ LOSS: Final = 9  # no head: changes are lost, and no fsync has reported it
 ENCRYPTED_WRITE: Final = 10  # a WRITE with its wrapped key after the head; the record's order is the nonce
 #: A release drops unknown records from this kind on. So a later one may add such kinds without a new format.
 OPTIONAL: Final = 128
+NOTE: Final = 129  # head: the name; data: the value
 
 SESSION_HEAD: Final = struct.Struct("<QQQQ")  # session, a bound on its seqs, volume, root; data: the secret
 #: seq (0: not sent yet), unique, the order of the last write that it commits; then the response under a lease. Data: Request

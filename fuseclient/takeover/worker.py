@@ -21,6 +21,8 @@ import structlog
 from fuseclient.errors import ClientError, FsError
 from fuseclient.kernel import mount as kernel_mount
 from fuseclient.kernel.protocol import InitFlag
+from fuseclient.passthrough.backing import KernelRegistrar, Registrar
+from fuseclient.passthrough.broker import BROKER_SOCKET, BrokerClient
 from fuseclient.takeover.client import RecordingClient, RecordingLeasingClient
 from fuseclient.takeover.connection import CONNECTION_FILE, Connection
 from fuseclient.takeover.driver import RecordingDriver
@@ -109,6 +111,10 @@ class Worker:
     def mounts(self) -> bool:
         """Whether this worker calls mount(2). The others must not access the mountpoint."""
         return self._connection is None
+
+    def registrar(self, fd: int) -> Registrar:
+        """Of backing files: the process that has mounted, if it offers that."""
+        return BrokerClient(self._directory) if (self._directory / BROKER_SOCKET).is_socket() else KernelRegistrar(fd)
 
     def has_acl(self, wanted: bool) -> bool:
         """Whether the kernel enforces ACLs."""

@@ -32,6 +32,7 @@ class _Requests:
     def __init__(self, files: FileSystem, *, wants_cache: bool) -> None:
         self.disk: DiskWarmer | None = None
         self.group: GroupWarmer | None = None
+        self._files = files
         self._access = files.access
         self._getxattr = files.getxattr
         self._wants_cache = wants_cache
@@ -48,7 +49,12 @@ class _Requests:
         return (await self._act(action, ino, offset)).encode()
 
     async def _act(self, action: Action, ino: int, offset: int) -> Answer:
+        copies = self._files.copies
+        if copies is not None and action is Action.EVICT:
+            copies.evict(ino)
         if action is Action.FINISH:
+            if copies is not None:
+                await copies.warm(ino)
             return Answer()
         if (warmer := self.group if action.is_for_group else self.disk) is not None:
             return await warmer.act(action, ino, offset)

@@ -56,6 +56,9 @@ DirCacheOption = Annotated[
 OpenCacheOption = Annotated[
     str, typer.Option(help="Lifetime of the open cache; 0 = every open asks the server.", show_default="0s")
 ]
+PassthroughOption = Annotated[
+    str, typer.Option(metavar="SIZE", help="Disk space for copies that the kernel reads directly; 0 = none.", show_default="0")
+]
 ConsistencyOption = Annotated[
     str, typer.Option(help="Consistency of reads at a mirror: local, session or strong.", show_default="session")
 ]
@@ -108,6 +111,7 @@ def mount(
     cache: CacheOptions = DEFAULT_CACHE,
     buffer_size: Annotated[str, typer.Option(help="Memory for write buffers and read-ahead.", show_default="300MiB")] = "",
     no_prefetch: NoPrefetchOption = False,
+    passthrough: PassthroughOption = "",
     attr_cache: AttrCacheOption = "",
     entry_cache: EntryCacheOption = "",
     dir_cache: DirCacheOption = "",
@@ -150,6 +154,7 @@ def mount(
             group=cache.group(),
             buffer_bytes=parse_size(buffer_size or defaults.buffer_size),
             prefetch=not no_prefetch,
+            passthrough_bytes=parse_size(passthrough or defaults.passthrough),
             attr_ttl_s=parse_duration(attr_cache or defaults.attr_cache),
             entry_ttl_s=parse_duration(entry_cache or defaults.entry_cache),
             dir_cache_s=parse_duration(dir_cache or defaults.dir_cache),

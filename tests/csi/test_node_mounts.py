@@ -11,11 +11,14 @@ from typing import TYPE_CHECKING
 import pytest
 from grpc import StatusCode
 
+from fuseclient.passthrough.broker import BROKER_SOCKET
+from fuseclient.warmup.requests import Action, name_of
 from keelfs.kubernetes.serving import Mode
 from metaserver.access import tokens
 from tests.csi.controller_scene import capability
 from tests.csi.node_process import MISSING_IMAGE
 from tests.csi.node_scene import Scene, refused, staging
+from tests.passthrough.backed import SIZE, require_kernel
 from tests.waiting import wait_for
 
 if TYPE_CHECKING:
@@ -64,6 +67,25 @@ def test_an_open_file_outlives_the_driver_and_then_the_mount_pod(scene: Scene) -
     scene.kill_pods()  # the unmount waits for a pod that stores the journal
     scene.leave()
     assert (scene.shared / "a/log").read_bytes() == b"abcd"
+
+
+def test_the_node_part_registers_the_copies_of_a_mount_pod(scene: Scene) -> None:
+    require_kernel()
+    scene.kill_driver()
+    scene.configure(cacheDirs=[str(scene.directory)])
+    scene.start()
+    data, options = os.urandom(SIZE), capability()
+    options.mount.mount_flags.append("passthrough=1GiB")
+    (scene.shared / "a/model").write_bytes(data)
+    model = scene.use(given={"cache": f"hostPath:{scene.directory}"}, volume_capability=options) / "model"
+    assert (scene.state() / BROKER_SOCKET).is_socket()
+    os.getxattr(model, name_of(Action.FINISH, 0))
+    with model.open("rb") as file:
+        assert file.read() == data
+        [copy] = scene.state().glob("cache/copies/*/*")
+        copy.write_bytes(b"only the copy has this")
+        assert os.pread(file.fileno(), 100, 0) == b"only the copy has this"
+    scene.leave()
 
 
 @pytest.mark.soak

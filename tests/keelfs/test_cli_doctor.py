@@ -217,7 +217,7 @@ def test_a_probe_that_cannot_be_killed_does_not_keep_the_command(home):
     """The kernel lets no signal end a request that the file system has read and not answered."""
     mounted = kernel_mount.mount(home, kernel_mount.MountOptions(fsname="keel://127.0.0.1:1/v"))
     unique = protocol.IN_HEADER.unpack_from(os.read(mounted.fd, 2 << 20))[2]
-    body = protocol.INIT_OUT.pack(7, 31, 0, 0, 1, 1, 4096, 1, 1, 0, 0)
+    body = protocol.INIT_OUT.pack(7, 31, 0, 0, 1, 1, 4096, 1, 1, 0, 0, 0)
     os.write(mounted.fd, protocol.OUT_HEADER.pack(protocol.OUT_HEADER.size + len(body), 0, unique) + body)
     opcodes, done = [], threading.Event()
 

@@ -84,7 +84,7 @@ async def test_init_takes_what_both_know() -> None:
     kernel = FakeKernel()
     error, body = await kernel.ask(Opcode.INIT, 0, struct.pack("<IIII", 7, 31, 65536, 0x0FFFFFFF))
     assert error == 0
-    major, minor, readahead, flags, _, _, max_write, gran, pages, _, flags2 = protocol.INIT_OUT.unpack(body)
+    major, minor, readahead, flags, _, _, max_write, gran, pages, _, flags2, _ = protocol.INIT_OUT.unpack(body)
     assert (major, minor, readahead, max_write, gran, pages) == (7, 31, 65536, 1 << 20, 1, 256)
     assert flags & ~0x0FFFFFFF == 0
     assert flags2 == 0
@@ -96,7 +96,7 @@ async def test_init_takes_what_both_know() -> None:
 async def test_syncfs_is_served_where_the_kernel_offers_it() -> None:
     kernel = FakeKernel()
     _, body = await kernel.ask(Opcode.INIT, 0, struct.pack("<IIIII44x", 7, 47, 131072, 0xFFFFFFFF, 1 << 12))
-    assert protocol.INIT_OUT.unpack(body)[-1] == 1 << 12
+    assert protocol.INIT_OUT.unpack(body)[-2] == 1 << 12
     assert await kernel.ask(Opcode.SYNCFS, 1, bytes(8)) == (0, b"")
     assert ("syncfs",) in kernel.toy.calls
     await kernel.close()

@@ -61,7 +61,8 @@ class Mount:
         self.credentials = Credentials.load(host.key_dir / home.name)
         self.spare_sought = asyncio.Event()  # the spare descriptor is here, or no holder had one
         self._host = host
-        self._state = StateDir(home / "state", record.user)
+        has_passthrough = any(word.startswith("passthrough=") for word in record.options)
+        self._state = StateDir(home / "state", record.user, has_passthrough=has_passthrough)
         self._pods = Succession(host, record, self._state, self.save)
         self._mounted = kernel_mount.mounted_at(self.mountpoint)
         self._must_rebind = bool(self._mounted)  # a predecessor may have died in the middle

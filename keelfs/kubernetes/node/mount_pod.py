@@ -105,7 +105,9 @@ def _arguments(record: Record, secret: Secret, settings: MountSettings) -> list[
     size = "0" if settings.cache == "none" else settings.cache_size
     cache = [f"--cache-dir={_CACHE}", *([f"--cache-size={quantity(size)}"] if size else [])]
     own = ["mount", str(secret.url(record.volume, record.path)), "/mnt", f"--state-dir={_STATE}", "--attach"]
-    return [*own, *access, *cache, *Options.parse(record.options).arguments()]
+    # The next pod must find the copies that programs have open, and only a host path is both lasting and local.
+    options = [word for word in record.options if settings.cache.startswith("hostPath:") or not word.startswith("passthrough=")]
+    return [*own, *access, *cache, *Options.parse(options).arguments()]
 
 
 def _variables(secret: Secret) -> dict[str, str]:

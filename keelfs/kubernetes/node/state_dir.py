@@ -11,6 +11,8 @@ import os
 import secrets
 from typing import TYPE_CHECKING, Final
 
+from fuseclient.passthrough.backing import KernelRegistrar
+from fuseclient.passthrough.broker import Broker
 from fuseclient.takeover import descriptors
 from fuseclient.takeover.status import Status, read_status
 
@@ -28,8 +30,10 @@ _LEAVING_BYTES: Final = 4096
 class StateDir:
     """Methods that change something raise OSError."""
 
-    def __init__(self, path: Path, user: int) -> None:
+    def __init__(self, path: Path, user: int, *, has_passthrough: bool = False) -> None:
         self.path = path
+        self._has_passthrough = has_passthrough
+        self._brokering = contextlib.ExitStack()
         self._user = user
         self._spare: tuple[int, socket.socket] | None = None
 
@@ -84,6 +88,9 @@ class StateDir:
             raise
         self._spare = fd, listener
         asyncio.get_running_loop().add_reader(listener, descriptors.give, listener, fd)
+        if self._has_passthrough:
+            registrar = self._brokering.enter_context(contextlib.closing(KernelRegistrar(fd)))
+            self._brokering.callback(Broker(self.path, registrar, self._user).close)
 
     async def fetch_spare(self) -> None:
         """From the holder, if there is one."""
@@ -92,6 +99,7 @@ class StateDir:
             self.keep_spare(fd)
 
     def drop_spare(self) -> None:
+        self._brokering.close()
         if self._spare is not None:
             (fd, listener), self._spare = self._spare, None
             asyncio.get_running_loop().remove_reader(listener)

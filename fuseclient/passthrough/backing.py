@@ -1,0 +1,51 @@
+"""Registers backing files with the kernel. Their numbers belong to the FUSE connection, so they outlast a worker."""
+
+from __future__ import annotations
+
+import contextlib
+import errno
+import fcntl
+import os
+import threading
+from typing import Protocol
+
+from fuseclient.kernel import protocol as p
+
+
+class Registrar(Protocol):
+    """Both methods may block."""
+
+    def register(self, fd: int) -> int:
+        """The number by which an open can name the file. Raises OSError."""
+
+    def unregister(self, number: int) -> None:
+        """Handles and mappings that use the file keep it. Never raises."""
+
+
+class KernelRegistrar:
+    """Needs CAP_SYS_ADMIN. `device`: the FUSE descriptor. Call `close` before it is closed, if other threads may go on."""
+
+    def __init__(self, device: int) -> None:
+        self._device: int | None = device
+        self._lock = threading.Lock()
+
+    def register(self, fd: int) -> int:
+        return self._ioctl(p.DEV_IOC_BACKING_OPEN, p.BACKING_MAP.pack(fd))
+
+    def unregister(self, number: int) -> None:
+        with contextlib.suppress(OSError):  # the mount is gone
+            self._ioctl(p.DEV_IOC_BACKING_CLOSE, p.BACKING_ID.pack(number))
+
+    def close(self) -> None:
+        with self._lock:
+            self._device = None
+
+    def _ioctl(self, request: int, argument: bytes) -> int:
+        with self._lock:
+            if self._device is None:
+                raise OSError(errno.ENODEV, "the mount is gone")
+            device = os.dup(self._device)  # the number could otherwise come to mean another mount
+        try:
+            return int(fcntl.ioctl(device, request, bytearray(argument)))
+        finally:
+            os.close(device)

@@ -1,0 +1,112 @@
+"""Lets an unprivileged mount use passthrough: the process that has mounted it registers its backing files.
+
+A request is one connection to a socket in the state directory, and one number: 0 with a descriptor to register it, or the
+number of a backing file to unregister it. The answer is the number of the backing file, or a negative errno.
+
+The kernel opens a backing file with the broker's privileges, for reading and writing. So the broker does not trust the mount:
+it accepts only a new file that the mount's user owns and may write.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import errno
+import fcntl
+import os
+import socket
+import stat
+import struct
+import threading
+from typing import TYPE_CHECKING, Final
+
+from fuseclient.passthrough.copy_file import FOR_KERNEL
+from fuseclient.takeover import descriptors
+
+if TYPE_CHECKING:
+    from pathlib import Path
+
+    from fuseclient.passthrough.backing import Registrar
+
+BROKER_SOCKET: Final = "backing.sock"
+_NUMBER: Final = struct.Struct("<i")
+_PEER: Final = struct.Struct("iII")  # process, user, group
+_FILES_MAX: Final = 8192
+_REQUEST_S: Final = 2.0
+_ANSWER_S: Final = 60.0  # to unregister a large file may free its blocks
+
+
+class BrokerClient:
+    """A Registrar. `directory`: the state directory."""
+
+    def __init__(self, directory: Path) -> None:
+        self._path = directory / BROKER_SOCKET
+
+    def register(self, fd: int) -> int:
+        return self._ask(0, fd)
+
+    def unregister(self, number: int) -> None:
+        with contextlib.suppress(OSError):  # the kernel keeps the file until the mount ends
+            self._ask(number)
+
+    def _ask(self, number: int, *fds: int) -> int:
+        with descriptors.connect(self._path, _ANSWER_S) as line:
+            socket.send_fds(line, [_NUMBER.pack(number)], fds)
+            answer = line.recv(_NUMBER.size)
+        result: int = _NUMBER.unpack(answer)[0] if len(answer) == _NUMBER.size else -errno.ECONNRESET
+        if result < 0:
+            raise OSError(-result, os.strerror(-result))
+        return result
+
+
+class Broker:
+    """Serves one mount, in a thread of its own: a hostile descriptor can block any call on it."""
+
+    def __init__(self, directory: Path, registrar: Registrar, user: int) -> None:
+        """Only `user` and root may connect. Raises OSError."""
+        self._registrar = registrar
+        self._numbers: set[int] = set()
+        self._is_closed = False
+        self._listener = descriptors.listen(directory / BROKER_SOCKET, owner=(user, user))
+        self._listener.setblocking(True)
+        threading.Thread(target=self._run, name="backing-broker", daemon=True).start()
+
+    def close(self) -> None:
+        self._is_closed = True
+        with contextlib.suppress(OSError):
+            self._listener.shutdown(socket.SHUT_RDWR)
+
+    def _run(self) -> None:
+        with self._listener:
+            while not self._is_closed:
+                with contextlib.suppress(OSError, struct.error), contextlib.ExitStack() as stack:
+                    line = stack.enter_context(self._listener.accept()[0])
+                    line.settimeout(_REQUEST_S)
+                    request, fds, _, _ = socket.recv_fds(line, _NUMBER.size, 1, socket.MSG_CMSG_CLOEXEC)
+                    for fd in fds:
+                        stack.callback(os.close, fd)
+                    _, user, _ = _PEER.unpack(line.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, _PEER.size))
+                    line.sendall(_NUMBER.pack(self._answer(_NUMBER.unpack(request)[0], fds, user)))
+
+    def _answer(self, number: int, fds: list[int], user: int) -> int:
+        if number > 0:
+            self._numbers.discard(number)
+            self._registrar.unregister(number)
+            return number
+        if len(self._numbers) >= _FILES_MAX:
+            return -errno.EMFILE
+        try:
+            if len(fds) != 1 or not _is_own(fds[0], user):
+                return -errno.EACCES
+            number = self._registrar.register(fds[0])
+        except OSError as error:
+            return -(error.errno or errno.EIO)
+        self._numbers.add(number)
+        return number
+
+
+def _is_own(fd: int, user: int) -> bool:
+    """The flags prove the permission to read and write. O_DIRECT also rules out the kernel's control files."""
+    found = os.fstat(fd)
+    is_new = stat.S_ISREG(found.st_mode) and found.st_uid == user and not found.st_size
+    is_writable = fcntl.fcntl(fd, fcntl.F_GETFL) & FOR_KERNEL == FOR_KERNEL and not os.statvfs(fd).f_flag & os.ST_RDONLY
+    return is_new and is_writable

@@ -1,0 +1,269 @@
+"""Wraps those calls of a file system that passthrough concerns. A mount without passthrough does not pay for them.
+
+- An open for reading gets the file's copy as its backing file, unless the inode is open without one (handles.py).
+- While the inode has a backing file, all other opens must name it, too. They use direct I/O, so their reads and writes still
+  come here. Only their mappings go to the copy.
+- A change on this mount returns when a copy in use has it. A change elsewhere is acknowledged then, or after ACKNOWLEDGE_S.
+- A program learns a new size, or gets a lock, when the copy has the bytes. Otherwise a mapping would end too early.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import errno
+import os
+from collections.abc import Awaitable
+from typing import TYPE_CHECKING, Any, Final, TypeVar
+
+from fuseclient.cache.recent import Recent
+from fuseclient.errors import FsError
+from fuseclient.files.open_files import flags_of
+from fuseclient.passthrough.copies import FILE_BYTES_MIN
+from protos.lease_times import TRUSTED_S
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Sequence
+
+    from fuseclient.cache.attr import Attr
+    from fuseclient.filesystem import FileSystem
+    from fuseclient.operations import Buffer, Caller, DirItem, LockRange, Opened
+    from fuseclient.passthrough.copies import Copies
+    from fuseclient.passthrough.copy import Copy
+    from protos import meta_pb2 as pb
+
+T = TypeVar("T")
+
+#: The leader ends the stream of a mount that is not done within its lease, and acknowledges the change anyway.
+ACKNOWLEDGE_S: Final = TRUSTED_S - 0.5
+_ATTRIBUTES_S: Final = 30.0  # as long as a read waits for its store
+_COUNTED_MAX: Final = 4096
+_NOT_PLAIN: Final = os.O_ACCMODE | os.O_TRUNC | os.O_DIRECT  # O_DIRECT would get the disk's rules of alignment
+
+
+class PassthroughCalls:
+    """Replaces methods of `files`."""
+
+    def __init__(self, files: FileSystem, copies: Copies) -> None:
+        self._copies = copies
+        self._handles = copies.handles
+        self._in_use = copies.in_use
+        self._io = files.io
+        self._known = files.known
+        self._read_bytes: Recent[int, int] = Recent(_COUNTED_MAX)
+        self._plain: dict[str, Callable[..., Any]] = {}
+        wrappers: dict[str, Callable[..., Any]] = {
+            "open": self._open,
+            "create": self._create,
+            "tmpfile": self._tmpfile,
+            "release": self._release,
+            "read": self._read,
+            "write": self._write,
+            "written_before": self._written_before,
+            "setlk": self._setlk,
+            "copy_range": self._copy_range,
+            "readdir": self._readdir,
+            **{name: self._storing(name) for name in ("flush", "fsync")},
+            **{name: self._changing(name) for name in ("setattr", "fallocate")},
+            **{name: self._describing(name) for name in ("getattr", "lookup")},
+        }
+        for name, wrapper in wrappers.items():
+            self._plain[name] = getattr(files, name)
+            setattr(files, name, wrapper)
+        meta = files.known.meta
+        self._plain_in_effect, meta.in_effect = meta.in_effect, self._in_effect
+        self._plain_reset, meta.on_reset = meta.on_reset, self._reset
+
+    # open and close
+
+    async def _open(self, ino: int, flags: int, caller: Caller) -> Opened:
+        return await self._with_backing(ino, flags, await _result(self._plain["open"](ino, flags, caller)))
+
+    async def _create(self, parent: int, name: bytes, mode: int, umask: int, flags: int, caller: Caller) -> tuple[Attr, Opened]:
+        attr, opened = await self._plain["create"](parent, name, mode, umask, flags, caller)
+        return attr, await self._with_backing(attr.ino, flags, opened)
+
+    async def _tmpfile(self, parent: int, mode: int, umask: int, flags: int, caller: Caller) -> tuple[Attr, Opened]:
+        attr, opened = await self._plain["tmpfile"](parent, mode, umask, flags, caller)
+        return attr, await self._with_backing(attr.ino, flags, opened)
+
+    async def _with_backing(self, ino: int, flags: int, opened: Opened) -> Opened:
+        try:
+            return await self._choose(ino, flags, opened)
+        except BaseException:
+            self._release(ino, opened.fh)
+            raise
+
+    async def _choose(self, ino: int, flags: int, opened: Opened) -> Opened:
+        copies, handles, is_plain = self._copies, self._handles, not flags & _NOT_PLAIN
+        offered = await copies.verified(ino) if is_plain and not handles.is_open(ino) else None
+        # Nothing waits from here until the handle is counted.
+        if offered is not None and not handles.is_open(ino):
+            copies.use(offered)
+        copy = self._in_use.get(ino)
+        backing = handles.backing(ino)
+        if copy is not None and not handles.is_open(ino) and (is_plain or copy.local.is_exposed):
+            backing = copy.record.backing
+        handles.add(ino, opened.fh, backing)
+        if backing and flags & os.O_ACCMODE == os.O_RDWR:
+            if copy is None:
+                raise FsError(errno.EIO, "the passthrough copy is lost, and writes through a mapping would be lost too")
+            await copy.expose()
+        is_current = copy is not None and await copy.caught_up()
+        if not backing:
+            return opened
+        if is_plain and is_current:
+            self._io.read_unseen(ino)
+        return opened._replace(backing=backing, keep_cache=False, direct_io=not (is_plain and is_current))
+
+    def _release(self, ino: int, fh: int) -> None:
+        self._handles.remove(ino, fh)
+        if ino in self._in_use:
+            self._copies.tend(self._in_use[ino])
+        elif (count := self._read_bytes.get(ino) or 0) >= FILE_BYTES_MIN and ino in self._known.files:
+            size = self._known.files[ino].data.size
+            if count >= size:
+                self._read_bytes.drop(ino)
+                self._copies.was_read(ino, size)
+        self._plain["release"](ino, fh)
+
+    # data
+
+    def _read(self, ino: int, fh: int, offset: int, size: int) -> Any:
+        copy = self._in_use.get(ino)
+        if copy is not None and self._handles.backing(ino):
+            return self._read_copy(copy, fh, offset, size)
+        self._read_bytes.put(ino, (self._read_bytes.get(ino) or 0) + size)
+        return self._plain["read"](ino, fh, offset, size)
+
+    async def _read_copy(self, copy: Copy, fh: int, offset: int, size: int) -> Sequence[Buffer]:
+        """Only the copy has what was written through mappings."""
+        if await copy.caught_up():
+            return [await copy.read(offset, size)]
+        found: Sequence[Buffer] = await _result(self._plain["read"](copy.ino, fh, offset, size))
+        return found
+
+    def _write(self, ino: int, fh: int, offset: int, data: memoryview, kill_priv: bool) -> Any:
+        copy = self._copies.table.get(ino)
+        if copy is not None and copy.is_in_use:
+            start = self._size(ino) if flags_of(fh) & os.O_APPEND else offset
+            return self._written(copy, fh, start, len(data), self._plain["write"](ino, fh, offset, data, kill_priv))
+        if copy is not None:
+            self._copies.drop(copy)
+        return self._plain["write"](ino, fh, offset, data, kill_priv)
+
+    def _written_before(self, ino: int, fh: int, offset: int, count: int) -> Any:
+        writing = self._plain["written_before"](ino, fh, offset, count)
+        return self._written(self._in_use[ino], fh, offset, count, writing) if ino in self._in_use else writing
+
+    async def _written(self, copy: Copy, fh: int, start: int, size: int, writing: int | Awaitable[int]) -> int:
+        try:
+            count = await _result(writing)
+        finally:  # the data path may have taken the data before an error
+            end = self._size(copy.ino) if flags_of(fh) & os.O_APPEND else start + size
+            copy.written(max(min(start, end - size), 0), end)
+        await self._shown(copy.ino)
+        if flags_of(fh) & os.O_SYNC or self._io.sync:  # the kernel sends no fsync after a direct write
+            await self._io.visible(copy.ino)
+        return count
+
+    def _size(self, ino: int) -> int:
+        file = self._known.files.get(ino)
+        return 0 if file is None else file.data.size
+
+    def _changing(self, name: str) -> Callable[..., Any]:
+        def call(ino: int, *arguments: Any) -> Any:
+            changing = self._plain[name](ino, *arguments)
+            return self._changed(ino, changing) if ino in self._copies.table else changing
+
+        return call
+
+    async def _changed(self, ino: int, changing: T | Awaitable[T]) -> T:
+        result = await _result(changing)
+        await self._shown(ino)
+        return result
+
+    async def _shown(self, ino: int) -> None:
+        if ino in self._in_use:
+            await self._in_use[ino].caught_up()
+
+    async def _copy_range(self, ino: int, fh: int, offset: int, ino2: int, *arguments: Any) -> int:
+        await self._write_back(ino)
+        count: int = await self._changed(ino2, self._plain["copy_range"](ino, fh, offset, ino2, *arguments))
+        return count
+
+    def _storing(self, name: str) -> Callable[..., Any]:
+        async def after_mappings(ino: int, *arguments: Any) -> None:
+            try:
+                await self._write_back(ino)
+            finally:  # a flush also releases locks
+                await _result(self._plain[name](ino, *arguments))
+
+        def call(ino: int, fh: int, last: Any) -> Any:
+            is_concerned = ino in self._in_use and (flags_of(fh) & os.O_ACCMODE or name == "fsync")
+            return (after_mappings if is_concerned else self._plain[name])(ino, fh, last)
+
+        return call
+
+    async def _write_back(self, ino: int) -> None:
+        copy = self._in_use.get(ino)
+        if copy is not None and copy.local.is_exposed and not await copy.write_back():
+            raise FsError(errno.EIO, "data that was written through a mapping could not be stored")
+
+    def _setlk(self, ino: int, fh: int, lock: LockRange, *, wait: bool) -> Any:
+        return (self._lock_copy if ino in self._in_use else self._plain["setlk"])(ino, fh, lock, wait=wait)
+
+    async def _lock_copy(self, ino: int, fh: int, lock: LockRange, *, wait: bool) -> None:
+        with contextlib.suppress(FsError):  # the next fsync reports it
+            await self._write_back(ino)
+        await _result(self._plain["setlk"](ino, fh, lock, wait=wait))
+        with contextlib.suppress(asyncio.CancelledError):  # a signal must not hide that the program has the lock
+            await self._shown(ino)
+
+    # attributes
+
+    def _describing(self, name: str) -> Callable[..., Any]:
+        def call(*arguments: Any) -> Any:
+            found = self._plain[name](*arguments)
+            return self._described(found) if self._in_use else found
+
+        return call
+
+    async def _described(self, found: Attr | Awaitable[Attr | None] | None) -> Attr | None:
+        attr = await found if isinstance(found, Awaitable) else found
+        copy = None if attr is None else self._in_use.get(attr.ino)
+        if copy is not None and not copy.is_current:
+            await asyncio.wait([copy.follow()], timeout=_ATTRIBUTES_S)
+        return attr
+
+    def _readdir(self, ino: int, fh: int, cookie: int, *, plus: bool) -> Any:
+        found = self._plain["readdir"](ino, fh, cookie, plus=plus)
+        return self._listed(found) if plus and self._in_use else found
+
+    async def _listed(self, found: Sequence[DirItem] | Awaitable[Sequence[DirItem]]) -> list[DirItem]:
+        """Leave out the attributes that may have to wait. A program that needs them causes a lookup."""
+        items = await found if isinstance(found, Awaitable) else found
+        return [item._replace(attr=None) if item.ino in self._in_use else item for item in items]
+
+    # changes elsewhere
+
+    def _in_effect(self, notifications: Sequence[pb.Notification]) -> Awaitable[None] | None:
+        cleared = self._plain_in_effect(notifications)
+        changed = {one.inval_inode.ino for one in notifications if one.inval_inode.data} & self._in_use.keys()
+        return _both([self._in_use[ino].follow() for ino in changed], cleared) if changed else cleared
+
+    def _reset(self, reason: str) -> None:
+        if self._plain_reset is not None:
+            self._plain_reset(reason)
+        for copy in self._copies.table.values():
+            copy.doubt()
+        for copy in self._in_use.values():
+            copy.follow()
+
+
+async def _result(found: T | Awaitable[T]) -> T:
+    return await found if isinstance(found, Awaitable) else found
+
+
+async def _both(rounds: list[asyncio.Future[bool]], cleared: Awaitable[None] | None) -> None:
+    await asyncio.gather(asyncio.wait(rounds, timeout=ACKNOWLEDGE_S), _result(cleared))

@@ -1,0 +1,294 @@
+"""The copies of one mount: which files get one, how much space they take, and when one is no longer in use.
+
+- A file gets a copy when it is warmed, or in the background after programs have read all of it.
+- A warmed file evicts the copies that were opened least recently. A file that was only read evicts only others of its kind, and
+  only idle ones: otherwise a data set above the limit would be copied in every epoch.
+- A copy in use is never evicted, and grows with its file, even beyond the limit.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import errno
+import resource
+import time
+from dataclasses import dataclass
+from functools import partial
+from typing import TYPE_CHECKING, Final
+
+import structlog
+
+from fuseclient.errors import FsError
+from fuseclient.kernel.replies import is_set_id
+from fuseclient.passthrough.copy import Copy
+from fuseclient.passthrough.copy_file import CopyFile
+from fuseclient.passthrough.handles import KernelHandles
+from fuseclient.passthrough.records import CHANGING, CopyRecord
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from fuseclient.passthrough.backing import Registrar
+    from fuseclient.passthrough.copy import Parts
+    from fuseclient.passthrough.directory import CopyDirectory
+
+#: Smaller files gain little, and each copy needs a descriptor.
+FILE_BYTES_MIN: Final = 4 << 20
+_COPIES_MAX: Final = 4096
+_IDLE_S: Final = 600.0
+_TICK_S: Final = 1.0
+_WRITE_BACK_TICKS: Final = 5
+_SWEEP_TICKS: Final = 60
+#: Errors of a registration that will not go away, and what to do.
+_REMEDIES: Final = {
+    **dict.fromkeys((errno.EPERM, errno.ENOTTY, errno.EOPNOTSUPP), "it needs root, and Linux 6.9 with CONFIG_FUSE_PASSTHROUGH"),
+    errno.ELOOP: "--cache-dir is on overlayfs or another stacked file system; choose a directory on a disk",
+    errno.EINVAL: "the file system of --cache-dir lacks O_DIRECT or file leases; choose another directory",
+}
+
+_log = structlog.get_logger(__name__)
+
+
+@dataclass(frozen=True, slots=True)
+class Limits:
+    """`read_bytes`: the largest file that gets a copy by being read. `reserve_bytes` stay free on the disk. `is_plain` says
+    whether the volume's data may be on the disk unencrypted."""
+
+    total_bytes: int
+    read_bytes: int
+    is_plain: Callable[[], bool]
+    reserve_bytes: int = 1 << 30
+
+
+class Copies:
+    def __init__(
+        self,
+        parts: Parts,
+        directory: CopyDirectory,
+        registrar: Registrar,
+        limits: Limits,
+        clock: Callable[[], float] = time.monotonic,
+    ) -> None:
+        self.handles = KernelHandles(parts.records)
+        self.table: dict[int, Copy] = {}
+        self.in_use: dict[int, Copy] = {}
+        self._parts = parts
+        self._directory = directory
+        self._registrar = registrar
+        self._limits = limits
+        self._clock = clock
+        self._count_max = min(_COPIES_MAX, resource.getrlimit(resource.RLIMIT_NOFILE)[0] // 2)
+        self._making: dict[int, asyncio.Task[bool]] = {}
+        self._reserved: dict[int, int] = {}  # the sizes of the copies that are being filled
+        self._waiting: set[int] = set()  # files that were read, and get their copies one after the other
+        self._one_at_a_time = asyncio.Lock()
+        self._is_possible = True
+
+    async def start(self) -> None:
+        """Take over the copies of earlier workers, and start the background work."""
+        for ino, record in self._parts.records.copies().items():
+            try:
+                await self._inherit(ino, record)
+            except (FsError, OSError) as error:
+                self.table.pop(ino, None)
+                if self.handles.backing(ino):
+                    _log.error(
+                        "a passthrough copy is lost; its open descriptors will not show changes", ino=ino, why=str(error)
+                    )
+                else:
+                    self._parts.records.set_copy(ino, None)
+                    await self._parts.in_thread(partial(self._registrar.unregister, record.backing))
+        self._parts.start(self._run())
+
+    async def _inherit(self, ino: int, record: CopyRecord) -> None:
+        local = CopyFile(self._directory.path / str(ino), is_new=False, is_exposed=record.is_exposed)
+        copy = self.table[ino] = Copy(ino, local, record, self._parts, is_inherited=True)
+        if self.handles.backing(ino) or record.is_exposed or local.has_users():
+            try:
+                fh = await self._parts.io.open_own(ino)
+            except FsError:
+                local.unlink()
+                local.close()
+                raise
+            self.use(copy)
+            self._parts.io.release(ino, fh)
+            copy.follow()
+        elif record.digest == CHANGING:
+            self.drop(copy)
+
+    async def close(self) -> bool:
+        """The mount has ended. Returns whether all changes of mappings could be stored."""
+        stored = [await copy.write_back(lambda: True) for copy in list(self.in_use.values())]
+        tasks = list(self._parts.tasks)
+        for task in tasks:
+            task.cancel()
+        await asyncio.gather(*tasks, return_exceptions=True)
+        await asyncio.to_thread(self._parts.threads.shutdown)  # before any descriptor is closed
+        for copy in self.table.values():
+            copy.rest()
+            copy.local.close()
+        await asyncio.to_thread(self._directory.remove)
+        return all(stored)
+
+    # making and removing
+
+    async def warm(self, ino: int) -> bool:
+        """Give a file a copy if it qualifies and fits. Returns whether it has one."""
+        made = await asyncio.shield(self._make_once(ino, is_warmed=True))
+        if made and ino in self.table:
+            self.table[ino].note(is_warmed=True)
+        return made
+
+    def evict(self, ino: int) -> None:
+        """Remove a file's copy, unless it is in use."""
+        if ino in self.table and ino not in self.in_use:
+            self.drop(self.table[ino])
+
+    def was_read(self, ino: int, size: int) -> None:
+        """Programs have read all of a file."""
+        if size <= self._limits.read_bytes and ino not in self._waiting and len(self._waiting) < self._count_max:
+            self._waiting.add(ino)
+            self._parts.start(self._make_later(ino))
+
+    async def _make_later(self, ino: int) -> None:
+        async with self._one_at_a_time:
+            self._waiting.discard(ino)
+            await self._make_once(ino, is_warmed=False)
+
+    def _make_once(self, ino: int, *, is_warmed: bool) -> asyncio.Task[bool]:
+        if ino not in self._making:
+            self._making[ino] = self._parts.start(self._make(ino, is_warmed))
+        return self._making[ino]
+
+    async def _make(self, ino: int, is_warmed: bool) -> bool:
+        try:
+            if not self._is_possible or not self._limits.is_plain():
+                return False
+            with contextlib.ExitStack() as stack:
+                stack.callback(self._parts.io.release, ino, await self._parts.io.open_own(ino))
+                return await self.verified(ino) is not None or ino in self.table or await self._fill(ino, is_warmed)
+        except (FsError, OSError) as error:
+            _log.info("a file gets no passthrough copy", ino=ino, why=str(error))
+            return False
+        finally:
+            self._reserved.pop(ino, None)
+            del self._making[ino]
+
+    async def _fill(self, ino: int, is_warmed: bool) -> bool:
+        file = self._parts.known.files[ino]
+        size = file.data.size
+        if size < FILE_BYTES_MIN or is_set_id(file.attr) or self.handles.backing(ino) or self._is_written(ino):
+            return False
+        self._directory.renew()
+        if not self._make_room(size, is_warmed):
+            if is_warmed:
+                _log.warning("a warmed file gets no passthrough copy; raise --passthrough, or free space on the disk", ino=ino)
+            return False
+        self._reserved[ino] = size
+        local = CopyFile(self._directory.path / str(ino), is_new=True)
+        try:
+            record = CopyRecord(await self._parts.in_thread(partial(self._register, local)), is_warmed)
+        except OSError as error:
+            local.unlink()
+            local.close()
+            if error.errno in _REMEDIES:
+                self._is_possible = False
+                _log.warning(f"this mount cannot use passthrough: {_REMEDIES[error.errno]}", why=error.strerror)
+            raise
+        self._parts.records.set_copy(ino, record)
+        copy = self.table[ino] = Copy(ino, local, record, self._parts, is_inherited=False)
+        copy.used_s = self._clock()
+        if self._is_written(ino) or not await copy.follow():  # from here on, a write drops the copy
+            self.drop(copy)
+        return self.table.get(ino) is copy
+
+    def _is_written(self, ino: int) -> bool:
+        return self.handles.has_writers(ino) or self._parts.known.files[ino].dirty
+
+    def _register(self, local: CopyFile) -> int:
+        with local.for_kernel() as fd:
+            number = self._registrar.register(fd)
+        if local.has_users():
+            self._registrar.unregister(number)
+            raise OSError(errno.EINVAL, "a file lease was refused")
+        return number
+
+    def _make_room(self, size: int, is_warmed: bool) -> bool:
+        """Evict copies until a new one fits, or none if that would not be enough."""
+        sizes = {ino: copy.local.size for ino, copy in self.table.items()}
+        promised = sum(max(reserved - sizes.get(ino, 0), 0) for ino, reserved in self._reserved.items())
+        free = self._directory.free_bytes() - self._limits.reserve_bytes
+        short = size + promised - min(self._limits.total_bytes - sum(sizes.values()), free)
+        excess = len(self.table) + 1 - self._count_max
+        victims = []
+        for copy in sorted(self.table.values(), key=lambda one: (one.record.is_warmed, one.used_s)):
+            is_idle = not copy.record.is_warmed and self._clock() - copy.used_s > _IDLE_S
+            if (short > 0 or excess > 0) and copy.is_filled and not copy.is_in_use and (is_warmed or is_idle):
+                victims.append(copy)
+                short, excess = short - sizes[copy.ino], excess - 1
+        if short > 0 or excess > 0:
+            return False
+        for copy in victims:
+            self.drop(copy)
+        return True
+
+    def drop(self, copy: Copy) -> None:
+        """No handle or mapping may use the copy."""
+        if self.table.get(copy.ino) is copy:
+            del self.table[copy.ino]
+            self.in_use.pop(copy.ino, None)
+            with contextlib.suppress(OSError):
+                copy.local.unlink()
+            self._parts.records.set_copy(copy.ino, None)
+            copy.close(self._registrar.unregister)
+
+    # use
+
+    async def verified(self, ino: int) -> Copy | None:
+        """The copy of an open file, if it is complete and current. An outdated one is dropped, unless it is in use."""
+        copy = self.table.get(ino)
+        if copy is None or not copy.is_filled:
+            return None
+        is_current = await copy.caught_up()
+        if not copy.is_in_use and (not is_current or self._parts.known.files[ino].dirty):
+            self.drop(copy)
+        copy.used_s = self._clock()
+        return copy if is_current and self.table.get(ino) is copy else None
+
+    def use(self, copy: Copy) -> None:
+        copy.use()
+        self.in_use[copy.ino] = copy
+
+    def tend(self, copy: Copy, *, writes_back: bool = False) -> None:
+        """Start the work that a copy in use needs, or notice that it is no longer in use."""
+        ino, local = copy.ino, copy.local
+        if not local.is_exposed and not self.handles.backing(ino) and not local.has_users():
+            if copy.record.digest == CHANGING or self._parts.known.files[ino].gone:
+                self.drop(copy)
+            elif not copy.is_busy:
+                del self.in_use[ino]
+                copy.rest()
+        elif not copy.is_busy:
+            if local.is_exposed and (writes_back or self._is_unmapped(copy)):
+                copy.write_back(partial(self._is_unmapped, copy))
+            elif not copy.is_current:
+                copy.follow()
+
+    def _is_unmapped(self, copy: Copy) -> bool:
+        return not self.handles.has_writers(copy.ino) and not copy.local.has_users(writers=True)
+
+    async def _run(self) -> None:
+        ticks = 0
+        while True:
+            if not ticks % _SWEEP_TICKS:
+                with contextlib.suppress(OSError):
+                    self._directory.renew()
+                self._parts.in_thread(partial(self._directory.sweep, time.time()))
+            await asyncio.sleep(_TICK_S)
+            ticks += 1
+            for copy in list(self.in_use.values()):
+                self.tend(copy, writes_back=not ticks % _WRITE_BACK_TICKS)
+            if not self._limits.is_plain():
+                for ino in list(self.table):
+                    self.evict(ino)

@@ -1,0 +1,346 @@
+"""One copy, and how it follows its file.
+
+The kernel cannot take a backing file away from a descriptor or a mapping. So a copy that is *in use* is updated in place, in
+*rounds*. A round compares the file's layout with the one that the copy has, and copies the differences and the ranges that were
+written on this mount. It reads through the data path, so it gets verified bytes, and those that are not stored yet.
+
+A round on a copy that is not in use fills it or verifies it. It fails if the file has changed.
+
+Rounds and all other work on the local file take turns. Each runs in a task of its own, which no caller cancels.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextvars
+import errno
+from collections.abc import Awaitable
+from dataclasses import dataclass, field
+from functools import partial
+from typing import TYPE_CHECKING, Any, Final, TypeVar
+
+import structlog
+
+from fuseclient.cache.attr import data_version_of
+from fuseclient.errors import FsError
+from fuseclient.passthrough.layout import Layout, Range, differences, merged, read_layout
+from fuseclient.passthrough.records import CHANGING
+from protos import meta_pb2 as pb
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Coroutine
+    from concurrent.futures import Executor
+
+    from fuseclient.cache.metadata_cache import MetadataCache
+    from fuseclient.files.file_io import FileIo
+    from fuseclient.files.open_files import OpenFile
+    from fuseclient.passthrough.copy_file import CopyFile
+    from fuseclient.passthrough.records import CopyRecord, Records
+    from fuseclient.session.slice_service import MetaSliceService
+
+T = TypeVar("T")
+
+_STEP_BYTES: Final = 4 << 20
+_TRIES: Final = 200  # of a round that changes keep overtaking
+_AGAIN_S: Final = 0.002
+
+_log = structlog.get_logger(__name__)
+
+
+@dataclass(frozen=True, slots=True)
+class Parts:
+    """The parts of a mount that all its copies use."""
+
+    known: MetadataCache
+    io: FileIo
+    slices: MetaSliceService
+    records: Records
+    threads: Executor
+    tasks: set[asyncio.Task[Any]] = field(default_factory=set)
+
+    def start(self, work: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
+        """The task has a context of its own, so the takeover journal does not take its writes for those of a request."""
+        task = asyncio.get_running_loop().create_task(work, context=contextvars.Context())
+        self.tasks.add(task)
+        task.add_done_callback(self.tasks.discard)
+        return task
+
+    def in_thread(self, call: Callable[[], T]) -> asyncio.Future[T]:
+        return asyncio.get_running_loop().run_in_executor(self.threads, call)
+
+
+class Copy:
+    """The file must be open while a round runs. `is_inherited`: an earlier worker made the copy."""
+
+    def __init__(self, ino: int, local: CopyFile, record: CopyRecord, parts: Parts, *, is_inherited: bool) -> None:
+        self.ino = ino
+        self.local = local
+        self.record = record
+        self.used_s = 0.0  # when it was last opened
+        self.is_filled = is_inherited
+        self._parts = parts
+        self._fh = 0  # keeps the file open while the copy is in use
+        self._layout = None if is_inherited else Layout()
+        self._version: int | None = None  # the data_version of `_layout`; None: in doubt
+        self._missing: list[tuple[int, int, bool]] = []  # ranges to copy, and whether they were written on this mount
+        self._unstored: list[Range] = []  # copied from dirty data, which may still be lost
+        self._turn = asyncio.Lock()
+        self._next_round: asyncio.Task[bool] | None = None
+        self._is_behind = True  # a round is running, or the last one failed
+        self._complaint = ""
+        self._is_closed = False
+
+    @property
+    def is_in_use(self) -> bool:
+        return bool(self._fh)
+
+    @property
+    def is_busy(self) -> bool:
+        return self._turn.locked() or self._next_round is not None
+
+    @property
+    def is_current(self) -> bool:
+        """Whether the copy has the file's bytes, as far as this mount knows them."""
+        file = self._file
+        if self._is_behind or self._missing or file.stale or file.data.version != self._version:
+            return False
+        return not (self._unstored and not file.dirty) and not self._is_damaged
+
+    @property
+    def _file(self) -> OpenFile:
+        return self._parts.known.files[self.ino]
+
+    @property
+    def _is_damaged(self) -> bool:
+        return self.local.is_touched and not self.local.is_exposed
+
+    def note(self, **changes: Any) -> None:
+        """Change fields of the record."""
+        record = self.record._replace(**changes)
+        if record != self.record and not self._is_closed:
+            self.record = record
+            self._parts.records.set_copy(self.ino, record)
+
+    def use(self) -> None:
+        """Follow the file from now on. It must be open."""
+        self._fh = self._fh or self._parts.io.share(self._file)
+
+    def rest(self) -> None:
+        """Stop following the file. The copy must not be busy."""
+        fh, self._fh = self._fh, 0
+        self._parts.io.release(self.ino, fh)
+
+    def doubt(self) -> None:
+        self._version = None
+
+    def written(self, start: int, end: int) -> None:
+        """A program on this mount has written a range."""
+        self.note(digest=CHANGING)
+        self._missing.append((start, end, True))
+
+    def close(self, unregister: Callable[[int], None]) -> None:
+        """End the work on the copy, and free its space in the background."""
+        self._is_closed = True
+        self._parts.start(self._close(unregister))
+
+    async def _close(self, unregister: Callable[[int], None]) -> None:
+        async with self._turn:
+            self.rest()
+            await self._parts.in_thread(partial(unregister, self.record.backing))
+            await self._parts.in_thread(self.local.close)
+
+    # rounds
+
+    def follow(self) -> asyncio.Future[bool]:
+        """A round that begins after this call. Its result: whether it succeeded."""
+        if self._next_round is None:
+            self._next_round = self._parts.start(self._follow())
+        return asyncio.shield(self._next_round)
+
+    async def caught_up(self) -> bool:
+        """Wait until the copy has all changes that the mount knows now. False: it could not get them."""
+        return self.is_current or await self.follow()
+
+    async def _follow(self) -> bool:
+        async with self._turn:
+            self._next_round = None
+            try:
+                await self._round()
+            except (FsError, OSError) as error:
+                self._complain("cannot update a passthrough copy; its open descriptors may show old data", error)
+                return False
+            self._complaint = ""
+            return True
+
+    def _complain(self, message: str, error: Exception) -> None:
+        if self.is_in_use and not self._is_closed and message != self._complaint:
+            self._complaint = message
+            _log.error(message, ino=self.ino, why=str(error))
+
+    async def _round(self) -> None:
+        self._is_behind = True
+        for _ in range(_TRIES):
+            self._require_open()
+            if await self._compare() and await self._copy_missing():
+                self._is_behind, self.is_filled = False, True
+                return
+            self._version = None
+            await asyncio.sleep(_AGAIN_S)
+        raise FsError(errno.EAGAIN, "the file changes faster than it can be copied")
+
+    def _require_open(self) -> None:
+        if self._is_closed or self.ino not in self._parts.known.files:
+            raise FsError(errno.ECANCELED, "the copy is no longer needed")
+
+    async def _compare(self) -> bool:
+        """Find the ranges that the copy lacks. False: the file changed meanwhile."""
+        known = self._parts.known
+        if self._file.stale:
+            tick = known.attrs.tick
+            known.learn((await known.meta.read(pb.Request(getattr=pb.GetAttr(ino=self.ino)))).attr, tick)
+            self._require_open()
+        if self._file.data.version != self._version:
+            tick = known.attrs.tick
+            attr, layout = await read_layout(self._parts.slices, self.ino)
+            known.learn(attr.raw, tick)
+            self._require_open()
+            if layout is None:
+                return False
+            self._take(layout)
+            self._version = data_version_of(attr)
+        if self._is_damaged:
+            self._lacks([(0, self._file.data.size)])
+            self.local.seal()
+        if self._unstored and not self._file.dirty:
+            self._lacks(self._unstored)
+            self._unstored = []
+        return True
+
+    def _take(self, layout: Layout) -> None:
+        old, file = self._layout, self._file
+        if old is None:  # the ranges that an earlier worker had yet to copy are not known
+            if layout.digest() != self.record.digest or file.dirty:
+                self._lacks([(0, file.data.size)])
+                self._unstored = [(0, file.data.size)] if file.dirty else []
+        elif not self.is_filled and not old.size:
+            self._missing = [(start, end, False) for start, end in differences(old, layout)]
+        elif layout != old:
+            self._lacks(differences(old, layout))
+        self._layout = layout
+
+    def _lacks(self, ranges: list[Range]) -> None:
+        """The copy differs from the file: in these ranges, and perhaps in its size."""
+        if not self.is_in_use:
+            raise FsError(errno.ESTALE, "the copy differs from the file")
+        self.note(digest=CHANGING)
+        self._missing += [(start, end, False) for start, end in ranges]
+
+    async def _copy_missing(self) -> bool:
+        """False: the file changed meanwhile. The copy grows in order, so no reader gets zeros for bytes that are to come."""
+        layout, local = self._layout, self.local
+        assert layout is not None
+        if not self._still_has(layout):
+            return False
+        if local.size > self._file.data.size:
+            await self._parts.in_thread(partial(local.resize, self._file.data.size))
+        left, self._missing = _in_order(self._missing)[::-1], []
+        try:
+            while left:
+                start, end, is_own = left[-1]
+                stop = min(end, start - start % _STEP_BYTES + _STEP_BYTES)
+                data = await self._read(start, stop)
+                if not self._still_has(layout):  # the next comparison could not tell what these bytes are
+                    return False
+                if is_own:
+                    self._unstored = merged([*self._unstored, (start, stop)])
+                await self._parts.in_thread(partial(_write, local, start, data, is_own))
+                self._require_open()
+                left[-1:] = [(stop, end, is_own)] if stop < min(end, self._file.data.size) else []
+        finally:
+            self._missing += left
+        if local.size < layout.size:
+            await self._parts.in_thread(partial(local.resize, layout.size))
+        if not (self._unstored or self._missing) and self.record.digest == CHANGING:
+            self.note(digest=layout.digest())
+        return True
+
+    async def _read(self, start: int, end: int) -> list[Any]:
+        self._require_open()
+        found = self._file.data.read(start, end - start)
+        return list(await found if isinstance(found, Awaitable) else found)
+
+    def _still_has(self, layout: Layout) -> bool:
+        """Whether the data path reads that layout. During a truncation on this mount it has the new size already."""
+        self._require_open()
+        data = self._file.data
+        return data.version == self._version and data.size >= layout.size
+
+    # writes through mappings
+
+    async def expose(self) -> None:
+        """Call this before a program gets a descriptor with which it could map the copy for writing. Raises FsError."""
+        await asyncio.shield(self._parts.start(self._expose()))
+
+    async def _expose(self) -> None:
+        async with self._turn:
+            try:
+                if self._is_damaged:
+                    await self._round()
+                if not self.local.is_exposed:
+                    await self._parts.in_thread(self.local.expose)
+            except OSError as error:
+                raise FsError(errno.EIO, f"cannot prepare the passthrough copy for writing: {error}") from error
+            self.note(is_exposed=True)
+
+    async def read(self, offset: int, size: int) -> bytes:
+        """Bytes of the copy, with the changes of mappings."""
+        async with self._turn:
+            return await self._parts.in_thread(partial(self.local.read, offset, size))
+
+    def write_back(self, is_last: Callable[[], bool] = lambda: False) -> asyncio.Future[bool]:
+        """Write the changes of mappings to the file. If `is_last` says that no more can come, store them, and end the exposure.
+        The result: whether that succeeded."""
+        return asyncio.shield(self._parts.start(self._write_back(is_last)))
+
+    async def _write_back(self, is_last: Callable[[], bool]) -> bool:
+        async with self._turn:
+            if self._is_closed or not self.local.is_exposed:
+                return True
+            ends = is_last()
+            try:
+                if ends or self.local.is_touched:  # a write can escape `is_touched`, so the last pass always compares
+                    await self._round()
+                    await self._write_changed()
+                if ends:
+                    storing = self._parts.io.fsync(self.ino, self._fh, False)
+                    if storing is not None:
+                        await storing
+                    self.note(is_exposed=False)
+                    self.local.end_exposure()
+            except (FsError, OSError) as error:
+                self._complain("cannot store data that was written through a mapping; trying again", error)
+                return False
+            return True
+
+    async def _write_changed(self) -> None:
+        for offset in range(0, self.local.size, _STEP_BYTES):
+            for base, segment in await self._parts.in_thread(partial(self.local.changed, offset, _STEP_BYTES)):
+                data = memoryview(segment)[: max(self._file.data.size - base, 0)]  # the file may have been cut meanwhile
+                if not data:
+                    return
+                self._unstored = merged([*self._unstored, (base, base + len(data))])
+                self.note(digest=CHANGING)
+                wanted = len(data)
+                count = self._parts.io.write(self.ino, self._fh, base, data, True)
+                if (await count if isinstance(count, Awaitable) else count) < wanted:
+                    raise FsError(errno.EDQUOT)
+                self.local.accept(base, segment)
+
+
+def _in_order(missing: list[tuple[int, int, bool]]) -> list[tuple[int, int, bool]]:
+    kinds = ((is_own, merged(one[:2] for one in missing if one[2] == is_own)) for is_own in (False, True))
+    return sorted((start, end, is_own) for is_own, ranges in kinds for start, end in ranges)
+
+
+def _write(local: CopyFile, offset: int, pieces: list[Any], overrides: bool) -> None:
+    local.write(offset, b"".join(pieces), overrides=overrides)

@@ -1,0 +1,189 @@
+"""The local file that holds a copy. Methods raise OSError. Those that move data block, and only one of them may run at a time.
+
+The file's modification time is 0 after each write of the mount. Any other time shows that another program has written to it.
+
+A copy is *exposed* while a program could map it for writing. The kernel does not report such writes. So a second file then
+holds a digest of each segment as the mount wrote it, and a segment with another digest has been changed through a mapping.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import fcntl
+import hashlib
+import os
+import signal
+from typing import TYPE_CHECKING, Final
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+    from pathlib import Path
+
+SEGMENT_BYTES: Final = 64 << 10
+_DIGEST_BYTES: Final = 16
+_OF_ZEROS: Final = bytes(_DIGEST_BYTES)  # so holes in the copy are holes in the file of digests
+_OF_NOTHING: Final = b"\xff" * _DIGEST_BYTES
+#: Flags of open(2). The access mode 3 needs permission to read and write, and allows neither.
+FOR_KERNEL: Final = os.O_ACCMODE | os.O_DIRECT
+
+
+def _digest(segment: bytes) -> bytes:
+    """Zeros at the end do not count, so extending the file changes no digest. A CRC would miss pages that hold their own."""
+    data = segment.rstrip(b"\0")
+    return hashlib.sha256(data).digest()[:_DIGEST_BYTES] if data else _OF_ZEROS
+
+
+def _write_all(fd: int, data: bytes, offset: int) -> None:
+    view = memoryview(data)
+    while view:
+        count = os.pwrite(fd, view, offset)
+        view, offset = view[count:], offset + count
+
+
+class CopyFile:
+    def __init__(self, path: Path, *, is_new: bool, is_exposed: bool = False) -> None:
+        self._path = path
+        self._digests_path = path.with_suffix(".digests")
+        self._digests = os.open(self._digests_path, os.O_RDWR) if is_exposed else None
+        self._was_touched = is_exposed
+        if is_new:
+            self.unlink()  # a worker may have died before it recorded its file
+        self._fd = os.open(path, os.O_RDONLY | os.O_NOFOLLOW | (os.O_CREAT | os.O_EXCL if is_new else 0), 0o600)
+        if is_new:
+            self.seal()
+
+    @property
+    def size(self) -> int:
+        return os.fstat(self._fd).st_size
+
+    @property
+    def is_exposed(self) -> bool:
+        return self._digests is not None
+
+    @property
+    def is_touched(self) -> bool:
+        """Whether another program has written to the file since `seal`."""
+        return self._was_touched or bool(os.fstat(self._fd).st_mtime_ns)
+
+    def seal(self) -> None:
+        os.utime(self._fd, ns=(0, 0))
+        self._was_touched = False
+
+    def for_kernel(self) -> contextlib.AbstractContextManager[int]:
+        """A descriptor to register, which counts as neither reader nor writer. The kernel opens the file with the flags of each
+        program, so the disk must support O_DIRECT."""
+        return self._opened(FOR_KERNEL)
+
+    def has_users(self, *, writers: bool = False) -> bool:
+        """Whether a program has the file open or mapped, or only `writers`. A mapping outlasts its FUSE handle, so only the
+        kernel knows: it refuses a file lease then. Do not ask while it may be opening the file: O_NONBLOCK would fail."""
+        try:
+            fcntl.fcntl(self._fd, fcntl.F_SETSIG, signal.SIGURG)  # an open breaks the lease, and SIGIO would end the process
+            fcntl.fcntl(self._fd, fcntl.F_SETLEASE, fcntl.F_RDLCK if writers else fcntl.F_WRLCK)
+        except OSError:
+            return True
+        with contextlib.suppress(OSError):
+            fcntl.fcntl(self._fd, fcntl.F_SETLEASE, fcntl.F_UNLCK)
+        return False
+
+    # contents
+
+    def read(self, offset: int, size: int) -> bytes:
+        return os.pread(self._fd, size, offset)
+
+    def write(self, offset: int, data: bytes, *, overrides: bool) -> None:
+        """A segment that was changed through a mapping stays as it is, unless the data `overrides` that."""
+        with self._writing() as fd:
+            if self._digests is None:
+                _write_all(fd, data, offset)
+                return
+            end = offset + len(data)
+            for base in range(offset - offset % SEGMENT_BYTES, end, SEGMENT_BYTES):
+                start = max(base, offset)
+                self._merge(fd, base, start - base, data[start - offset : base + SEGMENT_BYTES - offset], overrides)
+
+    def resize(self, size: int) -> None:
+        with self._writing() as fd:
+            if self._digests is not None and size < self.size:
+                whole, rest = divmod(size, SEGMENT_BYTES)
+                self._merge(fd, size - rest, rest, bytes(min(SEGMENT_BYTES - rest, self.size - size)), overrides=True)
+                os.ftruncate(self._digests, (whole + 1) * _DIGEST_BYTES)
+            os.ftruncate(fd, size)
+
+    def _merge(self, fd: int, base: int, at: int, data: bytes, overrides: bool) -> None:
+        """Write `data` at byte `at` of the segment that begins at `base`, and update the digest."""
+        old = self.read(base, SEGMENT_BYTES).ljust(at, b"\0")
+        is_changed = _digest(old) != self._digest_at(base)
+        if old[at : at + len(data)] != data and (overrides or not is_changed):
+            _write_all(fd, data, base + at)
+        if not is_changed:
+            self.accept(base, old[:at] + data + old[at + len(data) :])
+        elif overrides:
+            self._set_digest(base, _OF_NOTHING)
+
+    # writes through mappings
+
+    def expose(self) -> None:
+        """Reads the whole file."""
+        self._digests = os.open(self._digests_path, os.O_RDWR | os.O_CREAT | os.O_TRUNC, 0o600)
+        try:
+            for base in range(0, self.size, SEGMENT_BYTES):
+                self.accept(base, self.read(base, SEGMENT_BYTES))
+        except OSError:
+            self._close_digests()
+            raise
+
+    def changed(self, offset: int, size: int) -> list[tuple[int, bytes]]:
+        """The changed segments of a range, with their offsets. The range begins with a segment."""
+        segments = ((base, self.read(base, SEGMENT_BYTES)) for base in range(offset, offset + size, SEGMENT_BYTES))
+        return [(base, data) for base, data in segments if data and _digest(data) != self._digest_at(base)]
+
+    def accept(self, base: int, segment: bytes) -> None:
+        """The volume's file has these bytes now."""
+        self._set_digest(base, _digest(segment))
+
+    def end_exposure(self) -> None:
+        self._close_digests()
+        self.seal()
+
+    def _digest_at(self, base: int) -> bytes:
+        assert self._digests is not None
+        return os.pread(self._digests, _DIGEST_BYTES, base // SEGMENT_BYTES * _DIGEST_BYTES) or _OF_ZEROS
+
+    def _set_digest(self, base: int, digest: bytes) -> None:
+        assert self._digests is not None
+        _write_all(self._digests, digest, base // SEGMENT_BYTES * _DIGEST_BYTES)
+
+    def _close_digests(self) -> None:
+        if self._digests is not None:
+            os.close(self._digests)
+            self._digests = None
+            self._digests_path.unlink(missing_ok=True)
+
+    # the end
+
+    def unlink(self) -> None:
+        """Free the name. This is quick, because the file is still open."""
+        self._path.unlink(missing_ok=True)
+
+    def close(self) -> None:
+        self._close_digests()
+        os.close(self._fd)
+
+    @contextlib.contextmanager
+    def _writing(self) -> Iterator[int]:
+        """The descriptor is temporary, or `has_users` would find it."""
+        with self._opened(os.O_WRONLY) as fd:
+            self._was_touched = self.is_touched
+            try:
+                yield fd
+            finally:
+                os.utime(fd, ns=(0, 0))
+
+    @contextlib.contextmanager
+    def _opened(self, flags: int) -> Iterator[int]:
+        fd = os.open(f"/proc/self/fd/{self._fd}", flags)  # works after somebody has emptied the cache directory
+        try:
+            yield fd
+        finally:
+            os.close(fd)

@@ -1,0 +1,57 @@
+"""The directory with the copies of one mount: CACHE_DIR/copies/NAME. No other mount reads it.
+
+The mount locks it, and removes it at the end. Mounts also remove the directories of dead mounts: those that have neither a lock
+nor a recent modification time. The time protects a mount that is between two workers.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import fcntl
+import os
+import secrets
+import shutil
+from typing import TYPE_CHECKING, Final
+
+if TYPE_CHECKING:
+    from pathlib import Path
+
+ABANDONED_S: Final = 600.0
+
+
+def new_path(cache_dir: Path) -> Path:
+    return cache_dir.absolute() / "copies" / secrets.token_hex(12)
+
+
+class CopyDirectory:
+    def __init__(self, path: Path) -> None:
+        self.path = path
+        self._lock = contextlib.ExitStack()
+
+    def renew(self) -> None:
+        """Create the directory if it is missing, and show that the mount lives. Raises OSError."""
+        self.path.mkdir(0o700, parents=True, exist_ok=True)
+        os.utime(self.path)
+        self._lock.close()
+        fd = os.open(self.path, os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW)
+        self._lock.callback(os.close, fd)
+        fcntl.flock(fd, fcntl.LOCK_SH | fcntl.LOCK_NB)
+
+    def free_bytes(self) -> int:
+        info = os.statvfs(self.path)
+        return info.f_bavail * info.f_frsize
+
+    def sweep(self, now_s: float) -> None:
+        """Remove the directories of dead mounts. Blocks. `now_s`: since the epoch."""
+        for other in self.path.parent.glob("*"):
+            with contextlib.suppress(OSError), contextlib.ExitStack() as stack:
+                fd = os.open(other, os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW)
+                stack.callback(os.close, fd)
+                if os.fstat(fd).st_mtime < now_s - ABANDONED_S:
+                    fcntl.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
+                    shutil.rmtree(other)
+
+    def remove(self) -> None:
+        """Blocks."""
+        shutil.rmtree(self.path, ignore_errors=True)
+        self._lock.close()

@@ -1,0 +1,87 @@
+"""Where the committed bytes of a file are stored. Slices are immutable, so two layouts show which ranges may have changed."""
+
+from __future__ import annotations
+
+import hashlib
+import struct
+from bisect import bisect_right
+from itertools import pairwise
+from typing import TYPE_CHECKING, Final, NamedTuple
+
+from fuseclient.cache.attr import data_version_of, size_of
+from fuseclient.data.chunk_maps import CHUNKS_MAX
+from fuseclient.data.slices import CHUNK_BYTES, ZEROS
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable
+
+    from fuseclient.cache.attr import Attr
+    from fuseclient.session.slice_service import MetaSliceService
+
+#: The first byte of a range of a file, and the byte after its last.
+Range = tuple[int, int]
+
+_PIECE: Final = struct.Struct("<QQQq")
+
+
+class Piece(NamedTuple):
+    """Byte n of the file, from `start` up to `end`, is byte n + `shift` of the slice."""
+
+    start: int
+    end: int
+    slice: int
+    shift: int
+
+
+class Layout(NamedTuple):
+    """`pieces` are sorted and disjoint. The gaps between them read as zeros."""
+
+    size: int = 0
+    pieces: tuple[Piece, ...] = ()
+
+    def digest(self) -> bytes:
+        packed = (_PIECE.pack(*piece) for piece in (Piece(0, self.size, 0, 0), *self.pieces))
+        return hashlib.sha256(b"".join(packed)).digest()
+
+    def source(self, offset: int) -> tuple[int, int] | None:
+        """The slice and the shift of a byte; None in a gap."""
+        at = bisect_right(self.pieces, offset, key=lambda piece: piece.start) - 1
+        return self.pieces[at][2:] if at >= 0 and offset < self.pieces[at].end else None
+
+
+def differences(old: Layout, new: Layout) -> list[Range]:
+    """The ranges whose bytes may differ, if both files are continued with zeros."""
+    borders = sorted({at for piece in (*old.pieces, *new.pieces) for at in piece[:2]})
+    return merged((start, end) for start, end in pairwise(borders) if old.source(start) != new.source(start))
+
+
+def merged(ranges: Iterable[Range]) -> list[Range]:
+    """The same bytes as sorted ranges that do not touch each other."""
+    found: list[Range] = []
+    for start, end in sorted(ranges):
+        if found and start <= found[-1][1]:
+            found[-1] = (found[-1][0], max(end, found[-1][1]))
+        elif start < end:
+            found.append((start, end))
+    return found
+
+
+async def read_layout(service: MetaSliceService, ino: int) -> tuple[Attr, Layout | None]:
+    """The newest attributes, and their layout: None if the file changed between two requests. Raises FsError."""
+    pieces: list[Piece] = []
+    first, version = 0, None
+    while True:
+        attr, maps = await service.read(ino, first, CHUNKS_MAX)
+        if version not in (None, data_version_of(attr)):
+            return attr, None
+        version, size = data_version_of(attr), size_of(attr)
+        for chunk in sorted(maps):
+            for extent in maps[chunk].extents:
+                start = chunk * CHUNK_BYTES + extent.pos
+                if extent.slice != ZEROS and start < size:
+                    pieces.append(Piece(start, min(start + extent.length, size), extent.slice, extent.off - start))
+        first += CHUNKS_MAX
+        if not maps and first * CHUNK_BYTES < size:
+            first = await service.next_chunk(ino, first)
+        if first * CHUNK_BYTES >= size:
+            return attr, Layout(size, tuple(pieces))

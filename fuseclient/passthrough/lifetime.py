@@ -1,0 +1,58 @@
+"""Starts passthrough for a mount, or continues that of an earlier worker, and ends it."""
+
+from __future__ import annotations
+
+import contextlib
+from concurrent.futures import ThreadPoolExecutor
+from typing import TYPE_CHECKING, Final
+
+import structlog
+
+from fuseclient.passthrough.calls import PassthroughCalls
+from fuseclient.passthrough.copies import Copies
+from fuseclient.passthrough.copy import Parts
+from fuseclient.passthrough.directory import CopyDirectory, new_path
+from fuseclient.passthrough.records import Records
+
+if TYPE_CHECKING:
+    from collections.abc import AsyncIterator
+    from pathlib import Path
+
+    from fuseclient.filesystem import FileSystem
+    from fuseclient.passthrough.backing import Registrar
+    from fuseclient.passthrough.copies import Limits
+    from fuseclient.session.slice_service import MetaSliceService
+    from fuseclient.takeover.worker import Worker
+
+_THREADS: Final = 4
+
+_log = structlog.get_logger(__name__)
+
+
+@contextlib.asynccontextmanager
+async def passing_through(
+    files: FileSystem, slices: MetaSliceService, registrar: Registrar, limits: Limits, cache_dir: Path, worker: Worker | None
+) -> AsyncIterator[None]:
+    """Enter this before the first request. After an exception the copies stay, for the next worker."""
+    records = Records(None if worker is None else worker.journal.notes)
+    directory = _directory(records, limits, cache_dir, continues=worker is not None and worker.continues)
+    if directory is None:
+        yield
+        return
+    parts = Parts(files.known, files.io, slices, records, ThreadPoolExecutor(_THREADS, thread_name_prefix="copy"))
+    copies = files.copies = Copies(parts, directory, registrar, limits)
+    PassthroughCalls(files, copies)
+    await copies.start()
+    yield
+    files.has_lost |= not await copies.close()
+
+
+def _directory(records: Records, limits: Limits, cache_dir: Path, *, continues: bool) -> CopyDirectory | None:
+    """None: the mount goes without passthrough. A successor continues it whatever its own options are."""
+    path = records.directory()
+    if path is None and limits.total_bytes and continues:
+        _log.warning("passthrough stays off until you mount again, because the takeover journal has no record of it")
+    elif path is None and limits.total_bytes:
+        path = new_path(cache_dir)
+        records.set_directory(path)
+    return None if path is None else CopyDirectory(path)

@@ -1,0 +1,74 @@
+"""What the next worker of a mount must know about passthrough, as notes in the takeover journal.
+
+The handles are noted here again, because the journal drops those that have lost writes, and the kernel still counts them.
+"""
+
+from __future__ import annotations
+
+import os
+import struct
+from pathlib import Path
+from typing import TYPE_CHECKING, Final, NamedTuple
+
+if TYPE_CHECKING:
+    from fuseclient.takeover.notes import Notes
+
+_DIRECTORY: Final = b"passthrough"
+_COPY: Final = b"pc"  # then the inode
+_HANDLE: Final = b"ph"  # then the handle
+_NUMBER: Final = struct.Struct("<Q")
+_COPY_VALUE: Final = struct.Struct("<i??32s")
+_HANDLE_VALUE: Final = struct.Struct("<Qi")  # inode, backing file
+
+#: In place of a digest: the contents are not those of any layout.
+CHANGING: Final = bytes(32)
+
+
+class CopyRecord(NamedTuple):
+    """`backing`: the kernel's number. `digest`: of the layout whose bytes the copy has."""
+
+    backing: int
+    is_warmed: bool
+    is_exposed: bool = False
+    digest: bytes = CHANGING
+
+
+class Records:
+    """`notes`: None without takeover."""
+
+    def __init__(self, notes: Notes | None) -> None:
+        self._notes = notes
+        self._inherited = {} if notes is None else notes.inherited
+
+    def directory(self) -> Path | None:
+        """That of earlier workers."""
+        found = self._inherited.get(_DIRECTORY)
+        return None if found is None else Path(os.fsdecode(found))
+
+    def copies(self) -> dict[int, CopyRecord]:
+        """Those of earlier workers, by inode."""
+        return {ino: CopyRecord._make(_COPY_VALUE.unpack(value)) for ino, value in self._numbered(_COPY).items()}
+
+    def handles(self) -> list[tuple[int, int, int]]:
+        """Those of earlier workers: the handle, its inode, and its backing file or 0."""
+        return [(fh, *_HANDLE_VALUE.unpack(value)) for fh, value in self._numbered(_HANDLE).items()]
+
+    def set_directory(self, path: Path) -> None:
+        self._set(_DIRECTORY, os.fsencode(path))
+
+    def set_copy(self, ino: int, record: CopyRecord | None) -> None:
+        self._set(_COPY + _NUMBER.pack(ino), None if record is None else _COPY_VALUE.pack(*record))
+
+    def opened(self, fh: int, ino: int, backing: int) -> None:
+        self._set(_HANDLE + _NUMBER.pack(fh), _HANDLE_VALUE.pack(ino, backing))
+
+    def closed(self, fh: int) -> None:
+        self._set(_HANDLE + _NUMBER.pack(fh), None)
+
+    def _set(self, name: bytes, value: bytes | None) -> None:
+        if self._notes is not None:
+            self._notes.set(name, value)
+
+    def _numbered(self, kind: bytes) -> dict[int, bytes]:
+        found = self._inherited.items()
+        return {_NUMBER.unpack(name[len(kind) :])[0]: value for name, value in found if name.startswith(kind)}

@@ -1,0 +1,32 @@
+"""Small named values that a worker leaves for the next one. A release that does not know them drops them."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from fuseclient.takeover import records
+
+if TYPE_CHECKING:
+    from fuseclient.takeover.slots import Record, Slots
+
+
+class Notes:
+    def __init__(self, slots: Slots) -> None:
+        self._slots = slots
+        self._slot_of: dict[bytes, int] = {}
+        self.inherited: dict[bytes, bytes] = {}  # as earlier workers left them
+
+    def load(self, record: Record) -> None:
+        self.inherited[record.head] = self._slots.data(record.slot)
+        self._replace(record.head, record.slot)
+
+    def set(self, name: bytes, value: bytes | None) -> None:
+        """None removes the note. If the worker dies meanwhile, the next one finds the old value or the new one."""
+        self._replace(name, None if value is None else self._slots.put(records.NOTE, self._slots.next_order(), name, value))
+
+    def _replace(self, name: bytes, slot: int | None) -> None:
+        old = self._slot_of.pop(name, None)
+        if slot is not None:
+            self._slot_of[name] = slot
+        if old is not None:
+            self._slots.drop(old)
