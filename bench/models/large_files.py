@@ -46,11 +46,11 @@ def _warm_rates(site: Site, read: Callable[[Path, int], None], size: int, files:
 
 def warm(site: Site) -> Iterator[Figure]:
     size, name = site.settings.size(_WARM_MIB), "warm.safetensors"
-    (mount,) = site.mount([STORE])
+    (mount,) = site.mount([STORE], f"--passthrough={2 * size}")
     local = site.fresh(name)
     for path in (site.source / name, local):
         jobs.write_model(path, size)
-    site.timed("fill the cache", [partial(jobs.read_model, mount / name, size)])
+    site.keelfs(STORE, "warmup", mount / name)
     for how, read in _readers().items():
         rates = _warm_rates(site, read, size, {"keelfs": mount / name, "local": local})
         yield Figure(f"warm {how}, {size >> 20} MiB", "MB/s", rates["keelfs"], rates["local"], "a local file", 0.9)
