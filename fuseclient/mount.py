@@ -338,9 +338,7 @@ def _file_system(
         negative_ttl_s=entry_ttl_s,
         dir_cache_s=config.dir_cache_s,
         open_cache_s=config.open_cache_s,
-        hold_after_s=_HOLD_AFTER_S
-        if options.read_only
-        else 0.0,  # otherwise the program may remove the file next
+        hold_after_s=_HOLD_AFTER_S if options.read_only else 0.0,  # otherwise the program may remove the file next
         strong=strong,
         atime=NOATIME if options.read_only else options.atime,
         acl=acl if config.worker is None else config.worker.has_acl(acl),

@@ -93,8 +93,8 @@ def read_pages(path: Path, offsets: Iterable[int]) -> None:
 
 
 def drop_pages(path: Path) -> None:
-    """The kernel forgets this file's pages. A mount's own caches stay."""
-    with open(path, "rb", buffering=0) as file:
+    """The kernel forgets this file's pages. A mount's own caches stay: O_DIRECT keeps the call from a passthrough copy."""
+    with open(os.open(path, os.O_RDONLY | os.O_DIRECT), "rb", buffering=0) as file:
         os.posix_fadvise(file.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
 
 
