@@ -132,8 +132,7 @@ def mount(
     fuse_fd: Annotated[int, typer.Option(hidden=True)] = -1,
 ) -> None:
     """Mount a volume. Ctrl-C or `keelfs umount` ends it."""
-    VolumeUrl.parse(url)
-    mountpoint = Path(os.path.abspath(mountpoint))
+    parsed, mountpoint = VolumeUrl.parse(url), Path(os.path.abspath(mountpoint))
     if background:
         # The child does not inherit the descriptor of a token. It finds the token in its environment.
         mount_in_background(url, mountpoint, [*sys.argv[1:], *(["--token-fd=-1"] if TOKEN_VARIABLE in os.environ else [])])
@@ -145,7 +144,7 @@ def mount(
 
     with reporting(Ready(ready_fd)) as ready:
         config = MountConfig(
-            url=VolumeUrl.parse(url),
+            url=parsed,
             source=url,
             mountpoint=mountpoint,
             options=_mount_options(options, read_only),
@@ -162,7 +161,7 @@ def mount(
             consistency=consistency or defaults.consistency,
             squash=_squash(squash or defaults.squash, anon_uid, anon_gid),
             driver=driver or defaults.driver,
-            access=defaults.access(VolumeUrl.parse(url).addresses),
+            access=defaults.access(parsed.addresses),
             keys=defaults.key_source(),
             status_socket=socket_path(mountpoint),
             version=__version__,
