@@ -132,14 +132,17 @@ def test_takeovers_while_everything_is_in_use(home: Path, directory: str, events
 
 
 @pytest.mark.soak
-def test_events_while_everything_is_in_use_on_an_encrypted_volume(home: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.parametrize("events", [(new_keys, killed_worker), EVENTS[:7], EVENTS[7:]], ids=["keys", "first", "rest"])
+def test_events_while_everything_is_in_use_on_an_encrypted_volume(
+    home: Path, monkeypatch: pytest.MonkeyPatch, events: tuple[Event, ...]
+) -> None:
     """Such a volume has neither packs nor spills."""
     keelfs("key", "create", home / "key")
     monkeypatch.setenv("KEELFS_KEY_FILE", str(home / "key"))
     with Stage(home, takeover=True) as encrypted:
         encrypted.start()
         in_use = use_all(encrypted, (one for one in FEATURES if one not in (packs, spilled_data)))
-        for event in (killed_worker, new_keys, killed_worker, *EVENTS):
+        for event in events:
             happen(encrypted, event, in_use)
 
 
