@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import errno
 import json
+import os
 import random
 import subprocess
 from contextlib import closing
@@ -12,6 +13,7 @@ from typing import TYPE_CHECKING, Any
 import pytest
 
 from fuseclient.warmup.requests import PIECE_BYTES, Action, name_of
+from fuseclient.warmup.samples import MISSES_MIN
 from keelfs.kubernetes.node import child
 from tests.cluster import Cluster, keelfs
 from tests.integration.object_servers import Bucket
@@ -118,6 +120,18 @@ def test_a_huge_sparse_file_costs_only_its_data(site: Cluster, r: Path) -> None:
     assert warmup(r / "sparse")["fetched_bytes"] == 10_000
 
 
+@pytest.mark.soak  # a stall of 10 s would end the count of misses
+def test_a_reader_of_samples_gets_the_rest_of_the_directory(site: Cluster, r: Path) -> None:
+    (site.mountpoint / "samples").mkdir()
+    for number in range(MISSES_MIN + 8):
+        with (site.mountpoint / f"samples/{number}").open("wb", buffering=0) as file:
+            file.write(bytes(5000))
+            os.fsync(file.fileno())  # an object for each
+    for number in range(MISSES_MIN):
+        assert (r / f"samples/{number}").read_bytes() == bytes(5000)
+    wait_for(lambda: not keelfs("warmup", "--check", r / "samples", check=False).returncode, "the prefetch", every_s=0.2)
+
+
 def test_mistakes_are_explained(site: Cluster, r: Path) -> None:
     for words, text in (
         ((site.mountpoint / "other",), "no disk cache"),
@@ -153,8 +167,8 @@ def test_the_node_part_of_kubernetes_uses_the_same_requests(r: Path, monkeypatch
 
 
 def test_a_group_keeps_each_block_once(site: Cluster) -> None:
-    first = site.mount("first", "--cache-group", "g")
-    site.mount("second", "--cache-group", "g", "--driver", "pyfuse3")
+    first = site.mount("first", "--cache-group", "g", "--group-timeout", "60s")
+    site.mount("second", "--cache-group", "g", "--group-timeout", "60s", "--driver", "pyfuse3")
     wait_for(lambda: "members=2" in site.log("first"), "the second member")
     assert warmup(first / "other", "--group")["fetched_bytes"] == 9 * MIB
     assert warmup(site.home / "second/other", "--group")["fetched_bytes"] == 0
