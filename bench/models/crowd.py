@@ -56,8 +56,8 @@ def bandwidth(site: Site) -> Iterator[Figure]:
 
 def random_reads(site: Site) -> Iterator[Figure]:
     size, name, count = site.settings.size(_RECORDS_MIB), "records.dat", len(site.hosts)
-    jobs.write_model(site.source / name, size)
-    segments = range(jobs.HEADER_BYTES, size, _SEGMENT_BYTES)
+    jobs.write_file(site.source / name, size)  # of a model, a mount would prefetch everything
+    segments = range(0, size, _SEGMENT_BYTES)
     reads = min(_READS, len(segments) // (2 * count))
     rng = random.Random(0)
     offsets = [at + rng.randrange(0, _SEGMENT_BYTES, jobs.PAGE_BYTES) for at in rng.sample(segments, (count + 2) * reads)]

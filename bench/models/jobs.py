@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 
 MIB: Final = 1 << 20
 PAGE_BYTES: Final = 4096
-HEADER_BYTES: Final = 64 << 10  # of a model
+_HEADER_BYTES: Final = 64 << 10  # of a model
 _TENSOR_BYTES: Final = 8 * MIB
 _WRITE_BYTES: Final = 4 * MIB
 #: Files repeat random bytes with this period. It exceeds a block, so blocks differ and do not shrink.
@@ -41,7 +41,7 @@ def _check(path: Path, offset: int, data: bytes) -> None:
 
 def _tensors(size: int) -> dict[str, tuple[int, int]]:
     """Where each tensor of a model begins and ends, after the header."""
-    data = size - HEADER_BYTES
+    data = size - _HEADER_BYTES
     step = max(_TENSOR_BYTES, data // 512 // PAGE_BYTES * PAGE_BYTES)  # the names must fit into the header
     return {f"layer{start // step:04}": (start, min(start + step, data)) for start in range(0, data, step)}
 
@@ -52,11 +52,14 @@ def write_model(path: Path, size: int) -> None:
         name: {"dtype": "F16", "shape": [(end - start) // 2], "data_offsets": [start, end]}
         for name, (start, end) in _tensors(size).items()
     }
-    header = struct.pack("<Q", HEADER_BYTES - 8) + json.dumps(index).encode().ljust(HEADER_BYTES - 8)
+    write_file(path, size, struct.pack("<Q", _HEADER_BYTES - 8) + json.dumps(index).encode().ljust(_HEADER_BYTES - 8))
+
+
+def write_file(path: Path, size: int, header: bytes = b"") -> None:
     with open(path, "wb", buffering=0) as file:
         for offset in range(0, size, _WRITE_BYTES):
             data = contents(offset, min(_WRITE_BYTES, size - offset))
-            file.write(data if offset else header + data[HEADER_BYTES:])
+            file.write(data if offset else header + data[len(header) :])
         os.fsync(file.fileno())
 
 
@@ -80,7 +83,7 @@ def model_loader() -> Callable[[Path, int], None]:
     def load(path: Path, size: int) -> None:
         with safetensors.safe_open(path, "numpy") as model:
             for name, (_, end) in _tensors(size).items():
-                _check(path, HEADER_BYTES + end - PAGE_BYTES, model.get_tensor(name)[-PAGE_BYTES // 2 :].tobytes())
+                _check(path, _HEADER_BYTES + end - PAGE_BYTES, model.get_tensor(name)[-PAGE_BYTES // 2 :].tobytes())
 
     return load
 
