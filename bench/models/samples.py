@@ -29,6 +29,9 @@ NO_JUICEFS: Final = "none"
 _FILES: Final = 50_000
 _FOLDERS: Final = 48
 _PROCESSES: Final = 8
+#: JuiceFS fetches each file by itself, so its cold rate is steady. All files would take three minutes.
+_JUICEFS_COLD_FILES: Final = 5000
+_FILLERS: Final = 48
 _EPOCHS: Final = {"cold": 5, "second epoch": 3}  # and their goals
 
 
@@ -57,21 +60,25 @@ def _read(root: Path, numbers: Iterable[int]) -> None:
                 raise BenchError(f"{path} has wrong bytes")
 
 
-def _epochs(site: Site, system: str, mount: Callable[[Sequence[str]], list[Path]], count: int) -> list[float]:
-    """Files per second in each epoch."""
+def _epochs(site: Site, system: str, mount: Callable[[Sequence[str]], list[Path]], count: int, timed: int) -> list[float]:
+    """Files per second in each epoch. Only the first `timed` files of the cold one count; many more readers fetch the rest."""
     with site.scope():
         (root,) = mount([STORE])
         site.timed(
             f"{system}, write", [partial(_write, root, range(at, _FOLDERS, _PROCESSES), count) for at in range(_PROCESSES)]
         )
-    rates = []
     with site.scope():
         (root,) = mount(site.hosts[:1])
-        for epoch in _EPOCHS:
-            order = random.Random(epoch).sample(range(count), count)
-            work = [partial(_read, root, order[at::_PROCESSES]) for at in range(_PROCESSES)]
-            rates.append(count / site.timed(f"{system}, {epoch}", work).seconds)
-    return rates
+
+        def rate(label: str, numbers: list[int], readers: int = _PROCESSES) -> float:
+            work = [partial(_read, root, numbers[at::readers]) for at in range(readers)]
+            return len(numbers) / site.timed(f"{system}, {label}", work).seconds
+
+        first, second = (random.Random(epoch).sample(range(count), count) for epoch in _EPOCHS)
+        cold = rate("cold", first[:timed])
+        if timed < count:
+            rate("the rest", first[timed:], _FILLERS)
+        return [cold, rate("second epoch", second)]
 
 
 def _start_juicefs(site: Site) -> tuple[str, Callable[[Sequence[str]], list[Path]]]:
@@ -97,10 +104,11 @@ def _start_juicefs(site: Site) -> tuple[str, Callable[[Sequence[str]], list[Path
 
 def measure(site: Site) -> Iterator[Figure]:
     count = max(_PROCESSES, round(_FILES * site.settings.scale))
-    rates = _epochs(site, "KeelFS", site.mount, count)
+    rates = _epochs(site, "KeelFS", site.mount, count, count)
     if site.settings.juicefs == NO_JUICEFS:
         yield Figure(f"{count:,} small files, second epoch", "files/s", rates[1], rates[0], "cold")
         return
     system, mount = _start_juicefs(site)
-    for (epoch, goal), own, other in zip(_EPOCHS.items(), rates, _epochs(site, system, mount, count), strict=True):
+    others = _epochs(site, system, mount, count, min(count, _JUICEFS_COLD_FILES))
+    for (epoch, goal), own, other in zip(_EPOCHS.items(), rates, others, strict=True):
         yield Figure(f"{count:,} small files, {_PROCESSES} readers, {epoch}", "files/s", own, other, system, goal)
