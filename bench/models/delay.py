@@ -46,7 +46,8 @@ def serve(queue: socket.socket, delay_s: float) -> None:
 
 
 def main(delay_s: float) -> None:
-    os.setpriority(os.PRIO_PROCESS, 0, -20)  # a busy machine must not make the link longer
+    with contextlib.suppress(PermissionError):  # a busy machine should not make the link longer
+        os.sched_setscheduler(0, os.SCHED_FIFO, os.sched_param(1))
     queue = open_queue()
     queue.setsockopt(socket.SOL_SOCKET, _SO_RCVBUFFORCE, _BUFFER_BYTES)
     queue.send(message(CONFIG, *_KEEP_LARGE))
