@@ -30,7 +30,7 @@ def forge(kind: str) -> None:
         block_id = self._objects.block(self._objects.key(*request.ref))
         key = random.choice((None, bytes(_KEY_BYTES))) if kind == LIAR else None
         forged = b"".join(block.encode(bytes(block_id.size), block_id, data_key=key))
-        await answers._send_parts(channel, answers.parts_for(request, block_id, answers.getter(forged)))
+        await answers._send_parts(channel, answers.parts_for(request, answers.getter(forged)))
 
     patch(answers.Answers, answer=answer)
     if kind == IMPOSTOR:

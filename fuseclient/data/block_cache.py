@@ -131,12 +131,21 @@ class BlockCache:
         """A descriptor of the object's file, which the caller closes, and its size. None if it is not on the disk."""
         path = f"{self._root}/{key}"
         try:
-            size = os.lstat(path).st_size
             fd = os.open(path, os.O_RDONLY | os.O_NOFOLLOW | os.O_CLOEXEC)
         except OSError:
             return None
+        try:
+            size = os.lseek(fd, 0, os.SEEK_END)
+        except OSError:
+            os.close(fd)
+            return None
         self._used_now(path, size)
         return fd, size
+
+    def knows(self, key: str) -> bool:
+        """Like `holds` without a system call. It may lag behind the changes of other mounts."""
+        path = f"{self._root}/{key}"
+        return path in self._index or path in self._pinned
 
     def holds(self, key: str) -> bool:
         """Whether the object is on the disk. Does not count as a use."""

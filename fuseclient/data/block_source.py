@@ -111,7 +111,7 @@ class BlockSource:
             self.memory_hits += 1
             return known
         self.memory_misses += 1
-        if self._nowait is None:
+        if self._nowait is None or not self._may_be_near(ref):
             return None
         first, last = start >> _SHIFT, (start + length - 1) >> _SHIFT
         fresh = self._from_page_cache(ref, first, last - first + 1)
@@ -292,9 +292,15 @@ class BlockSource:
                 return segments
         return await asyncio.shield(self._fetch(ref, first, count, place))
 
+    def _may_be_near(self, ref: BlockRef) -> bool:
+        """In a group most blocks are elsewhere, so looking for their files would slow most reads."""
+        return self._group is None or (self._cache is not None and self._cache.knows(self._key(ref)))
+
     def _group_for(self, ref: BlockRef) -> CacheGroup | None:
         """The cache group, unless the disk cache has the block."""
-        return None if self._group is None or (self._cache is not None and self._cache.holds(self._key(ref))) else self._group
+        if self._group is None or self._cache is None or not self._may_be_near(ref):
+            return self._group
+        return None if self._cache.holds(self._key(ref)) else self._group
 
     async def _whole_from_group(self, ref: BlockRef, place: Place | None) -> list[bytes] | None:
         """A member with a weight keeps no copies of others' blocks, so that the caches add up."""

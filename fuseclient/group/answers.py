@@ -10,20 +10,21 @@ from __future__ import annotations
 import asyncio
 import os
 from concurrent.futures import ThreadPoolExecutor
-from functools import partial
 from typing import TYPE_CHECKING, Final, TypeVar
 
 from fuseclient.data.slices import CHUNK_BYTES
 from fuseclient.group import protocol
-from fuseclient.group.channel import MemberUnfit
+from fuseclient.group.channel import MemberUnfit, in_thread
 from fuseclient.group.protocol import NO, SMALL_BYTES, WAIT, YES, Kind, Op, data_frame
 from fuseclient.group.relay import Transfer, Wave
 from fuseclient.objects import block
 from fuseclient.objects.block import BlockCorrupt
+from fuseclient.objects.layout import ORIGIN_SHIFT
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
 
+    from fuseclient.data.block_cache import BlockCache
     from fuseclient.data.memory import BlockRef
     from fuseclient.data.settings import DataSettings
     from fuseclient.group.channel import Channel
@@ -32,10 +33,10 @@ if TYPE_CHECKING:
     from fuseclient.group.relay import Lingering
     from fuseclient.group.rights import Rights
     from fuseclient.group.settings import GroupSettings
-    from fuseclient.objects.block import BlockId, Buffer
+    from fuseclient.objects.block import Buffer
 
     #: Takes an offset and a length, like ObjectStore.get.
-    Get = Callable[[int, int], Buffer | None]
+    Get = Callable[[int, int], Buffer]
 
 _DISK_THREADS: Final = 16
 _WAVE_S: Final = 1.0  # older relays may have dropped the block
@@ -43,17 +44,27 @@ _WAVE_S: Final = 1.0  # older relays may have dropped the block
 T = TypeVar("T")
 
 
-def parts_for(request: Request, block_id: BlockId, get: Get) -> list[Buffer] | None:
-    """The bytes of an object that answer a request. None if `get` returns None. Raises BlockCorrupt."""
+def parts_for(request: Request, get: Get) -> list[Buffer]:
+    """The bytes of an object that answer a request. Raises BlockCorrupt, and what `get` raises."""
+    size = request.ref.size
     if not request.segments:
-        data = get(0, block.object_bytes_max(block_id.size))
-        return [data] if data else None
-    length = block.trailer_bytes_max(block_id.size)
+        return [get(0, block.object_bytes_max(size))]
+    length = block.trailer_bytes_max(size)
     tail = get(-length, length)
-    if tail is None:
-        return None
-    data = get(*block.locate(bytes(tail), block_id, request.first, request.segments))
-    return None if data is None else [data, tail]
+    return [get(*block.locate(tail, size, request.first, request.segments)), tail]
+
+
+def _file_getter(fd: int, size: int, flags: int) -> Get:
+    """With RWF_NOWAIT in `flags`, it raises OSError for bytes that are not in the page cache."""
+
+    def get(offset: int, length: int) -> Buffer:
+        start = max(size + offset, 0) if offset < 0 else min(offset, size)
+        data = bytearray(min(length, size - start))
+        if os.preadv(fd, (data,), start, flags) < len(data):
+            raise BlockingIOError
+        return data
+
+    return get
 
 
 def getter(data: Buffer) -> Get:
@@ -109,9 +120,7 @@ class Answers:
 
     def _is_valid(self, request: Request) -> bool:
         ref = request.ref
-        try:
-            self._objects.place(ref.slice)
-        except ValueError:
+        if (origin := ref.slice >> ORIGIN_SHIFT) and origin not in self._objects.origins:
             return False
         is_block = 0 < ref.size <= self._block_bytes and ref.number < CHUNK_BYTES // self._block_bytes
         return is_block and request.first + request.segments <= block.segment_count(ref.size)
@@ -136,54 +145,42 @@ class Answers:
                 del self._waves[ref]
 
     async def _send(self, holdings: Holdings, channel: Channel, _: bytes, request: Request) -> None:
-        op, ref, key = request.op, request.ref, self._objects.key(*request.ref)
+        op, ref = request.op, request.ref
         load = holdings.reload(ref, request.place) if op == Op.FRESH else holdings.loading(ref)
         if load is None:
-            if await self._send_from_disk(holdings, channel, request, key):
+            if await self._send_from_disk(holdings.cache, channel, request):
                 return
             if op != Op.COPY and not (request.segments and holdings.is_full):
                 load = holdings.load(ref, request.place)
         may_wait = load is not None and (op != Op.COPY or load.needs_no_member)
         data = await self._patiently(channel, load.data) if load is not None and may_wait else None
-        await _send_parts(channel, None if data is None else parts_for(request, self._objects.block(key), getter(data)))
+        await _send_parts(channel, None if data is None else parts_for(request, getter(data)))
 
-    async def _send_from_disk(self, holdings: Holdings, channel: Channel, request: Request, key: str) -> bool:
+    async def _send_from_disk(self, cache: BlockCache, channel: Channel, request: Request) -> bool:
         """False: the block is not there, and nothing was sent."""
-        cache = holdings.cache
-        if not request.segments and request.ref.size > SMALL_BYTES:
-            return await self._send_file(holdings, channel, key, block.object_bytes_max(request.ref.size))
-
-        def from_page_cache(offset: int, length: int) -> Buffer | None:
-            view = memoryview(bytearray(length))
-            got = cache.read_nowait(key, offset, view)
-            return None if got < 0 else view[:got]
-
-        block_id = self._objects.block(key)
-        try:
-            parts = parts_for(request, block_id, from_page_cache)
-            if parts is None and cache.holds(key):
-                parts = await self._loop.run_in_executor(self._threads, parts_for, request, block_id, partial(cache.read, key))
-        except BlockCorrupt:
-            cache.drop(key)
-            return False
-        if parts is not None:
-            await _send_parts(channel, parts)
-        return parts is not None
-
-    async def _send_file(self, holdings: Holdings, channel: Channel, key: str, size_max: int) -> bool:
-        opened = holdings.cache.open(key)
+        ref, key = request.ref, self._objects.key(*request.ref)
+        opened = cache.open(key)
         if opened is None:
             return False
         fd, size = opened
         try:
-            if not 0 < size <= size_max:
-                holdings.cache.drop(key)
-                return False
-            await channel.send(data_frame(size, size))
-            await channel.send_file(fd, size, self._threads)
-            return True
+            if not size or (not request.segments and size > block.object_bytes_max(ref.size)):
+                raise BlockCorrupt(f"the object has {size} bytes")
+            if not request.segments and size > SMALL_BYTES:
+                await channel.send(data_frame(size, size))
+                await channel.send_file(fd, size, self._threads)
+                return True
+            try:
+                parts = parts_for(request, _file_getter(fd, size, os.RWF_NOWAIT))
+            except OSError:
+                parts = await in_thread(self._threads, parts_for, request, _file_getter(fd, size, 0))
+        except (BlockCorrupt, OSError):
+            cache.drop(key)
+            return False
         finally:
             os.close(fd)
+        await _send_parts(channel, parts)
+        return True
 
     async def _relay(self, channel: Channel, ref: BlockRef) -> None:
         transfer, sent = self._receiving.get(ref), 0

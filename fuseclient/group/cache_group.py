@@ -13,6 +13,7 @@ import asyncio
 import contextlib
 import errno
 from concurrent.futures import ThreadPoolExecutor
+from functools import lru_cache
 from typing import TYPE_CHECKING, Final, TypeVar
 
 from fuseclient.errors import ClientError, FsError
@@ -38,7 +39,7 @@ if TYPE_CHECKING:
     from fuseclient.data.url_source import Place, UrlSource
     from fuseclient.group.placement import Member
     from fuseclient.group.settings import GroupSettings
-    from fuseclient.objects.block import Buffer
+    from fuseclient.objects.block import Buffer, Trailer
     from fuseclient.objects.object_store import ObjectStore
     from fuseclient.session.meta_client import MetaClient
 
@@ -47,6 +48,8 @@ _LISTEN_AGAIN_S: Final = 1.0
 _OFFERS_BYTES_MAX: Final = 64 << 20
 _OFFER_BYTES_MIN: Final = 1 << 20  # each takes a connection
 _VERIFYING_THREADS: Final = 4
+_TRAILERS_MAX: Final = 1024
+_STORED_MAX: Final = block.object_bytes_max(SEGMENT_BYTES)  # a bound for one segment
 
 T = TypeVar("T")
 
@@ -76,6 +79,7 @@ class CacheGroup:
             self.holdings = Holdings(store, data, cache, urls, self.membership, self.peers)
         self.receiving: Lingering[Transfer] = Lingering()
         self.answers = Answers(data, settings, self.holdings, self.receiving, Rights(meta, settings.silence_s / 2))
+        self._trailer = lru_cache(_TRAILERS_MAX)(self._parse_trailer)
         self._threads = ThreadPoolExecutor(_VERIFYING_THREADS, thread_name_prefix="group-verify")
         self._listener: Listener | None = None
         self._starting: asyncio.Task[None] | None = None
@@ -127,26 +131,36 @@ class CacheGroup:
         """The verified payload of `count` segments from number `first` on. Raises FsError only for a missing key."""
 
         def verified(data: Buffer) -> list[bytes]:
-            trailer = self.codec.parse_trailer(bytes(data[-block.trailer_bytes_max(ref.size) :]), block_id)
+            trailer = self._trailer(ref, bytes(data[-tail_bytes:]))
             _, length = block.segment_range(trailer, first, count)
             if len(data) < length:
                 raise BlockCorrupt(f"{len(data)} bytes instead of {length}")
             return block.verify(trailer, first, memoryview(data)[:length])
 
-        block_id = self._objects.block(self._objects.key(*ref))
-        found = await self._read(Request(Op.FETCH, ref, place, first, count), verified)
+        tail_bytes = block.trailer_bytes_max(ref.size)
+        found = await self._read(Request(Op.FETCH, ref, place, first, count), count * _STORED_MAX + tail_bytes, verified)
         return None if found is None else found[1]
 
     async def read_whole(self, ref: BlockRef, place: Place | None) -> tuple[Buffer, list[bytes]] | None:
         """The object as stored, and the verified payload of its segments. Raises FsError only for a missing key."""
-        block_id = self._objects.block(self._objects.key(*ref))
-        return await self._read(Request(Op.FETCH, ref, place), lambda data: self.codec.split(data, block_id))
+        block_id, limit = self._objects.block(self._objects.key(*ref)), block.object_bytes_max(ref.size)
+        return await self._read(Request(Op.FETCH, ref, place), limit, lambda data: self.codec.split(data, block_id))
 
-    async def _read(self, request: Request, verified: Callable[[Buffer], T]) -> tuple[Buffer, T] | None:
+    def _parse_trailer(self, ref: BlockRef, tail: bytes) -> Trailer:
+        return self.codec.parse_trailer(tail, self._objects.block(self._objects.key(*ref)))
+
+    async def _read(self, request: Request, limit: int, verified: Callable[[Buffer], T]) -> tuple[Buffer, T] | None:
+        """`limit`: the most bytes that the answer can have."""
         owner = self.owner(request.ref)
         while owner is not None:
             is_mine = owner.key == self.membership.key
-            data = await (self._load(request) if is_mine else self._receive(owner, request))
+            if is_mine:
+                data = await self._load(request)
+            elif request.segments or request.ref.size <= SMALL_BYTES:
+                transfer = Transfer(limit)
+                data = transfer.data if await self.peers.ask(owner, request, transfer) is True else None
+            else:
+                data = await self._receive(owner, request)
             if data is None:
                 break
             try:
@@ -173,23 +187,20 @@ class CacheGroup:
         return None
 
     async def _load(self, request: Request) -> Buffer | None:
-        """As the owner. The caller has looked at the disk."""
+        """As the owner. None also if the block is on the disk: another mount may have put it there."""
         holdings, ref = self.holdings, request.ref
         if holdings is None or (request.segments and holdings.is_full and not holdings.loading(ref)):
+            return None
+        if request.op != Op.FRESH and not holdings.loading(ref) and holdings.cache.renew(self._objects.key(*ref)):
             return None
         load = (holdings.reload if request.op == Op.FRESH else holdings.load)(ref, request.place)
         await asyncio.wait([load.data], timeout=self.settings.deadline_s)
         data = load.data.result() if load.data.done() else None
         if data is None or not request.segments:
             return data
-        return b"".join(parts_for(request, self._objects.block(self._objects.key(*ref)), getter(data)) or ())
+        return b"".join(parts_for(request, getter(data)) or ())
 
     async def _receive(self, owner: Member, request: Request) -> Buffer | None:
-        ref = request.ref
-        if request.segments or ref.size <= SMALL_BYTES:
-            length = request.segments * SEGMENT_BYTES or ref.size
-            transfer = Transfer(block.object_bytes_max(length) + block.trailer_bytes_max(ref.size))
-            return transfer.data if await self.peers.ask(owner, request, transfer) is True else None
         data, was_referred = await self._receive_and_relay(owner, request)
         if data is None and was_referred:
             data, _ = await self._receive_and_relay(owner, request._replace(op=Op.DIRECT))

@@ -10,7 +10,7 @@ import contextlib
 import math
 import os
 import socket
-from typing import TYPE_CHECKING, Self
+from typing import TYPE_CHECKING, Self, TypeVar
 
 from fuseclient.errors import ClientError
 
@@ -19,6 +19,8 @@ if TYPE_CHECKING:
     from concurrent.futures import Executor
 
     from fuseclient.objects.block import Buffer
+
+T = TypeVar("T")
 
 
 class MemberFailed(ClientError):
@@ -45,6 +47,8 @@ class Channel:
         self._loop = asyncio.get_running_loop()
         self._is_watched = False
         self._readable: asyncio.Future[bool] | None = None
+        self._gives_up_s = self._timer_s = math.inf  # for `_readable`; when the timer fires
+        self._timer: asyncio.TimerHandle | None = None
         sock.setblocking(False)
         with contextlib.suppress(OSError):
             sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
@@ -65,6 +69,8 @@ class Channel:
         return channel
 
     def close(self) -> None:
+        if self._timer is not None:
+            self._timer.cancel()
         self._unwatch()
         self._sock.close()
 
@@ -99,7 +105,7 @@ class Channel:
                 on_progress(got)
 
     async def send(self, *parts: Buffer) -> None:
-        rest: list[Buffer] = list(parts)
+        rest, size = list(parts), sum(map(len, parts))
         while True:
             try:
                 sent = self._sock.sendmsg(rest[:512])
@@ -107,10 +113,11 @@ class Channel:
                 sent = 0
             except OSError as error:
                 raise _failed(error) from error
-            while rest and sent >= len(rest[0]):
-                sent -= len(rest.pop(0))
-            if not rest:
+            size -= sent
+            if not size:
                 return
+            while sent >= len(rest[0]):
+                sent -= len(rest.pop(0))
             rest[0] = memoryview(rest[0])[sent:]
             await self._until_writable()
 
@@ -118,12 +125,8 @@ class Channel:
         """Send the first `size` bytes of a file. A thread waits for the disk, but never for the network."""
         at = 0
         while at < size:
-            sending = self._loop.run_in_executor(threads, os.sendfile, self._fd, fd, at, size - at)
             try:
-                sent = await asyncio.shield(sending)
-            except asyncio.CancelledError:  # the descriptors must stay open until the thread is done
-                await asyncio.gather(sending, return_exceptions=True)
-                raise
+                sent = await in_thread(threads, os.sendfile, self._fd, fd, at, size - at)
             except BlockingIOError:
                 await self._until_writable()
                 continue
@@ -136,15 +139,30 @@ class Channel:
                 await self._until_writable()
 
     def _until_readable(self, wait_s: float) -> asyncio.Future[bool]:
-        """False if the time is over. The socket stays watched afterwards, because watching it anew takes five system calls."""
-        self._require_time()
+        """False if the time is over. The watch and the timer stay for the next call: new ones would cost more than the read."""
+        now_s = self._require_time()
         if not self._is_watched:
             self._is_watched = True
             self._loop.add_reader(self._fd, self._on_readable)
-        self._readable = ready = self._loop.create_future()
-        timer = self._loop.call_later(wait_s, _settle, ready, False)
-        ready.add_done_callback(lambda _: timer.cancel())
-        return ready
+        self._gives_up_s = now_s + wait_s
+        if self._gives_up_s < self._timer_s:
+            self._set_timer()
+        self._readable = self._loop.create_future()
+        return self._readable
+
+    def _set_timer(self) -> None:
+        if self._timer is not None:
+            self._timer.cancel()
+        self._timer, self._timer_s = self._loop.call_at(self._gives_up_s, self._on_timer), self._gives_up_s
+
+    def _on_timer(self) -> None:
+        if self._readable is not None and self._gives_up_s > self._timer_s:
+            self._set_timer()
+            return
+        self._timer, self._timer_s = None, math.inf
+        if self._readable is not None:
+            _settle(self._readable, False)
+            self._readable = None
 
     def _on_readable(self) -> None:
         if self._readable is None:
@@ -170,12 +188,25 @@ class Channel:
             timer.cancel()
             self._loop.remove_writer(self._fd)
 
-    def _require_time(self) -> None:
-        if self._loop.time() > self.until_s:
+    def _require_time(self) -> float:
+        """Returns the time."""
+        now_s = self._loop.time()
+        if now_s > self.until_s:
             raise MemberUnfit("it is too slow")
+        return now_s
 
     def _silent(self) -> MemberSilent:
         return MemberSilent(f"it has not answered for {self.silence_s:g} s")
+
+
+async def in_thread(threads: Executor, call: Callable[..., T], *arguments: object) -> T:
+    """For a call that uses descriptors. A cancellation waits for it, so that they are not closed meanwhile."""
+    running = asyncio.get_running_loop().run_in_executor(threads, call, *arguments)
+    try:
+        return await asyncio.shield(running)
+    except asyncio.CancelledError:
+        await asyncio.gather(running, return_exceptions=True)
+        raise
 
 
 def _settle(future: asyncio.Future[bool], result: bool) -> None:

@@ -214,9 +214,17 @@ def segment_range(trailer: Trailer, first: int, count: int) -> tuple[int, int]:
     return start, trailer.starts[min(first + count, len(trailer.crcs))] - start
 
 
-def locate(tail: bytes, block: BlockId, first: int, count: int) -> tuple[int, int]:
-    """Like segment_range, without a key. `tail`: as for parse_trailer. Raises BlockCorrupt."""
-    return segment_range(_parse(tail, block), first, count)
+def locate(tail: Buffer, size: int, first: int, count: int) -> tuple[int, int]:
+    """Like segment_range for a payload of `size` bytes, without a key. It does not verify the trailer at the end of `tail`: the
+    reader of the range does. Raises BlockCorrupt."""
+    try:
+        flags = FOOTER.unpack_from(tail, -FOOTER.size)[2]
+        if not flags:
+            return first * SEGMENT_BYTES, min(count * SEGMENT_BYTES, size - first * SEGMENT_BYTES)
+        lengths = struct.unpack_from(f"<{first + count}I", tail, segment_count(size) * _CRC_BYTES - trailer_bytes(size, flags))
+    except struct.error as error:
+        raise BlockCorrupt("the trailer is too short") from error
+    return sum(lengths[:first]), min(sum(lengths[first:]), count * (SEGMENT_BYTES + TAG_BYTES))
 
 
 def verify(trailer: Trailer, first: int, data: Buffer) -> list[bytes]:

@@ -138,6 +138,8 @@ class ObjectNames:
 
     def key(self, slice_id: int, index: int, size: int) -> str:
         """Like object_key, for any slice of the volume."""
+        if not slice_id >> ORIGIN_SHIFT:
+            return object_key(self.prefix, slice_id, index, size)
         origin, number = self.place(slice_id)
         return object_key(origin.prefix, number, index, size)
 
