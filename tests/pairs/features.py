@@ -16,6 +16,8 @@ from typing import TYPE_CHECKING, Final
 
 import pytest
 
+from fuseclient.passthrough.copies import FILE_BYTES_MIN
+from fuseclient.warmup.requests import Action, name_of
 from tests import acl_text
 from tests.fuse.file_calls import EXCHANGE, KEEP_SIZE, PUNCH_HOLE, WHITEOUT, fallocate, name_file, rename
 from tests.fuse.inode_flags import APPEND, IMMUTABLE, NOATIME, NODUMP, OURS, get_flags, set_flags
@@ -394,6 +396,23 @@ def locks(place: Place) -> Check:
     return check
 
 
+def passthrough(place: Place) -> Check:
+    """A file is read from its copy, if the kernel can do that. The copy follows a change on the other mount."""
+    path = place.here / "copied"
+    path.write_bytes(b"old")
+    os.truncate(path, FILE_BYTES_MIN)
+    os.getxattr(path, name_of(Action.FINISH, 0))
+    fd = place.open(path, os.O_RDONLY)
+    with (place.there / "copied").open("r+b") as other:
+        other.write(b"new")
+
+    def check(place: Place) -> None:
+        with (place.here / "copied").open("rb") as again:
+            assert os.pread(fd, 4, 0) == again.read(4) == b"new\0"
+
+    return check
+
+
 def compaction(place: Place) -> Check:
     for number in range(10):
         place.write(number * 6000, os.urandom(5000))
@@ -455,6 +474,7 @@ FEATURES: Final[tuple[Feature, ...]] = (
     shared_range,
     locks,
     compaction,
+    passthrough,
     move,
     # No directories are leased after these: for good where there are limits, and for 20 s after the others.
     restore,

@@ -26,6 +26,7 @@ class Stage:
         """`takeover`: the first mount has a holder. `group`: the mounts ask for the same cache group."""
         self.options = ("--cache-group", "pairs") if group else ()
         self._options = ("--state-dir", home / "one.state", *self.options) if takeover else self.options
+        self._options += ("--passthrough", "1GiB")
         self.directory = directory
         self.cluster = Cluster(home)
         self._numbers = itertools.count(1)
