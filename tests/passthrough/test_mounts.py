@@ -20,6 +20,7 @@ from safetensors.numpy import load_file, save_file
 
 from fuseclient.warmup.requests import Action, name_of
 from tests.fuse.file_calls import KEEP_SIZE, PUNCH_HOLE, fallocate
+from tests.fuse.inode_flags import IMMUTABLE, get_flags, set_flags
 from tests.passthrough.backed import MIB, SIZE, contents, copies_of, is_backed, open_backed, read_bytes
 from tests.takeover.held import Mortal, mounted
 from tests.waiting import wait_for
@@ -161,6 +162,19 @@ def test_a_copy_that_another_program_has_damaged_is_not_used(model: Model, is_op
     [copy] = Path(f"{model.mount.path}.cache").glob(f"copies/*/{model.here.stat().st_ino}")
     through(os.O_WRONLY, lambda other: os.pwrite(other, b"damage", MIB))(copy)
     assert model.here.read_bytes() == model.there.read_bytes() == model.data
+
+
+def test_while_a_copy_cannot_be_written_new_descriptors_read_through_the_mount(model: Model):
+    fd = model.backed()
+    [copy] = Path(f"{model.mount.path}.cache").glob(f"copies/*/{os.fstat(fd).st_ino}")
+    flags = get_flags(copy)
+    set_flags(copy, flags | IMMUTABLE)
+    try:
+        CHANGES["inline"](model.there)
+        assert model.here.read_bytes()[9:14] == b"small"
+    finally:
+        set_flags(copy, flags)
+    wait_for(lambda: os.pread(fd, 5, 9) == b"small", "the copy to catch up")
 
 
 def test_writes_through_a_mapping_are_stored_by_fsync_and_by_unlocking(model: Model):
