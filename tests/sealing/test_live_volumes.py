@@ -195,20 +195,22 @@ def test_a_volume_is_encrypted_later_and_gets_new_keys_while_it_is_mounted(serve
         assert done.returncode == 12
         return done.stderr
 
+    wait_for(lambda: not server.status()["sessions"], "the sessions to end")
     server.keelfs("key", "enable", url, *key)
     assert "the volume is encrypted" in refusal()
     server.mount("later", *key, url=url)
     (top / "new").write_bytes(files.setdefault("new", marked(50_000)))
     assert any_has(store, MARKER)
     assert MIB < left() < 2 * MIB  # the clone still shares its data
-    wait_for(lambda: not any_has(store, MARKER), "the plain objects to be deleted")
+    wait_for(lambda: not server.status()["slices_doomed"], "the plain objects to be deleted")
+    assert not any_has(store, MARKER)
     server.keelfs("dump", url, server.home / "later.dump")
     assert MARKER not in unpacked((server.home / "later.dump").read_bytes())
 
-    old, objects = key[1].read_text(), server.objects("*_*_*")
+    old, objects = key[1].read_text(), set(store.rglob("*_*_*"))
     server.keelfs("key", "create", "--add", key[1])
     server.keelfs("key", "rotate", url, *key)
-    assert (left(), server.objects("*_*_*")) == (0, objects)
+    assert (left(), set(store.rglob("*_*_*"))) == (0, objects)
     assert "wrong key" in refusal("--key-command", f"echo {old}")
 
     server.keelfs("volume", "set", url, "--compression", "zstd")
@@ -232,7 +234,9 @@ def test_a_volume_is_encrypted_later_and_gets_new_keys_while_it_is_mounted(serve
     assert not any(MARKER in path.read_bytes() for path in server.objects("*_0_60000"))
 
 
+@pytest.mark.soak
 def test_a_group_serves_an_encrypted_volume_without_its_key(server: Cluster) -> None:
+    """In the soak, because a busy machine can make the mounts avoid the only member."""
     url, key, group = server.url_of("shared"), new_key(server, "shared"), ("--cache-group", "all")
     server.keelfs("format", url, "--store", server.store, "--compression", "zstd", *key)
     cache, data = server.home / "member.cache", marked(MIB) + bytes(MIB) + marked(MIB)
@@ -265,3 +269,4 @@ def test_mounts_take_leases_in_the_newest_format(server: Cluster) -> None:
         return server.holder(directory) is not None
 
     wait_for(is_leased, "a lease")
+    server.unmount("leasing")
