@@ -39,6 +39,7 @@ if TYPE_CHECKING:
     Get = Callable[[int, int], Buffer]
 
 _DISK_THREADS: Final = 16
+_DRAIN_S: Final = 0.02  # a copy still takes the network after the socket's buffer has accepted it
 _WAVE_S: Final = 1.0  # older relays may have dropped the block
 
 T = TypeVar("T")
@@ -140,9 +141,12 @@ class Answers:
         try:
             await self._send(holdings, channel, asker, request)
         finally:
-            wave.sending -= 1
-            if not wave.sending and self._waves.get(ref) is wave:
-                del self._waves[ref]
+            self._loop.call_later(_DRAIN_S, self._sent, ref, wave)
+
+    def _sent(self, ref: BlockRef, wave: Wave) -> None:
+        wave.sending -= 1
+        if not wave.sending and self._waves.get(ref) is wave:
+            del self._waves[ref]
 
     async def _send(self, holdings: Holdings, channel: Channel, _: bytes, request: Request) -> None:
         op, ref = request.op, request.ref

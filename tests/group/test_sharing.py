@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import resource
 from dataclasses import replace
 from typing import Any
 
@@ -167,18 +166,17 @@ async def test_a_mirror_has_groups_of_its_own(scene: Scene) -> None:
 
 
 @pytest.mark.soak
-async def test_a_thousand_members_ask_for_one_block_at_once(scene: Scene, monkeypatch: pytest.MonkeyPatch) -> None:
-    if resource.getrlimit(resource.RLIMIT_NOFILE)[1] < 10_000:
-        pytest.skip("needs 10,000 descriptors")
-    monkeypatch.setattr("fuseclient.group.relay.LINGER_S", 60)  # one process does the work of a thousand
+async def test_two_hundred_members_ask_for_one_block_at_once(scene: Scene, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("fuseclient.group.relay.LINGER_S", 60)  # one process does the work of all
     monkeypatch.setattr("fuseclient.group.answers._WAVE_S", 60)
+    monkeypatch.setattr("fuseclient.group.answers._DRAIN_S", 60)
     [owner], ref = await scene.group(1), scene.stored(300_000)
     url, data = VolumeUrl.parse(f"keel://{scene.served.listen}/vol"), DataSettings("vol", BLOCK, uuid=scene.objects.uuid)
-    metas = [await MetaClient.connect(url, "member") for _ in range(1000)]
+    metas = [await MetaClient.connect(url, "member") for _ in range(200)]
     readers = [CacheGroup(replace(PATIENT, weight=0), 0, meta, None, data, None) for meta in metas]
     try:
         await asyncio.gather(*(reader.start() for reader in readers))
-        await until(lambda: all(len(one.membership.members) == 1001 for one in readers))
+        await until(lambda: all(len(one.membership.members) == 201 for one in readers))
         asked = [intercept(one) for one in (owner, *readers)]
         assert all(await asyncio.gather(*(scene.reads(reader, ref) for reader in readers)))
     finally:
@@ -186,7 +184,7 @@ async def test_a_thousand_members_ask_for_one_block_at_once(scene: Scene, monkey
             await reader.close()
         await asyncio.gather(*(meta.close() for meta in metas))
     relayed = [len(requests) for requests in asked[1:]]
-    print(f"relayed {sum(relayed)} of 1000")
+    print(f"relayed {sum(relayed)} of 200")
     assert owner.fetched_bytes == scene.object_bytes()
     assert max(relayed) <= FANOUT
-    assert sum(relayed) > 900
+    assert sum(relayed) == 200 - FANOUT

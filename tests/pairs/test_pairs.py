@@ -146,7 +146,8 @@ def test_events_while_everything_is_in_use_on_an_encrypted_volume(
             happen(encrypted, event, in_use)
 
 
-@pytest.mark.parametrize("events", [pytest.param((), id="takeover"), pytest.param(EVENTS, id="all", marks=pytest.mark.soak)])
+@pytest.mark.soak
+@pytest.mark.parametrize("events", [(), EVENTS], ids=["takeover", "all"])
 def test_events_while_everything_is_in_use_in_a_cache_group(home: Path, events: tuple[Event, ...]) -> None:
     with Stage(home, takeover=True, group=True) as shared:
         shared.start()
