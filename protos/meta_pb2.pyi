@@ -250,6 +250,7 @@ class Attached(_message.Message):
     LIMITED_FIELD_NUMBER: _builtins.int
     SESSIONS_FIELD_NUMBER: _builtins.int
     RENEWS_FIELD_NUMBER: _builtins.int
+    LEASE_S_FIELD_NUMBER: _builtins.int
     CERTIFICATE_EXPIRES_S_FIELD_NUMBER: _builtins.int
     CLUSTER_FIELD_NUMBER: _builtins.int
     GRANT_JSON_FIELD_NUMBER: _builtins.int
@@ -270,6 +271,8 @@ class Attached(_message.Message):
     """how many the leader has, about: a new leader needs time to take them all back"""
     renews: _builtins.bool
     """this stream has a lease, and ClientFrame.renew is answered"""
+    lease_s: _builtins.int
+    """the session's lease period; 0 = 5 s"""
     certificate_expires_s: _builtins.int
     """when the client's certificate or its CA expires; with a token, the signer's. 0 = it has none"""
     cluster: _builtins.str
@@ -295,13 +298,14 @@ class Attached(_message.Message):
         limited: _builtins.bool = ...,
         sessions: _builtins.int = ...,
         renews: _builtins.bool = ...,
+        lease_s: _builtins.int = ...,
         certificate_expires_s: _builtins.int = ...,
         cluster: _builtins.str = ...,
         grant_json: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["addresses", b"addresses", "certificate_expires_s", b"certificate_expires_s", "cluster", b"cluster", "grant_json", b"grant_json", "limited", b"limited", "protocol", b"protocol", "renews", b"renews", "resumed", b"resumed", "root", b"root", "secret", b"secret", "session", b"session", "sessions", b"sessions", "settings_json", b"settings_json", "ttl_ms", b"ttl_ms", "volume_id", b"volume_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["addresses", b"addresses", "certificate_expires_s", b"certificate_expires_s", "cluster", b"cluster", "grant_json", b"grant_json", "lease_s", b"lease_s", "limited", b"limited", "protocol", b"protocol", "renews", b"renews", "resumed", b"resumed", "root", b"root", "secret", b"secret", "session", b"session", "sessions", b"sessions", "settings_json", b"settings_json", "ttl_ms", b"ttl_ms", "volume_id", b"volume_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

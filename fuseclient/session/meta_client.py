@@ -396,13 +396,14 @@ class MetaClient:
 
     def _tick(self) -> None:
         """Check whether the server still answers on this stream, and act if it does not."""
-        self._tick_timer = self._clock.call_later(TICK_S, self._tick)
+        scale = self._lease.scale  # or else pings would cost the leader what fewer renewals save
+        self._tick_timer = self._clock.call_later(TICK_S * scale, self._tick)
         stream = self._stream
         if stream is None:
             return
         self.check_lease()
         waiting = self._session.in_flight > 0 or self._lease.is_renewing
-        doubt = self._pulse.tick(stream.received, self._answered, waiting=waiting, patience_s=self._dialer.crowd_s)
+        doubt = self._pulse.tick(stream.received, self._answered, waiting=waiting, patience_s=self._dialer.crowd_s / scale)
         self._renew(stream)
         if doubt is Doubt.NONE:
             return
@@ -414,7 +415,7 @@ class MetaClient:
             stream.ping()
 
     def _renew(self, stream: ClientStream) -> None:
-        if not self._goodbye_said and self._lease.ask(lease_time(), self._dialer.sessions):
+        if not self._goodbye_said and self._lease.ask(lease_time()):
             stream.write(_RENEW + self._passenger)
             self._passenger = b""
 
@@ -728,7 +729,7 @@ class MetaClient:
 
     def _adopt(self, found: Found) -> None:
         attached = found.attached
-        self._lease = CacheLease(found.asked_s) if attached.renews else CacheLease()
+        self._lease = CacheLease(found.asked_s, attached.lease_s) if attached.renews else CacheLease()
         self.settings = VolumeSettings.parse(attached.settings_json)
         self.cluster = attached.cluster
         self.terms = Terms.parse(attached.grant_json)
@@ -743,8 +744,9 @@ class MetaClient:
         self.ttl_s = max(attached.ttl_ms, 1) / 1000
         self._due = False
         self._dialer.learn(attached.addresses, attached.sessions)
-        if self._tick_timer is None:
-            self._tick_timer = self._clock.call_later(TICK_S, self._tick)
+        if self._tick_timer is not None:
+            self._tick_timer.cancel()  # a new session may have a shorter lease
+        self._tick_timer = self._clock.call_later(TICK_S * self._lease.scale, self._tick)
         if self._heartbeat is None:
             self._heartbeat = self._clock.call_later(self.ttl_s / HEARTBEATS_PER_TTL, self._beat)
 

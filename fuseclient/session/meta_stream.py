@@ -62,6 +62,9 @@ _BY_CODE: Final = {
     pb.End.PERMISSION_DENIED: StreamEnd.DENIED,
 }
 
+#: A node that rejects a certificate closes the connection each time. A crowded one does that to a slow connection, once.
+_TRIES_IF_CUT: Final = 2
+
 
 class StreamEnded(ClientError):
     """The stream has ended. `end` classifies the cause, the text is for people. `verdict`: the service itself reported it, so
@@ -93,6 +96,17 @@ async def open_stream(
     if (why := access.refusal(address)) is not None:
         raise StreamEnded(StreamEnd.DENIED, why)
     tls = access.tls.current() if access.tls is not None else None
+    for _ in range(_TRIES_IF_CUT):
+        if (opened := await _open(address, attach, timeout_s, tls)) is not None:
+            return opened
+    why = "it does not accept this client's certificate (--tls-cert), or this is not its port for clients"
+    raise StreamEnded(StreamEnd.DENIED, f"{_CLOSED}: {why}")
+
+
+async def _open(
+    address: Address, attach: pb.Attach, timeout_s: float, tls: ssl.SSLContext | None
+) -> tuple[ClientStream, pb.Attached, float] | None:
+    """None: the node has closed a TLS connection without a word."""
     stream = None
     try:
         async with asyncio.timeout(timeout_s):
@@ -109,8 +123,7 @@ async def open_stream(
             raise explained(ended) from None
         if tls is None:
             raise StreamEnded(StreamEnd.LOST, f"{_CLOSED} without an answer. {TLS_ADVICE}") from None
-        why = "it does not accept this client's certificate (--tls-cert), or this is not its port for clients"
-        raise StreamEnded(StreamEnd.DENIED, f"{_CLOSED}: {why}") from None
+        return None
     if attached.protocol != PROTOCOL or not attached.session or not attached.root:
         stream.abort()
         raise StreamEnded(StreamEnd.INCOMPATIBLE, f"it uses protocol {attached.protocol}, and this client uses {PROTOCOL}")

@@ -20,7 +20,6 @@ import structlog
 from metaserver.core.tree import directory
 from metaserver.lease.region import Region
 from metaserver.lease.room import LeaseRoom, adjust
-from metaserver.session.acknowledgements import LEASE_S
 from metaserver.session.streams import Ending
 from protos import meta_pb2
 from raft.answers import settle
@@ -40,8 +39,10 @@ EVERYTHING: Final[int] = meta_pb2.Recall.EVERYTHING
 
 SLOW_RECALL_S: Final = 1.0
 
-#: A session, and what it is asked for: a directory, REPORT or EVERYTHING.
+#: A session, and what it is asked for: a directory, REPORT or EVERYTHING. Or _ALL_BUT_ONE, and a volume.
 Wanted = tuple[int, int]
+#: In place of a session: the sessions that a grace period waits for, except the last one.
+_ALL_BUT_ONE: Final = 0
 
 _REVOKED: Final = Ending(meta_pb2.End.UNAVAILABLE, "failed", "the client did not answer a recall in time; resume the session")
 
@@ -102,6 +103,7 @@ class LeaseTable:
         self._held: dict[int, set[int]] = {}  # directories by session
         self._recalls: dict[Wanted, _Recall] = {}
         self._awaited: dict[int, dict[int, None]] = {}  # volume -> earlier sessions that its grace period waits for
+        self._held_back: dict[int, list[Callable[[], None]]] = {}  # by volume; wait for _ALL_BUT_ONE
         self._late: dict[int, _Late] = {}  # by session
         self._barred: Counter[int] = Counter()  # volumes in which no leases are granted now
         self.room = LeaseRoom(txn)
@@ -120,9 +122,13 @@ class LeaseTable:
             self.wait([(session.session, EVERYTHING)], partial(self._is_back, session))
 
     def _is_back(self, session: Session) -> None:
-        del self._awaited[session.volume][session.session]
-        if not self._awaited[session.volume]:
+        awaited = self._awaited[session.volume]
+        del awaited[session.session]
+        if not awaited:
             del self._awaited[session.volume]
+        elif len(awaited) == 1:
+            for then in self._held_back.pop(session.volume, ()):
+                then()
 
     def end(self) -> None:
         """The leadership is over: nobody waits any more."""
@@ -205,12 +211,14 @@ class LeaseTable:
         return [session for session, late in self._late.items() if ino in late.revoked]
 
     def grace(self, volume: int, session: int = 0) -> list[Wanted]:
-        """During a volume's grace period: one of the answers that a request of this session has to wait for. It is the
-        one that `look` revokes last, so that a request does not wake up once for each of thousands."""
-        for other in reversed(self._awaited.get(volume, {})):
-            if other != session:
-                return [(other, EVERYTHING)]
-        return []
+        """During a volume's grace period: what a request of this session has to wait for next. It waits at most twice,
+        however many sessions there are."""
+        awaited = self._awaited.get(volume)
+        if awaited is None:
+            return []
+        if len(awaited) > 1:
+            return [(_ALL_BUT_ONE, volume)]
+        return [(other, EVERYTHING) for other in awaited if other != session]
 
     def _client(self, number: int) -> str:
         session = self._sessions.get(number)
@@ -273,7 +281,9 @@ class LeaseTable:
 
         for key in wanted:
             recall = self._recalls.get(key)
-            if recall is None:
+            if key[0] == _ALL_BUT_ONE:
+                self._held_back.setdefault(key[1], []).append(answered)
+            elif recall is None:
                 self._ask(key, [answered])
             else:
                 (recall.later if key[1] == REPORT else recall.waiting).append(answered)
@@ -334,9 +344,10 @@ class LeaseTable:
 
     def look(self) -> None:
         """Revoke what holders have not returned in time. Call this many times per lease period."""
-        horizon_s = self._clock() - LEASE_S
+        now_s = self._clock()
         for key, recall in list(self._recalls.items()):
             session = self._sessions.get(key[0])
+            horizon_s = now_s - (0.0 if session is None else session.lease_s)
             is_silent = session is None or session.heard_s <= horizon_s  # then its lease period is over: it uses no lease
             if self._recalls.get(key) is recall and (is_silent or recall.since_s <= horizon_s):
                 self._revoke(key[0], EVERYTHING if is_silent else key[1])

@@ -5,6 +5,7 @@ The grant is checked before the volume or a path is looked up, so a client witho
 
 from __future__ import annotations
 
+import asyncio
 import errno
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final, NamedTuple
@@ -42,6 +43,7 @@ if TYPE_CHECKING:
 SPARE_STREAMS: Final = 64
 ATTACHING_MAX: Final = 512  # of one identity. With this many openings, the port makes further connections wait
 ATTACH_S: Final = 0.002  # the leader's time for a TLS handshake and an attach, about
+_GATHER_S: Final = 0.1  # in the rush after a failover, the attaches of so long share one round of messages between the nodes
 _TOO_OFTEN: Final = Ending(End.UNAVAILABLE, "failed", "this identity connects too often; try again in a few seconds")
 
 
@@ -78,6 +80,8 @@ class Attachments:
         if len(attach.subdir) > wire.PATH_BYTES_MAX:
             raise wire.FrameError(f"a subdir of {len(attach.subdir)} bytes; the limit is {wire.PATH_BYTES_MAX}")
         if self.barrier is not None:
+            if self.sessions.is_rush:
+                await asyncio.sleep(-asyncio.get_running_loop().time() % _GATHER_S)
             await self.barrier.reached()
         try:
             caller = self.permits.authenticate(attach, caller)
@@ -127,7 +131,14 @@ class Attachments:
             root = self._directory(volume, attach.subdir, subtree)
             limits = session_limits.of_permit(self.permits.policy, permit, sessions_max)
             session = await self.sessions.open(
-                volume.id, root.ino, attach.client, attach.new_secret, permit, limits, replaces=not attach.diagnostic
+                volume.id,
+                root.ino,
+                attach.client,
+                attach.new_secret,
+                permit,
+                limits,
+                replaces=not attach.diagnostic,
+                renews=attach.acknowledges and not attach.relayed,
             )
             if at_source is not None and attach.consistency != meta_pb2.LOCAL:
                 at_source.stands_in(session)

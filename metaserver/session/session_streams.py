@@ -47,7 +47,7 @@ from metaserver.session.sessions import AttachRefused
 from metaserver.session.streams import DETACHED, FAILED, FENCED, GONE, MOVED, STOPPING, Ending, Stream, broken
 from metaserver.store.errors import StoreFull
 from protos import meta_pb2
-from protos.lease_times import CACHED_S, LEASE_S
+from protos.lease_times import CACHED_S
 from protos.meta_pb2 import End, Notification
 from raft.errors import NotLeader, OutcomeUnknown, ReplicationError, Stopped
 
@@ -408,7 +408,8 @@ class SessionStreams:
         attached.ttl_ms = int((self._sessions.ttl_s if forwarded is None else forwarded.ttl_s) * 1000)
         attached.resumed = resumed
         attached.renews = stream.acknowledges
-        stream.lease_ends_s = self._resources.clock() + LEASE_S
+        attached.lease_s = int(session.lease_s)
+        stream.lease_ends_s = self._resources.clock() + session.lease_s
         attached.protocol = wire.PROTOCOL
         attached.volume_id = volume.id
         source = mirror.find(self._txn)
@@ -434,7 +435,7 @@ class SessionStreams:
         """Handle the part of a frame that must not wait for a turn: renewal, acknowledgements, report. Raises FrameError."""
         if frame.HasField("attach"):
             raise wire.FrameError("`attach` is for the first frame of a stream only")
-        stream.lease_ends_s = session.heard_s + LEASE_S
+        stream.lease_ends_s = session.heard_s + session.lease_s
         if frame.renew:
             self._renew(stream)
         if (acked_seq := frame.acked_seq) > session.acked_seq:
@@ -443,7 +444,7 @@ class SessionStreams:
             session.acked_seq = acked_seq
         if frame.heard:
             self._acknowledgements.heard(stream, frame.heard)
-        if self._activity is not None and frame.report:
+        if self._activity is not None and frame.report and not self._sessions.is_rush:  # the next one has its counts too
             self._activity.take_report(session, frame.report, len(stream.budget.streams), is_last=frame.detach)
 
     def _handle(self, session: LiveSession, stream: Stream, frame: meta_pb2.ClientFrame, arrived_s: float) -> None:

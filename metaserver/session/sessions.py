@@ -27,6 +27,7 @@ from metaserver.core import entry as ops
 from metaserver.core.model import FENCED_SEQ
 from metaserver.errors import MetaserverError
 from metaserver.limits.session_limits import Occupant
+from metaserver.session import lease_period
 from metaserver.session.streams import DETACHED, EXPIRED, REPLACED, Ending
 from protos.meta_pb2 import End, Notification, SessionExpired
 from raft.errors import ReplicationError
@@ -45,7 +46,6 @@ if TYPE_CHECKING:
 
 _log = structlog.get_logger(__name__)
 
-SECRET_BYTES: Final = 32
 CLIENT_CHARS_MAX: Final = 1024
 UNUSED_TTL_S: Final = 10.0  # for a session without a stream whose client has sent nothing after attaching
 IDLE_S: Final = 10.0  # of silence, after which a session without a stream may be closed when the table is full
@@ -76,6 +76,7 @@ class LiveSession:
         "heard_s",
         "id",
         "identity",
+        "lease_s",
         "opened_ns",
         "permit",
         "reports",
@@ -92,6 +93,7 @@ class LiveSession:
         self.volume = record.volume
         self.root = record.root
         self.secret = record.secret
+        self.lease_s = lease_period.of_secret(record.secret)
         self.client = record.client
         self.opened_ns = record.opened_ns
         self.identity = record.identity
@@ -126,7 +128,7 @@ class Sessions:
         *,
         ttl_s: float,
         sessions_max: int,
-        make_secret: Callable[[], bytes] = lambda: secrets.token_bytes(SECRET_BYTES),
+        make_secret: Callable[[], bytes] = lambda: secrets.token_bytes(lease_period.RANDOM_BYTES),
         is_needed: Callable[[LiveSession], bool] = lambda session: True,
     ) -> None:
         """`is_needed`: whether the client would lose anything if the session were closed."""
@@ -137,7 +139,7 @@ class Sessions:
         self._make_secret = make_secret
         self._live: dict[int, LiveSession] = {}
         self._is_needed = is_needed
-        self._by_secret: dict[bytes, int] = {}
+        self._by_secret: dict[bytes, int] = {}  # by its random part
         self._opening: dict[bytes, asyncio.Future[None]] = {}
         self._admitted: dict[bytes, Occupant] = {}  # those of `_opening` that are within their limits, and not open yet
         self._awaited = 0
@@ -151,7 +153,7 @@ class Sessions:
         now = self._clock()
         for record in records:
             self._live[record.session] = LiveSession(record, now, awaited=True)
-            self._by_secret[record.secret] = record.session
+            self._by_secret[lease_period.random_part(record.secret)] = record.session
         self._awaited = len(self._live)
         if not self._awaited:
             self._all_back()
@@ -161,6 +163,11 @@ class Sessions:
 
     def __len__(self) -> int:
         return len(self._live)
+
+    @property
+    def is_rush(self) -> bool:
+        """Whether a crowd is still coming back after a failover."""
+        return self._awaited > lease_period.CROWD and self._clock() < self._returned_s + RETURNING_S
 
     def get(self, number: int) -> LiveSession | None:
         return self._live.get(number)
@@ -187,9 +194,11 @@ class Sessions:
         limits: Sequence[SessionLimit] = (),
         *,
         replaces: bool = True,
+        renews: bool = False,
     ) -> LiveSession:
         """Open a session through the log. A client that sends the same `secret` again gets the session it opened before, unless
-        that one is in use. `replaces`: at a limit, it may close an abandoned one. Raises AttachRefused, ReplicationError."""
+        that one is in use. `replaces`: at a limit, it may close an abandoned one. `renews`: its client has a lease.
+        Raises AttachRefused, ReplicationError."""
         identity = permit.caller.identity if permit is not None else ""
         while (under_way := self._opening.get(secret)) is not None:
             await asyncio.wait([under_way])
@@ -204,7 +213,8 @@ class Sessions:
                 await self.close(abandoned, expired=True)
             self._admitted[secret] = Occupant(identity, volume, permit)
             await self._make_room(replaces)
-            result = await self._writes.call(ops.OpenSession(volume, root, secret, client[:CLIENT_CHARS_MAX], identity))
+            logged = lease_period.secret_with(secret, lease_period.choose(len(self), self.ttl_s)) if renews else secret
+            result = await self._writes.call(ops.OpenSession(volume, root, logged, client[:CLIENT_CHARS_MAX], identity))
         finally:
             del self._opening[secret]
             self._admitted.pop(secret, None)
@@ -225,7 +235,7 @@ class Sessions:
             own = [one for one in self if not one.closing and counts(Occupant(one.identity, one.volume, one.permit))]
             if len(own) + sum(map(counts, self._admitted.values())) < most:
                 continue
-            if replaces and (abandoned := [one for one in own if one.stream is None and self.silent_s(one) > IDLE_S]):
+            if replaces and (abandoned := [one for one in own if one.stream is None and self._is_idle(one)]):
                 return min(abandoned, key=lambda one: (self._is_needed(one), one.heard_s))
             detail = (
                 f"{holder} has reached its limit of {most} sessions, and each mount, clone and compact takes one; "
@@ -248,11 +258,13 @@ class Sessions:
     def _dispensable(self) -> LiveSession | None:
         """The session that has been silent longest and is not needed. Awaited sessions are excluded, because their open files
         are unknown."""
-        idle_s = self._clock() - IDLE_S
         silent = [one for one in self._live.values() if one.stream is None and not one.awaited and not one.closing]
-        silent = [one for one in silent if not one.used or one.heard_s < idle_s]
+        silent = [one for one in silent if not one.used or self._is_idle(one)]
         silent.sort(key=lambda one: (one.used, one.heard_s))
         return next((one for one in silent if not self._is_needed(one)), None)
+
+    def _is_idle(self, session: LiveSession) -> bool:
+        return self.silent_s(session) > max(IDLE_S, session.lease_s)
 
     @property
     def handlers(self) -> Handlers:
@@ -271,8 +283,9 @@ class Sessions:
         if record is None or number in self._live:
             return  # closed by the same entry
         self._live[number] = LiveSession(record, self._clock(), awaited=False)
-        self._by_secret[record.secret] = number
-        if (admitted := self._admitted.pop(record.secret, None)) is not None:
+        random = lease_period.random_part(record.secret)
+        self._by_secret[random] = number
+        if (admitted := self._admitted.pop(random, None)) is not None:
             self._live[number].permit = admitted.permit
         _log.info("session opened", session=number, volume=record.volume, identity=record.identity, client=record.client)
 
@@ -340,13 +353,15 @@ class Sessions:
     def _is_overdue(self, session: LiveSession) -> bool:
         ttl_s = self.ttl_s if session.used or session.stream is not None else min(self.ttl_s, UNUSED_TTL_S)
         now_s = self._clock()
+        if session.used and lease_period.is_long(session.secret):  # an earlier leader may have had a longer time to live
+            ttl_s = max(ttl_s, session.lease_s)
         if session.awaited and now_s < self._returned_s + RETURNING_S:  # its client may be waiting behind the others
             ttl_s += self._returned * RETURN_S
         return session.heard_s < now_s - ttl_s
 
     def _closed(self, session: LiveSession, *, expired: bool) -> None:
         self._live.pop(session.id, None)
-        self._by_secret.pop(session.secret, None)
+        self._by_secret.pop(lease_period.random_part(session.secret), None)
         if session.stream is not None:
             if expired:
                 session.stream.notify(Notification(session_expired=SessionExpired(reason=EXPIRED.detail)))

@@ -17,6 +17,7 @@ from metaserver.admin.status import version
 from metaserver.core.access.grant import Role
 from metaserver.core.model import Session
 from metaserver.lease import table
+from metaserver.session import lease_period
 from metaserver.session.sessions import LiveSession
 from protos import meta_pb2
 from raft.log import atomic_file
@@ -68,7 +69,7 @@ async def test_rates_and_latencies_by_volume(tmp_path):
 
 async def test_looking_recalls_nothing_and_a_wait_for_a_lease_counts(tmp_path, monkeypatch):
     monkeypatch.setattr(table, "SLOW_RECALL_S", 0.05)
-    monkeypatch.setattr(table, "LEASE_S", 600)
+    monkeypatch.setattr(lease_period, "LEASE_S", 600)
     async with serving(tmp_path) as harness, line(harness) as call:
         await harness.server.leader_state.limit_survey.look()
         holder, other = await harness.peer(acknowledges=True, leases=True), await harness.peer()

@@ -19,6 +19,7 @@ from metaserver.leader import leader_state as leader_module
 from metaserver.lease import footprint, lessor
 from metaserver.lease import table as lease_table
 from metaserver.lease.table import EVERYTHING, REPORT
+from metaserver.session import lease_period
 from protos import admin_pb2, changelog_pb2, changelog_pb2_grpc
 from protos import meta_pb2 as pb
 from tests import acl_text
@@ -303,7 +304,7 @@ async def test_the_holder_itself_recalls_nothing(held: Scene) -> None:
 @pytest.fixture
 def short_lease(monkeypatch: pytest.MonkeyPatch) -> None:
     """A fifth of a second, and not five."""
-    monkeypatch.setattr(lease_table, "LEASE_S", 0.2)
+    monkeypatch.setattr(lease_period, "LEASE_S", 0.2)
     monkeypatch.setattr(leader_module, "LEASE_S", 0.2)
 
 

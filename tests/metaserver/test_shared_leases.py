@@ -13,7 +13,7 @@ from stream_peer import Peer, ino_of, serving
 
 from fuseclient.operations import FATTR_SIZE
 from metaserver.leader.leader_state import LeaderState
-from metaserver.session import session_streams
+from metaserver.session import lease_period, session_streams
 from protos import admin_pb2
 from protos import meta_pb2 as pb
 from protos.lease_times import LEASE_S
@@ -57,7 +57,7 @@ async def test_a_leader_without_a_majority_renews_no_lease(tmp_path):
 
 async def test_a_lease_outlasts_a_broken_connection(tmp_path, monkeypatch):
     """The mount may not have noticed, and answers from its caches."""
-    monkeypatch.setattr(session_streams, "LEASE_S", 1.3)
+    monkeypatch.setattr(lease_period, "LEASE_S", 1.3)
     async with serving(tmp_path) as harness:
         author = await harness.peer()
         began_s = time.monotonic()
@@ -67,7 +67,7 @@ async def test_a_lease_outlasts_a_broken_connection(tmp_path, monkeypatch):
 
 
 async def test_a_mount_that_is_back_is_not_waited_for_until_its_old_lease_ends(tmp_path, monkeypatch):
-    monkeypatch.setattr(session_streams, "LEASE_S", 1000)
+    monkeypatch.setattr(lease_period, "LEASE_S", 1000)
     monkeypatch.setattr(session_streams, "CACHED_S", 0.01)
     async with serving(tmp_path) as harness:
         author, gone = await harness.peer(), await reader(harness)
@@ -80,7 +80,7 @@ async def test_a_mount_that_is_back_is_not_waited_for_until_its_old_lease_ends(t
 
 
 async def test_a_change_of_contents_is_answered_at_once_and_awaited_separately(tmp_path, monkeypatch):
-    monkeypatch.setattr(session_streams, "LEASE_S", 1000)
+    monkeypatch.setattr(lease_period, "LEASE_S", 1000)
     async with serving(tmp_path) as harness:
         author = await harness.peer()
         cut = pb.SetAttr(ino=ino_of(await author.create(b"f")), valid=FATTR_SIZE, size=5)
