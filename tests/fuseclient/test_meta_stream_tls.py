@@ -21,6 +21,7 @@ from fuseclient.tls import TLS_ADVICE, Access, TlsFiles
 from fuseclient.volume_url import VolumeUrl
 from protos import meta_pb2 as pb
 from protos.client_stream import names_a_node
+from protos.framing import MAGIC, framed
 from raft.peer.certificates import make_ca, make_client, make_node, renew
 
 if TYPE_CHECKING:
@@ -229,6 +230,21 @@ def test_the_file_that_ran_out_is_named(tmp_path: Path) -> None:
     assert files.expired().endswith("keelfs certs renew")
     renew(tmp_path / "c1.crt")
     assert files.expired() == ""
+
+
+async def test_a_crowded_node_that_cuts_one_connection_does_not_reject_the_certificate(certificates: Path) -> None:
+    connections: list[asyncio.StreamWriter] = []
+
+    async def cut_the_first(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        await reader.read(1)
+        if connections:
+            writer.write(MAGIC + framed(pb.ServerFrame(end=pb.End(reason="no-volume")).SerializeToString()))
+        connections.append(writer)
+        writer.close()
+
+    async with await asyncio.start_server(cut_the_first, "127.0.0.1", 0, ssl=server_context(certificates / "ours")) as server:
+        url = VolumeUrl.parse(f"keel://127.0.0.1:{server.sockets[0].getsockname()[1]}/data")
+        assert "no-volume" in str(await refusal(url, access(certificates / "ours")))
 
 
 async def test_a_reset_after_the_handshake_points_to_the_certificate(certificates: Path) -> None:

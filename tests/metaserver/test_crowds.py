@@ -12,7 +12,6 @@ from typing import TYPE_CHECKING, Any
 import pytest
 from stream_peer import Peer, ino_of, serving
 
-from fuseclient.session.cache_lease import CacheLease
 from fuseclient.session.dialer import NotFound
 from fuseclient.session.meta_stream import StreamEnd, StreamEnded
 from fuseclient.session.redial import Doubt, Pulse
@@ -294,11 +293,6 @@ async def test_a_node_that_does_not_lead_redirects_only_so_many(tmp_path: Path, 
 
 
 async def test_a_client_is_more_patient_in_a_crowd() -> None:
-    for sessions_, due_s in ((1, 1.0), (10_000, 2.0)):
-        lease = CacheLease(0.0)
-        assert lease.ask(0.0, sessions_)
-        lease.renewed()
-        assert [lease.ask(now_s, sessions_) for now_s in (due_s - 0.5, due_s)] == [False, True]
     pulse = Pulse()
     assert [Doubt.PROBE in pulse.tick(at, 0, waiting=True, patience_s=1.0) for at in range(1, 5)] == [False] * 3 + [True]
     leader, other, lost = Address("a", 1), Address("b", 1), partial(StreamEnded, StreamEnd.LOST, "")

@@ -6,6 +6,7 @@ import asyncio
 import resource
 import time
 from dataclasses import replace
+from types import SimpleNamespace
 
 import pytest
 from fake_cluster import cluster
@@ -16,7 +17,7 @@ from metaserver.leader.leader_state import LeaderState
 from metaserver.session import lease_period, session_streams
 from protos import admin_pb2
 from protos import meta_pb2 as pb
-from protos.lease_times import LEASE_S
+from protos.lease_times import LEASE_MAX_S, LEASE_S
 from tests.waiting import until
 
 pytestmark = pytest.mark.asyncio(loop_scope="session")
@@ -40,6 +41,22 @@ async def reader(harness, **attach) -> Reader:
     one = await harness.stranger(Reader).attach(acknowledges=True, **attach)
     await one.lookup(b"f")
     return one
+
+
+@pytest.fixture
+def clock(monkeypatch):
+    """The leaders' clock stands still, except where the test sets `now_s`."""
+    made, begin = SimpleNamespace(now_s=time.monotonic()), LeaderState.__init__
+    monkeypatch.setattr(
+        LeaderState, "__init__", lambda it, has, **rest: begin(it, replace(has, clock=lambda: made.now_s), **rest)
+    )
+    return made
+
+
+@pytest.fixture
+def crowd(monkeypatch):
+    """Every session is opened as if ten thousand were open."""
+    monkeypatch.setattr(lease_period, "CROWD", lease_period.CROWD - 10_000)
 
 
 async def test_a_leader_without_a_majority_renews_no_lease(tmp_path):
@@ -97,12 +114,8 @@ async def test_a_change_of_contents_is_answered_at_once_and_awaited_separately(t
         assert not (await waiting).errno
 
 
-async def test_a_writer_waits_one_lease_at_most_for_a_thousand_readers_of_which_some_are_silent(tmp_path, monkeypatch):
-    """The leader's clock stands still, except where the test sets it."""
+async def test_a_writer_waits_one_lease_at_most_for_a_thousand_readers_of_which_some_are_silent(tmp_path, clock):
     resource.setrlimit(resource.RLIMIT_NOFILE, (resource.getrlimit(resource.RLIMIT_NOFILE)[1],) * 2)
-    now_s = time.monotonic()
-    begin = LeaderState.__init__
-    monkeypatch.setattr(LeaderState, "__init__", lambda it, has, **rest: begin(it, replace(has, clock=lambda: now_s), **rest))
     async with serving(tmp_path) as harness:
         author = await harness.peer()
         await author.create(b"f")
@@ -116,10 +129,68 @@ async def test_a_writer_waits_one_lease_at_most_for_a_thousand_readers_of_which_
         await until(lambda: all(one.notes for one in answering), "the invalidations")
         assert all(found.errno for found in await asyncio.gather(*(one.lookup(b"f") for one in answering)))
         assert not removing.done()
-        now_s += LEASE_S
+        clock.now_s += LEASE_S
         assert not (await removing).errno
         await asyncio.gather(*(one.lookup(b"f") for one in answering))  # they keep their streams
         ino_of(await author.create(b"f"))  # and the silent ones are not waited for again
+
+
+@pytest.mark.parametrize(
+    ("sessions", "ttl_s", "period_s"), [(1024, 60, 5), (1500, 60, 12), (10_000, 600, 20), (10_000, 30, 10), (10_000, 2, 5)]
+)
+async def test_the_lease_period_grows_with_the_crowd_and_is_kept_in_the_secret(sessions, ttl_s, period_s):
+    assert lease_period.choose(sessions, ttl_s) == period_s
+    assert lease_period.of_secret(lease_period.secret_with(b"\xff" * 32, period_s)) == period_s
+
+
+async def test_a_change_waits_for_the_longer_lease_of_a_silent_mount_in_a_crowd(tmp_path, clock, crowd):
+    async with serving(tmp_path) as harness:
+        author, silent = await harness.peer(), await reader(harness)
+        assert (author.attached.lease_s, silent.attached.lease_s) == (LEASE_S, LEASE_MAX_S)
+        silent.silent = True
+        making = asyncio.create_task(author.create(b"f"))
+        await until(lambda: silent.notes, "the invalidation")
+        clock.now_s += LEASE_MAX_S - 1
+        harness.server.leader_state.acknowledgements.look()
+        assert harness.server.leader_state.acknowledgements.unfinished
+        clock.now_s += 1
+        ino_of(await making)
+
+
+async def test_a_new_leader_waits_as_long_as_the_old_one_has_promised(tmp_path, monkeypatch, clock, crowd):
+    """L1. The crowd is gone by then, and the new leader's sessions would live shorter than this lease."""
+    async with cluster(tmp_path) as nodes:
+        gone = (await reader(nodes["n1"])).attached
+        monkeypatch.setattr(lease_period, "CROWD", 10_000)
+        nodes.log.lead("n2")
+        assert (await nodes["n2"].stranger(Reader).attach(acknowledges=True)).attached.lease_s == LEASE_S
+        state = nodes.leader_state("n2")
+        state.sessions.ttl_s = LEASE_S
+        for step_s, is_awaited in ((LEASE_MAX_S - 1, True), (1, False)):
+            clock.now_s += step_s
+            await state.sessions.sweep()
+            state.leases.look()
+            assert bool(state.leases.grace(gone.volume_id)) == is_awaited
+
+
+async def test_an_attach_that_is_repeated_in_a_crowd_gets_the_same_session(tmp_path, crowd):
+    async with serving(tmp_path) as harness:
+        first, again = [(await harness.peer(acknowledges=True, new_secret=b"s" * 32)).attached for _ in range(2)]
+        assert (again.session, again.secret, again.lease_s) == (first.session, first.secret, LEASE_MAX_S)
+        assert (await harness.peer(session=first.session, secret=first.secret)).attached.resumed
+
+
+async def test_a_request_wakes_up_once_while_all_but_one_session_return(tmp_path, clock):
+    async with cluster(tmp_path) as nodes:
+        mounts = [(await reader(nodes["n1"])).attached for _ in range(5)]
+        nodes.log.lead("n2")
+        await nodes["n2"].peer()
+        leases, volume, woken = nodes.leader_state("n2").leases, mounts[0].volume_id, []
+        leases.wait(leases.grace(volume), lambda: woken.append(leases.grace(volume)))
+        for one in reversed(mounts[1:]):
+            leases.drop_session(one.session)
+        assert woken == [[(mounts[0].session, pb.Recall.EVERYTHING)]]
+        assert not leases.grace(volume, mounts[0].session)
 
 
 async def test_after_a_failover_a_change_of_contents_still_waits_for_a_mount_that_is_not_back(tmp_path):
