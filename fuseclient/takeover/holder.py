@@ -48,6 +48,7 @@ DEATHS_MAX: Final = 10
 PATIENCE_S: Final = 15.0
 _HAND_OVER, _YOURS, _SERVING = b"hand-over", b"yours", b"serving"
 _TICK_S: Final = 0.1
+_REMINDER_S: Final = 60.0
 _WAIT_MAX_S: Final = 5.0
 _EXIT_LOST: Final = 3  # keelfs/exit_codes.py
 
@@ -127,7 +128,7 @@ class Holder:
 
     def _acquire(self) -> bool:
         """Get the lock, and the descriptor if there is a mount. False: stopped meanwhile."""
-        plan, began_s = self._plan, time.monotonic()
+        plan, due_s = self._plan, time.monotonic() + PATIENCE_S
         while self._stopping_s is None:
             is_mine = try_lock(self._lock)
             if is_mine and not plan.attach:
@@ -137,8 +138,11 @@ class Holder:
                     self._fd = descriptors.fetch(plan.directory / name)
             if self._fd is not None and (is_mine or self._ask_for_hand_over()):
                 return True
-            if not plan.attach and time.monotonic() - began_s > PATIENCE_S:
-                raise ClientError(f"another mount uses the state directory {plan.directory}; choose another --state-dir")
+            if time.monotonic() > due_s:
+                if not plan.attach:
+                    raise ClientError(f"another mount uses the state directory {plan.directory}; choose another --state-dir")
+                _log.warning("waiting for the mount's descriptor from a holder or the CSI driver", directory=str(plan.directory))
+                due_s += _REMINDER_S
             time.sleep(_TICK_S / 2)
         return False
 
