@@ -74,6 +74,8 @@ def main(argv: Sequence[str] | None = None) -> int:
                 print(f"== {part}", file=sys.stderr)
                 with site.scope():
                     found[part] = list(PARTS[part](site))
+                if options.record:  # at once, so that an interrupt loses no finished part
+                    record.add({part: found[part]}, conditions)
     except (BenchError, HarnessError) as error:
         print(f"bench: {error}", file=sys.stderr)
         return 1
@@ -81,8 +83,6 @@ def main(argv: Sequence[str] | None = None) -> int:
         return 130
     finally:
         print(figures.table(figure for own in found.values() for figure in own))
-    if options.record:
-        record.add(found, conditions)
     return 0
 
 
