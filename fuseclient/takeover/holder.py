@@ -141,7 +141,7 @@ class Holder:
             if time.monotonic() > due_s:
                 if not plan.attach:
                     raise ClientError(f"another mount uses the state directory {plan.directory}; choose another --state-dir")
-                _log.warning("waiting for the mount's descriptor from a holder or the CSI driver", directory=str(plan.directory))
+                _log.warning("waiting for the FUSE descriptor from a holder or the CSI driver", directory=str(plan.directory))
                 due_s += _REMINDER_S
             time.sleep(_TICK_S / 2)
         return False
