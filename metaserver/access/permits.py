@@ -28,6 +28,7 @@ from metaserver.core import reads
 from metaserver.core.access import grant as grants
 from metaserver.core.errors import CorruptState, FsError
 from metaserver.session.streams import Ending
+from protos.lease_times import LEASE_S
 from protos.meta_pb2 import End
 
 if TYPE_CHECKING:
@@ -41,7 +42,8 @@ if TYPE_CHECKING:
     from protos import meta_pb2
 
 REVIEW_S: Final = 1.0
-#: For so long after its credential has expired, a session keeps its locks and can be resumed.
+#: For so long after its credential has expired, a session keeps its locks and can be resumed. A longer lease adds its excess:
+#: a mount that has missed the end of its stream uses its directories until the lease lapses, and reconnects only then.
 RENEWAL_S: Final = 10.0
 CHANGED: Final = Ending(End.UNAVAILABLE, "grant-changed", "the grant or its directory has changed; resume the session")
 LAPSED: Final = Ending(End.UNAVAILABLE, "credential-expired", "the certificate or token has expired; resume with a new one")
@@ -155,7 +157,8 @@ class Permits:
         except Denied as refusal:
             return denied(refusal)
         if 0 < permit.caller.expires_s <= (now_s := self.policy.clock()):
-            is_given_up = session.stream is None and permit.caller.expires_s + RENEWAL_S <= now_s
+            renewal_s = RENEWAL_S + max(session.lease_s - LEASE_S, 0.0)
+            is_given_up = session.stream is None and permit.caller.expires_s + renewal_s <= now_s
             return denied(Denied("its certificate or token has expired")) if is_given_up else LAPSED
         if not self.policy.trust.accepts(permit.caller.certificate):
             return UNTRUSTED

@@ -23,8 +23,10 @@ from metaserver.access import permits, tokens
 from metaserver.access.guard import RULES
 from metaserver.access.policy import Denied
 from metaserver.core.access.grant import Mode, Role
+from metaserver.session import lease_period
 from protos import meta_pb2 as pb
 from protos.client_stream import Disconnected
+from protos.lease_times import LEASE_MAX_S
 from raft.peer.certificates import make_client, make_missing
 from tests.access.granted import secured
 from tests.metaserver.stream_peer import Peer, ino_of
@@ -227,6 +229,21 @@ async def test_a_session_does_not_keep_its_locks_long_after_its_token(holder: Ho
     server.leader_state.sessions.ttl_s = 1000
     monkeypatch.setattr(server.policy, "clock", lambda: time.time() + 600 + permits.RENEWAL_S)
     await until(lambda: server.leader_state.sessions.get(peer.attached.session) is None)
+
+
+async def test_a_session_outlasts_its_token_by_its_longer_lease(holder: Holder, monkeypatch: pytest.MonkeyPatch) -> None:
+    """L1. A mount that is cut off still uses its directories."""
+    monkeypatch.setattr(lease_period, "CROWD", -10_000)
+    server, expires_s = holder.site.server, int(time.time()) + 600
+    peer = await holder.attach(signed(holder.certs, exp=expires_s), acknowledges=True)
+    session = server.leader_state.sessions.get(peer.attached.session)
+    await peer.lookup(b"name")
+    await peer.close()
+    await until(lambda: session.stream is None)
+    for late_s, is_closed in ((LEASE_MAX_S, False), (LEASE_MAX_S + permits.RENEWAL_S, True)):
+        monkeypatch.setattr(server.policy, "clock", lambda late_s=late_s: expires_s + late_s)
+        server.leader_state.streams.review_name("team")
+        assert session.fenced == is_closed
 
 
 async def test_refusals_are_counted_by_name_and_not_all_logged(holder: Holder, tmp_path: Path) -> None:
