@@ -19,6 +19,7 @@ from metaserver.errors import AdminError
 from metaserver.mirror import new_source, node_grants, takeover
 from metaserver.mirror.mirror_store import require_data
 from metaserver.mirror.other_cluster import CallFailed, OtherCluster
+from metaserver.session import lease_period
 from metaserver.session.streams import Ending
 from metaserver.settings import check_store
 from protos import changelog_pb2, changelog_pb2_grpc
@@ -37,7 +38,7 @@ _log = structlog.get_logger(__name__)
 CATCH_UP_S: Final = 20.0
 #: A mirror further behind than this does not start a planned promotion.
 LATE_MAX_S: Final = 10
-_FENCE_S: Final = 5.0 + LEASE_S  # the source may wait for a dead holder
+_FENCE_S: Final = 5.0  # beyond the lease period, for which the source may wait for a dead holder
 _LOOK_S: Final = 0.05
 _NEWS_S: Final = 3.0
 #: Mounts learn the location of the data when they attach.
@@ -196,9 +197,10 @@ class MirrorService(AdminPortService, changelog_pb2_grpc.MirrorServicer):
             source=self._resources.admins(),
             clients=self._resources.clients(),
         )
+        lease_s = max((lease_period.of_secret(one.secret) for one in reads.sessions(self._txn)), default=LEASE_S)
         try:
             async with aclosing(OtherCluster(at.source, self._resources.config.tls)) as source:
-                await source.call("Replace", changelog_pb2.ReplaceRequest(cluster=at.cluster, owner=owner), _FENCE_S)
+                await source.call("Replace", changelog_pb2.ReplaceRequest(cluster=at.cluster, owner=owner), lease_s + _FENCE_S)
                 follower.prefer(source.leader)  # the fence record does not come through another mirror
         except CallFailed as error:
             if follower.heard.trouble and error.reason in ("", "not-leader"):

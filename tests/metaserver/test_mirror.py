@@ -22,9 +22,12 @@ from metaserver.core.cluster import mirror
 from metaserver.core.errors import CorruptState
 from metaserver.core.repair.planned_changes import digest
 from metaserver.mirror import follower, takeover
+from metaserver.mirror.other_cluster import OtherCluster
 from metaserver.replica import log_format
+from metaserver.session import lease_period
 from protos import admin_pb2, changelog_pb2, meta_pb2, raft_pb2
 from protos.client_stream import Disconnected
+from protos.lease_times import LEASE_MAX_S
 from tests.waiting import until
 
 pytestmark = pytest.mark.asyncio(loop_scope="session")
@@ -145,6 +148,22 @@ async def test_promotion(tmp_path):
         assert not (await mine.lookup(b"theirs")).errno
         with pytest.raises(grpc.aio.AioRpcError, match="is not a mirror"):
             await stub.Promote(changelog_pb2.PromoteRequest())
+
+
+async def test_a_planned_promotion_gives_the_source_time_for_its_longest_lease(tmp_path, monkeypatch):
+    timeouts_s, call = {}, OtherCluster.call
+
+    def timed(self, method, request, *timeout_s):
+        timeouts_s.setdefault(method, timeout_s)
+        return call(self, method, request, *timeout_s)
+
+    monkeypatch.setattr(lease_period, "CROWD", -10_000)
+    async with sites(tmp_path, "away") as (source, copy):
+        await source.peer(acknowledges=True)
+        await equal(source, copy)
+        monkeypatch.setattr(OtherCluster, "call", timed)
+        assert (await promote(copy)).complete
+        assert timeouts_s["Replace"][0] > LEASE_MAX_S
 
 
 async def test_a_planned_promotion_loses_nothing_and_the_other_mirrors_follow_the_new_owner(tmp_path):
