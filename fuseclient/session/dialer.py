@@ -10,7 +10,8 @@
 - A verdict of the service (there is no such volume) ends the search, because it is the same on every node. An error of one
   connection (a wrong certificate, another protocol) does not.
 - Two addresses may lead to the same node. A cancelled attempt may then still take effect there and replace the stream that
-  won. `recently_abandoned` distinguishes this from another process that has taken over the session.
+  won. So may one whose connection was cut. `recently_abandoned` distinguishes this from another process that has taken over
+  the session.
 """
 
 from __future__ import annotations
@@ -114,6 +115,9 @@ class Dialer:
     def recently_abandoned(self) -> bool:
         return self._clock.time() - self._abandoned_at_s < ABANDONED_FOR_S
 
+    def _note_abandoned(self) -> None:
+        self._abandoned_at_s = self._clock.time()
+
     def learn(self, texts: Iterable[str], sessions: int) -> None:
         """Take a node's list of the cluster, and its number of sessions. Ignores malformed addresses, and those that `access`
         refuses."""
@@ -158,7 +162,8 @@ class Dialer:
 
     def _begin(self, address: Address, attach: pb.Attach, attempts: dict[asyncio.Task[Found], Address]) -> None:
         async def attempt() -> Found:
-            stream, attached, asked_s = await open_stream(address, attach, self._attach_s + 2 * self.crowd_s, self._access)
+            timeout_s = self._attach_s + 2 * self.crowd_s
+            stream, attached, asked_s = await open_stream(address, attach, timeout_s, self._access, self._note_abandoned)
             return Found(stream, attach, attached, address, asked_s)
 
         attempts[asyncio.create_task(attempt(), name=f"attach at {address}")] = address
@@ -181,7 +186,7 @@ class Dialer:
                 del attempts[task]
                 failures.append((address, ended))
                 if ended.pending:
-                    self._abandoned_at_s = self._clock.time()
+                    self._note_abandoned()
                 turn.failed(address, None if ended.hint == avoid else ended.hint)
                 if _decides(ended):
                     return None
@@ -194,7 +199,7 @@ class Dialer:
         """Cancel the remaining attempts. If the service has begun a session for one of them, that session simply expires."""
         if not attempts:
             return
-        self._abandoned_at_s = self._clock.time()
+        self._note_abandoned()
         for task in attempts:
             task.cancel()
         await asyncio.wait(attempts)

@@ -581,7 +581,7 @@ class MetaClient:
         attach.session = _NO_SESSION
         del attach.open_inodes[:]
         try:
-            stream, *_ = await open_stream(address, attach, self._timeouts.attach_s, self._access)
+            stream, *_ = await open_stream(address, attach, self._timeouts.attach_s, self._access, lambda: None)
         except StreamEnded as ended:
             return "" if ended.end is StreamEnd.SESSION_OVER else str(ended)
         await stream.close()

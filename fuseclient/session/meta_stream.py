@@ -20,6 +20,8 @@ from protos.client_stream import ClientStream, Disconnected, NotANode
 from protos.framing import FrameTooLong, NotOurs
 
 if TYPE_CHECKING:
+    from collections.abc import Callable
+
     from fuseclient.tls import Access
 
 PROTOCOL: Final = 1
@@ -90,21 +92,22 @@ class StreamEnded(ClientError):
 
 
 async def open_stream(
-    address: Address, attach: pb.Attach, timeout_s: float, access: Access
+    address: Address, attach: pb.Attach, timeout_s: float, access: Access, on_cut: Callable[[], None]
 ) -> tuple[ClientStream, pb.Attached, float]:
-    """Connect to a node and attach. Also returns the `lease_time` at which the attach was sent. Raises StreamEnded."""
+    """Connect to a node and attach. Also returns the `lease_time` at which the attach was sent. Raises StreamEnded.
+    `on_cut`: a connection was closed without an answer, and its attach may still take effect."""
     if (why := access.refusal(address)) is not None:
         raise StreamEnded(StreamEnd.DENIED, why)
     tls = access.tls.current() if access.tls is not None else None
     for _ in range(_TRIES_IF_CUT):
-        if (opened := await _open(address, attach, timeout_s, tls)) is not None:
+        if (opened := await _open(address, attach, timeout_s, tls, on_cut)) is not None:
             return opened
     why = "it does not accept this client's certificate (--tls-cert), or this is not its port for clients"
     raise StreamEnded(StreamEnd.DENIED, f"{_CLOSED}: {why}")
 
 
 async def _open(
-    address: Address, attach: pb.Attach, timeout_s: float, tls: ssl.SSLContext | None
+    address: Address, attach: pb.Attach, timeout_s: float, tls: ssl.SSLContext | None, on_cut: Callable[[], None]
 ) -> tuple[ClientStream, pb.Attached, float] | None:
     """None: the node has closed a TLS connection without a word."""
     stream = None
@@ -121,6 +124,7 @@ async def _open(
         is_cut = (tls is None or stream is not None) and isinstance(ended.cause, (ConnectionResetError, BrokenPipeError))
         if ended.end is not None or (ended.cause is not None and not is_cut):
             raise explained(ended) from None
+        on_cut()
         if tls is None:
             raise StreamEnded(StreamEnd.LOST, f"{_CLOSED} without an answer. {TLS_ADVICE}") from None
         return None

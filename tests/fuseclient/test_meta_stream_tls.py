@@ -247,6 +247,24 @@ async def test_a_crowded_node_that_cuts_one_connection_does_not_reject_the_certi
         assert "no-volume" in str(await refusal(url, access(certificates / "ours")))
 
 
+async def test_the_attach_of_a_cut_connection_may_replace_the_stream_of_the_next(certificates: Path) -> None:
+    """The node goes on with an attach after it has cut the connection. That is no takeover by another process."""
+    service = FakeMeta(tls=server_context(certificates / "ours"))
+    service.refuse_attach = lambda attach: service.connections[0].cut() if len(service.connections) == 1 else None
+    await service.start()
+    try:
+        url = VolumeUrl.parse(f"keel://{service.address}/data")
+        client = await MetaClient.connect(url, "test", access=access(certificates / "ours"), timeouts=QUICK)
+        await until(lambda: client.connected)
+        assert len(service.connections) == 2
+        service.live.end(pb.End.ABORTED, "replaced")
+        await client.read(pb.Request(getattr=pb.GetAttr(ino=client.root)))
+        assert client.reconnects == 1
+        await client.close()
+    finally:
+        await service.stop()
+
+
 async def test_a_reset_after_the_handshake_points_to_the_certificate(certificates: Path) -> None:
     async def reset(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         await reader.read(1)
