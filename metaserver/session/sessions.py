@@ -115,6 +115,11 @@ class LiveSession:
         """That authenticated its last stream at this leader."""
         return self.permit.caller.certificate if self.permit is not None else None
 
+    @property
+    def idle_s(self) -> float:
+        """The silence after which a new session may replace this one. A long lease must be over by then."""
+        return max(IDLE_S, self.lease_s) if lease_period.is_long(self.secret) else IDLE_S
+
 
 class Sessions:
     """The table of open sessions. `clock` returns monotonic seconds. `on_closed(session)` is called when a session has ended.
@@ -237,9 +242,10 @@ class Sessions:
                 continue
             if replaces and (abandoned := [one for one in own if one.stream is None and self._is_idle(one)]):
                 return min(abandoned, key=lambda one: (self._is_needed(one), one.heard_s))
+            wait_s = max((one.idle_s for one in own), default=IDLE_S)
             detail = (
                 f"{holder} has reached its limit of {most} sessions, and each mount, clone and compact takes one; "
-                f"end one, wait {IDLE_S:g} s if one has crashed, "
+                f"end one, wait {wait_s:g} s if one has crashed, "
                 "or ask an administrator to repeat the grant's `keelfs grant add` with a higher --sessions"
             )
             raise AttachRefused(Ending(End.RESOURCE_EXHAUSTED, "too-many-sessions", detail))
@@ -264,7 +270,7 @@ class Sessions:
         return next((one for one in silent if not self._is_needed(one)), None)
 
     def _is_idle(self, session: LiveSession) -> bool:
-        return self.silent_s(session) > max(IDLE_S, session.lease_s)
+        return self.silent_s(session) > session.idle_s
 
     @property
     def handlers(self) -> Handlers:

@@ -19,7 +19,7 @@ from metaserver.core.lock.locks import F_WRLCK
 from metaserver.limits import budgets, turns
 from metaserver.limits.turns import SHARED, Lane, Share
 from metaserver.port.listener import PortLimits
-from metaserver.session import attachments, lock_counts, open_files, sessions
+from metaserver.session import attachments, lease_period, lock_counts, open_files, sessions
 from metaserver.session.requests import RESULTS_MAX
 from metaserver.session.streams import BACKLOG_PAUSE_BYTES, OVERWATCHED, SLOW, UNACKNOWLEDGED, Stream
 from protos import meta_pb2 as pb
@@ -144,6 +144,14 @@ async def test_the_sessions_of_a_grant(tmp_path: Path, monkeypatch: pytest.Monke
         assert await attach_many(site, "two", 1)
         assert live(site, first) is None
         assert not await attach_many(site, "two", 1)
+
+
+async def test_a_refusal_says_how_long_a_crashed_mount_in_a_crowd_counts(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(lease_period, "CROWD", -10_000)
+    await site.grant("one", sessions=1)
+    await site.client("one").peer(acknowledges=True)
+    with pytest.raises(Disconnected, match="wait 20 s if one has crashed"):
+        await site.client("one").peer()
 
 
 async def test_the_sessions_of_another_grant_do_not_count(site: Site) -> None:
