@@ -29,6 +29,7 @@ from fuseclient.objects import block
 from fuseclient.objects.block import SEGMENT_BYTES, BlockCorrupt, Trailer
 from fuseclient.objects.object_store import NowaitReads, ObjectMissing, ObjectStoreError, SecondCopies, UrlNeeded
 from fuseclient.statistics.durations import Waits
+from fuseclient.tasks import cancel_all
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Sequence
@@ -198,10 +199,7 @@ class BlockSource:
             self._keeping.discard(ref)
 
     async def close(self) -> None:
-        tasks = [*self._asking_ahead.values(), *self._fetching.values()]
-        for task in tasks:
-            task.cancel()
-        await asyncio.gather(*tasks, return_exceptions=True)
+        await cancel_all([*self._asking_ahead.values(), *self._fetching.values()])
 
     # on the event loop
 

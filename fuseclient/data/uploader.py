@@ -129,7 +129,7 @@ class Uploader:
         parts = parts or self._settings.codec.encode(payload, block_id)
         try:
             self._store.put(key, parts)
-        except ObjectExists as exists:  # an earlier attempt may have stored the payload under another object key
+        except ObjectExists as exists:  # an earlier attempt may have stored the same payload, encrypted with another key
             if not self._settings.codec.holds(exists.found, block_id, payload):
                 raise
             parts = (exists.found,)

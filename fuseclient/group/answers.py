@@ -157,7 +157,7 @@ class Answers:
             if op != Op.COPY and not (request.segments and holdings.is_full):
                 load = holdings.load(ref, request.place)
         may_wait = load is not None and (op != Op.COPY or load.needs_no_member)
-        data = await self._patiently(channel, load.data) if load is not None and may_wait else None
+        data = await self._wait_for(channel, load.data) if load is not None and may_wait else None
         await _send_parts(channel, None if data is None else parts_for(request, getter(data)))
 
     async def _send_from_disk(self, cache: BlockCache, channel: Channel, request: Request) -> bool:
@@ -194,7 +194,7 @@ class Answers:
                 sent = filled
                 if sent == len(transfer.data):
                     return
-            elif not await self._patiently(channel, transfer.changed()):
+            elif not await self._wait_for(channel, transfer.changed()):
                 break
         await channel.send(NO)
 
@@ -202,7 +202,7 @@ class Answers:
         await channel.send(YES if holdings.holds(request.ref) else NO)
 
     async def _warm(self, holdings: Holdings, channel: Channel, _: bytes, request: Request) -> None:
-        await channel.send(YES if await self._patiently(channel, holdings.warm(request.ref, request.place)) else NO)
+        await channel.send(YES if await self._wait_for(channel, holdings.warm(request.ref, request.place)) else NO)
 
     async def _evict(self, holdings: Holdings, channel: Channel, _: bytes, request: Request) -> None:
         holdings.evict(request.ref)
@@ -221,9 +221,9 @@ class Answers:
                 raise MemberUnfit("it has not sent its block")
         finally:
             arriving.set_result(transfer.data if transfer.is_complete else None)
-        await channel.send(YES if await self._patiently(channel, load.is_kept) else NO)
+        await channel.send(YES if await self._wait_for(channel, load.is_kept) else NO)
 
-    async def _patiently(self, channel: Channel, future: asyncio.Future[T]) -> T | None:
+    async def _wait_for(self, channel: Channel, future: asyncio.Future[T]) -> T | None:
         """The future's result, or None if the asker cannot wait that long."""
         silence_s = self._settings.silence_s
         while not future.done():

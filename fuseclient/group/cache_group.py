@@ -29,6 +29,7 @@ from fuseclient.group.relay import Lingering, Transfer
 from fuseclient.group.rights import Rights
 from fuseclient.objects import block
 from fuseclient.objects.block import SEGMENT_BYTES, BlockCorrupt
+from fuseclient.tasks import cancel_all
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
@@ -85,7 +86,7 @@ class CacheGroup:
         self._starting: asyncio.Task[None] | None = None
         self._offers: set[asyncio.Task[None]] = set()
         self._offered_bytes = 0
-        self._is_behind = False  # so far that writers do not wait for the group
+        self._is_behind = False  # the group is so far behind that writers leave blocks out
 
     @property
     def fetched_bytes(self) -> int:
@@ -114,10 +115,7 @@ class CacheGroup:
         """Hand over the written blocks, and stop."""
         if self._offers:
             await asyncio.wait(self._offers, timeout=self.settings.deadline_s)
-        tasks = [*self._offers, *([self._starting] if self._starting is not None else [])]
-        for task in tasks:
-            task.cancel()
-        await asyncio.gather(*tasks, return_exceptions=True)
+        await cancel_all([*self._offers, self._starting])
         self.membership.leave()
         for part in (self._listener, self.holdings, self.peers):
             if part is not None:
@@ -198,7 +196,7 @@ class CacheGroup:
         data = load.data.result() if load.data.done() else None
         if data is None or not request.segments:
             return data
-        return b"".join(parts_for(request, getter(data)) or ())
+        return b"".join(parts_for(request, getter(data)))
 
     async def _receive(self, owner: Member, request: Request) -> Buffer | None:
         data, was_referred = await self._receive_and_relay(owner, request)

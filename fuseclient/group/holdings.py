@@ -18,6 +18,7 @@ from fuseclient.group.relay import Lingering, Transfer
 from fuseclient.objects import block
 from fuseclient.objects.block import BlockCorrupt
 from fuseclient.objects.object_store import ObjectStoreError, SecondCopies, UrlNeeded
+from fuseclient.tasks import cancel_all
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Sequence
@@ -142,9 +143,7 @@ class Holdings:
             self.cache.remove(key)
 
     async def close(self) -> None:
-        for task in self._tasks:
-            task.cancel()
-        await asyncio.gather(*self._tasks, return_exceptions=True)
+        await cancel_all(self._tasks)
         self._threads.shutdown(wait=False, cancel_futures=True)
 
     def _begin(self, ref: BlockRef, work: Callable[[Load], Awaitable[bool]]) -> Load:

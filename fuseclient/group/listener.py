@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, Final
 from fuseclient.errors import ClientError
 from fuseclient.group import protocol
 from fuseclient.group.channel import Channel, MemberFailed
+from fuseclient.tasks import cancel_all
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -56,7 +57,7 @@ def _route_to(servers: Sequence[Address]) -> str:
         return _route_to(servers[1:])
 
 
-def _descriptors() -> int:
+def _raise_descriptor_limit() -> int:
     """Raise the limit on open files as far as allowed, and return it."""
     _, most = resource.getrlimit(resource.RLIMIT_NOFILE)
     with contextlib.suppress(OSError, ValueError):
@@ -73,7 +74,7 @@ class Listener:
         self._settings = settings
         self._answers = answers
         self._loop = asyncio.get_running_loop()
-        descriptors = _descriptors()
+        descriptors = _raise_descriptor_limit()
         self._strangers_max, self._members_max = min(_STRANGERS_MAX, descriptors // 8), min(_CONNECTIONS_MAX, descriptors // 4)
         self._strangers: dict[Channel, None] = {}
         self._members: dict[Channel, None] = {}  # least recently used first
@@ -88,9 +89,7 @@ class Listener:
         self._loop.remove_reader(self._sock.fileno())
         self._sock.close()
         await asyncio.sleep(0)  # a task that has not begun would not close its connection
-        for task in self._tasks:
-            task.cancel()
-        await asyncio.gather(*self._tasks, return_exceptions=True)
+        await cancel_all(self._tasks)
 
     def _listen(self) -> None:
         self._loop.add_reader(self._sock.fileno(), self._accept)
@@ -110,12 +109,12 @@ class Listener:
 
     async def _serve(self, channel: Channel) -> None:
         try:
-            _note(self._strangers, channel, self._strangers_max)
+            _mark_used(self._strangers, channel, self._strangers_max)
             channel.until_s = self._loop.time() + 2 * self._settings.silence_s
             key = (await protocol.admit(channel, self._membership)).key
             self._strangers.pop(channel, None)
             while True:
-                _note(self._members, channel, self._members_max)
+                _mark_used(self._members, channel, self._members_max)
                 channel.until_s = math.inf
                 request = protocol.decode(await channel.receive(protocol.REQUEST.size, _IDLE_S))
                 if key not in self._membership.members:
@@ -130,7 +129,8 @@ class Listener:
             channel.close()
 
 
-def _note(channels: dict[Channel, None], channel: Channel, limit: int) -> None:
+def _mark_used(channels: dict[Channel, None], channel: Channel, limit: int) -> None:
+    """Move the channel to the end. Above the limit, close the one that was used least recently."""
     channels.pop(channel, None)
     channels[channel] = None
     if len(channels) > limit:

@@ -15,6 +15,7 @@ from fuseclient.data.memory import BlockRef
 from fuseclient.group import protocol
 from fuseclient.group.channel import Channel, MemberFailed, MemberSilent, MemberUnfit
 from fuseclient.group.protocol import Op, Request
+from fuseclient.tasks import cancel_all
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -88,10 +89,7 @@ class Peers:
         self.avoided[member.key] = asyncio.create_task(self._await_return(member, pause_s))
 
     async def close(self) -> None:
-        tasks = list(self.avoided.values())
-        for task in tasks:
-            task.cancel()
-        await asyncio.gather(*tasks, return_exceptions=True)
+        await cancel_all(self.avoided.values())
         for key in list(self._idle):
             self._close_idle(key)
 

@@ -13,17 +13,17 @@ import asyncio
 import contextlib
 import errno
 import os
-from collections.abc import Awaitable
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 from fuseclient.cache.recent import Recent
 from fuseclient.errors import FsError
 from fuseclient.files.open_files import flags_of
 from fuseclient.passthrough.copies import FILE_BYTES_MIN
+from fuseclient.tasks import result_of
 from protos.lease_times import TRUSTED_S
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Sequence
+    from collections.abc import Awaitable, Callable, Sequence
 
     from fuseclient.cache.attr import Attr
     from fuseclient.filesystem import FileSystem
@@ -77,7 +77,7 @@ class PassthroughCalls:
     # open and close
 
     async def _open(self, ino: int, flags: int, caller: Caller) -> Opened:
-        return await self._with_backing(ino, flags, await _result(self._plain["open"](ino, flags, caller)))
+        return await self._with_backing(ino, flags, await result_of(self._plain["open"](ino, flags, caller)))
 
     async def _create(self, parent: int, name: bytes, mode: int, umask: int, flags: int, caller: Caller) -> tuple[Attr, Opened]:
         attr, opened = await self._plain["create"](parent, name, mode, umask, flags, caller)
@@ -140,7 +140,7 @@ class PassthroughCalls:
         """Only the copy has what was written through mappings."""
         if await copy.caught_up():
             return [await copy.read(offset, size)]
-        found: Sequence[Buffer] = await _result(self._plain["read"](copy.ino, fh, offset, size))
+        found: Sequence[Buffer] = await result_of(self._plain["read"](copy.ino, fh, offset, size))
         return found
 
     def _write(self, ino: int, fh: int, offset: int, data: memoryview, kill_priv: bool) -> Any:
@@ -158,7 +158,7 @@ class PassthroughCalls:
 
     async def _written(self, copy: Copy, fh: int, start: int, size: int, writing: int | Awaitable[int]) -> int:
         try:
-            count = await _result(writing)
+            count = await result_of(writing)
         finally:  # the data path may have taken the data before an error
             end = self._size(copy.ino) if flags_of(fh) & os.O_APPEND else start + size
             copy.written(max(min(start, end - size), 0), end)
@@ -179,7 +179,7 @@ class PassthroughCalls:
         return call
 
     async def _changed(self, ino: int, changing: T | Awaitable[T]) -> T:
-        result = await _result(changing)
+        result = await result_of(changing)
         await self._shown(ino)
         return result
 
@@ -197,7 +197,7 @@ class PassthroughCalls:
             try:
                 await self._write_back(ino)
             finally:  # a flush also releases locks
-                await _result(self._plain[name](ino, *arguments))
+                await result_of(self._plain[name](ino, *arguments))
 
         def call(ino: int, fh: int, last: Any) -> Any:
             is_concerned = ino in self._in_use and (flags_of(fh) & os.O_ACCMODE or name == "fsync")
@@ -216,7 +216,7 @@ class PassthroughCalls:
     async def _lock_copy(self, ino: int, fh: int, lock: LockRange, *, wait: bool) -> None:
         with contextlib.suppress(FsError):  # the next fsync reports it
             await self._write_back(ino)
-        await _result(self._plain["setlk"](ino, fh, lock, wait=wait))
+        await result_of(self._plain["setlk"](ino, fh, lock, wait=wait))
         with contextlib.suppress(asyncio.CancelledError):  # a signal must not hide that the program has the lock
             await self._shown(ino)
 
@@ -230,7 +230,7 @@ class PassthroughCalls:
         return call
 
     async def _described(self, found: Attr | Awaitable[Attr | None] | None) -> Attr | None:
-        attr = await found if isinstance(found, Awaitable) else found
+        attr = await result_of(found)
         copy = None if attr is None else self._in_use.get(attr.ino)
         if copy is not None and not copy.is_current:
             await asyncio.wait([copy.follow()], timeout=_ATTRIBUTES_S)
@@ -242,7 +242,7 @@ class PassthroughCalls:
 
     async def _listed(self, found: Sequence[DirItem] | Awaitable[Sequence[DirItem]]) -> list[DirItem]:
         """Leave out the attributes that may have to wait. A program that needs them causes a lookup."""
-        items = await found if isinstance(found, Awaitable) else found
+        items = await result_of(found)
         return [item._replace(attr=None) if item.ino in self._in_use else item for item in items]
 
     # changes elsewhere
@@ -261,9 +261,5 @@ class PassthroughCalls:
             copy.follow()
 
 
-async def _result(found: T | Awaitable[T]) -> T:
-    return await found if isinstance(found, Awaitable) else found
-
-
 async def _both(rounds: list[asyncio.Future[bool]], cleared: Awaitable[None] | None) -> None:
-    await asyncio.gather(asyncio.wait(rounds, timeout=ACKNOWLEDGE_S), _result(cleared))
+    await asyncio.gather(asyncio.wait(rounds, timeout=ACKNOWLEDGE_S), result_of(cleared))

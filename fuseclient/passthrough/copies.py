@@ -25,6 +25,7 @@ from fuseclient.passthrough.copy import Copy
 from fuseclient.passthrough.copy_file import CopyFile
 from fuseclient.passthrough.handles import KernelHandles
 from fuseclient.passthrough.records import CHANGING, CopyRecord
+from fuseclient.tasks import cancel_all
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -120,10 +121,7 @@ class Copies:
     async def close(self) -> bool:
         """The mount has ended. Returns whether all changes of mappings could be stored."""
         stored = [await copy.write_back(lambda: True) for copy in list(self.in_use.values())]
-        tasks = list(self._parts.tasks)
-        for task in tasks:
-            task.cancel()
-        await asyncio.gather(*tasks, return_exceptions=True)
+        await cancel_all(self._parts.tasks)
         await asyncio.to_thread(self._parts.threads.shutdown)  # before any descriptor is closed
         for copy in self.table.values():
             copy.rest()

@@ -14,7 +14,6 @@ from __future__ import annotations
 import asyncio
 import contextvars
 import errno
-from collections.abc import Awaitable
 from dataclasses import dataclass, field
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final, TypeVar
@@ -25,6 +24,7 @@ from fuseclient.cache.attr import data_version_of
 from fuseclient.errors import FsError
 from fuseclient.passthrough.layout import Layout, Range, differences, merged, read_layout
 from fuseclient.passthrough.records import CHANGING
+from fuseclient.tasks import result_of
 from protos import meta_pb2 as pb
 
 if TYPE_CHECKING:
@@ -266,8 +266,7 @@ class Copy:
 
     async def _read(self, start: int, end: int) -> list[Any]:
         self._require_open()
-        found = self._file.data.read(start, end - start)
-        return list(await found if isinstance(found, Awaitable) else found)
+        return list(await result_of(self._file.data.read(start, end - start)))
 
     def _still_has(self, layout: Layout) -> bool:
         """Whether the data path reads that layout. During a truncation on this mount it has the new size already."""
@@ -331,8 +330,7 @@ class Copy:
                 self._unstored = merged([*self._unstored, (base, base + len(data))])
                 self.note(digest=CHANGING)
                 wanted = len(data)
-                count = self._parts.io.write(self.ino, self._fh, base, data, True)
-                if (await count if isinstance(count, Awaitable) else count) < wanted:
+                if await result_of(self._parts.io.write(self.ino, self._fh, base, data, True)) < wanted:
                     raise FsError(errno.EDQUOT)
                 self.local.accept(base, segment)
 

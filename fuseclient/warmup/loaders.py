@@ -8,6 +8,7 @@ import math
 from typing import TYPE_CHECKING, Final
 
 from fuseclient.errors import FsError
+from fuseclient.tasks import cancel_all
 from fuseclient.warmup.requests import NO_ROOM, NOT_IN_GROUP, RELAYED
 
 if TYPE_CHECKING:
@@ -69,10 +70,7 @@ class Loader(abc.ABC):
         return self._loading.get(ref)
 
     async def close(self) -> None:
-        tasks = list(self._loading.values())
-        for task in tasks:
-            task.cancel()
-        await asyncio.gather(*tasks, return_exceptions=True)
+        await cancel_all(self._loading.values())
 
     def _refused(self) -> None:
         self._full_until_s = self._clock.time() + _FULL_S

@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, Final
 from fuseclient.data.slices import CHUNK_BYTES
 from fuseclient.errors import FsError
 from fuseclient.objects.object_store import ObjectMissing
+from fuseclient.tasks import cancel_all
 from fuseclient.warmup.pins import PINNED_SHARE
 
 if TYPE_CHECKING:
@@ -69,10 +70,8 @@ class ModelPrefetch:
             reading.task.cancel()
 
     async def close(self) -> None:
-        tasks = [one.task for one in self._open.values() if one.task is not None]
-        for ino in list(self._open):
-            self.closed(ino)
-        await asyncio.gather(*tasks, return_exceptions=True)
+        readings, self._open = self._open, {}
+        await cancel_all(one.task for one in readings.values())
 
     async def _load(self, ino: int, size: int, reading: _Reading) -> None:
         with contextlib.suppress(FsError, ObjectMissing):  # the reader gets its own error

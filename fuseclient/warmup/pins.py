@@ -25,12 +25,12 @@ if TYPE_CHECKING:
 
 #: Of the cache's size. The rest stays for other data.
 PINNED_SHARE: Final = 0.9
-_OWNER: Final = re.compile(r"(\d{1,19})_(\d{1,19})_(\d{1,9})", re.ASCII)
+_PIN_NAME: Final = re.compile(r"(\d{1,19})_(\d{1,19})_(\d{1,9})", re.ASCII)
 
 
-class Owner(NamedTuple):
+class FileChunk(NamedTuple):
     ino: int
-    chunk: int
+    number: int
 
 
 class Pins:
@@ -42,10 +42,10 @@ class Pins:
         self._lock = threading.Lock()
         self._bytes: int | None = None  # of all volumes; None: count them again
 
-    def has(self, key: str, owner: Owner) -> bool:
-        return os.path.exists(self._path(key, owner))
+    def has(self, key: str, chunk: FileChunk) -> bool:
+        return os.path.exists(self._path(key, chunk))
 
-    def add(self, key: str, owner: Owner) -> None:
+    def add(self, key: str, chunk: FileChunk) -> None:
         """Pin a block, which need not be cached yet. TOO_MANY_PINS if that exceeds the share of pins."""
         with self._lock:
             if not os.path.isdir(directory := f"{self._cache.pins}/{key}"):
@@ -57,14 +57,14 @@ class Pins:
                 os.makedirs(os.path.dirname(self._cache.pins), mode=0o700, exist_ok=True)
                 os.makedirs(directory, exist_ok=True)
                 self._bytes += size
-            os.close(os.open(self._path(key, owner), os.O_WRONLY | os.O_CREAT | os.O_NOFOLLOW | os.O_CLOEXEC, 0o600))
+            os.close(os.open(self._path(key, chunk), os.O_WRONLY | os.O_CREAT | os.O_NOFOLLOW | os.O_CLOEXEC, 0o600))
 
-    def remove(self, key: str, owner: Owner) -> bool:
-        """Remove the owner's pin, whichever mount has set it. Returns whether the block has no pins now."""
+    def remove(self, key: str, chunk: FileChunk) -> bool:
+        """Remove the chunk's pin, whichever mount has set it. Returns whether the block has no pins now."""
         directory = f"{self._cache.pins}/{key}"
         with self._lock, contextlib.suppress(FileNotFoundError):
             names = os.listdir(directory)
-            own = [name for name in names if name.endswith(f"_{owner.ino}_{owner.chunk}")]
+            own = [name for name in names if name.endswith(f"_{chunk.ino}_{chunk.number}")]
             for name in own:
                 os.unlink(f"{directory}/{name}")
             if len(own) < len(names):
@@ -73,19 +73,20 @@ class Pins:
             self._bytes = None
         return True
 
-    def by_owner(self) -> dict[Owner, list[str]]:
+    def by_chunk(self) -> dict[FileChunk, list[str]]:
         """The pins of mounts with this root."""
         self._bytes = None
-        found: dict[Owner, list[str]] = {}
+        found: dict[FileChunk, list[str]] = {}
         for directory, _ in _pinned(self._cache.pins):
             with contextlib.suppress(FileNotFoundError):
-                for name in filter(None, map(_OWNER.fullmatch, os.listdir(directory))):
+                for name in filter(None, map(_PIN_NAME.fullmatch, os.listdir(directory))):
                     if int(name[1]) == self._root:
-                        found.setdefault(Owner(int(name[2]), int(name[3])), []).append(directory[len(self._cache.pins) + 1 :])
+                        key = directory.removeprefix(f"{self._cache.pins}/")
+                        found.setdefault(FileChunk(int(name[2]), int(name[3])), []).append(key)
         return found
 
-    def _path(self, key: str, owner: Owner) -> str:
-        return f"{self._cache.pins}/{key}/{self._root}_{owner.ino}_{owner.chunk}"
+    def _path(self, key: str, chunk: FileChunk) -> str:
+        return f"{self._cache.pins}/{key}/{self._root}_{chunk.ino}_{chunk.number}"
 
 
 def _pinned(top: str) -> Iterator[tuple[str, int]]:

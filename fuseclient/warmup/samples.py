@@ -24,6 +24,7 @@ from fuseclient.cache.attr import parse, size_of
 from fuseclient.cache.recent import Recent
 from fuseclient.errors import FsError
 from fuseclient.files.listings import page_request
+from fuseclient.tasks import cancel_all
 
 if TYPE_CHECKING:
     from fuseclient.clock import Clock
@@ -119,9 +120,7 @@ class SamplePrefetch:
                 self._task = asyncio.create_task(self._work())
 
     async def close(self) -> None:
-        if self._task is not None:
-            self._task.cancel()
-            await asyncio.gather(self._task, return_exceptions=True)
+        await cancel_all([self._task])
 
     @property
     def _is_wanted(self) -> bool:

@@ -71,19 +71,20 @@ async def warming(files: FileSystem, data: StoreDataPath, *, wants_cache: bool, 
     (service, source, cache, settings), clock = data.for_warming(), LoopClock()
     blocks, answers = Blocks(service, source, settings), _Requests(files, wants_cache=wants_cache)
     async with contextlib.AsyncExitStack() as stack:
-        owners = None
+        group_prefetch = None
         if data.group is not None:
             group = GroupLoader(data.group, 0 if cache is None else cache.limit_bytes, settings, clock)
             stack.push_async_callback(group.close)
             answers.group = GroupWarmer(blocks, group)
-            owners = group if data.group.settings.weight else None  # such a member keeps no copies of other members' blocks
+            if data.group.settings.weight:  # such a member keeps no copies of other members' blocks
+                group_prefetch = group
         if cache is not None:
             disk = DiskLoader(cache, source, settings, clock)
             stack.push_async_callback(disk.close)
             answers.disk = DiskWarmer(blocks, disk, files.root)
             stack.callback(asyncio.create_task(answers.disk.keep_sweeping(clock)).cancel)
             if learns:
-                data.observer = learning = Learning(files.known.meta, blocks, owners or disk, cache, settings, clock)
+                data.observer = learning = Learning(files.known.meta, blocks, group_prefetch or disk, cache, settings, clock)
                 stack.push_async_callback(learning.close)
         files.getxattr = answers.getxattr
         yield

@@ -13,7 +13,7 @@ import structlog
 from fuseclient.data.slices import CHUNK_BYTES
 from fuseclient.errors import FsError
 from fuseclient.objects.object_store import ObjectMissing, ObjectStoreError
-from fuseclient.warmup.pins import Owner, Pins
+from fuseclient.warmup.pins import FileChunk, Pins
 from fuseclient.warmup.requests import PIECE_BYTES, STORE_AWAY, TOO_MANY_PINS, Action, Answer
 
 if TYPE_CHECKING:
@@ -111,33 +111,33 @@ class DiskWarmer(_Warmer):
 
     async def _sweep(self) -> None:
         try:
-            for owner, keys in (await asyncio.to_thread(self._pins.by_owner)).items():
+            for chunk, keys in (await asyncio.to_thread(self._pins.by_chunk)).items():
                 with contextlib.suppress(FsError):  # the pins stay while the answer is not certain
-                    for key in set(keys) - await self._keys_of(owner):
-                        await asyncio.to_thread(self._release, key, owner)
+                    for key in set(keys) - await self._keys_of(chunk):
+                        await asyncio.to_thread(self._release, key, chunk)
         except OSError as error:
             _log.warning("cannot remove outdated pins", directory=self._cache.pins, error=str(error))
 
-    async def _keys_of(self, owner: Owner) -> set[str]:
+    async def _keys_of(self, chunk: FileChunk) -> set[str]:
         try:
-            return {one.key for one in await self._blocks.of(owner.ino, owner.chunk * CHUNK_BYTES)}
+            return {one.key for one in await self._blocks.of(chunk.ino, chunk.number * CHUNK_BYTES)}
         except FsError as error:
             if error.errno != errno.ENOENT:
                 raise
             return set()
 
-    def _release(self, key: str, owner: Owner) -> None:
-        if self._pins.remove(key, owner):
+    def _release(self, key: str, chunk: FileChunk) -> None:
+        if self._pins.remove(key, chunk):
             self._cache.remove(key)
 
     async def _check(self, blocks: list[Block]) -> Answer:
-        pinned = _bytes([one for one in blocks if self._pins.has(one.key, _owner(one))])
+        pinned = _bytes([one for one in blocks if self._pins.has(one.key, _chunk_of(one))])
         return (await super()._check(blocks))._replace(pinned=pinned, evictions=self._cache.evictions)
 
     async def _pin(self, blocks: list[Block]) -> Answer:
         def pin() -> None:
             for one in blocks:
-                self._pins.add(one.key, _owner(one))
+                self._pins.add(one.key, _chunk_of(one))
 
         try:
             await asyncio.to_thread(pin)
@@ -151,12 +151,12 @@ class DiskWarmer(_Warmer):
     async def _remove(self, blocks: list[Block]) -> None:
         await asyncio.to_thread(self._cache.settle)
         for one in blocks:
-            await asyncio.to_thread(self._release, one.key, _owner(one))
+            await asyncio.to_thread(self._release, one.key, _chunk_of(one))
 
 
 def _bytes(blocks: list[Block]) -> int:
     return sum(one.length for one in blocks)
 
 
-def _owner(block: Block) -> Owner:
-    return Owner(block.place.ino, block.place.offset // CHUNK_BYTES)
+def _chunk_of(block: Block) -> FileChunk:
+    return FileChunk(block.place.ino, block.place.offset // CHUNK_BYTES)
