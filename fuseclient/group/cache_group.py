@@ -162,8 +162,7 @@ class CacheGroup:
             if data is None:
                 break
             try:
-                is_small = len(data) <= SMALL_BYTES
-                found = verified(data) if is_small else await self._loop.run_in_executor(self._threads, verified, data)
+                found = await self._verify(data, verified)
             except BlockCorrupt as error:
                 self.receiving.drop(request.ref)
                 if request.op != Op.FRESH:
@@ -176,6 +175,12 @@ class CacheGroup:
             return data, found
         self.misses += 1
         return None
+
+    async def _verify(self, data: Buffer, verified: Callable[[Buffer], T]) -> T:
+        if len(data) <= SMALL_BYTES:
+            with contextlib.suppress(FsError):  # the key is new, and only a thread may read it
+                return verified(data)
+        return await self._loop.run_in_executor(self._threads, verified, data)
 
     def owner(self, ref: BlockRef) -> Member | None:
         """None if the group has no member with a weight that is not avoided."""

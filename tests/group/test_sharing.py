@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import json
 from dataclasses import replace
 from typing import Any
 
@@ -20,10 +21,12 @@ from fuseclient.group.relay import FANOUT
 from fuseclient.objects.block import SEGMENT_BYTES
 from fuseclient.objects.compression import Compression
 from fuseclient.session.meta_client import MetaClient
+from fuseclient.volume_settings import VolumeSettings
 from fuseclient.volume_url import VolumeUrl
 from tests.group.group_scene import BLOCK, PATIENT, Scene, forever, impatient, intercept
 from tests.metaserver.mirrored import copied, equal
 from tests.metaserver.stream_peer import serving
+from tests.sealing.test_keys import changed, keyring_of
 from tests.waiting import until
 
 PLACE = Place(1, 0)
@@ -52,6 +55,22 @@ async def test_an_owner_without_a_key_serves_ranges_of_any_object(scene: Scene, 
         await scene.at_rest()
     assert await scene.reads(reader, ref)
     assert owner.fetched_bytes == scene.files(ref)[0].stat().st_size
+
+
+@pytest.mark.parametrize("is_ranged", [False, True], ids=["a small block", "a range"])
+async def test_a_small_read_finds_a_data_key_that_was_added_after_the_mount_began(scene: Scene, is_ranged: bool) -> None:
+    _, reader = await scene.group(1, 0)
+    first = changed({"uuid": scene.objects.uuid}, [KEY], 1)
+    rotated = changed(first, [KEY], 2)
+    keyring = keyring_of(first, KEY)
+    keyring.follow(VolumeSettings.parse(json.dumps(rotated)))
+    reader.codec.data_key = keyring.codec.data_key
+    *_, new_key = keyring_of(rotated, KEY).data_keys.values()
+    ref = scene.stored(BLOCK if is_ranged else 9000, 0, b"", Compression.NONE, new_key)
+    if is_ranged:
+        assert await reader.read(ref, None, 0, 1) == [scene.payloads[ref][:SEGMENT_BYTES]]
+    else:
+        assert await scene.reads(reader, ref)
 
 
 async def test_members_pass_on_a_block_while_they_receive_it(scene: Scene, monkeypatch: pytest.MonkeyPatch) -> None:
