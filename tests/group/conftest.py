@@ -16,5 +16,7 @@ if TYPE_CHECKING:
 @pytest.fixture
 async def scene(home: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Scene]:
     monkeypatch.setattr("fuseclient.group.relay.LINGER_S", 0)
+    for name in ("PAUSE_S", "UNFIT_PAUSE_S"):  # no ping comes between a failure and the test's look at it
+        monkeypatch.setattr(f"fuseclient.group.peers.{name}", 300)
     async with staged(home) as made:
         yield made

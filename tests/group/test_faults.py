@@ -144,11 +144,7 @@ FAULTS: dict[str, tuple[Any, dict[str, float]]] = {
 }
 
 
-async def test_a_faulty_member_costs_one_failure_and_the_next_one_stands_in(
-    scene: Scene, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr("fuseclient.group.peers.PAUSE_S", 300)
-    monkeypatch.setattr("fuseclient.group.peers.UNFIT_PAUSE_S", 300)
+async def test_a_faulty_member_costs_one_failure_and_the_next_one_stands_in(scene: Scene) -> None:
     faulty, stand_in = await scene.group(1_000_000, 1)
     impatient(stand_in, peek_s=0.05)
     refs = [ref for ref in (scene.stored() for _ in range(4)) if getattr(faulty.owner(ref), "weight", 0) > 1]

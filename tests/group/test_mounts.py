@@ -74,7 +74,8 @@ def test_a_written_file_is_read_without_the_store_and_no_fault_reaches_a_program
             assert re.search(r"\bg +test +4\b", cluster.keelfs("status", cluster.address).stdout)
             (writer / "model").write_bytes(DATA)
             cluster.unmount("writer")
-            stored = cluster.objects(f"*_{BLOCK}")
+            stored = cluster.objects("[0-9]*_*_*")  # a flush by the timer leaves shorter blocks
+            assert len(stored) >= BLOCKS
             assert sorted(path.name for path in cached(cluster)) == sorted(path.name for path in stored)
             for path in stored:
                 path.rename(f"{path}.away")
@@ -86,6 +87,7 @@ def test_a_written_file_is_read_without_the_store_and_no_fault_reaches_a_program
                 path.write_bytes(bytes([(intact := path.read_bytes())[0] ^ 1]) + intact[1:])
             check(reader / "model", 1)
             hasty = cluster.mount("hasty", *READER, "--group-timeout", "200ms")
+            wait_for(lambda: "the cache group has changed" in cluster.log("hasty"), "the list of members")
             one.tell(signal.SIGSTOP)
             check(hasty / "model", 2)
             assert "avoiding a member" in cluster.log("hasty")

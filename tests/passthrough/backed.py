@@ -54,7 +54,9 @@ def open_backed(mountpoint: Path, path: Path) -> int:
             os.close(fd)
         return bool(found)
 
-    path.read_bytes()
+    with path.open("rb") as file:
+        os.posix_fadvise(file.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)  # the mount counts only the reads that reach it
+        file.read()
     wait_for(try_once, "the file to get a copy", every_s=0.02)
     return found[0]
 

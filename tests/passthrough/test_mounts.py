@@ -139,9 +139,11 @@ def test_a_change_of_a_closed_file_ends_its_copy_and_other_changes_do_not(model:
 
 
 def test_a_file_that_is_open_without_its_copy_opens_again(model: Model):
-    os.close(open_backed(model.mount.path, model.here))
+    os.getxattr(model.here, name_of(Action.FINISH, 0))  # makes the copy without a handle whose RELEASE could come late
+    assert str(model.here.stat().st_ino) in copies_of(model.mount.path)
     writer = model.open(os.O_RDWR)
     reader = model.open(os.O_RDONLY)
+    assert not is_backed(model.mount.path, reader)
     os.pwrite(writer, b"new", 0)
     assert os.pread(reader, 3, 0) == b"new"
 
@@ -248,10 +250,10 @@ def test_an_encrypted_volume_gets_no_copies(cluster, home):
     url, key = cluster.url_of("secret"), home / "key"
     cluster.keelfs("key", "create", key)
     cluster.keelfs("format", url, "--store", cluster.store, "--key-file", key)
+    (cluster.mount("writer", "--key-file", key, url=url) / "model").write_bytes(bytes(SIZE))
+    cluster.unmount("writer")  # a file that is being written would get no copy on any volume
     secret = cluster.mount("secret", "--passthrough", "1G", "--key-file", key, url=url)
-    (secret / "model").write_bytes(bytes(SIZE))
-    for _ in range(3):  # the first request may overtake the writer's RELEASE
-        os.getxattr(secret / "model", name_of(Action.FINISH, 0))
+    os.getxattr(secret / "model", name_of(Action.FINISH, 0))
     assert copies_of(secret) == set()
     cluster.unmount("secret")
 

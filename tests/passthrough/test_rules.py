@@ -92,7 +92,8 @@ def test_only_the_directories_of_dead_mounts_are_removed(home):
     frozen.remove()
 
 
-def test_the_broker_registers_only_new_files_that_the_mount_may_write(home):
+def test_the_broker_registers_only_new_files_that_the_mount_may_write(home, monkeypatch):
+    monkeypatch.setattr("fuseclient.passthrough.broker._REQUEST_S", 60)
     registrar, client = mock.Mock(**{"register.return_value": 5}), BrokerClient(home)
     (home / "new").touch()
     (home / "old").write_bytes(b"x")

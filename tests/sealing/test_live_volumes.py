@@ -231,7 +231,7 @@ def test_a_volume_is_encrypted_later_and_gets_new_keys_while_it_is_mounted(serve
     assert {name: (loaded / name).read_bytes() for name in files} == files
     server.unmount("loaded")
     server.keelfs("fsck", "--deep", server.url_of("loaded"), *key)
-    assert not any(MARKER in path.read_bytes() for path in server.objects("*_0_60000"))
+    assert {MARKER in path.read_bytes() for path in server.objects("*_0_60000")} == {False}
 
 
 @pytest.mark.soak
