@@ -24,7 +24,7 @@ REAL: Final = (
     "fuse/",
     "integration/",
     "pairs/",
-    "group/test_mounts",
+    "group/test_group_mounts",
     "takeover/",
     "passthrough/test_mounts",
     "csi/test_node_calls",

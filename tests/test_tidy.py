@@ -160,6 +160,12 @@ def test_each_package_has_one_base_for_its_exceptions() -> None:
     assert {name for name in roots if not name.startswith("_")} == BASES
 
 
+def test_no_two_test_files_have_one_name() -> None:
+    """pytest cannot collect both in one run. `make test` would not notice, because it runs the folders apart."""
+    names = [path.name for path in (ROOT / "tests").rglob("test_*.py")]
+    assert {name for name in names if names.count(name) > 1} == set()
+
+
 def test_nothing_names_a_private_machine() -> None:
     """Files that are committed speak of the project alone."""
     forbidden = ("/work/" + "main", "/work/" + "shared", "pythonhosted" + ".org", "pypi" + ".org/simple")
