@@ -3,6 +3,7 @@
 Rules
  - Members serve each other's reads, so only sessions that may trust each other are in one group (`_scope`).
  - A member joins on each stream. It is removed with its session, or GRACE_S after its stream has ended.
+ - Only its own session replaces the entry of a connected member. A member without an entry would hear of no revocation.
  - Members send no heartbeats. A change is encoded once, and large groups collect their changes before they are sent.
  - A digest names a list of members. A member that brings the right one to a new leader gets nothing. While the others return,
    for SETTLING_S, it keeps its old list, so that a failover moves no blocks.
@@ -64,11 +65,8 @@ class _Member:
     stream: Stream
     entry: pb.GroupMember
     known: int  # the digest of the list that it has; 0: none
+    digest: bytes  # of its entry
     ended_s: float | None = None  # when its stream was first seen ended
-
-    @property
-    def digest(self) -> int:
-        return int.from_bytes(hashlib.blake2b(self.entry.SerializeToString(), digest_size=8).digest())
 
 
 @dataclass(slots=True, eq=False)
@@ -76,9 +74,8 @@ class _Group:
     name: str
     scope: Hashable
     members: dict[bytes, _Member] = field(default_factory=dict)  # by key
-    digest: int = 0  # of all members, by exclusive or
     announced: int = 0  # the digest at the last announcement
-    changed: set[bytes] = field(default_factory=set)  # keys, since then
+    changed: dict[bytes, bool] = field(default_factory=dict)  # keys since then, and whether that announcement had them
     quiet_until_s: float = 0.0
     timer: asyncio.TimerHandle | None = None
 
@@ -98,12 +95,16 @@ class CacheGroups:
         entry, scope = _checked(m), _scope(permit)
         self.drop_session(stream.session)
         group = self._groups.setdefault((m.name, scope), _Group(m.name, scope))
-        if (former := group.members.get(entry.key)) is not None:  # its session has expired
-            self._remove(former)
+        if (former := group.members.get(entry.key)) is not None:
+            if former.stream.ending is None:
+                raise FsError(errno.EEXIST, f"another member of the cache group {m.name} has this key")
+            self._remove(former)  # its session has expired
         if len(group.members) >= MEMBERS_MAX:
             raise FsError(errno.EUSERS, f"the cache group {m.name} has {MEMBERS_MAX} members already")
-        member = group.members[entry.key] = self._members[stream.session] = _Member(group, stream, entry, m.known)
-        self._note_change(member)
+        digest = hashlib.blake2b(entry.SerializeToString(), digest_size=16).digest()
+        group.members[entry.key] = self._members[stream.session] = _Member(group, stream, entry, m.known, digest)
+        group.changed.setdefault(entry.key, False)
+        self._announce_soon(group)
 
     def drop_session(self, session: int) -> None:
         if (member := self._members.get(session)) is not None:
@@ -133,13 +134,10 @@ class CacheGroups:
                 group.timer.cancel()
 
     def _remove(self, member: _Member) -> None:
-        del self._members[member.stream.session], member.group.members[member.entry.key]
-        self._note_change(member)
-
-    def _note_change(self, member: _Member) -> None:
-        group = member.group
-        group.digest ^= member.digest
-        group.changed.add(member.entry.key)
+        group, key = member.group, member.entry.key
+        del self._members[member.stream.session], group.members[key]
+        if not group.changed.setdefault(key, True):  # otherwise one session could fill each announcement with keys
+            del group.changed[key]
         self._announce_soon(group)
 
     def _announce_soon(self, group: _Group) -> None:
@@ -149,16 +147,16 @@ class CacheGroups:
 
     def _announce(self, group: _Group) -> None:
         """Send the changes to members that have the last list, and the whole list to the others."""
-        members, digest, whole = group.members, group.digest, b""
+        members, digest, whole = group.members, _digest(group), b""
         joined = [members[key].entry for key in group.changed if key in members]
-        changes = pb.GroupChange(joined=joined, left=group.changed - members.keys(), digest=digest).SerializeToString()
+        changes = pb.GroupChange(joined=joined, left=group.changed.keys() - members.keys(), digest=digest).SerializeToString()
         for member in members.values():
             if member.known == digest or member.stream.ending is not None:
                 continue
             if member.known and member.known == group.announced:
                 _tell(member, changes, digest)
             elif self._is_settled or not member.known:
-                whole = whole or _whole(group)
+                whole = whole or _whole(group, digest)
                 _tell(member, whole, digest)
         group.announced, group.timer = digest, None
         group.changed.clear()
@@ -167,9 +165,15 @@ class CacheGroups:
             del self._groups[group.name, group.scope]
 
 
-def _whole(group: _Group) -> bytes:
+def _digest(group: _Group) -> int:
+    """Not a sum or an exclusive or: an attacker could choose entries that cancel out, and nobody would hear that they left."""
+    digests = sorted([member.digest for member in group.members.values()])
+    return int.from_bytes(hashlib.blake2b(b"".join(digests), digest_size=8).digest())
+
+
+def _whole(group: _Group, digest: int) -> bytes:
     entries = [member.entry for member in group.members.values()]
-    return pb.GroupChange(whole=True, joined=entries, digest=group.digest).SerializeToString()
+    return pb.GroupChange(whole=True, joined=entries, digest=digest).SerializeToString()
 
 
 def _tell(member: _Member, change: bytes, digest: int) -> None:

@@ -94,6 +94,55 @@ async def test_a_member_outlasts_its_stream_only_briefly() -> None:
     assert [list(change.left) for change in told(witness)] == [[entry(2).key]]
 
 
+async def test_a_member_cannot_take_the_key_of_another_to_hide_its_own_revocation() -> None:
+    leader = Leader()
+    victim, _ = leader.join(1), leader.join(2)
+    await leader.announce()
+    told(victim)
+    with pytest.raises(FsError, match="has this key"):
+        leader.join(3, member=entry(1))
+    leader.groups.drop_session(2)
+    await leader.announce()
+    assert [list(change.left) for change in told(victim)] == [[entry(2).key]]
+    victim.end(GONE)
+    leader.join(3, member=entry(1))  # the same process with a new session
+    assert (leader.groups.of_session(1), leader.groups.of_session(3)) == (("", 0), ("g", 1))
+
+
+async def test_members_hear_of_a_revocation_even_if_the_digests_of_its_entries_cancel_out() -> None:
+    leader = Leader()
+    victim = leader.join(0)
+    await leader.announce()
+    digest = told(victim)[0].digest
+    basis: dict[int, tuple[int, set[int]]] = {}  # Gaussian elimination, over what each entry changes in the digest
+    for number in range(1, 66):
+        leader.join(number)
+        await leader.announce()
+        before, digest = digest, told(victim)[0].digest
+        rest, chosen = before ^ digest, {number}
+        while rest.bit_length() in basis:
+            other, others = basis[rest.bit_length()]
+            rest, chosen = rest ^ other, chosen ^ others
+        if not rest:
+            break
+        basis[rest.bit_length()] = rest, chosen
+    for number in chosen:
+        leader.groups.drop_session(number)
+    await leader.announce()
+    assert [set(change.left) for change in told(victim)] == [{entry(number).key for number in chosen}]
+
+
+async def test_a_session_that_keeps_changing_its_key_does_not_inflate_announcements() -> None:
+    leader = Leader()
+    witness, _ = leader.join(0), leader.join(1)
+    await leader.announce()
+    told(witness)
+    for number in range(2, 100):
+        leader.join(1, member=entry(number))
+    await leader.announce()
+    assert [(list(change.joined), list(change.left)) for change in told(witness)] == [([entry(99)], [entry(1).key])]
+
+
 READER: dict[str, Any] = {"mode": Mode.READ_ONLY}
 USER: dict[str, Any] = {"users": (1,), "groups": (1,)}
 
