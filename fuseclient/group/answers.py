@@ -8,6 +8,7 @@ count against it.
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import os
 from concurrent.futures import ThreadPoolExecutor
 from typing import TYPE_CHECKING, Final, TypeVar
@@ -22,7 +23,7 @@ from fuseclient.objects.block import BlockCorrupt
 from fuseclient.objects.layout import ORIGIN_SHIFT
 
 if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable
+    from collections.abc import Awaitable, Callable, Iterator
 
     from fuseclient.data.block_cache import BlockCache
     from fuseclient.data.memory import BlockRef
@@ -39,6 +40,7 @@ if TYPE_CHECKING:
     Get = Callable[[int, int], Buffer]
 
 _DISK_THREADS: Final = 16
+_SENDING_BYTES_MAX: Final = 256 << 20  # in memory; members that do not read their answers would take all of it
 _DRAIN_S: Final = 0.02  # a copy still takes the network after the socket's buffer has accepted it
 _WAVE_S: Final = 1.0  # older relays may have dropped the block
 
@@ -93,6 +95,7 @@ class Answers:
         self._loop = asyncio.get_running_loop()
         self._threads = ThreadPoolExecutor(_DISK_THREADS, thread_name_prefix="group-disk")
         self._waves: dict[BlockRef, Wave] = {}
+        self._sending_bytes = 0
         self._as_owner: dict[int, Callable[[Holdings, Channel, bytes, Request], Awaitable[None]]] = {
             Op.FETCH: self._fetch,
             **dict.fromkeys((Op.DIRECT, Op.FRESH, Op.COPY), self._send),
@@ -158,7 +161,19 @@ class Answers:
                 load = holdings.load(ref, request.place)
         may_wait = load is not None and (op != Op.COPY or load.needs_no_member)
         data = await self._wait_for(channel, load.data) if load is not None and may_wait else None
-        await _send_parts(channel, None if data is None else parts_for(request, getter(data)))
+        with self._memory_for(request) as has_room:
+            await _send_parts(channel, parts_for(request, getter(data)) if data is not None and has_room else None)
+
+    @contextlib.contextmanager
+    def _memory_for(self, request: Request) -> Iterator[bool]:
+        """Whether there is room for the answer."""
+        size = request.segments * block.SEGMENT_BYTES or request.ref.size
+        size = size if self._sending_bytes + size <= _SENDING_BYTES_MAX else 0
+        self._sending_bytes += size
+        try:
+            yield size > 0
+        finally:
+            self._sending_bytes -= size
 
     async def _send_from_disk(self, cache: BlockCache, channel: Channel, request: Request) -> bool:
         """False: the block is not there, and nothing was sent."""
@@ -174,17 +189,20 @@ class Answers:
                 await channel.send(data_frame(size, size))
                 await channel.send_file(fd, size, self._threads)
                 return True
-            try:
-                parts = parts_for(request, _file_getter(fd, size, os.RWF_NOWAIT))
-            except OSError:
-                parts = await in_thread(self._threads, parts_for, request, _file_getter(fd, size, 0))
+            with self._memory_for(request) as has_room:
+                await _send_parts(channel, await self._read_parts(request, fd, size) if has_room else None)
+            return True
         except (BlockCorrupt, OSError):
             cache.drop(key)
             return False
         finally:
             os.close(fd)
-        await _send_parts(channel, parts)
-        return True
+
+    async def _read_parts(self, request: Request, fd: int, size: int) -> list[Buffer]:
+        try:
+            return parts_for(request, _file_getter(fd, size, os.RWF_NOWAIT))
+        except OSError:
+            return await in_thread(self._threads, parts_for, request, _file_getter(fd, size, 0))
 
     async def _relay(self, channel: Channel, ref: BlockRef) -> None:
         transfer, sent = self._receiving.get(ref), 0

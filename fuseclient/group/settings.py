@@ -57,8 +57,10 @@ def seed_of(cache_dir: Path, place: str) -> int:
     """The number that decides which blocks a member keeps. It stays the same for a cache directory and a `place`, such as a
     mountpoint, so that a member finds its blocks again after a restart."""
     path, token = cache_dir / _SEED_FILE, secrets.token_bytes(16)
-    with contextlib.suppress(OSError):  # without a cache directory any number will do
-        if not path.exists() or not path.stat().st_size:
-            path.write_bytes(token)
-        token = path.read_bytes()
+    with contextlib.suppress(OSError), contextlib.ExitStack() as stack:  # without a cache directory any number will do
+        fd = os.open(path, os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW, 0o600)  # other users may be able to write the directory
+        stack.callback(os.close, fd)
+        if not os.fstat(fd).st_size:
+            os.pwrite(fd, token, 0)
+        token = os.pread(fd, len(token), 0)
     return int.from_bytes(hashlib.blake2b(token + os.fsencode(place), digest_size=8).digest())

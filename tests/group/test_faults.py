@@ -6,6 +6,7 @@ import asyncio
 import os
 import random
 import secrets
+from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any
 
 from fuseclient.data.memory import BlockRef
@@ -283,3 +284,25 @@ async def test_no_request_of_a_member_harms_the_owner(scene: Scene, caplog: pyte
         assert not member.peers.avoided, request
     assert await scene.reads(member, good)
     assert not [record for record in caplog.records if record.name == "asyncio"]
+
+
+async def test_answers_that_nobody_reads_take_limited_memory(scene: Scene, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("fuseclient.group.answers._SENDING_BYTES_MAX", BLOCK)
+    owner, reader = await scene.group(1, 0)
+    ref, unread = scene.stored(), asyncio.Event()
+    assert await scene.reads(reader, ref)
+    await scene.at_rest()
+
+    async def stuck(*_: object) -> None:
+        unread.set()
+        await forever()
+
+    channel: Any = SimpleNamespace(send=stuck)
+    hostile = asyncio.create_task(owner.answers.answer(channel, b"", Request(Op.FETCH, ref, None, 0, 8)))
+    await unread.wait()
+    assert await reader.read(ref, None, 0, 1) is None
+    assert not await scene.reads(reader, scene.stored())
+    hostile.cancel()
+    await asyncio.wait([hostile])
+    assert await reader.read(ref, None, 0, 1)
+    assert not reader.peers.avoided

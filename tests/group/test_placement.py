@@ -70,6 +70,12 @@ def test_a_member_has_the_same_seed_after_a_restart(tmp_path: Path) -> None:
     assert len({seed_of(tmp_path, "/a"), seed_of(tmp_path, "/b"), seed_of(tmp_path / "other", "/a")}) == 3
 
 
+def test_the_seed_is_not_written_through_a_symbolic_link(tmp_path: Path) -> None:
+    (tmp_path / "group-seed").symlink_to(tmp_path / "nologin")
+    seed_of(tmp_path, "/a")
+    assert not (tmp_path / "nologin").exists()
+
+
 def test_the_options() -> None:
     def given(name: str, weight: int | None, listen: str, cache_bytes: int, timeout_s: float = 2) -> GroupSettings | None:
         return GroupSettings.given(name, weight, listen, timeout_s, cache_bytes)
