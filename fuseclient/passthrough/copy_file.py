@@ -9,6 +9,7 @@ holds a digest of each segment as the mount wrote it, and a segment with another
 from __future__ import annotations
 
 import contextlib
+import errno
 import fcntl
 import hashlib
 import os
@@ -124,14 +125,24 @@ class CopyFile:
     # writes through mappings
 
     def expose(self) -> None:
-        """Reads the whole file."""
+        """Reads the whole file except its holes, which any writer can make terabytes long."""
         self._digests = os.open(self._digests_path, os.O_RDWR | os.O_CREAT | os.O_TRUNC, 0o600)
         try:
-            for base in range(0, self.size, SEGMENT_BYTES):
+            base = self._segment_with_data(0)
+            while base is not None:
                 self.accept(base, self.read(base, SEGMENT_BYTES))
+                base = self._segment_with_data(base + SEGMENT_BYTES)
         except OSError:
             self._close_digests()
             raise
+
+    def _segment_with_data(self, offset: int) -> int | None:
+        try:
+            return os.lseek(self._fd, offset, os.SEEK_DATA) // SEGMENT_BYTES * SEGMENT_BYTES
+        except OSError as error:
+            if error.errno != errno.ENXIO:
+                raise
+            return None
 
     def changed(self, offset: int, size: int) -> list[tuple[int, bytes]]:
         """The changed segments of a range, with their offsets. The range begins with a segment."""

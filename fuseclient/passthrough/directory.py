@@ -17,10 +17,11 @@ if TYPE_CHECKING:
     from pathlib import Path
 
 ABANDONED_S: Final = 600.0
+_NAME_BYTES: Final = 12
 
 
 def new_path(cache_dir: Path) -> Path:
-    return cache_dir.absolute() / "copies" / secrets.token_hex(12)
+    return cache_dir.absolute() / "copies" / secrets.token_hex(_NAME_BYTES)
 
 
 class CopyDirectory:
@@ -43,7 +44,7 @@ class CopyDirectory:
 
     def sweep(self, now_s: float) -> None:
         """Remove the directories of dead mounts. Blocks. `now_s`: since the epoch."""
-        for other in self.path.parent.glob("*"):
+        for other in self.path.parent.glob("[0-9a-f]" * 2 * _NAME_BYTES):  # "copies" may also be a directory of the user
             with contextlib.suppress(OSError), contextlib.ExitStack() as stack:
                 fd = os.open(other, os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW)
                 stack.callback(os.close, fd)

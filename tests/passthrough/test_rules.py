@@ -92,6 +92,26 @@ def test_only_the_directories_of_dead_mounts_are_removed(home):
     frozen.remove()
 
 
+def test_a_sweep_spares_the_directories_that_no_mount_has_made(home):
+    own, photos = CopyDirectory(new_path(home)), home / "copies" / "photos"
+    photos.mkdir(parents=True)
+    own.sweep(time.time() + 2 * ABANDONED_S)
+    assert photos.exists()
+
+
+def test_an_exposure_skips_the_holes_of_a_copy(home):
+    local, far = CopyFile(home / "7", is_new=True), 1000 * SEGMENT_BYTES
+    local.write(0, b"first", overrides=False)
+    local.write(far + SEGMENT_BYTES - 2, b"across a border", overrides=False)
+    local.resize(2 * far)
+    with mock.patch.object(local, "read", wraps=local.read) as read:
+        local.expose()
+    assert read.call_count < 100  # a file system may allocate more than was written
+    scribble(home / "7", 500 * SEGMENT_BYTES, b"mapped")
+    assert [base for base, _ in local.changed(0, 2 * far)] == [500 * SEGMENT_BYTES]
+    local.close()
+
+
 def test_the_broker_registers_only_new_files_that_the_mount_may_write(home, monkeypatch):
     monkeypatch.setattr("fuseclient.passthrough.broker._REQUEST_S", 60)
     registrar, client = mock.Mock(**{"register.return_value": 5}), BrokerClient(home)
