@@ -84,7 +84,7 @@ def _has_all_users(pid: int) -> bool:
 
 def is_capable(caller: Caller, capability: int) -> bool:
     """Whether the request has this capability."""
-    return bool(capabilities_of(caller.pid) >> capability & 1) or _is_lent_root(caller)
+    return bool(capabilities_of(caller.pid) >> capability & 1) or is_lent_root(caller)
 
 
 def keeps_set_id(caller: Caller) -> bool:
@@ -93,7 +93,7 @@ def keeps_set_id(caller: Caller) -> bool:
     return bool(capabilities_of(caller.pid) >> CAP_FSETID & 1)
 
 
-def _is_lent_root(caller: Caller) -> bool:
+def is_lent_root(caller: Caller) -> bool:
     """Whether the request comes from root, but the process does not run as root. overlayfs, for example, lends credentials."""
     if caller.uid != 0:
         return False

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Final
 
 from fuseclient.clock import LoopClock
 from fuseclient.errors import FsError
+from fuseclient.permission import is_lent_root
 from fuseclient.warmup import requests
 from fuseclient.warmup.blocks import Blocks
 from fuseclient.warmup.learning import Learning
@@ -42,7 +43,7 @@ class _Requests:
 
     async def _answer(self, ino: int, name: bytes, caller: Caller) -> bytes:
         action, offset = requests.parse(name)
-        if action in _PRIVILEGED and caller.uid not in (0, os.geteuid()):
+        if action in _PRIVILEGED and (caller.uid not in (0, os.geteuid()) or is_lent_root(caller)):
             raise FsError(errno.EPERM)
         if (checking := self._access(ino, os.R_OK, caller)) is not None:  # the kernel does not check squashed users
             await checking

@@ -159,6 +159,18 @@ def test_other_users_warm_what_they_may_read_and_pin_nothing(site: Cluster, r: P
     site.unmount("squashed")
 
 
+def test_other_users_cannot_pin_with_the_credentials_that_an_overlay_lends(site: Cluster, r: Path, home: Path) -> None:
+    (site.mountpoint / "other").chmod(0o644)
+    for name in ("empty", "merged"):
+        (home / name).mkdir()
+    subprocess.run(["mount", "-t", "overlay", "x", "-o", f"lowerdir={r}:{home}/empty", home / "merged"], check=True)
+    try:
+        assert _errno_as_nobody(home / "merged/other", Action.CHECK) == 0
+        assert _errno_as_nobody(home / "merged/other", Action.PIN) == errno.EPERM
+    finally:
+        subprocess.run(["umount", home / "merged"], check=True)
+
+
 def test_the_node_part_of_kubernetes_uses_the_same_requests(r: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     assert SIZES["other"] > PIECE_BYTES
     monkeypatch.delattr(child, "_READ_BYTES")  # it must not fall back to reading
