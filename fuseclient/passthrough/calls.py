@@ -108,6 +108,8 @@ class PassthroughCalls:
         if backing and flags & os.O_ACCMODE == os.O_RDWR:
             if copy is None:
                 raise FsError(errno.EIO, "the passthrough copy is lost, and writes through a mapping would be lost too")
+            if self._known.files[ino].fixed or self._io.terms is not None:  # a mapping would overwrite the copy unasked
+                raise FsError(errno.EPERM, "the file is append-only, and its passthrough copy is in use; open it with O_WRONLY")
             await copy.expose()
         is_current = copy is not None and await copy.caught_up()
         if not backing:

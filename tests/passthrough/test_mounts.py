@@ -20,7 +20,7 @@ from safetensors.numpy import load_file, save_file
 
 from fuseclient.warmup.requests import Action, name_of
 from tests.fuse.file_calls import KEEP_SIZE, PUNCH_HOLE, fallocate
-from tests.fuse.inode_flags import IMMUTABLE, get_flags, set_flags
+from tests.fuse.inode_flags import APPEND, IMMUTABLE, get_flags, set_flags
 from tests.passthrough.backed import MIB, SIZE, contents, copies_of, is_backed, open_backed, read_bytes
 from tests.takeover.held import Mortal, mounted
 from tests.waiting import wait_for
@@ -193,6 +193,16 @@ def test_writes_through_a_mapping_are_stored_by_fsync_and_by_unlocking(model: Mo
         fcntl.flock(writer, fcntl.LOCK_UN)
         assert mapping[:] == model.there.read_bytes()
         assert (mapping[5:10], mapping[MIB : MIB + 5]) == (b"again", b"there")
+
+
+def test_no_mapping_can_overwrite_an_append_only_file(model: Model):
+    set_flags(model.here, APPEND)
+    model.held.callback(set_flags, model.here, 0)
+    fd = model.backed()
+    with pytest.raises(PermissionError):
+        model.open(os.O_RDWR | os.O_APPEND)
+    os.write(model.open(os.O_WRONLY | os.O_APPEND), b"more")
+    assert os.pread(fd, 10, SIZE) == b"more"
 
 
 def test_writes_through_a_mapping_without_a_descriptor_are_stored_after_a_takeover(model: Model):
