@@ -31,7 +31,7 @@ from keelfs import __version__
 from keelfs.console import plain
 from keelfs.doctor.facts import Descriptors, Unknown
 from keelfs.doctor.probes.mount import served_at
-from keelfs.doctor.redaction import Redactor, secrets_in
+from keelfs.doctor.redaction import REDACTED, Redactor, secrets_in
 from keelfs.exit_codes import ExitCode
 from keelfs.mounting.mounted import log_path
 from keelfs.node import node_settings
@@ -115,8 +115,10 @@ def _settings(scope: Scope) -> dict[str, Any]:
         with contextlib.suppress(ClientError):  # the findings say why
             if (node := node_settings.read(directory.path)) is not None:
                 nodes[str(directory.path)] = asdict(node)
+    own = settings().model_dump()
+    own["key_command"] = own["key_command"] and REDACTED  # it may hold the password of a key service
     return {
-        "settings": settings().model_dump(),
+        "settings": own,
         "environment": {name: os.environ[name] for name in _VARIABLES if name in os.environ},
         "nodes": nodes,
         "mounts": {str(mount.mountpoint): mount.source for mount in scope.mounts},

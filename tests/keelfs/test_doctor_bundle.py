@@ -13,6 +13,7 @@ from keelfs.doctor import bundle
 from keelfs.doctor.probes.limits import Probes
 from keelfs.doctor.redaction import Redactor, secrets_in
 from keelfs.doctor.scope import Scope
+from keelfs.settings import Settings
 from tests.keelfs.planted_secrets import PLANTED
 
 
@@ -62,6 +63,13 @@ def test_logs_are_cut_and_escaped_and_links_are_not_followed(tmp_path, monkeypat
     assert [name for name in files if name.startswith("logs/")] == ["logs/1-long.log"]
     assert files["logs/1-long.log"].startswith(b"[redacted]\n\\x1b[2Jend\n.\n")
     assert list(json.loads(files["manifest.json"])["missing"]) == ["logs/2-link.log", "logs/3-hard.log", "logs/4-pipe.log"]
+
+
+def test_the_key_command_is_left_out(monkeypatch):
+    monkeypatch.setenv("PATH", "")
+    monkeypatch.setattr(bundle, "settings", lambda: Settings(key_command="curl -u ann:hunter2 https://keys.example/main"))
+    files = bundle.collect(Probes(60), Scope(), {}, {})
+    assert json.loads(files["settings.json"])["settings"]["key_command"] == "[redacted]"
 
 
 def test_the_file_is_private_and_never_written_through_a_link(tmp_path):
