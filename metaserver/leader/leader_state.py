@@ -189,8 +189,7 @@ class LeaderState:
         self.lessor = self._make_lessor()
         self.limit_survey = LimitSurvey(store, resources.clock_ns, self.reservations)
         self.clones = Clones(store, resources.view, self.writes, self.deletes, resources.on_fatal)
-        self._objects = ObjectRequests(resources)
-        self.groups = cache_groups.CacheGroups(resources.clock)
+        self._objects, self.groups = ObjectRequests(resources), cache_groups.CacheGroups(resources.clock)
         self.pages = listing_pages.ListingPages(store)
         store.on_written = self.pages.written
         self.activity = LeaderActivity(resources)
