@@ -70,7 +70,7 @@ class Encryption:
         if self.data_keys and self.key_id not in by_id:
             raise KeyUnusable(
                 f"wrong key: the volume needs the key with the ID {self.key_id}, and {source} has only {', '.join(by_id)}. "
-                "After a rotation, add the new key. If the key is lost, the data cannot be recovered"
+                "Add the needed key as a further line. If it is lost, the data cannot be recovered"
             )
         opened = {}
         for one in self.data_keys:

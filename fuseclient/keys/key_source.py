@@ -25,6 +25,7 @@ COMMAND_S: Final = 30.0
 _TEXT_MAX: Final = 64 << 10
 _HEX: Final = re.compile(rb"[0-9a-fA-F]{64}")
 _BASE64: Final = re.compile(rb"[A-Za-z0-9+/]{43}=")
+_ENDS_IN_KEY: Final = re.compile(rb"/([0-9a-fA-F]{64}|[A-Za-z0-9+/]{40,43}=)$")  # a path loses doubled slashes
 _PR_SET_DUMPABLE: Final = 4
 _DENIED: Final = 12  # exit code, see docs/reference/commands.md
 
@@ -68,7 +69,10 @@ class KeySource:
             elif _BASE64.fullmatch(line):
                 keys.append(base64.b64decode(line))
             elif line and not line.startswith(b"#"):
-                raise KeyUnusable(f"line {number} of {self} is not a key; a key is 32 bytes, as 64 hex digits or in base64")
+                hint = "" if self.file or self.command else ". For the name of a file, use --key-file"
+                raise KeyUnusable(
+                    f"line {number} of {self} is not a key; a key is 32 bytes, as 64 hex digits or in base64{hint}"
+                )
         if not keys:
             raise KeyUnusable(f"{self} holds no key; create one with `keelfs key create`")
         return keys
@@ -80,6 +84,11 @@ class KeySource:
                     raise KeyUnusable(f"the key file {self} is open to other users; run: chmod 600 {shlex.quote(self.file)}")
                 return file.read(_TEXT_MAX)
         except OSError as error:
+            if _ENDS_IN_KEY.search(os.fsencode(self.file)):  # the message goes to logs
+                raise KeyUnusable(
+                    f"cannot read the key file: {error.strerror}. Its name looks like a key; give the name of a file, or put "
+                    f"the key into {KEY_VARIABLE}"
+                ) from None
             raise KeyUnusable(f"cannot read the key file {self}: {error.strerror}") from error
 
     def _of_command(self) -> bytes:

@@ -52,7 +52,7 @@ def compact(
     report = _run(target, start, dry_run, reencrypt)
     needs_backup = report.affects_backups and not dry_run
     if not as_json:
-        _show(report, dry_run)
+        _show(report, dry_run, reencrypt)
     if report.affects_backups and dry_run:
         say(f"warning: {_OLD_BACKUPS}; without --dry-run, the command makes a new backup")
     backup = _back_up(target, start.url, admin_at) if needs_backup else None
@@ -112,7 +112,7 @@ def _back_up(target: str, url: VolumeUrl, admin_at: str) -> str | None:
     return None
 
 
-def _show(report: Report, dry_run: bool) -> None:
+def _show(report: Report, dry_run: bool, reencrypt: bool) -> None:
     gain = report.gain
     fields = [
         ("files", f"{report.files}, {report.compacted} of them {'to compact' if dry_run else 'compacted'}"),
@@ -127,7 +127,7 @@ def _show(report: Report, dry_run: bool) -> None:
         packs = counted(report.skipped_packs, "pack", "packs")
         fields.append(("skipped", f"{packs} also used by removed files or files outside this path, or changed meanwhile"))
     emit_fields(fields)
-    if report.has_trash and (report.skipped_packs or not gain.freed_bytes):
+    if report.has_trash and not reencrypt and (report.skipped_packs or not gain.freed_bytes):
         say(f"files in the trash keep their space until they expire; to delete them now: {EMPTY_TRASH}")
     for path, why in report.failures:
         fail(f"{os.fsdecode(path)}: {why}")

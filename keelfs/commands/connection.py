@@ -39,8 +39,10 @@ DashboardOption = Annotated[bool, typer.Option("--dashboard", help="Serve the da
 JsonOption = Annotated[bool, typer.Option("--json", help="Write JSON.")]
 _TokenFile = Annotated[str, typer.Option(help="File with a token, which replaces the client certificate.")]
 _TokenFd = Annotated[int, typer.Option(help="Read the token from this file descriptor; -1 = none.", max=2**31 - 1)]
-_KeyFile = Annotated[str, typer.Option(help="File with the key of an encrypted volume.")]
-_KeyCommand = Annotated[str, typer.Option(help="Shell command that prints that key, such as a call to a key service.")]
+_KeyFile = Annotated[str | None, typer.Option(metavar="FILE", help="File with the key of an encrypted volume.")]
+_KeyCommand = Annotated[
+    str | None, typer.Option(metavar="COMMAND", help="Shell command that prints that key, such as a call to a key service.")
+]
 _OPTIONS: Final = {
     "tls_ca": Annotated[str, typer.Option("--tls-ca", help="Certificate of the cluster's CA.")],
     "tls_cert": Annotated[str, typer.Option("--tls-cert", help="Certificate of this client.")],
@@ -95,17 +97,20 @@ def with_key(command: Callable[..., None]) -> Callable[..., None]:
     """Add the options that say where the key of an encrypted volume comes from."""
 
     @functools.wraps(command)
-    def run(key_file: str, key_command: str, **given: Any) -> None:
+    def run(key_file: str | None, key_command: str | None, **given: Any) -> None:
+        if "" in (key_file, key_command):  # an unset shell variable must not create a plain volume
+            raise typer.BadParameter("--key-file or --key-command is empty; give it a value, or leave it out")
         if key_file and key_command:
             raise typer.BadParameter("give --key-file or --key-command, not both")
         if key_file or key_command:
             os.environ.pop(KEY_VARIABLE, None)
-            os.environ.update(KEELFS_KEY_FILE=key_file and os.path.abspath(key_file), KEELFS_KEY_COMMAND=key_command)
+            os.environ["KEELFS_KEY_FILE"] = os.path.abspath(key_file) if key_file else ""
+            os.environ["KEELFS_KEY_COMMAND"] = key_command or ""
             settings.cache_clear()
         command(**given)
 
     own = inspect.signature(command, eval_str=True).parameters.values()
-    return with_parameters(run, [*own, option_of("key_file", _KeyFile, ""), option_of("key_command", _KeyCommand, "")])
+    return with_parameters(run, [*own, option_of("key_file", _KeyFile, None), option_of("key_command", _KeyCommand, None)])
 
 
 class ReachingCommands(typer.Typer):

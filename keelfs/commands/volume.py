@@ -114,8 +114,8 @@ def format_volume(
     if as_json:
         emit_json(describe(made))
     else:
-        key = " and the same key" if VolumeSettings.parse(made.settings_json).encryption else ""
-        say(f"volume {made.name} is ready; mount it with: {command('mount', url)} MOUNTPOINT{key}")
+        key = " and encrypted; give the same key, and" if VolumeSettings.parse(made.settings_json).encryption else ";"
+        say(f"volume {made.name} is ready{key} mount it with: {command('mount', url)} MOUNTPOINT")
 
 
 @app.command("list")

@@ -143,7 +143,7 @@ class AdminService(ClusterAdmin, GrantAdmin, admin_pb2_grpc.AdminServicer):
         if "encryption" in changed - sealing_in(volume.settings_json):
             clients = sum(session.volume == volume.id for session in leader_state.sessions)
             if clients:  # they have no key, and could write no more
-                raise AdminError(errno.EBUSY, "refused", f"volume {volume.name!r} has {clients} mounts; unmount them first")
+                raise AdminError(errno.EBUSY, "refused", f"volume {volume.name!r} has mounts ({clients}); unmount them first")
 
     async def _require_keys(self, settings_json: str, changes_json: str) -> None:
         """Refuse presigned URLs that would not work, before any mount depends on them."""

@@ -28,6 +28,7 @@ from metaserver.settings import with_sealing_of
 from protos import admin_pb2
 from protos import meta_pb2 as pb
 from protos.client_stream import Disconnected
+from tests.cluster import keelfs
 from tests.metaserver.stream_peer import serving
 
 OLD, NEW = b"o" * 32, b"n" * 32
@@ -68,6 +69,9 @@ def test_a_file_a_command_and_the_environment_give_the_same_keys(tmp_path: Path)
     [
         (KeySource("/nowhere"), "cannot read the key file /nowhere: No such file"),
         (KeySource(command=f"echo {NEW.hex()}; exit 3"), "failed with exit code 3"),
+        (KeySource(f"/nowhere/{NEW.hex()}"), "name looks like a key"),
+        (KeySource(f"/nowhere/{base64.b64encode(NEW).decode()}"), "name looks like a key"),
+        (KeySource(text=b"volume.key"), "use --key-file"),
         (KeySource(text=b""), "KEELFS_KEY holds no key"),
         (KeySource(text=NEW.hex()[1:].encode()), "line 1 of KEELFS_KEY is not a key"),
     ],
@@ -76,6 +80,12 @@ def test_a_bad_source_is_named_and_not_quoted(source: KeySource, why: str) -> No
     with pytest.raises(KeyUnusable, match=why) as refused:
         source.read()
     assert NEW.hex()[1:] not in str(refused.value)
+
+
+@pytest.mark.parametrize("option", ["--key-file", "--key-command"])
+def test_an_empty_key_option_creates_no_plain_volume(option: str, tmp_path: Path) -> None:
+    done = keelfs("format", "keel://127.0.0.1:1/v", "--store", f"file://{tmp_path}", option, "", check=False)
+    assert (done.returncode, "is empty" in done.stderr) == (2, True), done.stderr
 
 
 def test_a_missing_a_wrong_and_a_damaged_key_are_told_apart() -> None:
