@@ -54,6 +54,8 @@ class Answer(NamedTuple):
     pinned: int = 0
     changed: int = 0  # fetched, or evicted
     evictions: int = 0  # blocks that the cache has removed for lack of room, since the mount began
+    to_copy: int = 0  # 1 for FINISH on a mount with passthrough
+    copies: int = 0  # 1 for CHECK of the first piece, if the file has a passthrough copy
 
     def encode(self) -> bytes:
         return " ".join(map(str, self)).encode()

@@ -47,7 +47,10 @@ class _Requests:
             raise FsError(errno.EPERM)
         if (checking := self._access(ino, os.R_OK, caller)) is not None:  # the kernel does not check squashed users
             await checking
-        return (await self._act(action, ino, offset)).encode()
+        answer, copies = await self._act(action, ino, offset), self._files.copies
+        if action is Action.CHECK and not offset and copies is not None and ino in copies.table:
+            answer = answer._replace(copies=int(copies.table[ino].is_filled))
+        return answer.encode()
 
     async def _act(self, action: Action, ino: int, offset: int) -> Answer:
         copies = self._files.copies
@@ -56,7 +59,7 @@ class _Requests:
         if action is Action.FINISH:
             if copies is not None:
                 await copies.warm(ino)
-            return Answer()
+            return Answer(to_copy=int(copies is not None))
         if (warmer := self.group if action.is_for_group else self.disk) is not None:
             return await warmer.act(action, ino, offset)
         if action.is_for_group:

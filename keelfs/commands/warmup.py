@@ -24,6 +24,10 @@ if TYPE_CHECKING:
 _TOO_SMALL: Final = (
     "the cache cannot hold all of these files; raise the mount's --cache-size, free its disk, or name fewer files"
 )
+_NO_COPY: Final = (
+    "warning: some files have no copy, so programs read them through the mount. A file gets none if the volume is encrypted, "
+    "if the file is open for writing, or if --passthrough is too small. For other reasons, see the mount's log"
+)
 
 
 def warmup(
@@ -43,6 +47,8 @@ def warmup(
     began_s, report = time.monotonic(), Report()
     with err.status("looking for files"):
         files = list(warming.find_files([*(paths or ()), *_listed(files_from)], report))
+    if not (files or report.failed or evict):  # a job that depends on this command must not start without its data
+        report.stopped = "found no files; check the paths"
     _run(files, action, jobs, report)
     if not (check or evict or report.stopped):
         _confirm(files, jobs, report, group=group)
@@ -50,8 +56,10 @@ def warmup(
     if as_json:
         emit_json(_describe(len(files), report, seconds, evict=evict))
     else:
-        _show(len(files), report, seconds, check=check, evict=evict)
-    if report.failed or (not evict and report.cached < report.stored):
+        if files or not (report.failed or report.stopped):
+            _show(len(files), report, seconds, check=check, evict=evict)
+        _show_failures(report)
+    if report.failed or report.stopped or (not evict and report.cached < report.stored):
         raise typer.Exit(ExitCode.PARTIAL)
 
 
@@ -92,7 +100,7 @@ def _confirm(files: list[File], jobs: int, report: Report, *, group: bool) -> No
 
 
 def _show(files: int, report: Report, seconds: float, *, check: bool, evict: bool) -> None:
-    share = f" ({100 * report.cached // report.stored}%)" if report.stored else ""
+    share = f" ({100 * report.cached // report.stored}%)" if report.stored and not report.failed else ""
     fields = [("files", str(files)), ("cached", f"{size_text(report.cached)} of {size_text(report.stored)}{share}")]
     if report.pinned:
         fields.append(("pinned", size_text(report.pinned)))
@@ -102,13 +110,20 @@ def _show(files: int, report: Report, seconds: float, *, check: bool, evict: boo
         fields.append(
             ("fetched", f"{size_text(report.changed)} in {seconds:.1f} s, {size_text(int(report.changed / seconds))}/s")
         )
+    if report.to_copy:
+        fields.append(("passthrough", f"{report.copies} of {counted(report.to_copy, 'large file', 'large files')} copied"))
     emit_fields(fields)
+    if report.copies < report.to_copy:
+        say(_NO_COPY)
     if files and not report.stored and not report.failed:
         say("these files need no cache: they are in the metadata, or in a file:// store")
     if evict and report.cached:
         say("some blocks stay, because pinned files share them")
     if not (check or evict) and report.cached < report.stored:
         fail(_TOO_SMALL)
+
+
+def _show_failures(report: Report) -> None:
     for path, why in report.failures:
         if why != report.stopped:
             fail(f"{path}: {why}")
@@ -127,6 +142,8 @@ def _describe(files: int, report: Report, seconds: float, *, evict: bool) -> dic
         "pinned_bytes": report.pinned,
         "fetched_bytes": 0 if evict else report.changed,
         "evicted_bytes": report.changed if evict else 0,
+        "files_to_copy": report.to_copy,
+        "files_with_copy": report.copies,
         "seconds": round(seconds, 3),
         "stopped": report.stopped or None,
         "failed": len(report.failed),

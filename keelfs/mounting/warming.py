@@ -11,6 +11,7 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from fuseclient.errors import ClientError
+from fuseclient.volume_url import SCHEME
 from fuseclient.warmup import requests
 from fuseclient.warmup.requests import PIECE_BYTES, Action, Answer
 from keelfs.exit_codes import ExitCode
@@ -23,6 +24,7 @@ _FAILURES_MAX: Final = 100
 #: A thread takes neighbouring small files together, so that the threads wait for different packs.
 _BATCH_FILES: Final = 256
 _FINISHED_BYTES_MIN: Final = 4 << 20
+_NOT_OURS: Final = "it is not on a KeelFS mount; name a path at or below a mountpoint"
 #: Errors that all files would get.
 _REFUSALS: Final = {
     **dict.fromkeys((errno.ENODATA, errno.EOPNOTSUPP), ("the mount's release has no warm-up; upgrade it", ExitCode.FAILURE)),
@@ -32,14 +34,19 @@ _REFUSALS: Final = {
 }
 #: Errors after which it is useless to go on.
 _STOPS: Final = {
-    requests.NO_ROOM: "the cache cannot be written: its disk has less than 1 GiB free, or fails; see the mount's log",
+    requests.NO_ROOM: (
+        "the cache cannot be written: the mount's --cache-size is too small (a number without a unit counts bytes), "
+        "the disk has less than 1 GiB free, or the disk fails; see the mount's log"
+    ),
     requests.TOO_MANY_PINS: "pins may take 90% of the cache; release some with --evict, or raise the mount's --cache-size",
     requests.STORE_AWAY: "the object store does not answer; run the command again to continue",
     errno.ENOTCONN: "the mount has ended; mount the volume, and run the command again to continue",
 }
 _REASONS: Final = {
     errno.EIO: "its data is damaged, missing or denied in the object store; see the mount's log",
-    requests.NOT_IN_GROUP: "a member of the group cannot fetch its data, or has no room; see the logs of the members",
+    requests.NOT_IN_GROUP: (
+        "no member of the group has a cache, or one cannot fetch the data or has no room; see `keelfs status` and their logs"
+    ),
     requests.RELAYED: "it shares a block with data that the grant does not allow, so the mount cannot cache it",
     **_STOPS,
 }
@@ -68,6 +75,8 @@ class Report:
     cached: int = 0
     pinned: int = 0
     changed: int = 0
+    to_copy: int = 0
+    copies: int = 0
     has_evicted: bool = False  # the cache has lacked room at some time
     failed: set[str] = field(default_factory=set)
     failures: list[tuple[str, str]] = field(default_factory=list)
@@ -78,6 +87,8 @@ class Report:
         self.cached += answer.cached
         self.pinned += answer.pinned
         self.changed += answer.changed
+        self.copies += answer.copies
+        self.to_copy += answer.to_copy
         self.has_evicted |= bool(answer.evictions)
 
     def fail(self, path: str, why: str) -> None:
@@ -101,7 +112,7 @@ def find_files(paths: Iterable[str], report: Report) -> Iterator[File]:
                 if found.st_dev not in is_ours:
                     is_ours[found.st_dev] = os.path.join(os.path.realpath(path), "").startswith(mountpoints)
                 if not is_ours[found.st_dev] and path == top:
-                    report.fail(path, "it is not on a KeelFS mount")
+                    report.fail(path, _NOT_OURS)
                 if not is_ours[found.st_dev] or (found.st_dev, found.st_ino) in seen:
                     continue
                 seen.add((found.st_dev, found.st_ino))
@@ -111,7 +122,7 @@ def find_files(paths: Iterable[str], report: Report) -> Iterator[File]:
                 elif stat.S_ISREG(found.st_mode):
                     yield File(path, found.st_size, found.st_blocks * 512 < found.st_size)
             except OSError as error:
-                report.fail(path, error.strerror or str(error))
+                report.fail(path, _NOT_OURS if path.startswith(SCHEME) else error.strerror or str(error))
 
 
 def _is_wanted(entry: os.DirEntry[str]) -> bool:
@@ -125,9 +136,13 @@ def run(files: Sequence[File], action: Action, jobs: int, report: Report, advanc
 
 
 def finish(files: Sequence[File], report: Report) -> None:
-    """Tell the mount which large files are complete now."""
-    whole = ([_Piece(one, 0)] for one in files if one.size >= _FINISHED_BYTES_MIN and one.path not in report.failed)
-    _Run(whole, Action.FINISH, report, lambda _: None).complete(4)
+    """Tell the mount which large files are complete now, and count their passthrough copies."""
+    whole = [[_Piece(one, 0)] for one in files if one.size >= _FINISHED_BYTES_MIN and one.path not in report.failed]
+    _Run(iter(whole), Action.FINISH, report, lambda _: None).complete(4)
+    if report.to_copy:  # only now, because later copies may have evicted earlier ones
+        now = Report()
+        _Run(iter(whole), Action.CHECK, now, lambda _: None).complete(4)
+        report.copies = now.copies
 
 
 class _Run:

@@ -80,6 +80,8 @@ def test_a_warm_up_fetches_only_what_is_missing(r: Path) -> None:
         "fetched_bytes": 9 * MIB,
         "pinned_bytes": 0,
         "evicted_bytes": 0,
+        "files_with_copy": 0,
+        "files_to_copy": 0,
         "stopped": None,
         "failed": 0,
         "failures": [],
@@ -140,6 +142,16 @@ def test_mistakes_are_explained(site: Cluster, r: Path) -> None:
     ):
         done = keelfs("warmup", *words, check=False)
         assert (done.returncode, text in done.stderr) == (2, True), done.stderr
+
+
+def test_a_check_that_finds_no_files_fails(tmp_path: Path) -> None:
+    (tmp_path / "list").touch()
+    assert "no files" in warmup("--check", "--files-from", tmp_path / "list", code=3)["stopped"]
+
+
+def test_a_url_gets_advice_and_no_table() -> None:
+    done = keelfs("warmup", "keel://host/volume/model", check=False)
+    assert (done.returncode, done.stdout, "below a mountpoint" in done.stderr) == (3, "", True), done.stderr
 
 
 def _errno_as_nobody(path: Path, action: Action) -> int:

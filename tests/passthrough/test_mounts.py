@@ -244,7 +244,7 @@ def test_warmed_files_evict_each_other_but_no_copy_in_use(cluster):
     def copied() -> set[Path]:
         return {path for path in (first, second, third) if str(path.stat().st_ino) in copies_of(small)}
 
-    cluster.keelfs("warmup", first)
+    assert "1 of 1 large file copied" in cluster.keelfs("warmup", first).stdout
     with first.open("rb") as file:
         assert is_backed(small, file.fileno())
         for path in (second, third):
@@ -252,6 +252,7 @@ def test_warmed_files_evict_each_other_but_no_copy_in_use(cluster):
         assert copied() == {first, third}
         cluster.keelfs("warmup", "--evict", first, third)
         assert copied() == {first}
+        assert "2 of 3 large files copied" in cluster.keelfs("warmup", first, second, third).stdout
     cluster.unmount("small")
     assert copies_of(small) == set()
 
@@ -264,6 +265,9 @@ def test_an_encrypted_volume_gets_no_copies(cluster, home):
     cluster.unmount("writer")  # a file that is being written would get no copy on any volume
     secret = cluster.mount("secret", "--passthrough", "1G", "--key-file", key, url=url)
     os.getxattr(secret / "model", name_of(Action.FINISH, 0))
+    done = cluster.keelfs("warmup", secret / "model")
+    assert "0 of 1 large file copied" in done.stdout
+    assert "encrypted" in done.stdout + done.stderr
     assert copies_of(secret) == set()
     cluster.unmount("secret")
 
