@@ -21,6 +21,8 @@ from fuseclient.keys.keyring import Keyring
 from fuseclient.objects.block import BlockCorrupt, BlockId
 from fuseclient.objects.layout import ObjectNames, Origin
 from fuseclient.volume_settings import VolumeSettings
+from keelfs.commands import compact
+from keelfs.volume import compaction
 from metaserver.core.data import sealing
 from metaserver.core.entry import Item, LeaseIds, SetVolume
 from metaserver.leader.writes import Writes
@@ -86,6 +88,14 @@ def test_a_bad_source_is_named_and_not_quoted(source: KeySource, why: str) -> No
 def test_an_empty_key_option_creates_no_plain_volume(option: str, tmp_path: Path) -> None:
     done = keelfs("format", "keel://127.0.0.1:1/v", "--store", f"file://{tmp_path}", option, "", check=False)
     assert (done.returncode, "is empty" in done.stderr) == (2, True), done.stderr
+
+
+@pytest.mark.parametrize("reencrypt", [False, True])
+def test_only_compaction_advises_to_empty_the_trash(reencrypt: bool, capsys: pytest.CaptureFixture[str]) -> None:
+    report = compaction.Report()
+    report.has_trash = True
+    compact._show(report, dry_run=False, reencrypt=reencrypt)  # noqa: SLF001
+    assert ("trash" in "".join(capsys.readouterr())) != reencrypt
 
 
 def test_a_missing_a_wrong_and_a_damaged_key_are_told_apart() -> None:
