@@ -34,7 +34,12 @@ def mutate(rng: random.Random, message: Any, inodes: list[int]) -> None:
             for one in value if field.is_repeated else [value]:
                 mutate(rng, one, inodes)
         elif rng.random() < 0.25:
-            choices = {field.TYPE_FIXED64: inodes, field.TYPE_BYTES: NAMES, field.TYPE_BOOL: [True, False]}
+            choices = {
+                field.TYPE_FIXED64: inodes,
+                field.TYPE_BYTES: NAMES,
+                field.TYPE_STRING: [name.decode(errors="replace") for name in NAMES],
+                field.TYPE_BOOL: [True, False],
+            }
             new = rng.choice(choices.get(field.type, NUMBERS))
             with contextlib.suppress(ValueError):  # out of the field's range
                 value.append(new) if field.is_repeated else setattr(message, field.name, new)

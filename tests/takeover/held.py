@@ -91,7 +91,7 @@ class Held:
         """Unmount cleanly. The holder may be another process than the one that the cluster has started."""
         self.serves()
         self.cluster.unmount(self.name)
-        assert self.status.state is State.ENDED
+        wait_for(lambda: self.status.state is State.ENDED, "the holder to end")  # `keelfs umount` waits for the worker
         assert "Traceback" not in self.cluster.log(self.name), self.cluster.log(self.name)[-4000:]
 
 
