@@ -174,6 +174,7 @@ def test_the_last_release_and_this_code_work_together(home: Path) -> None:
                 replace(mirror, "n1", release)
                 mirror.server.start()
             mirror_follows(cluster, mirror)
+        command(old, cluster, "fsck", cluster.url)  # it cannot read the state once that has a newer format
         assert f"format {formats.NEWEST}" in cluster.keelfs("cluster", "finalize", cluster.address).stderr
         advance(writers, 5)
         for one in writers:
@@ -188,4 +189,4 @@ def test_the_last_release_and_this_code_work_together(home: Path) -> None:
             cluster.unmount(one.name)
         for release in (old, ROOT):
             command(release, cluster, "cluster", "verify", cluster.address)
-            command(release, cluster, "fsck", cluster.url, "--deep")
+        command(ROOT, cluster, "fsck", cluster.url, "--deep")
