@@ -22,6 +22,7 @@ from metaserver.core.model import INLINE_MAX, SPILL_MAX, SYMLINK_MAX, XATTR_NAME
 from metaserver.core.ops import repack
 from metaserver.core.space.usage import charged_attributes
 from metaserver.errors import MetaserverError
+from metaserver.session.lease_period import RANDOM_BYTES
 from metaserver.session.open_files import HELD_MAX
 from protos import meta_pb2, wide_times
 from protos.attr_layout import ATTR, ATTRIBUTES_SHIFT, BLKSIZE, NO_XATTRS, VERSION_SHIFT
@@ -50,7 +51,6 @@ READDIR_DEFAULT: Final = 1024
 LEASE_MAX: Final = 1 << 20
 RETURNED_MAX: Final = 1024
 GROUPS_MAX: Final = 65536
-SECRET_BYTES: Final = 32
 DIGEST_BYTES: Final = 32
 #: A request up to this size goes into the log as it was received; see `without_padding`.
 VERBATIM_BYTES_MAX: Final = 128
@@ -87,8 +87,8 @@ def decode_frame(raw: bytes) -> meta_pb2.ClientFrame:
         return frame
     if len(frame.attach.open_inodes) > OPEN_INODES_MAX:
         raise FrameError(f"{len(frame.attach.open_inodes)} open inodes in one attach; the limit is {OPEN_INODES_MAX}")
-    if len(frame.attach.new_secret) not in (0, SECRET_BYTES):
-        raise FrameError(f"a new secret of {len(frame.attach.new_secret)} bytes; it has {SECRET_BYTES}")
+    if len(frame.attach.new_secret) not in (0, RANDOM_BYTES):
+        raise FrameError(f"a new secret of {len(frame.attach.new_secret)} bytes; it has {RANDOM_BYTES}")
     return frame
 
 

@@ -48,7 +48,7 @@ from metaserver.mirror.progress_reports import Reports
 from metaserver.mirror.takeover import Predecessor, Siblings
 from metaserver.replica.observers import Observers
 from metaserver.session import listing_pages
-from metaserver.session.acknowledgements import LEASE_S, Acknowledgements
+from metaserver.session.acknowledgements import Acknowledgements
 from metaserver.session.attachments import Attachments
 from metaserver.session.cache_interest import CacheInterest
 from metaserver.session.delete_leases import Deletes
@@ -62,6 +62,7 @@ from metaserver.session.sessions import Sessions
 from metaserver.session.streams import UNHEARD, Ending, Stream
 from metaserver.settings import is_synchronous
 from protos.latency import Durations
+from protos.lease_times import LEASE_S
 from protos.meta_pb2 import End
 
 if TYPE_CHECKING:

@@ -16,14 +16,13 @@ from collections import deque
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Final
 
-from protos import lease_times
+from protos.lease_times import LEASE_S
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
 
     from metaserver.session.streams import Stream
 
-LEASE_S: Final = lease_times.LEASE_S
 _LOOK_S: Final = LEASE_S / 8
 
 

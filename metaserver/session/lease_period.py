@@ -10,6 +10,7 @@ from typing import Final
 
 from protos.lease_times import LEASE_MAX_S, LEASE_S
 
+#: A client may choose exactly so many bytes of its secret (wire.py). With more, it would choose its period.
 RANDOM_BYTES: Final = 32
 #: The period grows by a second for each SESSIONS_PER_S open sessions beyond CROWD.
 CROWD: Final = 1024
