@@ -9,7 +9,7 @@ import socket
 import struct
 from typing import TYPE_CHECKING, Final
 
-import structlog
+from fuseclient.log import get_logger
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Awaitable, Callable
@@ -17,7 +17,7 @@ if TYPE_CHECKING:
 
 _CREDENTIALS: Final = struct.Struct("iII")  # struct ucred: pid, uid, gid
 
-log = structlog.get_logger(__name__)
+log = get_logger(__name__)
 
 
 @contextlib.asynccontextmanager

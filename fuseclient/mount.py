@@ -1,4 +1,4 @@
-"""A mount: assembles the client's parts and shuts them down. The only module of the client that knows every concrete class.
+"""A mount: puts the client's parts (assembly.py) behind the kernel, and shuts them down.
 
     kernel -> driver -> FileSystem -> MetaClient -> server
                              |
@@ -16,40 +16,26 @@ import gc
 import os
 import signal
 import socket
-import time
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Any, Final, Protocol
 from urllib.parse import unquote, urlsplit
 
 import structlog
 import uvloop
 
-from fuseclient.clock import LoopClock
-from fuseclient.data.block_cache import BlockCache
-from fuseclient.data.data_path import StoreDataPath
-from fuseclient.data.delete_worker import DeleteWorker
-from fuseclient.data.settings import DataSettings
-from fuseclient.data.url_source import UrlSource
+from fuseclient.assembly import CONSISTENCY, ClientConfig, follow_settings, keep_session, start_background, start_data_path
 from fuseclient.errors import ClientError
 from fuseclient.files.access_times import NOATIME, RELATIME, STRICTATIME
-from fuseclient.files.quota_reservation import QuotaReservation
 from fuseclient.filesystem import FileSystem, Options
 from fuseclient.kernel import mount as kernel_mount
 from fuseclient.kernel.loop import KernelDriver
 from fuseclient.kernel.negotiation import WANTED, DriverOptions
 from fuseclient.kernel.protocol import InitFlag
-from fuseclient.keys.keyring import unlocked_keyring
 from fuseclient.lease.leasing_client import LeasingClient
-from fuseclient.lease.packer import Packer
-from fuseclient.objects import ownership
-from fuseclient.objects.object_store import store_errors
-from fuseclient.objects.ownership import Holder, NotOwner
 from fuseclient.objects.stores import is_local
-from fuseclient.objects.volume_store import VolumeStore
 from fuseclient.passthrough.backing import KernelRegistrar
 from fuseclient.passthrough.copies import Limits
 from fuseclient.passthrough.lifetime import passing_through
-from fuseclient.session.certificate_watch import CertificateWatch
 from fuseclient.session.meta_client import MetaClient
 from fuseclient.session.slice_service import MetaSliceService
 from fuseclient.squash import Squash, SquashedFileSystem
@@ -57,25 +43,18 @@ from fuseclient.statistics import endpoint
 from fuseclient.statistics.durations import StoreMeter
 from fuseclient.statistics.reports import Reporter, Statistics
 from fuseclient.storing_status import storing_status
-from fuseclient.tls import Access
-from fuseclient.volume_settings import Durability
-from fuseclient.warmup.serving import warming
-from protos import meta_pb2 as pb
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Callable
     from pathlib import Path
 
-    from fuseclient.group.cache_group import CacheGroup
-    from fuseclient.group.settings import GroupSettings
-    from fuseclient.keys.key_source import KeySource
-    from fuseclient.objects.codec import Codec
-    from fuseclient.objects.object_store import ObjectStore
+    from fuseclient.data.data_path import StoreDataPath
+    from fuseclient.files.quota_reservation import QuotaReservation
+    from fuseclient.objects.volume_store import VolumeStore
     from fuseclient.session.terms import Terms
     from fuseclient.statistics.meter import RequestMeter
     from fuseclient.takeover.worker import Worker
     from fuseclient.volume_settings import VolumeSettings
-    from fuseclient.volume_url import VolumeUrl
 
     #: Publishes the statistics, if there are any, while the mount lasts.
     Exporter = Callable[[MetaClient, Statistics | None], contextlib.AbstractAsyncContextManager[object]]
@@ -100,9 +79,6 @@ OPTIONS: Final = {
     "nonempty": ("nonempty", True),
 }
 
-#: Consistency of reads at a mirror (docs/MIRRORS.md). At other clusters the three are the same.
-CONSISTENCY: Final = {"session": pb.SESSION, "local": pb.LOCAL, "strong": pb.STRONG}
-
 #: The exit code if not everything could be stored (keelfs/exit_codes.py).
 EXIT_LOST: Final = 3
 #: A program reads a cached sample in far less time.
@@ -111,29 +87,18 @@ _HOLD_AFTER_S: Final = 0.01
 log = structlog.get_logger(__name__)
 
 
-@dataclass(frozen=True, slots=True)
-class MountConfig:
+@dataclass(frozen=True, slots=True, kw_only=True)
+class MountConfig(ClientConfig):
     """The arguments of `keelfs mount`; only their format has been checked."""
 
-    url: VolumeUrl
     mountpoint: Path
-    cache_dir: Path
     source: str = ""  # the URL as typed: `mount -a` compares it with the one in fstab
     options: tuple[str, ...] = ()
-    cache_bytes: int = 10 << 30  # 0 = no cache on disk
-    group: GroupSettings | None = None
-    buffer_bytes: int = 300 << 20
-    prefetch: bool = True  # warmup/learning.py
     passthrough_bytes: int = 0  # 0 = no passthrough
     attr_ttl_s: float = 1.0
     entry_ttl_s: float = 1.0
     dir_cache_s: float = 0.0
-    open_cache_s: float = 0.0
-    consistency: str = "session"
-    squash: Squash = Squash()  # noqa: RUF009  # a tuple: immutable
     driver: str = "kernel"
-    access: Access = field(default_factory=Access)
-    keys: KeySource | None = None  # of an encrypted volume
     status_socket: Path | None = None  # storing_status.py
     version: str = ""  # for reports
     statistics: bool = True
@@ -145,10 +110,6 @@ class MountConfig:
     def mounts(self) -> bool:
         """Whether this process calls mount(2). Otherwise the mount exists, and accessing it would wait for this process."""
         return self.worker is None or self.worker.mounts
-
-    def has_cache(self, settings: VolumeSettings) -> bool:
-        """A file:// store is cached only for a group: it is on a disk already."""
-        return bool(self.cache_bytes) and (self.group is not None or not is_local(settings.mirror_store or settings.store_url))
 
     def under(self, terms: Terms) -> MountConfig:
         """With the options that a grant implies."""
@@ -208,36 +169,23 @@ async def _serve_parts(
     """Start the parts, and serve until unmounted. `stack` shuts them down."""
     worker = config.worker
     meta = await _connect(config, options)
-    stack.push_async_callback(meta.close)
-    if config.access.tls is not None:
-        stack.callback(asyncio.create_task(CertificateWatch(meta, config.access.tls, config.access.token).run()).cancel)
+    keep_session(meta, config.access, stack)
     config = config.under(meta.terms)
     options = config.mount_options()
     if config.mounts:
         _require_outside(config, meta.settings)
-    keyring = await unlocked_keyring(meta, config.keys)
-    holder = Holder(meta.cluster, meta.settings.uuid)
-    prefix = meta.settings.objects(config.url.volume).prefix
-    if worker is not None and worker.is_proven:  # a takeover must not wait for the store
-        with store_errors("the volume's object store does not work"):
-            store = VolumeStore(meta.settings, UrlSource(meta, time.monotonic))
-    else:
-        store = await open_store(meta, prefix, None if options.read_only else holder)
-    stack.callback(store.close)
-    room = QuotaReservation(meta)
-    data = await _data_path(config, meta, store, stack, room, keyring.codec)
+    parts = await start_data_path(config, meta, stack, os.fspath(config.mountpoint), read_only=options.read_only, worker=worker)
+    store, data, room, keyring = parts
     await stack.enter_async_context(storing_status(config.status_socket, data, meta))
     files = _file_system(config, options, meta, data, room)
     meter = await _start_statistics(config, meta, store, data, files, stack)  # they outlast `close`, which may hang
     stack.push_async_callback(files.close)
-    _follow_settings(meta, store, data, files, options)
+    follow_settings(meta, parts, files, sync=options.sync)
+    _warn_of_new_terms(meta)
     if worker is not None:
         worker.journal.writes.encrypt_with(keyring.data_keys.values())
         await worker.recover(data, files, config.buffer_bytes // 2)
-    await files.learn_root()
-    await stack.enter_async_context(warming(files, data, wants_cache=bool(config.cache_bytes), learns=config.prefetch))
-    if not options.read_only and meta.terms.read_write:
-        stack.push_async_callback(_start_deletes(config, meta, store).close)
+    await start_background(config, meta, parts, files, stack, read_only=options.read_only)
 
     def announce() -> None:
         event = "taken over" if worker is not None and worker.continues else "mounted"
@@ -286,24 +234,15 @@ async def _export_later(exporter: Exporter, meta: MetaClient, statistics: Statis
                 await asyncio.Event().wait()
 
 
-def _follow_settings(
-    meta: MetaClient, store: VolumeStore, data: StoreDataPath, files: FileSystem, options: kernel_mount.MountOptions
-) -> None:
-    """Apply the volume's settings and the grant's terms, now and when they change. `dirsync` needs nothing here: the leader
-    grants no leases."""
-    first, follow_keys = meta.terms, meta.on_settings
+def _warn_of_new_terms(meta: MetaClient) -> None:
+    first, follow = meta.terms, meta.on_settings
 
-    def follow(settings: VolumeSettings) -> None:
-        follow_keys(settings)
-        store.follow(settings)
-        files.set_sync(options.sync or settings.durability is Durability.SYNC)
-        files.set_terms(meta.terms)
-        data.compacts = meta.terms.read_write
+    def warn(settings: VolumeSettings) -> None:
+        follow(settings)
         if (first.read_only and not meta.terms.read_only) or first.squash != meta.terms.squash:
             log.warning("the grant has changed, but the kernel keeps its options; mount again to use the grant fully")
 
-    meta.on_settings = follow
-    follow(meta.settings)
+    meta.on_settings = warn
 
 
 def _require_outside(config: MountConfig, settings: VolumeSettings) -> None:
@@ -346,119 +285,6 @@ def _file_system(
     if squashed:
         return SquashedFileSystem(meta, data, config.squash, chosen, room=room)
     return FileSystem(meta, data, chosen, room=room)
-
-
-def _start_deletes(config: MountConfig, meta: MetaClient, store: ObjectStore) -> DeleteWorker:
-    deletes = DeleteWorker(
-        meta,
-        store,
-        meta.settings.objects(config.url.volume),
-        meta.settings.block_bytes,
-        holder=lambda: Holder(meta.cluster, meta.settings.uuid),
-    )
-    meta.on_deletes_waiting = deletes.wake
-    deletes.start()
-    return deletes
-
-
-class ForeignObjects(ClientError):
-    """According to the store, another cluster owns the volume's objects, so this mount must not write."""
-
-
-async def open_store(meta: MetaClient, prefix: str, writer: Holder | None) -> VolumeStore:
-    """With presigned URLs, the server checks the ownership record, and the mount that it can reach the store."""
-    urls = UrlSource(meta, time.monotonic)
-    if not urls.is_used:
-        return await asyncio.to_thread(_open_with_keys, meta.settings, urls, prefix, writer)
-    with store_errors("the volume's object store does not work"):
-        store = await asyncio.to_thread(VolumeStore, meta.settings, urls)
-        await asyncio.to_thread(store.probe, await urls.for_probe(writing=writer is not None))
-    return store
-
-
-def _open_with_keys(settings: VolumeSettings, urls: UrlSource, prefix: str, writer: Holder | None) -> VolumeStore:
-    """Open the store and check that it works. Without a `writer` it is only read: the access keys may allow no more."""
-    with store_errors("the volume's object store does not work"):
-        store = VolumeStore(settings, urls)
-        store.probe(ownership.record_key(prefix) if writer is None else "")
-        if writer is not None and not settings.mirror_store:  # the store of a mirror's source may be away
-            try:
-                ownership.require(store, prefix, writer)
-            except NotOwner as error:
-                raise ForeignObjects(str(error)) from error
-    return store
-
-
-async def _data_path(
-    config: MountConfig,
-    meta: MetaClient,
-    store: VolumeStore,
-    stack: contextlib.AsyncExitStack,
-    room: QuotaReservation,
-    codec: Codec,
-) -> StoreDataPath:
-    try:
-        settings = DataSettings(
-            volume=meta.settings.objects(config.url.volume).prefix,
-            origins=meta.settings.origins,
-            uuid=meta.settings.uuid,
-            block_bytes=meta.settings.block_bytes,
-            inline_bytes=meta.settings.inline_bytes,
-            buffer_bytes=config.buffer_bytes,
-            codec=codec,
-        )
-    except ValueError as error:
-        raise ClientError(f"the volume cannot be mounted with these settings: {error}", exit_code=2) from error
-    cache = None
-    if config.has_cache(meta.settings):
-        cache = open_cache(config.cache_dir, config.cache_bytes, meta, in_group=config.group is not None)
-        stack.callback(cache.close)
-    group = await _join_group(config, meta, store, settings, cache, stack)
-    write_log = None if config.worker is None else config.worker.journal.writes.file
-    data = StoreDataPath(
-        store, MetaSliceService(meta, room), settings, cache=cache, urls=store.urls, log=write_log, group=group
-    )
-    if isinstance(meta, LeasingClient):
-        meta.router.journal.use(Packer(data.pack_uploader, meta.slice_ids, LoopClock(), settings))
-    return data
-
-
-async def _join_group(
-    config: MountConfig,
-    meta: MetaClient,
-    store: VolumeStore,
-    settings: DataSettings,
-    cache: BlockCache | None,
-    stack: contextlib.AsyncExitStack,
-) -> CacheGroup | None:
-    if config.group is None:
-        return None
-    from fuseclient.group.cache_group import CacheGroup  # here: most mounts need none of its imports
-    from fuseclient.group.settings import seed_of
-
-    seed = seed_of(config.cache_dir, os.fspath(config.mountpoint))
-    group = CacheGroup(config.group, seed, meta, store, settings, cache, store.urls)
-    stack.push_async_callback(group.close)
-    if config.worker is not None and config.worker.is_proven:
-        group.start_behind()
-    else:
-        await group.start()
-    return group
-
-
-def open_cache(directory: Path, limit_bytes: int, meta: MetaClient, *, in_group: bool) -> BlockCache:
-    """Raises ClientError."""
-    identity = cache_identity(meta.settings, meta.volume_id, meta.terms.scope if in_group else "")
-    try:
-        return BlockCache(directory, identity, limit_bytes)
-    except OSError as error:
-        raise ClientError(f"cannot use the cache directory {directory}: {error.strerror}") from error
-
-
-def cache_identity(settings: VolumeSettings, volume_id: int, scope: str = "") -> str:
-    """A cache key unique to this volume. Its number alone is not: a new cluster, perhaps on the same store, reuses numbers.
-    `scope`: of the grant, in a cache group. Its members can put blocks into the cache, which other tenants must not read."""
-    return f"{settings.store_url}#{settings.uuid or volume_id}{scope}"
 
 
 class Driver(Protocol):

@@ -58,6 +58,7 @@ class Caller(NamedTuple):
     gid: int
     pid: int
     enforce: bool = False
+    groups: tuple[int, ...] = ()  # supplementary ones, for `enforce`; the kernel does not tell them
 
 
 class Opened(NamedTuple):

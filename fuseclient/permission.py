@@ -118,7 +118,7 @@ def wanted_by(flags: int) -> int:
 
 def enforced_cred(caller: Caller) -> pb.Cred:
     """The caller with all its groups, for checks by the server."""
-    return pb.Cred(uid=caller.uid, gid=caller.gid, groups=sorted(groups_of(caller.pid)), enforce=True)
+    return pb.Cred(uid=caller.uid, gid=caller.gid, groups=caller.groups or sorted(groups_of(caller.pid)), enforce=True)
 
 
 def may_open(attr: Attr, flags: int, caller: Caller) -> bool:

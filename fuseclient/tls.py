@@ -15,15 +15,14 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
-import structlog
-
 from fuseclient.errors import ClientError
+from fuseclient.log import get_logger
 
 if TYPE_CHECKING:
     from fuseclient.session.token_source import TokenSource
     from fuseclient.volume_url import Address
 
-log = structlog.get_logger(__name__)
+log = get_logger(__name__)
 
 #: Advice if a server does not understand plain text.
 TLS_ADVICE: Final = (

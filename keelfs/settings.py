@@ -73,6 +73,11 @@ class Settings(BaseSettings):
     log_level: str = "info"
     log_format: str = "console"
 
+    def cache_directory(self) -> Path:
+        if self.cache_dir:
+            return Path(self.cache_dir)
+        return Path("/var/cache/keelfs") if os.geteuid() == 0 else Path.home() / ".cache/keelfs"
+
     def tls_files(self, servers: Iterable[Address | str]) -> TlsFiles | None:
         """What to show to the servers at these addresses, host:port each: what an option or the environment names, else what a
         server on this machine has left for its user, else what the file names. Raises ClientError when the parts do not fit."""

@@ -9,8 +9,6 @@ from __future__ import annotations
 import asyncio
 from typing import TYPE_CHECKING, Final
 
-import structlog
-
 from fuseclient import eager
 from fuseclient.cache.attr import Attr, data_version_of, nlink_of, parse, version_of
 from fuseclient.cache.attr_cache import LIMIT as ATTRS_MAX
@@ -22,6 +20,7 @@ from fuseclient.cache.xattr_cache import AbsentXattrs
 from fuseclient.files.open_files import Handles
 from fuseclient.files.quota_reservation import QuotaReservation
 from fuseclient.files.second_look import SecondLooks
+from fuseclient.log import get_logger
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Sequence
@@ -39,7 +38,7 @@ _PAGES_MAX: Final = 100_000
 _TARGETS_MAX: Final = 20_000
 _LISTINGS_MAX: Final = 20_000
 
-_log = structlog.get_logger(__name__)
+_log = get_logger(__name__)
 
 
 class MetadataCache:

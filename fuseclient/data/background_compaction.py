@@ -13,11 +13,10 @@ import asyncio
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Final
 
-import structlog
-
 from fuseclient.data.compaction import BY_ITSELF
 from fuseclient.data.compactor import Gain
 from fuseclient.errors import FsError
+from fuseclient.log import get_logger
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Sequence
@@ -37,7 +36,7 @@ CHUNKS_MAX: Final = 4096
 RATE_BYTES_S: Final = 16 << 20
 _BUSY_S: Final = 1.0
 
-_log = structlog.get_logger(__name__)
+_log = get_logger(__name__)
 
 
 @dataclass(slots=True)

@@ -25,8 +25,7 @@ import time
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final
 
-import structlog
-
+from fuseclient.log import get_logger
 from fuseclient.objects.local_dir import read_file_nowait, write_all
 
 if TYPE_CHECKING:
@@ -41,7 +40,7 @@ _TOUCH_S: Final = 60.0
 _RESCAN_S: Final = 600.0
 QUEUE_BYTES_MAX: Final = 64 << 20
 
-_log = structlog.get_logger(__name__)
+_log = get_logger(__name__)
 
 
 def directory_of(directory: Path, identity: str) -> str:

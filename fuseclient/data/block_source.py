@@ -21,10 +21,9 @@ from collections import deque
 from functools import partial
 from typing import TYPE_CHECKING, Final, TypeVar
 
-import structlog
-
 from fuseclient.data.url_source import RENEWALS_MAX, Place, UrlSource
 from fuseclient.errors import FsError
+from fuseclient.log import get_logger
 from fuseclient.objects import block
 from fuseclient.objects.block import SEGMENT_BYTES, BlockCorrupt, Trailer
 from fuseclient.objects.object_store import NowaitReads, ObjectMissing, ObjectStoreError, SecondCopies, UrlNeeded
@@ -62,7 +61,7 @@ assert 1 << _SHIFT == SEGMENT_BYTES
 
 Loaded = TypeVar("Loaded")
 
-_log = structlog.get_logger(__name__)
+_log = get_logger(__name__)
 
 
 class BlockSource:

@@ -12,13 +12,12 @@ from __future__ import annotations
 import errno
 from typing import TYPE_CHECKING, Final, NamedTuple
 
-import structlog
-
 from fuseclient.data import compaction
 from fuseclient.data.memory import BlockRef
 from fuseclient.data.slices import CHUNK_BYTES
 from fuseclient.data.url_source import Place
 from fuseclient.errors import FsError, Refusal
+from fuseclient.log import get_logger
 from fuseclient.objects.layout import block_ranges
 from fuseclient.objects.object_store import ObjectMissing
 
@@ -35,7 +34,7 @@ if TYPE_CHECKING:
 _TRIES: Final = 5
 _EXTENTS_MIN: Final = 16
 
-_log = structlog.get_logger(__name__)
+_log = get_logger(__name__)
 
 
 class Gain(NamedTuple):

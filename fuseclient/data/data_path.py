@@ -12,8 +12,6 @@ import time
 from concurrent.futures import ThreadPoolExecutor
 from typing import TYPE_CHECKING, Final, Protocol
 
-import structlog
-
 from fuseclient.clock import LoopClock
 from fuseclient.data.background_compaction import BackgroundCompaction
 from fuseclient.data.block_source import BlockSource
@@ -22,6 +20,7 @@ from fuseclient.data.file_data import FileHooks, StoredFile
 from fuseclient.data.memory import BlockMemory, WriteBudget
 from fuseclient.data.uploader import Uploader
 from fuseclient.errors import FsError
+from fuseclient.log import get_logger
 from fuseclient.objects.block import checksums_are_fast
 from fuseclient.statistics.durations import Waits
 
@@ -45,7 +44,7 @@ _TICK_S: Final = 1.0
 _RETRY_S: Final = 30.0
 _PACK_THREADS: Final = 8
 
-_log = structlog.get_logger(__name__)
+_log = get_logger(__name__)
 
 
 class ReadObserver(Protocol):

@@ -14,11 +14,10 @@ import random
 from concurrent.futures import ThreadPoolExecutor
 from typing import TYPE_CHECKING, Final
 
-import structlog
-
 from fuseclient.clock import LoopClock
 from fuseclient.data.slices import CHUNK_BYTES
 from fuseclient.errors import FsError
+from fuseclient.log import get_logger
 from fuseclient.objects import ownership
 from fuseclient.objects.layout import object_keys
 from fuseclient.objects.object_store import ObjectStoreError
@@ -41,7 +40,7 @@ RETRY_FIRST_S: Final = 1.0
 RETRY_LONGEST_S: Final = 60.0
 CLOSE_S: Final = 5.0
 
-_log = structlog.get_logger(__name__)
+_log = get_logger(__name__)
 
 
 class DeleteWorker:

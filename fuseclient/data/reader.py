@@ -16,13 +16,12 @@ import errno
 from collections import Counter
 from typing import TYPE_CHECKING, Final, NamedTuple
 
-import structlog
-
 from fuseclient.data.memory import BlockRef
 from fuseclient.data.readahead import ReadAhead
 from fuseclient.data.slices import CHUNK_BYTES, ZEROS
 from fuseclient.data.url_source import Place
 from fuseclient.errors import FsError
+from fuseclient.log import get_logger
 from fuseclient.objects.block import SEGMENT_BYTES
 from fuseclient.objects.layout import block_ranges, chunk_ranges, extent_ranges
 from fuseclient.objects.object_store import ObjectMissing
@@ -43,7 +42,7 @@ _ZEROS: Final = memoryview(bytes(1 << 20))
 #: If one read needs this many separate segments of a block, the whole block is fetched.
 _SEGMENTS_MAX: Final = 4
 
-_log = structlog.get_logger(__name__)
+_log = get_logger(__name__)
 
 
 class _Wanted(NamedTuple):

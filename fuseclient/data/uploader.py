@@ -11,11 +11,10 @@ import errno
 import random
 from typing import TYPE_CHECKING, Any, Final
 
-import structlog
-
 from fuseclient.data.memory import BlockRef
 from fuseclient.data.url_source import RENEWALS_MAX, UrlSource
 from fuseclient.errors import FsError
+from fuseclient.log import get_logger
 from fuseclient.objects.block import BlockId
 from fuseclient.objects.layout import object_key, object_keys
 from fuseclient.objects.object_store import ObjectDenied, ObjectExists, ObjectStoreError, ObjectStoreFull, UrlNeeded
@@ -40,7 +39,7 @@ _ERRNO: Final[dict[type[ObjectStoreError], int]] = {
     UrlNeeded: errno.EACCES,
 }
 
-_log = structlog.get_logger(__name__)
+_log = get_logger(__name__)
 
 
 class Uploader:

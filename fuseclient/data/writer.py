@@ -25,12 +25,11 @@ from itertools import groupby
 from operator import attrgetter
 from typing import TYPE_CHECKING, Final, NamedTuple, Protocol
 
-import structlog
-
 from fuseclient import eager
 from fuseclient.data.dirty import DirtyFile
 from fuseclient.data.slices import CHUNK_BYTES, NewSlice
 from fuseclient.errors import FsError, Refusal
+from fuseclient.log import get_logger
 from fuseclient.objects.layout import chunk_ranges
 
 if TYPE_CHECKING:
@@ -46,7 +45,7 @@ if TYPE_CHECKING:
 _COMMIT_SLICES_MAX: Final = 1000
 _COMMIT_INLINE_MAX: Final = 64 << 10  # the metadata service accepts no more in one operation
 
-_log = structlog.get_logger(__name__)
+_log = get_logger(__name__)
 
 
 class WriteLog(Protocol):

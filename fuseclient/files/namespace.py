@@ -35,7 +35,7 @@ _DIRECTORY: Final = stat.S_IFDIR >> 12
 @lru_cache(1024)
 def cred_of(caller: Caller) -> pb.Cred:
     """The result is shared: do not change it."""
-    return pb.Cred(uid=caller.uid, gid=caller.gid, enforce=caller.enforce)
+    return pb.Cred(uid=caller.uid, gid=caller.gid, groups=caller.groups, enforce=caller.enforce)
 
 
 class Namespace:

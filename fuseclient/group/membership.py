@@ -11,11 +11,11 @@ import contextlib
 import errno
 from typing import TYPE_CHECKING, Final
 
-import structlog
 from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey, X25519PublicKey
 
 from fuseclient.errors import FsError
 from fuseclient.group.placement import Member, Placement
+from fuseclient.log import get_logger
 from protos import meta_pb2 as pb
 
 if TYPE_CHECKING:
@@ -24,7 +24,7 @@ if TYPE_CHECKING:
 
 _RETRY_S: Final = 10.0
 
-_log = structlog.get_logger(__name__)
+_log = get_logger(__name__)
 
 
 class Membership:

@@ -9,12 +9,11 @@ from __future__ import annotations
 import asyncio
 from typing import TYPE_CHECKING, Final
 
-import structlog
-
 from fuseclient.data.memory import BlockRef
 from fuseclient.group import protocol
 from fuseclient.group.channel import Channel, MemberFailed, MemberSilent, MemberUnfit
 from fuseclient.group.protocol import Op, Request
+from fuseclient.log import get_logger
 from fuseclient.tasks import cancel_all
 
 if TYPE_CHECKING:
@@ -36,7 +35,7 @@ _IDLE_MAX: Final = 512  # connections
 _IDLE_OF_MEMBER_MAX: Final = 32
 _PING: Final = Request(Op.PING, BlockRef(0, 0, 0))
 
-_log = structlog.get_logger(__name__)
+_log = get_logger(__name__)
 
 
 class Peers:

@@ -12,11 +12,11 @@ from typing import TYPE_CHECKING
 
 import structlog
 
+from fuseclient.assembly import open_cache, open_store
 from fuseclient.data.settings import DataSettings
 from fuseclient.errors import ClientError
 from fuseclient.group.cache_group import CacheGroup
 from fuseclient.group.settings import seed_of
-from fuseclient.mount import open_cache, open_store
 from fuseclient.session.certificate_watch import CertificateWatch
 from fuseclient.session.meta_client import MetaClient
 

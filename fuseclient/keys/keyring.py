@@ -13,11 +13,10 @@ import threading
 import time
 from typing import TYPE_CHECKING, Final
 
-import structlog
-
 from fuseclient.errors import FsError
 from fuseclient.keys.encryption import Encryption
 from fuseclient.keys.key_source import KeyUnusable
+from fuseclient.log import get_logger
 from fuseclient.objects.codec import Codec
 
 if TYPE_CHECKING:
@@ -30,7 +29,7 @@ if TYPE_CHECKING:
 
 _RETRY_S: Final = 1.0
 
-_log = structlog.get_logger(__name__)
+_log = get_logger(__name__)
 
 
 class Keyring:

@@ -11,13 +11,12 @@ import asyncio
 from functools import partial
 from typing import TYPE_CHECKING, Final, Protocol
 
-import structlog
-
 from fuseclient.cache.attr import Attr, version_of
 from fuseclient.errors import FsError
 from fuseclient.lease.demand import Demand
 from fuseclient.lease.journal import Journal, Sending
 from fuseclient.lease.local_state import LocalState
+from fuseclient.log import get_logger
 from metaserver.core.cluster import formats
 from metaserver.wire import RELEASED_MAX
 from protos import meta_pb2 as pb
@@ -33,7 +32,7 @@ if TYPE_CHECKING:
 #: How far two estimates of the servers' time may differ before the clocks must have moved.
 DRIFT_NS: Final = 5_000_000_000
 
-_log = structlog.get_logger(__name__)
+_log = get_logger(__name__)
 
 
 class Link(Sending, Protocol):

@@ -15,9 +15,8 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import TYPE_CHECKING, Final
 
-import structlog
-
 from fuseclient.errors import FsError
+from fuseclient.log import get_logger
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -40,7 +39,7 @@ PAUSE_MAX_S: Final = 3600.0
 UNSTORED_MAX: Final = 12 << 20
 PACK_MAX: Final = 4 << 20
 
-_log = structlog.get_logger(__name__)
+_log = get_logger(__name__)
 
 
 @dataclass(slots=True, eq=False)

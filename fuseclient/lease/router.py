@@ -15,12 +15,11 @@ import time
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
-import structlog
-
 from fuseclient.cache.attr import Attr
 from fuseclient.errors import Refusal
 from fuseclient.lease import local_reads
 from fuseclient.lease.held_directories import HeldDirectories
+from fuseclient.log import get_logger
 from metaserver.core import errors
 from metaserver.core.entry import RENAME_WHITEOUT, NoteReads
 from metaserver.core.model import SPILL_MAX, Ino
@@ -40,7 +39,7 @@ _NUMBERED: Final = frozenset(("create", "mkdir", "mknod", "symlink"))
 #: Changes that do not depend on the journal.
 _INDEPENDENT: Final = frozenset(("cancel_lock", "finish_deletes"))
 
-_log = structlog.get_logger(__name__)
+_log = get_logger(__name__)
 
 
 class Router:

@@ -25,8 +25,7 @@ import time
 from concurrent.futures import ThreadPoolExecutor
 from typing import TYPE_CHECKING, Final, TypeVar
 
-import structlog
-
+from fuseclient.log import get_logger
 from fuseclient.objects import block
 from fuseclient.objects.layout import payload_bytes
 from fuseclient.objects.object_store import NowaitReads, ObjectMissing, ObjectStoreError
@@ -44,7 +43,7 @@ COPIES_MAX: Final = 16
 _COPY_THREADS: Final = 2
 _AVOID_S: Final = 10.0
 
-_log = structlog.get_logger(__name__)
+_log = get_logger(__name__)
 
 
 class Tier:

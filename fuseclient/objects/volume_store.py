@@ -10,8 +10,7 @@ from __future__ import annotations
 import threading
 from typing import TYPE_CHECKING, TypeVar
 
-import structlog
-
+from fuseclient.log import get_logger
 from fuseclient.objects.object_store import NowaitReads, SecondCopies
 from fuseclient.objects.stores import open_volume
 from fuseclient.volume_settings import DataAccess
@@ -26,7 +25,7 @@ if TYPE_CHECKING:
 
 T = TypeVar("T")
 
-_log = structlog.get_logger(__name__)
+_log = get_logger(__name__)
 
 
 class VolumeStore:

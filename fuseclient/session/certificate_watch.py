@@ -17,8 +17,7 @@ import random
 import time
 from typing import TYPE_CHECKING
 
-import structlog
-
+from fuseclient.log import get_logger
 from protos.certificate_expiry import Reminder
 
 if TYPE_CHECKING:
@@ -26,7 +25,7 @@ if TYPE_CHECKING:
     from fuseclient.session.token_source import TokenSource
     from fuseclient.tls import TlsContext
 
-_log = structlog.get_logger(__name__)
+_log = get_logger(__name__)
 
 
 class CertificateWatch:

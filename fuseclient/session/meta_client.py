@@ -34,10 +34,9 @@ import random
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final, Self
 
-import structlog
-
 from fuseclient.clock import LoopClock
 from fuseclient.errors import ClientError, FsError
+from fuseclient.log import get_logger
 from fuseclient.session.acknowledger import Acknowledger
 from fuseclient.session.cache_lease import CacheLease, lease_time
 from fuseclient.session.dialer import STAGGER_S, Dialer, Found, NotFound
@@ -95,7 +94,7 @@ _WHAT_NEXT: Final = {
     StreamEnd.INCOMPATIBLE: "Use the same release of keelfs on both sides, and the server's client port in the URL.",
 }
 
-_log = structlog.get_logger(__name__)
+_log = get_logger(__name__)
 
 
 @dataclass(frozen=True, slots=True)

@@ -6,9 +6,8 @@ import os
 import re
 from typing import TYPE_CHECKING, Final
 
-import structlog
-
 from fuseclient.errors import ClientError
+from fuseclient.log import get_logger
 from protos.framing import TOKEN_BYTES_MAX
 
 if TYPE_CHECKING:
@@ -18,7 +17,7 @@ _FORM: Final = re.compile(rb"[\w-]+\.[\w-]+\.[\w-]+")
 _JWT_START: Final = re.compile(r"eyJ[\w-]{64}")
 _USAGE: Final = 2
 
-_log = structlog.get_logger(__name__)
+_log = get_logger(__name__)
 
 
 class TokenSource:

@@ -13,9 +13,8 @@ import asyncio
 import json
 from typing import TYPE_CHECKING, Any, Final
 
-import structlog
-
 from fuseclient.local_socket import listening
+from fuseclient.log import get_logger
 from fuseclient.statistics.operation_log import Batch, Filter, OperationLog
 
 if TYPE_CHECKING:
@@ -28,7 +27,7 @@ CLIENTS_MAX: Final = 16
 UNSENT_BYTES_MAX: Final = 1 << 20  # beyond it, a reader that follows misses requests
 _QUESTION_S: Final = 10.0
 
-_log = structlog.get_logger(__name__)
+_log = get_logger(__name__)
 
 
 def serving(path: Path | None, statistics: Statistics) -> AbstractAsyncContextManager[None]:

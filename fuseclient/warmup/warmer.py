@@ -8,10 +8,9 @@ import contextlib
 import errno
 from typing import TYPE_CHECKING, Final
 
-import structlog
-
 from fuseclient.data.slices import CHUNK_BYTES
 from fuseclient.errors import FsError
+from fuseclient.log import get_logger
 from fuseclient.objects.object_store import ObjectMissing, ObjectStoreError
 from fuseclient.warmup.pins import FileChunk, Pins
 from fuseclient.warmup.requests import PIECE_BYTES, STORE_AWAY, TOO_MANY_PINS, Action, Answer
@@ -25,7 +24,7 @@ if TYPE_CHECKING:
 
 _SWEEP_S: Final = 3600.0
 
-_log = structlog.get_logger(__name__)
+_log = get_logger(__name__)
 
 
 class _Warmer(abc.ABC):

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Annotated, Final
@@ -42,9 +41,7 @@ class CacheOptions:
     group_timeout: Annotated[str, typer.Option(help="How long a reader waits for a silent member.")] = "2s"
 
     def directory(self) -> Path:
-        if text := self.cache_dir or settings().cache_dir:
-            return Path(text)
-        return Path("/var/cache/keelfs") if os.geteuid() == 0 else Path.home() / ".cache/keelfs"
+        return Path(self.cache_dir) if self.cache_dir else settings().cache_directory()
 
     def limit_bytes(self) -> int:
         return parse_size(self.cache_size or settings().cache_size)

@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 
 def directory(cache: Path, settings: VolumeSettings, volume_id: int) -> Path:
     """The directory in which a mount with this cache keeps the volume's blocks."""
-    from fuseclient.mount import cache_identity  # here: it brings all of a mount along
+    from fuseclient.assembly import cache_identity  # here: it brings all of a mount along
 
     return Path(directory_of(cache, cache_identity(settings, volume_id)))
 

@@ -96,4 +96,5 @@ def test_quota_set_says_when_it_turns_leases_off(monkeypatch: pytest.MonkeyPatch
 
 @pytest.mark.parametrize(("options", "sync"), [(("async",), False), (("sync", "async"), False), (("async", "sync"), True)])
 def test_async_is_a_mount_option(options: tuple[str, ...], sync: bool) -> None:
-    assert MountConfig(VolumeUrl.parse("keel://host/vol"), Path(), Path(), options=options).mount_options().sync == sync
+    config = MountConfig(url=VolumeUrl.parse("keel://host/vol"), mountpoint=Path(), cache_dir=Path(), options=options)
+    assert config.mount_options().sync == sync

@@ -7,8 +7,8 @@ from typing import TYPE_CHECKING
 
 import pytest
 
+from fuseclient.assembly import cache_identity
 from fuseclient.errors import ClientError
-from fuseclient.mount import cache_identity
 from fuseclient.objects.layout import ObjectNames, object_key
 from fuseclient.objects.purge import purge_volume
 from fuseclient.objects.stores import open_store
