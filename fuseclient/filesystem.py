@@ -16,7 +16,7 @@ from __future__ import annotations
 import errno
 import time
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Final, Protocol
 
 from fuseclient.cache.attr_cache import LIMIT as ATTRS_MAX
 from fuseclient.cache.dir_cache import HUGE
@@ -65,11 +65,20 @@ class Options:
 DEFAULTS: Final = Options()
 
 
+class VirtualXattrs(Protocol):
+    """Extended attributes that the mount computes. Their names begin with `prefix`, and their callers are not squashed."""
+
+    prefix: bytes
+
+    def answer(self, ino: int, name: bytes, caller: Caller) -> Awaitable[bytes]: ...
+
+
 class FileSystem:
     """Implements Operations. Create it on the event loop that makes all calls. `room`: the quota that data commits draw on."""
 
     has_lost = False
     copies: Copies | None = None  # with passthrough
+    virtual: VirtualXattrs | None = None  # with warm-up
 
     def __init__(
         self,
@@ -115,7 +124,7 @@ class FileSystem:
         self.getattr = attributes.getattr
         self.setattr = attributes.setattr
         self.access = attributes.access
-        self.getxattr = attributes.getxattr
+        self.stored_xattr = attributes.getxattr
         self.listxattr = attributes.listxattr
         self.setxattr = attributes.setxattr
         self.removexattr = attributes.removexattr
@@ -178,8 +187,12 @@ class FileSystem:
             pages.drop(ino)
             former.drop(ino)
 
+    def getxattr(self, ino: int, name: bytes, caller: Caller) -> bytes | Awaitable[bytes]:
+        if self.virtual is not None and name.startswith(self.virtual.prefix):
+            return self.virtual.answer(ino, name, caller)
+        return self.stored_xattr(ino, name, caller)
+
     def written_before(self, ino: int, fh: int, offset: int, count: int) -> Awaitable[int]:
-        """Complete a write whose data an earlier worker has taken."""
         return self.io.written_before(ino, fh, count)
 
     def fsync(self, ino: int, fh: int, datasync: bool) -> Awaitable[None] | None:

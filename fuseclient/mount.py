@@ -33,7 +33,6 @@ from fuseclient.kernel.negotiation import WANTED, DriverOptions
 from fuseclient.kernel.protocol import InitFlag
 from fuseclient.lease.leasing_client import LeasingClient
 from fuseclient.objects.stores import is_local
-from fuseclient.passthrough.backing import KernelRegistrar
 from fuseclient.passthrough.copies import Limits
 from fuseclient.passthrough.lifetime import passing_through
 from fuseclient.session.meta_client import MetaClient
@@ -327,8 +326,7 @@ def _passthrough(
     is_near = is_local(meta.settings.mirror_store or meta.settings.store_url)
     read_bytes = config.passthrough_bytes if is_near else config.cache_bytes
     limits = Limits(config.passthrough_bytes, read_bytes, lambda: not data.codec.is_encrypted)
-    registrar = KernelRegistrar(driver.fd) if config.worker is None else config.worker.registrar(driver.fd)
-    return passing_through(files, MetaSliceService(meta), registrar, limits, config.cache_dir, config.worker)
+    return passing_through(files, driver, MetaSliceService(meta), limits, config.cache_dir, config.worker)
 
 
 async def _read_ahead(driver: KernelDriver, mounted: kernel_mount.Mount) -> None:

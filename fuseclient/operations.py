@@ -194,6 +194,9 @@ class Operations(Protocol):
     def write(self, ino: int, fh: int, offset: int, data: memoryview, kill_priv: bool) -> int | Awaitable[int]:
         """`data` is valid only until this call returns: copy it before awaiting anything."""
 
+    def written_before(self, ino: int, fh: int, offset: int, count: int) -> Awaitable[int]:
+        """Complete a write whose data an earlier worker has taken (docs/TAKEOVER.md)."""
+
     def flush(self, ino: int, fh: int, lock_owner: int) -> Awaitable[None] | None: ...
     def fsync(self, ino: int, fh: int, datasync: bool) -> Awaitable[None] | None: ...
     def release(self, ino: int, fh: int) -> None:

@@ -37,7 +37,7 @@ WHO: Final = ("none", "root", "all")
 #: Operations for which replacing the caller is enough. The others are methods below.
 _MAPPED: Final = (
     *("mkdir", "mknod", "symlink", "link", "unlink", "rmdir", "rename"),
-    *("getxattr", "listxattr", "setxattr", "removexattr", "setflags"),
+    *("stored_xattr", "listxattr", "setxattr", "removexattr", "setflags"),
     *("fallocate", "copy_range"),
 )
 

@@ -146,6 +146,10 @@ class KernelDriver:
     def fd(self) -> int:
         return self._fd
 
+    def call(self, wrapper: Operations) -> None:
+        """Send all requests to a wrapper of the operations. Call this before `serve`."""
+        self._port.operations = wrapper
+
     # --- lifetime
 
     async def serve(self) -> None:

@@ -1,4 +1,4 @@
-"""Wraps those calls of a file system that passthrough concerns. A mount without passthrough does not pay for them.
+"""The file system of a mount with passthrough: a wrapper that the driver calls instead. Other mounts do not pay for it.
 
 - An open for reading gets the file's copy as its backing file, unless the inode is open without one (handles.py).
 - While the inode has a backing file, all other opens must name it, too. They use direct I/O, so their reads and writes still
@@ -13,7 +13,8 @@ import asyncio
 import contextlib
 import errno
 import os
-from typing import TYPE_CHECKING, Any, Final, TypeVar
+from functools import partial
+from typing import TYPE_CHECKING, Final, TypeVar
 
 from fuseclient.cache.recent import Recent
 from fuseclient.errors import FsError
@@ -27,7 +28,7 @@ if TYPE_CHECKING:
 
     from fuseclient.cache.attr import Attr
     from fuseclient.filesystem import FileSystem
-    from fuseclient.operations import Buffer, Caller, DirItem, LockRange, Opened
+    from fuseclient.operations import Buffer, Caller, Changes, DirItem, LockRange, Opened
     from fuseclient.passthrough.copies import Copies
     from fuseclient.passthrough.copy import Copy
     from protos import meta_pb2 as pb
@@ -42,56 +43,50 @@ _NOT_PLAIN: Final = os.O_ACCMODE | os.O_TRUNC | os.O_DIRECT  # O_DIRECT would ge
 
 
 class PassthroughCalls:
-    """Replaces methods of `files`."""
+    """Implements Operations. The calls that passthrough does not concern go straight to `files`."""
 
     def __init__(self, files: FileSystem, copies: Copies) -> None:
+        self._files = files
         self._copies = copies
         self._handles = copies.handles
         self._in_use = copies.in_use
         self._io = files.io
         self._known = files.known
         self._read_bytes: Recent[int, int] = Recent(_COUNTED_MAX)
-        self._plain: dict[str, Callable[..., Any]] = {}
-        wrappers: dict[str, Callable[..., Any]] = {
-            "open": self._open,
-            "create": self._create,
-            "tmpfile": self._tmpfile,
-            "release": self._release,
-            "read": self._read,
-            "write": self._write,
-            "written_before": self._written_before,
-            "setlk": self._setlk,
-            "copy_range": self._copy_range,
-            "readdir": self._readdir,
-            **{name: self._storing(name) for name in ("flush", "fsync")},
-            **{name: self._changing(name) for name in ("setattr", "fallocate")},
-            **{name: self._describing(name) for name in ("getattr", "lookup")},
-        }
-        for name, wrapper in wrappers.items():
-            self._plain[name] = getattr(files, name)
-            setattr(files, name, wrapper)
         meta = files.known.meta
-        self._plain_in_effect, meta.in_effect = meta.in_effect, self._in_effect
-        self._plain_reset, meta.on_reset = meta.on_reset, self._reset
+        self._next_in_effect, meta.in_effect = meta.in_effect, self._in_effect
+        self._next_reset, meta.on_reset = meta.on_reset, self._reset
+
+        self.root = files.root
+        self.entry_ttl_s, self.negative_ttl_s, self.attr_ttl_s = files.entry_ttl_s, files.negative_ttl_s, files.attr_ttl_s
+        self.attach_kernel, self.check_lease, self.is_cut_off = files.attach_kernel, files.check_lease, files.is_cut_off
+        self.looks_again, self.forget = files.looks_again, files.forget
+        self.mkdir, self.mknod, self.symlink, self.link = files.mkdir, files.mknod, files.symlink, files.link
+        self.unlink, self.rmdir, self.rename, self.readlink = files.unlink, files.rmdir, files.rename, files.readlink
+        self.getxattr, self.listxattr = files.getxattr, files.listxattr
+        self.setxattr, self.removexattr = files.setxattr, files.removexattr
+        self.access, self.getflags, self.setflags = files.access, files.getflags, files.setflags
+        self.statfs, self.syncfs, self.lseek, self.getlk = files.statfs, files.syncfs, files.lseek, files.getlk
+        self.opendir, self.releasedir, self.fsyncdir = files.opendir, files.releasedir, files.fsyncdir
 
     # open and close
 
-    async def _open(self, ino: int, flags: int, caller: Caller) -> Opened:
-        return await self._with_backing(ino, flags, await result_of(self._plain["open"](ino, flags, caller)))
+    async def open(self, ino: int, flags: int, caller: Caller) -> Opened:
+        return await self._with_backing(ino, flags, await result_of(self._files.open(ino, flags, caller)))
 
-    async def _create(self, parent: int, name: bytes, mode: int, umask: int, flags: int, caller: Caller) -> tuple[Attr, Opened]:
-        attr, opened = await self._plain["create"](parent, name, mode, umask, flags, caller)
+    async def create(self, parent: int, name: bytes, mode: int, umask: int, flags: int, caller: Caller) -> tuple[Attr, Opened]:
+        attr, opened = await self._files.create(parent, name, mode, umask, flags, caller)
         return attr, await self._with_backing(attr.ino, flags, opened)
 
-    async def _tmpfile(self, parent: int, mode: int, umask: int, flags: int, caller: Caller) -> tuple[Attr, Opened]:
-        attr, opened = await self._plain["tmpfile"](parent, mode, umask, flags, caller)
+    async def tmpfile(self, parent: int, mode: int, umask: int, flags: int, caller: Caller) -> tuple[Attr, Opened]:
+        attr, opened = await self._files.tmpfile(parent, mode, umask, flags, caller)
         return attr, await self._with_backing(attr.ino, flags, opened)
 
     async def _with_backing(self, ino: int, flags: int, opened: Opened) -> Opened:
         try:
             return await self._choose(ino, flags, opened)
         except BaseException:
-            self._release(ino, opened.fh)
+            self.release(ino, opened.fh)
             raise
 
     async def _choose(self, ino: int, flags: int, opened: Opened) -> Opened:
@@ -118,7 +113,7 @@ class PassthroughCalls:
             self._io.read_unseen(ino)
         return opened._replace(backing=backing, keep_cache=False, direct_io=not (is_plain and is_current))
 
-    def _release(self, ino: int, fh: int) -> None:
+    def release(self, ino: int, fh: int) -> None:
         self._handles.remove(ino, fh)
         if ino in self._in_use:
             self._copies.tend(self._in_use[ino])
@@ -127,35 +122,34 @@ class PassthroughCalls:
             if count >= size:
                 self._read_bytes.drop(ino)
                 self._copies.was_read(ino, size)
-        self._plain["release"](ino, fh)
+        self._files.release(ino, fh)
 
     # data
 
-    def _read(self, ino: int, fh: int, offset: int, size: int) -> Any:
+    def read(self, ino: int, fh: int, offset: int, size: int) -> Sequence[Buffer] | Awaitable[Sequence[Buffer]]:
         copy = self._in_use.get(ino)
         if copy is not None and self._handles.backing(ino):
             return self._read_copy(copy, fh, offset, size)
         self._read_bytes.put(ino, (self._read_bytes.get(ino) or 0) + size)
-        return self._plain["read"](ino, fh, offset, size)
+        return self._files.read(ino, fh, offset, size)
 
     async def _read_copy(self, copy: Copy, fh: int, offset: int, size: int) -> Sequence[Buffer]:
         """Only the copy has what was written through mappings."""
         if await copy.caught_up():
             return [await copy.read(offset, size)]
-        found: Sequence[Buffer] = await result_of(self._plain["read"](copy.ino, fh, offset, size))
-        return found
+        return await result_of(self._files.read(copy.ino, fh, offset, size))
 
-    def _write(self, ino: int, fh: int, offset: int, data: memoryview, kill_priv: bool) -> Any:
+    def write(self, ino: int, fh: int, offset: int, data: memoryview, kill_priv: bool) -> int | Awaitable[int]:
         copy = self._copies.table.get(ino)
         if copy is not None and copy.is_in_use:
             start = self._size(ino) if flags_of(fh) & os.O_APPEND else offset
-            return self._written(copy, fh, start, len(data), self._plain["write"](ino, fh, offset, data, kill_priv))
+            return self._written(copy, fh, start, len(data), self._files.write(ino, fh, offset, data, kill_priv))
         if copy is not None:
             self._copies.drop(copy)
-        return self._plain["write"](ino, fh, offset, data, kill_priv)
+        return self._files.write(ino, fh, offset, data, kill_priv)
 
-    def _written_before(self, ino: int, fh: int, offset: int, count: int) -> Any:
-        writing = self._plain["written_before"](ino, fh, offset, count)
+    def written_before(self, ino: int, fh: int, offset: int, count: int) -> Awaitable[int]:
+        writing = self._files.written_before(ino, fh, offset, count)
         return self._written(self._in_use[ino], fh, offset, count, writing) if ino in self._in_use else writing
 
     async def _written(self, copy: Copy, fh: int, start: int, size: int, writing: int | Awaitable[int]) -> int:
@@ -173,15 +167,17 @@ class PassthroughCalls:
         file = self._known.files.get(ino)
         return 0 if file is None else file.data.size
 
-    def _changing(self, name: str) -> Callable[..., Any]:
-        def call(ino: int, *arguments: Any) -> Any:
-            changing = self._plain[name](ino, *arguments)
-            return self._changed(ino, changing) if ino in self._copies.table else changing
+    def setattr(self, ino: int, changes: Changes, fh: int | None, caller: Caller) -> Awaitable[Attr]:
+        return self._changing(ino, self._files.setattr(ino, changes, fh, caller))
 
-        return call
+    def fallocate(self, ino: int, fh: int, offset: int, length: int, mode: int, caller: Caller) -> Awaitable[None]:
+        return self._changing(ino, self._files.fallocate(ino, fh, offset, length, mode, caller))
 
-    async def _changed(self, ino: int, changing: T | Awaitable[T]) -> T:
-        result = await result_of(changing)
+    def _changing(self, ino: int, changing: Awaitable[T]) -> Awaitable[T]:
+        return self._changed(ino, changing) if ino in self._copies.table else changing
+
+    async def _changed(self, ino: int, changing: Awaitable[T]) -> T:
+        result = await changing
         await self._shown(ino)
         return result
 
@@ -189,57 +185,66 @@ class PassthroughCalls:
         if ino in self._in_use:
             await self._in_use[ino].caught_up()
 
-    async def _copy_range(self, ino: int, fh: int, offset: int, ino2: int, *arguments: Any) -> int:
+    async def copy_range(
+        self, ino: int, fh: int, offset: int, ino2: int, fh2: int, offset2: int, length: int, caller: Caller
+    ) -> int:
         await self._write_back(ino)
-        count: int = await self._changed(ino2, self._plain["copy_range"](ino, fh, offset, ino2, *arguments))
-        return count
+        return await self._changed(ino2, self._files.copy_range(ino, fh, offset, ino2, fh2, offset2, length, caller))
 
-    def _storing(self, name: str) -> Callable[..., Any]:
-        async def after_mappings(ino: int, *arguments: Any) -> None:
-            try:
-                await self._write_back(ino)
-            finally:  # a flush also releases locks
-                await result_of(self._plain[name](ino, *arguments))
+    def flush(self, ino: int, fh: int, lock_owner: int) -> Awaitable[None] | None:
+        if ino in self._in_use and flags_of(fh) & os.O_ACCMODE:
+            return self._after_mappings(ino, partial(self._files.flush, ino, fh, lock_owner))
+        return self._files.flush(ino, fh, lock_owner)
 
-        def call(ino: int, fh: int, last: Any) -> Any:
-            is_concerned = ino in self._in_use and (flags_of(fh) & os.O_ACCMODE or name == "fsync")
-            return (after_mappings if is_concerned else self._plain[name])(ino, fh, last)
+    def fsync(self, ino: int, fh: int, datasync: bool) -> Awaitable[None] | None:
+        if ino in self._in_use:
+            return self._after_mappings(ino, partial(self._files.fsync, ino, fh, datasync))
+        return self._files.fsync(ino, fh, datasync)
 
-        return call
+    async def _after_mappings(self, ino: int, store: Callable[[], Awaitable[None] | None]) -> None:
+        try:
+            await self._write_back(ino)
+        finally:  # a flush also releases locks
+            await result_of(store())
 
     async def _write_back(self, ino: int) -> None:
         copy = self._in_use.get(ino)
         if copy is not None and copy.local.is_exposed and not await copy.write_back():
             raise FsError(errno.EIO, "data that was written through a mapping could not be stored")
 
-    def _setlk(self, ino: int, fh: int, lock: LockRange, *, wait: bool) -> Any:
-        return (self._lock_copy if ino in self._in_use else self._plain["setlk"])(ino, fh, lock, wait=wait)
+    def setlk(self, ino: int, fh: int, lock: LockRange, *, wait: bool) -> Awaitable[None] | None:
+        return (self._lock_copy if ino in self._in_use else self._files.setlk)(ino, fh, lock, wait=wait)
 
     async def _lock_copy(self, ino: int, fh: int, lock: LockRange, *, wait: bool) -> None:
         with contextlib.suppress(FsError):  # the next fsync reports it
             await self._write_back(ino)
-        await result_of(self._plain["setlk"](ino, fh, lock, wait=wait))
+        await result_of(self._files.setlk(ino, fh, lock, wait=wait))
         with contextlib.suppress(asyncio.CancelledError):  # a signal must not hide that the program has the lock
             await self._shown(ino)
 
     # attributes
 
-    def _describing(self, name: str) -> Callable[..., Any]:
-        def call(*arguments: Any) -> Any:
-            found = self._plain[name](*arguments)
-            return self._described(found) if self._in_use else found
+    def getattr(self, ino: int, fh: int | None) -> Attr | Awaitable[Attr]:
+        found = self._files.getattr(ino, fh)
+        return self._described(found) if self._in_use else found
 
-        return call
+    def lookup(self, parent: int, name: bytes, caller: Caller) -> Attr | Awaitable[Attr | None] | None:
+        found = self._files.lookup(parent, name, caller)
+        return self._looked_up(found) if self._in_use else found
 
-    async def _described(self, found: Attr | Awaitable[Attr | None] | None) -> Attr | None:
+    async def _looked_up(self, found: Attr | Awaitable[Attr | None] | None) -> Attr | None:
         attr = await result_of(found)
-        copy = None if attr is None else self._in_use.get(attr.ino)
+        return None if attr is None else await self._described(attr)
+
+    async def _described(self, found: Attr | Awaitable[Attr]) -> Attr:
+        attr = await result_of(found)
+        copy = self._in_use.get(attr.ino)
         if copy is not None and not copy.is_current:
             await asyncio.wait([copy.follow()], timeout=_ATTRIBUTES_S)
         return attr
 
-    def _readdir(self, ino: int, fh: int, cookie: int, *, plus: bool) -> Any:
-        found = self._plain["readdir"](ino, fh, cookie, plus=plus)
+    def readdir(self, ino: int, fh: int, cookie: int, *, plus: bool) -> Sequence[DirItem] | Awaitable[Sequence[DirItem]]:
+        found = self._files.readdir(ino, fh, cookie, plus=plus)
         return self._listed(found) if plus and self._in_use else found
 
     async def _listed(self, found: Sequence[DirItem] | Awaitable[Sequence[DirItem]]) -> list[DirItem]:
@@ -250,13 +255,13 @@ class PassthroughCalls:
     # changes elsewhere
 
     def _in_effect(self, notifications: Sequence[pb.Notification]) -> Awaitable[None] | None:
-        cleared = self._plain_in_effect(notifications)
+        cleared = self._next_in_effect(notifications)
         changed = {one.inval_inode.ino for one in notifications if one.inval_inode.data} & self._in_use.keys()
         return _both([self._in_use[ino].follow() for ino in changed], cleared) if changed else cleared
 
     def _reset(self, reason: str) -> None:
-        if self._plain_reset is not None:
-            self._plain_reset(reason)
+        if self._next_reset is not None:
+            self._next_reset(reason)
         for copy in self._copies.table.values():
             copy.doubt()
         for copy in self._in_use.values():

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Final
 
 import structlog
 
+from fuseclient.passthrough.backing import KernelRegistrar
 from fuseclient.passthrough.calls import PassthroughCalls
 from fuseclient.passthrough.copies import Copies
 from fuseclient.passthrough.copy import Parts
@@ -19,7 +20,7 @@ if TYPE_CHECKING:
     from pathlib import Path
 
     from fuseclient.filesystem import FileSystem
-    from fuseclient.passthrough.backing import Registrar
+    from fuseclient.kernel.loop import KernelDriver
     from fuseclient.passthrough.copies import Limits
     from fuseclient.session.slice_service import MetaSliceService
     from fuseclient.takeover.worker import Worker
@@ -31,7 +32,7 @@ _log = structlog.get_logger(__name__)
 
 @contextlib.asynccontextmanager
 async def passing_through(
-    files: FileSystem, slices: MetaSliceService, registrar: Registrar, limits: Limits, cache_dir: Path, worker: Worker | None
+    files: FileSystem, driver: KernelDriver, slices: MetaSliceService, limits: Limits, cache_dir: Path, worker: Worker | None
 ) -> AsyncIterator[None]:
     """Enter this before the first request. After an exception the copies stay, for the next worker."""
     records = Records(None if worker is None else worker.journal.notes)
@@ -40,8 +41,9 @@ async def passing_through(
         yield
         return
     parts = Parts(files.known, files.io, slices, records, ThreadPoolExecutor(_THREADS, thread_name_prefix="copy"))
+    registrar = KernelRegistrar(driver.fd) if worker is None else worker.registrar(driver.fd)
     copies = files.copies = Copies(parts, directory, registrar, limits)
-    PassthroughCalls(files, copies)
+    driver.call(PassthroughCalls(files, copies))
     await copies.start()
     yield
     files.has_lost |= not await copies.close()

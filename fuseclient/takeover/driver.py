@@ -168,7 +168,7 @@ class RecordingDriver(KernelDriver):
         if first is None:
             return self._write_data(port, ino, request, caller)
         request.data.release()
-        return self._files.written_before(ino, request.fh, request.offset, first.count)
+        return port.operations.written_before(ino, request.fh, request.offset, first.count)
 
     def _answer_later(
         self, unique: int, route: Route, ino: int, request: Any, pid: int, awaitable: Awaitable[Any], port: Port | None = None

@@ -19,7 +19,7 @@ from fuseclient.warmup.requests import NO_CACHE, NO_GROUP, Action, Answer
 from fuseclient.warmup.warmer import DiskWarmer, GroupWarmer
 
 if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Awaitable
+    from collections.abc import AsyncIterator
 
     from fuseclient.data.data_path import StoreDataPath
     from fuseclient.filesystem import FileSystem
@@ -30,22 +30,21 @@ _PRIVILEGED: Final = frozenset((Action.PIN, Action.EVICT, Action.GROUP_EVICT))
 
 
 class _Requests:
+    """Implements VirtualXattrs."""
+
+    prefix = requests.PREFIX
+
     def __init__(self, files: FileSystem, *, wants_cache: bool) -> None:
         self.disk: DiskWarmer | None = None
         self.group: GroupWarmer | None = None
         self._files = files
-        self._access = files.access
-        self._getxattr = files.getxattr
         self._wants_cache = wants_cache
 
-    def getxattr(self, ino: int, name: bytes, caller: Caller) -> bytes | Awaitable[bytes]:
-        return self._answer(ino, name, caller) if name.startswith(requests.PREFIX) else self._getxattr(ino, name, caller)
-
-    async def _answer(self, ino: int, name: bytes, caller: Caller) -> bytes:
+    async def answer(self, ino: int, name: bytes, caller: Caller) -> bytes:
         action, offset = requests.parse(name)
         if action in _PRIVILEGED and (caller.uid not in (0, os.geteuid()) or is_lent_root(caller)):
             raise FsError(errno.EPERM)
-        if (checking := self._access(ino, os.R_OK, caller)) is not None:  # the kernel does not check squashed users
+        if (checking := self._files.access(ino, os.R_OK, caller)) is not None:  # the kernel does not check squashed users
             await checking
         answer, copies = await self._act(action, ino, offset), self._files.copies
         if action is Action.CHECK and not offset and copies is not None and ino in copies.table:
@@ -90,5 +89,5 @@ async def warming(files: FileSystem, data: StoreDataPath, *, wants_cache: bool, 
             if learns:
                 data.observer = learning = Learning(files.known.meta, blocks, group_prefetch or disk, cache, settings, clock)
                 stack.push_async_callback(learning.close)
-        files.getxattr = answers.getxattr
+        files.virtual = answers
         yield
