@@ -12,7 +12,6 @@ import pytest
 from grpc import StatusCode
 
 from fuseclient.passthrough.broker import BROKER_SOCKET
-from fuseclient.warmup.requests import Action, name_of
 from keelfs.kubernetes.serving import Mode
 from metaserver.access import tokens
 from tests.csi.controller_scene import capability
@@ -69,17 +68,17 @@ def test_an_open_file_outlives_the_driver_and_then_the_mount_pod(scene: Scene) -
     assert (scene.shared / "a/log").read_bytes() == b"abcd"
 
 
-def test_the_node_part_registers_the_copies_of_a_mount_pod(scene: Scene) -> None:
+def test_the_node_part_warms_up_and_registers_the_copies_of_a_mount_pod(scene: Scene) -> None:
     require_kernel()
     scene.kill_driver()
     scene.configure(cacheDirs=[str(scene.directory)])
     scene.start()
-    data, options = os.urandom(SIZE), capability()
+    data, options = os.urandom(2 * SIZE), capability()  # so large that the warm-up does not read it
     options.mount.mount_flags.append("passthrough=1GiB")
     (scene.shared / "a/model").write_bytes(data)
-    model = scene.use(given={"cache": f"hostPath:{scene.directory}"}, volume_capability=options) / "model"
+    given = {"cache": f"hostPath:{scene.directory}", "cacheSize": "1Gi", "warmup": "/", "warmupSeconds": "600"}
+    model = scene.use(given=given, volume_capability=options) / "model"
     assert (scene.state() / BROKER_SOCKET).is_socket()
-    os.getxattr(model, name_of(Action.FINISH, 0))
     with model.open("rb") as file:
         assert file.read() == data
         [copy] = scene.state().glob("cache/copies/*/*")

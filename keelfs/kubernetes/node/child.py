@@ -25,6 +25,7 @@ _READ_BYTES = 4 << 20
 _DEPTH_MAX = 200
 _PIECE_BYTES, _FETCH = 8 << 20, "keel.cache.fetch."  # see fuseclient/warmup/requests.py
 _FETCHES = 16
+_COPY_BYTES_MIN, _FINISH = 4 << 20, "keel.cache.finish.0"
 
 _libc = ctypes.CDLL(None, use_errno=True)
 
@@ -84,16 +85,21 @@ def _read(directory: int, name: str, depth: int) -> int:
         file = os.open(name, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK, dir_fd=directory)
         try:
             found = os.fstat(file)
-            mode = found.st_mode
-            if stat.S_ISREG(mode) and _PIECE_BYTES < found.st_size <= 512 * found.st_blocks and _fetch(file, found.st_size):
-                return found.st_size
-            if stat.S_ISDIR(mode) and depth:
-                total += sum(_read(file, one, depth - 1) for one in os.listdir(file))
-            while stat.S_ISREG(mode) and (count := len(os.read(file, _READ_BYTES))):
-                total += count
+            if stat.S_ISDIR(found.st_mode) and depth:
+                total = sum(_read(file, one, depth - 1) for one in os.listdir(file))
+            elif stat.S_ISREG(found.st_mode):
+                total = _cache(file, found)
+                if found.st_size >= _COPY_BYTES_MIN:
+                    os.getxattr(file, _FINISH)  # a mount with passthrough answers when the file has its copy
         finally:
             os.close(file)
     return total
+
+
+def _cache(file: int, found: os.stat_result) -> int:
+    if _PIECE_BYTES < found.st_size <= 512 * found.st_blocks and _fetch(file, found.st_size):
+        return found.st_size
+    return sum(map(len, iter(lambda: os.read(file, _READ_BYTES), b"")))
 
 
 def _fetch(file: int, size: int) -> bool:
