@@ -65,27 +65,34 @@ class Broker:
         """Only `user` and root may connect. Raises OSError."""
         self._registrar = registrar
         self._numbers: set[int] = set()
-        self._is_closed = False
+        self._closed = threading.Event()
         self._listener = descriptors.listen(directory / BROKER_SOCKET, owner=(user, user))
         self._listener.setblocking(True)
         threading.Thread(target=self._run, name="backing-broker", daemon=True).start()
 
     def close(self) -> None:
-        self._is_closed = True
+        self._closed.set()
         with contextlib.suppress(OSError):
             self._listener.shutdown(socket.SHUT_RDWR)
 
     def _run(self) -> None:
         with self._listener:
-            while not self._is_closed:
-                with contextlib.suppress(OSError, struct.error), contextlib.ExitStack() as stack:
-                    line = stack.enter_context(self._listener.accept()[0])
-                    line.settimeout(_REQUEST_S)
-                    request, fds, _, _ = socket.recv_fds(line, _NUMBER.size, 1, socket.MSG_CMSG_CLOEXEC)
-                    for fd in fds:
-                        stack.callback(os.close, fd)
-                    _, user, _ = _PEER.unpack(line.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, _PEER.size))
-                    line.sendall(_NUMBER.pack(self._answer(_NUMBER.unpack(request)[0], fds, user)))
+            while not self._closed.is_set():
+                try:
+                    line, _ = self._listener.accept()
+                except OSError:  # without descriptors it fails at once, again and again
+                    self._closed.wait(descriptors.ACCEPT_PAUSE_S)
+                else:
+                    self._serve(line)
+
+    def _serve(self, line: socket.socket) -> None:
+        with contextlib.suppress(OSError, struct.error), line, contextlib.ExitStack() as stack:
+            line.settimeout(_REQUEST_S)
+            request, fds, _, _ = socket.recv_fds(line, _NUMBER.size, 1, socket.MSG_CMSG_CLOEXEC)
+            for fd in fds:
+                stack.callback(os.close, fd)
+            _, user, _ = _PEER.unpack(line.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, _PEER.size))
+            line.sendall(_NUMBER.pack(self._answer(_NUMBER.unpack(request)[0], fds, user)))
 
     def _answer(self, number: int, fds: list[int], user: int) -> int:
         if number > 0:

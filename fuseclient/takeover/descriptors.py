@@ -20,6 +20,8 @@ HOLDER_SOCKET: Final = "holder.sock"
 SPARE_SOCKET: Final = "spare.sock"
 CONTROL_SOCKET: Final = "control.sock"  # holder.py
 UPGRADE: Final = b"upgrade"
+#: After a failed accept(2). The client goes on waiting, so the listener stays readable.
+ACCEPT_PAUSE_S: Final = 0.1
 _FUSE_DEVICE: Final = os.makedev(10, 229)
 
 
@@ -43,11 +45,17 @@ def listen(path: Path, *, owner: tuple[int, int] | None = None) -> socket.socket
         return listener.dup()
 
 
-def give(listener: socket.socket, fd: int) -> None:
-    """Send `fd` to a client that waits at the listener. Call this when the listener is readable. Never blocks or raises."""
-    with contextlib.suppress(OSError), listener.accept()[0] as client:
+def give(listener: socket.socket, fd: int) -> bool:
+    """Send `fd` to a client that waits at the listener. Call this when the listener is readable. Never blocks or raises.
+    False: no client could be accepted."""
+    try:
+        client, _ = listener.accept()
+    except OSError:
+        return False
+    with contextlib.suppress(OSError), client:
         client.setblocking(False)
         socket.send_fds(client, [b"F"], [fd])
+    return True
 
 
 def connect(path: Path, timeout_s: float) -> socket.socket:

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import asyncio
+import os
+import time
 from typing import TYPE_CHECKING, Any
 from unittest.mock import AsyncMock, Mock
 
@@ -18,6 +20,7 @@ from keelfs.kubernetes.node.credentials import Credentials
 from keelfs.kubernetes.node.host import Host, Times
 from keelfs.kubernetes.node.record import Record, Staged
 from keelfs.kubernetes.node.settings import NodeSettings
+from keelfs.kubernetes.node.state_dir import StateDir
 from tests.waiting import until
 
 if TYPE_CHECKING:
@@ -103,3 +106,17 @@ async def test_an_application_pod_costs_one_request_to_the_kubelet_and_none_to_t
     monkeypatch.setattr(cluster, "_from_kubelet", kubelet := AsyncMock(return_value=[pod]))
     assert list(await asyncio.gather(cluster.pod("1"), cluster.pod("1"))) == [pod, pod]
     assert (kubelet.call_count, client.mock_calls) == (1, [])
+
+
+async def test_a_node_part_without_descriptors_pauses_before_it_offers_the_spare_again(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    tries_s: list[float] = []
+    monkeypatch.setattr(descriptors, "give", lambda *_: tries_s.append(time.monotonic()))
+    monkeypatch.setattr(os, "chown", Mock())
+    state = StateDir(tmp_path, 1)
+    state.keep_spare(os.open(os.devnull, os.O_RDONLY))
+    with descriptors.connect(tmp_path / descriptors.SPARE_SOCKET, 60):
+        await until(lambda: len(tries_s) > 2)
+    state.drop_spare()
+    assert tries_s[2] - tries_s[0] >= descriptors.ACCEPT_PAUSE_S

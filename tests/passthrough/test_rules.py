@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import contextlib
+import errno
 import mmap
 import os
+import socket
 import time
 from typing import TYPE_CHECKING
 from unittest import mock
@@ -18,6 +20,7 @@ from fuseclient.passthrough.copy_file import FOR_KERNEL, SEGMENT_BYTES, CopyFile
 from fuseclient.passthrough.directory import ABANDONED_S, CopyDirectory, new_path
 from fuseclient.passthrough.layout import Layout, Piece, differences
 from fuseclient.takeover import descriptors
+from tests.waiting import wait_for
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -138,3 +141,21 @@ def test_the_broker_registers_only_new_files_that_the_mount_may_write(home, monk
             with pytest.raises(PermissionError):
                 register("new", FOR_KERNEL)
     assert registrar.mock_calls == [mock.call.register(mock.ANY), mock.call.unregister(5)]
+
+
+def test_a_broker_without_descriptors_pauses_and_then_goes_on(home, monkeypatch):
+    monkeypatch.setattr("fuseclient.passthrough.broker._REQUEST_S", 60)
+    tries_s = []
+
+    def refuse(listener: socket.socket) -> None:
+        tries_s.append(time.monotonic())
+        raise OSError(errno.EMFILE, "no descriptors")
+
+    registrar = mock.Mock()
+    with contextlib.ExitStack() as stack:
+        with mock.patch.object(socket.socket, "accept", refuse):
+            stack.callback(Broker(home, registrar, os.geteuid()).close)
+            wait_for(lambda: len(tries_s) > 2, "three tries")
+        BrokerClient(home).unregister(5)
+    assert tries_s[2] - tries_s[0] >= descriptors.ACCEPT_PAUSE_S
+    assert registrar.mock_calls == [mock.call.unregister(5)]

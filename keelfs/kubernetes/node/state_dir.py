@@ -87,10 +87,21 @@ class StateDir:
             os.close(fd)
             raise
         self._spare = fd, listener
-        asyncio.get_running_loop().add_reader(listener, descriptors.give, listener, fd)
+        self._offer(fd, listener)
         if self._has_passthrough:
             registrar = self._brokering.enter_context(contextlib.closing(KernelRegistrar(fd)))
             self._brokering.callback(Broker(self.path, registrar, self._user).close)
+
+    def _offer(self, fd: int, listener: socket.socket) -> None:
+        loop = asyncio.get_running_loop()
+
+        def give() -> None:
+            if not descriptors.give(listener, fd):
+                loop.remove_reader(listener)
+                loop.call_later(descriptors.ACCEPT_PAUSE_S, self._offer, fd, listener)
+
+        if self._spare == (fd, listener):
+            loop.add_reader(listener, give)
 
     async def fetch_spare(self) -> None:
         """From the holder, if there is one."""
