@@ -3,7 +3,7 @@
 - A file gets a copy when it is warmed, or in the background after programs have read all of it.
 - A warmed file evicts the copies that were opened least recently. A file that was only read evicts only others of its kind, and
   only idle ones: otherwise a data set above the limit would be copied in every epoch.
-- A copy in use is never evicted, and grows with its file, even beyond the limit.
+- A copy in use is never evicted. It grows with its file, and evicts others as a warmed file does. Without room it stays behind.
 """
 
 from __future__ import annotations
@@ -81,7 +81,7 @@ class Copies:
         self._clock = clock
         self._count_max = min(_COPIES_MAX, resource.getrlimit(resource.RLIMIT_NOFILE)[0] // 2)
         self._making: dict[int, asyncio.Task[bool]] = {}
-        self._reserved: dict[int, int] = {}  # the sizes of the copies that are being filled
+        self._reserved: dict[int, int] = {}  # the size that each copy has, or is about to have
         self._waiting: set[int] = set()  # files that were read, and get their copies one after the other
         self._one_at_a_time = asyncio.Lock()
         self._is_possible = True
@@ -104,7 +104,7 @@ class Copies:
 
     async def _inherit(self, ino: int, record: CopyRecord) -> None:
         local = CopyFile(self._directory.path / str(ino), is_new=False, is_exposed=record.is_exposed)
-        copy = self.table[ino] = Copy(ino, local, record, self._parts, is_inherited=True)
+        copy = self.table[ino] = Copy(ino, local, record, self._parts, self._reserve, is_inherited=True)
         if self.handles.backing(ino) or record.is_exposed or local.has_users():
             try:
                 fh = await self._parts.io.open_own(ino)
@@ -170,7 +170,8 @@ class Copies:
             _log.info("a file gets no passthrough copy", ino=ino, why=str(error))
             return False
         finally:
-            self._reserved.pop(ino, None)
+            if ino not in self.table:
+                self._reserved.pop(ino, None)
             del self._making[ino]
 
     async def _fill(self, ino: int, is_warmed: bool) -> bool:
@@ -179,7 +180,7 @@ class Copies:
         if size < FILE_BYTES_MIN or is_set_id(file.attr) or self.handles.backing(ino) or self._is_written(ino):
             return False
         self._directory.renew()
-        if not self._make_room(size, is_warmed):
+        if not self._make_room(size, 1, is_warmed):
             if is_warmed:
                 _log.warning("a warmed file gets no passthrough copy; raise --passthrough, or free space on the disk", ino=ino)
             return False
@@ -195,7 +196,7 @@ class Copies:
                 _log.warning(f"this mount cannot use passthrough: {_REMEDIES[error.errno]}", why=error.strerror)
             raise
         self._parts.records.set_copy(ino, record)
-        copy = self.table[ino] = Copy(ino, local, record, self._parts, is_inherited=False)
+        copy = self.table[ino] = Copy(ino, local, record, self._parts, self._reserve, is_inherited=False)
         copy.used_s = self._clock()
         if self._is_written(ino) or not await copy.follow():  # from here on, a write drops the copy
             self.drop(copy)
@@ -212,13 +213,22 @@ class Copies:
             raise OSError(errno.EINVAL, "a file lease was refused")
         return number
 
-    def _make_room(self, size: int, is_warmed: bool) -> bool:
-        """Evict copies until a new one fits, or none if that would not be enough."""
+    def _reserve(self, ino: int, size: int) -> bool:
+        """Whether a copy may have this size. Only one in use may grow beyond what it was promised."""
+        copy = self.table[ino]
+        more = size - max(copy.local.size, self._reserved.get(ino, 0))
+        fits = more <= 0 or (copy.is_in_use and self._make_room(more, 0, is_warmed=True))
+        if fits:
+            self._reserved[ino] = size
+        return fits
+
+    def _make_room(self, size: int, count: int, is_warmed: bool) -> bool:
+        """Evict copies until `size` more bytes and `count` more copies fit, or none if that would not be enough."""
         sizes = {ino: copy.local.size for ino, copy in self.table.items()}
         promised = sum(max(reserved - sizes.get(ino, 0), 0) for ino, reserved in self._reserved.items())
         free = self._directory.free_bytes() - self._limits.reserve_bytes
         short = size + promised - min(self._limits.total_bytes - sum(sizes.values()), free)
-        excess = len(self.table) + 1 - self._count_max
+        excess = len(self.table) + count - self._count_max
         victims = []
         for copy in sorted(self.table.values(), key=lambda one: (one.record.is_warmed, one.used_s)):
             is_idle = not copy.record.is_warmed and self._clock() - copy.used_s > _IDLE_S
@@ -236,6 +246,7 @@ class Copies:
         if self.table.get(copy.ino) is copy:
             del self.table[copy.ino]
             self.in_use.pop(copy.ino, None)
+            self._reserved.pop(copy.ino, None)
             with contextlib.suppress(OSError):
                 copy.local.unlink()
             self._parts.records.set_copy(copy.ino, None)

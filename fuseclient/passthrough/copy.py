@@ -7,11 +7,23 @@ written on this mount. It reads through the data path, so it gets verified bytes
 A round on a copy that is not in use fills it or verifies it. It fails if the file has changed.
 
 Rounds and all other work on the local file take turns. Each runs in a task of its own, which no caller cancels.
+
+    state     test                   begins when                          an open for reading gets
+    filling   not is_filled          Copies has made room                 no backing file
+    resting   not is_in_use          it is filled, or has no more users   the copy, after a round has verified it
+    current   is_in_use, is_current  it is opened, or a round succeeds    the copy
+    behind    is_in_use              the file changes, or may have        the copy after a round; direct I/O if that fails
+    exposed   local.is_exposed       it is opened with O_RDWR in use      as for current or behind, which it also is
+    closed    _is_closed             Copies drops it                      no backing file
+
+Copies drops a filling or resting copy whose file has changed, and a resting one for its space. A copy that is behind gets a
+round every second, and is dropped after its last user. An exposure ends when no writer is left, and all changes are stored.
 """
 
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import contextvars
 import errno
 from dataclasses import dataclass, field
@@ -47,6 +59,10 @@ _AGAIN_S: Final = 0.002
 _log = structlog.get_logger(__name__)
 
 
+class _NoRoom(FsError):
+    """The copy has the file's bytes up to its own end, but must not grow."""
+
+
 @dataclass(frozen=True, slots=True)
 class Parts:
     """The parts of a mount that all its copies use."""
@@ -70,15 +86,26 @@ class Parts:
 
 
 class Copy:
-    """The file must be open while a round runs. `is_inherited`: an earlier worker made the copy."""
+    """The file must be open while a round runs. `reserve` says whether the copy of an inode may have a size in bytes.
+    `is_inherited`: an earlier worker made the copy."""
 
-    def __init__(self, ino: int, local: CopyFile, record: CopyRecord, parts: Parts, *, is_inherited: bool) -> None:
+    def __init__(
+        self,
+        ino: int,
+        local: CopyFile,
+        record: CopyRecord,
+        parts: Parts,
+        reserve: Callable[[int, int], bool],
+        *,
+        is_inherited: bool,
+    ) -> None:
         self.ino = ino
         self.local = local
         self.record = record
         self.used_s = 0.0  # when it was last opened
         self.is_filled = is_inherited
         self._parts = parts
+        self._reserve = reserve
         self._fh = 0  # keeps the file open while the copy is in use
         self._layout = None if is_inherited else Layout()
         self._version: int | None = None  # the data_version of `_layout`; None: in doubt
@@ -241,10 +268,14 @@ class Copy:
         assert layout is not None
         if not self._still_has(layout):
             return False
-        if local.size > self._file.data.size:
-            await self._parts.in_thread(partial(local.resize, self._file.data.size))
-        left, self._missing = _in_order(self._missing)[::-1], []
+        size, missing = self._file.data.size, _in_order(self._missing)
+        fits = self._reserve(self.ino, size)
+        limit = size if fits else local.size
+        left = [(start, min(end, limit), is_own) for start, end, is_own in reversed(missing) if start < limit]
+        self._missing = [(max(start, limit), end, is_own) for start, end, is_own in missing if end > limit and not fits]
         try:
+            if local.size > size:
+                await self._parts.in_thread(partial(local.resize, size))
             while left:
                 start, end, is_own = left[-1]
                 stop = min(end, start - start % _STEP_BYTES + _STEP_BYTES)
@@ -258,6 +289,8 @@ class Copy:
                 left[-1:] = [(stop, end, is_own)] if stop < min(end, self._file.data.size) else []
         finally:
             self._missing += left
+        if not fits:
+            raise _NoRoom(errno.ENOSPC, "the file has outgrown its copy; raise --passthrough, or free space on the disk")
         if local.size < layout.size:
             await self._parts.in_thread(partial(local.resize, layout.size))
         if not (self._unstored or self._missing) and self.record.digest == CHANGING:
@@ -280,11 +313,16 @@ class Copy:
         """Call this before a program gets a descriptor with which it could map the copy for writing. Raises FsError."""
         await asyncio.shield(self._parts.start(self._expose()))
 
+    async def _round_within(self) -> None:
+        """A round for the bytes that the copy has room for. No mapping can write to the others."""
+        with contextlib.suppress(_NoRoom):
+            await self._round()
+
     async def _expose(self) -> None:
         async with self._turn:
             try:
                 if self._is_damaged:
-                    await self._round()
+                    await self._round_within()
                 if not self.local.is_exposed:
                     await self._parts.in_thread(self.local.expose)
             except OSError as error:
@@ -308,7 +346,7 @@ class Copy:
             ends = is_last()
             try:
                 if ends or self.local.is_touched:  # a write can escape `is_touched`, so the last pass always compares
-                    await self._round()
+                    await self._round_within()
                     await self._write_changed()
                 if ends:
                     storing = self._parts.io.fsync(self.ino, self._fh, False)

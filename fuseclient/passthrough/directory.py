@@ -39,6 +39,9 @@ class CopyDirectory:
         fcntl.flock(fd, fcntl.LOCK_SH | fcntl.LOCK_NB)
 
     def free_bytes(self) -> int:
+        """Raises OSError."""
+        if not self.path.exists():  # somebody has emptied the cache directory
+            self.renew()
         info = os.statvfs(self.path)
         return info.f_bavail * info.f_frsize
 

@@ -257,6 +257,35 @@ def test_warmed_files_evict_each_other_but_no_copy_in_use(cluster):
     assert copies_of(small) == set()
 
 
+def test_a_copy_in_use_grows_only_within_the_limit_and_still_follows_the_rest(cluster):
+    for name in ("log", "idle"):
+        (cluster.mountpoint / name).write_bytes(bytes(SIZE))
+    tight, there = cluster.mount("tight", "--passthrough", "11MiB"), cluster.mountpoint / "log"
+    for name in ("log", "idle"):
+        os.getxattr(tight / name, name_of(Action.FINISH, 0))
+    [copy] = Path(f"{tight}.cache").glob(f"copies/*/{there.stat().st_ino}")
+    assert len(copies_of(tight)) == 2
+    with (tight / "log").open("rb", buffering=0) as reader, (tight / "log").open("r+b", buffering=0) as writer:
+        os.truncate(there, 8 * MIB)
+        assert (os.fstat(reader.fileno()).st_size, copy.stat().st_size, copies_of(tight)) == (
+            8 * MIB,
+            8 * MIB,
+            {copy.name, f"{copy.name}.digests"},
+        )
+        with mmap.mmap(writer.fileno(), 0) as mapping:
+            through(os.O_WRONLY, lambda fd: os.pwrite(fd, NEW * 3, 7 * MIB))(there)
+            os.pwrite(writer.fileno(), b"own", 20 * MIB)
+            mapping[:6] = b"mapped"
+            os.fsync(writer.fileno())
+        expected = b"mapped".ljust(7 * MIB, b"\0") + NEW * 3 + bytes(7 * MIB) + b"own"
+        assert (tight / "log").read_bytes() == there.read_bytes() == expected
+        assert contents(reader.fileno()) == copy.read_bytes() == expected[: 8 * MIB]
+        assert "raise --passthrough" in cluster.log("tight")
+        os.truncate(there, 10 * MIB)
+        wait_for(lambda: contents(reader.fileno()) == expected[: 10 * MIB], "the copy to catch up")
+    cluster.unmount("tight")
+
+
 def test_an_encrypted_volume_gets_no_copies(cluster, home):
     url, key = cluster.url_of("secret"), home / "key"
     cluster.keelfs("key", "create", key)
