@@ -101,11 +101,15 @@ class Settings(BaseSettings):
         return TokenSource.of_file(Path(self.token_file)) if self.token_file else None
 
     def key_source(self) -> KeySource | None:
-        """Where the key of an encrypted volume comes from, if one is given. Such a process leaves no core file."""
+        """Where the key of an encrypted volume comes from, if one is given. Such a process leaves no core file. Raises
+        ClientError for an empty setting: an unset shell variable must not create a plain volume."""
         if KEY_VARIABLE in os.environ:
             source = KeySource(text=os.fsencode(os.environ[KEY_VARIABLE]))
         elif self.key_file or self.key_command:
             source = KeySource(self.key_file and os.path.abspath(self.key_file), self.key_command)
+        elif empty := sorted(self.model_fields_set & {"key_file", "key_command"}):
+            why = f"KEELFS_{empty[0].upper()}, or {empty[0]} in the configuration file, is empty; give it a value, or remove it"
+            raise ClientError(why, exit_code=2)
         else:
             return None
         forbid_core_dumps()

@@ -206,9 +206,17 @@ def sealing_in(settings_json: str) -> frozenset[str]:
         return frozenset()
 
 
+def without_keys(settings_json: str) -> str:
+    """For logs. With a leaked volume key, the wrapped data keys in an old log would outlast a rotation."""
+    return re.sub(r'"[0-9a-f]{80}"', '"..."', settings_json)
+
+
 def with_sealing_of(other_json: str, settings_json: str) -> str:
-    """The settings of a stored volume, with the `compression` and `encryption` of other settings."""
+    """The settings of a stored volume, with the `compression` and `encryption` of other settings. Newer keys stay."""
     taken = {name: json.loads(other_json)[name] for name in sealing_in(other_json)}
+    own = json.loads(settings_json).get("encryption")
+    if own is not None and "encryption" in taken and own["serial"] > taken["encryption"]["serial"]:
+        del taken["encryption"]
     return json.dumps(json.loads(settings_json) | taken) if taken else settings_json
 
 

@@ -17,6 +17,7 @@ from google.protobuf.message import DecodeError
 
 from metaserver.core import entry as ops
 from metaserver.core.cluster import formats
+from metaserver.core.data.sealing import SPILL_EXTRA_BYTES
 from metaserver.core.errors import CorruptState, FsError
 from metaserver.core.model import INLINE_MAX, SPILL_MAX, SYMLINK_MAX, XATTR_NAME_MAX, XATTR_VALUE_MAX, Ino
 from metaserver.core.ops import repack
@@ -127,10 +128,10 @@ def _check_rename(m: meta_pb2.Rename) -> None:
 def _check_commit(m: meta_pb2.CommitSlices) -> None:
     if len(m.slices) > SLICES_MAX:
         raise FsError(errno.E2BIG, f"{len(m.slices)} slices in one commit; the limit is {SLICES_MAX}")
-    limit, total = SPILL_MAX if m.spills else INLINE_MAX, 0
+    limit, extra, total = (SPILL_MAX, SPILL_EXTRA_BYTES, 0) if m.spills else (INLINE_MAX, 0, 0)
     for piece in m.slices:
         size = len(piece.data)
-        if size and piece.len < size:  # quotas count only the used bytes
+        if size and piece.len + extra < size:  # quotas count only the used bytes
             raise FsError(errno.EINVAL, f"an inline slice has {size} bytes and uses {piece.len}; send only those")
         total += size
     if total > limit:

@@ -165,8 +165,8 @@ class Attach(_message.Message):
     """for a new session: 32 random bytes, its secret. Sent again, they give the same session again"""
     token: _builtins.str
     """counts instead of the connection's certificate (docs/GRANTS.md)"""
-    unseals: _builtins.bool
-    """this client knows compressed and encrypted volumes; others are refused there"""
+    unseals: _builtins.int
+    """1: this client knows compressed and encrypted objects; 2: encrypted spills too"""
     diagnostic: _builtins.bool
     """a new session that disturbs no mount: it recalls no lease, and replaces no session of its identity"""
     @_builtins.property
@@ -194,7 +194,7 @@ class Attach(_message.Message):
         new_secret: _builtins.bytes = ...,
         token: _builtins.str = ...,
         on_behalf: Global___OnBehalf | None = ...,
-        unseals: _builtins.bool = ...,
+        unseals: _builtins.int = ...,
         diagnostic: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["on_behalf", b"on_behalf"]  # noqa: Y015

@@ -65,6 +65,7 @@ class Compactor:
         self._source = source
         self._uploader = uploader
         self._block_bytes = settings.block_bytes
+        self._codec = settings.codec
 
     async def compact(self, ino: int, chunk: int, worth: Worth) -> Gain:
         """Compact a chunk until nothing in it is worth copying. Raises FsError: EAGAIN if the chunk keeps changing, even while
@@ -159,7 +160,7 @@ class Compactor:
     async def read(self, one: Extent, known: ChunkMap, place: Place | None = None) -> bytes:
         """The verified bytes of an extent. Presigned URLs need its `place`. Raises FsError, ObjectMissing."""
         if one.inline:
-            data = known.inline.get(one.slice, b"")[one.off : one.off + one.length]
+            data = (await self._codec.await_inline(known.inline.get(one.slice, b"")))[one.off : one.off + one.length]
             if len(data) != one.length:
                 raise FsError(errno.EIO, f"inline slice {one.slice} has fewer than {one.off + one.length} bytes")
             return data

@@ -63,6 +63,14 @@ class _MapUnknown(Exception):
         self.chunk = chunk
 
 
+class _NotDecrypted(Exception):
+    """Inline data cannot be decrypted at once. Its key may have to be read first."""
+
+    def __init__(self, stored: bytes) -> None:
+        super().__init__()
+        self.stored = stored
+
+
 class Reader:
     """Reads one file. `sizes` returns the file's size as this mount sees it, and the committed size. `waits` is told
     the offset of each read that has to wait for a committed block, and the block."""
@@ -80,6 +88,7 @@ class Reader:
         self._waits = waits
         self._ino = ino
         self._block_bytes = settings.block_bytes
+        self._codec = settings.codec
         self._source = source
         self._maps = maps
         self._dirty = dirty
@@ -97,7 +106,7 @@ class Reader:
         parts: list[Buffer | _Wanted] | None
         try:
             parts = self._lay_out(offset, size, committed)
-        except _MapUnknown:
+        except (_MapUnknown, _NotDecrypted):
             parts = None
         if parts is None or any(type(part) is _Wanted for part in parts):
             return self._wait(offset, size, stream, parts)
@@ -119,6 +128,9 @@ class Reader:
                     parts = self._lay_out(offset, size, committed)
                 except _MapUnknown as unknown:
                     await self._maps.load(unknown.chunk, (offset + size - 1) // CHUNK_BYTES, committed)
+                    continue
+                except _NotDecrypted as waiting:
+                    await self._codec.await_inline(waiting.stored)
                     continue
             if stream is not None:
                 stream.active = True
@@ -155,7 +167,7 @@ class Reader:
         return filled
 
     def _lay_out(self, offset: int, size: int, committed: int) -> list[Buffer | _Wanted]:
-        """Divide the range into available bytes and parts to fetch. Raises _MapUnknown."""
+        """Divide the range into available bytes and parts to fetch. Raises _MapUnknown, _NotDecrypted."""
         parts: list[Buffer | _Wanted] = []
         for chunk, pos, length in chunk_ranges(offset, size):
             visible = committed - chunk * CHUNK_BYTES
@@ -185,6 +197,10 @@ class Reader:
                 _zeros(parts, amount)
             elif extent.inline:
                 data = known.inline.get(extent.slice, b"")
+                try:
+                    data = self._codec.inline(data)
+                except FsError:
+                    raise _NotDecrypted(data) from None
                 if len(data) < off + amount:
                     raise FsError(errno.EIO, f"inline slice {extent.slice} has {len(data)} bytes of {off + amount}")
                 parts.append(memoryview(data)[off : off + amount])

@@ -67,7 +67,8 @@ class Keyring:
         self.codec.compression = settings.compression
         if settings.encryption is not None and (may_go_back or settings.encryption.serial >= self._encryption.serial):
             self._encryption = settings.encryption
-            self.codec.data_key = self._data_key
+            self.codec.newest_key_id = settings.encryption.data_keys[-1].id
+            self.codec.data_key, self.codec.key_by_id = self._data_key, self._key_by_id
 
     def unlock(self) -> None:
         """Read the volume key and unwrap the data keys, if there are any. Blocks, and raises KeyUnusable."""
@@ -85,13 +86,17 @@ class Keyring:
 
     def _data_key(self, block: BlockId) -> bytes | None:
         wanted = self._encryption.key_of(block.volume, block.slice)
-        if wanted is None:
-            return None
-        if wanted.id not in self._opened and not _on_event_loop():
-            self._unlock_again(wanted.id)
-        if wanted.id not in self._opened:
-            raise FsError(errno.ENOKEY, self._why)
-        return self._opened[wanted.id]
+        return None if wanted is None else self._key_by_id(wanted.id)
+
+    def _key_by_id(self, wanted: str) -> bytes:
+        if wanted not in self._opened:
+            if all(one.id != wanted for one in self._encryption.data_keys):
+                raise FsError(errno.ENOKEY, f"the volume's settings have no data key {wanted}")
+            if not _on_event_loop():
+                self._unlock_again(wanted)
+            if wanted not in self._opened:
+                raise FsError(errno.ENOKEY, self._why)
+        return self._opened[wanted]
 
     def _unlock_again(self, wanted: str) -> None:
         with self._lock:

@@ -18,6 +18,7 @@ from fuseclient.lease.journal import Journal, Sending
 from fuseclient.lease.local_state import LocalState
 from fuseclient.log import get_logger
 from metaserver.core.cluster import formats
+from metaserver.core.data import sealing
 from metaserver.wire import RELEASED_MAX
 from protos import meta_pb2 as pb
 
@@ -58,6 +59,7 @@ class HeldDirectories:
         self.demand = Demand(lambda: clock_ns() / 1e9)
         self.acquiring: dict[int, asyncio.Task[None]] = {}  # by directory
         self.gate = 0
+        self.may_spill = False  # whether the service takes the data of a pack that cannot be stored
         self._link = link
         self._clock_ns = clock_ns
         self._ahead_ns = 0  # of the servers' time of day, compared with `clock_ns`
@@ -114,12 +116,13 @@ class HeldDirectories:
         if self._stream is None:
             return
         touched = touched.union(*self._remote.values())
-        # The known formats differ in no operation that a mount applies itself.
+        # Of the operations that a mount applies itself, the known formats differ only in `may_spill`.
         if lease.ino in touched or not formats.OLDEST <= lease.format <= formats.NEWEST:
             self._give_back(lease.ino)
             return
         settings = self._link.settings
-        self.state.load(lease, settings.inline_bytes, acl=settings.acl)
+        self.may_spill = lease.format >= sealing.SPILLS_SINCE if settings.encryption else settings.inline_bytes > 0
+        self.state.load(lease, settings.inline_bytes or int(self.may_spill), acl=settings.acl)  # 0 would refuse spills
         self.hand_over(touched - self.state.directories.keys())
         # The answer took some time, so this underestimates the servers' time. The best estimate counts.
         ahead_ns = lease.now_ns - self._clock_ns()

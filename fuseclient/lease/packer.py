@@ -6,6 +6,9 @@ uploads the pack as one slice, and rewrites the commits to refer to it. The jour
 `close` has returned by that time, so the data must not be lost, and a recall must not wait for a broken store. If the upload
 fails or takes too long, the commits stay as they are, and the data spills into the metadata. Then the packer pauses: `close`
 waits for the store and reports its errors.
+
+On an encrypted volume, a commit's data is encrypted before anything records it. So a spill needs no further step, not even
+after a takeover. Only the pack has the plain data, in memory.
 """
 
 from __future__ import annotations
@@ -17,6 +20,7 @@ from typing import TYPE_CHECKING, Final
 
 from fuseclient.errors import FsError
 from fuseclient.log import get_logger
+from metaserver.core.model import SPILL_MAX
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -44,13 +48,14 @@ _log = get_logger(__name__)
 
 @dataclass(slots=True, eq=False)
 class FilePack:
-    """`first`: the local slice of its first commit. `ready`: its commits can be sent."""
+    """`first`: the local slice of its first commit. `ready`: its commits can be sent. `parts`: the data of their slices."""
 
     slice: int
     first: int
     size: int = 0
     ready: bool = False
     commits: list[pb.CommitSlices] = field(default_factory=list)
+    parts: list[bytes] = field(default_factory=list)
     timers: list[Timer] = field(default_factory=list)
 
 
@@ -63,6 +68,7 @@ class Packer:
         self.filling: FilePack | None = None
         self.unstored_bytes = 0
         self._unstored_max = min(UNSTORED_MAX, settings.dirty_bytes_max)
+        self._codec = settings.codec
         self._uploader = uploader
         self._slice_ids = slice_ids
         self._clock = clock
@@ -80,18 +86,33 @@ class Packer:
         """Whether writers should wait for an upload."""
         return 3 * self.unstored_bytes > 2 * self._unstored_max
 
-    def accepts(self, commit: pb.CommitSlices) -> bool:
-        """Whether `add` can take this commit now."""
-        size = _size(commit)
+    def admit(self, commit: pb.CommitSlices) -> list[bytes] | None:
+        """Make a commit fit to spill, and return its plain data for `add`. None: no pack takes it now, so discard it."""
+        parts = [piece.data for piece in commit.slices]
+        size = sum(map(len, parts))
+        if self._next_slice is not None and self._next_slice < self._slice_ids.floor:  # it has an old data key
+            self._slice_ids.settled(self._next_slice)
+            self._next_slice = None
         if self._next_slice is None:
             self._next_slice = self._slice_ids.take()
         fits = size <= self.pack_bytes and self.unstored_bytes + size <= self._unstored_max
-        return fits and self._next_slice is not None and not self.is_paused
+        if not fits or self._next_slice is None or self.is_paused:
+            return None
+        return parts if not self._codec.is_encrypted or self._encrypt(commit, parts) else None
 
-    def add(self, commit: pb.CommitSlices, is_used: Callable[[int], bool]) -> FilePack:
+    def _encrypt(self, commit: pb.CommitSlices, parts: list[bytes]) -> bool:
+        try:
+            encrypted = [self._codec.encode_inline(part) for part in parts]
+        except FsError:  # the key is new; the writer's own upload reads it
+            return False
+        for piece, data in zip(commit.slices, encrypted, strict=True):
+            piece.data, piece.size = data, len(data)
+        return sum(map(len, encrypted)) <= SPILL_MAX
+
+    def add(self, commit: pb.CommitSlices, parts: list[bytes], is_used: Callable[[int], bool]) -> FilePack:
         """Add a commit that is applied locally. `is_used`: whether a file still has this local slice. A commit joins a pack
         only while the pack's first data is in use: the service deletes a pack as soon as it has no owner (invariant L5)."""
-        pack, size = self.filling, _size(commit)
+        pack, size = self.filling, sum(map(len, parts))
         if pack is None or pack.size + size > self.pack_bytes or not is_used(pack.first):
             self.seal()
             assert self._next_slice is not None
@@ -99,6 +120,7 @@ class Packer:
             pack.timers.append(self._clock.call_later(OPEN_S, self.seal))
             self._next_slice = None
         pack.commits.append(commit)
+        pack.parts += parts
         pack.size += size
         self.unstored_bytes += size
         return pack
@@ -110,7 +132,7 @@ class Packer:
             pack.timers.pop().cancel()
             self._uploading.add(pack)
             self._limit(pack, UPLOAD_S)
-            self._uploader.run_in_background(self._upload(pack))
+            self._uploader.run_in_background(self._upload(pack, b"".join(pack.parts)))
 
     def hurry(self) -> None:
         """Another mount waits for everything so far."""
@@ -134,8 +156,7 @@ class Packer:
     def _limit(self, pack: FilePack, seconds: float) -> None:
         pack.timers.append(self._clock.call_later(seconds, partial(self._spill, pack, f"no answer within {seconds:g} s")))
 
-    async def _upload(self, pack: FilePack) -> None:
-        payload = b"".join([piece.data for commit in pack.commits for piece in commit.slices])
+    async def _upload(self, pack: FilePack, payload: bytes) -> None:
         try:
             await self._uploader.put(pack.slice, 0, payload, lambda: pack.ready)
         except FsError as error:
@@ -171,19 +192,14 @@ class Packer:
             timer.cancel()
         self._uploading.discard(pack)
         self.unstored_bytes -= pack.size
-        pack.ready = True
-
-
-def _size(commit: pb.CommitSlices) -> int:
-    return sum([piece.size for piece in commit.slices])
+        pack.ready, pack.parts = True, []
 
 
 def _refer_to(pack: FilePack) -> None:
     """Replace the data in a pack's commits by its place in the pack."""
-    at = 0
+    at, sizes = 0, map(len, pack.parts)
     for commit in pack.commits:
         commit.spills, joins = False, at > 0
         for piece in commit.slices:
-            size = piece.size
             piece.slice, piece.size, piece.off, piece.data, piece.joins = pack.slice, pack.size, at + piece.off, b"", joins
-            at += size
+            at += next(sizes)

@@ -56,7 +56,7 @@ class Router:
 
     def behind_bytes(self, ino: int) -> int:
         packer = self.journal.packer
-        if packer is None or ino not in self.state.inodes or not self._link.settings.inline_bytes or packer.is_paused:
+        if packer is None or ino not in self.state.inodes or not self.held.may_spill or packer.is_paused:
             return 0
         return min(SPILL_MAX, packer.pack_bytes)
 
@@ -203,7 +203,8 @@ class Router:
     def _apply(self, request: pb.Request, kind: str, cost_bytes: int) -> pb.Response:
         state, packer, pack = self.state, self.journal.packer, None
         spills = kind == "commit_slices" and request.commit_slices.spills
-        if spills and (packer is None or not packer.accepts(request.commit_slices)):
+        parts = packer.admit(request.commit_slices) if spills and packer is not None else None
+        if spills and parts is None:
             raise errors.FsError(errno.EOPNOTSUPP, "no pack takes the data now")
         now_ns = self.held.now_ns()
         if kind == "setattr" and request.setattr.ctime_ns > now_ns:
@@ -213,8 +214,8 @@ class Router:
         for inode in (result.inode, result.other):
             if inode is not None and not inode.nlink:
                 self.held.removed(inode.ino)
-        if spills and packer is not None:
-            pack = packer.add(request.commit_slices, state.has_contents)
+        if parts is not None and packer is not None:
+            pack = packer.add(request.commit_slices, parts, state.has_contents)
         elif kind == "create" and result.inode is not None:
             self._link.hold(result.inode.ino)
         frame = pb.ServerFrame()

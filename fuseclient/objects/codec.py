@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
+import asyncio
 import errno
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 from fuseclient.errors import FsError
-from fuseclient.objects import block
+from fuseclient.objects import block, inline
 from fuseclient.objects.block import BlockCorrupt
 from fuseclient.objects.compression import Compression
 
@@ -24,6 +25,8 @@ class Codec:
 
     compression: Compression | None = None  # of new objects; None if the volume never had any
     data_key: Callable[[BlockId], bytes | None] | None = None  # of an encrypted volume; returns None for its plain blocks
+    key_by_id: Callable[[str], bytes] | None = None  # the same keys, for inline data
+    newest_key_id: str = ""
 
     @property
     def is_encrypted(self) -> bool:
@@ -75,6 +78,29 @@ class Codec:
         if len(data) != length:
             raise BlockCorrupt(f"{len(data)} bytes instead of {length} at {start}")
         return block.verify(trailer, first, data), trailer
+
+    def encode_inline(self, payload: bytes) -> bytes:
+        """What a commit may carry into the metadata."""
+        if self.key_by_id is None:
+            return payload
+        key_id = self.newest_key_id
+        return inline.encrypt(payload, key_id, self.key_by_id(key_id))
+
+    def inline(self, stored: bytes) -> bytes:
+        """The payload of an inline slice. Raises FsError: EIO if it was changed. On the event loop, ENOKEY may only mean that
+        the key has not been read yet; `await_inline` reads it."""
+        if self.key_by_id is None or not (key_id := inline.key_id_of(stored)):
+            return stored
+        payload = inline.decrypt(stored, self.key_by_id(key_id))
+        if payload is None:
+            raise FsError(errno.EIO, "data in the volume's metadata fails authentication: it has been changed")
+        return payload
+
+    async def await_inline(self, stored: bytes) -> bytes:
+        try:
+            return self.inline(stored)
+        except FsError:
+            return await asyncio.to_thread(self.inline, stored)
 
     def _key(self, block_id: BlockId) -> bytes | None:
         return None if self.data_key is None else self.data_key(block_id)

@@ -28,6 +28,7 @@ _RETURNED_MAX: Final = 1024  # the service accepts no more at a time
 
 class IdRanges:
     def __init__(self, client: MetaApi, kind: int, count: int = RANGE, low_water: int = LOW_WATER) -> None:
+        self.floor = 0  # lower numbers are given up
         self._client = client
         self._kind = kind
         self._count = count
@@ -77,7 +78,8 @@ class IdRanges:
             self._returned.append(first)
 
     def skip_to(self, first: int) -> None:
-        """Give up the slice numbers below `first`."""
+        """Give up the slice numbers below `first`, also those that arrive later."""
+        self.floor = first
         while self._ranges and self._ranges[0][0] < first:
             skipped = self._ranges.popleft()
             self._left -= len(skipped)
@@ -113,6 +115,7 @@ class IdRanges:
             if self._kind == SLICES:
                 self._firsts.append(response.first)
                 self._unsettled[response.first] = response.count
+                self.skip_to(self.floor)  # a repeated request gets its first answer
 
 
 async def _answered(lease: asyncio.Future[pb.Response]) -> None:

@@ -293,7 +293,7 @@ class Session:
             open_inodes=list(self._held) if self.id else (),
             protocol=1,
             acknowledges=True,
-            unseals=True,
+            unseals=2,
             consistency=consistency,
             new_secret=b"" if self.id else self._new_secret,
         )

@@ -32,6 +32,7 @@ class Blocks:
         self._source = source
         self._objects = settings.objects
         self._block_bytes = settings.block_bytes
+        self._codec = settings.codec
 
     async def of(self, ino: int, offset: int, length: int = CHUNK_BYTES) -> list[Block]:
         """The blocks of a range within one chunk, each once. Raises FsError."""
@@ -54,7 +55,7 @@ class Blocks:
         if extent is None or extent.slice == ZEROS:
             return b""
         if extent.inline:
-            return known.inline.get(extent.slice, b"")[off : off + amount]
+            return (await self._codec.await_inline(known.inline.get(extent.slice, b"")))[off : off + amount]
         number, start, count, size = next(block_ranges(extent.size, off, amount, self._block_bytes))
         ref = BlockRef(extent.slice, number, size)
         return b"".join(await self._source.read(ref, start, count, None, Place(ino, 0), whole=False))

@@ -33,7 +33,7 @@ from metaserver.core.tree import trash
 from metaserver.data import buckets
 from metaserver.errors import AdminError
 from metaserver.replica import log_format, slices_in_use
-from metaserver.settings import check_stores, check_volume_name, fill, sealing_in, store_to_sign_for
+from metaserver.settings import check_stores, check_volume_name, fill, sealing_in, store_to_sign_for, without_keys
 from protos import admin_pb2, admin_pb2_grpc, raft_pb2
 
 if TYPE_CHECKING:
@@ -132,7 +132,7 @@ class AdminService(ClusterAdmin, GrantAdmin, admin_pb2_grpc.AdminServicer):
         async with contextlib.nullcontext() if keeps_leases else leader_state.without_leases(volume.id):
             change = ops.SetVolume(volume.id, request.settings_json)
             _require(await leader_state.writes.call(change, by=call.identity), volume.name)
-        _log.info("volume settings changed", volume=volume.name, changes=request.settings_json)
+        _log.info("volume settings changed", volume=volume.name, changes=without_keys(request.settings_json))
         return self._volume(self._find(request.name))
 
     def _require_sealable(self, leader_state: LeaderState, volume: Volume, changes_json: str) -> None:

@@ -45,6 +45,7 @@ SPARE_STREAMS: Final = 64
 ATTACHING_MAX: Final = 512  # of one identity. With this many openings, the port makes further connections wait
 ATTACH_S: Final = 0.002  # the leader's time for a TLS handshake and an attach, about
 _GATHER_S: Final = 0.1  # in the rush after a failover, the attaches of so long share one round of messages between the nodes
+_UNSEALS: Final = {"compression": 1, "encryption": 2}  # what a volume with this setting needs of `Attach.unseals`
 _TOO_OFTEN: Final = Ending(End.UNAVAILABLE, "failed", "this identity connects too often; try again in a few seconds")
 
 
@@ -116,7 +117,8 @@ class Attachments:
 
     async def _attach(self, attach: meta_pb2.Attach, caller: Caller, grant: Grant, sessions_max: int) -> Attachment:
         volume = self._volume(attach.volume)
-        if not attach.unseals and sealing_in(volume.settings_json):  # an older client would write plain data
+        # An older client would write plain data, or take an encrypted spill for a file's contents.
+        if any(attach.unseals < _UNSEALS[name] for name in sealing_in(volume.settings_json)):
             detail = f"volume {volume.name!r} is compressed or encrypted, and this client is too old for that; upgrade it"
             raise AttachRefused(Ending(End.INVALID_ARGUMENT, "protocol", detail))
         if attach.subdir and not attach.session and not attach.diagnostic:

@@ -31,7 +31,7 @@ def environment(data: Path, map_bytes: int, readonly: bool) -> lmdb.Environment:
         metasync=True,
         writemap=False,
         readahead=False,
-        meminit=False,
+        meminit=True,  # otherwise unused bytes of pages are old heap, which may hold keys and decrypted data
         max_dbs=0,
         mode=0o600,
         lib_version=ENGINE,

@@ -51,7 +51,7 @@ class IncomingFile:
                     subdir=False,
                     lock=False,
                     sync=False,
-                    meminit=False,
+                    meminit=True,  # see data_file.py
                     map_size=data_file.whole_pages(map_bytes),
                     max_dbs=0,
                     mode=0o600,

@@ -6,7 +6,7 @@ import asyncio
 import contextlib
 import os
 import threading
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Any
 
 from local_mount import USER
@@ -31,6 +31,7 @@ if TYPE_CHECKING:
     from pathlib import Path
 
     from fuseclient.cache.attr import Attr
+    from fuseclient.objects.codec import Codec
 
 
 class Store(MemoryStore):
@@ -47,11 +48,13 @@ class Store(MemoryStore):
 
 
 class Mount:
-    def __init__(self, meta: LeasingClient, store: Store) -> None:
+    def __init__(self, meta: LeasingClient, store: Store, codec: Codec | None = None) -> None:
         settings = DataSettings("vol", inline_bytes=meta.settings.inline_bytes)
+        if codec is not None:
+            settings = replace(settings, uuid=meta.settings.uuid, codec=codec)
         data = StoreDataPath(store, MetaSliceService(meta), settings)
         meta.router.journal.use(Packer(data.pack_uploader, meta.slice_ids, LoopClock(), settings))
-        self.meta = meta
+        self.meta, self.data = meta, data
         self.fs = FileSystem(meta, data)
 
     async def find(self, path: str) -> Attr | None:

@@ -103,7 +103,9 @@ class LocalMeta:
         self.inode_ids = IdRanges(self, INODES)
         self._session = Session(Limits())
         self._leases = leases
-        self.settings = SimpleNamespace(inline_bytes=json.loads(settings_json).get("inline_bytes", 4096), acl=True)
+        self.settings = SimpleNamespace(
+            inline_bytes=json.loads(settings_json).get("inline_bytes", 4096), acl=True, encryption=None
+        )
         self.router = Router(self, time.time_ns)
         self._attach()
         self.other = self.apply(ops.OpenSession(self.volume, ROOT, b"other", "another mount")).first

@@ -3,8 +3,11 @@
 from __future__ import annotations
 
 import asyncio
+import os
 from typing import TYPE_CHECKING
 
+from fuseclient.keys.key_source import KeySource
+from fuseclient.keys.keyring import unlocked_keyring
 from protos import meta_pb2 as pb
 from tests.cluster import connect
 
@@ -18,10 +21,12 @@ def spill(url: str, contents: Mapping[Path, bytes]) -> None:
 
     async def commit(files: Mapping[int, bytes]) -> None:
         meta = await connect(url)
+        keys = KeySource(os.environ["KEELFS_KEY_FILE"]) if meta.settings.encryption else None
         try:
-            sent = []
+            codec, sent = (await unlocked_keyring(meta, keys)).codec, []
             for ino, data in files.items():
-                new = pb.NewSlice(slice=await meta.slice_ids.next(), size=len(data), len=len(data), data=data)
+                stored = codec.encode_inline(data)
+                new = pb.NewSlice(slice=await meta.slice_ids.next(), size=len(stored), len=len(data), data=stored)
                 sent.append(meta.change(pb.Request(commit_slices=pb.CommitSlices(ino=ino, slices=[new], spills=True))))
             await asyncio.gather(*sent)
         finally:

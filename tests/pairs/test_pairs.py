@@ -13,12 +13,12 @@ import pytest
 
 from tests.cluster import keelfs
 from tests.pairs.events import EVENTS, killed_server, killed_worker, new_keys
-from tests.pairs.features import FEATURES, NO_PAIRS, packs, seen, small_attributes, spilled_data
+from tests.pairs.features import FEATURES, NO_PAIRS, seen, small_attributes
 from tests.pairs.place import Stage
 from tests.waiting import wait_for
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator
+    from collections.abc import Iterator
     from pathlib import Path
 
     from _pytest.mark import ParameterSet
@@ -70,10 +70,10 @@ def in_use(stage: Stage) -> list[tuple[Place, Check]]:
     return use_all(stage)
 
 
-def use_all(stage: Stage, features: Iterable[Feature] = FEATURES) -> list[tuple[Place, Check]]:
+def use_all(stage: Stage) -> list[tuple[Place, Check]]:
     """Every feature, each in a place of its own, with what it holds open."""
     used = []
-    for feature in features:
+    for feature in FEATURES:
         place = stage.place(f"in-use-{feature.__name__}")
         stage.held.enter_context(place.held)
         used.append((place, feature(place)))
@@ -136,12 +136,12 @@ def test_takeovers_while_everything_is_in_use(home: Path, directory: str, events
 def test_events_while_everything_is_in_use_on_an_encrypted_volume(
     home: Path, monkeypatch: pytest.MonkeyPatch, events: tuple[Event, ...]
 ) -> None:
-    """Such a volume has neither packs nor spills."""
     keelfs("key", "create", home / "key")
     monkeypatch.setenv("KEELFS_KEY_FILE", str(home / "key"))
     with Stage(home, takeover=True) as encrypted:
         encrypted.start()
-        in_use = use_all(encrypted, (one for one in FEATURES if one not in (packs, spilled_data)))
+        encrypted.run("cluster", "finalize", encrypted.cluster.url)  # for packs and spills
+        in_use = use_all(encrypted)
         for event in events:
             happen(encrypted, event, in_use)
 

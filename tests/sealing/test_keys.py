@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import asyncio
 import base64
+import contextlib
 import errno
 import json
 import subprocess
@@ -10,6 +12,7 @@ import sys
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import grpc
 import pytest
@@ -20,18 +23,21 @@ from fuseclient.keys.key_source import KeySource, KeyUnusable, key_id
 from fuseclient.keys.keyring import Keyring
 from fuseclient.objects.block import BlockCorrupt, BlockId
 from fuseclient.objects.layout import ObjectNames, Origin
+from fuseclient.session.id_ranges import SLICES, IdRanges
 from fuseclient.volume_settings import VolumeSettings
 from keelfs.commands import compact
+from keelfs.settings import Settings
 from keelfs.volume import compaction
 from metaserver.core.data import sealing
 from metaserver.core.entry import Item, LeaseIds, SetVolume
 from metaserver.leader.writes import Writes
 from metaserver.settings import with_sealing_of
+from metaserver.store.layered import LayeredStore
 from protos import admin_pb2
 from protos import meta_pb2 as pb
 from protos.client_stream import Disconnected
 from tests.cluster import keelfs
-from tests.metaserver.stream_peer import serving
+from tests.metaserver.stream_peer import ino_of, serving
 
 OLD, NEW = b"o" * 32, b"n" * 32
 
@@ -88,6 +94,14 @@ def test_a_bad_source_is_named_and_not_quoted(source: KeySource, why: str) -> No
 def test_an_empty_key_option_creates_no_plain_volume(option: str, tmp_path: Path) -> None:
     done = keelfs("format", "keel://127.0.0.1:1/v", "--store", f"file://{tmp_path}", option, "", check=False)
     assert (done.returncode, "is empty" in done.stderr) == (2, True), done.stderr
+
+
+@pytest.mark.parametrize("name", ["KEELFS_KEY_FILE", "KEELFS_KEY_COMMAND"])
+def test_an_empty_key_variable_does_not_mean_no_key(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    assert Settings().key_source() is None
+    monkeypatch.setenv(name, "")
+    with pytest.raises(ClientError, match=f"{name}, or .* is empty"):
+        Settings().key_source()
 
 
 @pytest.mark.parametrize("reencrypt", [False, True])
@@ -170,6 +184,49 @@ def test_a_mirror_that_lags_takes_no_key_away() -> None:
     keyring.follow(lagging, may_go_back=True)
     assert keyring.first_slice == 100
     assert json.loads(with_sealing_of(json.dumps(second), json.dumps(first | {"store": "own"}))) == second | {"store": "own"}
+    assert json.loads(with_sealing_of(json.dumps(first), json.dumps(second))) == second  # rotated during an attach
+
+
+async def test_numbers_that_were_leased_before_a_new_key_and_arrive_after_it_are_not_used() -> None:
+    """As after a failover: the request is sent again, and gets its first answer."""
+    answers = [asyncio.get_running_loop().create_future() for _ in range(2)]
+    numbers = IdRanges(mock.Mock(change=mock.Mock(side_effect=answers)), SLICES, count=100, low_water=0)
+    assert numbers.take() is None
+    numbers.skip_to(200)
+    for first, answer in zip((100, 200), answers, strict=True):
+        answer.set_result(pb.Response(first=first, count=100))
+    assert await numbers.next() == 200
+
+
+def test_inline_data_is_authenticated_and_older_data_stays_readable() -> None:
+    first = changed({"uuid": "a"}, [OLD], 100)
+    codec, lagging = keyring_of(changed(first, [OLD], 200), OLD).codec, keyring_of(first, OLD).codec
+    stored = codec.encode_inline(b"data")
+    assert len(stored) == 4 + sealing.SPILL_EXTRA_BYTES
+    assert stored[:20] != codec.encode_inline(b"data")[:20]
+    assert [codec.inline(one) for one in (stored, lagging.encode_inline(b"data"), b"data")] == [b"data"] * 3
+    for at in range(len(stored) - 16):  # up to the key's ID
+        with pytest.raises(FsError, match="fails authentication"):
+            codec.inline(stored[:at] + bytes([stored[at] ^ 1]) + stored[at + 1 :])
+    with pytest.raises(FsError, match="have no data key"):
+        lagging.inline(stored)
+
+
+@pytest.mark.parametrize("is_final", [False, True])
+async def test_only_encrypted_volumes_of_a_new_format_spill_without_inline_data(tmp_path: Path, is_final: bool) -> None:
+    async with serving(tmp_path, volume=False) as harness, harness.admin_stub() as stub:
+        if is_final:
+            await stub.Finalize(admin_pb2.FinalizeRequest())
+        await harness.make_volume("secret", encryption=Encryption.new(OLD).describe())
+        await harness.make_volume("plain", inline_bytes=0)
+        accepted = []
+        for volume, extra in (("secret", 0), ("secret", 1), ("plain", 0)):
+            peer, size = await harness.peer(volume=volume), 1 + sealing.SPILL_EXTRA_BYTES + extra
+            number = (await peer.change(lease_ids=pb.LeaseIds(kind=SLICES, count=1))).first
+            commit = pb.CommitSlices(ino=ino_of(await peer.create(b"%d" % extra)), spills=True)
+            commit.slices.add(slice=number, size=size, len=1, data=bytes(size))
+            accepted.append(not (await peer.change(commit_slices=commit)).errno)
+        assert accepted == [is_final, False, False]
 
 
 async def test_no_client_gets_slice_numbers_before_it_knows_their_key(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -195,6 +252,18 @@ async def test_no_client_gets_slice_numbers_before_it_knows_their_key(tmp_path: 
         again = await harness.peer(volume="secret", session=peer.attached.session, secret=peer.attached.secret)
         first = Keyring(VolumeSettings.parse(again.attached.settings_json), None).first_slice
         assert (await again.change(seq=1, lease_ids=lease)).first == first > 0
+
+
+def test_the_state_file_gets_no_old_memory_of_the_server(tmp_path: Path) -> None:
+    """A leader that relays blocks has keys and plain data in its heap."""
+    with contextlib.closing(LayeredStore.open(tmp_path / "state")) as store:
+        for number in range(200):
+            store.put(b"B%d" % number, bytes(4200))
+        store.mark_applied(1)
+        heap = [OLD * size for size in (128, 256) * 500]
+        del heap[::3], heap[::2]  # leaves gaps that the allocator cannot give back
+        store.checkpoint()
+    assert OLD not in (tmp_path / "state/data.mdb").read_bytes()
 
 
 def test_no_change_can_lose_a_data_key() -> None:
@@ -225,17 +294,20 @@ async def test_a_change_waits_for_the_format_and_keeps_old_clients_out(tmp_path:
                 return str(error.details())
             return ""
 
-        await harness.peer(unseals=False)
+        await harness.peer(unseals=0)
         assert "keelfs cluster finalize" in await refusal(compression="lz4")
         await stub.Finalize(admin_pb2.FinalizeRequest())
         assert "unmount them first" in await refusal(encryption=Encryption.new(OLD).describe())
         assert "must be one of" in await refusal(compression="gzip")
         assert not await refusal(compression="none")
-        await harness.peer(unseals=False)
+        await harness.peer(unseals=0)
         assert not await refusal(compression="lz4")
         with pytest.raises(Disconnected, match="too old"):
-            await harness.peer(unseals=False)
-        await harness.peer()
+            await harness.peer(unseals=0)
+        await harness.peer(unseals=1)
+        await harness.make_volume("secret", encryption=Encryption.new(OLD).describe())
+        with pytest.raises(Disconnected, match="too old"):
+            await harness.peer(volume="secret", unseals=1)
 
 
 @pytest.mark.skipif(not Path("/proc/sys/kernel/core_pattern").read_text().startswith("core"), reason="core files go elsewhere")

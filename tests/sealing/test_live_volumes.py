@@ -83,6 +83,7 @@ def places_with_marker(server: Cluster, name: str, store: str, key: tuple[object
     files = {top / place / str(size): marked(size) for place in (".", "leased") for size in (100, 20_000, 5 * MIB)}
     for path, data in files.items():
         path.write_bytes(data)
+    (top / "leased/unpacked").write_bytes(files.setdefault(top / "leased/unpacked", marked(30_000)))  # spills at the crash
     with open(top / "unsaved", "wb", buffering=0) as file:
         file.write(files.setdefault(top / "unsaved", marked(50_000)))
         [worker] = children(held.holder)
@@ -148,7 +149,7 @@ def test_the_same_search_finds_the_data_of_a_plain_volume(home: Path, bucket: st
 def test_changed_cut_exchanged_and_plain_objects_are_refused(server: Cluster) -> None:
     url, key = server.url_of("attacked"), new_key(server, "attacked")
     server.keelfs("format", url, "--store", server.store, *key)
-    top = server.mount("attacked", *key, url=url)
+    top = server.mount("attacked", "-o", "sync", *key, url=url)  # each file is an object
     names, size = ("intact", "changed", "cut", "exchanged", "plain"), 300_000
     for name in names:
         (top / name).write_bytes(name.encode().ljust(size))
@@ -211,6 +212,7 @@ def test_a_volume_is_encrypted_later_and_gets_new_keys_while_it_is_mounted(serve
     server.keelfs("key", "create", "--add", key[1])
     server.keelfs("key", "rotate", url, *key)
     assert (left(), set(store.rglob("*_*_*"))) == (0, objects)
+    assert settings_of(server, "later")["encryption"]["data_keys"][0]["wrapped"] not in server.log("n1")
     assert "wrong key" in refusal("--key-command", f"echo {old}")
 
     server.keelfs("volume", "set", url, "--compression", "zstd")

@@ -6,14 +6,23 @@ A lost data key means lost data. So data keys can only be added or wrapped anew,
 from __future__ import annotations
 
 import errno
+import json
 import re
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final
 
+from metaserver.core.cluster import formats
+from metaserver.core.context import load_volume
 from metaserver.core.errors import FsError
+
+if TYPE_CHECKING:
+    from metaserver.core.txn import ReadTxn
 
 #: Changes of these settings need a state of this format.
 SETTINGS: Final = frozenset({"compression", "encryption"})
 SINCE: Final = 5
+#: From this format on, encrypted volumes accept spills. A mount encrypts them, which adds some bytes to each slice.
+SPILLS_SINCE: Final = 6
+SPILL_EXTRA_BYTES: Final = 48
 COMPRESSIONS: Final = ("none", "lz4", "zstd")
 DATA_KEYS_MAX: Final = 100
 _ID: Final = re.compile(r"[0-9a-f]{16}")
@@ -29,6 +38,11 @@ def changed(settings: dict[str, Any], changes: dict[str, Any], next_slice: int) 
         stored["encryption"] = _next_encryption(settings, changes["encryption"], next_slice)
         stored["inline_bytes"] = 0  # inline data would be plain
     return stored
+
+
+def accepts_spills(txn: ReadTxn, volume: int) -> bool:
+    """Whether a volume accepts spills although its inline_bytes is 0."""
+    return formats.of_state(txn) >= SPILLS_SINCE and "encryption" in json.loads(load_volume(txn, volume).settings_json)
 
 
 def check_compression(value: object) -> object:

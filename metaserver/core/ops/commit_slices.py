@@ -14,7 +14,7 @@ A pack is a slice that holds the data of several files. The first commit of a pa
 and their chunk becomes a further owner. EINVAL unless the pack has an owner, and the bytes follow all that were committed.
 
 With `spills`, a client that cannot reach the object store commits up to SPILL_MAX bytes inline (EINVAL in a volume without
-inline data). No commit takes a chunk beyond SPILL_CHUNK_MAX inline bytes (EOPNOTSUPP).
+inline data, unless it is encrypted). No commit takes a chunk beyond SPILL_CHUNK_MAX inline bytes (EOPNOTSUPP).
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 from metaserver.core import keys
 from metaserver.core.context import load_for
-from metaserver.core.data import extents, slice_leases
+from metaserver.core.data import extents, sealing, slice_leases
 from metaserver.core.data.extents import Held
 from metaserver.core.data.ranges import INLINE_CHUNK_MAX
 from metaserver.core.data.slice_uses import Use
@@ -72,7 +72,7 @@ def apply(txn: WriteTxn, ctx: Context, op: CommitSlices) -> Result:
     if inode.flags:
         require_mutable(inode)
     new, joined = _require_slices(op.slices)
-    _require_inline_limits(op, ctx.accounting.settings(inode.volume))
+    _require_inline_limits(txn, op, inode.volume, ctx.accounting.settings(inode.volume))
     try:
         pages = slice_leases.prepare(txn, ctx.session, new) if new else {}
     except FsError:
@@ -145,11 +145,11 @@ def _require_slices(slices: tuple[NewSlice, ...]) -> tuple[Collection[Use], bool
     return uses.values(), joined
 
 
-def _require_inline_limits(op: CommitSlices, settings: Settings) -> None:
+def _require_inline_limits(txn: ReadTxn, op: CommitSlices, volume: int, settings: Settings) -> None:
     """EINVAL for inline slices that are too large or too far into the file."""
     each, left, reach = settings.inline_bytes, INLINE_MAX, INLINE_REACH * settings.inline_bytes
     if op.spills:
-        if not each:
+        if not each and not sealing.accepts_spills(txn, volume):
             raise FsError(errno.EINVAL, "the volume keeps no data in the metadata: its inline_bytes is 0")
         each = left = reach = SPILL_MAX
     for new in op.slices:
