@@ -7,6 +7,7 @@ connection flushes all data that is dirty at that moment, and receives a line of
 
 `files` and `bytes` are still dirty, and `connected` tells whether the metadata service answers. The last line has `done` and
 the number of files that `failed`; other files that it counts were written later. `lost`: changes under a lease are lost.
+In a crowd, `longer_s` is what the lease period exceeds the usual one by. Another mount can delay a change that much longer.
 """
 
 from __future__ import annotations
@@ -17,6 +18,7 @@ from typing import TYPE_CHECKING, Final
 
 from fuseclient.errors import FsError
 from fuseclient.local_socket import listening
+from protos.lease_times import LEASE_S
 
 if TYPE_CHECKING:
     from contextlib import AbstractAsyncContextManager
@@ -50,7 +52,8 @@ def storing_status(path: Path | None, data: StoreDataPath, meta: MetaApi) -> Abs
             files, size = data.unsaved()
             failed, lost = storing.result() if done else (0, False)
             line = {"files": files, "bytes": size, "connected": meta.connected, "done": done, "failed": failed, "lost": lost}
-            writer.write(json.dumps(line).encode() + b"\n")
+            longer = {"longer_s": meta.lease_s - LEASE_S} if meta.lease_s > LEASE_S else {}  # older commands refuse the key
+            writer.write(json.dumps(line | longer).encode() + b"\n")
             await writer.drain()
 
     return listening(path, answer, "`keelfs umount` cannot see what is stored")

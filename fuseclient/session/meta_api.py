@@ -33,6 +33,8 @@ class MetaApi(Protocol):
 
     #: Whether there is a stream to the service now.
     connected: bool
+    #: The session's lease period; 0 if the service has named none.
+    lease_s: float
     #: Whether the volume had any byte limit at the last attach (quota_reservation.py).
     limited: bool
     #: Called on the event loop for every notification, but not for those that a reset has overtaken.

@@ -118,6 +118,7 @@ class MetaClient:
 
     last_words = b""  # a serialized ClientFrame, which becomes part of the one that detaches
     _passenger = b""  # the same for the next renewal
+    lease_s = 0.0
     membership: Membership | None = None  # of a cache group
 
     def __init__(
@@ -737,7 +738,7 @@ class MetaClient:
         attached = found.attached
         self._lease = CacheLease(found.asked_s, attached.lease_s) if attached.renews else CacheLease()
         self.settings = VolumeSettings.parse(attached.settings_json)
-        self.cluster = attached.cluster
+        self.cluster, self.lease_s = attached.cluster, attached.lease_s
         self.terms = Terms.parse(attached.grant_json)
         self._restricted = self.terms.restricts
         self.on_settings(self.settings)

@@ -26,7 +26,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterator
 
 NOTICE_S: Final = 2.0
-STALLED_S: Final = 20.0  # without progress
+STALLED_S: Final = 20.0  # without progress; a longer lease period adds to it
 END_S: Final = 30.0  # for the process to exit when everything is stored
 
 
@@ -39,6 +39,7 @@ class Status(NamedTuple):
     done: bool
     failed: int
     lost: bool = False
+    longer_s: float = 0.0
 
     @property
     def stored(self) -> bool:
@@ -105,7 +106,7 @@ def wait_until_stored(pid: int, mountpoint: Path, device: str) -> None:
                 raise _lost(mountpoint)
             if status.stored or _ends(watched.fileno(), 0):
                 break
-            if status.failed or now - moved > STALLED_S:
+            if status.failed or now - moved > STALLED_S + status.longer_s:
                 raise _not_stored(pid, mountpoint, status)
         if last is not None and last.stored and not _ends(watched.fileno(), NOTICE_S) and _held(pid, mountpoint, device):
             return

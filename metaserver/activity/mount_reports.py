@@ -7,6 +7,7 @@ its maps are ignored.
 
 from __future__ import annotations
 
+import contextlib
 import operator
 from typing import TYPE_CHECKING, Final, NamedTuple
 
@@ -108,7 +109,7 @@ def without_locks(by_operation: dict[str, Durations]) -> Iterable[Durations]:
 class MountReports:
     """Of one session at one leader. Times are monotonic seconds."""
 
-    __slots__ = ("_began_s", "_marks", "_newest", "_recent", "is_new", "moment")
+    __slots__ = ("_began_s", "_marks", "_newest", "_recent", "_skipped", "is_new", "moment")
 
     def __init__(self, now_s: float) -> None:
         self._began_s = now_s
@@ -116,6 +117,7 @@ class MountReports:
         self._newest: _Mark | None = None
         self._marks: list[_Mark] = []  # about SLOT_S apart; the window begins at the first
         self._recent = _NO_SUMS
+        self._skipped: _Mark | None = None  # the first report, if it was not read
         self.moment = Moment()
 
     @property
@@ -124,6 +126,11 @@ class MountReports:
 
     def is_due(self, now_s: float, gap_s: float) -> bool:
         return self._newest is None or now_s - self._newest.at_s >= gap_s
+
+    def skip(self, raw: bytes, now_s: float) -> None:
+        """Leave a report unread. The next one that is taken has its counts too."""
+        if self._newest is None and self._skipped is None and len(raw) <= REPORT_BYTES_MAX:
+            self._skipped = _Mark(now_s, raw, _NO_SUMS)
 
     def take(self, raw: bytes, now_s: float) -> Tally | None:
         """Returns what has happened since the last report, or None if this is not a valid report."""
@@ -150,8 +157,13 @@ class MountReports:
 
     def _first_mark(self, report: MountReport, raw: bytes, now_s: float) -> _Mark:
         """A new mount counts from zero, but without the CPU time of its start. An older one may have been counted elsewhere."""
+        skipped, self._skipped = self._skipped, None
         if self.is_new and report.uptime_ms / 1000 <= now_s - self._began_s + START_S:
             return _Mark(self._began_s, MountReport(cpu_s=report.cpu_s).SerializeToString(), _NO_SUMS)
+        if skipped is not None:
+            with contextlib.suppress(DecodeError):
+                MountReport.FromString(skipped.raw)
+                return skipped
         return _Mark(now_s, raw, _NO_SUMS)
 
     def recent(self, now_s: float) -> Sums:

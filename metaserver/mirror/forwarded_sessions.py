@@ -20,6 +20,7 @@ from metaserver.core.cluster import mirror
 from metaserver.core.model import Ino, Session
 from metaserver.mirror.forwarded_session import BACK, ForwardedSession, ending_of
 from metaserver.mirror.other_cluster import CallFailed
+from metaserver.session import lease_period
 from metaserver.session.sessions import AttachRefused, LiveSession
 from metaserver.session.streams import Ending
 from protos import meta_pb2
@@ -94,6 +95,7 @@ class ForwardedSessions:
                 limited=attached.limited,
                 arrived=self._arrived,
                 settings_json=attached.settings_json,
+                lease_s=lease_period.choose(attached.sessions, attached.ttl_ms / 1000),
             )
         self._forwarded_sessions.add(forwarded)
         return forwarded

@@ -447,8 +447,11 @@ class SessionStreams:
             session.acked_seq = acked_seq
         if frame.heard:
             self._acknowledgements.heard(stream, frame.heard)
-        if self._activity is not None and frame.report and not self._sessions.is_rush:  # the next one has its counts too
-            self._activity.take_report(session, frame.report, len(stream.budget.streams), is_last=frame.detach)
+        if self._activity is not None and frame.report:
+            if self._sessions.is_rush and not frame.detach:
+                session.reports.skip(frame.report, session.heard_s)
+            else:
+                self._activity.take_report(session, frame.report, len(stream.budget.streams), is_last=frame.detach)
 
     def _handle(self, session: LiveSession, stream: Stream, frame: meta_pb2.ClientFrame, arrived_s: float) -> None:
         """Handle the rest of a frame: released and opened inodes, returned leases, requests. Raises FrameError."""

@@ -8,6 +8,7 @@ from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any
 
 from fuseclient import storing_status
+from keelfs.mounting.unmounting import Status
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -23,10 +24,12 @@ async def test_all_is_stored_only_when_the_servers_have_every_change(home: Path,
         return 0
 
     data: Any = SimpleNamespace(store=store, unsaved=lambda: (0, 0))
-    meta: Any = SimpleNamespace(connected=True, settled=lambda: settled)
+    meta: Any = SimpleNamespace(connected=True, lease_s=20, settled=lambda: settled)
     async with storing_status.storing_status(home / "socket", data, meta):
         reader, writer = await asyncio.open_unix_connection(home / "socket")
         assert not json.loads(await reader.readline())["done"]
+        assert Status(**json.loads(await reader.readline())).longer_s == 15
+        meta.lease_s = 5
         settled.set_result(None)
         last = json.loads((await reader.read()).splitlines()[-1])
         writer.close()

@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Final
 import pytest
 
 from fuseclient.passthrough.copies import FILE_BYTES_MIN
-from fuseclient.warmup.requests import Action, name_of
+from fuseclient.warmup.requests import Action, Answer, name_of
 from tests import acl_text
 from tests.fuse.file_calls import EXCHANGE, KEEP_SIZE, PUNCH_HOLE, WHITEOUT, fallocate, name_file, rename
 from tests.fuse.inode_flags import APPEND, IMMUTABLE, NOATIME, NODUMP, OURS, get_flags, set_flags
@@ -413,6 +413,28 @@ def passthrough(place: Place) -> Check:
     return check
 
 
+def warm_up(place: Place) -> Check:
+    """A third mount pins two files. It never shows old data from its cache, and can pin all of the new data."""
+    data = os.urandom(30_000)
+    with (place.here / "warm").open("wb", buffering=0) as file:
+        file.write(data)
+        os.fsync(file.fileno())  # a recall on a busy machine could make it spill
+
+    def pinned(name: str) -> int:
+        found = Answer.decode(os.getxattr(place.stage.cached / place.name / name, name_of(Action.PIN, 0)))
+        assert found.stored == found.cached == found.pinned
+        return found.pinned
+
+    def check(place: Place) -> None:
+        for name, contents in (("warm", data), ("file", place.contents)):
+            assert (place.stage.cached / place.name / name).read_bytes() == contents
+            pinned(name)
+
+    assert pinned("warm") == len(data)
+    pinned("file")
+    return check
+
+
 def compaction(place: Place) -> Check:
     for number in range(10):
         place.write(number * 6000, os.urandom(5000))
@@ -475,6 +497,7 @@ FEATURES: Final[tuple[Feature, ...]] = (
     locks,
     compaction,
     passthrough,
+    warm_up,
     move,
     # No directories are leased after these: for good where there are limits, and for 20 s after the others.
     restore,

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import functools
 import itertools
 import json
 import os
@@ -46,6 +47,11 @@ class Stage:
     @property
     def tops(self) -> tuple[Path, Path]:
         return self.cluster.home / "one", self.cluster.home / "two" / self.directory
+
+    @functools.cached_property
+    def cached(self) -> Path:
+        """The top on a third mount, which has a disk cache. A file:// store gets one only in a group."""
+        return self.cluster.mount("three", "--cache-group", "alone") / self.directory
 
     def url(self, volume: str) -> str:
         """Of another volume of the same server."""
