@@ -30,6 +30,7 @@ from fuseclient.files.idle_changes import UNTOLD_MAX, IdleChanges
 from fuseclient.files.listings import PAGE_ENTRIES, Listings
 from fuseclient.files.locks import Locks
 from fuseclient.files.namespace import Namespace
+from fuseclient.files.open_cache import HOLD_AFTER_S
 from fuseclient.session.meta_api import DENIED, EXPIRED, RECONNECTED
 
 if TYPE_CHECKING:
@@ -52,7 +53,7 @@ class Options:
     negative_ttl_s: float = 1.0
     dir_cache_s: float = 0.0
     open_cache_s: float = 0.0
-    hold_after_s: float = 0.0  # see FileIo
+    hold_after_s: float = HOLD_AFTER_S
     atime: str = RELATIME
     attrs_max: int = ATTRS_MAX
     entries_max: int = ENTRIES_MAX
@@ -101,10 +102,12 @@ class FileSystem:
             entries_max=options.entries_max,
             huge=options.huge_directory,
             kernel_ttl_s=max(options.entry_ttl_s, options.attr_ttl_s),
+            clock=clock,
+            hold_after_s=options.hold_after_s,
         )
         times = self._times = AccessTimes(known, options.atime)
         names = Namespace(known, listings := Listings(known, times, clock, options.page_entries, options.dir_cache_s))
-        files = self.io = FileIo(known, names, times, clock, options.open_cache_s, options.hold_after_s)
+        files = self.io = FileIo(known, names, times, options.open_cache_s)
         locks = self.locks = Locks(known, files)
         idle = self._idle = IdleChanges(known, 0 if options.strong else UNTOLD_MAX)
         attributes = Attributes(known, files, idle, clock, options.acl)
@@ -248,5 +251,6 @@ class FileSystem:
             self.io.session_ended()
         else:
             self.locks.stream_lost()
+            self.known.late_holds.report()
         if reason == RECONNECTED:
             self.known.reconnected()

@@ -80,8 +80,6 @@ OPTIONS: Final = {
 
 #: The exit code if not everything could be stored (keelfs/exit_codes.py).
 EXIT_LOST: Final = 3
-#: A program reads a cached sample in far less time.
-_HOLD_AFTER_S: Final = 0.01
 
 log = structlog.get_logger(__name__)
 
@@ -276,7 +274,6 @@ def _file_system(
         negative_ttl_s=entry_ttl_s,
         dir_cache_s=config.dir_cache_s,
         open_cache_s=config.open_cache_s,
-        hold_after_s=_HOLD_AFTER_S if options.read_only else 0.0,  # otherwise the program may remove the file next
         strong=strong,
         atime=NOATIME if options.read_only else options.atime,
         acl=acl if config.worker is None else config.worker.has_acl(acl),

@@ -211,7 +211,7 @@ def acknowledges_too_early() -> None:
         time.sleep(0.02)
         return write(notifier, message)
 
-    def take(acknowledger: Any, frame: Any) -> None:
+    def take(acknowledger: Any, frame: Any, **_: bool) -> None:
         acknowledger._pending[frame.notice] = True
         acknowledger._report()
 

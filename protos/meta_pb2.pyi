@@ -69,6 +69,7 @@ class ClientFrame(_message.Message):
     DETACH_FIELD_NUMBER: _builtins.int
     RENEW_FIELD_NUMBER: _builtins.int
     HEARD_FIELD_NUMBER: _builtins.int
+    HOLDS_FOLLOW_FIELD_NUMBER: _builtins.int
     RETURNED_FIELD_NUMBER: _builtins.int
     OPENED_FIELD_NUMBER: _builtins.int
     REPORT_FIELD_NUMBER: _builtins.int
@@ -79,6 +80,8 @@ class ClientFrame(_message.Message):
     """extend the lease on this client's caches; not again before ServerFrame.renewed"""
     heard: _builtins.int
     """all invalidations up to that ServerFrame.notice are in effect here"""
+    holds_follow: _builtins.bool
+    """with `heard`: an invalidated file is open here from a cached open, and its Open follows"""
     report: _builtins.bytes
     """a keelfs.report.v1.MountReport, every few seconds"""
     @_builtins.property
@@ -111,13 +114,14 @@ class ClientFrame(_message.Message):
         detach: _builtins.bool = ...,
         renew: _builtins.bool = ...,
         heard: _builtins.int = ...,
+        holds_follow: _builtins.bool = ...,
         returned: _abc.Iterable[_builtins.int] | None = ...,
         opened: _abc.Iterable[_builtins.int] | None = ...,
         report: _builtins.bytes = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["attach", b"attach"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["acked_seq", b"acked_seq", "attach", b"attach", "detach", b"detach", "heard", b"heard", "opened", b"opened", "released", b"released", "renew", b"renew", "report", b"report", "requests", b"requests", "returned", b"returned"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["acked_seq", b"acked_seq", "attach", b"attach", "detach", b"detach", "heard", b"heard", "holds_follow", b"holds_follow", "opened", b"opened", "released", b"released", "renew", b"renew", "report", b"report", "requests", b"requests", "returned", b"returned"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -248,6 +252,7 @@ class Attached(_message.Message):
     SETTINGS_JSON_FIELD_NUMBER: _builtins.int
     TTL_MS_FIELD_NUMBER: _builtins.int
     RESUMED_FIELD_NUMBER: _builtins.int
+    CACHED_OPENS_FIELD_NUMBER: _builtins.int
     PROTOCOL_FIELD_NUMBER: _builtins.int
     VOLUME_ID_FIELD_NUMBER: _builtins.int
     ADDRESSES_FIELD_NUMBER: _builtins.int
@@ -267,6 +272,8 @@ class Attached(_message.Message):
     ttl_ms: _builtins.int
     """a session silent for this long is expired"""
     resumed: _builtins.bool
+    cached_opens: _builtins.bool
+    """the client may open files for reading first, and send Open afterwards"""
     protocol: _builtins.int
     volume_id: _builtins.int
     limited: _builtins.bool
@@ -296,6 +303,7 @@ class Attached(_message.Message):
         settings_json: _builtins.str = ...,
         ttl_ms: _builtins.int = ...,
         resumed: _builtins.bool = ...,
+        cached_opens: _builtins.bool = ...,
         protocol: _builtins.int = ...,
         volume_id: _builtins.int = ...,
         addresses: _abc.Iterable[_builtins.str] | None = ...,
@@ -309,7 +317,7 @@ class Attached(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["addresses", b"addresses", "certificate_expires_s", b"certificate_expires_s", "cluster", b"cluster", "grant_json", b"grant_json", "lease_s", b"lease_s", "limited", b"limited", "protocol", b"protocol", "renews", b"renews", "resumed", b"resumed", "root", b"root", "secret", b"secret", "session", b"session", "sessions", b"sessions", "settings_json", b"settings_json", "ttl_ms", b"ttl_ms", "volume_id", b"volume_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["addresses", b"addresses", "cached_opens", b"cached_opens", "certificate_expires_s", b"certificate_expires_s", "cluster", b"cluster", "grant_json", b"grant_json", "lease_s", b"lease_s", "limited", b"limited", "protocol", b"protocol", "renews", b"renews", "resumed", b"resumed", "root", b"root", "secret", b"secret", "session", b"session", "sessions", b"sessions", "settings_json", b"settings_json", "ttl_ms", b"ttl_ms", "volume_id", b"volume_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

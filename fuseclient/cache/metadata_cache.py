@@ -7,6 +7,7 @@ consistent with each other and invalidates those of the kernel. It sends no requ
 from __future__ import annotations
 
 import asyncio
+import time
 from typing import TYPE_CHECKING, Final
 
 from fuseclient import eager
@@ -17,6 +18,7 @@ from fuseclient.cache.dir_cache import HUGE, DirCache
 from fuseclient.cache.dir_cache import LIMIT as ENTRIES_MAX
 from fuseclient.cache.recent import Recent
 from fuseclient.cache.xattr_cache import AbsentXattrs
+from fuseclient.files.open_cache import HOLD_AFTER_S, LateHolds, OpenCache
 from fuseclient.files.open_files import Handles
 from fuseclient.files.quota_reservation import QuotaReservation
 from fuseclient.files.second_look import SecondLooks
@@ -26,6 +28,7 @@ if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Sequence
 
     from fuseclient.data.data_api import DataPath
+    from fuseclient.data.slices import ChunkMap
     from fuseclient.files.open_files import OpenFile
     from fuseclient.operations import KernelCache
     from fuseclient.session.meta_api import MetaApi
@@ -52,11 +55,14 @@ class MetadataCache:
         entries_max: int = ENTRIES_MAX,
         huge: int = HUGE,
         kernel_ttl_s: float = 0.0,
+        clock: Callable[[], float] = time.monotonic,
+        hold_after_s: float = HOLD_AFTER_S,
     ) -> None:
         """`kernel_ttl_s`: how long the kernel caches names and attributes that are not invalidated."""
         self.meta = meta
         meta.on_notification = self.notified
         meta.in_effect = self.in_effect
+        meta.holds_follow = self.holds_follow
         self.data = data
         self.root = meta.root
         self.kernel: KernelCache | None = None
@@ -66,6 +72,8 @@ class MetadataCache:
         self.dirs = DirCache(entries_max, huge)
         self.files: dict[int, OpenFile] = {}
         self.handles = Handles()
+        self.opens = OpenCache(clock)
+        self.late_holds = LateHolds(hold_after_s)
         self.targets: Recent[int, bytes] = Recent(_TARGETS_MAX)
         self.xattrs = AbsentXattrs()
         self.again = SecondLooks(meta.release)
@@ -101,6 +109,12 @@ class MetadataCache:
                 if file.stale and self.attrs.fresh(ino, tick):
                     file.stale = False
         return newest
+
+    def learn_map(self, attr: Attr, first: ChunkMap, tick: int) -> None:
+        """Cache the map of a file's first chunk, from the answer to a request sent at `tick`."""
+        if nlink_of(attr) and self.attrs.fresh(attr.ino, tick) and not self.meta.is_leased(attr.ino):
+            self.learn(attr.raw, tick)
+            self.opens.put(attr.ino, data_version_of(attr), first)
 
     def local(self, attr: Attr) -> Attr:
         """The attributes, updated with local writes that are not committed yet."""
@@ -145,6 +159,7 @@ class MetadataCache:
         """Update the caches for an inode that has lost a name. Returns its number."""
         attr = parse(raw)
         ino = attr.ino
+        self.opens.drop(ino)
         file = self.files.get(ino)
         if nlink_of(attr) or file is not None:
             self.learn(raw, tick)
@@ -189,6 +204,11 @@ class MetadataCache:
         left_s = self._names_expire_s - asyncio.get_running_loop().time()
         return _after(left_s, cleared) if left_s > 0 else cleared
 
+    def holds_follow(self, notifications: Sequence[pb.Notification]) -> bool:
+        """Whether these invalidations concern an open file that the service does not hold yet."""
+        late = self.late_holds.files
+        return bool(late) and any(self.files.get(one.inval_inode.ino) in late for one in notifications)
+
     def _leased_elsewhere(self, ino: int) -> None:
         """Another mount will change the directory without further notice. The kernel may have cached any name as missing."""
         self.dirs.forget(ino)
@@ -199,6 +219,7 @@ class MetadataCache:
     def _changed(self, ino: int, data: bool) -> None:
         self.attrs.drop(ino)
         self.xattrs.drop(ino)
+        self.opens.drop(ino)
         file = self.files.get(ino)
         if file is not None:
             file.stale = True
@@ -217,6 +238,7 @@ class MetadataCache:
         self.attrs.clear()
         self.dirs.clear(self.files)
         self.xattrs.clear()
+        self.opens.clear()
         self.kept_listings.clear()
         for file in self.files.values():
             file.stale = True

@@ -10,10 +10,10 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Protocol
 
 if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable, Mapping, Sequence
+    from collections.abc import Awaitable, Callable, Sequence
 
     from fuseclient.cache.attr import Attr
-    from fuseclient.data.slices import Extent
+    from fuseclient.data.slices import ChunkMap
     from fuseclient.operations import Buffer
 
 
@@ -29,6 +29,10 @@ class FileData(Protocol):
     @property
     def version(self) -> int:
         """The data_version of the committed data that reads return."""
+
+    @property
+    def first_map(self) -> ChunkMap | None:
+        """The map of chunk 0 at `version`, if it is known."""
 
     @property
     def dirty(self) -> bool:
@@ -76,7 +80,7 @@ class FileData(Protocol):
     def refresh(self, attr: Attr) -> None:
         """Apply newer attributes. Drops the chunk maps if data_version is not that of this file's own last commit."""
 
-    def prime(self, extents: Sequence[Extent], inline: Mapping[int, bytes]) -> None:
+    def prime(self, first: ChunkMap) -> None:
         """Set the map of chunk 0, which Open returned together with the attributes of the last `refresh` (or of `file`)."""
 
     def seek(self, offset: int, whence: int) -> int | Awaitable[int]:

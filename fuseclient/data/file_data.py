@@ -24,12 +24,12 @@ from fuseclient.errors import FsError
 from fuseclient.objects.layout import chunk_ranges, extent_ranges
 
 if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
+    from collections.abc import Awaitable, Callable, Iterator, Sequence
 
     from fuseclient.data.block_source import BlockSource
     from fuseclient.data.memory import BlockRef, WriteBudget
     from fuseclient.data.settings import DataSettings
-    from fuseclient.data.slices import Extent, NewSlice
+    from fuseclient.data.slices import NewSlice
     from fuseclient.data.uploader import Uploader
     from fuseclient.data.writer import WriteLog
     from fuseclient.operations import Buffer
@@ -97,6 +97,10 @@ class StoredFile:
     @property
     def version(self) -> int:
         return self._maps.version
+
+    @property
+    def first_map(self) -> ChunkMap | None:
+        return self._maps.get(0)
 
     @property
     def append_at(self) -> int:
@@ -205,9 +209,9 @@ class StoredFile:
         if fields.data_version != self._maps.version:
             self._maps.drop(fields.data_version)
 
-    def prime(self, extents: Sequence[Extent], inline: Mapping[int, bytes]) -> None:
+    def prime(self, first: ChunkMap) -> None:
         if self._primable:
-            self._maps.prime(0, ChunkMap(tuple(extents), dict(inline)))
+            self._maps.prime(0, first)
 
     def seek(self, offset: int, whence: int) -> int | Awaitable[int]:
         if whence not in (os.SEEK_DATA, os.SEEK_HOLE):

@@ -1,9 +1,7 @@
 """Open files: open, create, read, write, flush, release.
 
-- Every open asks the metadata service, which returns the newest attributes and, for a small file, everything needed to read it.
-  It does so even if the file is open here and no change was reported: the notification may still be on its way, and
-  close-to-open consistency requires that an open sees what another mount wrote before its close. Under a lease, the mount
-  knows the answer itself.
+- An open asks the metadata service, which returns the newest attributes and, for a small file, everything needed to read it.
+  The mount knows the answer itself under an exclusive lease, and for reading a file that has not changed (open_cache.py).
 - The first open of a removed file by a process fails with ESTALE. The kernel then looks the name up again, and finds or creates
   the file that has it now. A process that wants the removed file, by its path in the trash or through /proc/PID/fd, gets it at
   the second attempt.
@@ -22,13 +20,12 @@ import asyncio
 import errno
 import os
 import stat
-import time
 from collections.abc import Awaitable
 from typing import TYPE_CHECKING, Final
 
 from fuseclient.cache.attr import Attr, data_version_of, inode_flags_of, lacks_xattrs, mode_of, nlink_of, size_of, version_of
 from fuseclient.cache.recent import Recent
-from fuseclient.data.slices import CHUNK_BYTES, Extent
+from fuseclient.data.slices import CHUNK_BYTES, ChunkMap, Extent
 from fuseclient.errors import FsError
 from fuseclient.files.namespace import cred_of
 from fuseclient.files.open_files import Handle, OpenFile, flags_of, only_appends
@@ -37,42 +34,33 @@ from fuseclient.permission import enforced_cred, flags_allow, keeps_set_id, may_
 from protos import meta_pb2 as pb
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Sequence
+    from collections.abc import Iterable, Sequence
 
     from fuseclient.cache.metadata_cache import MetadataCache
     from fuseclient.files.access_times import AccessTimes
     from fuseclient.files.namespace import Namespace
+    from fuseclient.files.open_cache import Described
     from fuseclient.operations import Buffer
     from fuseclient.session.terms import Terms
 
 _FMODE_EXEC: Final = 0o40  # the kernel adds this to the flags of open(2) to execute a program
 _FLAGS_SENT: Final = os.O_ACCMODE | os.O_APPEND | os.O_TRUNC | _FMODE_EXEC
-_ASKED_MAX: Final = 100_000
 _DOUBTED_MAX: Final = 1000
 _SYSTEM: Final = Caller(0, 0, 0)
 
 
 class FileIo:
-    def __init__(
-        self,
-        known: MetadataCache,
-        names: Namespace,
-        times: AccessTimes,
-        clock: Callable[[], float] = time.monotonic,
-        open_cache_s: float = 0.0,
-        hold_after_s: float = 0.0,
-    ) -> None:
-        """`hold_after_s`: the server does not hear of an open from the open cache that lasts less than about this time."""
-        self._hold_after_s = hold_after_s
-        self._unheld: list[OpenFile] = []
+    def __init__(self, known: MetadataCache, names: Namespace, times: AccessTimes, open_cache_s: float = 0.0) -> None:
+        """`open_cache_s`: how long the open cache is used even if the service does not offer cached opens."""
+        self._late = known.late_holds
+        self._late.on_due = self._hold_behind
+        self._cached = known.opens
         self._known = known
         self._times = times
-        self._clock = clock
         self._open_cache_s = open_cache_s
         self.sync = False  # every file is written as with O_SYNC
         self.terms: Terms | None = None  # of a grant that is not read-write
         self.denied = False  # the server denies all access
-        self._asked: Recent[int, float] = Recent(_ASKED_MAX)  # when a file was last opened at the server
         #: Removed files, and the processes that got ESTALE for them.
         self._doubted: Recent[tuple[int, int], bool] = Recent(_DOUBTED_MAX)
         self._meta = known.meta
@@ -136,11 +124,13 @@ class FileIo:
     async def open(self, ino: int, flags: int, caller: Caller) -> Opened:
         attr = self._attrs.get(ino)
         if attr is not None and not caller.enforce and flags & (os.O_ACCMODE | os.O_TRUNC) == os.O_RDONLY:
-            if self._meta.is_leased(ino) and self._known.pages.get(ino) == data_version_of(attr):
+            version = data_version_of(attr)
+            leased = self._meta.is_leased(ino)
+            if leased and self._known.pages.get(ino) == version:
                 return self._open_leased(attr, flags)
-            asked = self._asked.get(ino)
-            if asked is not None and self._clock() - asked < self._open_cache_s:
-                return self._open_on_trust(attr, flags)
+            known = None if leased else self._cached.get(ino)
+            if known is not None and known.data_version == version and self._is_trusted(known):
+                return self._open_cached(attr, flags, known.first)
         if self.terms is not None and flags & (os.O_ACCMODE | os.O_TRUNC):
             self._require_mode(attr or await self._ask_attr(ino), flags)
         file, attr = await self._ask_open(ino, flags, caller)
@@ -152,6 +142,9 @@ class FileIo:
             raise
         return self._opened(file, flags, attr)
 
+    def _is_trusted(self, known: Described) -> bool:
+        return self._meta.cached_opens or self._cached.age_s(known) < self._open_cache_s
+
     def _open_leased(self, attr: Attr, flags: int) -> Opened:
         """Open without a request: no other mount can have changed the file, and the kernel may still have its pages."""
         file = self._opening(attr)
@@ -161,38 +154,34 @@ class FileIo:
             file.holds = 1
         return self._opened(file, flags, attr)
 
-    def _open_on_trust(self, attr: Attr, flags: int) -> Opened:
-        """Open without waiting for the server, which is told in the background that the file is open."""
+    def _open_cached(self, attr: Attr, flags: int, first: ChunkMap | None) -> Opened:
+        """Open without waiting for the server, which is told in the background if the file stays open."""
         file = self._opening(attr)
         file.refresh(attr)
-        if self._hold_after_s:
-            if not self._unheld:
-                asyncio.get_running_loop().call_later(self._hold_after_s, self._hold_unheld)
-            self._unheld.append(file)
-        else:
-            self._hold_behind(file)
+        if file.attr is attr:
+            file.first_map = first
+        if not file.holds:
+            self._late.add(file)
         return self._opened(file, flags, attr)
 
-    def _hold_unheld(self) -> None:
-        files, self._unheld = self._unheld, []
-        for file in set(files):
-            self._hold_behind(file)
-
-    def _hold_behind(self, file: OpenFile) -> None:
-        if file.opens and not file.holds:
-            file.opens += 1
-            self._known.run_in_background(self._hold(file), f"holding inode {file.ino} open")
+    def _hold_behind(self, file: OpenFile) -> asyncio.Task[object]:
+        """The session counts the hold at once, so that an attach lists the file."""
+        self._meta.hold(file.ino)
+        file.holds += 1
+        file.opens += 1
+        return self._known.run_in_background(self._hold(file), f"holding inode {file.ino} open")
 
     async def _hold(self, file: OpenFile) -> None:
         try:
             tick = self._attrs.tick
             response = await self._meta.read(pb.Request(open=pb.Open(ino=file.ino, cred=cred_of(_SYSTEM))))
-            file.holds += 1
+            self._meta.release(file.ino)  # the answer has added a second hold
             self._known.learn(response.attr, tick)
         except FsError:
             file.stale = True  # the file is gone; the next read reports it
             raise
         finally:
+            self._late.remove(file)
             self._closed(file)
 
     async def _ask_open(self, ino: int, flags: int, caller: Caller) -> tuple[OpenFile, Attr]:
@@ -220,11 +209,11 @@ class FileIo:
         file.holds += 1
         file.stale |= not self._attrs.fresh(ino, tick)  # an invalidation that overtook the answer found no open file
         file.refresh(attr)
-        if self._open_cache_s:
-            self._asked.put(ino, self._clock())
+        if not (file.stale or response.removed or flags & os.O_ACCMODE or self._meta.is_leased(ino)):
+            self._cached.put(ino, data_version_of(attr))
         if response.extents and not file.dirty and attr.raw == response.attr and file.version == version_of(attr):
             extents = [Extent(e.pos, e.len, e.slice, e.off, e.size, e.inline) for e in response.extents if e.chunk == 0]
-            file.data.prime(extents, {inline.slice: inline.data for inline in response.inline_data})
+            file.data.prime(ChunkMap(tuple(extents), {inline.slice: inline.data for inline in response.inline_data}))
         return file, attr
 
     def _is_doubtful(self, ino: int, caller: Caller) -> bool:
@@ -286,11 +275,15 @@ class FileIo:
 
     def _drop(self, file: OpenFile) -> None:
         del self._files[file.ino]
+        self._late.remove(file)
         self._room.clean(file.ino)
         for _ in range(file.holds):
             self._meta.release(file.ino)
-        closing = None if file.used is None else file.used.close()
-        if closing is not None:
+        if file.used is None:
+            return
+        if not self._meta.is_leased(file.ino):
+            self._cached.update(file.ino, file.used.version, file.used.first_map)
+        if (closing := file.used.close()) is not None:
             self._known.run_in_background(closing, f"closing inode {file.ino}")
 
     async def handle(self, ino: int, fh: int) -> Handle:

@@ -183,6 +183,8 @@ class Namespace:
         self._dirs.drop(await self._remove(request, parent, name))
 
     async def _remove(self, request: pb.Request, parent: int, name: bytes) -> int:
+        if self._known.late_holds.files:  # the service would reap a file that it does not hold
+            await self._known.late_holds.reported()
         tick = self._attrs.tick
         response, overtaken = await self._change(request, (parent, name))
         self._known.learn(response.parent_attr, tick)
@@ -195,6 +197,8 @@ class Namespace:
     async def rename(self, parent: int, name: bytes, parent2: int, name2: bytes, flags: int, caller: Caller) -> None:
         if self._files:
             await self._store_named(parent, name, caller)
+            if self._known.late_holds.files:  # as in `_remove`
+                await self._known.late_holds.reported()
         tick = self._attrs.tick
         moving = pb.Rename(parent=parent, name=name, parent2=parent2, name2=name2, flags=flags, cred=cred_of(caller))
         response, overtaken = await self._change(pb.Request(rename=moving), (parent, name), (parent2, name2))

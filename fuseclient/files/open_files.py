@@ -16,12 +16,13 @@ from dataclasses import dataclass, field
 from functools import lru_cache
 from typing import TYPE_CHECKING, Final
 
-from fuseclient.cache.attr import Attr, inode_flags_of, size_of, with_local_writes
+from fuseclient.cache.attr import Attr, data_version_of, inode_flags_of, size_of, with_local_writes
 from fuseclient.operations import FIXED_FL
 
 if TYPE_CHECKING:
     from fuseclient.cache.directory import Directory
     from fuseclient.data.data_api import DataPath, FileData
+    from fuseclient.data.slices import ChunkMap
 
 _ACCMODE: Final = 3
 _FLAGS: Final = ((os.O_APPEND, 4), (os.O_SYNC, 8), (os.O_DSYNC, 8), (os.O_DIRECT, 16))  # flags of open(2), and their bits
@@ -35,6 +36,7 @@ class OpenFile:
     attr: Attr  # the last ones passed to `refresh`
     version: int  # of the newest attributes, also those of commits
     used: FileData | None = None  # `data`, once it exists
+    first_map: ChunkMap | None = None  # at `attr`, from the open cache; for `data` to start with
     opens: int = 0  # handles, and calls that are about to create one
     holds: int = 0  # references that keep the inode open at the server (MetaApi.hold)
     stale: bool = False  # another client changed the file: fetch its attributes before using it
@@ -55,6 +57,8 @@ class OpenFile:
         """The contents, created at their first use. Empty files, and those that the kernel has cached, need none."""
         if self.used is None:
             self.used = self.path.file(self.attr)
+            if self.first_map is not None:
+                self.used.prime(self.first_map)
         return self.used
 
     @property
@@ -84,6 +88,8 @@ class OpenFile:
         if attr.version >= self.version:
             if self.stale and size_of(attr) < (size_of(self.attr) if self.used is None or self.used.dirty else self.used.size):
                 self.shrunk = True
+            if self.first_map is not None and data_version_of(attr) != data_version_of(self.attr):
+                self.first_map = None
             self.attr, self.version = attr, attr.version
             self.fixed = inode_flags_of(attr) & FIXED_FL
             if self.used is not None:

@@ -23,13 +23,16 @@ class Acknowledger:
     """For one stream. `write` sends a frame."""
 
     def __init__(self, write: Callable[[bytes], None], in_effect: InEffect) -> None:
+        self._holds_until = 0  # the last notice that concerned a file without a hold
         self._write = write
         self._in_effect = in_effect
         self._pending: dict[int, bool] = {}  # notices in order, and whether they are in effect
         self._tasks: set[asyncio.Future[None]] = set()
 
-    def take(self, frame: pb.ServerFrame) -> None:
-        """Acknowledge a frame, now or when its invalidations are in effect."""
+    def take(self, frame: pb.ServerFrame, *, holds_follow: bool = False) -> None:
+        """Acknowledge a frame, now or when its invalidations are in effect. `holds_follow`: see MetaApi."""
+        if holds_follow:
+            self._holds_until = frame.notice
         waiting = self._in_effect(frame.notifications)
         self._pending[frame.notice] = waiting is None
         if waiting is None:
@@ -52,8 +55,9 @@ class Acknowledger:
 
     def _report(self) -> None:
         pending, heard = self._pending, 0
+        holds_follow = next(iter(pending)) <= self._holds_until
         while pending and pending[first := next(iter(pending))]:
             del pending[first]
             heard = first
         if heard:
-            self._write(pb.ClientFrame(heard=heard).SerializeToString())
+            self._write(pb.ClientFrame(heard=heard, holds_follow=holds_follow).SerializeToString())

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Final, Protocol
 
 if TYPE_CHECKING:
     import asyncio
-    from collections.abc import Awaitable, Callable
+    from collections.abc import Awaitable, Callable, Sequence
 
     from fuseclient.session.acknowledger import InEffect
     from protos import meta_pb2 as pb
@@ -37,6 +37,8 @@ class MetaApi(Protocol):
     lease_s: float
     #: Whether the volume had any byte limit at the last attach (quota_reservation.py).
     limited: bool
+    #: Whether the service keeps a removed file for this session until its Open has had time to arrive (open_cache.py).
+    cached_opens: bool
     #: Called on the event loop for every notification, but not for those that a reset has overtaken.
     on_notification: Callable[[pb.Notification], None] | None
     #: Called on the event loop when notifications may have been missed. Reasons: EXPIRED when the session is over,
@@ -46,6 +48,8 @@ class MetaApi(Protocol):
     #: Returns what to wait for until these invalidations are in effect; None: they are. The service waits for that before it
     #: answers the changes that caused them.
     in_effect: InEffect
+    #: Returns whether these invalidations concern an open file whose Open the service may not have yet.
+    holds_follow: Callable[[Sequence[pb.Notification]], bool]
 
     def read(self, request: pb.Request) -> asyncio.Future[pb.Response]:
         """Send a read. The future raises FsError."""

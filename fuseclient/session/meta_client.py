@@ -53,7 +53,7 @@ from protos import meta_pb2 as pb
 from protos.latency import Durations
 
 if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable, Iterable
+    from collections.abc import Awaitable, Callable, Iterable, Sequence
 
     from fuseclient.clock import Clock, Timer
     from fuseclient.group.membership import Membership
@@ -138,10 +138,11 @@ class MetaClient:
         self.on_reset: Callable[[str], None] | None = None
         self.on_stream: Callable[[], None] = lambda: None  # a new one takes frames
         self.in_effect: InEffect = lambda notifications: None
+        self.holds_follow: Callable[[Sequence[pb.Notification]], bool] = lambda notifications: False
         self.root = 0
         self.ttl_s = 0.0
         self.volume_id = 0
-        self.limited = False
+        self.limited = self.cached_opens = False
         self.certificate_expires_s = 0  # as in Attached
         self.reconnects = 0
         self.connected = False
@@ -526,7 +527,7 @@ class MetaClient:
             if self._drained is not None and not session.unanswered and not self._drained.done():
                 self._drained.set_result(None)
         if frame.notice:
-            self._acknowledger.take(frame)
+            self._acknowledger.take(frame, holds_follow=self.holds_follow(frame.notifications))
         if expired is not None:
             self._stop_serving(expired)
 
@@ -746,7 +747,7 @@ class MetaClient:
         self._session.secret = attached.secret
         self.root = attached.root
         self.volume_id = attached.volume_id
-        self.limited = attached.limited
+        self.limited, self.cached_opens = attached.limited, attached.cached_opens
         self.certificate_expires_s = attached.certificate_expires_s
         self.ttl_s = max(attached.ttl_ms, 1) / 1000
         self._due = False

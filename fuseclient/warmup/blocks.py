@@ -11,6 +11,7 @@ from fuseclient.data.url_source import Place
 from fuseclient.objects.layout import block_ranges, extent_ranges
 
 if TYPE_CHECKING:
+    from fuseclient.cache.metadata_cache import MetadataCache
     from fuseclient.data.block_source import BlockSource
     from fuseclient.data.settings import DataSettings
     from fuseclient.data.slices import ChunkMap
@@ -27,7 +28,12 @@ class Block(NamedTuple):
 
 
 class Blocks:
-    def __init__(self, service: MetaSliceService, source: BlockSource, settings: DataSettings) -> None:
+    """`known` gets the maps of small files, so that their opens need not ask again."""
+
+    def __init__(
+        self, service: MetaSliceService, source: BlockSource, settings: DataSettings, known: MetadataCache | None = None
+    ) -> None:
+        self._known = known
         self._service = service
         self._source = source
         self._objects = settings.objects
@@ -61,5 +67,9 @@ class Blocks:
         return b"".join(await self._source.read(ref, start, count, None, Place(ino, 0), whole=False))
 
     async def _map(self, ino: int, chunk: int) -> ChunkMap:
-        _, maps = await self._service.read(ino, chunk, 1)
-        return maps.get(chunk, HOLE)
+        tick = 0 if self._known is None else self._known.attrs.tick
+        attr, maps = await self._service.read(ino, chunk, 1)
+        found = maps.get(chunk, HOLE)
+        if self._known is not None and not chunk:
+            self._known.learn_map(attr, found, tick)
+        return found

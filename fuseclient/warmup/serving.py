@@ -72,7 +72,7 @@ class _Requests:
 async def warming(files: FileSystem, data: StoreDataPath, *, wants_cache: bool, learns: bool) -> AsyncIterator[None]:
     """`wants_cache`: the cache's size is not 0."""
     (service, source, cache, settings), clock = data.for_warming(), LoopClock()
-    blocks, answers = Blocks(service, source, settings), _Requests(files, wants_cache=wants_cache)
+    blocks, answers = Blocks(service, source, settings, files.known), _Requests(files, wants_cache=wants_cache)
     async with contextlib.AsyncExitStack() as stack:
         group_prefetch = None
         if data.group is not None:

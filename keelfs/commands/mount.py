@@ -54,7 +54,7 @@ DirCacheOption = Annotated[
     str, typer.Option(help="How long the kernel caches directory listings; 0 = not at all.", show_default="0s")
 ]
 OpenCacheOption = Annotated[
-    str, typer.Option(help="Lifetime of the open cache; 0 = every open asks the server.", show_default="0s")
+    str, typer.Option(help="How long to trust the open cache where the server does not guard it.", show_default="0s")
 ]
 PassthroughOption = Annotated[
     str, typer.Option(metavar="SIZE", help="Disk space for copies that the kernel reads directly; 0 = none.", show_default="0")

@@ -86,7 +86,7 @@ class Guard:
 
     def sees(self, inode: Inode) -> bool:
         """Whether the inode exists for this session. An open file stays usable when it is removed or moved out."""
-        return (not inode.is_dir and self.open_files.is_open(self.session, inode.ino)) or self.subtree.contains(inode)
+        return (not inode.is_dir and self.open_files.may_be_open(self.session, inode.ino)) or self.subtree.contains(inode)
 
     def require(self, ino: int, *masks: int) -> Inode | None:
         """The inode, if it exists for this session and the grant's users have one of these permissions. None if only this

@@ -167,7 +167,7 @@ class LeaderState:
         )
         self.acknowledgements = Acknowledgements(resources.clock, self._too_slow)
         self.leases = LeaseTable(store, self.sessions, resources.clock)
-        self.interest = CacheInterest(config.watches_per_stream, self.acknowledgements, self.leases.covers)
+        self.interest = CacheInterest(config.watches_per_stream, self.acknowledgements, self.open_files, self.leases.covers)
         self.budgets = Budgets(resources.clock, self.sessions, self.open_files, self.locks, self.interest)
         self.followed_by = Mirrors(
             store, self.writes, resources.clock, resources.last_record, retention_s=config.mirror_retention_s

@@ -78,8 +78,10 @@ class Lessor:
         found, files = self._collect(stream, directory, entries_max)
         self.table.add(directory.ino, lease)
 
-        def answer() -> None:
+        def answer(is_open_elsewhere: bool) -> None:
             stream.in_flight -= 1
+            if is_open_elsewhere and self.table.get(directory.ino) is lease:
+                self.table.drop(stream.session, (directory.ino,))
             if self.table.get(directory.ino) is lease:
                 self._send(stream, stream.frame.responses.add(id=request.id), directory.ino, lease, found)
             else:

@@ -34,6 +34,7 @@ class _Change:
     key: tuple[int, int]
     missing: int
     answers: list[Callable[[], None]] = field(default_factory=list)
+    holds_s: float = 0.0  # how long the Opens may take that were announced with the acknowledgements
 
 
 class Acknowledgements:
@@ -73,11 +74,22 @@ class Acknowledgements:
         else:
             change.answers.append(answer)
 
-    def heard(self, stream: Stream, notice: int) -> None:
-        """The client acknowledges all invalidations up to that frame."""
+    def then(self, session: int, seq: int, go_on: Callable[[float], None]) -> None:
+        """Like `answer`. `go_on` gets the seconds within which the Opens of cached opens will arrive; 0 if none follows."""
+        change = self._changes.get((session, seq))
+        if change is None:
+            go_on(0.0)
+        else:
+            change.answers.append(lambda: go_on(change.holds_s))
+
+    def heard(self, stream: Stream, notice: int, *, holds_follow: bool = False) -> None:
+        """The client acknowledges all invalidations up to that frame. `holds_follow`: as in ClientFrame."""
         waiting = self._waiting.get(stream)
         while waiting and waiting[0][0] <= notice:
-            self._finish(waiting.popleft()[2])
+            change = waiting.popleft()[2]
+            if holds_follow and stream.cached_opens:
+                change.holds_s = max(change.holds_s, stream.lease_ends_s - self._clock())
+            self._finish(change)
         if waiting is not None and not waiting:
             self._waiting.pop(stream, None)
 

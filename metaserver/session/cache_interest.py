@@ -21,6 +21,7 @@ While a volume has a single stream, watches are recorded but no invalidations ar
 
 from __future__ import annotations
 
+import asyncio
 from functools import partial
 from typing import TYPE_CHECKING, Final
 
@@ -36,6 +37,7 @@ if TYPE_CHECKING:
     from metaserver.core.model import Inode
     from metaserver.replica.observers import Handlers
     from metaserver.session.acknowledgements import Acknowledgements
+    from metaserver.session.open_files import OpenFiles
     from metaserver.session.streams import Stream
 
     #: Sends the invalidations of an operation to the streams with these bits.
@@ -52,6 +54,7 @@ class CacheInterest:
         self,
         watches_max: int,
         acknowledgements: Acknowledgements,
+        open_files: OpenFiles,
         is_leased: Callable[[Item, Result], bool] = lambda item, result: False,
     ) -> None:
         """`is_leased`: whether a change was made under an exclusive lease, so that no other stream has the old state."""
@@ -59,7 +62,9 @@ class CacheInterest:
         self._evictions = 0
         self._watches_max = watches_max
         self._acknowledgements = acknowledgements
+        self._open_files = open_files
         self._notified: set[Stream] = set()  # because of the current operation
+        self._moved: list[tuple[int, set[int]]] = []  # its files that lost a name, and the sessions that may have opened them
         self._watches: dict[int, int] = {}  # inode -> bits of streams
         self._streams: dict[int, Stream] = {}  # by slot
         self._taken = 0  # the bits of all streams, and `_left`
@@ -194,10 +199,21 @@ class CacheInterest:
                 self._notified.discard(author)  # of what its operation has changed in the trash
             self._acknowledgements.notified(item.session, item.seq, self._notified)
             self._notified.clear()
+        while self._moved:
+            ino, sessions = self._moved.pop()
+            self._open_files.presume(ino, sessions)
+            self._acknowledgements.then(item.session, item.seq, partial(self._end_presumption, ino, sessions))
 
-    def evict(self, holder: Stream, directory: Inode, files: list[Inode], then: Callable[[], None]) -> None:
+    def _end_presumption(self, ino: int, sessions: set[int], after_s: float) -> None:
+        if after_s:
+            asyncio.get_running_loop().call_later(after_s, self._open_files.end_presumption, ino, sessions)
+        else:
+            self._open_files.end_presumption(ino, sessions)
+
+    def evict(self, holder: Stream, directory: Inode, files: list[Inode], then: Callable[[bool], None]) -> None:
         """Before `holder` gets an exclusive lease: have the other streams drop a directory, its names and the attributes of
-        these files. Calls `then` when they have. They keep the files' pages, which the next open checks."""
+        these files. When they have, calls `then` with whether one of them has such a file open. They keep the files' pages,
+        which the next open checks."""
         self.watch(holder, directory.ino)
         others = self._volumes.get(directory.volume, 0) & ~holder.bit
         if others:
@@ -210,7 +226,7 @@ class CacheInterest:
         seq = -self._evictions  # no change has such a seq
         self._acknowledgements.notified(holder.session, seq, self._notified)
         self._notified.clear()
-        self._acknowledgements.answer(holder.session, seq, then)
+        self._acknowledgements.then(holder.session, seq, lambda holds_s: then(holds_s > 0))
 
     def _on_swept(self, _: Item, result: Result) -> None:
         """Send invalidations of what the trash and removed trees have lost."""
@@ -218,6 +234,7 @@ class CacheInterest:
         for survivor, directory in result.survivors:
             self.moved(self._volumes.get(survivor.volume, 0), survivor, via=directory)
         self._notified.clear()  # the service's own operations wait for nobody
+        self._moved.clear()
 
     def _on_reaped(self, item: Item, _: Result) -> None:
         """Drop the watches on reaped inodes."""
@@ -250,9 +267,10 @@ class CacheInterest:
         for directory, name in arrivals:
             self.tell_entry(self._volumes.get(directory.volume, 0), directory, name)
 
-    def tell_inode(self, others: int, inode: Inode, data: bool, via: int = 0) -> None:
-        """Send an invalidation of an inode to those of `others` that may have cached it, as a child of `parent` or of `via`."""
-        watches = self._watches
+    def tell_inode(self, others: int, inode: Inode, data: bool, via: int = 0) -> list[Stream]:
+        """Send an invalidation of an inode to those of `others` that may have cached it, as a child of `parent` or of `via`.
+        Returns the streams that could see it."""
+        watches, told = self._watches, []
         bits = watches.get(inode.ino, 0) | self._everything.get(inode.volume, 0)
         if inode.parent:
             bits |= watches.get(inode.parent, 0)
@@ -262,9 +280,11 @@ class CacheInterest:
             stream = self._streams[slot]
             if stream.guard is None or _sees(stream, inode) or self._has_just_left(stream, via):
                 stream.notify_inode(inode.ino, data)
+                told.append(stream)
             elif not self._end_watches(stream, inode):
                 continue
             self._notified.add(stream)
+        return told
 
     def _has_just_left(self, stream: Stream, via: int) -> bool:
         """Whether an inode has lost a name in `via`, where the stream may have seen it."""
@@ -298,7 +318,9 @@ class CacheInterest:
         """Handle a changed `parent` of an inode that was sent as a child of `via`. The notified streams watch the inode itself
         from now on, since they may still have its pages cached."""
         bits = self._watches.get(via, 0) & others
-        self.tell_inode(others, inode, data=False, via=via)
+        told = self.tell_inode(others, inode, data=False, via=via)
+        if inode.is_reg and (sessions := {stream.session for stream in told if stream.cached_opens}):
+            self._moved.append((inode.ino, sessions))
         for slot in _slots(bits):
             self.watch(self._streams[slot], inode.ino)
 

@@ -2,6 +2,9 @@
 
 Opens are not counted: a session either holds an inode or does not (docs/WIRE.md says when it may release it). Each entry takes
 about 200 bytes of the leader's memory, so a session has at most HELD_MAX.
+
+A mount may open a cached file before it says so. So a file that loses a name is *presumed* open in the sessions that had it
+cached, until they have had the time to report it (invariant L6).
 """
 
 from __future__ import annotations
@@ -32,9 +35,24 @@ class OpenFiles:
         self._restricted: set[int] = set()
         #: inode -> its only session, or a set of sessions. Nearly every open file has one.
         self._holders: dict[int, int | set[int]] = {}
+        self._presumed: dict[int, list[set[int]]] = {}  # inode -> sessions, for each change
 
     def held(self, ino: int) -> bool:
-        return ino in self._holders
+        return ino in self._holders or ino in self._presumed
+
+    def presume(self, ino: int, sessions: set[int]) -> None:
+        """Treat the inode as open in these sessions until `end_presumption`."""
+        self._presumed.setdefault(ino, []).append(sessions)
+
+    def end_presumption(self, ino: int, sessions: set[int]) -> None:
+        self._presumed[ino].remove(sessions)
+        if not self._presumed[ino]:
+            del self._presumed[ino]
+            self._on_free(ino)
+
+    def may_be_open(self, session: int, ino: int) -> bool:
+        """Whether the session holds the inode, or is presumed to."""
+        return self.is_open(session, ino) or (ino in self._presumed and any(session in one for one in self._presumed[ino]))
 
     def __len__(self) -> int:
         return len(self._holders)
@@ -95,6 +113,9 @@ class OpenFiles:
     def replace(self, session: int, inodes: Iterable[int]) -> None:
         """Set the session's open inodes to those that the client reports when it reconnects."""
         now = set(inodes)
+        for changes in self._presumed.values():  # the session may have another grant now
+            for sessions in changes:
+                sessions.discard(session)
         self.release(session, self._by_session.get(session, set()) - now)
         for ino in now:
             self.add(session, ino)

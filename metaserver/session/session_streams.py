@@ -254,6 +254,8 @@ class SessionStreams:
             stream.guard = self._permits.guard(permit, session.id)
             stream.acknowledges = frame.attach.acknowledges and not frame.attach.relayed
             stream.leases = frame.attach.leases and stream.acknowledges and forwarded is None
+            # A mirror's changes wait for no mount. With a list of users, only the server can check an open.
+            stream.cached_opens = stream.acknowledges and not permit.grant.users and mirror.find(self._txn) is None
             if frame.attach.relayed:
                 stream.position = self._resources.position
             self._connect(session, stream, volume, permit, resumed=bool(frame.attach.session))
@@ -411,6 +413,7 @@ class SessionStreams:
         attached.ttl_ms = int((self._sessions.ttl_s if forwarded is None else forwarded.ttl_s) * 1000)
         attached.resumed = resumed
         attached.renews = stream.acknowledges
+        attached.cached_opens = stream.cached_opens
         attached.lease_s = int(session.lease_s)
         stream.lease_ends_s = self._resources.clock() + session.lease_s
         attached.protocol = wire.PROTOCOL
@@ -446,7 +449,7 @@ class SessionStreams:
                 raise wire.FrameError(f"an `acked_seq` of {FENCED_SEQ} is reserved")
             session.acked_seq = acked_seq
         if frame.heard:
-            self._acknowledgements.heard(stream, frame.heard)
+            self._acknowledgements.heard(stream, frame.heard, holds_follow=frame.holds_follow)
         if self._activity is not None and frame.report:
             if self._sessions.is_rush and not frame.detach:
                 session.reports.skip(frame.report, session.heard_s)

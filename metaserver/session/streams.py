@@ -84,6 +84,7 @@ class Stream:
         self._extra_bytes = 0  # bytes in `frame` beyond the typical size of its answers
         self.lease_ends_s = 0.0  # by the leader's clock: until then, programs may see what the client has cached
         self.acknowledges = False  # the client reports when invalidations are in effect
+        self.cached_opens = False  # the client may open a file before it sends Open
         self.leases = False  # the client may hold directories exclusively
         self.collected_until_s = 0.0  # until then, its share of time for granting leases is used up (lease/lessor.py)
         self.free_until_s = 0.0  # until then, it has used up its free frames (session_streams.py)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import errno
 import os
 import re
@@ -19,6 +20,7 @@ from tests.access.granted import Site, secured
 from tests.access.intruder import Intruder, intrude
 from tests.access.samples import MISSING, SECRET, Sample, mkdir, other_requests, requests_about, sample, state, write
 from tests.metaserver.stream_peer import Peer, ino_of
+from tests.waiting import until
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator
@@ -185,6 +187,27 @@ async def test_an_open_file_that_is_moved_out_stays_open_but_cannot_be_brought_b
         eve.send(released=[file])
         assert (await eve.ask(pb.Open(ino=file))).errno == errno.ENOENT
         assert not (await eve.ask(pb.SetLock(ino=file, type=2, last=9))).errno
+
+
+async def test_a_cached_file_can_be_opened_until_its_move_is_acknowledged_and_no_other_can(scene: Scene) -> None:
+    """Invariant L6. The rename replaces a file that eve has never seen."""
+    rename = pb.Rename(parent=scene.own.top, name=b"file", parent2=scene.other.top, name2=b"file")
+    async with scene.eve(acknowledges=True) as eve:
+        ino_of(await eve.ask(pb.Lookup(parent=scene.own.top, name=b"file")))
+        moving = asyncio.create_task(scene.admin.change(rename=rename))
+        await until(lambda: scene.site.server.leader_state.acknowledgements.unfinished)
+        assert (await eve.ask(pb.Open(ino=scene.other.file))).errno == errno.ENOENT
+        ino_of(await eve.ask(pb.Open(ino=scene.own.file)))
+        eve.send(released=[scene.own.file], heard=2**32)
+        await moving
+        assert (await eve.ask(pb.Open(ino=scene.own.file))).errno == errno.ENOENT
+
+
+@pytest.mark.parametrize(("terms", "offered"), [({}, True), (AS_USER, False)])
+async def test_the_server_checks_each_open_under_a_list_of_users(scene: Scene, terms: dict[str, Any], offered: bool) -> None:
+    await scene.site.grant("eve", path=b"home", **terms)
+    peer = await scene.site.client("eve").peer(subdir=b"home", acknowledges=True)
+    assert peer.attached.cached_opens == offered
 
 
 @pytest.mark.parametrize("trash_days", [0, 1])

@@ -169,7 +169,7 @@ async def test_no_request_for_what_open_brought(world: World) -> None:
     _, maps = await world.service.read(INO, 0, 1)
     world.service.meta.sent.clear()
     fresh = world.file()
-    fresh.prime(maps[0].extents, maps[0].inline)
+    fresh.prime(maps[0])
     assert b"".join(fresh.read(0, 10)) == b"small"  # type: ignore[arg-type]
     assert not world.service.meta.sent
 
@@ -183,7 +183,7 @@ async def test_an_old_answer_to_open_primes_nothing(world: World) -> None:
     file.write(0, memoryview(b"new"), False)
     await file.flush()
     file.refresh(old)  # overtaken on the way
-    file.prime(maps[0].extents, maps[0].inline)
+    file.prime(maps[0])
     assert await _read(file, 0, 3) == b"new"
 
 

@@ -128,11 +128,11 @@ def test_a_listing_is_kept_by_the_kernel_and_not_asked_for_again(cluster: Cluste
     assert sorted(os.listdir(pair.b)) == names
 
 
-def test_an_open_sends_no_request_while_the_open_cache_is_valid(cluster: Cluster, here: Path) -> None:
+def test_an_open_of_an_unchanged_file_sends_no_request(cluster: Cluster, here: Path) -> None:
     """With the server standing still, an open for reading succeeds."""
     file = here / "f"
     file.write_bytes(b"contents")
-    mount = cluster.mount("trusting", "--open-cache", LONG, "--attr-cache", LONG, "--entry-cache", LONG, "-o", "noatime")
+    mount = cluster.mount("trusting", "--attr-cache", LONG, "--entry-cache", LONG, "-o", "noatime")
     try:
         there = mount / file.relative_to(cluster.mountpoint)
         assert there.read_bytes() == b"contents"
@@ -150,7 +150,7 @@ def test_an_open_sends_no_request_while_the_open_cache_is_valid(cluster: Cluster
         cluster.unmount("trusting")
 
 
-def test_every_open_asks_by_default(cluster: Cluster, here: Path) -> None:
+def test_an_open_sees_each_change(cluster: Cluster, here: Path) -> None:
     """Close-to-open: no waiting, also where the kernel keeps everything."""
     mount = cluster.mount("strict", "--attr-cache", LONG, "--entry-cache", LONG)
     try:

@@ -128,7 +128,7 @@ async def test_a_full_batch_goes_at_once(fs: FileSystem, meta: LocalMeta) -> Non
 
 async def test_an_open_on_trust(meta: LocalMeta) -> None:
     now = [100.0]
-    fs = mount(meta, open_cache_s=10, atime=NOATIME, clock=lambda: now[0])
+    fs = mount(meta, open_cache_s=10, hold_after_s=0, atime=NOATIME, clock=lambda: now[0])
     ino = meta.path(b"f").ino
 
     async def asked(flags: int = os.O_RDONLY) -> bool:
@@ -184,7 +184,7 @@ async def test_a_file_whose_pages_are_kept_is_opened_without_its_map(meta: Local
 
 
 async def test_an_open_on_trust_of_what_is_gone(meta: LocalMeta) -> None:
-    fs = mount(meta, open_cache_s=10, atime=NOATIME)
+    fs = mount(meta, open_cache_s=10, hold_after_s=0, atime=NOATIME)
     ino = meta.path(b"f").ino
     await read_once(fs, ino)
     await answer(fs.getattr(ROOT, None))  # takes the release along

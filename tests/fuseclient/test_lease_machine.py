@@ -267,6 +267,10 @@ class Beside:
         change = step.kind in CHANGES
         build = (CHANGES if change else READS)[step.kind]
         leasing, plain = [await side.ask(pb.Request(**{step.kind: build(side, step)}), change=change) for side in self.sides]
+        if step.kind == "readdir" and not isinstance(leasing, int) and not isinstance(plain, int):
+            for at, (own, other) in enumerate(zip(leasing[1], plain[1], strict=False)):
+                if own[-1] is None and self.leasing.inodes[own[1]] not in self.leasing.meta.router.state.inodes:
+                    plain[1][at] = (*other[:-1], None)  # a file has left the lease: the mount looks its attributes up
         assert leasing == plain, f"{step}: with leases {leasing}, without {plain}"
         assert not self.leasing.meta.router.journal.lost, step
         if step.kind in OPENING and not isinstance(plain, int):

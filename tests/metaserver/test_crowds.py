@@ -26,6 +26,7 @@ from metaserver.session import listing_pages, session_streams, sessions
 from metaserver.session.acknowledgements import Acknowledgements
 from metaserver.session.cache_interest import CacheInterest
 from metaserver.session.delete_leases import Deletes
+from metaserver.session.open_files import OpenFiles
 from metaserver.session.streams import STARTING, Stream
 from protos import meta_pb2 as pb
 from protos import packed_entries
@@ -151,7 +152,7 @@ async def test_damaged_or_huge_packed_entries_are_an_error(part: bytes) -> None:
 
 
 async def test_the_watches_of_ended_streams_reach_no_successor() -> None:
-    interest = CacheInterest(100, Acknowledgements(float, pytest.fail))
+    interest = CacheInterest(100, Acknowledgements(float, pytest.fail), OpenFiles(print))
     streams = [Stream(volume=1, session=at) for at in range(1, 65)]
     for stream in streams:
         interest.join(stream)

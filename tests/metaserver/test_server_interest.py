@@ -20,6 +20,7 @@ from metaserver.core.errors import FsError
 from metaserver.core.tree import directory as entries
 from metaserver.session.acknowledgements import Acknowledgements
 from metaserver.session.cache_interest import CacheInterest
+from metaserver.session.open_files import OpenFiles
 from metaserver.session.streams import Stream
 
 NAMES = (b"a", b"b", b"c")
@@ -154,7 +155,7 @@ def named(op):
 class World:
     def __init__(self, bench, watches_max):
         self.bench = bench
-        self.interest = CacheInterest(watches_max, Acknowledgements(lambda: 0.0, lambda stream: None))
+        self.interest = CacheInterest(watches_max, Acknowledgements(lambda: 0.0, lambda stream: None), OpenFiles(print))
         self.inodes = [bench.volume.root]
         bench.state.observers.add(self.interest)
 
