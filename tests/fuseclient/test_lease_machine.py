@@ -10,7 +10,7 @@ import stat
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 from unittest import mock
 
-from hypothesis import HealthCheck, given, settings
+from hypothesis import HealthCheck, example, given, settings
 from hypothesis import strategies as st
 from local_meta import ROOT, LocalMeta
 
@@ -269,7 +269,7 @@ class Beside:
         leasing, plain = [await side.ask(pb.Request(**{step.kind: build(side, step)}), change=change) for side in self.sides]
         if step.kind == "readdir" and not isinstance(leasing, int) and not isinstance(plain, int):
             for at, (own, other) in enumerate(zip(leasing[1], plain[1], strict=False)):
-                if own[-1] is None and self.leasing.inodes[own[1]] not in self.leasing.meta.router.state.inodes:
+                if own[-1] is None and self.leasing.inodes[own[2]] not in self.leasing.meta.router.state.inodes:
                     plain[1][at] = (*other[:-1], None)  # a file has left the lease: the mount looks its attributes up
         assert leasing == plain, f"{step}: with leases {leasing}, without {plain}"
         assert not self.leasing.meta.router.journal.lost, step
@@ -344,5 +344,6 @@ async def run(steps: list[Step]) -> None:
 
 @settings(max_examples=300, deadline=None, suppress_health_check=list(HealthCheck))
 @given(st.lists(STEPS, max_size=40))
+@example([Step("compact_chunk", 1, 0, b"a", b"a", 0), Step("readdir", 0, 0, b"a", b"a", 0)])
 def test_a_lease_changes_no_answer(steps: list[Step]) -> None:
     asyncio.run(run(steps))
