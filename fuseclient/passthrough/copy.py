@@ -10,7 +10,7 @@ Rounds and all other work on the local file take turns. Each runs in a task of i
 
     state     test                   begins when                          an open for reading gets
     filling   not is_filled          Copies has made room                 no backing file
-    resting   not is_in_use          it is filled, or has no more users   the copy, after a round has verified it
+    resting   not is_in_use          it is filled, or has no more users   the copy, if it still has the right bytes
     current   is_in_use, is_current  it is opened, or a round succeeds    the copy
     behind    is_in_use              the file changes, or may have        the copy after a round; direct I/O if that fails
     exposed   local.is_exposed       it is opened with O_RDWR in use      as for current or behind, which it also is

@@ -1,4 +1,4 @@
-"""The Secret that leads to a KeelFS cluster: its servers, a client certificate, and perhaps the keys of the bucket.
+"""The Secret that leads to a KeelFS cluster: its servers, a client certificate, and perhaps the keys of bucket and volume.
 
 No message quotes a value of it.
 """
@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, Any, Final, Self
 from cryptography import x509
 
 from fuseclient.errors import ClientError
+from fuseclient.keys.key_source import KeySource, KeyUnusable, key_id
 from fuseclient.tls import TlsFiles
 from fuseclient.volume_url import Address, VolumeUrl, parse_address
 from keelfs.exit_codes import ExitCode
@@ -27,6 +28,10 @@ from raft.peer.certificates import alternative_names, principals
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping
 
+    from fuseclient.keys.encryption import Encryption
+
+VOLUME_KEY: Final = "volume.key"
+KEY_NAMESPACES: Final = "volume.key.namespaces"
 STORE_VARIABLES: Final = ("AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY", "AWS_SESSION_TOKEN", "AWS_DEFAULT_REGION")
 _TLS_KEYS: Final = ("ca.crt", "tls.crt", "tls.key")
 _SERVERS_MAX: Final = 16
@@ -35,13 +40,16 @@ _CERTIFICATE: Final = re.compile(r"-----BEGIN CERTIFICATE-----[^-]*-----END CERT
 
 @dataclass(frozen=True, slots=True)
 class Secret:
-    """`ca`, `cert`, `key`: PEM. They are empty for a cluster without TLS."""
+    """`ca`, `cert`, `key`: PEM. They are empty for a cluster without TLS. `volume_keys`: of an encrypted volume; the first
+    is for new ones. `key_namespaces`: those whose sidecars may get them."""
 
     servers: tuple[Address, ...]
     ca: str = field(default="", repr=False)
     cert: str = field(default="", repr=False)
     key: str = field(default="", repr=False)
     store_variables: tuple[tuple[str, str], ...] = field(default=(), repr=False)
+    volume_keys: tuple[bytes, ...] = field(default=(), repr=False)
+    key_namespaces: tuple[str, ...] = ()
 
     @classmethod
     def parse(cls, given: Mapping[str, str]) -> Self:
@@ -59,7 +67,11 @@ class Secret:
         if wrong := [name for name, value in variables if not value.isprintable()]:  # a second line could run a command
             raise _wrong(f"has a line break or a control character in {wrong[0]}; remove it")
         ca, cert, key = (given[name] if name in needed else "" for name in _TLS_KEYS)
-        return cls(servers, ca, cert, key, variables)
+        try:
+            keys = tuple(KeySource(text=given[VOLUME_KEY].encode()).read()) if VOLUME_KEY in given else ()
+        except KeyUnusable:
+            raise _wrong(f"has a wrong value for {VOLUME_KEY}; write one key on each line: 32 bytes in hex or base64") from None
+        return cls(servers, ca, cert, key, variables, keys, tuple(given.get(KEY_NAMESPACES, "").replace(",", " ").split()))
 
     @property
     def insecure(self) -> bool:
@@ -69,6 +81,18 @@ class Secret:
     def public_ca(self) -> str:
         """What a mount pod or a sidecar gets of `ca`: its certificates, without anything else, such as the CA's key."""
         return "".join(f"{one}\n" for one in _CERTIFICATE.findall(self.ca))
+
+    @property
+    def key_file(self) -> str:
+        """`volume_keys` as a mount reads them."""
+        return "".join(f"{key.hex()}\n" for key in self.volume_keys)
+
+    def require_key(self, encryption: Encryption | None) -> None:
+        """Raises ClientError unless a mount can start with this Secret on a volume with this setting."""
+        if encryption is None and self.volume_keys:
+            raise _wrong(f"has a {VOLUME_KEY}, but the volume is not encrypted; use another Secret, or run `keelfs key enable`")
+        if encryption is not None and encryption.key_id not in map(key_id, self.volume_keys):
+            raise _wrong(f"lacks the encrypted volume's key, whose ID is {encryption.key_id}; add it to {VOLUME_KEY} as a line")
 
     def url(self, volume: str, path: str = "") -> VolumeUrl:
         return VolumeUrl(self.servers, volume, path.encode())

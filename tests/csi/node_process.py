@@ -12,6 +12,7 @@ import contextlib
 import dataclasses
 import json
 import os
+import re
 import select
 import signal
 import subprocess
@@ -69,11 +70,13 @@ class FileCluster:
         if (self._directory / "no-pods").exists():
             raise ApiError("exceeded quota", 403)
         name, [container] = pod["metadata"]["name"], pod["spec"]["containers"]
-        path, state, pid = self._directory / f"pods/{name}.json", pod["spec"]["volumes"][0]["hostPath"]["path"], 0
+        path, pid = self._directory / f"pods/{name}.json", 0
+        places = {one["name"]: one["hostPath"]["path"] for one in pod["spec"]["volumes"] if "hostPath" in one}
+        places["cache"] = f"{places['state']}/cache"
         if path.exists():
             return
         if container["image"] != MISSING_IMAGE:
-            words = [word.replace("=/state", f"={state}").replace("=/cache", f"={state}/cache") for word in container["args"]]
+            words = [re.sub("=/(state|cache|key)", lambda found: f"={places[found[1]]}", word) for word in container["args"]]
             command = ["unshare", "--uts", "sh", "-c", 'hostname "$0"; exec "$@"', name, sys.executable, "-m", "keelfs", *words]
             with (self._directory / "pods.log").open("ab") as log:
                 self._processes.append(subprocess.Popen(command, stdout=log, stderr=log, process_group=0))  # noqa: ASYNC220

@@ -9,10 +9,12 @@ from typing import TYPE_CHECKING, Any
 import grpc
 import pytest
 
+from fuseclient.volume_settings import VolumeSettings
 from keelfs.kubernetes import names
 from keelfs.kubernetes.controller import ledger
 from keelfs.kubernetes.controller.tree import Tree
 from keelfs.kubernetes.parameters import VolumeAttributes, quantity
+from keelfs.kubernetes.secret import VOLUME_KEY
 from keelfs.kubernetes.serving import Mode
 from protos import admin_pb2
 from protos import csi_pb2 as csi
@@ -189,6 +191,17 @@ async def test_a_volume_of_its_own_goes_with_its_objects_but_not_while_it_is_mou
     await scene.state()
     await scene.call("DeleteVolume", volume_id=made.volume_id, secrets=admin)
     assert await scene.state() == start
+
+
+async def test_a_volume_of_its_own_is_encrypted_with_the_first_key_of_the_secret(scene: Scene) -> None:
+    keys = [bytes([number]) * 32 for number in (1, 2)]
+    admin = scene.secret("admin") | {VOLUME_KEY: "\n".join(key.hex() for key in keys)}
+    made = await scene.create("pvc-a", OWN_VOLUME | {"store": f"file://{scene.store}"}, secrets=admin)
+    async with scene.site.admin.admin_stub() as stub:
+        volumes = {one.name: one for one in (await stub.ListVolumes(admin_pb2.ListVolumesRequest())).volumes}
+    encryption = VolumeSettings.parse(volumes[made.volume_context["volume"]].settings_json).encryption
+    assert encryption is not None
+    assert encryption.unwrap(keys[:1], "the first key")
 
 
 async def test_a_foreign_volume_of_the_same_name_is_neither_used_nor_destroyed(scene: Scene) -> None:

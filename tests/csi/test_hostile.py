@@ -60,7 +60,7 @@ def test_a_mount_pod_gets_no_key_that_lies_in_the_ca_file(tmp_path: Path) -> Non
     host: Any = SimpleNamespace(name="node1", times=SimpleNamespace(token_s=60))
     state = StateDir(tmp_path / "state", os.geteuid())
     state.path.mkdir()
-    credentials.hand_to(state, host, record)
+    credentials.hand_to(state, tmp_path / "key", host, record)
     assert (state.path / CA).read_text() == ca
 
 
@@ -139,7 +139,7 @@ async def test_a_mount_that_never_answers_holds_up_only_one_probe(tmp_path: Path
             raise ClientError("no answer", errno=errno.ETIMEDOUT)
 
     monkeypatch.setattr(mount, "Call", Stuck)
-    host: Any = SimpleNamespace(key_dir=tmp_path)
+    host: Any = SimpleNamespace(key_dir=tmp_path, volume_key_dir=tmp_path.joinpath)
     record = Record(key="1", owner="1", volume="main", path="", handle="", settings={}, options=[])
     probed = mount.Mount(host, tmp_path / "home", record)
     assert [await probed._is_dead() for _ in range(3)] == [False] * 3  # noqa: SLF001

@@ -12,8 +12,10 @@ import pytest
 from grpc import StatusCode
 
 from fuseclient.passthrough.broker import BROKER_SOCKET
+from keelfs.kubernetes.secret import VOLUME_KEY
 from keelfs.kubernetes.serving import Mode
 from metaserver.access import tokens
+from tests.cluster import keelfs
 from tests.csi.controller_scene import capability
 from tests.csi.node_process import MISSING_IMAGE
 from tests.csi.node_scene import Scene, refused, staging
@@ -155,6 +157,43 @@ def test_tokens_are_narrow_and_follow_the_secret(scene: Scene) -> None:
     wait_for(lambda: token(scene).chain != first.chain, "a token of the new certificate")
     assert os.listdir(scene.target()) == []
     scene.leave()
+
+
+def test_the_key_of_a_volume_stays_in_memory_and_a_successor_gets_the_rotated_one(cluster: Cluster, home: Path) -> None:
+    old, new, url, given = "a1" * 32, "b2" * 32, cluster.url_of("vault"), {"volume": "vault", "directory": "", "path": ""}
+
+    def with_keys(*words: str, keys: str) -> None:
+        keelfs(*words, env={**cluster.env, "KEELFS_KEY": keys})
+
+    cluster.keelfs("cluster", "finalize", cluster.address)
+    with_keys("format", url, "--store", cluster.store, keys=old)
+    with staging(cluster, home, chores_s=3600) as scene:
+        cluster.keelfs("grant", "add", scene.name, url)
+        for more, where, why in (
+            ({}, given, "lacks the encrypted volume's key"),
+            ({VOLUME_KEY: new}, given, "lacks the encrypted volume's key"),
+            ({VOLUME_KEY: ""}, given, "wrong value for volume.key"),
+            ({VOLUME_KEY: old}, {}, "not encrypted"),
+        ):
+            with refused(StatusCode.INVALID_ARGUMENT, why):
+                scene.call("StageVolume", "a", "p1", where, secrets=scene.secret | more)
+        scene.secret[VOLUME_KEY] = old
+        with (scene.use(given=given) / "log").open("w+b", buffering=0) as log:
+            log.write(b"a")
+            os.fsync(log.fileno())
+            with_keys("key", "rotate", url, keys=f"{new}\n{old}")
+            scene.write("secret.json", scene.secret | {VOLUME_KEY: new})
+            scene.kill_pods()
+            log.write(b"b")
+            assert os.pread(log.fileno(), 9, 0) == b"ab"
+        [key] = home.glob(f"keys/*/{VOLUME_KEY}")
+        wait_for_one_pod(scene, "keelfs:1")
+        [pod] = scene.pods()
+        assert (key.stat().st_uid, key.stat().st_mode & 0o077) == (pod["spec"]["securityContext"]["runAsUser"], 0)
+        small = [path for path in scene.state().iterdir() if path.is_file() and path.stat().st_size < 100_000]
+        others = [*small, *home.glob("*.log"), *home.glob("pods/*.json"), home / "events", scene.state().parent / "record.json"]
+        assert not [path for path in others for one in (old, new) if one.encode() in path.read_bytes()]
+        scene.leave()
 
 
 def test_a_mount_that_cannot_start_says_why_and_goes_when_nobody_asks_again(cluster: Cluster, home: Path) -> None:

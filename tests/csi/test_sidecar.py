@@ -15,7 +15,7 @@ import pytest
 
 from fuseclient.kernel.mount import mount_lines
 from keelfs.kubernetes.api import Api
-from keelfs.kubernetes.secret import values
+from keelfs.kubernetes.secret import KEY_NAMESPACES, VOLUME_KEY, values
 from keelfs.kubernetes.sidecar import admission, certificate, layout, mounter, webhook
 from keelfs.kubernetes.sidecar.injection import Template
 from keelfs.kubernetes.sidecar.tokens import Renewer, User
@@ -192,6 +192,25 @@ async def test_a_token_covers_only_the_claim_and_no_key_leaves_the_driver(server
     assert not [text for text in data.values() if "PRIVATE KEY" in text or "bucket-key" in text]
     assert data["ca.crt"].count("BEGIN CERTIFICATE") == 1
     assert server.all("secrets")[-1]["metadata"]["ownerReferences"][0]["uid"] == claim("data")["metadata"]["uid"]
+
+
+async def test_the_key_of_a_volume_reaches_only_the_namespaces_that_its_secret_names(server, renewal, app):
+    def change(**more):
+        old = values(server.objects["secrets", "keelfs", "keelfs-csi"])
+        server.put(made("Secret", "keelfs-csi", "keelfs", stringData=old | more))
+
+    first, second = "1" * 64 + "\n", "2" * 64 + "\n"
+    change(**{VOLUME_KEY: first, KEY_NAMESPACES: "other,teams"})
+    assert not await renewal.round(app)
+    assert KEY_NAMESPACES in server.all("events")[0]["message"]
+    change(**{KEY_NAMESPACES: "other, team"})
+    data = await renewal.round(app, after_s=1)
+    assert [name for name, text in data.items() if first.strip() in text] == [VOLUME_KEY]
+    assert data["arguments"].endswith(" --key-command=cat</keelfs/key/volume.key")
+    readers = [name for name, one in containers(app).items() if "keelfs-key-data" in str(one["volumeMounts"])]
+    assert readers == ["keelfs-fs-data"]
+    change(**{VOLUME_KEY: second + first})
+    assert (await renewal.round(app, after_s=TTL_S / 2))[VOLUME_KEY] == second + first
 
 
 async def test_a_token_is_renewed_early_with_the_same_label_and_only_while_a_pod_uses_it(renewal, app):

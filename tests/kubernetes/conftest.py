@@ -45,11 +45,13 @@ def machine() -> None:
 @pytest.fixture(scope="session")
 def kubernetes(machine: None) -> Iterator[Kubernetes]:
     """The shared cluster. A test leaves it as it has found it. KEELFS_TEST_CLUSTER names one that runs already."""
-    if kept := os.environ.get("KEELFS_TEST_CLUSTER"):
-        yield from _reported(Kubernetes(Path(kept)))
-    else:
-        with running() as cluster:
-            yield from _reported(cluster)
+    yield from _kept_or_new()
+
+
+@pytest.fixture(scope="module")
+def module_kubernetes(machine: None) -> Iterator[Kubernetes]:
+    """The same for one module of the soak, whose tests may change it for good."""
+    yield from _kept_or_new()
 
 
 @pytest.fixture
@@ -74,6 +76,14 @@ def namespace(kubernetes: Kubernetes) -> Iterator[Namespace]:
     made = kubernetes.new_namespace()
     yield made
     made.delete("namespace", made.name, wait=False)
+
+
+def _kept_or_new() -> Iterator[Kubernetes]:
+    if kept := os.environ.get("KEELFS_TEST_CLUSTER"):
+        yield from _reported(Kubernetes(Path(kept)))
+    else:
+        with running() as cluster:
+            yield from _reported(cluster)
 
 
 def _reported(cluster: Kubernetes) -> Iterator[Kubernetes]:

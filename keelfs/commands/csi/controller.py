@@ -8,6 +8,7 @@ from typing import Annotated
 
 import typer
 
+from fuseclient.keys.key_source import forbid_core_dumps
 from keelfs.logs import configure_logs
 from keelfs.quantity import parse_duration
 from keelfs.settings import settings
@@ -29,4 +30,5 @@ def controller(
         raise typer.BadParameter("--bind-snapshots needs the built-in controllers; leave out --no-builtin")
     check_s = max(parse_duration(check_interval), 1.0)
     configure_logs(settings().log_level, settings().log_format, None)
+    forbid_core_dumps()  # Secrets may hold the keys of volumes
     asyncio.run(running.run(path, builtin=builtin, bind_snapshots=bind_snapshots, topology=topology, check_s=check_s))

@@ -9,6 +9,7 @@ from typing import Annotated
 
 import typer
 
+from fuseclient.keys.key_source import forbid_core_dumps
 from fuseclient.volume_url import Address
 from keelfs.logs import configure_logs
 from keelfs.settings import settings
@@ -34,6 +35,7 @@ def node(
     from keelfs.kubernetes.serving import until_stopped
 
     configure_logs(settings().log_level, settings().log_format, None)
+    forbid_core_dumps()  # Secrets may hold the keys of volumes
 
     if ready_file is not None:
         ready_file.unlink(missing_ok=True)  # of a predecessor that was killed

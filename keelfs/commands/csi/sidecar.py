@@ -11,6 +11,7 @@ from typing import Annotated, Final
 import typer
 
 from fuseclient.errors import ClientError
+from fuseclient.keys.key_source import forbid_core_dumps
 from keelfs.exit_codes import ExitCode
 from keelfs.logs import configure_logs
 from keelfs.quantity import parse_duration
@@ -37,6 +38,7 @@ def webhook(
     from keelfs.kubernetes.sidecar.webhook import serve
 
     configure_logs(settings().log_level, settings().log_format, None)
+    forbid_core_dumps()  # Secrets may hold the keys of volumes
     given = MountSettings.parse({name: value for name, _, value in (one.partition("=") for one in defaults or ())})
     address, ttl_s = parse_address(where), int(parse_duration(token_ttl))
     if not _TTL_RANGE_S[0] <= ttl_s <= _TTL_RANGE_S[1]:

@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING
 from grpc import StatusCode
 
 from fuseclient.errors import ClientError
+from fuseclient.keys.encryption import Encryption
 from fuseclient.objects.object_store import ObjectStoreError
 from fuseclient.objects.purge import purge_volume
 from fuseclient.objects.stores import open_store
@@ -85,8 +86,10 @@ def _format(admin: AdminClient, secret: Secret, order: volumes.Order) -> None:
             if next(iter(store.list(f"{name}/")), None) is not None:
                 why = f"the store holds objects below {name}/, of another cluster; give each cluster its own prefix"
                 raise CsiError(StatusCode.FAILED_PRECONDITION, why)
-            settings = json.dumps({"store": given.store, "data_access": given.data_access})
-            volume = admin.create_volume(name, settings, uid=0, gid=0, mode=0o755)
+            settings: dict[str, object] = {"store": given.store, "data_access": given.data_access}
+            if secret.volume_keys:
+                settings["encryption"] = Encryption.new(secret.volume_keys[0]).describe()
+            volume = admin.create_volume(name, json.dumps(settings), uid=0, gid=0, mode=0o755)
         store_owner.claim(admin, volume, store)
 
 

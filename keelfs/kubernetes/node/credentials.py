@@ -1,4 +1,4 @@
-"""The Secret of a mount. The key stays with the node part; the mount pod gets a token for its directory."""
+"""The Secret of a mount. The certificate's key stays with the node part; the mount pod gets a token for its directory."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from keelfs.exit_codes import ExitCode
 from keelfs.kubernetes.mount_options import Options
 from keelfs.kubernetes.node.record import write_private
 from keelfs.kubernetes.node.state_dir import CA, STORE_KEYS, TOKEN
-from keelfs.kubernetes.secret import Secret
+from keelfs.kubernetes.secret import VOLUME_KEY, Secret
 from metaserver.access import tokens
 
 if TYPE_CHECKING:
@@ -72,7 +72,7 @@ class Credentials:
         return min(one.not_valid_after_utc.timestamp() for one in tokens.parse(token).chain) if token else float("inf")
 
     async def terms(self, host: Host, record: Record) -> Terms:
-        """Ask the servers what the grant allows in the mount's directory. Raises ClientError."""
+        """Ask the servers what the grant allows in the mount's directory, and check the volume's key. Raises ClientError."""
         url = self.secret.url(record.volume, record.path)
         with self.secret.files() as files:
             token = TokenSource(self.token(host, record)) if files else None
@@ -86,11 +86,15 @@ class Credentials:
                 why = f"cannot mount {url}: {str(error).rstrip('.')}. {advice}"
                 raise ClientError(why, exit_code=error.exit_code, errno=error.errno) from error
             await meta.close()
+        self.secret.require_key(meta.settings.encryption)
         return meta.terms
 
-    def hand_to(self, state: StateDir, host: Host, record: Record) -> None:
+    def hand_to(self, state: StateDir, key_dir: Path, host: Host, record: Record) -> None:
         """Write a new token, and what else the mount pod needs. Raises ClientError and OSError."""
         keys = [f"{name.lower()}={value}\n" for name, value in self.secret.store_variables if name != "AWS_DEFAULT_REGION"]
         state.put(STORE_KEYS, "".join(["[default]\n", *keys]))
         state.put(CA, self.secret.public_ca)
         state.put(TOKEN, self.token(host, record))
+        if self.secret.volume_keys:
+            key_dir.mkdir(0o711, exist_ok=True)
+            write_private(key_dir / VOLUME_KEY, self.secret.key_file, record.user)

@@ -46,6 +46,7 @@ async def running(host: Host, *, register: bool = True) -> AsyncIterator[None]:
         (host.read_settings, times.settings_s),
         (service.release_unclaimed, times.settings_s),
         (mounts.renew_tokens, times.chores_s),
+        (mounts.renew_keys, times.complain_s),
         (mounts.remove_leftovers, times.chores_s),
         (host.forget_labels, times.chores_s),
         *([(offer, _AGAIN_S)] if register else []),

@@ -53,6 +53,10 @@ class Host:
     def plugin_dir(self) -> Path:
         return self.kubelet_dir / "plugins" / DRIVER
 
+    def volume_key_dir(self, mount_id: str) -> Path:
+        """Where a mount pod finds the key of its volume. Its state directory is on a disk, next to the encrypted data."""
+        return self.key_dir / f"{mount_id}.pod"
+
     @property
     def labels(self) -> dict[str, str]:
         return dict(self.metadata.get("labels", {}))

@@ -3,6 +3,8 @@
     PLUGIN_DIR/mounts/ID/record.json
     PLUGIN_DIR/mounts/ID/mnt            the mount; application pods get binds of it
     PLUGIN_DIR/mounts/ID/state          shared with the mount pod
+    KEY_DIR/ID                          its Secret
+    KEY_DIR/ID.pod                      the key of an encrypted volume, which the mount pod reads
 
 Nothing is mounted on the staging paths: the kubelet does not unstage a volume that is also mounted elsewhere.
 """
@@ -61,6 +63,7 @@ class Mount:
         self.credentials = Credentials.load(host.key_dir / home.name)
         self.spare_sought = asyncio.Event()  # the spare descriptor is here, or no holder had one
         self._host = host
+        self._key_dir = host.volume_key_dir(home.name)
         has_passthrough = any(word.startswith("passthrough=") for word in record.options)
         self._state = StateDir(home / "state", record.user, has_passthrough=has_passthrough)
         self._pods = Succession(host, record, self._state, self.save)
@@ -80,7 +83,7 @@ class Mount:
         credentials.save(self._host.key_dir / self.home.name)
         self.credentials = credentials
         if self._mounted:
-            credentials.hand_to(self._state, self._host, self.record)
+            credentials.hand_to(self._state, self._key_dir, self._host, self.record)
 
     async def adopt(self, offered: Credentials) -> None:
         """Change to a rotated Secret. Raises ClientError if the mount could not go on with it."""
@@ -207,7 +210,7 @@ class Mount:
         await Call(child.remove, self.mountpoint).result()
         await self._pods.end()
         self._state.reset()
-        credentials.hand_to(self._state, self._host, record)
+        credentials.hand_to(self._state, self._key_dir, self._host, record)
         os.mkdir(self.mountpoint)
         source = str(credentials.secret.url(record.volume, record.path))
         options = Options.parse(record.options).for_kernel(source, squashed=record.squashed)
@@ -268,6 +271,7 @@ class Mount:
         await Call(child.remove, self.mountpoint).result()
         await self._pods.end()
         (self._host.key_dir / self.home.name).unlink(missing_ok=True)
+        await remove_tree(self._key_dir)
         (self.home / RECORD).unlink(missing_ok=True)
         await remove_tree(self.home)
         return True

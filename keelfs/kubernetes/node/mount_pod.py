@@ -10,6 +10,7 @@ from keelfs.kubernetes.names import MOUNT_HANDLE, MOUNT_LABEL, MOUNT_PATH, MOUNT
 from keelfs.kubernetes.node.record import digest
 from keelfs.kubernetes.node.state_dir import CA, LEAVING, STORE_KEYS, TOKEN
 from keelfs.kubernetes.parameters import quantity
+from keelfs.kubernetes.secret import VOLUME_KEY
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -23,6 +24,7 @@ if TYPE_CHECKING:
 ACCOUNT: Final = "keelfs-mount"
 _STATE: Final = "/state"
 _CACHE: Final = "/cache"
+_KEY: Final = "/key"
 _CACHE_GROUP: Final = 65532
 #: A pod that is deleted asks for a successor, and serves for this long while it waits.
 _LEAVING_S: Final = 120
@@ -40,7 +42,7 @@ _REMEDIES: Final = {
 def build(host: Host, mount_id: str, record: Record, secret: Secret, state: Path) -> Json:
     """The pod without its name. `state`: the state directory on the node. Raises ClientError."""
     settings = host.settings.for_mount(record.settings)
-    cache, cache_mount = _cache(settings, record.cache_name)
+    volumes, volume_mounts = _volumes(settings, record, state, host.volume_key_dir(mount_id) if secret.volume_keys else None)
     annotations = {MOUNT_VOLUME: record.volume, MOUNT_PATH: record.path, MOUNT_HANDLE: record.handle}
     annotations[MOUNT_SHARING] = record.settings.get("mountSharing", "claim")
     annotations["cluster-autoscaler.kubernetes.io/daemonset-pod"] = "true"  # it does not keep an idle node alive
@@ -59,10 +61,10 @@ def build(host: Host, mount_id: str, record: Record, secret: Secret, state: Path
             "readOnlyRootFilesystem": True,
             "capabilities": {"drop": ["ALL"]},
         },
-        "volumeMounts": [{"name": "state", "mountPath": _STATE}, {"name": "tmp", "mountPath": "/tmp"}, cache_mount],
+        "volumeMounts": volume_mounts,
     }
     user = {"runAsNonRoot": True, "runAsUser": record.user, "runAsGroup": record.user}
-    group = {"fsGroup": _CACHE_GROUP, "fsGroupChangePolicy": "OnRootMismatch"} if "persistentVolumeClaim" in cache else {}
+    group = {"fsGroup": _CACHE_GROUP, "fsGroupChangePolicy": "OnRootMismatch"} if settings.cache.startswith("pvc:") else {}
     return {
         "metadata": {
             "namespace": host.cluster.namespace,
@@ -86,11 +88,7 @@ def build(host: Host, mount_id: str, record: Record, secret: Secret, state: Path
             "imagePullSecrets": [{"name": name} for name in host.settings.image_pull_secrets],
             "securityContext": {**user, **group, "seccompProfile": {"type": "RuntimeDefault"}},
             "containers": [container],
-            "volumes": [
-                {"name": "state", "hostPath": {"path": str(state), "type": "Directory"}},
-                {"name": "tmp", "emptyDir": {}},
-                {"name": "cache", **cache},
-            ],
+            "volumes": volumes,
         },
     }
 
@@ -102,6 +100,7 @@ def digest_of(pod: Json, secret: Secret) -> str:
 
 def _arguments(record: Record, secret: Secret, settings: MountSettings) -> list[str]:
     access = ["--insecure"] if secret.insecure else [f"--token-file={_STATE}/{TOKEN}", f"--tls-ca={_STATE}/{CA}"]
+    access += [f"--key-file={_KEY}/{VOLUME_KEY}"] if secret.volume_keys else []
     size = "0" if settings.cache == "none" else settings.cache_size
     cache = [f"--cache-dir={_CACHE}", *([f"--cache-size={quantity(size)}"] if size else [])]
     own = ["mount", str(secret.url(record.volume, record.path)), "/mnt", f"--state-dir={_STATE}", "--attach"]
@@ -123,6 +122,21 @@ def _resources(settings: MountSettings) -> Json:
         "requests": {"cpu": settings.mount_cpu_request or "0", "memory": settings.mount_memory_request or "0"},
         "limits": {name: value for name, value in limits.items() if value},
     }
+
+
+def _volumes(settings: MountSettings, record: Record, state: Path, key_dir: Path | None) -> tuple[list[Json], list[Json]]:
+    """Those of the pod, and their mounts in the container."""
+    cache, cache_mount = _cache(settings, record.cache_name)
+    volumes: list[Json] = [
+        {"name": "state", "hostPath": {"path": str(state), "type": "Directory"}},
+        {"name": "tmp", "emptyDir": {}},
+        {"name": "cache", **cache},
+    ]
+    mounts = [{"name": "state", "mountPath": _STATE}, {"name": "tmp", "mountPath": "/tmp"}, cache_mount]
+    if key_dir is not None:
+        volumes.append({"name": "key", "hostPath": {"path": str(key_dir), "type": "Directory"}})
+        mounts.append({"name": "key", "mountPath": _KEY, "readOnly": True})
+    return volumes, mounts
 
 
 def _cache(settings: MountSettings, name: str) -> tuple[Json, Json]:

@@ -27,6 +27,8 @@ if TYPE_CHECKING:
 
     from keelfs.kubernetes.node.host import Host
 
+#: The values of the Secrets that a chore has read, by name and namespace.
+_Secrets = dict[tuple[str, str], dict[str, str] | None]
 
 _log = structlog.get_logger(__name__)
 
@@ -93,24 +95,35 @@ class Mounts:
 
     async def renew_tokens(self) -> None:
         """Sign new tokens, with the current Secrets where the driver may read them."""
-        read: dict[tuple[str, str], dict[str, str] | None] = {}
+        read: _Secrets = {}
         self._secret_names = {key: name for key, name in self._secret_names.items() if key in {one.record.key for one in self}}
         for mount in self:
-            obstacle = ""
-            try:
-                if (name := await self._secret_name(mount)) is not None:
-                    if name not in read:
-                        read[name] = None  # after a refusal, too
-                        read[name] = await self._host.cluster.secret(*name)
-                    if values := read[name]:
-                        await mount.adopt(Credentials.parse(values))
-            except (ClientError, OSError) as error:
-                obstacle = f" ({error})"
-                _log.info("keeping the old Secret of a mount", mount=mount.home.name, why=str(error))
+            obstacle = await self._follow_secret(mount, read)
             try:
                 await self._renew(mount, obstacle)
             except (ClientError, OSError) as error:
                 _log.error("cannot renew the token of a mount", mount=mount.home.name, why=str(error))
+
+    async def renew_keys(self) -> None:
+        """Read the Secrets of encrypted mounts that do not serve. After a rotation, a new worker needs the new key."""
+        read: _Secrets = {}
+        for mount in self:
+            if mount.credentials is not None and mount.credentials.secret.volume_keys and not mount.is_serving:
+                await self._follow_secret(mount, read)
+
+    async def _follow_secret(self, mount: Mount, read: _Secrets) -> str:
+        """Returns why the mount keeps its old Secret, as the end of a sentence."""
+        try:
+            if (name := await self._secret_name(mount)) is not None:
+                if name not in read:
+                    read[name] = None  # after a refusal, too
+                    read[name] = await self._host.cluster.secret(*name)
+                if values := read[name]:
+                    await mount.adopt(Credentials.parse(values))
+        except (ClientError, OSError) as error:
+            _log.info("keeping the old Secret of a mount", mount=mount.home.name, why=str(error))
+            return f" ({error})"
+        return ""
 
     async def _secret_name(self, mount: Mount) -> tuple[str, str] | None:
         """CSI calls do not name the Secret. The kubelet's target paths end with PERSISTENT_VOLUME/mount."""
@@ -136,8 +149,9 @@ class Mounts:
             if not self._is_known(home.name):
                 await Call(child.remove, home / "mnt").result()
                 await remove_tree(home)
-        for path in self._host.key_dir.iterdir():
-            if not self._is_known(path.name):
+        for path in list(self._host.key_dir.iterdir()):
+            if not self._is_known(path.stem):
+                await remove_tree(path)
                 with contextlib.suppress(OSError):
                     path.unlink()
         for pod in (one["metadata"] for one in await self._host.cluster.pods()):

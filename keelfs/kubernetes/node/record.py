@@ -68,10 +68,11 @@ def digest(*values: object) -> str:
     return hashlib.sha256(json.dumps(values, sort_keys=True).encode()).hexdigest()[:32]
 
 
-def write_private(path: Path, text: str) -> None:
-    """Replace a file that only root can read. It need not survive a loss of power, because no mount does."""
+def write_private(path: Path, text: str, user: int = -1) -> None:
+    """Replace a file that only root and `user` can read. It need not survive a loss of power, because no mount does."""
     draft = path.with_suffix(".draft")
     with open(os.open(draft, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o600), "w", encoding="utf-8") as file:
+        os.fchown(file.fileno(), user, user)
         file.write(text)
     draft.replace(path)
 

@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, Final
 
 from fuseclient.errors import ClientError
 from keelfs.kubernetes.parameters import MountSettings, quantity
+from keelfs.kubernetes.secret import VOLUME_KEY
 from keelfs.kubernetes.sidecar import layout
 from keelfs.kubernetes.sidecar.layout import MOUNTPOINT, Places, own_name
 
@@ -114,12 +115,18 @@ def _volumes(volume: str, secret: str, read_only: bool) -> list[Json]:
     keys = {key: key for key in (layout.ARGUMENTS, layout.OPTIONS, layout.CA)}
     keys[layout.READ_ONLY_TOKEN if read_only else layout.TOKEN] = layout.TOKEN
     items = [{"key": key, "path": path} for key, path in keys.items()]
+    # Only an encrypted volume has a key. The required item makes the kubelet wait until the Secret exists.
+    key_sources = [
+        {"secret": {"name": secret, "items": [{"key": key, "path": key}], "optional": key == VOLUME_KEY}}
+        for key in (layout.OPTIONS, VOLUME_KEY)
+    ]
     sources: dict[str, Json] = {
         # In memory, because the kubelet unmounts such a volume first. Otherwise it would delete the files of a live mount.
         "data": {"emptyDir": {"medium": "Memory", "sizeLimit": "1Mi"}},
         "state": {"emptyDir": {}},
         "cache": {"emptyDir": {}},
         "secret": {"secret": {"secretName": secret, "items": items, "defaultMode": 0o444}},
+        "key": {"projected": {"sources": key_sources, "defaultMode": 0o444}},
     }
     return [{"name": own_name(part, volume), **source} for part, source in sources.items()]
 
@@ -159,11 +166,12 @@ def _file_system(volume: str, own: MountSettings, template: Template, read_only:
         "--cache-dir=/tmp/cache",
         f"--cache-size={cache_bytes}",
     ]
+    paths = {"state": places.state, "secret": places.secret, "key": layout.KEY_DIR, "cache": "/tmp"}
     return _container(
         own_name("fs", volume),
         template,
         ["sh", "-c", script, "sh", *arguments, *(["--read-only"] if read_only else [])],
-        [_mount("state", volume, places.state), _mount("secret", volume, places.secret), _mount("cache", volume, "/tmp")],
+        [_mount(part, volume, path) for part, path in paths.items()],
         image=chosen.mount_image or template.image,
         resources=_resources(chosen),
         env=[{"name": "HOME", "value": "/tmp"}],

@@ -25,6 +25,7 @@ ARGUMENTS, OPTIONS, CA, TOKEN, READ_ONLY_TOKEN = "arguments", "options", "ca.crt
 
 USER: Final = 65532  # and group, of the unprivileged containers
 TOP: Final = Path("/keelfs")  # in our containers
+KEY_DIR: Final = TOP / "key"  # in a claim's own container: holds the key of an encrypted volume
 READY: Final = "ready"  # a file in TOP: all claims are mounted
 MOUNTPOINT: Final = "mnt"  # in `Places.data`
 READ_ONLY: Final = ":ro"  # follows a volume in the mounter's arguments
@@ -44,7 +45,7 @@ class Places(NamedTuple):
 
 
 def own_name(part: str, volume: str) -> str:
-    """Of a claim's container ("fs"), or of one of its volumes ("cache", or a field of Places)."""
+    """Of a claim's container ("fs"), or of one of its volumes ("cache", "key", or a field of Places)."""
     return shortened(f"keelfs-{part}-{volume}", 63)
 
 

@@ -21,7 +21,7 @@ from keelfs.kubernetes.extracts import Extracts
 from keelfs.kubernetes.mount_options import Options
 from keelfs.kubernetes.names import DRIVER
 from keelfs.kubernetes.parameters import VolumeAttributes
-from keelfs.kubernetes.secret import Secret, values
+from keelfs.kubernetes.secret import KEY_NAMESPACES, VOLUME_KEY, Secret, values
 from keelfs.kubernetes.sidecar import layout
 
 if TYPE_CHECKING:
@@ -135,12 +135,16 @@ async def _write(api: Api, need: Need, now_s: float, ttl_s: int) -> None:
     found = await api.get(kinds.SECRET, reference.get("name", ""), reference.get("namespace", ""))
     if reference and found is None:
         raise ClientError(f"the Secret {reference['namespace']}/{reference['name']} does not exist; create it")
+    secret = Secret.parse(values(found or {}))
+    if secret.volume_keys and need.namespace not in secret.key_namespaces:
+        why = "a sidecar would give this namespace the key of the whole volume"
+        raise ClientError(f"{why}; use a node with the driver, or add the namespace to {KEY_NAMESPACES} in the class's Secret")
     label = layout.shortened(f"{need.namespace}.{need.claim}", _LABEL_MAX)
     owner = {"apiVersion": "v1", "kind": kinds.CLAIM.name, "name": need.claim, "uid": claim["metadata"]["uid"]}
     new = {
         "metadata": {"name": need.secret, "namespace": need.namespace, "ownerReferences": [owner]},
         "type": layout.SECRET_TYPE,  # a type cannot be changed, so this never replaces another kind of Secret
-        "stringData": _contents(volume["spec"], Secret.parse(values(found or {})), label, now_s, ttl_s),
+        "stringData": _contents(volume["spec"], secret, label, now_s, ttl_s),
     }
     for write, harmless in ((api.replace, HTTPStatus.NOT_FOUND), (api.create, HTTPStatus.CONFLICT)):
         try:
@@ -165,9 +169,13 @@ def _contents(volume: Json, secret: Secret, label: str, now_s: float, ttl_s: int
     options, files = Options.parse([*volume.get("mountOptions", ()), *forced]), layout.Places.of().secret
     read_only = options.for_kernel().read_only
     access = ["--insecure"] if secret.insecure else [f"--token-file={files / layout.TOKEN}", f"--tls-ca={files / layout.CA}"]
+    key_files = {VOLUME_KEY: secret.key_file} if secret.volume_keys else {}
+    # Not --key-file: only the mode 0444 lets the container's user read a Secret. The arguments cannot hold a blank.
+    access += [f"--key-command=cat<{layout.KEY_DIR / name}" for name in key_files]
     tokens = {
         key: "" if secret.insecure else secret.token(place.volume, place.path, label, now_s, ttl_s, read_only=flag)
         for key, flag in ((layout.TOKEN, read_only), (layout.READ_ONLY_TOKEN, True))
     }
     arguments = " ".join([str(secret.url(place.volume, place.path)), *access, *options.arguments()])
-    return {layout.ARGUMENTS: arguments, layout.OPTIONS: ",".join(options.words), layout.CA: secret.public_ca, **tokens}
+    settings = {layout.ARGUMENTS: arguments, layout.OPTIONS: ",".join(options.words), layout.CA: secret.public_ca}
+    return settings | tokens | key_files

@@ -22,6 +22,7 @@ meta:
   minReadySeconds: 10  # pause between two pods in a rolling update
   sessionTtl: 120s  # a mount pod may be gone for this long
   deleteDelay: 30s  # to restore an old backup completely, deleted data must be kept for as long
+  keySecret: ""  # a Secret whose volume.key has the keys of all encrypted volumes with presigned URLs
   extraArgs: []  # more options of `keelfs server`
   resources:
     requests: {cpu: 250m, memory: 512Mi}

@@ -118,6 +118,9 @@ spec:
       containers:
         - name: server
           {{- include "keelfs.container" . | nindent 10 }}
+          {{- if $meta.keySecret }}
+          command: [env, KEELFS_KEY_FILE=/key/volume.key, keelfs]  # not in `env`: other commands here would use the key unasked
+          {{- end }}
           args:
             - server
             - --data=/data/node
@@ -155,7 +158,14 @@ spec:
             - {name: data, mountPath: /data}
             - {name: certs, mountPath: /certs}
             - {name: tmp, mountPath: /tmp}
+            {{- if $meta.keySecret }}
+            - {name: key, mountPath: /key}
+            {{- end }}
       volumes:
+        {{- with $meta.keySecret }}
+        - name: key  # optional, because the other volumes must not depend on it
+          secret: {secretName: {{ quote . }}, items: [{key: volume.key, path: volume.key}], optional: true, defaultMode: 288}
+        {{- end }}
         - {name: certs, secret: {secretName: keelfs-meta, defaultMode: 288}}  # 0440
         - {name: admin, secret: {secretName: keelfs-admin, defaultMode: 288}}
         - {name: cluster, configMap: {name: keelfs-cluster, optional: true}}
