@@ -63,6 +63,7 @@ GROUPS: Final[tuple[tuple[str, ...], ...]] = (
     ("tests/sim",),
     ("tests/fuseclient",),
     ("tests/access",),
+    ("tests/api",),
     ("tests/group",),
     ("tests/csi",),
     ("tests/activity",),

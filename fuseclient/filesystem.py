@@ -119,6 +119,7 @@ class FileSystem:
         self.mknod = names.mknod
         self.symlink = names.symlink
         self.link = names.link
+        self.clone = names.clone
         self.unlink = names.unlink
         self.rmdir = names.rmdir
         self.rename = names.rename

@@ -1,9 +1,26 @@
 """The `keelfs` command and the Python API of KeelFS."""
 
+import importlib
 import os
+from typing import TYPE_CHECKING
 
+if TYPE_CHECKING:
+    from keelfs.api.async_volume import AsyncVolume
+    from keelfs.api.volume import Volume
+
+__all__ = ["AsyncVolume", "Volume", "__version__"]
 __version__ = "0.1.0"
+
+_LAZY = {"AsyncVolume": "keelfs.api.async_volume", "Volume": "keelfs.api.volume"}
 
 # Silences gRPC's C++ core, which writes errors to stderr (a port in use, a refused connection) that our own messages already
 # report. It reads this once, when it is loaded.
 os.environ.setdefault("GRPC_VERBOSITY", "NONE")
+
+if not TYPE_CHECKING:  # or mypy would accept any name
+
+    def __getattr__(name: str) -> object:
+        """Every command imports this package, and few need the client."""
+        if name not in _LAZY:
+            raise AttributeError(f"module 'keelfs' has no attribute {name!r}")
+        return getattr(importlib.import_module(_LAZY[name]), name)

@@ -34,7 +34,7 @@ def config_file() -> Path | None:
     if named:
         return Path(named)
     for candidate in (Path.home() / ".config/keelfs/keelfs.toml", Path("/etc/keelfs/keelfs.toml")):
-        if candidate.is_file():
+        if os.path.isfile(candidate):  # also False if the home is another user's
             return candidate
     return None
 

@@ -21,6 +21,7 @@ if TYPE_CHECKING:
 ROOT: Final = Path(__file__).parent
 #: What mounts for real: every test whose file begins so.
 REAL: Final = (
+    "api/",
     "fuse/",
     "integration/",
     "pairs/",

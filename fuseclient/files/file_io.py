@@ -312,10 +312,10 @@ class FileIo:
     def adopted(self, file: OpenFile) -> None:
         self._closed(file)
 
-    async def open_own(self, ino: int) -> int:
+    async def open_own(self, ino: int, flags: int = os.O_RDONLY) -> int:
         """Open a file for the mount's own use. Returns a handle that the kernel does not know."""
         file, _ = await self._ask_open(ino, os.O_RDONLY, _SYSTEM)
-        return self._handles.open_file(file, os.O_RDONLY)
+        return self._handles.open_file(file, flags)
 
     def share(self, file: OpenFile) -> int:
         """The same for a file that is open. This handle can write, too."""

@@ -175,6 +175,10 @@ class Namespace:
             file.gone = False
         return self._known.local(attr)
 
+    async def clone(self, ino: int, parent: int, name: bytes, caller: Caller) -> None:
+        """Only the Python API calls this: the kernel has no such request."""
+        await self.make(pb.Request(clone=pb.Clone(ino=ino, parent=parent, name=name, cred=cred_of(caller))), parent, name)
+
     async def unlink(self, parent: int, name: bytes, caller: Caller) -> None:
         await self._remove(pb.Request(unlink=pb.Unlink(parent=parent, name=name, cred=cred_of(caller))), parent, name)
 

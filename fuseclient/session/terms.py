@@ -57,6 +57,7 @@ class Terms:
     confined: bool = False  # to a directory
     expires_s: int = 0  # since the epoch; 0: never
     scope: str = field(default="", compare=False)  # who may do what, as text; empty if the grant allows everything
+    path: bytes = field(default=b"", compare=False)  # of the directory, below the volume's root
 
     @classmethod
     def parse(cls, grant_json: str) -> Terms:
@@ -66,11 +67,12 @@ class Terms:
             users, groups = (tuple(map(int, grant.get(name, ()))) for name in ("users", "groups"))
             mode, squash = grant.get("mode"), bool(grant.get("squash") and users and groups)
             expires_s = int(grant.get("expires_s", 0))
+            path = grant.get("path", "").encode("utf-8", "surrogateescape")
         except (ValueError, TypeError, OverflowError, AttributeError) as error:
             raise ClientError("the server has sent a grant that this client cannot read; use the same release") from error
         limits = [grant.get(name) for name in ("path", "mode", "users", "groups")]
         scope = json.dumps([grant.get("name"), *limits]) if any(limits) else ""
-        return cls(mode == "read-only", mode == "append-only", users, groups, squash, "path" in grant, expires_s, scope)
+        return cls(mode == "read-only", mode == "append-only", users, groups, squash, "path" in grant, expires_s, scope, path)
 
     @property
     def read_write(self) -> bool:

@@ -1,0 +1,185 @@
+"""What needs the admin port: setting quotas, and watching changes. gRPC is loaded at their first use, in a thread.
+
+gRPC does not survive a fork. So a child cannot use these calls if its parent has, and never frees the parent's channels.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import errno
+import os
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Any, Self
+
+from fuseclient.errors import FsError
+from keelfs.api.errors import OsErrors
+from keelfs.api.runner import in_daemon_thread, on_loop, runner
+
+if TYPE_CHECKING:
+    from keelfs import changes
+    from keelfs.admin_client import AdminClient
+    from keelfs.api.errors import AnyPath
+    from keelfs.api.options import Config
+
+_grpc_process = 0  # the process that has used gRPC
+
+
+@dataclass(frozen=True, slots=True)
+class Quota:
+    """What is below a directory, and the directory's own limits. A limit of 0 is none."""
+
+    bytes_used: int
+    files: int
+    dirs: int
+    bytes: int = 0
+    inodes: int = 0
+    soft_bytes: int = 0
+    soft_inodes: int = 0
+    grace_s: int = 0
+
+
+@dataclass(frozen=True, slots=True)
+class Change:
+    """One change that took effect (docs/CHANGELOG_FEED.md). Paths are those of the volume object at that time; None: unknown,
+    outside, or the operation has none. `path2`: the target of a rename. `position`: for `watch(after=)`."""
+
+    op: str
+    path: str | None
+    path2: str | None
+    time_ns: int
+    identity: str
+    position: str
+    details: dict[str, Any]
+
+
+def _connect(config: Config) -> AdminClient:
+    global _grpc_process
+    if _grpc_process not in (0, os.getpid()):
+        raise FsError(errno.EOPNOTSUPP, "gRPC does not work after a fork; make this call in the parent, or use spawn")
+    _grpc_process = os.getpid()
+    from keelfs.admin_client import AdminClient
+    from keelfs.target import admin_address
+
+    addresses = config.admin.split(",") if config.admin else [admin_address(one) for one in config.url.addresses]
+    tls = config.access.tls
+    return AdminClient(addresses, tls=None if tls is None else tls.files, insecure=config.access.insecure)
+
+
+def set_quota(config: Config, ino: int, limits: dict[str, int]) -> None:
+    """Blocks. Without any limit, the quota is removed. Raises ClientError or FsError."""
+    with contextlib.closing(_connect(config)) as client:
+        from protos import admin_pb2
+
+        whose = admin_pb2.QuotaRequest(volume=config.url.volume, number=ino)
+        client.set_quota(admin_pb2.SetQuotaRequest(whose=whose, unset=not limits, **limits))
+
+
+class Watch:
+    """The changes below a directory from all clients, in order. An endless iterator and a context manager, both blocking and
+    async. It continues at another node when one stops, without gap or duplicate. Any thread may close it."""
+
+    _source: changes.Changes
+
+    def __init__(self, shown: AnyPath, top: bytes) -> None:
+        self._shown, self._top = shown, top
+        self._client: AdminClient | None = None
+        self._next: asyncio.Future[changes.Change | None] | None = None  # it outlasts a cancelled call
+        self._is_closed = False
+        self._runner = runner()
+        self._runner.owned.add(self)
+
+    @classmethod
+    async def start(cls, config: Config, shown: AnyPath, path: bytes, after: str | None) -> Self:
+        """`path`: below the volume's root. Raises ClientError or FsError."""
+        watch = cls(shown, config.url.subdir)
+        try:
+            await runner().connect(in_daemon_thread(lambda: watch._open(config, path, after)))
+        except BaseException:
+            await watch.aclose()
+            raise
+        return watch
+
+    def _open(self, config: Config, path: bytes, after: str | None) -> None:
+        client = self._client = _connect(config)
+        from keelfs.changes import Changes, Position
+
+        try:
+            now = Changes(client, volume=config.url.volume, path=path, once=True, patience_s=0.0)
+            for _ in now:  # it checks the grant, and finds the position of this moment
+                pass
+        finally:
+            if self._is_closed:
+                client.close()
+        position = now.position if after is None else Position.parse(after)
+        self._source = Changes(client, volume=config.url.volume, path=path, after=position, done=True)
+
+    def __iter__(self) -> Self:
+        return self
+
+    def __aiter__(self) -> Self:
+        return self
+
+    def __next__(self) -> Change:
+        if (change := runner().call(self._take)) is None:
+            raise StopIteration
+        return change
+
+    async def __anext__(self) -> Change:
+        if (change := await self._take()) is None:
+            raise StopAsyncIteration
+        return change
+
+    @on_loop
+    async def _take(self) -> Change | None:
+        with OsErrors(self._shown):
+            if not self._runner.is_current:
+                raise FsError(errno.EBADF, "only the process that has started a watch can use it")
+            while not self._is_closed:
+                waiting = self._next = self._next or in_daemon_thread(lambda: next(self._source, None))
+                await asyncio.wait([waiting])
+                if self._next is waiting:  # otherwise it is closed, or another caller has taken the change
+                    self._next = None
+                    return None if (told := waiting.result()) is None else self._change(told)
+        return None
+
+    def _change(self, told: changes.Change) -> Change:
+        path, path2 = self._inside(told.path), self._inside(told.path2)
+        return Change(told.op, path, path2, told.time_ns, told.identity, str(told.position), told.details)
+
+    def _inside(self, path: bytes | None) -> str | None:
+        return None if path is None else path_below(self._top, path)
+
+    def close(self) -> None:
+        self._runner.start(self.aclose)
+
+    async def aclose(self) -> None:
+        if self._runner.is_current:
+            await self._runner.run(self._close)
+
+    async def _close(self) -> None:
+        self._is_closed = True
+        self._runner.owned.discard(self)
+        waiting, self._next = self._next, None
+        if waiting is not None:
+            waiting.cancel()
+        if self._client is not None:
+            self._client.close()
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.close()
+
+    async def __aenter__(self) -> Self:
+        return self
+
+    async def __aexit__(self, *_: object) -> None:
+        await self.aclose()
+
+
+def path_below(top: bytes, path: bytes) -> str | None:
+    """A path below the volume's root as a path of the volume object whose directory is `top`. None: it is outside."""
+    above, names = [name for name in top.split(b"/") if name], [name for name in path.split(b"/") if name]
+    return "/" + os.fsdecode(b"/".join(names[len(above) :])) if names[: len(above)] == above else None

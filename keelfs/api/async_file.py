@@ -1,0 +1,295 @@
+"""An open file, for `async` code and below the blocking file objects (files.py)."""
+
+from __future__ import annotations
+
+import asyncio
+import errno
+import io
+import os
+from typing import TYPE_CHECKING, Final, Self
+
+from fuseclient.cache.attr import size_of
+from fuseclient.data.file_data import FILE_SIZE_MAX
+from fuseclient.eager import shielded
+from fuseclient.errors import FsError
+from fuseclient.operations import FATTR_KILL_SUIDGID, FATTR_SIZE
+from fuseclient.tasks import result_of
+from keelfs.api import names, xattrs
+from keelfs.api.entries import NO_CHANGES, new_times, stat_of
+from keelfs.api.errors import OsErrors
+from keelfs.api.parallel import for_each
+from keelfs.api.paths import Paths
+from keelfs.api.runner import on_loop, runner
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable
+
+    from typing_extensions import Buffer
+
+    from keelfs.api.client import Client, Connection
+    from keelfs.api.errors import AnyPath
+
+Range = tuple[int | None, int | None]
+
+#: A long read or write is done in parts of this size, so that it needs little memory and lets other calls run.
+_PART_BYTES: Final = 4 << 20
+_PARTS: Final = 8  # of one read at a time
+RANGES: Final = 32  # at a time
+_FLAGS: Final = {
+    "r": os.O_RDONLY,
+    "w": os.O_WRONLY | os.O_CREAT | os.O_TRUNC,
+    "x": os.O_WRONLY | os.O_CREAT | os.O_EXCL,
+    "a": os.O_WRONLY | os.O_CREAT | os.O_APPEND,
+}
+
+
+def flags_of(mode: str) -> int:
+    """The flags of open(2) for a mode of the built-in `open`. Raises ValueError."""
+    letters = set(mode)
+    kinds = letters & _FLAGS.keys()
+    if len(kinds) != 1 or len(letters) != len(mode) or letters - kinds - set("+bt") or letters >= set("bt"):
+        raise ValueError(f"invalid mode: {mode!r}")
+    flags = _FLAGS[kinds.pop()]
+    return flags & ~os.O_ACCMODE | os.O_RDWR if "+" in letters else flags
+
+
+def frozen(data: Buffer) -> bytes:
+    """A copy, unless the data is immutable: an interrupted caller may change or free its buffer while the loop reads it."""
+    return data if type(data) is bytes else bytes(memoryview(data))
+
+
+class AsyncFile:
+    """A binary file without a buffer. Methods that name an offset may run concurrently; the others share `tell()`. Writes store
+    all of their data or raise. Close the file to make the data durable and visible to others."""
+
+    closed = True  # for `__del__`
+
+    def __init__(self, connection: Connection, client: Client, name: AnyPath, ino: int, fh: int, flags: int) -> None:
+        self.name = os.fspath(name)
+        self.ino = ino
+        self.flags = flags
+        self.position = 0
+        self._connection, self._client, self._fh = connection, client, fh
+        self._runner = runner()
+        self._kills_privileges = client.caller().uid != 0
+        self.closed = False
+
+    def readable(self) -> bool:
+        return self.flags & os.O_ACCMODE != os.O_WRONLY
+
+    def writable(self) -> bool:
+        return self.flags & os.O_ACCMODE != os.O_RDONLY
+
+    def tell(self) -> int:
+        return self.position
+
+    async def seek(self, offset: int, whence: int = os.SEEK_SET) -> int:
+        """Returns the new position."""
+        return self.move(offset, whence, (await self.stat()).st_size if whence == os.SEEK_END else 0)
+
+    def move(self, offset: int, whence: int, size: int) -> int:
+        """`seek` in a file of this size."""
+        start = {os.SEEK_SET: 0, os.SEEK_CUR: self.position, os.SEEK_END: size}.get(whence)
+        if start is None or start + offset < 0:
+            raise OSError(errno.EINVAL, os.strerror(errno.EINVAL), self.name)
+        self.position = start + offset
+        return self.position
+
+    async def read(self, size: int = -1) -> bytes:
+        """Read `size` bytes, fewer only at the end. -1: all that are left."""
+        data = await self.pread(size, self.position)
+        self.position += len(data)
+        return data
+
+    async def write(self, data: Buffer) -> int:
+        """Returns the number of bytes."""
+        content = frozen(data)
+        self.position = await self.put(content, self.position)
+        return len(content)
+
+    async def pwrite(self, data: Buffer, offset: int) -> int:
+        """As os.pwrite."""
+        content = frozen(data)
+        await self.put(content, offset)
+        return len(content)
+
+    @on_loop
+    async def pread(self, size: int, offset: int) -> bytes:
+        """As os.pread. `size` -1: to the end. A long read fetches its blocks in parallel."""
+        with OsErrors(self.name):
+            files = (await self._ready(reads=True, offset=offset)).files
+            if not 0 <= size <= _PART_BYTES:
+                left = max(size_of(await result_of(files.getattr(self.ino, self._fh))) - offset, 0)
+                size = left if size < 0 else min(size, left)
+            if size <= _PART_BYTES:
+                return b"".join(await result_of(files.read(self.ino, self._fh, offset, size)))
+            whole = io.BytesIO(bytes(size))  # it lends these bytes as a buffer, and returns them without a copy
+            with whole.getbuffer() as view:
+                count = await self._fill(view, offset)
+            whole.truncate(count)
+            return whole.getvalue()
+
+    async def preadinto(self, buffer: Buffer, offset: int) -> int:
+        """Like `pread`, into a writable buffer. Returns the number of bytes."""
+        with memoryview(buffer) as given, given.cast("B") as view:
+            return await self.fill(view, offset)
+
+    @on_loop
+    async def fill(self, view: memoryview, offset: int) -> int:
+        """The caller releases the view when it stops waiting. So nothing writes to its memory afterwards."""
+        with OsErrors(self.name):
+            return await self._fill(view, offset)
+
+    async def _fill(self, view: memoryview, offset: int) -> int:
+        count = len(view)
+
+        async def fill_part(at: int) -> None:
+            nonlocal count
+            files, end = (await self._ready(reads=True, offset=offset)).files, min(at + _PART_BYTES, count)
+            for piece in await result_of(files.read(self.ino, self._fh, offset + at, end - at)) if at < end else ():
+                view[at : at + len(piece)] = piece
+                at += len(piece)
+            if at < end:
+                count = min(count, at)
+
+        await for_each(range(0, count, _PART_BYTES), fill_part, _PARTS)
+        return count
+
+    @on_loop
+    async def read_range(self, start: int | None, stop: int | None) -> bytes:
+        """The bytes that the slice [start:stop] selects."""
+        start = start or 0
+        if start < 0 or (stop is not None and stop < 0):
+            start, stop, _ = slice(start, stop).indices((await self.stat()).st_size)
+        return await self.pread(-1 if stop is None else max(stop - start, 0), start)
+
+    async def read_ranges(self, ranges: Iterable[Range]) -> list[bytes]:
+        """`read_range` for each (start, stop), in parallel."""
+        return await self._read_ranges(list(ranges))
+
+    @on_loop
+    async def _read_ranges(self, ranges: list[Range]) -> list[bytes]:
+        found = [b""] * len(ranges)
+
+        async def read(at: int) -> None:
+            found[at] = await self.read_range(*ranges[at])
+
+        await for_each(range(len(ranges)), read, RANGES)
+        return found
+
+    @on_loop
+    async def put(self, data: bytes, offset: int) -> int:
+        """Write, and return the offset after the data."""
+        with OsErrors(self.name):
+            rest = memoryview(data)
+            while True:
+                files = (await self._ready(writes=True, offset=offset)).files
+                count = await result_of(files.write(self.ino, self._fh, offset, rest[:_PART_BYTES], self._kills_privileges))
+                offset, rest = offset + count, rest[count:]
+                if not rest:
+                    return files.known.files[self.ino].data.size if self.flags & os.O_APPEND else offset
+                await asyncio.sleep(0)
+
+    @on_loop
+    async def stat(self) -> os.stat_result:
+        """As os.fstat."""
+        with OsErrors(self.name):
+            return stat_of(await result_of((await self._ready()).files.getattr(self.ino, self._fh)))
+
+    @on_loop
+    async def truncate(self, size: int | None = None) -> int:
+        """Cut or extend the file to `size`, by default to the position. Returns the size."""
+        size = self.position if size is None else size
+        valid = FATTR_SIZE | (FATTR_KILL_SUIDGID if self._kills_privileges else 0)
+        with OsErrors(self.name):
+            client = await self._ready(writes=True, offset=require_size(size))
+            allowed = client.caller()._replace(enforce=False)  # an open file keeps its rights
+            await shielded(client.files.setattr(self.ino, NO_CHANGES._replace(valid=valid, size=size), self._fh, allowed))
+        return size
+
+    @on_loop
+    async def utime(self, times: tuple[float, float] | None = None, *, ns: tuple[int, int] | None = None) -> None:
+        """As os.utime."""
+        with OsErrors(self.name):
+            paths = Paths(await self._ready())
+            paths.require_writable()
+            await shielded(paths.files.setattr(self.ino, new_times(times, ns), self._fh, paths.caller))
+
+    @on_loop
+    async def setxattr(self, attribute: AnyPath, value: bytes, flags: int = 0) -> None:
+        """As os.setxattr."""
+        with OsErrors(self.name):
+            await xattrs.put(Paths(await self._ready()), self.ino, attribute, value, flags)
+
+    @on_loop
+    async def fsync(self) -> None:
+        """Make all data written so far durable, and visible to others."""
+        with OsErrors(self.name):
+            await result_of((await self._ready()).files.fsync(self.ino, self._fh, False))
+
+    @on_loop
+    async def publish(self, path: AnyPath, *, replace: bool = True) -> None:
+        """Store a file from `open_unnamed`, and give it a name. Readers see the old file or all of the new one. Without
+        `replace`, an existing name is FileExistsError."""
+        await self.fsync()
+        with OsErrors(path):
+            await shielded(names.publish(Paths(await self._ready(writes=True)), self.ino, path, replace=replace))
+
+    @on_loop
+    async def close(self) -> None:
+        """Store the written data. The file is closed even if that fails."""
+        if self.closed:
+            return
+        self.closed = True
+        if self.is_attached:
+            files = self._client.files
+            try:
+                with OsErrors(self.name):
+                    await result_of(files.flush(self.ino, self._fh, 0))
+            finally:
+                files.release(self.ino, self._fh)
+
+    def close_later(self) -> None:
+        """Close without waiting, in any thread."""
+        self._runner.start(self.close)
+
+    @property
+    def is_attached(self) -> bool:
+        """Whether the handle belongs to the current session of this process."""
+        return self._client is self._connection.current
+
+    async def _ready(self, *, reads: bool = False, writes: bool = False, offset: int = 0) -> Client:
+        """Check a call. After a fork, open the file in the child's session."""
+        if (reads and not self.readable()) or (writes and not self.writable()):
+            raise io.UnsupportedOperation(f"File not open for {'reading' if reads else 'writing'}")
+        if offset < 0:
+            raise FsError(errno.EINVAL)
+        if not self.closed and not self.is_attached:
+            if self.writable() and not self._connection.is_closed:
+                raise FsError(errno.EBADF, "only the process that has opened a file for writing can use it")
+            client = await self._connection.client()
+            fh = await client.files.io.open_own(self.ino, os.O_DIRECT)
+            if self.closed or self._client is client:  # another call was faster
+                client.files.release(self.ino, fh)
+            else:
+                self._client, self._fh, self._runner = client, fh, runner()
+        if self.closed:
+            raise ValueError("I/O operation on closed file")
+        self._client.files.check_lease()
+        return self._client
+
+    async def __aenter__(self) -> Self:
+        return self
+
+    async def __aexit__(self, *_: object) -> None:
+        await self.close()
+
+    def __del__(self) -> None:
+        if not self.closed:
+            self.close_later()
+
+
+def require_size(size: int) -> int:
+    if not 0 <= size <= FILE_SIZE_MAX:
+        raise FsError(errno.EINVAL if size < 0 else errno.EFBIG)
+    return size

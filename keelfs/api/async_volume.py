@@ -1,0 +1,537 @@
+"""The operations of the Python API. They run on the runner's loop; volume.py has their blocking forms."""
+
+from __future__ import annotations
+
+import asyncio
+import errno
+import os
+import posixpath
+import stat
+from dataclasses import replace
+from functools import partial
+from typing import TYPE_CHECKING, Any, Final, Literal, Self, TypeVar, Unpack, overload
+
+from fuseclient import eager
+from fuseclient.cache.attr import mode_of
+from fuseclient.eager import shielded
+from fuseclient.errors import FsError
+from fuseclient.operations import FATTR_GID, FATTR_MODE, FATTR_SIZE, FATTR_UID
+from fuseclient.tasks import result_of
+from fuseclient.volume_url import VolumeUrl
+from keelfs.api import admin, names, xattrs
+from keelfs.api.admin import Quota, Watch
+from keelfs.api.async_file import RANGES, AsyncFile, flags_of, frozen, require_size
+from keelfs.api.client import Connection, top_of_grant
+from keelfs.api.entries import NO_CHANGES, DirEntry, listing, listing_with_attributes, new_times, stat_of
+from keelfs.api.errors import OsErrors
+from keelfs.api.options import config_of
+from keelfs.api.parallel import for_each
+from keelfs.api.paths import DOTS, Paths, encoded, is_directory
+from keelfs.api.runner import in_daemon_thread, on_loop, runner
+
+if TYPE_CHECKING:
+    from collections.abc import AsyncIterator, Awaitable, Callable, Iterable
+
+    from typing_extensions import Buffer
+
+    from fuseclient.cache.attr import Attr
+    from fuseclient.operations import Changes
+    from keelfs.api.client import Client
+    from keelfs.api.errors import AnyPath
+    from keelfs.api.options import Options
+
+T = TypeVar("T")
+FileRange = tuple["AnyPath", int | None, int | None]
+Level = tuple[str, list[str], list[str]]
+
+_FILES: Final = 64  # that `read_ranges` has open at a time
+_UNNAMED: Final = os.O_TMPFILE | os.O_RDWR
+_USAGE: Final = ("keel.rsize", "keel.rfiles", "keel.rdirs")
+
+
+class AsyncVolume:
+    """A directory of a KeelFS volume, for `async` code. It connects at its first use, and works from any event loop.
+
+    Paths start at the directory that the URL names, with or without a leading slash. Methods behave like the functions of `os`
+    on a mount of that URL, and raise OSError. A cancelled change may still take effect.
+    """
+
+    def __init__(self, url: str, **options: Unpack[Options]) -> None:
+        """`url`: keel://host[:port][,host...]/volume[/directory]. Raises ValueError for a wrong URL, option or setting."""
+        self._options = options
+        self._connection = Connection(config_of(url, options))
+
+    @classmethod
+    async def containing(cls, url: str, **options: Unpack[Options]) -> Self:
+        """The volume at the top of the grant that covers `url`, which may name a file or nothing yet. See `path_of`."""
+        volume = cls(url, **options)
+        await volume._rise()
+        return volume
+
+    @on_loop
+    async def _rise(self) -> None:
+        """The part of `containing` that asks the servers."""
+        config = self._connection.config
+        with OsErrors(self.url):
+            self._connection = Connection(replace(config, url=await runner().connect(top_of_grant(config))))
+
+    @property
+    def url(self) -> str:
+        """The URL of the directory at which paths start."""
+        return str(self._connection.config.url)
+
+    def path_of(self, url: str) -> str | None:
+        """The path that a URL has here. None if it is outside."""
+        with OsErrors(url):
+            own, other = self._connection.config.url, VolumeUrl.parse(url)
+        is_same = other.volume == own.volume and set(other.addresses) == set(own.addresses)
+        return admin.path_below(own.subdir, other.subdir) if is_same else None
+
+    @on_loop
+    async def connect(self) -> None:
+        """Connect now, to learn of errors early."""
+        await self._connection.client()
+
+    @on_loop
+    async def close(self) -> None:
+        """Store the data of open files, and end the session. Raises OSError if data was lost."""
+        await self._connection.close()
+
+    async def __aenter__(self) -> Self:
+        await self.connect()
+        return self
+
+    async def __aexit__(self, *_: object) -> None:
+        await self.close()
+
+    def __reduce__(self) -> tuple[Callable[[], Self], tuple[()]]:
+        """Only the URL and the options: another process reads the credentials itself."""
+        return partial(type(self), self.url, **self._options), ()
+
+    def __repr__(self) -> str:
+        return f"keelfs.AsyncVolume({self.url!r})"
+
+    @on_loop
+    async def run(self, work: Callable[[Client], Awaitable[T]]) -> T:
+        """Run a coroutine function with the client's parts, on their loop. For KeelFS's own tools: it is not a stable API."""
+        return await work(await self._connection.client())
+
+    async def _paths(self) -> Paths:
+        return Paths(await self._connection.client())
+
+    # files
+
+    @on_loop
+    async def open(self, path: AnyPath, mode: str = "rb", *, permissions: int = 0o666) -> AsyncFile:
+        """Open a file in a binary mode of the built-in `open`. `permissions`: of a new file, before the umask."""
+        flags = flags_of(mode)
+        if "b" not in mode:
+            raise ValueError(f"an async file is binary; use the mode {mode.replace('t', '') + 'b'!r}")
+        file = await self._open(path, flags, permissions)
+        if flags & os.O_APPEND:
+            await file.seek(0, os.SEEK_END)
+        return file
+
+    async def _open(self, path: AnyPath, flags: int, permissions: int) -> AsyncFile:
+        async def open_file() -> AsyncFile:
+            with OsErrors(path):
+                ino, fh = await (names.open_unnamed if flags == _UNNAMED else names.open_file)(paths, path, flags, permissions)
+            return AsyncFile(self._connection, paths.client, path, ino, fh, flags)
+
+        paths = await self._paths()
+        opening = eager.start(open_file())
+        if isinstance(opening, AsyncFile):
+            return opening
+        try:
+            return await asyncio.shield(opening)
+        except asyncio.CancelledError:
+            opening.add_done_callback(_close_unwanted)
+            raise
+
+    @on_loop
+    async def open_unnamed(self, directory: AnyPath = "/", *, permissions: int = 0o666) -> AsyncFile:
+        """Create a file without a name, as O_TMPFILE does. Its `publish` gives it one; otherwise it ends with its close."""
+        return await self._open(directory, _UNNAMED, permissions)
+
+    @on_loop
+    async def read_bytes(self, path: AnyPath, start: int | None = None, stop: int | None = None) -> bytes:
+        """The contents of a file, or the part that the slice [start:stop] selects."""
+        async with await self.open(path) as file:
+            return await file.read_range(start, stop)
+
+    async def write_bytes(self, path: AnyPath, data: Buffer, *, exclusive: bool = False) -> int:
+        """Create or overwrite a file. With `exclusive`, an existing one is FileExistsError. Returns the number of bytes."""
+        return await self._write(path, frozen(data), "xb" if exclusive else "wb")
+
+    @on_loop
+    async def _write(self, path: AnyPath, data: bytes, mode: str) -> int:
+        async with await self.open(path, mode) as file:
+            return await file.write(data)
+
+    async def read_text(self, path: AnyPath, encoding: str = "utf-8", errors: str = "strict") -> str:
+        """The contents of a file. Line ends are not translated."""
+        return (await self.read_bytes(path)).decode(encoding, errors)
+
+    async def write_text(self, path: AnyPath, data: str, encoding: str = "utf-8", errors: str = "strict") -> int:
+        """Create or overwrite a file. Returns the number of characters."""
+        await self.write_bytes(path, data.encode(encoding, errors))
+        return len(data)
+
+    @overload
+    async def read_ranges(self, ranges: Iterable[FileRange], *, return_exceptions: Literal[False] = False) -> list[bytes]: ...
+    @overload
+    async def read_ranges(self, ranges: Iterable[FileRange], *, return_exceptions: bool) -> list[bytes | OSError]: ...
+    async def read_ranges(self, ranges: Iterable[FileRange], *, return_exceptions: bool = False) -> list[Any]:
+        """`read_bytes` for each (path, start, stop), in parallel; each file is opened once. With `return_exceptions`, an
+        OSError takes the place of a result."""
+        return await self._read_ranges(list(ranges), return_exceptions)
+
+    @on_loop
+    async def _read_ranges(self, ranges: list[FileRange], return_exceptions: bool) -> list[bytes | OSError]:
+        found: list[bytes | OSError] = [b""] * len(ranges)
+        by_path: dict[str | bytes, list[int]] = {}
+        for at, (path, _, _) in enumerate(ranges):
+            by_path.setdefault(os.fspath(path), []).append(at)
+
+        def fail(error: OSError, *places: int) -> None:
+            if not return_exceptions:
+                raise error
+            for at in places:
+                found[at] = error
+
+        async def read_range(file: AsyncFile, at: int) -> None:
+            try:
+                found[at] = await file.read_range(*ranges[at][1:])
+            except OSError as error:
+                fail(error, at)
+
+        async def read_file(path: str | bytes) -> None:
+            try:
+                async with await self.open(path) as file:
+                    await for_each(by_path[path], partial(read_range, file), RANGES)
+            except OSError as error:
+                fail(error, *by_path[path])
+
+        await for_each(by_path, read_file, _FILES)
+        return found
+
+    # attributes
+
+    @on_loop
+    async def stat(self, path: AnyPath, *, follow_symlinks: bool = True) -> os.stat_result:
+        """As os.stat. `st_dev` is 0."""
+        with OsErrors(path):
+            return stat_of(await (await self._paths()).find(path, follow=follow_symlinks))
+
+    async def lstat(self, path: AnyPath) -> os.stat_result:
+        """As os.lstat."""
+        return await self.stat(path, follow_symlinks=False)
+
+    async def exists(self, path: AnyPath) -> bool:
+        """As Path.exists: an error that leaves the answer open, such as PermissionError, is raised."""
+        return bool(await self._mode(path))
+
+    async def isdir(self, path: AnyPath) -> bool:
+        """As Path.is_dir."""
+        return stat.S_ISDIR(await self._mode(path))
+
+    async def isfile(self, path: AnyPath) -> bool:
+        """As Path.is_file."""
+        return stat.S_ISREG(await self._mode(path))
+
+    @on_loop
+    async def _mode(self, path: AnyPath) -> int:
+        with OsErrors(path):
+            attr = await names.found(await self._paths(), path)
+            return 0 if attr is None else mode_of(attr)
+
+    @on_loop
+    async def statvfs(self, path: AnyPath = "/") -> os.statvfs_result:
+        """As os.statvfs: space and inodes under the tightest limit that applies."""
+        with OsErrors(path):
+            paths = await self._paths()
+            size, blocks, free, files, files_free, name_max = await paths.at(
+                path, lambda attr: result_of(paths.files.statfs(attr.ino))
+            )
+            flags = os.ST_RDONLY if paths.client.is_read_only else 0
+            return os.statvfs_result((size, size, blocks, free, free, files, files_free, files_free, flags, name_max))
+
+    async def chmod(self, path: AnyPath, mode: int) -> None:
+        """As os.chmod."""
+        await self._change(path, NO_CHANGES._replace(valid=FATTR_MODE, mode=mode & 0o7777), True)
+
+    async def chown(self, path: AnyPath, uid: int, gid: int, *, follow_symlinks: bool = True) -> None:
+        """As os.chown: -1 leaves the user or group as it is."""
+        valid = (FATTR_UID if uid != -1 else 0) | (FATTR_GID if gid != -1 else 0)
+        await self._change(path, NO_CHANGES._replace(valid=valid, uid=abs(uid), gid=abs(gid)), follow_symlinks)
+
+    async def utime(
+        self,
+        path: AnyPath,
+        times: tuple[float, float] | None = None,
+        *,
+        ns: tuple[int, int] | None = None,
+        follow_symlinks: bool = True,
+    ) -> None:
+        """As os.utime."""
+        await self._change(path, new_times(times, ns), follow_symlinks)
+
+    async def truncate(self, path: AnyPath, length: int) -> None:
+        """As os.truncate."""
+        with OsErrors(path):
+            await self._change(path, NO_CHANGES._replace(valid=FATTR_SIZE, size=require_size(length)), True)
+
+    @on_loop
+    async def _change(self, path: AnyPath, changes: Changes, follow: bool) -> None:
+        async def change(attr: Attr) -> None:
+            paths.require_writable()
+            if changes.valid & FATTR_SIZE and stat.S_ISREG(mode_of(attr)):
+                await paths.require(attr, os.W_OK)  # before the client drops unstored data beyond the new end
+            await shielded(paths.files.setattr(attr.ino, changes, None, paths.caller))
+
+        with OsErrors(path):
+            paths = await self._paths()
+            await paths.at(path, change, follow=follow)
+
+    # directories
+
+    @on_loop
+    async def listdir(self, path: AnyPath = "/") -> list[str]:
+        """The names in a directory, in no particular order."""
+        with OsErrors(path):
+            paths = await self._paths()
+            return [os.fsdecode(item.name) for item in await paths.at(path, partial(listing, paths))]
+
+    @on_loop
+    async def scandir(self, path: AnyPath = "/") -> list[DirEntry]:
+        """The entries of a directory with their attributes, in no particular order."""
+        with OsErrors(path):
+            paths, shown = await self._paths(), os.fsdecode(path)
+            return [DirEntry(shown, item) for item in await paths.at(path, partial(listing_with_attributes, paths))]
+
+    async def walk(self, top: AnyPath = "/") -> AsyncIterator[Level]:
+        """Yield (dirpath, dirnames, filenames) for each directory, from the top down. Remove names from `dirnames` to skip
+        them. Symbolic links count as files. Errors are raised, but a directory that was removed meanwhile is left out."""
+        pending: list[str] = []
+        level: Level | None = await self._level(os.fsdecode(top))
+        while level is not None:
+            yield level
+            level = await self._next_level(level, pending)
+
+    @on_loop
+    async def _level(self, path: str) -> Level:
+        """One step of `walk`."""
+        with OsErrors(path):
+            paths, level = await self._paths(), (path, list[str](), list[str]())
+            for item in await paths.at(path, partial(listing, paths)):
+                (level[1] if stat.S_ISDIR(item.type << 12) else level[2]).append(os.fsdecode(item.name))
+            return level
+
+    @on_loop
+    async def _next_level(self, last: Level, pending: list[str]) -> Level | None:
+        pending += (posixpath.join(last[0], name) for name in reversed(last[1]))
+        while pending:
+            try:
+                return await self._level(pending.pop())
+            except (FileNotFoundError, NotADirectoryError):
+                continue
+        return None
+
+    @on_loop
+    async def mkdir(self, path: AnyPath, mode: int = 0o777) -> None:
+        """As os.mkdir."""
+        with OsErrors(path):
+            await names.mkdir(await self._paths(), path, mode)
+
+    @on_loop
+    async def makedirs(self, path: AnyPath, mode: int = 0o777, exist_ok: bool = False) -> None:
+        """As os.makedirs."""
+        with OsErrors(path):
+            await names.makedirs(await self._paths(), encoded(path), mode, exist_ok=exist_ok)
+
+    @on_loop
+    async def rmdir(self, path: AnyPath) -> None:
+        """As os.rmdir."""
+        with OsErrors(path):
+            paths = await self._paths()
+            place = await paths.place(path)
+            paths.require_writable()
+            await shielded(paths.files.rmdir(place.parent.ino, place.name, paths.caller))
+
+    @on_loop
+    async def rmtree(self, path: AnyPath) -> None:
+        """Remove a directory and all below it, as shutil.rmtree does. It stops at the first error."""
+        with OsErrors(path):
+            await names.remove_tree(await self._paths(), path)
+
+    # names
+
+    @on_loop
+    async def remove(self, path: AnyPath) -> None:
+        """As os.remove."""
+        with OsErrors(path):
+            await names.unlink(await self._paths(), path)
+
+    @on_loop
+    async def rename(self, src: AnyPath, dst: AnyPath, *, replace: bool = True) -> None:
+        """As os.rename. Without `replace`, an existing `dst` is FileExistsError. Both forms are atomic."""
+        with OsErrors(src, dst):
+            await names.rename(await self._paths(), src, dst, replace=replace)
+
+    async def replace(self, src: AnyPath, dst: AnyPath) -> None:
+        """As os.replace."""
+        await self.rename(src, dst)
+
+    @on_loop
+    async def link(self, src: AnyPath, dst: AnyPath) -> None:
+        """As link(2): a symbolic link in `src` is not followed."""
+
+        async def link(attr: Attr) -> None:
+            place = await paths.free(dst)
+            await paths.require_linkable(attr)
+            await shielded(paths.files.link(attr.ino, place.parent.ino, place.name, paths.caller))
+
+        with OsErrors(src, dst):
+            paths = await self._paths()
+            await paths.at(src, link, follow=False)
+
+    @on_loop
+    async def symlink(self, target: AnyPath, path: AnyPath) -> None:
+        """As os.symlink. This API follows only relative links that stay below its directory."""
+        with OsErrors(target, path):
+            paths, raw = await self._paths(), encoded(target)
+            place = await paths.free(path)
+            await shielded(paths.files.symlink(place.parent.ino, place.name, raw, paths.caller))
+
+    @on_loop
+    async def readlink(self, path: AnyPath) -> str:
+        """As os.readlink."""
+
+        async def read(attr: Attr) -> bytes:
+            if not stat.S_ISLNK(mode_of(attr)):
+                raise FsError(errno.EINVAL)
+            return await result_of(paths.files.readlink(attr.ino))
+
+        with OsErrors(path):
+            paths = await self._paths()
+            return os.fsdecode(await paths.at(path, read, follow=False))
+
+    @on_loop
+    async def clone(self, src: AnyPath, dst: AnyPath) -> None:
+        """Copy a file or a tree without copying its data, as `keelfs clone` does. `dst` must not exist."""
+
+        async def clone(attr: Attr) -> None:
+            place = await paths.free(dst, directory=is_directory(attr))
+            await paths.files.syncfs()
+            await shielded(paths.files.clone(attr.ino, place.parent.ino, place.name, paths.caller))
+
+        with OsErrors(src, dst):
+            paths = await self._paths()
+            await paths.at(src, clone, follow=False)
+
+    # extended attributes and ACLs
+
+    @on_loop
+    async def getxattr(self, path: AnyPath, attribute: AnyPath, *, follow_symlinks: bool = True) -> bytes:
+        """As os.getxattr."""
+        with OsErrors(path):
+            paths = await self._paths()
+            return await paths.at(path, lambda attr: xattrs.get(paths, attr, attribute), follow=follow_symlinks)
+
+    @on_loop
+    async def setxattr(
+        self, path: AnyPath, attribute: AnyPath, value: bytes, flags: int = 0, *, follow_symlinks: bool = True
+    ) -> None:
+        """As os.setxattr."""
+        with OsErrors(path):
+            paths = await self._paths()
+            await paths.at(path, lambda attr: xattrs.put(paths, attr.ino, attribute, value, flags), follow=follow_symlinks)
+
+    @on_loop
+    async def listxattr(self, path: AnyPath, *, follow_symlinks: bool = True) -> list[str]:
+        """As os.listxattr."""
+        with OsErrors(path):
+            paths = await self._paths()
+            found = await paths.at(
+                path, lambda attr: result_of(paths.files.listxattr(attr.ino, paths.caller)), follow=follow_symlinks
+            )
+            return [os.fsdecode(name) for name in found.split(b"\0") if name]
+
+    @on_loop
+    async def removexattr(self, path: AnyPath, attribute: AnyPath, *, follow_symlinks: bool = True) -> None:
+        """As os.removexattr."""
+
+        async def remove(attr: Attr) -> None:
+            paths.require_writable()
+            await shielded(paths.files.removexattr(attr.ino, xattrs.name_of(attribute), paths.caller))
+
+        with OsErrors(path):
+            paths = await self._paths()
+            await paths.at(path, remove, follow=follow_symlinks)
+
+    @on_loop
+    async def getacl(self, path: AnyPath, *, default: bool = False) -> str:
+        """The ACL as text with numeric IDs: "user::rw-,user:1000:r--,group::r--,mask::r--,other::---". `default`: the one
+        that a directory passes on; "" if there is none."""
+        with OsErrors(path):
+            paths = await self._paths()
+            return await paths.at(path, lambda attr: xattrs.acl_text(paths, attr, default=default))
+
+    async def setacl(self, path: AnyPath, acl: str, *, default: bool = False) -> None:
+        """Replace the ACL, as `setfacl --set` does. Users and groups are names or numbers. "" removes it."""
+        await self.setxattr(path, xattrs.acl_name(default), xattrs.acl_value(acl))
+
+    # quotas and changes
+
+    @on_loop
+    async def quota(self, path: AnyPath = "/") -> Quota:
+        """The usage and limits of a directory."""
+        with OsErrors(path):
+            paths = await self._paths()
+            attr = await _directory(paths, path)
+            used = [int(await xattrs.get(paths, attr, name)) for name in _USAGE]
+            try:
+                limits = (await xattrs.get(paths, attr, "keel.quota")).decode()
+            except FsError as error:
+                if error.errno != errno.ENODATA:
+                    raise
+                limits = ""
+            return Quota(*used, **{name: int(value) for name, value in (one.split("=") for one in limits.split())})
+
+    @on_loop
+    async def set_quota(
+        self, path: AnyPath, *, bytes: int = 0, inodes: int = 0, soft_bytes: int = 0, soft_inodes: int = 0, grace_s: int = 0
+    ) -> None:
+        """Replace the limits of a directory; 0 is none. `grace_s` 0 leaves the grace period as it is. It needs a certificate
+        whose grant has `--quotas` for a directory above, and access to the admin port."""
+        limits = {"bytes": bytes, "inodes": inodes, "soft_bytes": soft_bytes, "soft_inodes": soft_inodes}
+        limits = limits | ({"grace_s": grace_s} if grace_s else {}) if any(limits.values()) else {}
+        with OsErrors(path):
+            paths = await self._paths()
+            attr = await _directory(paths, path)
+            paths.require_writable()
+            await paths.files.syncfs()
+            await runner().connect(in_daemon_thread(partial(admin.set_quota, self._connection.config, attr.ino, limits)))
+
+    @on_loop
+    async def watch(self, path: AnyPath = "/", *, after: str | None = None) -> Watch:
+        """The changes below a directory, from now on or `after` the position of an earlier change. Close it when done. It
+        needs a certificate, and access to the admin port."""
+        with OsErrors(path):
+            paths, config = await self._paths(), self._connection.config
+            place = await paths.place(path, follow=True)
+            await paths.require(place._replace(needs_directory=True).existing(), os.R_OK)
+            await paths.files.syncfs()
+            way = [config.url.subdir, *place.way, b"" if place.name in DOTS else place.name]
+            return await Watch.start(config, path, b"/".join(filter(None, way)), after)
+
+
+async def _directory(paths: Paths, path: AnyPath) -> Attr:
+    if not is_directory(attr := await paths.find(path)):
+        raise FsError(errno.ENOTDIR)
+    return attr
+
+
+def _close_unwanted(opening: asyncio.Task[AsyncFile]) -> None:
+    if not opening.cancelled() and opening.exception() is None:
+        opening.result().close_later()

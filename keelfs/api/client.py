@@ -1,0 +1,180 @@
+"""The assembled client of a volume, and the connection that starts one in each process that uses the volume."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import errno
+import os
+import socket
+from dataclasses import replace
+from typing import TYPE_CHECKING, Final
+
+from fuseclient.assembly import CONSISTENCY, follow_settings, keep_session, start_background, start_data_path
+from fuseclient.cache.recent import Recent
+from fuseclient.errors import ClientError, FsError
+from fuseclient.files.access_times import NOATIME, RELATIME
+from fuseclient.filesystem import FileSystem, Options
+from fuseclient.lease.leasing_client import LeasingClient
+from fuseclient.operations import Caller
+from fuseclient.session.meta_client import MetaClient
+from keelfs.api.errors import OsErrors
+from keelfs.api.runner import runner
+from keelfs.exit_codes import ExitCode
+
+if TYPE_CHECKING:
+    from fuseclient.assembly import DataParts
+    from fuseclient.volume_url import VolumeUrl
+    from keelfs.api.options import Config
+
+_PERMITTED_MAX: Final = 10_000
+
+
+class Client:
+    """One session, with its caches and data path. Create it with `start`, on the event loop that uses it. Nothing here checks
+    permissions or resolves paths: see paths.py."""
+
+    def __init__(self, config: Config, meta: MetaClient, parts: DataParts, stack: contextlib.AsyncExitStack) -> None:
+        self.config, self.meta, self.parts = config, meta, parts
+        self._stack = stack
+        options = Options(
+            open_cache_s=config.open_cache_s,
+            strong=config.consistency == "strong",
+            atime=NOATIME if self.is_read_only else RELATIME,
+            acl=meta.settings.acl,
+        )
+        self.files = FileSystem(meta, parts.data, options, room=parts.room)
+        #: What ACLs have allowed, by encoded attributes, caller and mask. A change of an ACL changes the attributes.
+        self.permitted: Recent[tuple[bytes, Caller, int], bool] = Recent(_PERMITTED_MAX)
+
+    @classmethod
+    async def start(cls, config: Config) -> Client:
+        """Raises ClientError or FsError."""
+        async with contextlib.AsyncExitStack() as stack:
+            meta = await _attach(config, config.url)
+            keep_session(meta, config.access, stack)
+            read_only = config.read_only or meta.terms.read_only
+            parts = await start_data_path(config, meta, stack, f"process {os.getpid()}", read_only=read_only)
+            client = cls(config, meta, parts, stack)
+            stack.push_async_callback(client.files.close)
+            follow_settings(meta, parts, client.files, sync=False)
+            await start_background(config, meta, parts, client.files, stack, read_only=read_only)
+            client._stack = stack.pop_all()
+        return client
+
+    async def close(self) -> None:
+        """Store all data and end the session. Raises FsError if data was lost."""
+        await self._stack.aclose()
+        if self.files.has_lost:
+            raise FsError(errno.EIO, "not all written data could be stored")
+
+    @property
+    def is_read_only(self) -> bool:
+        return self.config.read_only or self.meta.terms.read_only
+
+    def caller(self) -> Caller:
+        """The user of this process, or the one that squashing maps it to. The server checks the changes of this caller."""
+        terms = self.meta.terms
+        if terms.squash:
+            return Caller(terms.users[0], terms.groups[0], 0, True, terms.groups)
+        own = Caller(os.geteuid(), os.getegid(), os.getpid(), True, tuple(os.getgroups()))
+        return self.config.squash.anon if self.config.squash.maps(own) else own
+
+
+async def _attach(config: Config, url: VolumeUrl) -> MetaClient:
+    name = f"{socket.gethostname()}: Python (process {os.getpid()})"
+    kind = LeasingClient if config.leases and not config.read_only else MetaClient
+    return await kind.connect(url, name, access=config.access, consistency=CONSISTENCY[config.consistency])
+
+
+async def top_of_grant(config: Config) -> VolumeUrl:
+    """The directory of the grant that covers the URL, which need not exist. Raises ClientError.
+
+    It asks from the bottom up: the servers choose the grant by the directory, and count each try outside as a refusal."""
+    url, missing = config.url, None
+    while True:
+        try:
+            meta = await _attach(config, url)
+        except ClientError as error:
+            if error.exit_code != ExitCode.NO_VOLUME or not url.subdir:
+                raise missing if missing and error.errno == errno.EACCES else error from None
+            url, missing = replace(url, subdir=url.subdir.rpartition(b"/")[0]), error
+        else:
+            await meta.close()
+            return replace(url, subdir=meta.terms.path)
+
+
+class _Started:
+    """A client that belongs to one runner, from the start of its connecting."""
+
+    def __init__(self, config: Config) -> None:
+        self.runner = runner()
+        self.client: Client | None = None
+        self.closing: asyncio.Task[None] | None = None
+        self.runner.owned.add(self)
+        self.task = self.runner.connect(self._start(config))
+        self.task.add_done_callback(self._has_started)
+
+    async def _start(self, config: Config) -> Client:
+        with OsErrors(str(config.url)):
+            self.client = await Client.start(config)
+        return self.client
+
+    def _has_started(self, task: asyncio.Future[Client]) -> None:
+        if task.cancelled() or task.exception() is not None:
+            self.runner.owned.discard(self)
+
+    @property
+    def is_usable(self) -> bool:
+        return self.runner.is_current and self.closing is None and self in self.runner.owned
+
+    async def aclose(self) -> None:
+        self.closing = self.closing or asyncio.create_task(self._close())
+        await asyncio.shield(self.closing)
+
+    async def _close(self) -> None:
+        try:
+            self.task.cancel()
+            await asyncio.wait([self.task])
+            if self.client is not None:
+                with OsErrors(str(self.client.config.url)):
+                    await self.client.close()
+        finally:
+            self.runner.owned.discard(self)
+
+
+class Connection:
+    """Shared by a volume and its files. The client ends when all of them are gone. Coroutines run on the runner's loop."""
+
+    _started: _Started | None = None
+
+    def __init__(self, config: Config) -> None:
+        self.config = config
+        self.is_closed = False
+
+    @property
+    def current(self) -> Client | None:
+        """The client, if this process has one."""
+        started = self._started
+        return started.client if started is not None and started.is_usable else None
+
+    async def client(self) -> Client:
+        """The client of this process, with valid caches. Connects if necessary. Raises OSError or ValueError."""
+        while (client := self.current) is None:
+            if self.is_closed:
+                raise ValueError("I/O operation on a closed volume")
+            if self._started is None or not self._started.is_usable:
+                self._started = _Started(self.config)
+            await asyncio.shield(self._started.task)
+        client.files.check_lease()
+        return client
+
+    async def close(self) -> None:
+        self.is_closed = True
+        started, self._started = self._started, None
+        if started is not None and started.runner.is_current:
+            await started.aclose()
+
+    def __del__(self) -> None:
+        if self._started is not None:
+            self._started.runner.start(self._started.aclose)

@@ -1,0 +1,131 @@
+"""Attributes and listings in the forms of the `os` module."""
+
+from __future__ import annotations
+
+import asyncio
+import errno
+import os
+import posixpath
+import stat
+from typing import TYPE_CHECKING, Final
+
+from fuseclient.cache.attr import NS, times_of
+from fuseclient.errors import FsError
+from fuseclient.operations import FATTR_ATIME, FATTR_ATIME_NOW, FATTR_MTIME, FATTR_MTIME_NOW, Changes
+from fuseclient.tasks import result_of
+from keelfs.api.parallel import for_each
+from keelfs.api.paths import DOTS, is_directory, is_gone
+
+if TYPE_CHECKING:
+    from fuseclient.cache.attr import Attr
+    from fuseclient.operations import DirItem
+    from keelfs.api.paths import Paths
+
+NO_CHANGES: Final = Changes(0, 0, 0, 0, 0, 0, 0, 0)
+_GETATTRS: Final = 64  # at a time
+
+
+def stat_of(attr: Attr) -> os.stat_result:
+    """`st_dev` is 0."""
+    f, (atime_ns, mtime_ns, ctime_ns) = attr.fields, times_of(attr)
+    rest = {
+        "st_atime": f.atime_s + f.atime_nsec * 1e-9,
+        "st_mtime": f.mtime_s + f.mtime_nsec * 1e-9,
+        "st_ctime": f.ctime_s + f.ctime_nsec * 1e-9,
+        "st_atime_ns": atime_ns,
+        "st_mtime_ns": mtime_ns,
+        "st_ctime_ns": ctime_ns,
+        "st_blksize": f.blksize,
+        "st_blocks": f.blocks,
+        "st_rdev": f.rdev,
+    }
+    return os.stat_result((f.mode, f.ino, 0, f.nlink, f.uid, f.gid, f.size, f.atime_s, f.mtime_s, f.ctime_s), rest)
+
+
+def new_times(times: tuple[float, float] | None, ns: tuple[int, int] | None) -> Changes:
+    """The arguments of os.utime as a change."""
+    if times is not None and ns is not None:
+        raise ValueError("give either times or ns, not both")
+    if times is not None:
+        ns = _nanoseconds(times[0]), _nanoseconds(times[1])
+    if ns is None:
+        return NO_CHANGES._replace(valid=FATTR_ATIME | FATTR_MTIME | FATTR_ATIME_NOW | FATTR_MTIME_NOW)
+    return NO_CHANGES._replace(valid=FATTR_ATIME | FATTR_MTIME, atime_ns=ns[0], mtime_ns=ns[1])
+
+
+def _nanoseconds(seconds: float) -> int:
+    whole, fraction = divmod(seconds, 1)
+    return int(whole) * NS + int(fraction * NS)
+
+
+class DirEntry:
+    """Like os.DirEntry, as of the listing. Its methods send no requests, and never follow a symbolic link."""
+
+    __slots__ = ("_item", "name", "path")
+
+    def __init__(self, directory: str, item: DirItem) -> None:
+        self.name = os.fsdecode(item.name)
+        self.path = posixpath.join(directory, self.name)
+        self._item = item
+
+    def inode(self) -> int:
+        return self._item.ino
+
+    def is_dir(self) -> bool:
+        return stat.S_ISDIR(self._item.type << 12)
+
+    def is_file(self) -> bool:
+        return stat.S_ISREG(self._item.type << 12)
+
+    def is_symlink(self) -> bool:
+        return stat.S_ISLNK(self._item.type << 12)
+
+    def stat(self) -> os.stat_result:
+        """Raises PermissionError if the directory may be read but not searched."""
+        if self._item.attr is None:
+            raise PermissionError(errno.EACCES, os.strerror(errno.EACCES), self.path)
+        return stat_of(self._item.attr)
+
+    def __fspath__(self) -> str:
+        return self.path
+
+    def __repr__(self) -> str:
+        return f"<DirEntry {self.name!r}>"
+
+
+async def listing(paths: Paths, directory: Attr) -> list[DirItem]:
+    """The entries of a directory, without `.` and `..`. Some may lack attributes."""
+    if not is_directory(directory):
+        raise FsError(errno.ENOTDIR)
+    await paths.require(directory, os.R_OK)
+    files, ino, items, cookie = paths.files, directory.ino, list["DirItem"](), 0
+    fh = (await result_of(files.opendir(ino, paths.caller))).fh
+    try:
+        while batch := await result_of(files.readdir(ino, fh, cookie, plus=True)):
+            items += (item for item in batch if item.name not in DOTS)
+            cookie = batch[-1].cookie
+            await asyncio.sleep(0)
+    finally:
+        files.releasedir(ino, fh)
+    return items
+
+
+async def listing_with_attributes(paths: Paths, directory: Attr) -> list[DirItem]:
+    """Either all entries have attributes, or the caller may see none."""
+    items = await listing(paths, directory)
+    try:
+        await paths.require(directory, os.X_OK)
+    except FsError as error:
+        if error.errno != errno.EACCES:
+            raise
+        return [item._replace(attr=None) for item in items]
+
+    async def complete(at: int) -> None:
+        try:
+            items[at] = items[at]._replace(attr=await result_of(paths.files.getattr(items[at].ino, None)))
+        except FsError as error:
+            if not is_gone(error):
+                raise
+
+    await for_each([at for at, item in enumerate(items) if item.attr is None], complete, _GETATTRS)
+    return [item for item in items if item.attr is not None]

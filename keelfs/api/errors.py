@@ -1,0 +1,50 @@
+"""The border at which the client's exceptions become those of the standard library."""
+
+from __future__ import annotations
+
+import errno
+import os
+from typing import TYPE_CHECKING, Final
+
+from fuseclient.errors import ClientError, FsError
+from keelfs.exit_codes import ExitCode
+
+if TYPE_CHECKING:
+    from types import TracebackType
+
+AnyPath = str | bytes | os.PathLike[str] | os.PathLike[bytes]
+
+_ERRNO: Final[dict[int, int]] = {
+    ExitCode.NO_VOLUME: errno.ENOENT,
+    ExitCode.UNAVAILABLE: errno.ECONNREFUSED,
+    ExitCode.DENIED: errno.EACCES,
+}
+
+
+class OsErrors:
+    """A context that raises OSError with these file names, or ValueError for a wrong argument."""
+
+    __slots__ = ("_path", "_path2")
+
+    def __init__(self, path: AnyPath, path2: AnyPath | None = None) -> None:
+        self._path, self._path2 = path, path2
+
+    def __enter__(self) -> None:
+        pass
+
+    def __exit__(self, kind: object, error: BaseException | None, trace: TracebackType | None) -> None:
+        if isinstance(error, FsError | ClientError):
+            raise translated(error, self._path, self._path2) from None
+
+
+def translated(error: FsError | ClientError, path: AnyPath, path2: AnyPath | None = None) -> OSError | ValueError:
+    """The reason that a server or the client has given becomes a note, or the text if the errno says little."""
+    names = os.fspath(path), None, None if path2 is None else os.fspath(path2)
+    if isinstance(error, FsError):
+        made = OSError(error.errno, os.strerror(error.errno), *names)
+        if error.detail:
+            made.add_note(error.detail)
+        return made
+    if error.exit_code == ExitCode.USAGE and not error.errno:
+        return ValueError(str(error))
+    return OSError(error.errno or _ERRNO.get(error.exit_code, errno.EIO), str(error), *names)

@@ -1,0 +1,136 @@
+"""File objects as the built-in `open` returns them: the standard buffers and text layer over a raw file of the volume."""
+
+from __future__ import annotations
+
+import io
+import os
+from functools import partial
+from typing import IO, TYPE_CHECKING, Any, Final
+
+from keelfs.api.async_file import AsyncFile, frozen
+from keelfs.api.runner import blocking, may_wait, runner
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable
+
+    from typing_extensions import Buffer
+
+    from keelfs.api.async_file import Range
+
+#: Each refill is a call to another thread, so the buffer is larger than Python's. A small random read fills all of it.
+_BUFFER_BYTES: Final = 128 << 10
+
+
+class RawFile(io.RawIOBase):
+    """Like io.FileIO, without a descriptor. Any number of threads may use the methods that name an offset. Reads are short only
+    at the end of the file, and writes never."""
+
+    def __init__(self, inner: AsyncFile, mode: str) -> None:
+        self._inner = inner
+        self.name, self.ino, self.mode = inner.name, inner.ino, mode
+
+    pread = blocking(AsyncFile.pread)
+    stat = blocking(AsyncFile.stat)
+    utime = blocking(AsyncFile.utime)
+    setxattr = blocking(AsyncFile.setxattr)
+    fsync = blocking(AsyncFile.fsync)
+    publish = blocking(AsyncFile.publish)
+    _put = blocking(AsyncFile.put)
+    _fill = blocking(AsyncFile.fill)
+
+    def preadinto(self, buffer: Buffer, offset: int) -> int:
+        """Like `pread`, into a writable buffer. Returns the number of bytes."""
+        with memoryview(buffer) as given, given.cast("B") as view:
+            return self._fill(view, offset)
+
+    def read_ranges(self, ranges: Iterable[Range]) -> list[bytes]:
+        """The bytes that each slice [start:stop] selects, read in parallel."""
+        return runner().call(partial(self._inner.read_ranges, list(ranges)))
+
+    def pwrite(self, data: Buffer, offset: int) -> int:
+        """As os.pwrite."""
+        content = frozen(data)
+        self._put(content, offset)
+        return len(content)
+
+    # The position moves in the caller's thread. So a buffer that repeats an interrupted call repeats it at the same place.
+
+    def read(self, size: int | None = -1, /) -> bytes:
+        data = self.pread(-1 if size is None else size, self.tell())
+        self._inner.position += len(data)
+        return data
+
+    def readall(self) -> bytes:
+        return self.read()
+
+    def readinto(self, buffer: Buffer, /) -> int:
+        count = self.preadinto(buffer, self.tell())
+        self._inner.position += count
+        return count
+
+    def write(self, data: Buffer, /) -> int:
+        content, inner = frozen(data), self._inner
+        if may_wait():
+            inner.position = self._put(content, self.tell())
+        else:
+            runner().start(partial(inner.put, content, self.tell()))
+            inner.position += len(content)
+        return len(content)
+
+    def seek(self, offset: int, whence: int = os.SEEK_SET, /) -> int:
+        self.tell()
+        return self._inner.move(offset, whence, self.stat().st_size if whence == os.SEEK_END else 0)
+
+    def tell(self) -> int:
+        if self.closed:
+            raise ValueError("I/O operation on closed file")
+        return self._inner.position
+
+    def truncate(self, size: int | None = None, /) -> int:
+        return runner().call(partial(self._inner.truncate, size))
+
+    def readable(self) -> bool:
+        return self._inner.readable()
+
+    def writable(self) -> bool:
+        return self._inner.writable()
+
+    def seekable(self) -> bool:
+        return True
+
+    def close(self) -> None:
+        """Store the written data: afterwards it is durable, and others see it. The file is closed even if that fails."""
+        if self.closed:
+            return
+        super().close()
+        inner = self._inner
+        if inner.writable() and inner.is_attached and may_wait():
+            runner().call(inner.close)
+        else:
+            inner.close_later()
+
+    def __repr__(self) -> str:
+        return f"<keelfs.RawFile name={self.name!r} mode={self.mode!r}>"
+
+
+def check_layers(mode: str, buffering: int, encoding: str | None, errors: str | None, newline: str | None) -> None:
+    """Raise for wrong arguments before the file is created or emptied."""
+    if "b" in mode and (encoding, errors, newline) != (None, None, None):
+        raise ValueError("binary mode takes no encoding, errors or newline")
+    if "b" not in mode:
+        if not buffering:
+            raise ValueError("can't have unbuffered text I/O")
+        io.TextIOWrapper(io.BytesIO(), encoding, errors, newline)
+
+
+def layered(raw: RawFile, mode: str, buffering: int, encoding: str | None, errors: str | None, newline: str | None) -> IO[Any]:
+    """What the built-in `open` would put over a raw file."""
+    if not buffering:
+        return raw  # type: ignore[return-value]  # as io.FileIO, it lacks only what text files have
+    kind = io.BufferedRandom if "+" in mode else io.BufferedWriter if raw.writable() else io.BufferedReader
+    buffered = kind(raw, buffering if buffering > 1 else _BUFFER_BYTES)
+    if "b" in mode:
+        return buffered
+    text = io.TextIOWrapper(buffered, encoding, errors, newline, line_buffering=buffering == 1)
+    text.mode = mode  # type: ignore[misc]  # as the built-in does
+    return text

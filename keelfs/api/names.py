@@ -1,0 +1,208 @@
+"""Operations on names that take more than one request, or have rules of their own in the kernel. All raise FsError."""
+
+from __future__ import annotations
+
+import contextlib
+import errno
+import os
+import posixpath
+import secrets
+import stat
+from functools import partial
+from typing import TYPE_CHECKING, Final
+
+from fuseclient.cache.attr import mode_of
+from fuseclient.eager import shielded
+from fuseclient.errors import FsError
+from fuseclient.operations import OPEN_KILL_PRIV
+from fuseclient.permission import wanted_by
+from fuseclient.tasks import result_of
+from keelfs.api.entries import listing
+from keelfs.api.errors import OsErrors
+from keelfs.api.parallel import for_each
+from keelfs.api.paths import DOTS, is_directory, is_gone, umask
+
+if TYPE_CHECKING:
+    from collections.abc import Coroutine
+
+    from fuseclient.cache.attr import Attr
+    from fuseclient.operations import DirItem
+    from keelfs.api.errors import AnyPath
+    from keelfs.api.paths import Paths, Place
+
+_RENAME_NOREPLACE: Final = 1
+_OPEN_TRIES: Final = 4
+_REMOVALS: Final = 256  # at a time
+
+
+async def open_file(paths: Paths, path: AnyPath, flags: int, mode: int) -> tuple[int, int]:
+    """open(2). Returns the inode and the handle. O_DIRECT tells the file system that there is no page cache."""
+    flags |= os.O_DIRECT | (OPEN_KILL_PRIV if paths.caller.uid else 0)
+    creates, tries = bool(flags & os.O_CREAT), 0
+    while True:
+        place = await paths.place(path, follow=not flags & os.O_EXCL, creates=creates)
+        if not creates:
+            place.existing()
+        try:
+            if place.attr is not None:
+                return place.attr.ino, await _open_existing(paths, place, flags)
+            paths.require_writable()
+            attr, opened = await paths.files.create(place.parent.ino, place.name, mode & 0o7777, umask(), flags, paths.caller)
+            return attr.ino, opened.fh
+        except FsError as error:
+            tries += 1
+            if tries == _OPEN_TRIES or not (is_gone(error) or error.errno == errno.ELOOP):
+                raise
+            paths = paths.again()  # another client has changed the name
+
+
+async def _open_existing(paths: Paths, place: Place, flags: int) -> int:
+    attr, wanted = place.existing(), wanted_by(flags)
+    if flags & os.O_EXCL:
+        raise FsError(errno.EEXIST)
+    if is_directory(attr):
+        if wanted == os.R_OK:
+            await paths.require(attr, wanted)
+        raise FsError(errno.EISDIR)
+    if not stat.S_ISREG(mode_of(attr)):
+        raise FsError(errno.ENXIO, "pipes, sockets and devices need a mount")
+    if flags & os.O_CREAT:
+        paths.require_trusted(place.parent, attr, "regular")
+    if wanted & os.W_OK:
+        paths.require_writable()
+    await paths.require(attr, wanted)
+    paths.files.known.pages.drop(attr.ino)  # or the file system assumes that no read follows
+    return (await paths.files.open(attr.ino, flags, paths.caller._replace(enforce=False))).fh
+
+
+async def open_unnamed(paths: Paths, directory: AnyPath, flags: int, mode: int) -> tuple[int, int]:
+    """The same with O_TMPFILE."""
+    parent = await paths.find(directory)
+    paths.require_writable()
+    attr, opened = await paths.files.tmpfile(parent.ino, mode & 0o7777, umask(), flags | os.O_DIRECT, paths.caller)
+    return attr.ino, opened.fh
+
+
+async def mkdir(paths: Paths, path: AnyPath, mode: int) -> None:
+    place = await paths.free(path, directory=True)
+    await shielded(paths.files.mkdir(place.parent.ino, place.name, mode & 0o7777, umask(), paths.caller))
+
+
+async def makedirs(paths: Paths, path: bytes, mode: int, *, exist_ok: bool) -> None:
+    """As os.makedirs: only the last directory gets `mode`."""
+    missing = [path]
+    while (above := posixpath.dirname(missing[-1].rstrip(b"/"))).strip(b"/") and await found(paths, above) is None:
+        missing.append(above)
+    for above in reversed(missing[1:]):
+        try:
+            await mkdir(paths, above, 0o777)
+        except FsError as error:
+            if error.errno != errno.EEXIST:
+                raise
+    try:
+        await mkdir(paths, path, mode)
+    except FsError as error:
+        attr = await found(paths, path) if exist_ok and error.errno == errno.EEXIST else None
+        if attr is None or not is_directory(attr):
+            raise
+
+
+async def found(paths: Paths, path: AnyPath) -> Attr | None:
+    """None if a path leads to nothing. Unlike os.path.exists, it raises errors that leave the answer open, such as EACCES."""
+    try:
+        return await paths.find(path)
+    except FsError as error:
+        if error.errno not in (errno.ENOENT, errno.ENOTDIR, errno.ELOOP, errno.EXDEV, errno.ENAMETOOLONG):
+            raise
+        return None
+
+
+async def unlink(paths: Paths, path: AnyPath) -> None:
+    place = await paths.place(path)
+    paths.require_writable()
+    if is_directory(place.existing()) and place.needs_directory:
+        raise FsError(errno.EISDIR)
+    await shielded(paths.files.unlink(place.parent.ino, place.name, paths.caller))
+
+
+async def rename(paths: Paths, path: AnyPath, path2: AnyPath, *, replace: bool) -> None:
+    source, target = await paths.place(path), await paths.place(path2)
+    if source.name in DOTS or target.name in DOTS:
+        raise FsError(errno.EBUSY if replace or source.name in DOTS else errno.EEXIST)
+    paths.require_writable()
+    if source.attr is None:
+        raise FsError(errno.ENOENT)
+    if target.attr is not None and not replace:
+        raise FsError(errno.EEXIST)
+    if (source.needs_directory or target.needs_directory) and not is_directory(source.attr):
+        raise FsError(errno.ENOTDIR)
+    flags = 0 if replace else _RENAME_NOREPLACE
+    await shielded(paths.files.rename(source.parent.ino, source.name, target.parent.ino, target.name, flags, paths.caller))
+
+
+async def publish(paths: Paths, ino: int, path: AnyPath, *, replace: bool) -> None:
+    """Give a file a name. To replace one, it takes a hidden name first, as there is no request that does both."""
+    place, files, caller = await paths.place(path), paths.files, paths.caller
+    if place.needs_directory or (place.attr is not None and is_directory(place.attr)):
+        raise FsError(errno.EISDIR if replace else errno.EEXIST)
+    parent = place.parent.ino
+    if place.attr is None or not replace:
+        try:
+            await files.link(ino, parent, place.name, caller)
+            return
+        except FsError as error:
+            if error.errno != errno.EEXIST or not replace:
+                raise
+    if not (terms := paths.client.meta.terms).read_write:
+        raise terms.wrong_mode()
+    hidden = b".keelfs-" + secrets.token_hex(8).encode()
+    await files.link(ino, parent, hidden, caller)
+    try:
+        await files.rename(parent, hidden, parent, place.name, 0, caller)
+    except FsError:
+        with contextlib.suppress(FsError):
+            await files.unlink(parent, hidden, caller)
+        raise
+
+
+async def remove_tree(paths: Paths, path: AnyPath) -> None:
+    """By inode, so that a symbolic link that appears meanwhile cannot redirect it. Raises OSError for a path below."""
+    top, files = await paths.place(path), paths.files
+    if top.name in DOTS:
+        raise FsError(errno.EINVAL, "the root, `.` and `..` cannot be removed")
+    paths.require_writable()
+    if not is_directory(top.existing()):
+        raise FsError(errno.ENOTDIR)
+    pending = [(top.parent.ino, top.name, os.fsdecode(path), False)]  # the last field: its entries have been dealt with
+    while pending:
+        parent, name, shown, is_empty = pending.pop()
+        if is_empty:
+            await _unless_gone(shown, files.rmdir(parent, name, paths.caller))
+        else:
+            pending.append((parent, name, shown, True))
+            with contextlib.suppress(FileNotFoundError), OsErrors(shown):
+                await _empty(paths, parent, name, shown, pending)
+
+
+async def _empty(paths: Paths, parent: int, name: bytes, shown: str, pending: list[tuple[int, bytes, str, bool]]) -> None:
+    """Remove the files of a directory, and add its directories to `pending`."""
+    if (directory := await result_of(paths.files.lookup(parent, name, paths.caller))) is None:
+        return
+    others = []
+    for item in await listing(paths, directory):
+        if stat.S_ISDIR(item.type << 12):
+            pending.append((directory.ino, item.name, posixpath.join(shown, os.fsdecode(item.name)), False))
+        else:
+            others.append(item)
+    if pending[-1][0] == directory.ino:
+        await paths.require(directory, os.X_OK)
+    await for_each(others, partial(_unlink_item, paths, directory.ino, shown), _REMOVALS)
+
+
+async def _unlink_item(paths: Paths, parent: int, shown: str, item: DirItem) -> None:
+    await _unless_gone(posixpath.join(shown, os.fsdecode(item.name)), paths.files.unlink(parent, item.name, paths.caller))
+
+
+async def _unless_gone(shown: str, removal: Coroutine[None, None, None]) -> None:
+    with contextlib.suppress(FileNotFoundError), OsErrors(shown):
+        await shielded(removal)

@@ -1,0 +1,122 @@
+"""The options of a volume. What they leave out comes from the settings, as for `keelfs mount`."""
+
+from __future__ import annotations
+
+import os
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Final, Literal, TypedDict
+
+from fuseclient.assembly import CONSISTENCY, ClientConfig
+from fuseclient.group.settings import GroupSettings
+from fuseclient.keys.key_source import KeySource, forbid_core_dumps
+from fuseclient.session.token_source import TokenSource
+from fuseclient.squash import WHO, Squash
+from fuseclient.tls import Access, TlsFiles
+from fuseclient.volume_url import VolumeUrl
+from keelfs.api.errors import OsErrors
+from keelfs.quantity import parse_duration, parse_size
+from keelfs.settings import Settings, settings
+
+_GROUP_TIMEOUT_S: Final = 2.0
+_TLS: Final = frozenset(("tls_ca", "tls_cert", "tls_key"))
+
+
+class Options(TypedDict, total=False):
+    """Each has the meaning of the option of `keelfs mount` with that name. Sizes are bytes or text such as "10GiB"; durations
+    are seconds or text such as "5m"."""
+
+    read_only: bool
+    cache_dir: str | os.PathLike[str]
+    cache_size: int | str
+    cache_group: str  # read through this group, with weight 0
+    buffer_size: int | str
+    open_cache: float | str
+    consistency: Literal["local", "session", "strong"]
+    prefetch: bool
+    leases: bool  # take exclusive leases: changes return before they are durable
+    tls_ca: str | os.PathLike[str]
+    tls_cert: str | os.PathLike[str]
+    tls_key: str | os.PathLike[str]
+    insecure: bool
+    token_file: str | os.PathLike[str]
+    key_file: str | os.PathLike[str]
+    key_command: str
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Config(ClientConfig):
+    read_only: bool = False
+    leases: bool = False
+    admin: str = ""  # addresses of the admin port, if they are not the usual ones
+
+
+def config_of(url: str, options: Options) -> Config:
+    """Reads the settings and credentials. Raises TypeError for an unknown option, and ValueError for a wrong value."""
+    if unknown := options.keys() - Options.__annotations__.keys():
+        raise TypeError(f"there is no option {min(unknown)!r}; the options are {', '.join(Options.__annotations__)}")
+    with OsErrors(url):
+        parsed, site = VolumeUrl.parse(url), _settings(options)
+        if site.consistency not in CONSISTENCY:
+            raise ValueError(f"consistency {site.consistency!r} is not one of {', '.join(CONSISTENCY)}")
+        if site.squash not in WHO:
+            raise ValueError(f"the setting squash {site.squash!r} is not one of {', '.join(WHO)}")
+        cache_dir = site.cache_directory().absolute()
+        cache_bytes = parse_size(site.cache_size, ValueError) if site.cache_dir or _is_writable(cache_dir) else 0
+        return Config(
+            url=parsed,
+            cache_dir=cache_dir,
+            cache_bytes=cache_bytes,
+            group=_group(options.get("cache_group", ""), cache_bytes),
+            buffer_bytes=parse_size(site.buffer_size, ValueError),
+            prefetch=options.get("prefetch", True),
+            open_cache_s=parse_duration(site.open_cache, ValueError),
+            consistency=site.consistency,
+            squash=Squash(site.squash),
+            access=_access(parsed, site, options),
+            keys=_keys(site, options),
+            read_only=options.get("read_only", False),
+            leases=options.get("leases", False),
+            admin=site.admin,
+        )
+
+
+def _settings(options: Options) -> Settings:
+    """Read anew for each volume: a notebook changes its environment."""
+    given = {name: value for name, value in options.items() if name in Settings.model_fields}
+    texts = {name: value if isinstance(value, bool) else _text(value) for name, value in given.items()}
+    return settings.__wrapped__().model_copy(update=texts)
+
+
+def _text(value: object) -> str:
+    return os.fspath(value) if isinstance(value, os.PathLike) else str(value)
+
+
+def _is_writable(directory: Path) -> bool:
+    """A container's user often has no home. Then there is no cache, unless the user has named a directory."""
+    nearest = next(one for one in (directory, *directory.parents) if os.path.exists(one))
+    return os.access(nearest, os.W_OK | os.X_OK, effective_ids=True)
+
+
+def _group(name: str, cache_bytes: int) -> GroupSettings | None:
+    """Processes come and go too often to own blocks."""
+    return GroupSettings.given(name, 0, "", _GROUP_TIMEOUT_S, cache_bytes) if name else None
+
+
+def _access(url: VolumeUrl, site: Settings, options: Options) -> Access:
+    is_given = options.keys() & _TLS
+    files = TlsFiles.given(site.tls_ca, site.tls_cert, site.tls_key) if is_given else site.tls_files(url.addresses)
+    token = TokenSource.of_file(Path(site.token_file)) if "token_file" in options else site.token()
+    if files is not None and token is not None:
+        files = TlsFiles(files.ca)
+    return Access(None if files is None else files.context(), site.insecure, token)
+
+
+def _keys(site: Settings, options: Options) -> KeySource | None:
+    file, command = options.get("key_file", ""), options.get("key_command", "")
+    if not options.keys() & {"key_file", "key_command"}:
+        return site.key_source()
+    if bool(file) == bool(command):
+        raise ValueError("give either key_file or key_command, and not an empty one")
+    forbid_core_dumps()
+    return KeySource(os.path.abspath(file) if file else "", command)

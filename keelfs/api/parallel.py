@@ -1,0 +1,33 @@
+"""Runs many jobs, a bounded number at a time."""
+
+from __future__ import annotations
+
+import asyncio
+from typing import TYPE_CHECKING, TypeVar
+
+from fuseclient.tasks import cancel_all
+
+if TYPE_CHECKING:
+    from collections.abc import Awaitable, Callable, Collection
+
+T = TypeVar("T")
+
+
+async def for_each(items: Collection[T], job: Callable[[T], Awaitable[object]], width: int) -> None:
+    """Run the job for all items, `width` at a time. The first error cancels the others."""
+    rest = iter(items)
+    if len(items) == 1:
+        await job(next(rest))
+        return
+
+    async def work() -> None:
+        for item in rest:
+            await job(item)
+            await asyncio.sleep(0)  # a job that finds everything in the caches does not let the session run
+
+    workers = [asyncio.create_task(work()) for _ in range(min(width, len(items)))]
+    try:
+        await asyncio.gather(*workers)
+    except BaseException:
+        await cancel_all(workers)
+        raise

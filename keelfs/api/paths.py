@@ -1,0 +1,208 @@
+"""What the kernel does for a mount: resolves paths, and checks the permissions that cached answers would bypass.
+
+Paths follow path_resolution(7), with the volume's URL as the root. A `..` or a symbolic link that leaves the root is EXDEV, as
+with RESOLVE_BENEATH in openat2(2): through a mount it would lead to a file of another file system. The server checks changes.
+"""
+
+from __future__ import annotations
+
+import errno
+import os
+import stat
+from functools import cache
+from typing import TYPE_CHECKING, Final, NamedTuple, TypeVar
+
+from fuseclient.cache.attr import Attr, lacks_xattrs, mode_of
+from fuseclient.errors import FsError
+from fuseclient.files.namespace import cred_of
+from fuseclient.tasks import result_of
+from protos import meta_pb2 as pb
+
+if TYPE_CHECKING:
+    from collections.abc import Awaitable, Callable
+
+    from fuseclient.operations import Caller
+    from keelfs.api.client import Client
+    from keelfs.api.errors import AnyPath
+
+T = TypeVar("T")
+
+PATH_MAX: Final = 4095
+DOTS: Final = (b".", b"..")
+_LINKS_MAX: Final = 40
+#: The process number of lookups that follow a race (fuseclient/files/second_look.py).
+_SECOND_LOOK: Final = -1
+_LEAVES: Final = "the path leads out of the directory that the volume's URL names"
+
+
+class Place(NamedTuple):
+    """The last name of a path. The root is `.` in itself."""
+
+    parent: Attr
+    name: bytes
+    attr: Attr | None  # None: it does not exist
+    needs_directory: bool  # the path ends with a slash
+    way: list[bytes]  # the names from the root to `parent`
+
+    def existing(self) -> Attr:
+        if self.attr is None:
+            raise FsError(errno.ENOENT)
+        if self.needs_directory and not is_directory(self.attr):
+            raise FsError(errno.ENOTDIR)
+        return self.attr
+
+
+def is_directory(attr: Attr) -> bool:
+    return stat.S_ISDIR(mode_of(attr))
+
+
+def encoded(path: AnyPath) -> bytes:
+    """A path or a link's target, checked as a system call would."""
+    raw = os.fsencode(path)
+    if 0 in raw:
+        raise ValueError("embedded null byte")
+    if not 0 < len(raw) <= PATH_MAX:
+        raise FsError(errno.ENAMETOOLONG if raw else errno.ENOENT)
+    return raw
+
+
+class Paths:
+    """For one call. Methods raise FsError."""
+
+    __slots__ = ("caller", "client", "files")
+
+    def __init__(self, client: Client, caller: Caller | None = None) -> None:
+        self.client = client
+        self.files = client.files
+        self.caller = caller or client.caller()
+
+    async def place(self, path: AnyPath, *, follow: bool = False, creates: bool = False) -> Place:
+        """`follow`: also a symbolic link in the last name. `creates`: for an open that may create a file."""
+        files, raw = self.files, encoded(path)
+        above, way = [await result_of(files.getattr(files.root, None))], list[bytes]()
+        names, slash, links = _reversed_names(raw), raw.endswith(b"/"), 0
+        while True:
+            name, parent = names.pop(), above[-1]
+            await self.require(parent, os.X_OK)
+            if name == b"..":
+                if not way:
+                    raise FsError(errno.EXDEV, _LEAVES)
+                del above[-1], way[-1]
+            if creates and slash and not names and name not in DOTS:
+                raise FsError(errno.EISDIR)
+            attr = above[-1] if name in DOTS else await result_of(files.lookup(parent.ino, name, self.caller))
+            if attr is not None and stat.S_ISLNK(mode_of(attr)) and (names or follow):
+                links += 1
+                if links > _LINKS_MAX:
+                    raise FsError(errno.ELOOP)
+                if not names:
+                    self.require_trusted(parent, attr, "symlinks")
+                target = await result_of(files.readlink(attr.ino))
+                if target.startswith(b"/"):
+                    raise FsError(errno.EXDEV, _LEAVES)
+                slash = slash or (not names and target.endswith(b"/"))
+                names += _reversed_names(target)
+            elif not names:
+                return Place(parent, name, attr, slash, way)
+            elif name not in DOTS:
+                above.append(Place(parent, name, attr, True, way).existing())
+                way.append(name)
+
+    async def find(self, path: AnyPath, *, follow: bool = True) -> Attr:
+        """The attributes of what exists at a path."""
+        return (await self.place(path, follow=follow or os.fsencode(path).endswith(b"/"))).existing()
+
+    async def at(self, path: AnyPath, act: Callable[[Attr], Awaitable[T]], *, follow: bool = True) -> T:
+        """Act on what exists at a path. If another client replaces it meanwhile, act on its successor."""
+        attr = await self.find(path, follow=follow)
+        try:
+            return await act(attr)
+        except FsError as error:
+            if not is_gone(error):
+                raise
+        return await act(await self.again().find(path, follow=follow))
+
+    def again(self) -> Paths:
+        """For a second try: its lookups ask the server, which keeps what they find for some seconds."""
+        self.files.looks_again(_SECOND_LOOK)
+        return Paths(self.client, self.caller._replace(pid=_SECOND_LOOK))
+
+    async def free(self, path: AnyPath, *, directory: bool = False) -> Place:
+        """The place for a new name."""
+        place = await self.place(path)
+        if place.attr is not None:
+            raise FsError(errno.EEXIST)
+        if place.needs_directory and not directory:
+            raise FsError(errno.ENOENT)
+        self.require_writable()
+        return place
+
+    def require_writable(self) -> None:
+        if self.client.is_read_only:
+            raise FsError(errno.EROFS)
+
+    async def require(self, attr: Attr, mask: int) -> None:
+        """EACCES unless mode and ACL give the caller all of `mask`."""
+        caller, fields = self.caller, attr.fields
+        if caller.uid == 0:
+            return
+        if caller.uid == fields.uid:
+            granted = fields.mode >> 6
+        elif self.files.acl and not lacks_xattrs(attr):
+            if not self.client.permitted.get(key := (attr.raw, caller, mask)):
+                await self.client.meta.read(pb.Request(access=pb.Access(ino=attr.ino, mask=mask, cred=cred_of(caller))))
+                self.client.permitted.put(key, True)
+            return
+        else:
+            granted = fields.mode >> 3 if fields.gid == caller.gid or fields.gid in caller.groups else fields.mode
+        if granted & mask != mask:
+            raise FsError(errno.EACCES)
+
+    def require_trusted(self, parent: Attr, attr: Attr, kind: str) -> None:
+        """protected_symlinks and protected_regular of proc_sys_fs(5): in a directory like /tmp, distrust others' names."""
+        mode = mode_of(parent)
+        if mode & stat.S_ISVTX and attr.fields.uid not in (self.caller.uid, parent.fields.uid):
+            level = _protection(kind)
+            if (level and mode & stat.S_IWOTH) or (level >= 2 and mode & stat.S_IWGRP):
+                raise FsError(errno.EACCES)
+
+    async def require_linkable(self, attr: Attr) -> None:
+        """protected_hardlinks of proc_sys_fs(5)."""
+        mode, set_gid = mode_of(attr), stat.S_ISGID | stat.S_IXGRP
+        if self.caller.uid in (0, attr.fields.uid) or not _protection("hardlinks"):
+            return
+        if not stat.S_ISREG(mode) or mode & stat.S_ISUID or mode & set_gid == set_gid:
+            raise FsError(errno.EPERM)
+        try:
+            await self.require(attr, os.R_OK | os.W_OK)
+        except FsError as error:
+            raise FsError(errno.EPERM) if error.errno == errno.EACCES else error from None
+
+
+def is_gone(error: FsError) -> bool:
+    """For the error of a request about an inode."""
+    return error.errno in (errno.ENOENT, errno.ESTALE)
+
+
+def _reversed_names(path: bytes) -> list[bytes]:
+    return [name for name in reversed(path.split(b"/")) if name] or [b"."]
+
+
+@cache
+def _protection(kind: str) -> int:
+    try:
+        with open(f"/proc/sys/fs/protected_{kind}", "rb") as file:
+            return int(file.read())
+    except (OSError, ValueError):
+        return 1
+
+
+def umask() -> int:
+    """os.umask can only read it by changing it, which would affect other threads."""
+    try:
+        with open("/proc/self/status", "rb", buffering=0) as file:
+            return int(file.read(4096).partition(b"\nUmask:")[2].split()[0], 8)
+    except (OSError, IndexError):
+        current = os.umask(0o077)
+        os.umask(current)
+        return current

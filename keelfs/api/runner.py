@@ -1,0 +1,332 @@
+"""The thread on which all volumes of a process run, and what happens to it at a fork and at exit.
+
+A client must answer the servers while the program is busy, so it never runs on the program's own event loop.
+
+- Fork: the thread pauses between two callbacks, so that the child inherits no lock from it. The child closes its copies of the
+  loop's sockets, never frees or uses the parent's objects, and starts a thread of its own when it needs one.
+- Exit: open files are flushed and the sessions end. A blocking call of a daemon thread then ends that thread silently.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import atexit
+import contextlib
+import ctypes
+import errno
+import functools
+import os
+import selectors
+import sys
+import threading
+import weakref
+from concurrent.futures import Future
+from typing import TYPE_CHECKING, Any, Concatenate, Final, Generic, ParamSpec, Protocol, TypeVar, cast
+
+from fuseclient import eager
+from fuseclient.log import get_logger, log_as_library
+
+if TYPE_CHECKING:
+    from collections.abc import Awaitable, Callable, Coroutine
+    from typing import IO
+
+T = TypeVar("T")
+P = ParamSpec("P")
+
+_PAUSE_S: Final = 10.0  # the longest that a fork and the loop wait for each other
+_EXIT_S: Final = 60.0  # the longest that an exit waits to store the data of files that were left open
+
+_log = get_logger(__name__)
+_thread_state: Final = threading.local()
+
+
+class Owned(Protocol):
+    """Something that must be closed at exit, and that a forked child must not free."""
+
+    async def aclose(self) -> None: ...
+
+
+class _Loop(asyncio.SelectorEventLoop):
+    def run_in_executor(self, executor: Any, func: Callable[..., T], *args: Any) -> asyncio.Future[T]:  # type: ignore[override]
+        try:
+            return super().run_in_executor(executor, _as_own_thread, func, *args)
+        except RuntimeError as error:
+            # Python stops all thread pools before it waits for other threads and runs exit handlers.
+            if "cannot schedule" not in str(error):
+                raise
+            return in_daemon_thread(functools.partial(func, *args))
+
+
+def _as_own_thread(function: Callable[..., T], *arguments: Any) -> T:
+    _thread_state.is_own = True
+    return function(*arguments)
+
+
+def may_wait() -> bool:
+    """False in a thread that the client needs. The garbage collector can close a file in any thread."""
+    return not getattr(_thread_state, "is_own", False) and threading.current_thread().name != "block-cache"
+
+
+def in_daemon_thread(function: Callable[[], T]) -> asyncio.Future[T]:
+    """Like asyncio.to_thread, but the interpreter does not wait for the thread at exit."""
+    outcome: Future[T] = Future()
+    outcome.set_running_or_notify_cancel()
+
+    def run() -> None:
+        try:
+            outcome.set_result(_as_own_thread(function))
+        except Exception as error:
+            outcome.set_exception(error)
+
+    threading.Thread(target=run, name="keelfs-call", daemon=True).start()
+    return asyncio.wrap_future(outcome)
+
+
+class _Call(Generic[T]):
+    """One call from another thread. `done` wakes the caller."""
+
+    __slots__ = ("_done", "_error", "_result", "_task", "_work")
+
+    def __init__(self, work: Callable[[], Awaitable[T]], done: Callable[[], object]) -> None:
+        self._work, self._done = work, done
+        self._error: Exception | None = None
+        self._task: asyncio.Task[None] | None = None
+
+    def start(self, runner: Runner) -> None:
+        if (started := eager.start(self._run())) is not None:
+            self._task = runner.keep(started)
+
+    async def _run(self) -> None:
+        try:
+            self._result = await self._work()
+        except asyncio.CancelledError:  # nobody reads this if the caller has cancelled
+            self._error = OSError(errno.ECANCELED, "The volume was closed during the call")
+        except Exception as error:
+            self._error = error
+        self._task = None
+        del self._work
+        self._done()
+
+    def cancel(self) -> None:
+        if self._task is not None:
+            self._task.cancel()
+
+    def outcome(self) -> T:
+        try:
+            if self._error is not None:
+                raise self._error
+            return self._result
+        finally:
+            self._error = None  # its traceback refers to this object
+
+
+class Runner:
+    """See the module docstring. `runner()` returns the one of this process."""
+
+    def __init__(self) -> None:
+        log_as_library()
+        self.owned: set[Owned] = set()
+        self._connecting: set[asyncio.Future[Any]] = set()
+        self.writers: weakref.WeakKeyDictionary[IO[Any], object] = weakref.WeakKeyDictionary()  # buffered file -> its volume
+        self._tasks: set[asyncio.Task[Any]] = set()
+        self._is_exiting = False
+        self._paused: dict[int, threading.Event] = {}  # by the thread that forks
+        self._selector = selectors.DefaultSelector()
+        self._loop = _Loop(self._selector)
+        self._loop.set_exception_handler(_log_failure)
+        self._thread = threading.Thread(target=_as_own_thread, args=(self._loop.run_forever,), name="keelfs", daemon=True)
+        self._thread.start()
+
+    @property
+    def is_current(self) -> bool:
+        """False in a forked child, and when the interpreter has stopped its daemon threads."""
+        return self is _runner and not sys.is_finalizing()
+
+    def call(self, work: Callable[[], Awaitable[T]], timeout_s: float = -1) -> T:
+        """Run `work` on the loop and wait for it. Ctrl-C cancels it."""
+        self._end_daemon()
+        if threading.get_ident() == self._thread.ident or sys.is_finalizing():
+            raise OSError(errno.EDEADLK, "A volume cannot be used in its own thread, or while Python shuts down")
+        done = threading.Lock()
+        done.acquire()
+        call = _Call(work, done.release)
+        try:
+            self._loop.call_soon_threadsafe(call.start, self)
+            if not done.acquire(timeout=timeout_s):
+                raise TimeoutError
+        except BaseException:
+            self._loop.call_soon_threadsafe(call.cancel)
+            raise
+        self._end_daemon()
+        return call.outcome()
+
+    async def run(self, work: Callable[[], Awaitable[T]]) -> T:
+        """The same from any event loop."""
+        loop = asyncio.get_running_loop()
+        if loop is self._loop:
+            return await work()
+        done = loop.create_future()
+        call = _Call(work, functools.partial(_wake, done))
+        self._loop.call_soon_threadsafe(call.start, self)
+        try:
+            await done
+        except asyncio.CancelledError:
+            self._loop.call_soon_threadsafe(call.cancel)
+            raise
+        return call.outcome()
+
+    def start(self, work: Callable[[], Awaitable[object]]) -> None:
+        """Run `work` on the loop, after all earlier calls, and only log its error. Safe in a finalizer."""
+        if self.is_current:
+            self._loop.call_soon_threadsafe(_Call(functools.partial(_logged, work), lambda: None).start, self)
+
+    def keep(self, task: asyncio.Task[T]) -> asyncio.Task[T]:
+        self._tasks.add(task)
+        task.add_done_callback(self._tasks.discard)
+        return task
+
+    def connect(self, work: Awaitable[T]) -> asyncio.Future[T]:
+        """Run `work` as a task that a fork waits for. It may import modules, whose locks would stay taken in the child."""
+        task = asyncio.ensure_future(work)
+        self._connecting.add(task)
+        task.add_done_callback(self._connecting.discard)
+        return task
+
+    def flush(self, volume: object = None) -> None:
+        """Flush the buffers of one volume's open files, or of all. Raises the first OSError after trying all."""
+        with contextlib.ExitStack() as stack:
+            for reference in self.writers.keyrefs():
+                if (file := reference()) is not None and volume in (None, self.writers.get(file)):
+                    stack.callback(_flush, file)
+
+    # exit
+
+    def _end_daemon(self) -> None:
+        if self._is_exiting and threading.current_thread().daemon:
+            raise SystemExit
+
+    def finish(self) -> None:
+        self._is_exiting = True
+        try:
+            try:
+                self.flush()
+            finally:
+                self.call(self._close_all, _EXIT_S)
+        except OSError as error:
+            _log.error("not all data of open files was stored at exit", why=str(error) or "the time is up")
+
+    async def _close_all(self) -> None:
+        await asyncio.gather(*(_logged(one.aclose) for one in list(self.owned)))
+
+    # fork
+
+    def pause(self) -> None:
+        if may_wait():
+            paused, resume = threading.Event(), self._paused.setdefault(threading.get_ident(), threading.Event())
+            self.start(functools.partial(self._pause, paused, resume))
+            paused.wait(_PAUSE_S)
+
+    async def _pause(self, paused: threading.Event, resume: threading.Event) -> None:
+        while self._connecting and not resume.is_set():
+            await asyncio.wait(self._connecting)
+        paused.set()
+        resume.wait(_PAUSE_S)
+
+    def resume(self) -> None:
+        if (resume := self._paused.pop(threading.get_ident(), None)) is not None:
+            resume.set()
+
+    def abandon(self) -> None:
+        """In the child. The descriptors keep their numbers, so that the parent's objects refer to no file of the child."""
+        ctypes.pythonapi.Py_IncRef(ctypes.py_object(self))  # finalizers would act for the parent, even at exit
+        nothing = os.open(os.devnull, os.O_RDWR)
+        for fd in list(self._selector.get_map()):
+            os.dup2(nothing, cast("int", fd), inheritable=False)
+        os.close(nothing)
+
+
+def _flush(file: IO[Any]) -> None:
+    with contextlib.suppress(ValueError):  # it is closed or detached
+        file.flush()
+
+
+def _wake(done: asyncio.Future[None]) -> None:
+    with contextlib.suppress(RuntimeError):  # the caller's loop is closed
+        done.get_loop().call_soon_threadsafe(lambda: None if done.done() else done.set_result(None))
+
+
+async def _logged(work: Callable[[], Awaitable[object]]) -> None:
+    try:
+        await work()
+    except (OSError, ValueError) as error:
+        _log.error("a file or volume that was left open could not be stored", why=str(error))
+
+
+def _log_failure(loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
+    _log.error(context["message"], exc_info=context.get("exception"))
+
+
+_runner: Runner | None = None
+_starting = threading.Lock()
+
+
+def runner() -> Runner:
+    """The runner of this process, started at its first use."""
+    global _runner
+    if _runner is None:
+        with _starting:
+            if _runner is None:
+                _runner = Runner()
+                _finish_with_worker()
+    return _runner
+
+
+def _finish() -> None:
+    if _runner is not None:
+        _runner.finish()
+
+
+def _finish_with_worker() -> None:
+    """A worker of multiprocessing runs no exit handlers. Unless its session ends, others would wait for its lease."""
+    if "multiprocessing.util" in sys.modules and sys.modules["multiprocessing"].parent_process() is not None:
+        sys.modules["multiprocessing.util"].Finalize(None, _finish_if_alone, exitpriority=-100)
+
+
+def _finish_if_alone() -> None:
+    if sum(not thread.daemon for thread in threading.enumerate()) <= 1:
+        _finish()
+
+
+def _in_child() -> None:
+    global _runner, _starting
+    parents, _runner, _starting = _runner, None, threading.Lock()
+    if parents is not None:
+        parents.abandon()
+
+
+atexit.register(_finish)
+os.register_at_fork(
+    before=lambda: None if _runner is None else _runner.pause(),
+    after_in_parent=lambda: None if _runner is None else _runner.resume(),
+    after_in_child=_in_child,
+)
+
+
+def on_loop(method: Callable[P, Coroutine[Any, Any, T]]) -> Callable[P, Coroutine[Any, Any, T]]:
+    """Make a coroutine function run on the runner's loop, whichever loop awaits it."""
+
+    @functools.wraps(method)
+    async def hop(*arguments: P.args, **options: P.kwargs) -> T:
+        return await runner().run(functools.partial(method, *arguments, **options))
+
+    return hop
+
+
+def blocking(method: Callable[Concatenate[Any, P], Coroutine[Any, Any, T]]) -> Callable[Concatenate[Any, P], T]:
+    """The blocking form of an async method, for a class that keeps the async object in `_inner`."""
+
+    @functools.wraps(method)
+    def call(self: Any, /, *arguments: P.args, **options: P.kwargs) -> T:
+        return runner().call(functools.partial(method, self._inner, *arguments, **options))
+
+    return call

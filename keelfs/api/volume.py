@@ -1,0 +1,210 @@
+"""The blocking form of the Python API."""
+
+# ruff: noqa: SLF001  # the two classes share their steps
+
+from __future__ import annotations
+
+import os
+from functools import partial
+from typing import IO, TYPE_CHECKING, Any, Literal, Self, TypeVar, Unpack, overload
+
+from keelfs.api.async_file import flags_of, frozen
+from keelfs.api.async_volume import AsyncVolume
+from keelfs.api.files import RawFile, check_layers, layered
+from keelfs.api.runner import blocking, runner
+
+if TYPE_CHECKING:
+    import io
+    from collections.abc import Awaitable, Callable, Iterable, Iterator
+
+    from _typeshed import OpenBinaryMode, OpenBinaryModeReading, OpenBinaryModeUpdating, OpenBinaryModeWriting, OpenTextMode
+    from typing_extensions import Buffer
+
+    from keelfs.api.async_volume import FileRange, Level
+    from keelfs.api.client import Client
+    from keelfs.api.errors import AnyPath
+    from keelfs.api.options import Options
+
+T = TypeVar("T")
+
+
+class Volume:
+    """A directory of a KeelFS volume, without a mount.
+
+        with keelfs.Volume("keel://host/volume/team") as volume:
+            volume.write_text("notes.txt", "hello")
+
+    Paths start at the directory that the URL names, with or without a leading slash. Methods behave like the functions of `os`
+    on a mount of that URL, and raise OSError. Threads may share a volume. A forked or spawned process gets its own session.
+    """
+
+    def __init__(self, url: str, **options: Unpack[Options]) -> None:
+        """Connect to keel://host[:port][,host...]/volume[/directory]. Raises OSError if that fails, and ValueError for a wrong
+        URL, option or setting."""
+        self._inner = AsyncVolume(url, **options)
+        runner().call(self._inner.connect)
+
+    @classmethod
+    def containing(cls, url: str, **options: Unpack[Options]) -> Self:
+        """The volume at the top of the grant that covers `url`, which may name a file or nothing yet. See `path_of`."""
+        inner = AsyncVolume(url, **options)
+        runner().call(inner._rise)
+        runner().call(inner.connect)
+        return cls._around(inner)
+
+    @classmethod
+    def _around(cls, inner: AsyncVolume) -> Self:
+        volume = cls.__new__(cls)
+        volume._inner = inner
+        return volume
+
+    @property
+    def url(self) -> str:
+        """The URL of the directory at which paths start."""
+        return self._inner.url
+
+    def path_of(self, url: str) -> str | None:
+        """The path that a URL has here. None if it is outside."""
+        return self._inner.path_of(url)
+
+    def close(self) -> None:
+        """Store the data of open files, and end the session. Raises OSError if data was lost."""
+        try:
+            runner().flush(id(self._inner))
+        finally:
+            runner().call(self._inner.close)
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.close()
+
+    def __reduce__(self) -> tuple[Callable[[AsyncVolume], Self], tuple[AsyncVolume]]:
+        """Only the URL and the options: another process reads the credentials itself, and connects at its first call."""
+        return self._around, (self._inner,)
+
+    def __repr__(self) -> str:
+        return f"keelfs.Volume({self.url!r})"
+
+    @overload
+    def open(
+        self,
+        path: AnyPath,
+        mode: OpenTextMode = "r",
+        buffering: int = -1,
+        encoding: str | None = None,
+        errors: str | None = None,
+        newline: str | None = None,
+        *,
+        permissions: int = ...,
+    ) -> io.TextIOWrapper: ...
+    @overload
+    def open(  # type: ignore[overload-overlap]  # typing.IO has no place for raw files
+        self, path: AnyPath, mode: OpenBinaryMode, buffering: Literal[0], *, permissions: int = ...
+    ) -> RawFile: ...
+    @overload
+    def open(self, path: AnyPath, mode: OpenBinaryModeReading, *, permissions: int = ...) -> io.BufferedReader: ...
+    @overload
+    def open(self, path: AnyPath, mode: OpenBinaryModeWriting, *, permissions: int = ...) -> io.BufferedWriter: ...
+    @overload
+    def open(self, path: AnyPath, mode: OpenBinaryModeUpdating, *, permissions: int = ...) -> io.BufferedRandom: ...
+    @overload
+    def open(
+        self,
+        path: AnyPath,
+        mode: str,
+        buffering: int = -1,
+        encoding: str | None = None,
+        errors: str | None = None,
+        newline: str | None = None,
+        *,
+        permissions: int = ...,
+    ) -> IO[Any]: ...
+    def open(
+        self,
+        path: AnyPath,
+        mode: str = "r",
+        buffering: int = -1,
+        encoding: str | None = None,
+        errors: str | None = None,
+        newline: str | None = None,
+        *,
+        permissions: int = 0o666,
+    ) -> Any:
+        """As the built-in `open`. `permissions`: of a new file, before the umask. With `buffering=0` the result is a RawFile,
+        which also reads and writes at offsets."""
+        flags_of(mode)
+        check_layers(mode, buffering, encoding, errors, newline)
+        binary = mode if "b" in mode else mode.replace("t", "") + "b"
+        raw = RawFile(runner().call(partial(self._inner.open, path, binary, permissions=permissions)), binary)
+        file = layered(raw, mode, buffering, encoding, errors, newline)
+        if raw.writable():
+            runner().writers[file] = id(self._inner)
+        return file
+
+    def open_unnamed(self, directory: AnyPath = "/", *, permissions: int = 0o666) -> RawFile:
+        """Create a file without a name, as O_TMPFILE does. Its `publish` gives it one; otherwise it ends with its close."""
+        return RawFile(runner().call(partial(self._inner.open_unnamed, directory, permissions=permissions)), "rb+")
+
+    def write_bytes(self, path: AnyPath, data: Buffer, *, exclusive: bool = False) -> int:
+        """Create or overwrite a file. With `exclusive`, an existing one is FileExistsError. Returns the number of bytes."""
+        return runner().call(partial(self._inner.write_bytes, path, frozen(data), exclusive=exclusive))
+
+    @overload
+    def read_ranges(self, ranges: Iterable[FileRange], *, return_exceptions: Literal[False] = False) -> list[bytes]: ...
+    @overload
+    def read_ranges(self, ranges: Iterable[FileRange], *, return_exceptions: bool) -> list[bytes | OSError]: ...
+    def read_ranges(self, ranges: Iterable[FileRange], *, return_exceptions: bool = False) -> list[Any]:
+        """`read_bytes` for each (path, start, stop), in parallel; each file is opened once. With `return_exceptions`, an
+        OSError takes the place of a result."""
+        return runner().call(partial(self._inner.read_ranges, list(ranges), return_exceptions=return_exceptions))
+
+    def walk(self, top: AnyPath = "/") -> Iterator[Level]:
+        """Yield (dirpath, dirnames, filenames) for each directory, from the top down. Remove names from `dirnames` to skip
+        them. Symbolic links count as files. Errors are raised, but a directory that was removed meanwhile is left out."""
+        pending: list[str] = []
+        level: Level | None = runner().call(partial(self._inner._level, os.fsdecode(top)))
+        while level is not None:
+            yield level
+            level = runner().call(partial(self._inner._next_level, level, pending))
+
+    def run(self, work: Callable[[Client], Awaitable[T]]) -> T:
+        """Run a coroutine function with the client's parts, on their loop. For KeelFS's own tools: it is not a stable API."""
+        return runner().call(partial(self._inner.run, work))
+
+    read_bytes = blocking(AsyncVolume.read_bytes)
+    read_text = blocking(AsyncVolume.read_text)
+    write_text = blocking(AsyncVolume.write_text)
+    stat = blocking(AsyncVolume.stat)
+    lstat = blocking(AsyncVolume.lstat)
+    exists = blocking(AsyncVolume.exists)
+    isdir = blocking(AsyncVolume.isdir)
+    isfile = blocking(AsyncVolume.isfile)
+    statvfs = blocking(AsyncVolume.statvfs)
+    chmod = blocking(AsyncVolume.chmod)
+    chown = blocking(AsyncVolume.chown)
+    utime = blocking(AsyncVolume.utime)
+    truncate = blocking(AsyncVolume.truncate)
+    listdir = blocking(AsyncVolume.listdir)
+    scandir = blocking(AsyncVolume.scandir)
+    mkdir = blocking(AsyncVolume.mkdir)
+    makedirs = blocking(AsyncVolume.makedirs)
+    rmdir = blocking(AsyncVolume.rmdir)
+    rmtree = blocking(AsyncVolume.rmtree)
+    remove = blocking(AsyncVolume.remove)
+    rename = blocking(AsyncVolume.rename)
+    replace = blocking(AsyncVolume.replace)
+    link = blocking(AsyncVolume.link)
+    symlink = blocking(AsyncVolume.symlink)
+    readlink = blocking(AsyncVolume.readlink)
+    clone = blocking(AsyncVolume.clone)
+    getxattr = blocking(AsyncVolume.getxattr)
+    setxattr = blocking(AsyncVolume.setxattr)
+    listxattr = blocking(AsyncVolume.listxattr)
+    removexattr = blocking(AsyncVolume.removexattr)
+    getacl = blocking(AsyncVolume.getacl)
+    setacl = blocking(AsyncVolume.setacl)
+    quota = blocking(AsyncVolume.quota)
+    set_quota = blocking(AsyncVolume.set_quota)
+    watch = blocking(AsyncVolume.watch)

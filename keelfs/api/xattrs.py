@@ -1,0 +1,107 @@
+"""Extended attributes with the kernel's checks, and ACLs in the short text form of acl(5)."""
+
+from __future__ import annotations
+
+import errno
+import grp
+import os
+import pwd
+import stat
+from functools import reduce
+from operator import or_
+from typing import TYPE_CHECKING, Final
+
+from fuseclient.cache.attr import mode_of
+from fuseclient.eager import shielded
+from fuseclient.errors import FsError
+from fuseclient.tasks import result_of
+from metaserver.core.inode import acl
+
+if TYPE_CHECKING:
+    from fuseclient.cache.attr import Attr
+    from keelfs.api.errors import AnyPath
+    from keelfs.api.paths import Paths
+
+_NAME_MAX: Final = 255
+_VALUE_MAX: Final = 65536
+_PUBLIC: Final = (b"system.", b"security.", b"trusted.")  # reading these needs no permission on the file
+#: The tags of each kind of entry: without a name, and with one.
+_TAGS: Final = {
+    "user": (acl.USER_OBJ, acl.USER),
+    "group": (acl.GROUP_OBJ, acl.GROUP),
+    "mask": (acl.MASK,),
+    "other": (acl.OTHER,),
+}
+_KINDS: Final = {tag: kind for kind, tags in _TAGS.items() for tag in tags}
+_BITS: Final = {"r": 4, "w": 2, "x": 1}
+
+
+def name_of(attribute: AnyPath) -> bytes:
+    name = os.fsencode(attribute)
+    if 0 in name:
+        raise ValueError("embedded null byte")
+    if not 0 < len(name) <= _NAME_MAX:
+        raise FsError(errno.ERANGE)
+    return name
+
+
+async def get(paths: Paths, attr: Attr, attribute: AnyPath) -> bytes:
+    name = name_of(attribute)
+    if not name.startswith(_PUBLIC):
+        await paths.require(attr, os.R_OK)
+    return await result_of(paths.files.getxattr(attr.ino, name, paths.caller))
+
+
+async def put(paths: Paths, ino: int, attribute: AnyPath, value: bytes, flags: int) -> None:
+    if flags & ~(os.XATTR_CREATE | os.XATTR_REPLACE):
+        raise FsError(errno.EINVAL)
+    if len(value) > _VALUE_MAX:
+        raise FsError(errno.E2BIG)
+    paths.require_writable()
+    await shielded(paths.files.setxattr(ino, name_of(attribute), bytes(value), flags, paths.caller))
+
+
+def acl_name(default: bool) -> bytes:
+    return acl.DEFAULT if default else acl.ACCESS
+
+
+async def acl_text(paths: Paths, attr: Attr, *, default: bool) -> str:
+    try:
+        entries = acl.decode(await get(paths, attr, acl_name(default)))
+    except FsError as error:
+        if error.errno != errno.ENODATA:
+            raise
+        mode, shifts = stat.S_IMODE(mode_of(attr)), {acl.USER_OBJ: 6, acl.GROUP_OBJ: 3, acl.OTHER: 0}
+        entries = () if default else tuple(acl.Entry(tag, mode >> shift & 7) for tag, shift in shifts.items())
+    return ",".join(map(_text, entries))
+
+
+def _text(entry: acl.Entry) -> str:
+    who = entry.id if entry.tag in (acl.USER, acl.GROUP) else ""
+    return f"{_KINDS[entry.tag]}:{who}:{''.join(letter if entry.perm & bit else '-' for letter, bit in _BITS.items())}"
+
+
+def acl_value(text: str) -> bytes:
+    """As `setfacl --set`: a later entry replaces an earlier one, and a missing mask is computed. Raises ValueError."""
+    entries = {(one.tag, one.id): one for one in map(_entry, text.replace(",", " ").split())}.values()
+    tags, found = {one.tag for one in entries}, list(entries)
+    if tags & {acl.USER, acl.GROUP} and acl.MASK not in tags:
+        masked = (one.perm for one in entries if one.tag not in (acl.USER_OBJ, acl.OTHER))
+        found.append(acl.Entry(acl.MASK, reduce(or_, masked)))
+    return acl.encode(tuple(sorted(found, key=lambda one: (one.tag, one.id))))
+
+
+def _entry(text: str) -> acl.Entry:
+    try:
+        kind, who, letters = text.split(":")
+        [tags] = [tags for name, tags in _TAGS.items() if kind in (name, name[0])]
+        perm = sum({_BITS[letter] for letter in letters.replace("-", "")})
+        return acl.Entry(tags[1], perm, _number(who, tags[1])) if who else acl.Entry(tags[0], perm)
+    except (ValueError, LookupError):
+        raise ValueError(f"{text!r} is not an entry of an ACL, or names nobody; write for example user:1000:rw-") from None
+
+
+def _number(who: str, tag: int) -> int:
+    if who.isdigit() and int(who) < 2**32 - 1:
+        return int(who)
+    return pwd.getpwnam(who).pw_uid if tag == acl.USER else grp.getgrnam(who).gr_gid
