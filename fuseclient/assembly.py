@@ -214,7 +214,7 @@ async def _data_path(
         raise ClientError(f"the volume cannot be mounted with these settings: {error}", exit_code=2) from error
     cache = None
     if config.has_cache(meta.settings):
-        cache = open_cache(config.cache_dir, config.cache_bytes, meta, in_group=config.group is not None)
+        cache = open_cache(config.cache_dir, config.cache_bytes, meta)
         stack.callback(cache.close)
     group = await _join_group(config, meta, store, settings, cache, stack, place, worker)
     write_log = None if worker is None else worker.journal.writes.file
@@ -251,16 +251,15 @@ async def _join_group(
     return group
 
 
-def open_cache(directory: Path, limit_bytes: int, meta: MetaClient, *, in_group: bool) -> BlockCache:
+def open_cache(directory: Path, limit_bytes: int, meta: MetaClient) -> BlockCache:
     """Raises ClientError."""
-    identity = cache_identity(meta.settings, meta.volume_id, meta.terms.scope if in_group else "")
+    identity = cache_identity(meta.settings, meta.volume_id)
     try:
         return BlockCache(directory, identity, limit_bytes)
     except OSError as error:
         raise ClientError(f"cannot use the cache directory {directory}: {error.strerror}") from error
 
 
-def cache_identity(settings: VolumeSettings, volume_id: int, scope: str = "") -> str:
-    """A cache key unique to this volume. Its number alone is not: a new cluster, perhaps on the same store, reuses numbers.
-    `scope`: of the grant, in a cache group. Its members can put blocks into the cache, which other tenants must not read."""
-    return f"{settings.store_url}#{settings.uuid or volume_id}{scope}"
+def cache_identity(settings: VolumeSettings, volume_id: int) -> str:
+    """A cache key unique to this volume. Its number alone is not: a new cluster, perhaps on the same store, reuses numbers."""
+    return f"{settings.store_url}#{settings.uuid or volume_id}"

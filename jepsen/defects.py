@@ -255,17 +255,25 @@ def sends_backwards() -> None:
 
 
 def trusts_strangers() -> None:
-    """A member of a cache group does not check the proof of the other side."""
+    """A member of a cache group does not check the proof of the other side, nor the digests that would reveal its blocks."""
     from fuseclient.group import protocol
 
     patch(protocol, hmac=SimpleNamespace(digest=hmac.digest, compare_digest=lambda one, other: True))
+    trusts_members()
 
 
 def trusts_members() -> None:
-    """A mount does not verify the checksums of segments."""
+    """A mount verifies the blocks of its cache group only against themselves, and not against their digests."""
+    from fuseclient.group.cache_group import CacheGroup
     from fuseclient.objects import block
 
-    patch(block, _checked=lambda trailer, number, stored: bytes(stored))
+    original = CacheGroup._proven_trailer
+
+    def trusting(group: Any, ref: Any, digest: bytes, end: bytes) -> Any:
+        length = block.hashes_bytes(ref.size)
+        return original(group, ref, block.digest_of(end[:-length], end[-length:], ref.size), end)
+
+    patch(CacheGroup, _proven_trailer=trusting)
 
 
 def waits_for_members() -> None:
@@ -316,7 +324,7 @@ _ALL: Final = (
     Defect("ignores-recalls", MOUNT, "coherence", "none", ignores_recalls),
     Defect("sends-backwards", MOUNT, "crash-order", "kill-client", sends_backwards),
     Defect("trusts-strangers", MOUNT, "models", "group-impostor", trusts_strangers),
-    Defect("trusts-members", MOUNT, "models", "group-flip", trusts_members),
+    Defect("trusts-members", MOUNT, "models", "group-liar", trusts_members),
     Defect("waits-for-members", MOUNT, "models", "group-freeze", waits_for_members),
 )
 DEFECTS: Final = {defect.name: defect for defect in _ALL}

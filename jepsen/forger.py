@@ -2,11 +2,13 @@
 `python -m jepsen.forger KIND cache ...` in the place of `keelfs cache ...`.
 
 impostor   has a member's address, but not its private key
-liar       is a real member. Only an encrypted volume withstands it: its objects are plain, or encrypted with its own key
+liar       is a real member. Its objects are plain or encrypted with its own key, and come with their right hashes
+trickler   is a real member, which sends ten bytes a second
 """
 
 from __future__ import annotations
 
+import asyncio
 import random
 import sys
 from typing import Any, Final
@@ -19,7 +21,9 @@ from keelfs.main import main as keelfs
 
 IMPOSTOR: Final = "impostor"
 LIAR: Final = "liar"
+TRICKLER: Final = "trickler"
 _KEY_BYTES: Final = 32
+_KEYED: Final = 0.1  # of a liar's answers
 
 
 def forge(kind: str) -> None:
@@ -27,9 +31,13 @@ def forge(kind: str) -> None:
         if request.op not in (protocol.Op.FETCH, protocol.Op.DIRECT, protocol.Op.FRESH, protocol.Op.COPY):
             await channel.send(protocol.NO if request.op == protocol.Op.RELAY else protocol.YES)
             return
-        block_id = self._objects.block(self._objects.key(*request.ref))
-        key = random.choice((None, bytes(_KEY_BYTES))) if kind == LIAR else None
-        forged = b"".join(block.encode(bytes(block_id.size), block_id, data_key=key))
+        while kind == TRICKLER:  # until the reader closes the connection
+            await channel.send(protocol.data_frame(request.answer_bytes_max, 1), b"\0")
+            await asyncio.sleep(0.1)
+        block_id = self._holdings._objects.block(self._holdings._objects.key(*request.ref))
+        key = bytes(_KEY_BYTES) if kind == LIAR and random.random() < _KEYED else None
+        parts = block.encode(bytes(block_id.size), block_id, data_key=key)
+        forged = b"".join([*parts, block.prove(parts, block_id).hashes])
         await answers._send_parts(channel, answers.parts_for(request, answers.getter(forged)))
 
     patch(answers.Answers, answer=answer)

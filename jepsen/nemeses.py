@@ -99,7 +99,7 @@ _MIXED: Final = (
     *_CLOCKS,
 )
 _DISKS: Final = Equipment(disks=True)
-_GROUP: Final = (groups.kill_members, groups.freeze_members, groups.fill_members, groups.flip_cached_bits, groups.impostor)
+_GROUP: Final = (groups.kill_members, groups.freeze_members, groups.fill_members, groups.flip_cached_bits, groups.impostor, groups.liar, groups.trickler)
 #: A read may wait 2 s for each of two silent members. The rest is for a busy machine. A freeze lasts longer.
 _GROUP_DELAY_S: Final = 7.0
 _FREEZE_S: Final = (8.0, 10.0)
@@ -179,9 +179,11 @@ _ALL: Final = (
     _of_group("group-full", "the disks of members are full", groups.fill_members),
     _of_group("group-flip", "bits change in every block of a member", groups.flip_cached_bits),
     _of_group("group-impostor", "a stranger at a member's address forges blocks", groups.impostor),
-    _of_group("group-liar", "a member forges blocks of an encrypted volume", groups.liar, key=True),
+    _of_group("group-liar", "a member forges blocks, with valid checksums", groups.liar),
+    _of_group("group-trickle", "a member sends its answers byte by byte", groups.trickler, lasts_s=_FREEZE_S),
     _of_group("group-old-key", "the volume gets a new key, and a member keeps the old one", groups.old_key, key=True),
-    _of_group("group", "each fault of members, on an encrypted volume", *_GROUP, groups.liar, groups.old_key, key=True),
+    _of_group("group", "each fault of members, on a plain volume", *_GROUP),
+    _of_group("group-encrypted", "each fault of members, on an encrypted volume", *_GROUP, groups.old_key, key=True),
     Nemesis(
         "mixed",
         "up to three faults together that programs must not notice: of nodes, networks, disks and clocks",

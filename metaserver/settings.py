@@ -28,7 +28,7 @@ from urllib.parse import parse_qsl, urlsplit
 
 from metaserver.core.data import sealing
 from metaserver.core.errors import FsError
-from metaserver.core.model import CHUNK_BYTES, DURABILITIES, INLINE_MAX, TRASH_DAYS_MAX
+from metaserver.core.model import BLOCK_BYTES, CHUNK_BYTES, DURABILITIES, INLINE_MAX, TRASH_DAYS_MAX
 from metaserver.errors import AdminError
 
 if TYPE_CHECKING:
@@ -153,7 +153,7 @@ def _block_bytes(value: Any) -> int:
 
 _FIELDS: Final[dict[str, tuple[Any, Callable[[Any], Any]]]] = {
     "store": (None, check_store),
-    "block_bytes": (4 << 20, _block_bytes),
+    "block_bytes": (BLOCK_BYTES, _block_bytes),
     "inline_bytes": (4096, _number("inline_bytes", 0, INLINE_MAX)),
     "capacity_bytes": (0, _number("capacity_bytes", 0, 1 << 62)),
     "capacity_inodes": (0, _number("capacity_inodes", 0, 1 << 62)),

@@ -243,7 +243,7 @@ def _setattr(m: meta_pb2.SetAttr) -> ops.Op:
 
 
 def _commit_slices(m: meta_pb2.CommitSlices) -> ops.Op:
-    slices = tuple([ops.NewSlice(s.chunk, s.pos, s.slice, s.size, s.off, s.len, s.data, s.joins) for s in m.slices])
+    slices = tuple([ops.NewSlice(s.chunk, s.pos, s.slice, s.size, s.off, s.len, s.data, s.joins, s.digests) for s in m.slices])
     return ops.CommitSlices(Ino(m.ino), slices, m.mtime_ns, m.kill_priv, m.append, m.spills, m.extends)
 
 
@@ -292,12 +292,12 @@ def _note_reads(m: meta_pb2.NoteReads) -> ops.Op:
 
 
 def _compact_chunk(m: meta_pb2.CompactChunk) -> ops.Op:
-    return ops.CompactChunk(Ino(m.ino), m.chunk, m.slice, tuple(zip(m.pos, m.len, strict=False)), m.digest)
+    return ops.CompactChunk(Ino(m.ino), m.chunk, m.slice, tuple(zip(m.pos, m.len, strict=False)), m.digest, m.digests)
 
 
 def _repack(m: meta_pb2.Repack) -> ops.Op:
     copies = tuple([ops.CopiedRange(one.slice, one.off, one.len, one.to) for one in m.copies])
-    return ops.Repack(m.slice, m.size, copies, tuple(zip(map(Ino, m.inodes), m.chunks, strict=False)))
+    return ops.Repack(m.slice, m.size, copies, tuple(zip(map(Ino, m.inodes), m.chunks, strict=False)), m.digests)
 
 
 def _clone(m: meta_pb2.Clone) -> ops.Op:

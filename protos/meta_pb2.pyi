@@ -496,6 +496,7 @@ class Request(_message.Message):
     FILE_URLS_FIELD_NUMBER: _builtins.int
     READ_BLOCK_FIELD_NUMBER: _builtins.int
     JOIN_GROUP_FIELD_NUMBER: _builtins.int
+    READ_DIGESTS_FIELD_NUMBER: _builtins.int
     CREATE_FIELD_NUMBER: _builtins.int
     MKDIR_FIELD_NUMBER: _builtins.int
     MKNOD_FIELD_NUMBER: _builtins.int
@@ -577,6 +578,8 @@ class Request(_message.Message):
     @_builtins.property
     def join_group(self) -> Global___JoinGroup: ...
     @_builtins.property
+    def read_digests(self) -> Global___ReadDigests: ...
+    @_builtins.property
     def create(self) -> Global___Create:
         """changes (seq > 0)"""
 
@@ -657,6 +660,7 @@ class Request(_message.Message):
         file_urls: Global___FileUrls | None = ...,
         read_block: Global___ReadBlock | None = ...,
         join_group: Global___JoinGroup | None = ...,
+        read_digests: Global___ReadDigests | None = ...,
         create: Global___Create | None = ...,
         mkdir: Global___MkDir | None = ...,
         mknod: Global___MkNod | None = ...,
@@ -682,11 +686,11 @@ class Request(_message.Message):
         compact_chunk: Global___CompactChunk | None = ...,
         repack: Global___Repack | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["access", b"access", "acquire_lease", b"acquire_lease", "await_heard", b"await_heard", "cancel_lock", b"cancel_lock", "claim_deletes", b"claim_deletes", "clone", b"clone", "clone_progress", b"clone_progress", "commit_slices", b"commit_slices", "compact_chunk", b"compact_chunk", "confirm", b"confirm", "copy_range", b"copy_range", "create", b"create", "fallocate", b"fallocate", "file_urls", b"file_urls", "finish_deletes", b"finish_deletes", "get_lock", b"get_lock", "getattr", b"getattr", "getxattr", b"getxattr", "join_group", b"join_group", "lease_ids", b"lease_ids", "link", b"link", "listxattr", b"listxattr", "lock_wait", b"lock_wait", "lookup", b"lookup", "mkdir", b"mkdir", "mknod", b"mknod", "note_reads", b"note_reads", "op", b"op", "open", b"open", "probe_store", b"probe_store", "read_block", b"read_block", "read_slices", b"read_slices", "readdir", b"readdir", "readlink", b"readlink", "removexattr", b"removexattr", "rename", b"rename", "repack", b"repack", "reserve_room", b"reserve_room", "resolve", b"resolve", "return_room", b"return_room", "rmdir", b"rmdir", "set_flags", b"set_flags", "set_lock", b"set_lock", "setattr", b"setattr", "setxattr", b"setxattr", "slice_urls", b"slice_urls", "statfs", b"statfs", "symlink", b"symlink", "tmpfile", b"tmpfile", "unlink", b"unlink"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["access", b"access", "acquire_lease", b"acquire_lease", "await_heard", b"await_heard", "cancel_lock", b"cancel_lock", "claim_deletes", b"claim_deletes", "clone", b"clone", "clone_progress", b"clone_progress", "commit_slices", b"commit_slices", "compact_chunk", b"compact_chunk", "confirm", b"confirm", "copy_range", b"copy_range", "create", b"create", "fallocate", b"fallocate", "file_urls", b"file_urls", "finish_deletes", b"finish_deletes", "get_lock", b"get_lock", "getattr", b"getattr", "getxattr", b"getxattr", "join_group", b"join_group", "lease_ids", b"lease_ids", "link", b"link", "listxattr", b"listxattr", "lock_wait", b"lock_wait", "lookup", b"lookup", "mkdir", b"mkdir", "mknod", b"mknod", "note_reads", b"note_reads", "op", b"op", "open", b"open", "probe_store", b"probe_store", "read_block", b"read_block", "read_digests", b"read_digests", "read_slices", b"read_slices", "readdir", b"readdir", "readlink", b"readlink", "removexattr", b"removexattr", "rename", b"rename", "repack", b"repack", "reserve_room", b"reserve_room", "resolve", b"resolve", "return_room", b"return_room", "rmdir", b"rmdir", "set_flags", b"set_flags", "set_lock", b"set_lock", "setattr", b"setattr", "setxattr", b"setxattr", "slice_urls", b"slice_urls", "statfs", b"statfs", "symlink", b"symlink", "tmpfile", b"tmpfile", "unlink", b"unlink"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["access", b"access", "acquire_lease", b"acquire_lease", "at_ns", b"at_ns", "await_heard", b"await_heard", "cancel_lock", b"cancel_lock", "claim_deletes", b"claim_deletes", "clone", b"clone", "clone_progress", b"clone_progress", "commit_slices", b"commit_slices", "compact_chunk", b"compact_chunk", "confirm", b"confirm", "copy_range", b"copy_range", "create", b"create", "fallocate", b"fallocate", "file_urls", b"file_urls", "finish_deletes", b"finish_deletes", "get_lock", b"get_lock", "getattr", b"getattr", "getxattr", b"getxattr", "id", b"id", "join_group", b"join_group", "lease_ids", b"lease_ids", "link", b"link", "listxattr", b"listxattr", "lock_wait", b"lock_wait", "lookup", b"lookup", "mkdir", b"mkdir", "mknod", b"mknod", "note_reads", b"note_reads", "op", b"op", "open", b"open", "probe_store", b"probe_store", "read_block", b"read_block", "read_slices", b"read_slices", "readdir", b"readdir", "readlink", b"readlink", "removexattr", b"removexattr", "rename", b"rename", "repack", b"repack", "reserve_room", b"reserve_room", "resolve", b"resolve", "return_room", b"return_room", "rmdir", b"rmdir", "seq", b"seq", "set_flags", b"set_flags", "set_lock", b"set_lock", "setattr", b"setattr", "setxattr", b"setxattr", "slice_urls", b"slice_urls", "statfs", b"statfs", "symlink", b"symlink", "tmpfile", b"tmpfile", "unlink", b"unlink"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["access", b"access", "acquire_lease", b"acquire_lease", "at_ns", b"at_ns", "await_heard", b"await_heard", "cancel_lock", b"cancel_lock", "claim_deletes", b"claim_deletes", "clone", b"clone", "clone_progress", b"clone_progress", "commit_slices", b"commit_slices", "compact_chunk", b"compact_chunk", "confirm", b"confirm", "copy_range", b"copy_range", "create", b"create", "fallocate", b"fallocate", "file_urls", b"file_urls", "finish_deletes", b"finish_deletes", "get_lock", b"get_lock", "getattr", b"getattr", "getxattr", b"getxattr", "id", b"id", "join_group", b"join_group", "lease_ids", b"lease_ids", "link", b"link", "listxattr", b"listxattr", "lock_wait", b"lock_wait", "lookup", b"lookup", "mkdir", b"mkdir", "mknod", b"mknod", "note_reads", b"note_reads", "op", b"op", "open", b"open", "probe_store", b"probe_store", "read_block", b"read_block", "read_digests", b"read_digests", "read_slices", b"read_slices", "readdir", b"readdir", "readlink", b"readlink", "removexattr", b"removexattr", "rename", b"rename", "repack", b"repack", "reserve_room", b"reserve_room", "resolve", b"resolve", "return_room", b"return_room", "rmdir", b"rmdir", "seq", b"seq", "set_flags", b"set_flags", "set_lock", b"set_lock", "setattr", b"setattr", "setxattr", b"setxattr", "slice_urls", b"slice_urls", "statfs", b"statfs", "symlink", b"symlink", "tmpfile", b"tmpfile", "unlink", b"unlink"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_op: _TypeAlias = _typing.Literal["lookup", "getattr", "readlink", "readdir", "open", "read_slices", "getxattr", "listxattr", "statfs", "claim_deletes", "access", "resolve", "get_lock", "lock_wait", "reserve_room", "return_room", "confirm", "acquire_lease", "await_heard", "clone_progress", "probe_store", "slice_urls", "file_urls", "read_block", "join_group", "create", "mkdir", "mknod", "symlink", "link", "unlink", "rmdir", "rename", "setattr", "commit_slices", "setxattr", "removexattr", "lease_ids", "finish_deletes", "set_lock", "cancel_lock", "fallocate", "copy_range", "tmpfile", "set_flags", "note_reads", "clone", "compact_chunk", "repack"]  # noqa: Y015
+    _WhichOneofReturnType_op: _TypeAlias = _typing.Literal["lookup", "getattr", "readlink", "readdir", "open", "read_slices", "getxattr", "listxattr", "statfs", "claim_deletes", "access", "resolve", "get_lock", "lock_wait", "reserve_room", "return_room", "confirm", "acquire_lease", "await_heard", "clone_progress", "probe_store", "slice_urls", "file_urls", "read_block", "join_group", "read_digests", "create", "mkdir", "mknod", "symlink", "link", "unlink", "rmdir", "rename", "setattr", "commit_slices", "setxattr", "removexattr", "lease_ids", "finish_deletes", "set_lock", "cancel_lock", "fallocate", "copy_range", "tmpfile", "set_flags", "note_reads", "clone", "compact_chunk", "repack"]  # noqa: Y015
     _WhichOneofArgType_op: _TypeAlias = _typing.Literal["op", b"op"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_op) -> _WhichOneofReturnType_op | None: ...
 
@@ -1288,6 +1292,33 @@ class JoinGroup(_message.Message):
 Global___JoinGroup: _TypeAlias = JoinGroup  # noqa: Y015
 
 @_typing.final
+class ReadDigests(_message.Message):
+    """-> digests: of `slice` and of other slices near it; none if the chunk does not have it. ENOSYS before format 6"""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    INO_FIELD_NUMBER: _builtins.int
+    CHUNK_FIELD_NUMBER: _builtins.int
+    SLICE_FIELD_NUMBER: _builtins.int
+    ino: _builtins.int
+    chunk: _builtins.int
+    slice: _builtins.int
+    def __init__(
+        self,
+        *,
+        ino: _builtins.int = ...,
+        chunk: _builtins.int = ...,
+        slice: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["chunk", b"chunk", "ino", b"ino", "slice", b"slice"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ReadDigests: _TypeAlias = ReadDigests  # noqa: Y015
+
+@_typing.final
 class GroupMember(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -1691,6 +1722,7 @@ class NewSlice(_message.Message):
     LEN_FIELD_NUMBER: _builtins.int
     DATA_FIELD_NUMBER: _builtins.int
     JOINS_FIELD_NUMBER: _builtins.int
+    DIGESTS_FIELD_NUMBER: _builtins.int
     chunk: _builtins.int
     """index of the 64 MiB chunk"""
     pos: _builtins.int
@@ -1709,6 +1741,8 @@ class NewSlice(_message.Message):
     """end within the first 16 x inline_bytes of the file
     a pack: an earlier commit of this session gave the slice an owner, and it still has one
     """
+    digests: _builtins.bytes
+    """32 bytes for each block of a new slice, or none (docs/OBJECTS.md). Ignored before format 6"""
     def __init__(
         self,
         *,
@@ -1720,10 +1754,11 @@ class NewSlice(_message.Message):
         len: _builtins.int = ...,
         data: _builtins.bytes = ...,
         joins: _builtins.bool = ...,
+        digests: _builtins.bytes = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["chunk", b"chunk", "data", b"data", "joins", b"joins", "len", b"len", "off", b"off", "pos", b"pos", "size", b"size", "slice", b"slice"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["chunk", b"chunk", "data", b"data", "digests", b"digests", "joins", b"joins", "len", b"len", "off", b"off", "pos", b"pos", "size", b"size", "slice", b"slice"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -2179,10 +2214,13 @@ class CompactChunk(_message.Message):
     POS_FIELD_NUMBER: _builtins.int
     LEN_FIELD_NUMBER: _builtins.int
     DIGEST_FIELD_NUMBER: _builtins.int
+    DIGESTS_FIELD_NUMBER: _builtins.int
     ino: _builtins.int
     chunk: _builtins.int
     slice: _builtins.int
     digest: _builtins.bytes
+    digests: _builtins.bytes
+    """as in NewSlice"""
     @_builtins.property
     def pos(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
         """in the chunk, ascending; each place begins and ends with an extent and has no hole"""
@@ -2198,10 +2236,11 @@ class CompactChunk(_message.Message):
         pos: _abc.Iterable[_builtins.int] | None = ...,
         len: _abc.Iterable[_builtins.int] | None = ...,
         digest: _builtins.bytes = ...,
+        digests: _builtins.bytes = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["chunk", b"chunk", "digest", b"digest", "ino", b"ino", "len", b"len", "pos", b"pos", "slice", b"slice"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["chunk", b"chunk", "digest", b"digest", "digests", b"digests", "ino", b"ino", "len", b"len", "pos", b"pos", "slice", b"slice"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -2220,8 +2259,11 @@ class Repack(_message.Message):
     COPIES_FIELD_NUMBER: _builtins.int
     INODES_FIELD_NUMBER: _builtins.int
     CHUNKS_FIELD_NUMBER: _builtins.int
+    DIGESTS_FIELD_NUMBER: _builtins.int
     slice: _builtins.int
     size: _builtins.int
+    digests: _builtins.bytes
+    """as in NewSlice"""
     @_builtins.property
     def copies(self) -> _containers.RepeatedCompositeFieldContainer[Global___CopiedRange]: ...
     @_builtins.property
@@ -2240,10 +2282,11 @@ class Repack(_message.Message):
         copies: _abc.Iterable[Global___CopiedRange] | None = ...,
         inodes: _abc.Iterable[_builtins.int] | None = ...,
         chunks: _abc.Iterable[_builtins.int] | None = ...,
+        digests: _builtins.bytes = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["chunks", b"chunks", "copies", b"copies", "inodes", b"inodes", "size", b"size", "slice", b"slice"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["chunks", b"chunks", "copies", b"copies", "digests", b"digests", "inodes", b"inodes", "size", b"size", "slice", b"slice"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -2354,6 +2397,26 @@ class Response(_message.Message):
         def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
         def WhichOneof(self, oneof_group: _Never) -> None: ...
 
+    @_typing.final
+    class DigestsEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.int
+        value: _builtins.bytes
+        def __init__(
+            self,
+            *,
+            key: _builtins.int = ...,
+            value: _builtins.bytes = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
     ID_FIELD_NUMBER: _builtins.int
     ERRNO_FIELD_NUMBER: _builtins.int
     DETAIL_FIELD_NUMBER: _builtins.int
@@ -2375,6 +2438,7 @@ class Response(_message.Message):
     INLINE_DATA_FIELD_NUMBER: _builtins.int
     LOCK_FIELD_NUMBER: _builtins.int
     URLS_FIELD_NUMBER: _builtins.int
+    DIGESTS_FIELD_NUMBER: _builtins.int
     LEASE_FIELD_NUMBER: _builtins.int
     UNHEARD_FIELD_NUMBER: _builtins.int
     REMOVED_FIELD_NUMBER: _builtins.int
@@ -2418,6 +2482,10 @@ class Response(_message.Message):
     @_builtins.property
     def urls(self) -> _containers.RepeatedCompositeFieldContainer[Global___BlockUrls]: ...
     @_builtins.property
+    def digests(self) -> _containers.ScalarMap[_builtins.int, _builtins.bytes]:
+        """by slice, as in NewSlice"""
+
+    @_builtins.property
     def lease(self) -> Global___Lease:
         """of AcquireLease, and of some MkDirs: this session now holds the directory"""
 
@@ -2445,13 +2513,14 @@ class Response(_message.Message):
         inline_data: _abc.Iterable[Global___InlineData] | None = ...,
         lock: Global___HeldLock | None = ...,
         urls: _abc.Iterable[Global___BlockUrls] | None = ...,
+        digests: _abc.Mapping[_builtins.int, _builtins.bytes] | None = ...,
         lease: Global___Lease | None = ...,
         unheard: _builtins.bool = ...,
         removed: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["lease", b"lease", "lock", b"lock", "statfs", b"statfs"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["attr", b"attr", "count", b"count", "data", b"data", "detail", b"detail", "doomed", b"doomed", "entries", b"entries", "eof", b"eof", "errno", b"errno", "existed", b"existed", "extents", b"extents", "first", b"first", "id", b"id", "inline_data", b"inline_data", "lease", b"lease", "lock", b"lock", "other_attr", b"other_attr", "owners", b"owners", "packed_entries", b"packed_entries", "parent2_attr", b"parent2_attr", "parent_attr", b"parent_attr", "removed", b"removed", "statfs", b"statfs", "unheard", b"unheard", "urls", b"urls"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["attr", b"attr", "count", b"count", "data", b"data", "detail", b"detail", "digests", b"digests", "doomed", b"doomed", "entries", b"entries", "eof", b"eof", "errno", b"errno", "existed", b"existed", "extents", b"extents", "first", b"first", "id", b"id", "inline_data", b"inline_data", "lease", b"lease", "lock", b"lock", "other_attr", b"other_attr", "owners", b"owners", "packed_entries", b"packed_entries", "parent2_attr", b"parent2_attr", "parent_attr", b"parent_attr", "removed", b"removed", "statfs", b"statfs", "unheard", b"unheard", "urls", b"urls"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -10,6 +10,7 @@ Rules
  - A file is never evicted while a directory with its name exists below `pins` (warmup/pins.py).
  - Several mounts may share the directory. Files appear by rename and never change. Each mount occasionally scans the directory
    for the others' files. A file that another mount has evicted is a normal cache miss.
+ - A name with UNVERIFIED is for a cache group, whose members may have forged the file (group/holdings.py).
  - `identity` separates stores and volumes whose object keys may be equal. It must change when a volume is created anew.
 """
 
@@ -39,6 +40,7 @@ _TEMP_STALE_S: Final = 3600
 _TOUCH_S: Final = 60.0
 _RESCAN_S: Final = 600.0
 QUEUE_BYTES_MAX: Final = 64 << 20
+UNVERIFIED: Final = ".group"
 
 _log = get_logger(__name__)
 
@@ -141,26 +143,14 @@ class BlockCache:
         self._used_now(path, size)
         return fd, size
 
-    def knows(self, key: str) -> bool:
-        """Like `holds` without a system call. It may lag behind the changes of other mounts."""
+    def holds(self, key: str, *, renew: bool = False) -> bool:
+        """Whether the object is on the disk. It counts as a use only with `renew`."""
         path = f"{self._root}/{key}"
-        return path in self._index or path in self._pinned
-
-    def holds(self, key: str) -> bool:
-        """Whether the object is on the disk. Does not count as a use."""
-        return os.access(f"{self._root}/{key}", os.F_OK)
-
-    def is_pinned(self, key: str) -> bool:
-        return os.path.isdir(f"{self.pins}/{key}")
-
-    def renew(self, key: str) -> bool:
-        """Like `holds`, but counts as a use."""
-        path = f"{self._root}/{key}"
-        try:
-            self._used_now(path, os.lstat(path).st_size)
-        except OSError:
-            return False
-        return True
+        is_there = os.access(path, os.F_OK)
+        if is_there and renew:
+            with contextlib.suppress(OSError):
+                self._used_now(path, os.lstat(path).st_size)
+        return is_there
 
     def put(self, key: str, parts: Parts) -> bool:
         """Cache an object now. Blocks. Returns whether there was room for it."""

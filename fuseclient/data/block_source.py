@@ -15,6 +15,7 @@ Rules
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import errno
 import random
 from collections import deque
@@ -97,7 +98,7 @@ class BlockSource:
         self._scratch = memoryview(bytearray(block.object_bytes_max(settings.block_bytes)))
         self._trailers: dict[BlockRef, Trailer] = {}
         self._ranged: dict[BlockRef, int] = {}
-        self._fetching: dict[tuple[BlockRef, int, int], asyncio.Task[list[bytes]]] = {}
+        self._fetching: dict[tuple[BlockRef, int, int], asyncio.Task[Sequence[Buffer]]] = {}
         self._keeping: set[BlockRef] = set()  # see `keep`
         self._recent_packs: deque[BlockRef] = deque(maxlen=_RECENT_PACKS)
         self.fetched_bytes = 0
@@ -111,7 +112,7 @@ class BlockSource:
             self.memory_hits += 1
             return known
         self.memory_misses += 1
-        if self._nowait is None or not self._may_be_near(ref):
+        if self._nowait is None or self._group_for(ref) is not None:
             return None
         first, last = start >> _SHIFT, (start + length - 1) >> _SHIFT
         fresh = self._from_page_cache(ref, first, last - first + 1)
@@ -248,7 +249,7 @@ class BlockSource:
             self._memory.add(ref, first, segments)
         return segments
 
-    def _fetch(self, ref: BlockRef, first: int, count: int, place: Place | None) -> asyncio.Task[list[bytes]]:
+    def _fetch(self, ref: BlockRef, first: int, count: int, place: Place | None) -> asyncio.Task[Sequence[Buffer]]:
         """The task that fetches these segments, shared by all readers. count 0: the whole block."""
         wanted = (ref, first, count)
         task = self._fetching.get(wanted)
@@ -257,26 +258,31 @@ class BlockSource:
             self._fetching[wanted] = task
         return task
 
-    async def _run(self, wanted: tuple[BlockRef, int, int], place: Place | None) -> list[bytes]:
+    async def _run(self, wanted: tuple[BlockRef, int, int], place: Place | None) -> Sequence[Buffer]:
         ref, first, count = wanted
-        run = asyncio.get_running_loop().run_in_executor
         wait = self._waits.begin()
         try:
-            if count:
-                segments, trailer = await self._insist(ref, lambda: run(self._threads, self._load_range, ref, first, count))
-                self._remember(ref, trailer)
-                self._promote(ref)
-            elif (shared := await self._whole_from_group(ref, place)) is not None:
-                segments = shared
-            else:
-                segments = await self._insist(ref, lambda: run(self._threads, self._load_whole, ref))
+            segments: Sequence[Buffer] | None = None if count else await self._whole_from_group(ref, place)
+            if segments is None:
+                with contextlib.nullcontext() if self._group is None else self._group.peers.patience.own_fetch(ref):
+                    segments = await self._load(ref, first, count)
             self._memory.add(ref, first, segments)
             return segments
         finally:
             self._waits.end(wait)
             del self._fetching[wanted]
 
-    async def _segments(self, ref: BlockRef, first: int, count: int, place: Place | None) -> list[bytes]:
+    async def _load(self, ref: BlockRef, first: int, count: int) -> list[bytes]:
+        """From the disk cache or the store."""
+        run = asyncio.get_running_loop().run_in_executor
+        if not count:
+            return await self._insist(ref, lambda: run(self._threads, self._load_whole, ref))
+        segments, trailer = await self._insist(ref, lambda: run(self._threads, self._load_range, ref, first, count))
+        self._remember(ref, trailer)
+        self._promote(ref)
+        return segments
+
+    async def _segments(self, ref: BlockRef, first: int, count: int, place: Place | None) -> Sequence[Buffer]:
         """Like `_fetch`. A group answers small reads so fast that sharing them would cost more than it saves."""
         if count and (group := self._group_for(ref)) is not None:
             wait = self._waits.begin()
@@ -289,17 +295,12 @@ class BlockSource:
                 return segments
         return await asyncio.shield(self._fetch(ref, first, count, place))
 
-    def _may_be_near(self, ref: BlockRef) -> bool:
-        """In a group most blocks are elsewhere, so looking for their files would slow most reads."""
-        return self._group is None or (self._cache is not None and self._cache.knows(self._key(ref)))
-
     def _group_for(self, ref: BlockRef) -> CacheGroup | None:
         """The cache group, unless the disk cache has the block."""
-        if self._group is None or self._cache is None or not self._may_be_near(ref):
-            return self._group
-        return None if self._cache.holds(self._key(ref)) else self._group
+        is_near = self._group is not None and self._cache is not None and self._cache.holds(self._key(ref))
+        return None if is_near else self._group
 
-    async def _whole_from_group(self, ref: BlockRef, place: Place | None) -> list[bytes] | None:
+    async def _whole_from_group(self, ref: BlockRef, place: Place | None) -> list[Buffer] | None:
         """A member with a weight keeps no copies of others' blocks, so that the caches add up."""
         group, cache = self._group_for(ref), self._cache
         if group is None or (found := await group.read_whole(ref, place)) is None:
@@ -396,7 +397,7 @@ def _failed(ref: BlockRef, error: ObjectStoreError) -> FsError:
     return FsError(errno.EIO, str(error))
 
 
-def cut(segments: Sequence[bytes], start: int, length: int) -> list[Buffer]:
+def cut(segments: Sequence[Buffer], start: int, length: int) -> list[Buffer]:
     """`length` bytes from `start` of the first segment. Parts of segments are views."""
     parts: list[Buffer] = list(segments)
     end = start + length - SEGMENT_BYTES * (len(parts) - 1)

@@ -99,58 +99,65 @@ class Compactor:
     async def repack(self, payload: bytearray, sources: Sequence[Extent], chunks: Sequence[tuple[int, int]]) -> None:
         """Store the bytes of `sources` as a new slice, and point `chunks` at it. Raises FsError as MetaSliceService.repack."""
 
-        async def upload(number: int) -> None:
-            for index, at in enumerate(range(0, len(payload), self._block_bytes)):
-                await self._put(number, index, bytes(payload[at : at + self._block_bytes]))
+        async def upload(number: int) -> bytes:
+            starts = enumerate(range(0, len(payload), self._block_bytes))
+            return b"".join(
+                [await self._put(number, index, bytes(payload[at : at + self._block_bytes])) for index, at in starts]
+            )
 
-        await self._new_slice(len(payload), upload, lambda number: self._service.repack(number, sources, chunks))
+        await self._new_slice(
+            len(payload), upload, lambda number, digests: self._service.repack(number, digests, sources, chunks)
+        )
 
     async def _carry_out(self, ino: int, chunk: int, plan: Plan, known: ChunkMap) -> Gain:
         fewer = await self._new_slice(
             plan.size,
             lambda number: self._copy(ino, chunk, number, plan, known),
-            lambda number: self._service.compact(ino, chunk, number, plan.ranges, compaction.digest(plan.seen)),
+            lambda number, digests: self._service.compact(
+                ino, chunk, number, plan.ranges, compaction.digest(plan.seen), digests
+            ),
         )
         _log.debug("a chunk was compacted", ino=ino, chunk=chunk, fewer=fewer, copied=plan.size)
         return _gain(plan, fewer)
 
     async def _new_slice(
-        self, size: int, upload: Callable[[int], Awaitable[None]], commit: Callable[[int], Awaitable[int]]
+        self, size: int, upload: Callable[[int], Awaitable[bytes]], commit: Callable[[int, bytes], Awaitable[int]]
     ) -> int:
         """Upload and commit a slice under a new number, and return the commit's count. After a failure its objects are removed,
         unless the outcome of the commit is unknown."""
         number = await self._service.new_slice_id()
         try:
-            await upload(number)
+            digests = await upload(number)
         except (FsError, ObjectMissing):
             await self._give_up(number, size)
             raise
         try:
-            count = await commit(number)
+            count = await commit(number, digests)
         except Refusal:
             await self._give_up(number, size)
             raise
         self._service.settled(number)
         return count
 
-    async def _copy(self, ino: int, chunk: int, number: int, plan: Plan, known: ChunkMap) -> None:
-        """Upload the new slice, block by block."""
+    async def _copy(self, ino: int, chunk: int, number: int, plan: Plan, known: ChunkMap) -> bytes:
+        """Upload the new slice, block by block. Returns its digests."""
         block = bytearray()
-        index = 0
+        digests: list[bytes] = []
         for one in _copied_extents(plan):
             for part in self._parts(one):
                 block += await self.read(part, known, Place(ino, chunk * CHUNK_BYTES + one.pos))
                 if len(block) >= self._block_bytes:
-                    await self._put(number, index, bytes(block[: self._block_bytes]))
+                    digests.append(await self._put(number, len(digests), bytes(block[: self._block_bytes])))
                     del block[: self._block_bytes]
-                    index += 1
         if block:
-            await self._put(number, index, bytes(block))
+            digests.append(await self._put(number, len(digests), bytes(block)))
+        return b"".join(digests)
 
-    async def _put(self, number: int, index: int, payload: bytes) -> None:
-        await self._uploader.put(number, index, payload, lambda: False)
+    async def _put(self, number: int, index: int, payload: bytes) -> bytes:
+        digest = await self._uploader.put(number, index, payload, lambda: False)
         if self._pace is not None:
             await self._pace(len(payload))
+        return digest
 
     def _parts(self, one: Extent) -> Iterator[Extent]:
         """Divide an extent into extents of at most one block."""

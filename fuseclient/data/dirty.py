@@ -64,6 +64,7 @@ class DirtyExtent:
     uploads: list[asyncio.Task[None]] = field(default_factory=list)
     failed: list[int] = field(default_factory=list)  # blocks whose upload failed permanently; the next flush retries them
     error: FsError | None = None
+    digests: dict[int, bytes] = field(default_factory=dict)  # of the uploaded blocks
 
     def put(self, at: int, data: memoryview) -> int:
         """Write `data` at byte `at` <= length, which must not be frozen. Returns by how many bytes the extent grew."""

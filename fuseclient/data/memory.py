@@ -6,9 +6,14 @@ Used on the event loop only.
 from __future__ import annotations
 
 import asyncio
-from typing import NamedTuple
+from typing import TYPE_CHECKING, NamedTuple
 
 from fuseclient.objects.block import segment_count
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+    from fuseclient.objects.block import Buffer
 
 
 class BlockRef(NamedTuple):
@@ -70,10 +75,10 @@ class BlockMemory:
 
     def __init__(self, limit_bytes: int) -> None:
         self._limit_bytes = limit_bytes
-        self._blocks: dict[BlockRef, list[bytes | None]] = {}  # in the order of use
+        self._blocks: dict[BlockRef, list[Buffer | None]] = {}  # in the order of use
         self.used = 0
 
-    def segments(self, ref: BlockRef) -> list[bytes | None] | None:
+    def segments(self, ref: BlockRef) -> list[Buffer | None] | None:
         """The segments of a block, None for missing ones. Counts as a use."""
         segments = self._blocks.pop(ref, None)
         if segments is not None:
@@ -85,7 +90,7 @@ class BlockMemory:
         segments = self._blocks.get(ref)
         return segments is not None and None not in segments
 
-    def add(self, ref: BlockRef, first: int, segments: list[bytes]) -> None:
+    def add(self, ref: BlockRef, first: int, segments: Sequence[Buffer]) -> None:
         """Cache `segments`, the first of which has number `first`."""
         known = self._blocks.pop(ref, None)
         if known is None:

@@ -29,7 +29,7 @@ PACK_EXTENTS_MAX: Final = 900
 class Pack:
     """See the module docstring. For uploads it has the same interface as a DirtyExtent."""
 
-    __slots__ = ("blocks", "error", "extents", "failed", "size", "slice", "unsure", "uploads")
+    __slots__ = ("blocks", "digests", "error", "extents", "failed", "size", "slice", "unsure", "uploads")
 
     def __init__(self, extents: list[DirtyExtent]) -> None:
         """Pack at least two extents. Their data must not change any more, and each must fit into one block."""
@@ -42,6 +42,7 @@ class Pack:
         self.uploads: list[asyncio.Task[None]] = []
         self.failed: list[int] = []
         self.error: FsError | None = None
+        self.digests: dict[int, bytes] = {}
         view = memoryview(payload)
         at = 0
         for extent in extents:

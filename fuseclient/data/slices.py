@@ -46,3 +46,4 @@ class NewSlice(NamedTuple):
     off: int
     length: int
     data: bytes
+    digests: bytes = b""

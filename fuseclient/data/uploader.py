@@ -15,7 +15,7 @@ from fuseclient.data.memory import BlockRef
 from fuseclient.data.url_source import RENEWALS_MAX, UrlSource
 from fuseclient.errors import FsError
 from fuseclient.log import get_logger
-from fuseclient.objects.block import BlockId
+from fuseclient.objects.block import BlockId, prove
 from fuseclient.objects.layout import object_key, object_keys
 from fuseclient.objects.object_store import ObjectDenied, ObjectExists, ObjectStoreError, ObjectStoreFull, UrlNeeded
 from fuseclient.statistics.durations import Waits
@@ -28,7 +28,7 @@ if TYPE_CHECKING:
     from fuseclient.data.block_cache import BlockCache
     from fuseclient.data.settings import DataSettings
     from fuseclient.group.cache_group import CacheGroup
-    from fuseclient.objects.block import Buffer
+    from fuseclient.objects.block import Buffer, Proof
     from fuseclient.objects.object_store import ObjectStore
 
 _BACKOFF_FIRST_S: Final = 0.1
@@ -66,24 +66,25 @@ class Uploader:
         self.uploaded_bytes = 0
         self.retries = 0
 
-    async def put(self, slice_id: int, number: int, payload: Buffer, given_up: Callable[[], bool]) -> None:
-        """Make a block durable. Raises FsError if the store refuses, the deadline has passed, or `given_up` returns true."""
+    async def put(self, slice_id: int, number: int, payload: Buffer, given_up: Callable[[], bool]) -> bytes:
+        """Make a block durable, and return its digest for the commit. Raises FsError if the store refuses, the deadline has
+        passed, or `given_up` returns true."""
         wait = self._waits.begin()
         try:
-            await self._insist(slice_id, number, payload, given_up)
+            return await self._insist(slice_id, number, payload, given_up)
         finally:
             self._waits.end(wait)
 
-    async def _insist(self, slice_id: int, number: int, payload: Buffer, given_up: Callable[[], bool]) -> None:
+    async def _insist(self, slice_id: int, number: int, payload: Buffer, given_up: Callable[[], bool]) -> bytes:
         key = object_key(self._settings.volume, slice_id, number, len(payload))
         block_id = BlockId(self._settings.uuid, slice_id, number, len(payload))
         deadline_s = self._clock.time() + self._settings.upload_deadline_s
         delay_s = _BACKOFF_FIRST_S
         while True:
             try:
-                await self._attempt(key, payload, block_id)
+                digest = await self._attempt(key, payload, block_id)
                 self.uploaded_bytes += len(payload)
-                return
+                return digest
             except ObjectStoreError as error:
                 if given_up() or not error.transient or self._clock.time() + delay_s > deadline_s:
                     _log.error("cannot write to the object store", key=key, error=str(error))
@@ -106,7 +107,7 @@ class Uploader:
         while self._behind:
             await asyncio.wait(self._behind)
 
-    async def _attempt(self, key: str, payload: Buffer, block_id: BlockId) -> None:
+    async def _attempt(self, key: str, payload: Buffer, block_id: BlockId) -> bytes:
         """Raises ObjectStoreError."""
         ref = BlockRef(block_id.slice, block_id.number, block_id.size)
         run = asyncio.get_running_loop().run_in_executor
@@ -116,15 +117,16 @@ class Uploader:
                 parts = parts or await run(self._threads, self._settings.codec.encode, payload, block_id)
                 await self._urls.for_writing(ref, sum(map(len, parts)))
             try:
-                parts = await run(self._threads, self._put, key, payload, block_id, parts)
+                parts, proof = await run(self._threads, self._put, key, payload, block_id, parts)
                 if self._group is not None:
-                    await self._group.offer(ref, parts)
-                return
+                    await self._group.offer(ref, (*parts, proof.hashes))
+                return proof.digest
             except UrlNeeded:
                 if not left:
                     raise
+        raise AssertionError("the last attempt returns or raises")
 
-    def _put(self, key: str, payload: Buffer, block_id: BlockId, parts: Sequence[Buffer]) -> Sequence[Buffer]:
+    def _put(self, key: str, payload: Buffer, block_id: BlockId, parts: Sequence[Buffer]) -> tuple[Sequence[Buffer], Proof]:
         parts = parts or self._settings.codec.encode(payload, block_id)
         try:
             self._store.put(key, parts)
@@ -135,7 +137,7 @@ class Uploader:
             self._store.put(key, parts)  # for a second store
         if self._cache is not None and (self._group is None or not self._group.settings.weight):
             self._cache.add(key, parts)
-        return parts
+        return parts, prove(parts, block_id)
 
     async def discard(self, slice_id: int, size: int) -> None:
         """Remove the objects of a slice that was never committed. A failure leaves garbage, which is harmless."""

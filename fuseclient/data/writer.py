@@ -30,6 +30,7 @@ from fuseclient.data.dirty import DirtyFile
 from fuseclient.data.slices import CHUNK_BYTES, NewSlice
 from fuseclient.errors import FsError, Refusal
 from fuseclient.log import get_logger
+from fuseclient.objects.block import DIGEST_BYTES
 from fuseclient.objects.layout import chunk_ranges
 
 if TYPE_CHECKING:
@@ -200,7 +201,7 @@ class Writer:
         try:
             if not carrier.slice:
                 await self._number(carrier)
-            await self._uploader.put(carrier.slice, number, payload, lambda: carrier.gone)
+            carrier.digests[number] = await self._uploader.put(carrier.slice, number, payload, lambda: carrier.gone)
             carrier.uploaded(number)
         except FsError as error:
             if not carrier.gone:
@@ -316,7 +317,9 @@ class Writer:
                 await self._number(carrier)
             inline = extent.contents() if extent.is_inline else b""
             size = len(inline) or carrier.size
-            slices.append(NewSlice(extent.chunk, extent.pos, carrier.slice, size, extent.off, extent.use, inline))
+            is_first = not inline and not (slices and slices[-1].slice == carrier.slice)
+            digests = b"".join([digest for _, digest in sorted(carrier.digests.items())]) if is_first else b""
+            slices.append(NewSlice(extent.chunk, extent.pos, carrier.slice, size, extent.off, extent.use, inline, digests))
         if self._forsaken:
             raise FsError(errno.EIO, "the session in which this data was written has ended")
         kill_priv, self._kill_priv = self._kill_priv, False
@@ -357,9 +360,10 @@ def _batches(extents: Iterable[DirtyExtent]) -> Iterator[list[DirtyExtent]]:
     """Divide the extents, in order, into batches that fit into one request. The extents of a pack stay together."""
     batch: list[DirtyExtent] = []
     inline_bytes = 0
-    for _, group in groupby(extents, key=attrgetter("carrier")):
+    for carrier, group in groupby(extents, key=attrgetter("carrier")):
         together = list(group)
         size = sum(extent.use for extent in together if extent.is_inline and not extent.behind)
+        size += len(carrier.digests) * DIGEST_BYTES  # they take room in the request, too
         is_full = len(batch) + len(together) > _COMMIT_SLICES_MAX or inline_bytes + size > _COMMIT_INLINE_MAX
         # One append may have crossed the end of a chunk. The log needs it in one commit.
         is_full = is_full and not (together[0].appended and not together[0].pos)

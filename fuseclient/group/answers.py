@@ -1,8 +1,7 @@
 """Answers the requests of other members.
 
 Files leave the disk unverified: the reader verifies them, and asks again with FRESH if they are damaged. While a request waits,
-WAIT frames show that this member is alive. Shortly before the reader's deadline it answers NO, so that a slow store does not
-count against it.
+WAIT frames show that this member is alive. Shortly before the longest wait of any asker is over, it answers NO.
 """
 
 from __future__ import annotations
@@ -25,7 +24,6 @@ from fuseclient.objects.layout import ORIGIN_SHIFT
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Iterator
 
-    from fuseclient.data.block_cache import BlockCache
     from fuseclient.data.memory import BlockRef
     from fuseclient.data.settings import DataSettings
     from fuseclient.group.channel import Channel
@@ -48,13 +46,12 @@ T = TypeVar("T")
 
 
 def parts_for(request: Request, get: Get) -> list[Buffer]:
-    """The bytes of an object that answer a request. Raises BlockCorrupt, and what `get` raises."""
-    size = request.ref.size
+    """The bytes of a holding that answer a request. Raises BlockCorrupt, and what `get` raises."""
     if not request.segments:
-        return [get(0, block.object_bytes_max(size))]
-    length = block.trailer_bytes_max(size)
-    tail = get(-length, length)
-    return [get(*block.locate(tail, size, request.first, request.segments)), tail]
+        return [get(0, request.answer_bytes_max)]
+    size, length = request.ref.size, request.end_bytes
+    end = get(-length, length)
+    return [get(*block.locate(end[: -block.hashes_bytes(size)], size, request.first, request.segments)), end]
 
 
 def _file_getter(fd: int, size: int, flags: int) -> Get:
@@ -86,7 +83,7 @@ class Answers:
         receiving: Lingering[Transfer],
         rights: Rights,
     ) -> None:
-        self._objects = data.objects
+        self._origins = data.objects.origins
         self._block_bytes = data.block_bytes
         self._settings = settings
         self._holdings = holdings
@@ -124,7 +121,7 @@ class Answers:
 
     def _is_valid(self, request: Request) -> bool:
         ref = request.ref
-        if (origin := ref.slice >> ORIGIN_SHIFT) and origin not in self._objects.origins:
+        if (origin := ref.slice >> ORIGIN_SHIFT) and origin not in self._origins:
             return False
         is_block = 0 < ref.size <= self._block_bytes and ref.number < CHUNK_BYTES // self._block_bytes
         return is_block and request.first + request.segments <= block.segment_count(ref.size)
@@ -155,7 +152,7 @@ class Answers:
         op, ref = request.op, request.ref
         load = holdings.reload(ref, request.place) if op == Op.FRESH else holdings.loading(ref)
         if load is None:
-            if await self._send_from_disk(holdings.cache, channel, request):
+            if await self._send_from_disk(holdings, channel, request):
                 return
             if op != Op.COPY and not (request.segments and holdings.is_full):
                 load = holdings.load(ref, request.place)
@@ -175,28 +172,36 @@ class Answers:
         finally:
             self._sending_bytes -= size
 
-    async def _send_from_disk(self, cache: BlockCache, channel: Channel, request: Request) -> bool:
+    async def _send_from_disk(self, holdings: Holdings, channel: Channel, request: Request) -> bool:
         """False: the block is not there, and nothing was sent."""
-        ref, key = request.ref, self._objects.key(*request.ref)
-        opened = cache.open(key)
-        if opened is None:
+        if request.segments or request.ref.size <= SMALL_BYTES:
+            with self._memory_for(request) as has_room:
+                parts = await self.from_disk(holdings, request) if has_room else None
+                if parts is None and has_room:
+                    return False
+                await _send_parts(channel, parts)
+                return True
+        if (opened := holdings.open(request.ref)) is None:
             return False
         fd, size = opened
         try:
-            if not size or (not request.segments and size > block.object_bytes_max(ref.size)):
-                raise BlockCorrupt(f"the object has {size} bytes")
-            if not request.segments and size > SMALL_BYTES:
-                await channel.send(data_frame(size, size))
-                await channel.send_file(fd, size, self._threads)
-                return True
-            with self._memory_for(request) as has_room:
-                await _send_parts(channel, await self._read_parts(request, fd, size) if has_room else None)
-            return True
-        except (BlockCorrupt, OSError):
-            cache.drop(key)
-            return False
+            await channel.send(data_frame(size, size))
+            await channel.send_file(fd, size, self._threads)
         finally:
             os.close(fd)
+        return True
+
+    async def from_disk(self, holdings: Holdings, request: Request) -> list[Buffer] | None:
+        """The parts of the answer. None if the block is not there."""
+        if (opened := holdings.open(request.ref)) is None:
+            return None
+        try:
+            return await self._read_parts(request, *opened)
+        except (BlockCorrupt, OSError):
+            holdings.drop(request.ref)
+            return None
+        finally:
+            os.close(opened[0])
 
     async def _read_parts(self, request: Request, fd: int, size: int) -> list[Buffer]:
         try:
@@ -227,12 +232,12 @@ class Answers:
         await channel.send(YES)
 
     async def _put(self, holdings: Holdings, channel: Channel, _: bytes, request: Request) -> None:
-        arriving: asyncio.Future[Buffer | None] = self._loop.create_future()
+        arriving: asyncio.Future[memoryview | None] = self._loop.create_future()
         load = holdings.expect(request.ref, asyncio.shield(arriving))
         if load is None:
             await channel.send(NO)
             return
-        transfer = Transfer(block.object_bytes_max(request.ref.size))
+        transfer = Transfer(request._replace(segments=0).answer_bytes_max)
         try:
             await channel.send(YES)
             if await protocol.read_answer(channel, transfer) is not True:

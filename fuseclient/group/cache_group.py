@@ -3,6 +3,7 @@
 Rules
  - A block's owner is the first member of its ranking that is not avoided. Only the owner keeps it on disk.
  - The group never fails a read. If it has no verified bytes, the result is None, and the caller reads from the store.
+ - Every byte is verified against the block's digest from the metadata service. A block without one bypasses the group.
  - After damage, the owner fetches the block from the store again. If its answer is still wrong, it is avoided.
  - Written blocks go to their owners in the background, after the store has them.
 """
@@ -14,11 +15,12 @@ import contextlib
 import errno
 from concurrent.futures import ThreadPoolExecutor
 from functools import lru_cache
-from typing import TYPE_CHECKING, Final, TypeVar
+from typing import TYPE_CHECKING, Final
 
 from fuseclient.errors import ClientError, FsError
 from fuseclient.group.answers import Answers, getter, parts_for
 from fuseclient.group.channel import MemberUnfit
+from fuseclient.group.digests import NO_DIGEST, Digests
 from fuseclient.group.holdings import Holdings
 from fuseclient.group.listener import Listener, open_port
 from fuseclient.group.membership import Membership
@@ -28,11 +30,11 @@ from fuseclient.group.protocol import SMALL_BYTES, Op, Request
 from fuseclient.group.relay import Lingering, Transfer
 from fuseclient.group.rights import Rights
 from fuseclient.objects import block
-from fuseclient.objects.block import SEGMENT_BYTES, BlockCorrupt
+from fuseclient.objects.block import BlockCorrupt
 from fuseclient.tasks import cancel_all
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Sequence
+    from collections.abc import Sequence
 
     from fuseclient.data.block_cache import BlockCache
     from fuseclient.data.memory import BlockRef
@@ -50,9 +52,6 @@ _OFFERS_BYTES_MAX: Final = 64 << 20
 _OFFER_BYTES_MIN: Final = 1 << 20  # each takes a connection
 _VERIFYING_THREADS: Final = 4
 _TRAILERS_MAX: Final = 1024
-_STORED_MAX: Final = block.object_bytes_max(SEGMENT_BYTES)  # a bound for one segment
-
-T = TypeVar("T")
 
 
 class CacheGroup:
@@ -75,12 +74,13 @@ class CacheGroup:
         self._objects, self.codec = data.objects, data.codec
         self._loop = asyncio.get_running_loop()
         self.peers = Peers(self.membership, settings)
+        self.digests = Digests(meta, settings)
         self.holdings = None
         if cache is not None and settings.weight:
             self.holdings = Holdings(store, data, cache, urls, self.membership, self.peers)
         self.receiving: Lingering[Transfer] = Lingering()
         self.answers = Answers(data, settings, self.holdings, self.receiving, Rights(meta, settings.silence_s / 2))
-        self._trailer = lru_cache(_TRAILERS_MAX)(self._parse_trailer)
+        self._trailer = lru_cache(_TRAILERS_MAX)(self._proven_trailer)
         self._threads = ThreadPoolExecutor(_VERIFYING_THREADS, thread_name_prefix="group-verify")
         self._listener: Listener | None = None
         self._starting: asyncio.Task[None] | None = None
@@ -117,7 +117,7 @@ class CacheGroup:
             await asyncio.wait(self._offers, timeout=self.settings.deadline_s)
         await cancel_all([*self._offers, self._starting])
         self.membership.leave()
-        for part in (self._listener, self.holdings, self.peers):
+        for part in (self._listener, self.holdings, self.peers, self.digests):
             if part is not None:
                 await part.close()
         self.answers.close()
@@ -125,62 +125,69 @@ class CacheGroup:
 
     # reading
 
-    async def read(self, ref: BlockRef, place: Place | None, first: int, count: int) -> list[bytes] | None:
+    async def read(self, ref: BlockRef, place: Place | None, first: int, count: int) -> list[Buffer] | None:
         """The verified payload of `count` segments from number `first` on. Raises FsError only for a missing key."""
-
-        def verified(data: Buffer) -> list[bytes]:
-            trailer = self._trailer(ref, bytes(data[-tail_bytes:]))
-            _, length = block.segment_range(trailer, first, count)
-            if len(data) < length:
-                raise BlockCorrupt(f"{len(data)} bytes instead of {length}")
-            return block.verify(trailer, first, memoryview(data)[:length])
-
-        tail_bytes = block.trailer_bytes_max(ref.size)
-        found = await self._read(Request(Op.FETCH, ref, place, first, count), count * _STORED_MAX + tail_bytes, verified)
+        found = await self._read(Request(Op.FETCH, ref, place, first, count))
         return None if found is None else found[1]
 
-    async def read_whole(self, ref: BlockRef, place: Place | None) -> tuple[Buffer, list[bytes]] | None:
-        """The object as stored, and the verified payload of its segments. Raises FsError only for a missing key."""
-        block_id, limit = self._objects.block(self._objects.key(*ref)), block.object_bytes_max(ref.size)
-        return await self._read(Request(Op.FETCH, ref, place), limit, lambda data: self.codec.split(data, block_id))
+    async def read_whole(self, ref: BlockRef, place: Place | None) -> tuple[Buffer, list[Buffer]] | None:
+        """The verified object as stored, and the payload of its segments. Raises FsError only for a missing key."""
+        found = await self._read(Request(Op.FETCH, ref, place))
+        return None if found is None else (found[0][: -block.hashes_bytes(ref.size)], found[1])
 
-    def _parse_trailer(self, ref: BlockRef, tail: bytes) -> Trailer:
-        return self.codec.parse_trailer(tail, self._objects.block(self._objects.key(*ref)))
-
-    async def _read(self, request: Request, limit: int, verified: Callable[[Buffer], T]) -> tuple[Buffer, T] | None:
-        """`limit`: the most bytes that the answer can have."""
+    async def _read(self, request: Request) -> tuple[memoryview, list[Buffer]] | None:
+        """The answer, and the payload of its segments."""
         owner = self.owner(request.ref)
-        while owner is not None:
+        digest = b"" if owner is None else await self.digests.of(request.ref, request.place)
+        since_s = self._loop.time()
+        while owner is not None and digest:
             is_mine = owner.key == self.membership.key
-            if is_mine:
-                data = await self._load(request)
-            elif request.segments or request.ref.size <= SMALL_BYTES:
-                transfer = Transfer(limit)
-                data = transfer.data if await self.peers.ask(owner, request, transfer) is True else None
-            else:
-                data = await self._receive(owner, request)
+            data, relay = (await self._load(request), None) if is_mine else await self._receive(owner, request, since_s)
             if data is None:
-                break
+                if relay is None or self._loop.time() >= self.peers.patience.due_s(since_s):
+                    break
+                request = request._replace(op=Op.DIRECT)
+                continue
             try:
-                found = await self._verify(data, verified)
+                segments = await self._verify(request, digest, data)
             except BlockCorrupt as error:
                 self.receiving.drop(request.ref)
+                if relay is not None:
+                    self.peers.shun(relay)
                 if request.op != Op.FRESH:
-                    request = request._replace(op=Op.FRESH)
+                    request = request._replace(op=Op.FRESH if relay is None else Op.DIRECT)
                     continue
                 if not is_mine:
                     self.peers.blame(owner, MemberUnfit(f"it sends wrong data: {error}"))
                 break
             self.hits += 1
-            return data, found
+            return data, segments
         self.misses += 1
         return None
 
-    async def _verify(self, data: Buffer, verified: Callable[[Buffer], T]) -> T:
+    async def _verify(self, request: Request, digest: bytes, data: memoryview) -> list[Buffer]:
         if len(data) <= SMALL_BYTES:
-            with contextlib.suppress(FsError):  # the key is new, and only a thread may read it
-                return verified(data)
-        return await self._loop.run_in_executor(self._threads, verified, data)
+            try:
+                return self._verified(request, digest, data)
+            except FsError:
+                pass  # the key is new, and only a thread may read it
+        return await self._loop.run_in_executor(self._threads, self._verified, request, digest, data)
+
+    def _verified(self, request: Request, digest: bytes, data: memoryview) -> list[Buffer]:
+        trailer, hashes = self._trailer(request.ref, digest, bytes(data[-request.end_bytes :]))
+        if request.segments:
+            return block.verify_by_hashes(trailer, hashes, request.first, request.segments, data)
+        if len(data) != trailer.starts[-1] + block.trailer_bytes(request.ref.size, trailer.flags) + len(hashes):
+            raise BlockCorrupt(f"the object and its hashes cannot have {len(data)} bytes")
+        return block.verify_by_hashes(trailer, hashes, 0, len(trailer.crcs), data)
+
+    def _proven_trailer(self, ref: BlockRef, digest: bytes, end: bytes) -> tuple[Trailer, bytes]:
+        """The trailer and the hashes at the end of an answer."""
+        length = block.hashes_bytes(ref.size)
+        tail, hashes = end[:-length], end[-length:]
+        if block.digest_of(tail, hashes, ref.size) != digest:
+            raise BlockCorrupt("the object does not match the block's digest")
+        return self.codec.parse_trailer(tail, self._objects.block(self._objects.key(*ref))), hashes
 
     def owner(self, ref: BlockRef) -> Member | None:
         """None if the group has no member with a weight that is not avoided."""
@@ -189,45 +196,46 @@ class CacheGroup:
                 return member
         return None
 
-    async def _load(self, request: Request) -> Buffer | None:
-        """As the owner. None also if the block is on the disk: another mount may have put it there."""
+    async def _load(self, request: Request) -> memoryview | None:
+        """As the owner."""
         holdings, ref = self.holdings, request.ref
-        if holdings is None or (request.segments and holdings.is_full and not holdings.loading(ref)):
+        if holdings is None:
             return None
-        if request.op != Op.FRESH and not holdings.loading(ref) and holdings.cache.renew(self._objects.key(*ref)):
-            return None
-        load = (holdings.reload if request.op == Op.FRESH else holdings.load)(ref, request.place)
-        await asyncio.wait([load.data], timeout=self.settings.deadline_s)
-        data = load.data.result() if load.data.done() else None
-        if data is None or not request.segments:
-            return data
-        return b"".join(parts_for(request, getter(data)))
+        load = holdings.reload(ref, request.place) if request.op == Op.FRESH else holdings.loading(ref)
+        parts = None if load is not None else await self.answers.from_disk(holdings, request)
+        if parts is None:
+            if load is None and request.segments and holdings.is_full:
+                return None
+            load = load or holdings.load(ref, request.place)
+            await asyncio.wait([load.data], timeout=self.settings.deadline_s)
+            if not load.data.done() or (data := load.data.result()) is None:
+                return None
+            parts = parts_for(request, getter(data))
+        return memoryview(b"".join(parts) if request.segments else parts[0])
 
-    async def _receive(self, owner: Member, request: Request) -> Buffer | None:
-        data, was_referred = await self._receive_and_relay(owner, request)
-        if data is None and was_referred:
-            data, _ = await self._receive_and_relay(owner, request._replace(op=Op.DIRECT))
-        return data
-
-    async def _receive_and_relay(self, owner: Member, request: Request) -> tuple[Buffer | None, bool]:
-        """The object, and whether the owner has named a relay. Other members can have the bytes as they arrive."""
-        transfer = Transfer(block.object_bytes_max(request.ref.size))
-        self.receiving.begin(request.ref, transfer)
+    async def _receive(self, owner: Member, request: Request, since_s: float) -> tuple[memoryview | None, Member | None]:
+        """The answer, and the relay that the owner has named. Other members can have a large block as it arrives."""
+        ref, transfer, relay = request.ref, Transfer(request.answer_bytes_max), None
+        if request.segments or ref.size <= SMALL_BYTES:
+            return transfer.data if await self.peers.ask(owner, request, transfer, (), since_s) is True else None, None
+        self.receiving.begin(ref, transfer)
         try:
-            answer = await self.peers.ask(owner, request, transfer)
-            if isinstance(answer, bytes) and (relay := self.membership.members.get(answer)) is not None:
-                await self.peers.ask(relay, Request(Op.RELAY, request.ref), transfer)
+            answer = await self.peers.ask(owner, request, transfer, (), since_s)
+            if isinstance(answer, bytes) and request.op == Op.FETCH:
+                relay = self.membership.members.get(answer, owner)
+                if relay is not owner and relay.key not in self.peers.shunned:
+                    await self.peers.ask(relay, Request(Op.RELAY, ref), transfer, (), since_s)
         finally:
             if not transfer.is_complete:
                 transfer.fail()
-            self.receiving.end(request.ref, transfer, keep=transfer.is_complete)
-        return transfer.data if transfer.is_complete else None, isinstance(answer, bytes)
+            self.receiving.end(ref, transfer, keep=transfer.is_complete)
+        return transfer.data if transfer.is_complete else None, relay
 
     # writing
 
     async def offer(self, ref: BlockRef, parts: Sequence[Buffer]) -> None:
-        """Send an object that is in the store to its owner. The parts must not change any more. This waits only while too much
-        is on its way; if that takes long, objects are left out until the group has caught up."""
+        """Send an object that is in the store, followed by its hashes, to its owner. The parts must not change any more. This
+        waits only while too much is on its way; if that takes long, objects are left out until the group has caught up."""
         while self._offered_bytes >= _OFFERS_BYTES_MAX:
             if self._is_behind:
                 return
@@ -256,6 +264,8 @@ class CacheGroup:
 
     async def warm(self, ref: BlockRef, place: Place) -> None:
         """Return when the block's owner has it on disk. No bytes come here. Raises FsError."""
+        if not await self.digests.of(ref, place):
+            raise FsError(errno.EIO, NO_DIGEST)
         for _ in range(RANKS):  # after a failure, the next member stands in
             owner = self.owner(ref)
             if owner is None:
@@ -272,7 +282,9 @@ class CacheGroup:
         raise FsError(errno.EIO, f"the member at {owner.host}:{owner.port} cannot fetch it, or has no room for it")
 
     async def holds(self, ref: BlockRef, place: Place) -> bool:
-        """Whether the block's owner has it."""
+        """Whether the block's owner has it, and readers can verify it."""
+        if not await self.digests.of(ref, place):
+            return False
         owner = self.owner(ref)
         if owner is not None and owner.key != self.membership.key:
             return await self.peers.ask(owner, Request(Op.HOLDS, ref, place)) is True

@@ -35,18 +35,24 @@ class MemberUnfit(MemberFailed):
     """The member answers, but wrongly or too slowly."""
 
 
+class MemberLate(MemberUnfit):
+    """The time for the exchange is over."""
+
+
 class Channel:
     """One task uses it at a time. `silence_s`: the longest wait for any progress. `until_s`: by the loop's clock, when the
-    current exchange must be over."""
+    current exchange must be over. Then `extend` may return a later time."""
 
     def __init__(self, sock: socket.socket, silence_s: float) -> None:
         self.silence_s = silence_s
         self.until_s = math.inf
+        self.extend: Callable[[], float] | None = None
         self._sock = sock
         self._fd = sock.fileno()
         self._loop = asyncio.get_running_loop()
         self._is_watched = False
         self._readable: asyncio.Future[bool] | None = None
+        self._waits_since_s = 0.0
         self._gives_up_s = self._timer_s = math.inf  # for `_readable`; when the timer fires
         self._timer: asyncio.TimerHandle | None = None
         sock.setblocking(False)
@@ -54,12 +60,13 @@ class Channel:
             sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
 
     @classmethod
-    async def connect(cls, host: str, port: int, silence_s: float) -> Self:
+    async def connect(cls, host: str, port: int, silence_s: float, until_s: float = math.inf) -> Self:
         """`host` is an IP address."""
         try:
             channel = cls(socket.socket(socket.AF_INET6 if ":" in host else socket.AF_INET), silence_s)
         except OSError as error:
             raise _failed(error) from error
+        channel.until_s = until_s
         try:
             channel._sock.connect_ex((host, port))  # the first `send` reports an error
             await channel._until_writable()
@@ -145,7 +152,7 @@ class Channel:
             self._is_watched = True
             self._loop.add_reader(self._fd, self._on_readable)
         self._gives_up_s = now_s + wait_s
-        if self._gives_up_s < self._timer_s:
+        if self._gives_up_s < self._timer_s or self.until_s < self._timer_s:
             self._set_timer()
         self._readable = self._loop.create_future()
         return self._readable
@@ -153,10 +160,11 @@ class Channel:
     def _set_timer(self) -> None:
         if self._timer is not None:
             self._timer.cancel()
-        self._timer, self._timer_s = self._loop.call_at(self._gives_up_s, self._on_timer), self._gives_up_s
+        self._timer_s = min(self._gives_up_s, self.until_s)
+        self._timer = self._loop.call_at(self._timer_s, self._on_timer)
 
     def _on_timer(self) -> None:
-        if self._readable is not None and self._gives_up_s > self._timer_s:
+        if self._readable is not None and self._gives_up_s > self._timer_s and self._has_time(self._timer_s):
             self._set_timer()
             return
         self._timer, self._timer_s = None, math.inf
@@ -177,9 +185,9 @@ class Channel:
             self._loop.remove_reader(self._fd)
 
     async def _until_writable(self) -> None:
-        self._require_time()
+        now_s = self._require_time()
         ready: asyncio.Future[bool] = self._loop.create_future()
-        timer = self._loop.call_later(self.silence_s, _settle, ready, False)
+        timer = self._loop.call_later(min(self.silence_s, self.until_s - now_s), _settle, ready, False)
         self._loop.add_writer(self._fd, _settle, ready, True)
         try:
             if not await ready:
@@ -189,14 +197,23 @@ class Channel:
             self._loop.remove_writer(self._fd)
 
     def _require_time(self) -> float:
-        """Returns the time."""
-        now_s = self._loop.time()
-        if now_s > self.until_s:
-            raise MemberUnfit("it is too slow")
+        """A wait begins. Returns the time."""
+        now_s = self._waits_since_s = self._loop.time()
+        if not self._has_time(now_s):
+            raise MemberLate("it is too slow")
         return now_s
 
-    def _silent(self) -> MemberSilent:
-        return MemberSilent(f"it has not answered for {self.silence_s:g} s")
+    def _has_time(self, now_s: float) -> bool:
+        if now_s >= self.until_s and self.extend is not None:
+            self.until_s = self.extend()
+        return now_s < self.until_s
+
+    def _silent(self) -> MemberFailed:
+        """After a wait in vain. A member that is at work sends something four times within `silence_s`."""
+        waited_s = self._loop.time() - self._waits_since_s
+        if waited_s < self.silence_s * 3 / 4:
+            return MemberLate("it is too slow")
+        return MemberSilent(f"it has not answered for {waited_s:.2g} s")
 
 
 async def in_thread(threads: Executor, call: Callable[..., T], *arguments: object) -> T:

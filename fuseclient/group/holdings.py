@@ -1,18 +1,23 @@
 """The blocks that this member owns: fetches each one once, for all who ask, and keeps it in the disk cache.
 
-A missing block comes from the next member in its ranking, which owned it before this member joined, or else from the store. It
-is checked without the volume's key. If it cannot be had, the result is None: each reader then asks the store itself, and gets
-its own error.
+A missing block comes from the next member in its ranking, which owned it before this member joined, or else from the store. If
+it cannot be had, the result is None: each reader then asks the store itself, and gets its own error.
+
+A holding is an object followed by its hashes. The owner verifies only the checksums, because a written block arrives before its
+digest is committed. So a holding may be forged. Its file has a name that no mount reads as an object, and every reader verifies
+it against the digest, even in the owner's own process.
 """
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
+import os
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final
 
+from fuseclient.data.block_cache import UNVERIFIED
 from fuseclient.group.protocol import Op, Request
 from fuseclient.group.relay import Lingering, Transfer
 from fuseclient.objects import block
@@ -64,7 +69,7 @@ class Holdings:
         membership: Membership,
         peers: Peers,
     ) -> None:
-        self.cache = cache
+        self._cache = cache
         self.fetched_bytes = 0
         self._gets = (store.get, store.get_again if isinstance(store, SecondCopies) else store.get)
         self._objects = settings.objects
@@ -90,7 +95,20 @@ class Holdings:
         """Whether the block is on the disk, or will be soon."""
         load = self.loading(ref)
         is_coming = load is not None and load.needs_no_member and not load.is_kept.done()
-        return is_coming or self.cache.holds(self._objects.key(*ref))
+        return is_coming or self._cache.holds(self._name(ref))
+
+    def open(self, ref: BlockRef) -> tuple[int, int] | None:
+        """A descriptor of the holding's file, which the caller closes, and its size. None if it is not on the disk."""
+        opened = self._cache.open(self._name(ref))
+        if opened is not None and not block.hashes_bytes(ref.size) < opened[1] <= Request(Op.COPY, ref).answer_bytes_max:
+            os.close(opened[0])
+            self.drop(ref)
+            return None
+        return opened
+
+    def drop(self, ref: BlockRef) -> None:
+        """Remove a damaged file."""
+        self._cache.drop(self._name(ref))
 
     def load(self, ref: BlockRef, place: Place | None) -> Load:
         """Fetch a block that is not on the disk, unless that is under way or has just happened."""
@@ -100,14 +118,14 @@ class Holdings:
         """Replace a copy that a reader has found damaged."""
         load = self.loading(ref)
         if load is None or not load.is_from_store:
-            self.cache.drop(self._objects.key(*ref))
+            self.drop(ref)
             load = self._begin(ref, lambda load: self._fetch(ref, place, load))
             load.is_from_store = True
         return load
 
     def warm(self, ref: BlockRef, place: Place | None) -> asyncio.Future[bool]:
         """Whether the block is on the disk in the end. The future is shared."""
-        if self.cache.renew(self._objects.key(*ref)):
+        if self._cache.holds(self._name(ref), renew=True):
             done: asyncio.Future[bool] = self._loop.create_future()
             done.set_result(True)
             return done
@@ -115,7 +133,7 @@ class Holdings:
             self._loads.drop(ref)
         return self.load(ref, place).is_kept
 
-    def expect(self, ref: BlockRef, arriving: Awaitable[Buffer | None]) -> Load | None:
+    def expect(self, ref: BlockRef, arriving: Awaitable[memoryview | None]) -> Load | None:
         """Keep a block that its writer sends. None: it is not wanted."""
         if self._receiving_bytes + ref.size > _RECEIVING_BYTES_MAX or self.is_full or self.loading(ref) or self.holds(ref):
             return None
@@ -132,19 +150,21 @@ class Holdings:
         return load
 
     async def keep(self, ref: BlockRef, parts: Sequence[Buffer]) -> bool:
-        """Write an object to the disk. Returns whether there was room."""
-        is_kept = await self._loop.run_in_executor(self._threads, self.cache.put, self._objects.key(*ref), parts)
+        """Write a holding to the disk. Returns whether there was room."""
+        is_kept = await self._loop.run_in_executor(self._threads, self._cache.put, self._name(ref), parts)
         self._full_until_s = 0.0 if is_kept else self._loop.time() + _FULL_S
         return is_kept
 
     def evict(self, ref: BlockRef) -> None:
         self._loads.drop(ref)
-        if not self.cache.is_pinned(key := self._objects.key(*ref)):
-            self.cache.remove(key)
+        self._cache.remove(self._name(ref))
 
     async def close(self) -> None:
         await cancel_all(self._tasks)
         self._threads.shutdown(wait=False, cancel_futures=True)
+
+    def _name(self, ref: BlockRef) -> str:
+        return self._objects.key(*ref) + UNVERIFIED
 
     def _begin(self, ref: BlockRef, work: Callable[[Load], Awaitable[bool]]) -> Load:
         async def run() -> None:
@@ -181,28 +201,43 @@ class Holdings:
         other = next((one for one in self._membership.placement.ranked(ref) if one.key != self._membership.key), None)
         if other is None or not await self._peers.peek(other, Request(Op.HOLDS, ref, place)):
             return None
-        transfer = Transfer(block.object_bytes_max(ref.size))
-        await self._peers.ask(other, Request(Op.COPY, ref, place), transfer)
+        request = Request(Op.COPY, ref, place)
+        transfer = Transfer(request.answer_bytes_max)
+        await self._peers.ask(other, request, transfer, since_s=self._peers.half_spent())
         return await self._checked(ref, transfer.data if transfer.is_complete else None)
 
     async def _from_store(self, ref: BlockRef, place: Place | None) -> Buffer | None:
         """After damage or a refused URL it tries once more."""
         key, urls = self._objects.key(*ref), self._urls
+        run = self._loop.run_in_executor
+        if self._cache.holds(key) and (held := await run(self._threads, lambda: self._hashed(key, self._cache.read(key)))):
+            return held  # this mount has fetched it for itself
         with contextlib.suppress(ObjectStoreError):
             for get in self._gets:
                 if urls is not None and urls.is_used and (place is None or not await urls.for_reading(ref, place)):
                     break
                 with contextlib.suppress(UrlNeeded):
-                    data = await self._loop.run_in_executor(self._threads, get, key)
+                    with self._peers.patience.own_fetch(ref):
+                        data = await run(self._threads, get, key)
                     self.fetched_bytes += len(data)
-                    if await self._checked(ref, data) is not None:
-                        return data
+                    if held := await run(self._threads, self._hashed, key, data):
+                        return held
         return None
 
-    async def _checked(self, ref: BlockRef, data: Buffer | None) -> Buffer | None:
+    def _hashed(self, key: str, data: bytes | None) -> bytes | None:
+        """The holding for an object, unless that is damaged. Blocks."""
         if data is not None:
+            with contextlib.suppress(BlockCorrupt):
+                block.check(data, block_id := self._objects.block(key))
+                return data + block.prove((data,), block_id).hashes
+        return None
+
+    async def _checked(self, ref: BlockRef, data: memoryview | None) -> Buffer | None:
+        """A holding from another member, unless it is damaged."""
+        if data is not None:
+            stored, block_id = data[: -block.hashes_bytes(ref.size)], self._objects.block(self._objects.key(*ref))
             try:
-                await self._loop.run_in_executor(self._threads, block.check, data, self._objects.block(self._objects.key(*ref)))
+                await self._loop.run_in_executor(self._threads, block.check, stored, block_id)
             except BlockCorrupt:
                 return None
         return data

@@ -7,11 +7,13 @@ it is dead or frozen. The pause doubles with each failure. It is long for a slow
 from __future__ import annotations
 
 import asyncio
+from functools import partial
 from typing import TYPE_CHECKING, Final
 
 from fuseclient.data.memory import BlockRef
 from fuseclient.group import protocol
-from fuseclient.group.channel import Channel, MemberFailed, MemberSilent, MemberUnfit
+from fuseclient.group.channel import Channel, MemberFailed, MemberLate, MemberSilent, MemberUnfit
+from fuseclient.group.patience import Patience
 from fuseclient.group.protocol import Op, Request
 from fuseclient.log import get_logger
 from fuseclient.tasks import cancel_all
@@ -30,7 +32,7 @@ UNFIT_PAUSE_S: Final = 30.0
 _PAUSE_MAX_S: Final = 300.0
 _FORGIVEN_S: Final = 900.0
 _PING_PAUSE_MAX_S: Final = 10.0
-_NO_PEEKS_S: Final = 10.0
+_SHUNNED_S: Final = 30.0
 _IDLE_MAX: Final = 512  # connections
 _IDLE_OF_MEMBER_MAX: Final = 32
 _PING: Final = Request(Op.PING, BlockRef(0, 0, 0))
@@ -39,7 +41,8 @@ _log = get_logger(__name__)
 
 
 class Peers:
-    """`avoided`: the keys of members that are left alone. No method raises MemberFailed."""
+    """`avoided`: the keys of members that are left alone. `shunned`: of those that are used as owners only, and not as relays
+    or for copies. No method raises MemberFailed."""
 
     def __init__(self, membership: Membership, settings: GroupSettings) -> None:
         self._membership = membership
@@ -48,31 +51,55 @@ class Peers:
         self._idle: dict[bytes, list[Channel]] = {}  # least recently used first
         self._idle_count = 0
         self._failures: dict[bytes, tuple[int, float]] = {}  # how many, and when the last one was
-        self._slow_to_peek: set[bytes] = set()
+        self.patience = Patience(settings, self._loop.time, lambda one: self.blame(one, MemberUnfit("the store is faster")))
+        self.shunned: set[bytes] = set()
         self.avoided: dict[bytes, asyncio.Task[None]] = {}
 
     async def ask(
-        self, member: Member, request: Request, into: Transfer | None = None, body: Sequence[Buffer] = ()
+        self,
+        member: Member,
+        request: Request,
+        into: Transfer | None = None,
+        body: Sequence[Buffer] = (),
+        since_s: float | None = None,
     ) -> bool | bytes:
-        """The member's answer, as from `read_answer`; False if it fails. `body`: the object of a PUT."""
+        """The member's answer, as from `read_answer`; False if it fails. `body`: the object of a PUT. `since_s`: by the loop's
+        clock, when the read began that waits for the answer; None for work in the background."""
         if member.key in self.avoided:
             return False
+        answer: bool | bytes = False
         try:
-            return await self._exchange(member, request, self._settings.silence_s, into, body)
+            answer = await self._exchange(member, request, self._settings.silence_s, into, body, since_s)
         except MemberFailed as error:
-            self.blame(member, error)
-            return False
+            if since_s is None or not isinstance(error, MemberLate):
+                self.blame(member, error)
+        lost_s = 0.0 if answer is True or since_s is None else self._loop.time() - since_s
+        if lost_s > self._settings.silence_s * 3 / 4:
+            if request.op in (Op.RELAY, Op.COPY):
+                self.shun(member)
+            else:
+                self.patience.suspect(request.ref, member, lost_s)
+        return answer
 
     async def peek(self, member: Member, request: Request) -> bool:
         """Whether the member says YES at once. A late answer is not a failure: the member may only be busy."""
-        if member.key in self.avoided or member.key in self._slow_to_peek:
+        if member.key in self.avoided or member.key in self.shunned:
             return False
         try:
-            return await self._exchange(member, request, self._settings.peek_s) is True
+            return await self._exchange(member, request, self._settings.peek_s, since_s=self.half_spent()) is True
         except MemberFailed:
-            self._slow_to_peek.add(member.key)
-            self._loop.call_later(_NO_PEEKS_S, self._slow_to_peek.discard, member.key)
+            self.shun(member)
             return False
+
+    def half_spent(self) -> float:
+        """A `since_s` that leaves half a timeout. An owner needs the other half for the store."""
+        return self._loop.time() - self._settings.silence_s / 2
+
+    def shun(self, member: Member) -> None:
+        """For a member that passes on blocks late or wrong. Its source may be at fault."""
+        if member.key not in self.shunned:
+            self.shunned.add(member.key)
+            self._loop.call_later(_SHUNNED_S, self.shunned.discard, member.key)
 
     def blame(self, member: Member, error: MemberFailed) -> None:
         """Avoid a member for a while."""
@@ -105,14 +132,23 @@ class Peers:
         del self.avoided[member.key]
 
     async def _exchange(
-        self, member: Member, request: Request, silence_s: float, into: Transfer | None = None, body: Sequence[Buffer] = ()
+        self,
+        member: Member,
+        request: Request,
+        silence_s: float,
+        into: Transfer | None = None,
+        body: Sequence[Buffer] = (),
+        since_s: float | None = None,
     ) -> bool | bytes:
         """Raises MemberFailed. A kept connection may have been closed meanwhile; then a new one is tried."""
-        until_s = self._loop.time() + self._settings.deadline_s
+        if since_s is None:
+            until_s, extend = self._loop.time() + self._settings.deadline_s, None
+        else:
+            until_s, extend = since_s + self._settings.silence_s, partial(self.patience.due_s, since_s)
         while True:
             kept = self._take_idle(member.key)
-            channel = kept or await Channel.connect(member.host, member.port, silence_s)
-            channel.silence_s, channel.until_s = silence_s, until_s
+            channel = kept or await Channel.connect(member.host, member.port, silence_s, extend() if extend else until_s)
+            channel.silence_s, channel.until_s, channel.extend = silence_s, until_s, extend
             try:
                 if kept is None:
                     await protocol.greet(channel, self._membership, member)

@@ -1,6 +1,6 @@
 """What members say to each other: a handshake, then one request at a time (docs/CACHE_GROUPS.md, "Protocol").
 
-Objects travel exactly as they are stored. All functions raise MemberFailed.
+Objects travel exactly as they are stored, followed by their hashes (objects/block.py). All functions raise MemberFailed.
 """
 
 from __future__ import annotations
@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 from fuseclient.data.memory import BlockRef
 from fuseclient.data.url_source import Place
 from fuseclient.group.channel import MemberFailed, MemberUnfit
+from fuseclient.objects import block
 from protos.group_limits import KEY_BYTES
 
 if TYPE_CHECKING:
@@ -22,9 +23,10 @@ if TYPE_CHECKING:
     from fuseclient.group.placement import Member
     from fuseclient.group.relay import Transfer
 
-MAGIC: Final = b"KEELGRP1"
+MAGIC: Final = b"KEELGRP2"
 #: Objects up to this size are not worth a relay, a thread or sendfile.
 SMALL_BYTES: Final = 256 << 10
+_STORED_MAX: Final = block.object_bytes_max(block.SEGMENT_BYTES)  # a bound for one segment
 _NONCE_BYTES: Final = 16
 _PROOF_BYTES: Final = 32
 #: Operation, slice, block, size, inode, offset, first segment, number of segments.
@@ -58,13 +60,24 @@ NO, YES, WAIT = (FRAME.pack(kind, 0, 0) for kind in (Kind.NO, Kind.YES, Kind.WAI
 
 
 class Request(NamedTuple):
-    """With `segments`, the answer holds only that many from `first` on, followed by the end of the object with its trailer."""
+    """With `segments`, the answer holds only that many from `first` on, followed by the trailer and the hashes."""
 
     op: int
     ref: BlockRef
     place: Place | None = None
     first: int = 0
     segments: int = 0
+
+    @property
+    def end_bytes(self) -> int:
+        """So many bytes at the end of an answer include the trailer and the hashes."""
+        return block.trailer_bytes_max(self.ref.size) + block.hashes_bytes(self.ref.size)
+
+    @property
+    def answer_bytes_max(self) -> int:
+        if self.segments:
+            return self.segments * _STORED_MAX + self.end_bytes
+        return block.object_bytes_max(self.ref.size) + block.hashes_bytes(self.ref.size)
 
     def encode(self) -> bytes:
         return REQUEST.pack(self.op, *self.ref, *(self.place or (0, 0)), self.first, self.segments)

@@ -27,8 +27,8 @@ class GroupSettings:
     name: str
     weight: int
     listen: Address | None
-    silence_s: float  # a member that sends nothing for this long has failed
-    deadline_s: float  # the same if it takes this long for one block, including its wait for the store
+    silence_s: float  # the timeout: how long a read waits for members, unless the store is slow (patience.py)
+    deadline_s: float  # the longest wait with a slow store, and for work in the background
     peek_s: float  # how long an owner waits to hear whether the next member has a block
 
     @classmethod

@@ -68,7 +68,7 @@ async def join(config: CacheConfig, stack: contextlib.AsyncExitStack) -> CacheGr
     store = await open_store(meta, prefix, None)
     stack.callback(store.close)
     meta.on_settings = store.follow
-    cache = open_cache(config.cache_dir, config.cache_bytes, meta, in_group=True)
+    cache = open_cache(config.cache_dir, config.cache_bytes, meta)
     stack.callback(cache.close)
     data = DataSettings(prefix, volume.block_bytes, origins=volume.origins, uuid=volume.uuid)
     group = CacheGroup(config.group, seed_of(config.cache_dir, ""), meta, store, data, cache, store.urls)

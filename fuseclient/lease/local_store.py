@@ -1,8 +1,8 @@
 """The store of the state machine in a mount: the metadata that its leases cover, in memory.
 
 The state machine reads more than a mount knows. What has no meaning here is fixed: every inode and slice number counts as
-leased to the session, because the mount takes them from its ranges. What only the servers use is dropped: used numbers, orphans
-and the delete queue.
+leased to the session, because the mount takes them from its ranges. What only the servers use is dropped: used numbers,
+orphans, digests and the delete queue.
 """
 
 from __future__ import annotations
@@ -21,6 +21,7 @@ _FIXED: Final = {
     keys.SLICE_USES[0]: None,
     keys.ORPHAN[0]: None,
     keys.DOOMED[0]: None,
+    keys.DIGESTS[0]: None,
 }
 #: The kinds of keys that are scanned, always those of one inode.
 _SCANNED: Final = frozenset((keys.LISTING[0], keys.CHUNK[0], keys.XATTR[0], keys.LINK[0]))

@@ -158,7 +158,7 @@ class Packer:
 
     async def _upload(self, pack: FilePack, payload: bytes) -> None:
         try:
-            await self._uploader.put(pack.slice, 0, payload, lambda: pack.ready)
+            digest = await self._uploader.put(pack.slice, 0, payload, lambda: pack.ready)
         except FsError as error:
             self._spill(pack, str(error))
             return
@@ -166,6 +166,7 @@ class Packer:
             await self._uploader.discard(pack.slice, pack.size)
             return
         _refer_to(pack)
+        pack.commits[0].slices[0].digests = digest
         self._finish(pack)
         self.on_ready()
 

@@ -14,6 +14,9 @@ format, too.
 Code that only moves objects needs no key: it uses `check`, `object_bytes_max` and `is_length`. Code that needs the payload uses
 the volume's Codec (codec.py). A reader with a data key accepts only objects that were encrypted with it.
 
+Checksums and keys do not stop a member of a cache group from forging an object. A block's digest in the metadata does: it is
+the SHA-256 of the object's hashes and trailer. The hashes are the SHA-256 of each stored segment. Anybody can compute them.
+
 Only this module encodes and decodes the format. It does no I/O.
 """
 
@@ -41,6 +44,7 @@ SEGMENT_BYTES: Final = 64 << 10
 BLOCK_BYTES_MAX: Final = 64 << 20
 PLAIN_VERSION: Final = 2
 SEALED_VERSION: Final = 3
+DIGEST_BYTES: Final = 32
 MAGIC: Final = b"KEELBLK\n"
 
 #: First half of the SHA-256 of the writing volume's uuid, slice, block.
@@ -81,6 +85,11 @@ class Trailer(NamedTuple):
     cipher: Cipher | None = None
 
 
+class Proof(NamedTuple):
+    digest: bytes
+    hashes: bytes
+
+
 def checksums_are_fast() -> bool:
     """Whether CRC32C is computed in C; the pure Python fallback is a thousand times slower."""
     return bool(google_crc32c.implementation == "c")
@@ -111,6 +120,10 @@ def object_bytes(payload_bytes: int) -> int:
 def object_bytes_max(payload_bytes: int) -> int:
     """Length of the longest object for a payload of this size: one that is encrypted and not compressed."""
     return payload_bytes + segment_count(payload_bytes) * TAG_BYTES + trailer_bytes_max(payload_bytes)
+
+
+def hashes_bytes(payload_bytes: int) -> int:
+    return segment_count(payload_bytes) * DIGEST_BYTES
 
 
 def is_length(length: int, payload_bytes: int, *, compressed: bool = False) -> bool:
@@ -241,6 +254,38 @@ def verify(trailer: Trailer, first: int, data: Buffer) -> list[bytes]:
             segments.append(payload_of(trailer, number, view[at:end]))
             number, at = number + 1, end
     return segments
+
+
+# --- digests ---
+
+
+def prove(parts: Sequence[Buffer], block: BlockId) -> Proof:
+    """The digest and the hashes of an object that is whole, or in the parts that `encode` returns. Raises BlockCorrupt."""
+    tail = _tail(parts[-1], block)
+    with memoryview(parts[0]) as view:
+        segments = parts[:-1] if len(parts) > 2 else [view[start:end] for start, end in pairwise(_parse(tail, block).starts)]
+        hashes = b"".join([hashlib.sha256(segment).digest() for segment in segments])
+    return Proof(digest_of(tail, hashes, block.size), hashes)
+
+
+def digest_of(tail: bytes, hashes: bytes, payload_bytes: int) -> bytes:
+    """The digest of the object with these hashes, and with the trailer at the end of `tail`. Raises BlockCorrupt."""
+    return hashlib.sha256(hashes + _footer(tail, payload_bytes)[2]).digest()
+
+
+def verify_by_hashes(trailer: Trailer, hashes: bytes, first: int, count: int, data: memoryview) -> list[Buffer]:
+    """The payload of `count` stored segments from number `first` on, with which `data` begins. The block's digest must have
+    confirmed the trailer and the hashes. Plain segments are views of `data`. Raises BlockCorrupt."""
+    starts, segments = trailer.starts, list["Buffer"]()
+    for number in range(first, first + count):
+        stored = data[starts[number] - starts[first] : starts[number + 1] - starts[first]]
+        if hashlib.sha256(stored).digest() != hashes[number * DIGEST_BYTES : (number + 1) * DIGEST_BYTES]:
+            raise BlockCorrupt(f"segment {number} does not match its hash")
+        segments.append(_unsealed(trailer, number, stored) if trailer.flags else stored)
+    return segments
+
+
+# --- parts of an object ---
 
 
 def _checked(trailer: Trailer, number: int, stored: memoryview) -> bytes:

@@ -95,7 +95,9 @@ class MetaSliceService:
         change.ino, change.mtime_ns, change.kill_priv, change.append, change.spills = ino, mtime_ns, kill_priv, append, spills
         add = change.slices.add
         for one in part:
-            add(chunk=one.chunk, pos=one.pos, slice=one.slice, size=one.size, off=one.off, len=one.length, data=one.data)
+            new = add(chunk=one.chunk, pos=one.pos, slice=one.slice, size=one.size, off=one.off, len=one.length, data=one.data)
+            if one.digests:
+                new.digests = one.digests
         if self._room is None or not self._room.limited:
             return self._client.change(request)
         length = sum(one.length for one in part)
@@ -129,19 +131,26 @@ class MetaSliceService:
         )
         return chunk_maps(response).get(chunk, ChunkMap((), {}))._replace(owners=dict(response.owners))
 
-    async def repack(self, slice_id: int, sources: Sequence[Extent], chunks: Sequence[tuple[int, int]]) -> int:
+    async def digests(self, ino: int, chunk: int, slice_id: int) -> dict[int, bytes]:
+        """The digests of a slice and of others near it, empty for those without; see meta.proto's ReadDigests."""
+        wanted = pb.ReadDigests(ino=ino, chunk=chunk, slice=slice_id)
+        return dict((await self._client.read(pb.Request(read_digests=wanted))).digests)
+
+    async def repack(self, slice_id: int, digests: bytes, sources: Sequence[Extent], chunks: Sequence[tuple[int, int]]) -> int:
         """Point `chunks` (inode, index) at a new, durable slice that holds the bytes of `sources` one after the other; see
         meta.proto's Repack. Returns how many chunks changed. Refusal with ENOENT: none."""
-        op = pb.Repack(slice=slice_id, inodes=[ino for ino, _ in chunks], chunks=[index for _, index in chunks])
+        op = pb.Repack(slice=slice_id, digests=digests, inodes=[ino for ino, _ in chunks], chunks=[at for _, at in chunks])
         for one in sources:
             op.copies.add(slice=one.slice, off=one.off, len=one.length, to=op.size)
             op.size += one.length
         return (await self._client.change(pb.Request(repack=op))).count
 
-    async def compact(self, ino: int, chunk: int, slice_id: int, ranges: Sequence[tuple[int, int]], digest: bytes) -> int:
+    async def compact(
+        self, ino: int, chunk: int, slice_id: int, ranges: Sequence[tuple[int, int]], digest: bytes, digests: bytes
+    ) -> int:
         """Replace ranges of a chunk with a new slice whose objects are durable; see meta.proto's CompactChunk. Returns by how
         many the extents decreased. Refusal with EAGAIN: the chunk has changed."""
-        op = pb.CompactChunk(ino=ino, chunk=chunk, slice=slice_id, digest=digest)
+        op = pb.CompactChunk(ino=ino, chunk=chunk, slice=slice_id, digest=digest, digests=digests)
         op.pos.extend([pos for pos, _ in ranges])
         op.len.extend([length for _, length in ranges])
         return (await self._client.change(pb.Request(compact_chunk=op))).count

@@ -96,7 +96,7 @@ class DiskLoader(Loader):
         return self.cache.holds(block.key)
 
     def _renew(self, block: Block) -> bool:
-        return self.cache.renew(block.key)
+        return self.cache.holds(block.key, renew=True)
 
     async def _load(self, block: Block) -> bool:
         refusals = self.cache.refusals

@@ -1,4 +1,4 @@
-"""Members of a cache group that die, stand still, have no space, hold damaged blocks, forge them, or lack the newest key."""
+"""Members of a cache group that die, stand still, trickle, have no space, hold damaged blocks, forge them, or lack the newest key."""
 
 from __future__ import annotations
 
@@ -97,6 +97,10 @@ def impostor(cluster: Cluster, leader: str, rng: random.Random) -> Fault:
 
 def liar(cluster: Cluster, leader: str, rng: random.Random) -> Fault:
     return _forge(cluster, "liar", "wrong data", rng)
+
+
+def trickler(cluster: Cluster, leader: str, rng: random.Random) -> Fault:
+    return _forge(cluster, "trickler", "the store is faster", rng)
 
 
 def old_key(cluster: Cluster, leader: str, rng: random.Random) -> Fault:

@@ -38,6 +38,9 @@ def compact(
     reencrypt: Annotated[
         bool, typer.Option("--reencrypt", help="Instead, rewrite all data that has an older data key, or none.")
     ] = False,
+    digests: Annotated[
+        bool, typer.Option("--digests", help="Instead, rewrite all data that has no digests, so that cache groups share it.")
+    ] = False,
     admin_at: AdminOption = "",
     as_json: JsonOption = False,
     ready_fd: Annotated[int, typer.Option(hidden=True)] = -1,
@@ -47,12 +50,14 @@ def compact(
     Older backups and dumps lose the data that this moves. If the volume has backups, the command makes a new one.
     """
     configure_logs("warning", settings().log_format, None)
+    if reencrypt and digests:
+        raise ClientError("--reencrypt and --digests exclude each other; run one after the other", exit_code=ExitCode.USAGE)
     start = _start(target)
     Ready(ready_fd).tell()
-    report = _run(target, start, dry_run, reencrypt)
+    report = _run(target, start, dry_run, reencrypt, digests)
     needs_backup = report.affects_backups and not dry_run
     if not as_json:
-        _show(report, dry_run, reencrypt)
+        _show(report, dry_run, reencrypt or digests)
     if report.affects_backups and dry_run:
         say(f"warning: {_OLD_BACKUPS}; without --dry-run, the command makes a new backup")
     backup = _back_up(target, start.url, admin_at) if needs_backup else None
@@ -62,7 +67,7 @@ def compact(
         raise typer.Exit(ExitCode.PARTIAL)
 
 
-def _run(target: str, start: Start, dry_run: bool, reencrypt: bool) -> Report:
+def _run(target: str, start: Start, dry_run: bool, reencrypt: bool, digests: bool) -> Report:
     from keelfs.volume import compaction
 
     has_begun = False
@@ -75,7 +80,9 @@ def _run(target: str, start: Start, dry_run: bool, reencrypt: bool) -> Report:
 
         try:
             access, keys = settings_for(target).access(start.url.addresses), settings().key_source()
-            return asyncio.run(compaction.compact(start, access, advance, dry_run=dry_run, keys=keys, reencrypt=reencrypt))
+            return asyncio.run(
+                compaction.compact(start, access, advance, dry_run=dry_run, keys=keys, reencrypt=reencrypt, digests=digests)
+            )
         except BaseException:
             if has_begun and not dry_run:
                 say(f"warning: {_OLD_BACKUPS}; make a new backup with: {_backup_command(start.url)}")
@@ -112,7 +119,7 @@ def _back_up(target: str, url: VolumeUrl, admin_at: str) -> str | None:
     return None
 
 
-def _show(report: Report, dry_run: bool, reencrypt: bool) -> None:
+def _show(report: Report, dry_run: bool, rewrites: bool) -> None:
     gain = report.gain
     fields = [
         ("files", f"{report.files}, {report.compacted} of them {'to compact' if dry_run else 'compacted'}"),
@@ -127,7 +134,7 @@ def _show(report: Report, dry_run: bool, reencrypt: bool) -> None:
         packs = counted(report.skipped_packs, "pack", "packs")
         fields.append(("skipped", f"{packs} also used by removed files or files outside this path, or changed meanwhile"))
     emit_fields(fields)
-    if report.has_trash and not reencrypt and (report.skipped_packs or not gain.freed_bytes):
+    if report.has_trash and not rewrites and (report.skipped_packs or not gain.freed_bytes):
         say(f"files in the trash keep their space until they expire; to delete them now: {EMPTY_TRASH}")
     for path, why in report.failures:
         fail(f"{os.fsdecode(path)}: {why}")

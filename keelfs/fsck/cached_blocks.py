@@ -9,7 +9,7 @@ import os
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from fuseclient.data.block_cache import directory_of
+from fuseclient.data.block_cache import UNVERIFIED, directory_of
 from fuseclient.objects import block
 from fuseclient.objects.layout import payload_bytes
 
@@ -32,7 +32,7 @@ def check(directory: Path, names: ObjectNames, remove: bool, findings: Findings)
         for name in sorted(found):
             path = Path(folder) / name
             key = str(path.relative_to(directory))
-            if payload_bytes(key) is None or whole(directory, names, key) is not None or not path.exists():
+            if _is_intact(directory, names, key) or not path.exists():
                 continue  # one that is gone was evicted meanwhile
             findings.add("O4", f"the cached block {path} is damaged")
             findings.planned += 1
@@ -43,8 +43,24 @@ def check(directory: Path, names: ObjectNames, remove: bool, findings: Findings)
                 findings.left["O4"] += 1
 
 
+def _is_intact(directory: Path, names: ObjectNames, name: str) -> bool:
+    """True also for a file that is not a block."""
+    key = name.removesuffix(UNVERIFIED)
+    if (size := payload_bytes(key)) is None:
+        return True
+    if key == name:
+        return whole(directory, names, key) is not None
+    try:
+        data, length = memoryview((directory / name).read_bytes()), block.hashes_bytes(size)
+        block.check(data[:-length], names.block(key))
+        return block.prove((data[:-length],), names.block(key)).hashes == data[-length:]
+    except (OSError, block.BlockCorrupt):
+        return False
+
+
 def whole(directory: Path, names: ObjectNames, key: str) -> bytes | None:
-    """An intact copy of the object from the cache, if there is one."""
+    """An intact copy of the object from the cache, if there is one. What a cache group keeps does not count: it may be
+    forged."""
     try:
         data = (directory / key).read_bytes()
         block.check(data, names.block(key))

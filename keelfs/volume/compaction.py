@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import abc
 import asyncio
 import contextlib
 import dataclasses
@@ -45,7 +46,7 @@ if TYPE_CHECKING:
 
 _FILES_AT_ONCE: Final = 8
 _FAILURES_SHOWN: Final = 100
-_REENCRYPTION_WALKS: Final = 5
+_REWRITING_WALKS: Final = 5
 
 
 class Start(NamedTuple):
@@ -166,37 +167,35 @@ class Compaction:
                     raise FsError(errno.EIO, f"{missing}; `keelfs fsck` lists the files that use it") from missing
 
 
-class Reencryption(Compaction):
-    """A run that copies all data that lacks the newest data key, and no other. Files that share data go on sharing it, unless
-    some of them are outside the walk. The walk is repeated until it finds nothing, because files may move meanwhile."""
+class Rewriting(Compaction, abc.ABC):
+    """A run that copies all data that must move, and no other. Files that share data go on sharing it, unless some of them are
+    outside the walk. The walk is repeated until it finds nothing, because files may move meanwhile."""
 
-    def __init__(
-        self, compactor: Compactor, service: MetaSliceService, settings: DataSettings, keyring: Keyring, *, dry_run: bool
-    ) -> None:
+    def __init__(self, compactor: Compactor, service: MetaSliceService, settings: DataSettings, *, dry_run: bool) -> None:
         super().__init__(compactor, service, settings, dry_run=dry_run)
         self._settings = settings
-        self._objects = settings.objects
-        self._keyring = keyring
         self._has_found = False
         self._keeps_sharing = True
 
     async def run(self, meta: MetaClient, start: Start, advance: Callable[[Report], None]) -> Report:
-        for _ in range(_REENCRYPTION_WALKS):
+        for _ in range(_REWRITING_WALKS):
             self._survey, self._has_found = PackSurvey(self._settings, self._must_move), False
             await super().run(meta, start, advance)
             if not self._has_found or self._dry_run or self.report.failed:
                 return self.report
             self._keeps_sharing = False
-        self.report.fail(start.path, "some data still has an older key, or none; repeat the command")
+        self.report.fail(start.path, "some data still has to be rewritten; repeat the command")
         return self.report
 
-    def _must_move(self, one: Extent) -> bool:
-        if one.inline or one.slice == ZEROS:
-            return one.inline
-        return self._keyring.is_outdated(self._objects.block(self._objects.key(one.slice, 0, 1)))
+    @abc.abstractmethod
+    def _must_move(self, one: Extent) -> bool: ...
+
+    async def _examine(self, ino: int, chunk: int) -> ChunkMap:
+        """The map of a chunk. Afterwards `_must_move` knows its extents."""
+        return await self._service.read_with_owners(ino, chunk)
 
     async def _defragment(self, ino: int, chunk: int) -> ChunkMap:
-        known = await self._service.read_with_owners(ino, chunk)
+        known = await self._examine(ino, chunk)
         if not any(map(self._must_move, known.extents)):
             return known
         self._has_found = True
@@ -211,6 +210,41 @@ class Reencryption(Compaction):
         await super()._repack(ino, chunk, known)
 
 
+class Reencryption(Rewriting):
+    """For data that lacks the newest data key."""
+
+    def __init__(
+        self, compactor: Compactor, service: MetaSliceService, settings: DataSettings, keyring: Keyring, *, dry_run: bool
+    ) -> None:
+        super().__init__(compactor, service, settings, dry_run=dry_run)
+        self._objects = settings.objects
+        self._keyring = keyring
+
+    def _must_move(self, one: Extent) -> bool:
+        if one.inline or one.slice == ZEROS:
+            return one.inline
+        return self._keyring.is_outdated(self._objects.block(self._objects.key(one.slice, 0, 1)))
+
+
+class Digesting(Rewriting):
+    """For objects without digests."""
+
+    def __init__(self, compactor: Compactor, service: MetaSliceService, settings: DataSettings, *, dry_run: bool) -> None:
+        super().__init__(compactor, service, settings, dry_run=dry_run)
+        self._lacking = SliceSet()
+
+    def _must_move(self, one: Extent) -> bool:
+        return one.slice in self._lacking
+
+    async def _examine(self, ino: int, chunk: int) -> ChunkMap:
+        known, digests = await super()._examine(ino, chunk), dict[int, bytes]()
+        for one in known.extents:
+            if not (one.inline or one.slice == ZEROS or one.slice in digests):
+                digests |= await self._service.digests(ino, chunk, one.slice)
+        self._lacking.update([number for number, found in digests.items() if not found])
+        return known
+
+
 async def compact(
     start: Start,
     access: Access,
@@ -219,9 +253,10 @@ async def compact(
     dry_run: bool = False,
     keys: KeySource | None = None,
     reencrypt: bool = False,
+    digests: bool = False,
 ) -> Report:
-    """Compact everything from `start` down, or `reencrypt` it. `advance` is called after each file. Raises ClientError if it
-    cannot begin."""
+    """Compact everything from `start` down, or `reencrypt` it, or give it `digests`. `advance` is called after each file.
+    Raises ClientError if it cannot begin."""
     async with contextlib.AsyncExitStack() as stack:
         volume = dataclasses.replace(start.url, subdir=b"")
         client = f"{socket.gethostname()}: keelfs compact (process {os.getpid()})"
@@ -232,7 +267,8 @@ async def compact(
             raise ClientError(f"volume {volume.volume} is not encrypted; use `keelfs key enable`", exit_code=2)
         keyring = await unlocked_keyring(meta, keys)
         parts = await _prepare(volume, meta, stack, keyring)
-        compaction = Reencryption(*parts, keyring, dry_run=dry_run) if reencrypt else Compaction(*parts, dry_run=dry_run)
+        keyless = Digesting if digests else Compaction
+        compaction = Reencryption(*parts, keyring, dry_run=dry_run) if reencrypt else keyless(*parts, dry_run=dry_run)
         compaction.report.has_trash = await _trash(meta) is not None
         report = await compaction.run(meta, start, advance)
         if report.gain.copied_bytes:

@@ -291,7 +291,7 @@ RULES: Final[dict[str, Rule]] = {
     "resolve": Rule(_R, {"from": ()}, _resolve),
     "readdir": Rule(_R, {"ino": (READ,)}, _readdir),
     "open": Rule(_R, more=_open),
-    **dict.fromkeys(("read_slices", "file_urls", "read_block"), Rule(_R, {"ino": _CONTENTS})),
+    **dict.fromkeys(("read_slices", "file_urls", "read_block", "read_digests"), Rule(_R, {"ino": _CONTENTS})),
     "join_group": Rule(_R),
     "probe_store": Rule(_R, more=_probe_store),
     "getxattr": Rule(_R, {"ino": ()}, _getxattr),

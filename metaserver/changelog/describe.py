@@ -32,7 +32,7 @@ if TYPE_CHECKING:
 #: Shown elsewhere in a Change, or internal.
 _HIDDEN: Final = frozenset(
     {"parent", "name", "parent2", "name2", "ino", "ino2", "cred", "secret", "data", "value", "volume_id", "session", "client"}
-    | {"digest", "payload", "identity"}
+    | {"digest", "digests", "payload", "identity"}
 )
 _DETAIL_MAX: Final = 1024
 #: Two fields in the message, one in the details: nanoseconds since the epoch, without a limit.

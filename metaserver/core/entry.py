@@ -170,6 +170,7 @@ class NewSlice:
     length: int
     data: bytes = b""  # inline data; empty = the slice is stored in objects
     joins: bool = False  # an earlier commit of the session gave the slice an owner, and it still has one
+    digests: bytes = b""  # data/digests.py
 
 
 @_value
@@ -270,6 +271,7 @@ class CompactChunk:
     slice: int
     ranges: tuple[tuple[int, int], ...]  # position in the chunk and length, ascending
     digest: bytes
+    digests: bytes = b""  # of the new slice
 
 
 class CopiedRange(NamedTuple):
@@ -289,6 +291,7 @@ class Repack:
     size: int
     copies: tuple[CopiedRange, ...]
     chunks: tuple[tuple[Ino, int], ...]
+    digests: bytes = b""  # of the new slice
 
 
 @_value
@@ -573,6 +576,7 @@ class LoadedChunk(NamedTuple):
     number: int
     extents: bytes
     again: tuple[int, ...]
+    digests: tuple[tuple[int, bytes], ...] = ()  # slices and their digests
 
 
 class LoadedNode(NamedTuple):

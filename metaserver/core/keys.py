@@ -33,6 +33,7 @@ LINK: Final = b"P"
 ORPHAN: Final = b"O"
 DOOMED: Final = b"D"
 SLICE_REFS: Final = b"K"
+DIGESTS: Final = b"h"
 SESSION: Final = b"S"
 SESSION_ACKED: Final = b"A"
 RESULT: Final = b"R"
@@ -71,6 +72,7 @@ TABLE: Final = (
     Kind(ORPHAN, "orphan", "ino u64", "version u8, where it was; nlink is 0"),
     Kind(DOOMED, "delete queue", "slice u64", "size, volume, time queued"),
     Kind(SLICE_REFS, "further owners of a slice", "slice u64", "how many, u64; absent = one owner"),
+    Kind(DIGESTS, "digests of a slice", "slice u64", "version u8, 32 bytes per block"),
     Kind(SESSION, "session", "session u64", "volume, root, secret, client, identity, time opened"),
     Kind(
         SESSION_ACKED,
@@ -156,6 +158,7 @@ links: Final = partial(_ONE, LINK)
 orphan: Final = partial(_ONE, ORPHAN)
 doomed: Final = partial(_ONE, DOOMED)
 slice_refs: Final = partial(_ONE, SLICE_REFS)
+digests: Final = partial(_ONE, DIGESTS)
 session: Final = partial(_ONE, SESSION)
 session_acked: Final = partial(_ONE, SESSION_ACKED)
 result: Final = partial(_TWO, RESULT)

@@ -19,6 +19,7 @@ XATTR_LIST_MAX: Final = 64 << 10
 LINK_MAX: Final = 2**31 - 1
 FILE_SIZE_MAX: Final = 2**57
 DURABILITIES: Final = ("async", "dirsync", "sync")  # the mount options that a volume can impose
+BLOCK_BYTES: Final = 4 << 20  # unless the volume's settings give another size
 INLINE_MAX: Final = 64 << 10
 #: Inline slices lie within this many times `inline_bytes` from the start of a file, so that a file which is rewritten in small
 #: pieces cannot move into the metadata as a whole.

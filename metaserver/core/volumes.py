@@ -94,7 +94,7 @@ def _first(found: Iterable[int]) -> int:
 
 def of_key(txn: ReadTxn, key: bytes, value: bytes | None = None) -> int:
     """The volume that a key belongs to. CLUSTER if it belongs to none, or if only the chunks tell (keys.INLINE,
-    keys.SLICE_REFS). `value` None: use the one in the state."""
+    keys.SLICE_REFS, keys.DIGESTS). `value` None: use the one in the state."""
     rule = _OWNERS.get(key[:1])
     if rule is None:
         return CLUSTER
@@ -181,7 +181,7 @@ def keep_only(txn: WriteTxn, volumes: Collection[int]) -> Iterator[None]:
 
 def _drop_slices(txn: WriteTxn, chunk: bytes) -> None:
     for held in extents.slices(chunk):
-        for key in (keys.inline(held.slice), keys.slice_refs(held.slice)):
+        for key in (keys.inline(held.slice), keys.slice_refs(held.slice), keys.digests(held.slice)):
             if txn.get(key) is not None:
                 txn.delete(key)
 

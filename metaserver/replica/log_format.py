@@ -87,8 +87,13 @@ def _limits(m: dump_pb2.Limits, there: bool) -> Limits | None:
     return Limits(m.bytes, m.inodes, m.soft_bytes, m.soft_inodes, m.grace_s) if there else None
 
 
+def _loaded_chunk(m: dump_pb2.Chunk) -> ops.LoadedChunk:
+    digests = tuple([(one.slice, one.digests) for one in m.digests])
+    return _new(ops.LoadedChunk, (m.index, m.extents, tuple(m.again), digests))
+
+
 def _loaded_node(m: dump_pb2.Node) -> ops.LoadedNode:
-    chunks = tuple([_new(ops.LoadedChunk, (one.index, one.extents, tuple(one.again))) for one in m.chunks])
+    chunks = tuple([_loaded_chunk(one) for one in m.chunks])
     inline = tuple([(one.slice, one.data) for one in m.inline])
     atime_ns, mtime_ns = wide_times.join(m.atime_s, m.atime_ns), wide_times.join(m.mtime_s, m.mtime_ns)
     common = (m.parent, m.name, m.mode, m.uid, m.gid, m.size, atime_ns, mtime_ns, m.ctime_ns, m.btime_ns, chunks, inline)

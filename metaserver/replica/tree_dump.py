@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 from metaserver.core import codec, keys, reads
 from metaserver.core.context import load_known
-from metaserver.core.data import extents
+from metaserver.core.data import digests, extents
 from metaserver.core.errors import CorruptState
 from metaserver.core.inode import acl
 from metaserver.core.inode.inode_creation import counter
@@ -123,6 +123,7 @@ class TreeWalk:
         self._root = root
         self._known: dict[int, int] = {}  # inodes with several names -> their numbers
         self._shares = next(iter(txn.scan(keys.SLICE_REFS)), None) is not None
+        self._has_digests = next(iter(txn.scan(keys.DIGESTS)), None) is not None
         self._shared: set[int] = set()  # slices with several owners that were dumped already
         self._limits = next(iter(txn.scan(keys.limiteds(root.volume))), None) is not None
         self._size = 0
@@ -266,7 +267,7 @@ class TreeWalk:
     def _add_chunk(self, node: Node, index: int, value: bytes) -> None:
         chunk = Chunk(index=index, extents=value[1:])
         self._size += len(value)
-        if self._shares or len(value) != _ONE_EXTENT or value[_INLINE_AT] & 0x80:
+        if self._shares or self._has_digests or len(value) != _ONE_EXTENT or value[_INLINE_AT] & 0x80:
             for held in extents.slices(value):
                 if self._shares and self._txn.get(keys.slice_refs(held.slice)) is not None:
                     if held.slice in self._shared:
@@ -279,4 +280,7 @@ class TreeWalk:
                         raise CorruptState(f"inline slice {held.slice} has no bytes")
                     node.inline.append(Inline(slice=held.slice, data=data))
                     self._size += len(data)
+                elif self._has_digests and (found := digests.of_slice(self._txn, held.slice)):
+                    chunk.digests.add(slice=held.slice, digests=found)
+                    self._size += len(found)
         node.chunks.append(chunk)

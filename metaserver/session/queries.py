@@ -15,7 +15,9 @@ import structlog
 
 from metaserver import wire
 from metaserver.core import reads
+from metaserver.core.cluster import formats
 from metaserver.core.context import gone
+from metaserver.core.data import digests
 from metaserver.core.errors import CorruptState, FsError
 from metaserver.core.inode.permission import READ, require
 from metaserver.core.lock.locks import F_UNLCK
@@ -213,6 +215,16 @@ def _read_slices(query: Queries, session: LiveSession, stream: Stream, r: meta_p
     stream.account(wire.encode_slices(response, slices))
 
 
+def _read_digests(query: Queries, session: LiveSession, stream: Stream, r: meta_pb2.Request) -> None:
+    m = r.read_digests
+    inode = _own(session, reads.getattr(query.txn, m.ino))
+    if formats.of_state(query.txn) < digests.SINCE:
+        raise FsError(errno.ENOSYS, "the cluster keeps no digests yet; upgrade all nodes, then run `keelfs cluster finalize`")
+    found = digests.around(query.txn, inode.ino, m.chunk, m.slice)
+    stream.frame.responses.add(id=r.id, digests=found)
+    stream.account(16 * len(found) + sum(map(len, found.values())))
+
+
 def _getxattr(query: Queries, session: LiveSession, stream: Stream, r: meta_pb2.Request) -> None:
     m = r.getxattr
     inode = _shown(query, session, stream, m.ino)
@@ -333,6 +345,7 @@ QUERIES: Final[dict[str, Callable[[Queries, LiveSession, Stream, meta_pb2.Reques
     "readdir": _readdir,
     "open": _open,
     "read_slices": _read_slices,
+    "read_digests": _read_digests,
     "getxattr": _getxattr,
     "listxattr": _listxattr,
     "statfs": _statfs,

@@ -74,6 +74,7 @@ def requests_about(there: Sample, own: Sample, number: int) -> dict[str, Any]:
         "read a directory": pb.ReadSlices(ino=top, chunks=1),
         "get URLs": pb.FileUrls(ino=file, slice=1),
         "read through the server": pb.ReadBlock(ino=file, slice=1, length=1),
+        "get digests": pb.ReadDigests(ino=file, slice=1),
         "get an xattr": pb.GetXattr(ino=file, name=b"user.a"),
         "get a quota": pb.GetXattr(ino=top, name=b"keel.quota"),
         "get a tree's size": pb.GetXattr(ino=top, name=b"keel.rsize"),

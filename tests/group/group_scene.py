@@ -10,6 +10,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
+from fuseclient.data.block_cache import UNVERIFIED
 from fuseclient.data.memory import BlockRef
 from fuseclient.group.answers import Answers
 from fuseclient.group.settings import GroupSettings
@@ -46,6 +47,7 @@ class Scene:
         self.home, self.served = home, served
         self.members: dict[str, CacheGroup] = {}
         self.payloads: dict[BlockRef, bytes] = {}
+        self.digests: dict[int, bytes] = {}  # what all members know, without asking the server
         self._stacks: dict[str, AsyncExitStack] = {}
 
     async def make_volume(self, **settings: Any) -> None:
@@ -64,6 +66,7 @@ class Scene:
         access = Access(files.context() if identity else None)
         member = await join(CacheConfig(url, replace(PATIENT, weight=weight), self.home / name, 1 << 30, access), stack)
         self.members[name] = member
+        member.digests._known = self.digests  # noqa: SLF001
         await until(lambda: member.membership.key in member.membership.members)
         return member
 
@@ -88,12 +91,22 @@ class Scene:
     def encoded(self, ref: BlockRef, payload: bytes, *sealing: Any) -> bytes:
         return b"".join(block.encode(payload, self.objects.block(self.objects.key(*ref)), *sealing))
 
+    def held(self, ref: BlockRef, data: bytes) -> bytes:
+        """An object followed by its hashes, as members keep and send it."""
+        return data + block.prove([data], self.objects.block(self.objects.key(*ref))).hashes
+
+    def written(self, ref: BlockRef, payload: bytes, *sealing: Any) -> bytes:
+        """The object of a block whose digest is committed."""
+        data, self.payloads[ref] = self.encoded(ref, payload, *sealing), payload
+        self.digests[ref.slice] = block.prove([data], self.objects.block(self.objects.key(*ref))).digest
+        return data
+
     def stored(self, size: int = BLOCK, number: int = 0, payload: bytes = b"", *sealing: Any) -> BlockRef:
         """A new object in the store, of the slice with this number."""
         ref = BlockRef(number or 1000 + len(self.payloads), 0, size)
-        self.payloads[ref] = payload or random.Random(ref.slice).randbytes(size)
+        data = self.written(ref, payload or random.Random(ref.slice).randbytes(size), *sealing)
         with closing(open_store(self.settings["store"])) as store:
-            store.put(self.objects.key(*ref), [self.encoded(ref, self.payloads[ref], *sealing)])
+            store.put(self.objects.key(*ref), [data])
         return ref
 
     async def reads(self, member: CacheGroup, ref: BlockRef, place: Any = None) -> bool:
@@ -101,6 +114,11 @@ class Scene:
         found = await member.read_whole(ref, place)
         assert found is None or b"".join(found[1]) == self.payloads[ref]
         return found is not None
+
+    def missing(self) -> BlockRef:
+        """A block with a digest, which the store lacks."""
+        self.digests[5] = bytes(32)
+        return BlockRef(5, 0, 5)
 
     def fetched_bytes(self) -> int:
         return sum(one.fetched_bytes for one in self.members.values())
@@ -110,7 +128,7 @@ class Scene:
 
     def files(self, ref: BlockRef) -> list[Path]:
         """In the members' caches."""
-        found = (Path(folder, self.objects.key(*ref)) for folder in self.home.glob("*/blocks/*"))
+        found = (Path(folder, self.objects.key(*ref) + UNVERIFIED) for folder in self.home.glob("*/blocks/*"))
         return [path for path in found if path.exists()]
 
     async def at_rest(self) -> None:

@@ -9,11 +9,17 @@ import secrets
 from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any
 
+import pytest
+
 from fuseclient.data.memory import BlockRef
+from fuseclient.data.url_source import Place
+from fuseclient.errors import FsError
 from fuseclient.group import protocol
+from fuseclient.group.answers import getter, parts_for
 from fuseclient.group.channel import Channel, MemberFailed, MemberSilent
 from fuseclient.group.protocol import FRAME, WAIT, YES, Kind, Op, Request, data_frame
 from fuseclient.group.relay import Transfer
+from fuseclient.objects.block import MAGIC, hashes_bytes
 from fuseclient.objects.compression import Compression
 from tests.group.group_scene import BLOCK, Scene, forever, impatient, intercept
 from tests.waiting import until
@@ -21,8 +27,6 @@ from tests.waiting import until
 if TYPE_CHECKING:
     from collections.abc import Callable
     from pathlib import Path
-
-    import pytest
 
     from fuseclient.group.cache_group import CacheGroup
 
@@ -51,7 +55,8 @@ async def is_closed(channel: Channel) -> bool:
 
 DAMAGE: dict[str, Callable[[Path], object]] = {
     "a bit of the payload": lambda path: flip(path, 5),
-    "a bit of the trailer": lambda path: flip(path, -30),
+    "a bit of the trailer": lambda path: flip(path, path.read_bytes().rindex(MAGIC) - 6),
+    "a bit of the hashes": lambda path: flip(path, -1),
     "cut short": lambda path: os.truncate(path, 1000),
     "empty": lambda path: os.truncate(path, 0),
     "too long": lambda path: os.truncate(path, 4 * BLOCK),
@@ -83,7 +88,7 @@ async def test_damage_in_the_store_is_not_kept_and_counts_against_nobody(scene: 
     ref = scene.stored()
     flip(scene.home / "objects" / scene.objects.key(*ref), 0)
     assert not await scene.reads(reader, ref)
-    assert not await scene.reads(reader, BlockRef(5, 0, 5))
+    assert not await scene.reads(reader, scene.missing())
     assert (scene.files(ref), reader.peers.avoided) == ([], {})
 
 
@@ -134,8 +139,8 @@ def says(*parts: bytes) -> Any:
 FAULTS: dict[str, tuple[Any, dict[str, float]]] = {
     "frozen": (forever, {"silence_s": 0.05}),
     "frozen midway": (stalls_midway, {"silence_s": 0.05}),
-    "never done": (only_waits, {"deadline_s": 0.05}),
-    "slow": (trickles, {"deadline_s": 0.05}),
+    "never done": (only_waits, {"silence_s": 0.05}),
+    "slow": (trickles, {"silence_s": 0.05}),
     "killed midway": (dies, {}),
     "noise": (says(data_frame(BLOCK, BLOCK), random.Random(0).randbytes(BLOCK)), {}),
     "a huge answer": (says(data_frame(1 << 31, 1 << 31)), {}),
@@ -145,7 +150,16 @@ FAULTS: dict[str, tuple[Any, dict[str, float]]] = {
 }
 
 
-async def test_a_faulty_member_costs_one_failure_and_the_next_one_stands_in(scene: Scene) -> None:
+def fetches_at_once(reader: CacheGroup, ref: BlockRef) -> None:
+    """As a mount does after the group has failed it, from a store that takes no time."""
+    patience, clock = reader.peers.patience, reader.peers.patience.clock
+    patience.clock = lambda: 0.0
+    with patience.own_fetch(ref):
+        pass
+    patience.clock = clock
+
+
+async def test_a_faulty_member_costs_one_timeout_and_the_next_one_stands_in(scene: Scene) -> None:
     faulty, stand_in = await scene.group(1_000_000, 1)
     impatient(stand_in, peek_s=0.05)
     refs = [ref for ref in (scene.stored() for _ in range(4)) if getattr(faulty.owner(ref), "weight", 0) > 1]
@@ -154,6 +168,7 @@ async def test_a_faulty_member_costs_one_failure_and_the_next_one_stands_in(scen
         intercept(faulty, answer)
         impatient(reader, **timeouts)
         assert not await scene.reads(reader, refs[0]), name
+        fetches_at_once(reader, refs[0])
         assert list(reader.peers.avoided) == [faulty.membership.key], name
         impatient(reader)
         assert all([await scene.reads(reader, ref) for ref in refs]), name
@@ -202,25 +217,79 @@ async def test_the_owner_serves_when_a_relay_fails_or_lies(scene: Scene) -> None
 
     intercept(owner, refers)
     for answer in (None, says(data_frame(BLOCK, 1), b"x", protocol.NO), FAULTS["noise"][0], dies):
+        reader.peers.shunned.clear()
         asked = intercept(relay, answer)
         assert await scene.reads(reader, scene.stored())
         assert [request.op for request in asked] == [Op.RELAY]
     assert owner.membership.key not in reader.peers.avoided
+    assert owner.fetched_bytes == scene.object_bytes()
 
 
-async def test_a_forged_block_with_valid_checksums_is_found_on_an_encrypted_volume(scene: Scene) -> None:
-    owner, reader = await scene.group(1, 0)
-    key = secrets.token_bytes(32)
-    reader.codec.data_key = lambda _: key
-    for forger_key in (None, secrets.token_bytes(32)):
-        ref = scene.stored(BLOCK, 0, b"", Compression.NONE, key)
-        forged = scene.encoded(ref, bytes(BLOCK), Compression.NONE, forger_key)
-        assert await reader.peers.ask(owner.membership.members[owner.membership.key], Request(Op.PUT, ref), body=[forged])
-        assert await scene.reads(reader, ref)
-    forged = scene.encoded(ref, bytes(BLOCK), Compression.NONE, forger_key)
-    intercept(owner, says(data_frame(len(forged), len(forged)), forged))
-    assert not await scene.reads(reader, ref)
+async def test_all_requests_of_a_read_share_one_timeout(scene: Scene, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Otherwise an owner could gain time with a referral, and again with a wrong answer."""
+    owner, relay, reader = await scene.group(1, 0, 0)
+    asks, ask = [], reader.peers.ask
+
+    async def misleads(channel: Channel, request: Request) -> bool:
+        await asyncio.sleep(0.002)
+        referral = says(FRAME.pack(Kind.ELSEWHERE, 0, 32), relay.membership.key)
+        return await (referral if request.op == Op.FETCH else FAULTS["noise"][0])(channel, request)
+
+    intercept(owner, misleads)
+    monkeypatch.setattr(reader.peers, "ask", lambda *given: (asks.append((given[1].op, given[-1])), ask(*given))[1])
+    assert not await scene.reads(reader, scene.stored())
+    assert asks == [(op, asks[0][1]) for op in (Op.FETCH, Op.RELAY, Op.DIRECT, Op.FRESH)]
     assert list(reader.peers.avoided) == [owner.membership.key]
+
+
+KEY = bytes(range(32))
+SEALINGS = {"plain": (), "compressed": (Compression.LZ4,), "encrypted, and the forger has the key": (Compression.NONE, KEY)}
+
+
+def forgeries(scene: Scene, ref: BlockRef, *sealing: Any) -> list[bytes]:
+    """With valid checksums: all of it forged; with the true hashes; with the true trailer, too, where its length allows."""
+    true = scene.held(ref, (scene.home / "objects" / scene.objects.key(*ref)).read_bytes())
+    forged = scene.encoded(ref, bytes(ref.size), *sealing)
+    return [scene.held(ref, forged), forged + true[-hashes_bytes(ref.size) :], forged[:100] + true[100:]]
+
+
+@pytest.mark.parametrize("name", SEALINGS)
+async def test_a_member_that_forges_blocks_with_valid_checksums_is_avoided(scene: Scene, name: str) -> None:
+    owner, reader = await scene.group(1, 0)
+    reader.codec.data_key = (lambda _: KEY) if KEY in SEALINGS[name] else None
+    for size, segments in ((BLOCK, 0), (BLOCK, 1), (9000, 0)):
+        ref = scene.stored(size, 0, b"true" * (size // 4), *SEALINGS[name])
+        for forged in forgeries(scene, ref, *SEALINGS[name]):
+            parts = parts_for(Request(Op.FETCH, ref, None, 0, segments), getter(forged))
+            intercept(owner, says(data_frame(*[sum(map(len, parts))] * 2), *parts))
+            assert await (reader.read(ref, None, 0, 1) if segments else reader.read_whole(ref, None)) is None
+            reader.peers.avoided.pop(owner.membership.key).cancel()
+
+
+async def test_a_forged_written_block_deceives_neither_its_owner_nor_a_mount_with_the_same_cache(scene: Scene) -> None:
+    owner, forger = await scene.group(1, 0)
+    entry = owner.membership.members[owner.membership.key]
+    for reader in (owner, forger):
+        for is_ranged in (False, True):
+            ref = scene.stored()
+            assert await forger.peers.ask(entry, Request(Op.PUT, ref), body=forgeries(scene, ref)[:1])
+            await scene.at_rest()
+            assert not list(scene.home.glob(f"*/blocks/*/{scene.objects.key(*ref)}"))
+            if is_ranged:
+                assert await reader.read(ref, None, 0, 1) == [scene.payloads[ref][: 1 << 16]]
+            else:
+                assert await scene.reads(reader, ref)
+    assert not forger.peers.avoided
+
+
+async def test_a_block_without_a_digest_bypasses_the_group(scene: Scene) -> None:
+    owner, reader = await scene.group(1, 0)
+    asked, ref = intercept(owner), scene.stored()
+    scene.digests[ref.slice] = b""
+    assert [await member.read_whole(ref, Place(1, 0)) for member in (owner, reader)] == [None, None]
+    with pytest.raises(FsError, match="compact --digests"):
+        await reader.warm(ref, Place(1, 0))
+    assert (asked, owner.fetched_bytes) == ([], 0)
 
 
 async def test_a_stranger_gets_nothing_even_with_a_member_s_public_key_or_its_recorded_handshake(scene: Scene) -> None:

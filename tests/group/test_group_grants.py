@@ -61,18 +61,18 @@ async def test_an_owner_gives_out_only_what_the_grant_allows(home: Path, access:
                     for op in (Op.FETCH, Op.DIRECT, Op.FRESH, Op.RELAY, Op.COPY, Op.HOLDS, Op.WARM):
                         assert await member.peers.ask(entry, Request(op, ref, place), Transfer(BLOCK)) is False, op
                 for ref, _place in (foreign, mixed_pack):
-                    assert await owner.holdings.keep(ref, [scene.encoded(ref, scene.payloads[ref])])
+                    assert await owner.holdings.keep(ref, [scene.held(ref, scene.encoded(ref, scene.payloads[ref]))])
             assert not member.peers.avoided
 
 
-async def test_tenants_share_neither_a_group_nor_a_cache(home: Path) -> None:
+async def test_tenants_do_not_share_a_group(home: Path) -> None:
     async with staged(home, tls=True) as scene:
         await scene.site.grant("reader", mode=Mode.READ_ONLY)
         await scene.site.grant("writer")
         for identity in ("reader", "writer"):
             member = await scene.join("same directory", identity=identity)
             assert len(member.membership.members) == 1
-        assert len(os.listdir(home / "same directory/blocks")) == 2
+        assert len(os.listdir(home / "same directory/blocks")) == 1  # where fsck looks; all that members send is verified
 
 
 async def test_the_key_of_a_revoked_member_is_worthless(home: Path) -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import json
 import mmap
 import os
 import random
@@ -43,7 +44,9 @@ def cache(cluster: Cluster, name: str, *options: object) -> Iterator[Process]:
 
 def members(cluster: Cluster) -> list[int]:
     """The size of each member's group."""
-    return [one["cache_group_members"] for one in cluster.status()["sessions"] if one["cache_group"] == "g"]
+    leader = cluster.place(cluster.leader()).listen if cluster.founded else cluster.address  # only it knows the sessions
+    sessions = json.loads(cluster.keelfs("status", leader, "--json").stdout)["sessions"]
+    return [one["cache_group_members"] for one in sessions if one["cache_group"] == "g"]
 
 
 def cached(cluster: Cluster, name: str = "*") -> list[Path]:
@@ -76,7 +79,7 @@ def test_a_written_file_is_read_without_the_store_and_no_fault_reaches_a_program
             cluster.unmount("writer")
             stored = cluster.objects("[0-9]*_*_*")  # a flush by the timer leaves shorter blocks
             assert len(stored) >= BLOCKS
-            assert sorted(path.name for path in cached(cluster)) == sorted(path.name for path in stored)
+            assert sorted(path.stem for path in cached(cluster)) == sorted(path.name for path in stored)
             for path in stored:
                 path.rename(f"{path}.away")
             check(reader / "model")
@@ -85,6 +88,8 @@ def test_a_written_file_is_read_without_the_store_and_no_fault_reaches_a_program
 
             for path in cached(cluster):
                 path.write_bytes(bytes([(intact := path.read_bytes())[0] ^ 1]) + intact[1:])
+            said = cluster.keelfs("fsck", cluster.url, "--cache", home / "one.cache", check=False)
+            assert ".group is damaged" in said.stdout + said.stderr
             check(reader / "model", 1)
             hasty = cluster.mount("hasty", *READER, "--group-timeout", "200ms")
             wait_for(lambda: "the cache group has changed" in cluster.log("hasty"), "the list of members")
@@ -95,6 +100,43 @@ def test_a_written_file_is_read_without_the_store_and_no_fault_reaches_a_program
             check(hasty / "model", 3)
         assert one.wait() == 0
         assert "Traceback" not in "".join(map(cluster.log, ("one", "two", "reader", "writer", "hasty")))
+
+
+def test_all_kinds_of_data_get_digests_and_keep_them_through_a_dump(home: Path) -> None:
+    def copied_bytes(*options: str) -> int:
+        return int(json.loads(cluster.keelfs("compact", cluster.url, "--json", *options).stdout)["copied_bytes"])
+
+    with Cluster(home) as cluster:
+        cluster.server.start()
+        (home / "objects").mkdir(exist_ok=True)
+        with cluster.admin() as admin:  # `keelfs format` would finalize the cluster
+            admin.create_volume("test", json.dumps({"store": cluster.store, "block_bytes": BLOCK}), uid=0, gid=0, mode=0o755)
+            writer = cluster.mount("writer")
+            (writer / "old").write_bytes(DATA[: 2 * BLOCK])
+            with open(writer / "old", "rb") as file:
+                os.fsync(file.fileno())
+            admin.finalize()
+        (writer / "packed").mkdir()
+        files = {f"packed/{number}": DATA[number : 9000 + number] for number in range(5)} | {"large": DATA[: 3 * BLOCK + 5]}
+        for name, data in files.items():
+            (writer / name).write_bytes(data)
+        files |= {"old": DATA[: 2 * BLOCK], "pieces": DATA[:200_000], "clone": files["large"]}
+        with open(writer / "pieces", "wb", buffering=0) as file:
+            for at in range(0, 200_000, 10_000):
+                file.write(DATA[at : at + 10_000])
+                os.fsync(file.fileno())
+        with open(writer / "large", "rb") as source, open(writer / "clone", "wb") as target:
+            assert os.copy_file_range(source.fileno(), target.fileno(), 4 * BLOCK) == len(files["large"])
+        cluster.unmount("writer")
+        assert copied_bytes() >= len(files["pieces"])
+        assert copied_bytes("--digests") == len(files["old"])
+        cluster.keelfs("dump", cluster.url, home / "dump")
+        cluster.keelfs("load", home / "dump", cluster.url_of("loaded"))
+
+        reader = cluster.mount("reader", *GROUP, *PATIENT, "--no-prefetch", url=cluster.url_of("loaded"))
+        assert {name: (reader / name).read_bytes() for name in files} == files
+        cluster.unmount("reader")
+        assert {path.suffix for path in cached(cluster, "reader")} == {".group"}  # it would keep other blocks for itself
 
 
 @pytest.mark.soak

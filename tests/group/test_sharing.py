@@ -16,9 +16,9 @@ from fuseclient.errors import FsError
 from fuseclient.group.cache_group import CacheGroup
 from fuseclient.group.channel import Channel
 from fuseclient.group.holdings import Load
-from fuseclient.group.protocol import WAIT
+from fuseclient.group.protocol import WAIT, Op, Request
 from fuseclient.group.relay import FANOUT
-from fuseclient.objects.block import SEGMENT_BYTES
+from fuseclient.objects.block import SEGMENT_BYTES, hashes_bytes
 from fuseclient.objects.compression import Compression
 from fuseclient.session.meta_client import MetaClient
 from fuseclient.volume_settings import VolumeSettings
@@ -36,8 +36,8 @@ KEY = bytes(range(32))
 async def test_each_block_is_fetched_once_and_kept_once(scene: Scene) -> None:
     members = await scene.group(1, 1, 1, 0, 0)
     refs = [scene.stored(size) for size in (1, 70_000, BLOCK - 1, *[BLOCK] * 5)]
-    for readers in (members, members[3:]):  # cold, then from the disks, where an owner would look by itself
-        assert all(await asyncio.gather(*(scene.reads(reader, ref) for ref in refs for reader in readers)))
+    for _ in ("cold", "from the disks"):
+        assert all(await asyncio.gather(*(scene.reads(reader, ref) for ref in refs for reader in members)))
         await scene.at_rest()
     assert scene.fetched_bytes() == scene.object_bytes()
     assert [len(scene.files(ref)) for ref in refs] == [1] * len(refs)
@@ -54,7 +54,7 @@ async def test_an_owner_without_a_key_serves_ranges_of_any_object(scene: Scene, 
         assert b"".join(await reader.read(ref, None, first, count) or ()) == payload[first << 16 : first + count << 16]
         await scene.at_rest()
     assert await scene.reads(reader, ref)
-    assert owner.fetched_bytes == scene.files(ref)[0].stat().st_size
+    assert owner.fetched_bytes == scene.files(ref)[0].stat().st_size - hashes_bytes(ref.size)
 
 
 @pytest.mark.parametrize("is_ranged", [False, True], ids=["a small block", "a range"])
@@ -76,7 +76,7 @@ async def test_a_small_read_finds_a_data_key_that_was_added_after_the_mount_bega
 async def test_members_pass_on_a_block_while_they_receive_it(scene: Scene, monkeypatch: pytest.MonkeyPatch) -> None:
     owner, *readers = await scene.group(1, *[0] * (FANOUT + 3))
     ref, rest_may_follow, copies = scene.stored(), asyncio.Event(), []
-    data = scene.encoded(ref, scene.payloads[ref])
+    data = scene.held(ref, scene.encoded(ref, scene.payloads[ref]))
     await owner.warm(ref, PLACE)
     await scene.at_rest()
 
@@ -111,8 +111,7 @@ async def test_written_blocks_reach_their_owners_before_the_writer_ends(scene: S
     writer, owner, reader = await scene.group(0, 1, 0)
     for number in range(1, 80):  # more than may be on their way at once
         ref = BlockRef(number, 0, 1000 if number > 2 else BLOCK)
-        scene.payloads[ref] = bytes([number]) * ref.size
-        data = scene.encoded(ref, scene.payloads[ref])
+        data = scene.held(ref, scene.written(ref, bytes([number]) * ref.size))
         await writer.offer(ref, [data[:10], data[10:]])
     await scene.stop("m0")
     await scene.at_rest()
@@ -141,7 +140,7 @@ async def test_warm_check_and_evict(scene: Scene) -> None:
             assert len(scene.files(ref)) == 1
             await member.evict(ref, PLACE)
         with pytest.raises(FsError, match="cannot fetch it"):
-            await member.warm(BlockRef(5, 0, 5), PLACE)
+            await member.warm(scene.missing(), PLACE)
     assert not other.hits
 
 
@@ -160,6 +159,27 @@ async def test_a_slow_store_does_not_count_against_the_owner(scene: Scene, monke
     impatient(owner, deadline_s=60.01)
     assert not await scene.reads(reader, scene.stored())
     assert not reader.peers.avoided
+
+
+async def test_a_reader_whose_own_fetch_is_slow_waits_for_the_owner(scene: Scene) -> None:
+    owner, reader = await scene.group(1, 0)
+    ref, patience = scene.stored(), reader.peers.patience
+    assert await scene.reads(reader, ref)  # the connection is open from now on
+
+    async def waits_for_the_store(channel: Channel, _: object) -> None:
+        due_s = patience.clock() + 0.1
+        while patience.clock() < due_s:
+            await channel.send(WAIT)
+            await asyncio.sleep(0.01)
+
+    intercept(owner, waits_for_the_store)
+    clock, patience.clock = patience.clock, lambda: clock() - 100
+    with patience.own_fetch(BlockRef(5, 0, 5)):
+        patience.clock = clock
+        reading = reader.peers.ask(
+            reader.membership.members[owner.membership.key], Request(Op.HOLDS, ref), since_s=clock() - PATIENT.silence_s + 0.02
+        )
+        assert await reading is True
 
 
 async def test_members_keep_sharing_without_a_server_and_return_to_it(scene: Scene) -> None:
@@ -193,6 +213,8 @@ async def test_two_hundred_members_ask_for_one_block_at_once(scene: Scene, monke
     url, data = VolumeUrl.parse(f"keel://{scene.served.listen}/vol"), DataSettings("vol", BLOCK, uuid=scene.objects.uuid)
     metas = [await MetaClient.connect(url, "member") for _ in range(200)]
     readers = [CacheGroup(replace(PATIENT, weight=0), 0, meta, None, data, None) for meta in metas]
+    for reader in readers:
+        reader.digests = owner.digests
     try:
         await asyncio.gather(*(reader.start() for reader in readers))
         await until(lambda: all(len(one.membership.members) == 201 for one in readers))

@@ -43,6 +43,7 @@ FOREIGN: dict[str, Callable[[There], list[Any]]] = {
     "open": lambda t: [pb.Open(ino=t.file, want_slices=True)],
     "read_slices": lambda t: [pb.ReadSlices(ino=t.file, chunks=1)],
     "file_urls": lambda t: [pb.FileUrls(ino=t.file, slice=t.doomed)],
+    "read_digests": lambda t: [pb.ReadDigests(ino=t.file, slice=t.doomed)],
     "read_block": lambda t: [pb.ReadBlock(ino=t.file, slice=t.doomed, length=1)],
     "getxattr": lambda t: [pb.GetXattr(ino=t.file, name=b"user.a"), pb.GetXattr(ino=t.root, name=b"keel.rsize")],
     "listxattr": lambda t: [pb.ListXattr(ino=t.file)],

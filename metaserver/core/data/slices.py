@@ -49,7 +49,7 @@ def share(txn: WriteTxn, gained: Iterable[Held]) -> None:
 
 def regain(txn: WriteTxn, gained: Iterable[Held], inline: Mapping[int, bytes]) -> None:
     """Add a record as an owner of these slices, which had an owner some time ago. Slices that were freed since are restored:
-    from the delete queue, or with their data from `inline`."""
+    from the delete queue and without digests, or with their data from `inline`."""
     for one in gained:
         if one.inline and txn.get(keys.inline(one.slice)) is None:
             txn.put(keys.inline(one.slice), inline[one.slice])
@@ -79,6 +79,8 @@ def release(txn: WriteTxn, ctx: Context, volume: int, freed: Iterable[Held]) -> 
             txn.delete(keys.inline(one.slice))
         else:
             txn.put(keys.doomed(one.slice), codec.encode_doomed(one.size, volume, ctx.entry_ns))
+            if txn.get(keys.digests(one.slice)) is not None:  # older formats must see no further write
+                txn.delete(keys.digests(one.slice))
             queued += 1
     return queued
 

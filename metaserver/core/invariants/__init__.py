@@ -44,7 +44,7 @@ RULES: Final[dict[int, str]] = {
     10: "`allocated` equals the bytes that a file's extents cover.",
     11: "Chunks belong to regular files; extents are sorted, disjoint, nonempty, and within slice, chunk and (but zeros) file.",
     12: "A slice in use has one size and kind, as many owners (chunks) as are counted, and is not in the delete queue.",
-    13: "Inline bytes are stored for exactly the inline slices in use.",
+    13: "Inline bytes are stored for exactly the inline slices in use, and digests only for other slices in use.",
     14: "A volume's usage equals a recount.",
     15: "A counter is above every number that it has assigned.",
     16: "Data of a session belongs to an open session of an existing volume, and acknowledged results are deleted.",

@@ -130,6 +130,7 @@ def _slices(state: State, held: Sorted) -> Iterator[Violation]:
     further = _Numbers(state, keys.SLICE_REFS)
     doomed = _Numbers(state, keys.DOOMED)
     inline = _Numbers(state, keys.INLINE)
+    digests = _Numbers(state, keys.DIGESTS)
     given = _Given()
     for key, _ in state.pairs(keys.DOOMED):
         given.see(keys.number_at(key))
@@ -151,6 +152,8 @@ def _slices(state: State, held: Sorted) -> Iterator[Violation]:
             yield Violation(12, f"slice {number} is in use by inode {use.ino} and in the delete queue", ino=use.ino)
         for stray, data in inline.before(number):
             yield Violation(13, f"inline slice {stray}: {len(data)} bytes kept, none in use")
+        yield from _stray_digests(digests.before(number + use.inline))
+        digests.at(number)
         kept = inline.at(number)
         if use.inline and (kept is None or len(kept) != use.size):
             there = "none" if kept is None else len(kept)
@@ -163,8 +166,13 @@ def _slices(state: State, held: Sorted) -> Iterator[Violation]:
         yield Violation(12, f"slice {stray} has further owners and none at all")
     for stray, data in inline.before(ZEROS + 1):
         yield Violation(13, f"inline slice {stray}: {len(data)} bytes kept, none in use")
+    yield from _stray_digests(digests.before(ZEROS + 1))
     yield from above(state, keys.NEXT_SLICE, given.number)
     yield from above(state, keys.NEXT_ORIGIN, given.origin)
+
+
+def _stray_digests(found: Iterator[tuple[int, bytes]]) -> Iterator[Violation]:
+    return (Violation(13, f"slice {stray} has digests, and no objects in use") for stray, _ in found)
 
 
 class _Given:

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 from metaserver.core import codec, keys, quarantine
 from metaserver.core.access import grant, grant_table
 from metaserver.core.cluster import claims, formats, mirror, succession
-from metaserver.core.data import extents, slice_uses
+from metaserver.core.data import digests, extents, slice_uses
 from metaserver.core.errors import CorruptState
 from metaserver.core.lock import locks
 from metaserver.core.model import NAME_MAX, SYMLINK_MAX, XATTR_NAME_MAX, XATTR_VALUE_MAX
@@ -110,6 +110,7 @@ KINDS: Final[dict[bytes, Kind]] = {
     keys.ORPHAN: _exactly(_U64, _value(orphan_mark.decode)),
     keys.DOOMED: _exactly(_U64, _value(codec.decode_doomed)),
     keys.SLICE_REFS: _exactly(_U64, _value(codec.decode_counter)),
+    keys.DIGESTS: _exactly(_U64, _value(digests.decode)),
     keys.SESSION: _exactly(_U64, _session),
     keys.SESSION_ACKED: _exactly(_U64, _value(codec.decode_acked)),
     keys.RESULT: _exactly(2 * _U64, _value(codec.decode_result)),

@@ -25,7 +25,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 from metaserver.core import keys
 from metaserver.core.context import load_for
-from metaserver.core.data import extents, sealing, slice_leases
+from metaserver.core.data import digests, extents, sealing, slice_leases
 from metaserver.core.data.extents import Held
 from metaserver.core.data.ranges import INLINE_CHUNK_MAX
 from metaserver.core.data.slice_uses import Use
@@ -92,6 +92,9 @@ def apply(txn: WriteTxn, ctx: Context, op: CommitSlices) -> Result:
     )
     for slice_id, data in laid.inline.items():
         txn.put(keys.inline(slice_id), data)
+    for one in slices:
+        if one.digests and one.slice and not (one.joins or one.data):
+            digests.keep(txn, inode.volume, one.slice, one.size, one.digests)
     slice_leases.write(txn, pages)
     if gained or laid.freed:
         share(txn, gained)

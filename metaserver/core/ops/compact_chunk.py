@@ -16,7 +16,7 @@ import hashlib
 from typing import TYPE_CHECKING, Final
 
 from metaserver.core.context import load_for
-from metaserver.core.data import extents, slice_leases
+from metaserver.core.data import digests, extents, slice_leases
 from metaserver.core.data.slice_uses import Use
 from metaserver.core.data.slices import chunk_at, put_chunk, release
 from metaserver.core.entry import Result
@@ -49,6 +49,7 @@ def apply(txn: WriteTxn, ctx: Context, op: CompactChunk) -> Result:
     if after.allocated or len(after.value) > len(value):
         raise FsError(errno.EINVAL, f"chunk {op.chunk} of inode {op.ino} would have more extents than before")
     slice_leases.write(txn, pages)
+    digests.keep(txn, inode.volume, op.slice, sum(length for _, length in op.ranges), op.digests)
     release(txn, ctx, inode.volume, after.freed)
     put_chunk(txn, inode, op.chunk, after.value)
     return Result(count=(len(value) - len(after.value)) // extents.RECORD_BYTES)

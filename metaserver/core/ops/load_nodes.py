@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Final
 
 from metaserver.core import codec, keys
 from metaserver.core.context import load
-from metaserver.core.data import extents, slices
+from metaserver.core.data import digests, extents, slices
 from metaserver.core.entry import Result
 from metaserver.core.errors import FsError
 from metaserver.core.inode import acl, acl_store, xattrs
@@ -329,10 +329,18 @@ class _Batch:
             else:
                 covered += sum([one.length for one in row])
                 self._own(chunk, row, inline)
+            if chunk.digests:
+                self._put_digests(chunk, row)
             self._txn.put(key, value)
         if inline:
             raise FsError(errno.EINVAL, f"the dump has bytes of slice {next(iter(inline))}, which no extent wants")
         return covered
+
+    def _put_digests(self, chunk: LoadedChunk, row: list[Extent]) -> None:
+        sizes = {one.slice: one.size for one in row if not one.inline}
+        for number, given in chunk.digests:
+            slice_id = self._slice(number)
+            digests.keep(self._txn, self._volume, slice_id, sizes.get(slice_id, 0), given)
 
     def _has_chunks(self, ino: int, first: int, last: int) -> bool:
         """Whether an earlier record of the dump gave the file a chunk in this range."""

@@ -15,7 +15,7 @@ from bisect import bisect_right
 from typing import TYPE_CHECKING, Final
 
 from metaserver.core.context import load_for
-from metaserver.core.data import extents, slice_leases
+from metaserver.core.data import digests, extents, slice_leases
 from metaserver.core.data.extents import Held
 from metaserver.core.data.slice_uses import Use
 from metaserver.core.data.slices import chunk_at, put_chunk, release, share
@@ -50,6 +50,7 @@ def apply(txn: WriteTxn, ctx: Context, op: Repack) -> Result:
     if not changes:
         raise FsError(errno.ENOENT, "none of the files uses the copied data any more")
     slice_leases.write(txn, slice_leases.prepare(txn, ctx.session, [Use(op.slice)]))
+    digests.keep(txn, changes[0][0].volume, op.slice, op.size, op.digests)
     share(txn, [Held(op.slice, op.size, False)] * (len(changes) - 1))
     for inode, index, new, freed in changes:
         release(txn, ctx, inode.volume, freed)

@@ -121,6 +121,9 @@ def _repair_slices(planned: PlannedChanges, state: State, kinds: dict[int, tuple
     for key, _ in state.pairs(keys.DOOMED):
         if owners[keys.number_at(key)]:
             planned.delete(key)
+    for key, _ in state.pairs(keys.DIGESTS):
+        if not owners[keys.number_at(key)] or kinds[keys.number_at(key)][1]:
+            planned.delete(key)
     for key, _ in state.pairs(keys.INLINE):
         if not kinds.get(keys.number_at(key), (0, False))[1]:
             planned.delete(key)

@@ -1,0 +1,54 @@
+"""How long a read waits for members, by a clock of the test's own. The timeout is 2 s."""
+
+from __future__ import annotations
+
+import pytest
+
+from fuseclient.data.memory import BlockRef
+from fuseclient.group.patience import Patience
+from fuseclient.group.placement import Member
+from fuseclient.group.settings import GroupSettings
+
+REF, OWNER = BlockRef(1, 0, 1), Member(b"", "", 0, 1, 0)
+
+
+class Reader:
+    def __init__(self) -> None:
+        self.now_s, self.blamed = 0.0, list[Member]()
+        self.patience = Patience(GroupSettings("g", 1, None, 2, 16, 0.2), lambda: self.now_s, self.blamed.append)
+
+    def fetch(self, seconds: float) -> None:
+        with self.patience.own_fetch(REF):
+            self.now_s += seconds
+
+
+@pytest.mark.parametrize(("store_s", "wait_s"), [(0.05, 2), (1, 2), (3, 6), (30, 16)])
+def test_a_read_waits_one_timeout_unless_the_store_is_slow_for_this_process_too(store_s: float, wait_s: float) -> None:
+    reader = Reader()
+    assert reader.patience.due_s(0) == 2
+    reader.fetch(store_s)
+    reader.fetch(0.01)
+    assert reader.patience.due_s(0) == wait_s
+    reader.now_s += 16
+    assert reader.patience.due_s(0) == 2
+
+
+def test_the_wait_grows_with_a_fetch_that_is_under_way() -> None:
+    reader = Reader()
+    with reader.patience.own_fetch(REF):
+        for reader.now_s in (2, 4, 8):
+            assert reader.patience.due_s(0) == 2 * reader.now_s
+
+
+def test_a_late_owner_is_blamed_only_if_the_store_is_faster() -> None:
+    reader = Reader()
+    reader.patience.suspect(REF, OWNER, 2)
+    reader.fetch(1.9)
+    reader.patience.suspect(REF, OWNER, 2)
+    with pytest.raises(TimeoutError), reader.patience.own_fetch(REF):
+        raise TimeoutError
+    reader.fetch(0.05)
+    assert not reader.blamed
+    reader.patience.suspect(REF, OWNER, 2)
+    reader.fetch(0.05)
+    assert reader.blamed == [OWNER]
