@@ -99,7 +99,15 @@ _MIXED: Final = (
     *_CLOCKS,
 )
 _DISKS: Final = Equipment(disks=True)
-_GROUP: Final = (groups.kill_members, groups.freeze_members, groups.fill_members, groups.flip_cached_bits, groups.impostor, groups.liar, groups.trickler)
+_GROUP: Final = (
+    groups.kill_members,
+    groups.freeze_members,
+    groups.fill_members,
+    groups.flip_cached_bits,
+    groups.impostor,
+    groups.liar,
+    groups.trickler,
+)
 #: A read may wait 2 s for each of two silent members. The rest is for a busy machine. A freeze lasts longer.
 _GROUP_DELAY_S: Final = 7.0
 _FREEZE_S: Final = (8.0, 10.0)

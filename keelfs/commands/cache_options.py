@@ -38,7 +38,7 @@ class CacheOptions:
             show_default="a free port, on the route to the servers",
         ),
     ] = ""
-    group_timeout: Annotated[str, typer.Option(help="How long a reader waits for a silent member.")] = "2s"
+    group_timeout: Annotated[str, typer.Option(help="How long a read waits for other members.")] = "2s"
 
     def directory(self) -> Path:
         return Path(self.cache_dir) if self.cache_dir else settings().cache_directory()

@@ -18,7 +18,9 @@ class Files:
         self.world = World(f'{{"block_bytes": {BLOCK}}}')
         self.world.serve(e.RaiseFormat(state_format))
         self.first = self.world.do(e.LeaseIds(e.LEASE_SLICES, 100)).first
-        self.a, self.b = (self.world.inode_of(e.Create(self.world.root, name, 0o644, 0, False, ROOT)).ino for name in (b"a", b"b"))
+        self.a, self.b = (
+            self.world.inode_of(e.Create(self.world.root, name, 0o644, 0, False, ROOT)).ino for name in (b"a", b"b")
+        )
 
     def commit(self, ino: int, *slices: e.NewSlice) -> None:
         assert not self.world.do(e.CommitSlices(ino, slices, 0, False)).errno
