@@ -1,4 +1,4 @@
-"""Members of a cache group that die, stand still, trickle, have no space, hold damaged blocks, forge them, or lack the newest key."""
+"""Members of a cache group that die, stand still, trickle, have no space, hold damaged or forged blocks, or lack a key."""
 
 from __future__ import annotations
 
