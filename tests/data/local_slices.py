@@ -77,6 +77,7 @@ class LocalSlices(MetaSliceService):
         if lost != "before":
             seen = {one.slice for one in slices}
             assert not seen & self.committed, "a slice may be gone between two commits"
+            assert seen == {one.slice for one in slices if one.data or one.digests}, "a slice in objects needs digests"
             attr = await super().commit(ino, slices, mtime_ns, kill_priv, append=append, spills=spills)
             self.committed |= seen
             self.commits.append((ino, list(slices), kill_priv))
@@ -84,7 +85,9 @@ class LocalSlices(MetaSliceService):
             raise FsError(errno.EIO, "the session is over")
         return attr
 
-    async def compact(self, ino: int, chunk: int, slice_id: int, ranges: Sequence[tuple[int, int]], digest: bytes) -> int:
-        gain = await super().compact(ino, chunk, slice_id, ranges, digest)
+    async def compact(
+        self, ino: int, chunk: int, slice_id: int, ranges: Sequence[tuple[int, int]], digest: bytes, digests: bytes
+    ) -> int:
+        gain = await super().compact(ino, chunk, slice_id, ranges, digest, digests)
         self.committed.add(slice_id)
         return gain
