@@ -2,9 +2,10 @@
 PYTHON ?=
 VENV   := .venv
 BIN    := $(VENV)/bin
+LIBRARIES := .venv-ecosystem
 PROTOS := $(sort $(wildcard protos/*.proto))
 
-.PHONY: help setup setup-dev demo test test-sync lint protos protos-check lock soak upgrade-test image kubernetes manifests posix-suite bench bench-goals bench-models jepsen jepsen-defects jepsen-long clean
+.PHONY: help setup setup-dev demo test test-sync lint protos protos-check lock soak upgrade-test image kubernetes manifests posix-suite bench bench-goals bench-models bench-urls ecosystem jepsen jepsen-defects jepsen-long clean
 
 help:            ## this list
 	@grep -hE '^[a-z-]+:.*##' $(MAKEFILE_LIST) | sed -E 's/:.*##/\t/' | expand -t 16
@@ -17,6 +18,11 @@ $(VENV)/.runtime: requirements.lock pyproject.toml .ci/setup
 
 $(VENV)/.dev: requirements-dev.lock requirements.lock pyproject.toml .ci/setup
 	PYTHON="$(PYTHON)" .ci/setup dev
+
+$(LIBRARIES)/.ready: tests/ecosystem/requirements.txt pyproject.toml | $(VENV)/.dev
+	$(BIN)/python -m venv $(LIBRARIES)
+	$(LIBRARIES)/bin/python -m pip install -q --disable-pip-version-check -r tests/ecosystem/requirements.txt -e .
+	touch $@
 
 demo: setup      ## start, format, mount, use, remount and compare, on this machine
 	$(BIN)/keelfs demo
@@ -42,6 +48,9 @@ image: setup     ## the container image, in dist/keelfs-image.tar; IMAGE=REPOSIT
 kubernetes: setup-dev ## all tests on a real Kubernetes, which they start; needs root and micromamba
 	KEELFS_TEST_KUBERNETES=required $(BIN)/python -m pytest tests/kubernetes
 
+ecosystem: setup-dev $(LIBRARIES)/.ready ## keel:// URLs in pandas, polars, zarr, datasets and PyTorch, which get their own venv; needs root
+	KEELFS_TEST_ECOSYSTEM=$(abspath $(LIBRARIES))/bin/python $(BIN)/python -m pytest tests/ecosystem
+
 manifests: setup-dev ## render packaging/kubernetes/keelfs.yaml from the Helm chart
 	$(BIN)/python -m tests.kubernetes manifests
 
@@ -59,6 +68,9 @@ bench-goals: setup-dev ## one round of the parts about small files; JUICEFS=its 
 
 bench-models: setup-dev ## model data behind a limited link to MinIO: cache groups, passthrough, small files; updates docs/BENCHMARKS.md
 	$(BIN)/python -m bench.models --record --juicefs "$(JUICEFS)"
+
+bench-urls: $(LIBRARIES)/.ready ## Parquet and safetensors by URL, against a mount and s3fs; updates docs/BENCHMARKS.md
+	$(LIBRARIES)/bin/python -m bench.urls --record
 
 jepsen: setup-dev ## real clusters under faults, their histories judged: 10 minutes; results in jepsen/results
 	$(BIN)/python -m jepsen matrix short
@@ -82,4 +94,4 @@ lock: setup-dev  ## pin the dependencies anew
 	$(BIN)/pip-compile -q --generate-hashes --no-emit-index-url --no-emit-trusted-host --no-emit-find-links --strip-extras --allow-unsafe --extra kubernetes -c requirements-dev.lock -o requirements-image.lock pyproject.toml
 
 clean:           ## remove what setup and tests made
-	rm -rf $(VENV) .mypy_cache .ruff_cache .pytest_cache .hypothesis
+	rm -rf $(VENV) $(LIBRARIES) .mypy_cache .ruff_cache .pytest_cache .hypothesis

@@ -54,6 +54,7 @@ GROUPS: Final[tuple[tuple[str, ...], ...]] = (
     ("tests/integration/test_cluster_network.py", "tests/integration/test_cluster_slow.py"),
     ("tests/integration",),
     ("tests/fsck",),
+    ("tests/ecosystem",),
     ("tests/monitoring",),
     ("tests/raft",),
     ("tests/jepsen",),
@@ -74,7 +75,19 @@ GROUPS: Final[tuple[tuple[str, ...], ...]] = (
 
 #: Folders and files of tests/ that create volumes and mount them.
 MOUNTING: Final = frozenset(
-    {"keelfs", "integration", "fuse", "pairs", "fsck", "jepsen", "monitoring", "dashboard", "activity", "test_docs_examples.py"}
+    {
+        "keelfs",
+        "integration",
+        "fuse",
+        "pairs",
+        "fsck",
+        "jepsen",
+        "monitoring",
+        "dashboard",
+        "activity",
+        "ecosystem",
+        "test_docs_examples.py",
+    }
 )
 
 _CLONE_NEWNS: Final = 0x20000

@@ -25,6 +25,7 @@ REAL: Final = (
     "fuse/",
     "integration/",
     "pairs/",
+    "ecosystem/",
     "group/test_group_mounts",
     "takeover/",
     "passthrough/test_mounts",

@@ -30,6 +30,7 @@ MAY_IMPORT = {
     "keelfs": {"metaserver", "fuseclient", "protos", "raft"},
     "bench": {"fuseclient", "protos", "metaserver", "raft", "keelfs"},
     "bench/models": {"bench", "jepsen.errors", "jepsen.network", "jepsen.late_packets", "raft"},
+    "bench/urls": {"bench", "jepsen.errors", "jepsen.network", "keelfs.fsspec"},
     "images": set(),
     "jepsen/checkers": {"jepsen.errors", "jepsen.history"},
     "jepsen": {"fuseclient", "protos", "metaserver", "raft", "keelfs"},
@@ -169,8 +170,9 @@ def test_no_two_test_files_have_one_name() -> None:
 def test_nothing_names_a_private_machine() -> None:
     """Files that are committed speak of the project alone."""
     forbidden = ("/work/" + "main", "/work/" + "shared", "pythonhosted" + ".org", "pypi" + ".org/simple")
+    skipped = {".git", ".venv", ".venv-ecosystem", "__pycache__"}
     for path in ROOT.rglob("*"):
-        if not path.is_file() or {".git", ".venv", "__pycache__"} & set(path.parts) or path.stat().st_size > 1 << 20:
+        if not path.is_file() or skipped & set(path.parts) or path.stat().st_size > 1 << 20:
             continue
         if path.suffix in {".py", ".md", ".toml", ".lock", ".sh", ".proto", ".txt", ".c"} or path.name == "Makefile":
             text = path.read_text(errors="replace")

@@ -6,6 +6,7 @@ import asyncio
 import errno
 import io
 import os
+from functools import partial
 from typing import TYPE_CHECKING, Final, Self
 
 from fuseclient.cache.attr import size_of
@@ -189,6 +190,23 @@ class AsyncFile:
                 if not rest:
                     return files.known.files[self.ino].data.size if self.flags & os.O_APPEND else offset
                 await asyncio.sleep(0)
+
+    @on_loop
+    async def copy_from(self, source: AsyncFile) -> None:
+        """Copy all of `source` to the start of this file. Files of one volume object share the data, as by copy_file_range."""
+        size, at = (await source.stat()).st_size, 0
+        with OsErrors(source.name, self.name):
+            client, other = await self._ready(writes=True), await source._ready(reads=True)
+            copy, count = partial(client.files.io.copy_range, source.ino, source._fh), size
+            try:
+                while client is other and count and at < size:
+                    count = await copy(at, self.ino, self._fh, at, size - at, client.caller())
+                    at += count
+            except FsError as error:
+                if error.errno != errno.EOPNOTSUPP:
+                    raise
+        while at < size and (data := await source.pread(_PART_BYTES, at)):
+            at = await self.put(data, at)
 
     @on_loop
     async def stat(self) -> os.stat_result:

@@ -18,7 +18,7 @@ if TYPE_CHECKING:
     from keelfs.api.async_file import Range
 
 #: Each refill is a call to another thread, so the buffer is larger than Python's. A small random read fills all of it.
-_BUFFER_BYTES: Final = 128 << 10
+BUFFER_BYTES: Final = 128 << 10
 
 
 class RawFile(io.RawIOBase):
@@ -128,7 +128,7 @@ def layered(raw: RawFile, mode: str, buffering: int, encoding: str | None, error
     if not buffering:
         return raw  # type: ignore[return-value]  # as io.FileIO, it lacks only what text files have
     kind = io.BufferedRandom if "+" in mode else io.BufferedWriter if raw.writable() else io.BufferedReader
-    buffered = kind(raw, buffering if buffering > 1 else _BUFFER_BYTES)
+    buffered = kind(raw, buffering if buffering > 1 else BUFFER_BYTES)
     if "b" in mode:
         return buffered
     text = io.TextIOWrapper(buffered, encoding, errors, newline, line_buffering=buffering == 1)

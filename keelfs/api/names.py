@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import errno
 import os
@@ -156,13 +157,13 @@ async def publish(paths: Paths, ino: int, path: AnyPath, *, replace: bool) -> No
     if not (terms := paths.client.meta.terms).read_write:
         raise terms.wrong_mode()
     hidden = b".keelfs-" + secrets.token_hex(8).encode()
-    await files.link(ino, parent, hidden, caller)
-    try:
-        await files.rename(parent, hidden, parent, place.name, 0, caller)
-    except FsError:
-        with contextlib.suppress(FsError):
-            await files.unlink(parent, hidden, caller)
-        raise
+    # Both requests leave in one frame, so a crash of this process cannot leave the hidden name behind.
+    steps = files.link(ino, parent, hidden, caller), files.rename(parent, hidden, parent, place.name, 0, caller)
+    for outcome in await asyncio.gather(*steps, return_exceptions=True):
+        if isinstance(outcome, BaseException):
+            with contextlib.suppress(FsError):
+                await files.unlink(parent, hidden, caller)
+            raise outcome
 
 
 async def remove_tree(paths: Paths, path: AnyPath) -> None:

@@ -32,6 +32,7 @@ if TYPE_CHECKING:
 _SKIP: Final = {
     ".git",
     ".venv",
+    ".venv-ecosystem",
     "__pycache__",
     ".mypy_cache",
     ".ruff_cache",

@@ -1,0 +1,1 @@
+"""Reading by `keel://` URL, against a mount and against s3fs."""

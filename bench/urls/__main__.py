@@ -1,0 +1,173 @@
+"""`python -m bench.urls`: a Parquet data set and a safetensors file by URL, through a mount, and with s3fs.
+
+Needs root and s3fs: `make bench-urls`. Exit code 0: everything was measured, whether or not the goals were reached.
+"""
+
+from __future__ import annotations
+
+import argparse
+import importlib.util
+import os
+import shutil
+import signal
+import statistics
+import sys
+from collections import defaultdict
+from functools import partial
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, Final
+
+import fsspec
+
+from bench.models import jobs
+from bench.models.figures import Figure, mb_per_s, table
+from bench.models.link import STORE
+from bench.models.record import DOCS
+from bench.models.site import VOLUME, Settings, running
+from bench.programs import BenchError, run
+from bench.urls import readers
+from jepsen.errors import HarnessError
+from jepsen.network import why_not
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterator, Sequence
+
+    from bench.models.site import Site
+
+BEGIN: Final = "<!-- urls: begin -->"
+END: Final = "<!-- urls: end -->"
+_MIB: Final = 256  # of the data set, and of the model
+_DATA_SET, _MODEL = "table", "model.safetensors"
+_PROGRAMS: Final = {_DATA_SET: ("Parquet", readers.read_data_set), _MODEL: ("safetensors", readers.read_model)}
+_BUCKET: Final = "plain"
+_URL, _MOUNT, _PAGES, _S3FS = "by URL", "a mount", "a mount's pages in the kernel", "s3fs"
+_FAR, _NEAR, _WARM = "cold, over the link", "cold, without the link", "warm"
+#: The figures of each program: the case, the baseline, the baseline's case and the goal. s3fs has no cache.
+_COMPARED: Final = (
+    *((_FAR, _MOUNT, _FAR, 0.9), (_FAR, _S3FS, _FAR, 1.0), (_NEAR, _MOUNT, _NEAR, 0.9), (_NEAR, _S3FS, _NEAR, 1.0)),
+    *((_WARM, _MOUNT, _WARM, 0.9), (_WARM, _PAGES, _WARM, 0.9), (_WARM, _S3FS, _FAR, 1.0)),
+)
+
+
+def _connect(url: str, **options: str) -> tuple[fsspec.AbstractFileSystem, str]:
+    fs, top = fsspec.url_to_fs(url, **options)
+    fs.ls(top)
+    return fs, top
+
+
+def _files(path: Path) -> list[Path]:
+    return sorted(path.iterdir()) if path.is_dir() else [path]
+
+
+class Experiment:
+    """Creates the same files in the volume and as plain objects, and collects the times of their readers."""
+
+    def __init__(self, site: Site) -> None:
+        self._site = site
+        self._readings: dict[tuple[str, str, str], list[readers.Reading]] = defaultdict(list)  # by name, case and way
+        self._checksums: dict[str, int] = {}
+        readers.in_process(site.lab.file(STORE), self._write)
+        self._sizes = {name: sum(path.stat().st_size for path in _files(site.source / name)) for name in _PROGRAMS}
+
+    def _write(self) -> None:
+        site, size = self._site, self._site.settings.size(_MIB)
+        readers.write_data_set(site.source / _DATA_SET, size)
+        jobs.write_model(site.source / _MODEL, size)
+        plain = fsspec.filesystem("s3", endpoint_url=site.endpoint)
+        plain.mkdir(_BUCKET)
+        for name in _PROGRAMS:
+            plain.put(str(site.source / name), f"{_BUCKET}/{name}", recursive=True)
+
+    def turn(self, case: str) -> None:
+        """Each program reads in each way, with empty caches. Behind the link, it then reads from the full ones."""
+        site = self._site
+        host, cache = site.hosts[0] if case == _FAR else STORE, site.fresh("cache")
+        with site.scope():
+            (mount,) = site.mount([host])
+            ways: dict[str, Callable[[], Any]] = {
+                _URL: partial(_connect, site.url(VOLUME), cache_dir=str(cache)),
+                _MOUNT: lambda: (None, str(mount)),
+                _S3FS: partial(_connect, f"s3://{_BUCKET}", endpoint_url=site.endpoint),
+            }
+            for name in _PROGRAMS:
+                for way, connect in ways.items():
+                    self._read(host, name, case, way, connect)
+                if case == _FAR:
+                    self._read(host, name, _WARM, _URL, ways[_URL])
+                    self._read(host, name, _WARM, _PAGES, ways[_MOUNT])
+                    for path in _files(mount / name):
+                        jobs.drop_pages(path)
+                    self._read(host, name, _WARM, _MOUNT, ways[_MOUNT])
+        shutil.rmtree(cache)
+
+    def _read(self, host: str, name: str, case: str, way: str, connect: Callable[[], Any]) -> None:
+        title, read = _PROGRAMS[name]
+        run(["sync", "--file-system", str(self._site.home)])
+        sent = self._site.link.sent_bytes()
+        reading = readers.Reading(*readers.in_process(self._site.lab.file(host), partial(readers.measure, read, connect, name)))
+        if reading.checksum != self._checksums.setdefault(name, reading.checksum):
+            raise BenchError(f"{name} differs between two readers; the last one read {way}")
+        self._readings[name, case, way].append(reading)
+        sent_mb = (self._site.link.sent_bytes() - sent) / 1e6
+        print(f"{title}, {case}, {way}: {reading.seconds:.3f} s; the link carried {sent_mb:.0f} MB", file=sys.stderr)
+
+    def figures(self) -> Iterator[Figure]:
+        def rate(name: str, case: str, way: str) -> float:
+            return mb_per_s(self._sizes[name], statistics.median(one.seconds for one in self._readings[name, case, way]))
+
+        for name, (title, _) in _PROGRAMS.items():
+            for case, way, its_case, goal in _COMPARED:
+                what = f"{title}, {self._sizes[name] >> 20} MiB, {case}"
+                yield Figure(what, "MB/s", rate(name, case, _URL), rate(name, its_case, way), way, goal)
+        own, other = (statistics.median(one.connect_s for one in self._readings[_MODEL, _FAR, way]) for way in (_URL, _S3FS))
+        yield Figure("the first call of a process, with imports", "s", own, other, _S3FS)
+
+
+def record(text: str, document: Path = DOCS / "BENCHMARKS.md") -> None:
+    before, _, rest = document.read_text().partition(BEGIN)
+    document.write_text(f"{before}{BEGIN}\n{text}\n{END}{rest.partition(END)[2]}")
+
+
+def options_from(argv: Sequence[str] | None) -> argparse.Namespace:
+    parser = argparse.ArgumentParser(prog="python -m bench.urls", description=__doc__)
+    add = parser.add_argument
+    add("--turns", type=int, default=3, help="the median counts")
+    add("--link-mbit", type=float, default=1000, help="rate of the link to the store, in each direction")
+    add("--scale", type=float, default=1.0, help="of the sizes of the files")
+    add("--minio", default="", help="its program; default: the one in PATH, or one that micromamba installs")
+    add("--home", type=Path, default=Path(__file__).parent.parent / "peers-state", help="for caches, on the disk to measure")
+    add("--record", action="store_true", help="write the figures into docs/BENCHMARKS.md")
+    options = parser.parse_args(argv)
+    if lack := "needs root" if os.geteuid() else why_not():
+        parser.error(lack)
+    if importlib.util.find_spec("s3fs") is None:
+        parser.error("needs s3fs; run `make bench-urls`")
+    return options
+
+
+def main(argv: Sequence[str] | None = None) -> int:
+    options = options_from(argv)
+    options.home.mkdir(parents=True, exist_ok=True)
+    settings = Settings(options.home.resolve(), 1, options.link_mbit, options.scale, options.minio)
+    signal.signal(signal.SIGTERM, signal.default_int_handler)  # mounts and namespaces are removed then, too
+    try:
+        with running(settings) as site:
+            trip_ms = site.link.round_trip_s(site.hosts[0]) * 1e3
+            experiment = Experiment(site)
+            for case in (_FAR, _NEAR) * options.turns:
+                experiment.turn(case)
+    except (BenchError, HarnessError) as error:
+        print(f"bench: {error}", file=sys.stderr)
+        return 1
+    except KeyboardInterrupt:
+        return 130
+    link = f"a link of {settings.link_mbit:g} Mbit/s, round trip {trip_ms:.0f} ms"
+    text = f"{table(experiment.figures())}\n\n{os.cpu_count()} cores; {link}; medians of {options.turns} turns."
+    print(text)
+    if options.record:
+        record(text)
+    return 0
+
+
+if __name__ == "__main__":
+    sys.exit(main())

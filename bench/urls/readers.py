@@ -1,0 +1,105 @@
+"""The programs of the benchmark. Each runs in a new process on a host, so that it starts with empty memory."""
+
+from __future__ import annotations
+
+import json
+import multiprocessing
+import struct
+import time
+import zlib
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
+
+import numpy
+import pyarrow
+import pyarrow.dataset  # or the first read would import it
+import pyarrow.parquet
+import safetensors.numpy
+
+from bench.programs import BenchError
+from jepsen.network import enter
+from keelfs.fsspec.tensors import safe_open
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Mapping
+    from multiprocessing.connection import Connection
+    from pathlib import Path
+
+    from fsspec import AbstractFileSystem
+
+PARQUET_FILES: Final = 8
+_ROW_BYTES: Final = 36  # in a file, about
+_GROUP_ROWS: Final = 1 << 18
+
+
+class Reading(NamedTuple):
+    connect_s: float
+    seconds: float
+    checksum: int  # of all that was read
+
+
+def in_process(network: Path | str, work: Callable[[], Any]) -> Any:
+    """The result of `work`, as JSON carries it. `network`: the file of a network namespace. Raises BenchError."""
+
+    def run(answer: Connection) -> None:
+        with open(network, "rb") as namespace:
+            enter(namespace.fileno())
+        answer.send_bytes(json.dumps(work()).encode())
+
+    context = multiprocessing.get_context("fork")
+    ours, theirs = context.Pipe(duplex=False)
+    child = context.Process(target=run, args=(theirs,), daemon=True)
+    child.start()
+    child.join()
+    if child.exitcode:
+        raise BenchError("a reader failed; its error is shown above")
+    return json.loads(ours.recv_bytes())
+
+
+def write_data_set(folder: Path, size: int) -> None:
+    """About `size` bytes of Parquet with pyarrow's defaults: a counter, a category and four random numbers in each row."""
+    random, rows = numpy.random.default_rng(0), size // PARQUET_FILES // _ROW_BYTES
+    folder.mkdir()
+    for number in range(PARQUET_FILES):
+        columns: dict[str, Any] = {"id": numpy.arange(rows) + number * rows, "kind": random.integers(100, size=rows)}
+        columns |= {f"x{at}": random.random(rows) for at in range(4)}
+        pyarrow.parquet.write_table(pyarrow.table(columns), folder / f"part-{number}.parquet", row_group_size=_GROUP_ROWS)
+
+
+def read_data_set(fs: AbstractFileSystem | None, path: str) -> Mapping[str, Any]:
+    """`fs`: None for a mount."""
+    table = pyarrow.parquet.read_table(path, filesystem=fs)
+    return dict(zip(table.column_names, table.columns, strict=True))
+
+
+def read_model(fs: AbstractFileSystem | None, path: str) -> Mapping[str, Any]:
+    """All tensors, in memory."""
+    if fs is None:
+        return safetensors.numpy.load_file(path)
+    if fs.protocol == "keel":
+        with safe_open(fs.unstrip_protocol(path), "numpy", **fs.storage_options) as model:
+            return model.get_tensors()
+    # The fastest way that we found for s3fs: all tensors in parallel, and no copy, so the arrays are read-only.
+    start = 8 + struct.unpack("<Q", fs.cat_file(path, start=0, end=8))[0]
+    spans = {name: one["data_offsets"] for name, one in json.loads(fs.cat_file(path, start=8, end=start)).items()}
+    starts, ends = ([start + span[side] for span in spans.values()] for side in (0, 1))
+    found = fs.cat_ranges([path] * len(spans), starts, ends, on_error="raise")
+    return {name: numpy.frombuffer(data, numpy.float16) for name, data in zip(spans, found, strict=True)}
+
+
+def measure(
+    read: Callable[[AbstractFileSystem | None, str], Mapping[str, Any]],
+    connect: Callable[[], tuple[AbstractFileSystem | None, str]],
+    name: str,
+) -> Reading:
+    """Read `name` in the directory that `connect` returns."""
+    began = time.monotonic()
+    fs, top = connect()
+    connected = time.monotonic()
+    arrays = read(fs, f"{top}/{name}")
+    ended = time.monotonic()
+    checksum = 0
+    for key in sorted(arrays):
+        checksum = zlib.crc32(numpy.asarray(arrays[key]).view(numpy.uint8).data, checksum)
+    if fs is not None and fs.protocol == "keel":
+        fs.disconnect()  # as at the exit of a program, which a forked process skips
+    return Reading(connected - began, ended - connected, checksum)

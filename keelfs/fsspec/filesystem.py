@@ -1,0 +1,397 @@
+"""The fsspec file system for `keel://` URLs. fsspec derives the blocking methods from the coroutines."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import difflib
+import errno
+import glob
+import os
+import posixpath
+import shutil
+import stat
+from collections import defaultdict
+from collections.abc import Iterable
+from datetime import UTC, datetime
+from functools import partial
+from typing import IO, TYPE_CHECKING, Any, Final, cast
+
+from fsspec.asyn import AsyncFileSystem, get_loop
+from fsspec.callbacks import DEFAULT_CALLBACK
+from fsspec.utils import isfilelike, stringify_path
+
+from fuseclient.volume_url import SCHEME
+from keelfs.api.files import RawFile, layered
+from keelfs.api.options import Options
+from keelfs.api.parallel import for_each
+from keelfs.api.runner import runner
+from keelfs.fsspec.files import DeferredWriter, Draft, Reader
+from keelfs.fsspec.volumes import volumes_for, with_urls
+
+if TYPE_CHECKING:
+    from collections.abc import AsyncIterator
+
+    from fsspec.callbacks import Callback
+    from typing_extensions import Buffer
+
+    from keelfs.api.async_file import AsyncFile
+    from keelfs.api.async_volume import AsyncVolume
+    from keelfs.fsspec.volumes import Top
+
+Info = dict[str, Any]
+Limits = Iterable[int | None] | int | None
+
+_WIDTH: Final = 64  # files or directories that one call works on at a time
+_TYPES: Final = {stat.S_IFREG: "file", stat.S_IFDIR: "directory", stat.S_IFLNK: "link"}
+_MISSING: Final = (FileNotFoundError, NotADirectoryError)
+_SIMILAR: Final = 0.85  # an unknown option that is this close to one of ours is a typing error
+
+
+class KeelFileSystem(AsyncFileSystem):  # type: ignore[misc]  # fsspec has no types
+    """Files of any volume, without a mount. A path is `host[:port]/volume/path`, with or without `keel://`.
+
+    Options are those of keelfs.Volume. Methods raise OSError as a mount would, and ValueError for a path without a volume.
+    Writing a file creates its directories. An instance may be shared by threads, inherited by a fork, and pickled.
+    """
+
+    protocol = "keel"
+
+    def __init__(self, *, asynchronous: bool = False, batch_size: int = _WIDTH, **options: Any) -> None:
+        """Libraries pass options of their own, so unknown ones are ignored. Raises ValueError for a misspelled one."""
+        super().__init__(asynchronous=asynchronous, batch_size=batch_size)
+        known = Options.__annotations__.keys()
+        for name in options.keys() - known:
+            if meant := difflib.get_close_matches(name, known, 1, _SIMILAR):
+                raise ValueError(f"keel:// has no option {name!r}; did you mean {meant[0]}?")
+        self._volumes = volumes_for(cast("Options", {name: options[name] for name in options.keys() & known}))
+
+    @property
+    def loop(self) -> asyncio.AbstractEventLoop:
+        """Of this process; fsspec's own property refuses to work after a fork."""
+        return cast("asyncio.AbstractEventLoop", get_loop())
+
+    @property
+    def _intrans(self) -> bool:
+        """A forked child is not in its parent's transaction, which would never commit its files."""
+        return self._transacting == os.getpid()
+
+    @_intrans.setter
+    def _intrans(self, value: bool) -> None:
+        self._transacting = os.getpid() if value else 0
+
+    @classmethod
+    def _strip_protocol(cls, path: Any) -> Any:
+        """The host stays in the path. So a library can put `keel://` back, and one instance serves all clusters."""
+        if isinstance(path, list):
+            return list(map(cls._strip_protocol, path))
+        path = stringify_path(path).removeprefix(SCHEME)
+        return path and posixpath.normpath(path)
+
+    def disconnect(self) -> None:
+        """Close the files and sessions of all instances with these options, as an exit does. The next call connects again."""
+        try:
+            runner().flush(id(self._volumes))
+        finally:
+            runner().call(self._volumes.close)
+
+    def _at(self, path: str, *, changes: bool = False) -> contextlib.AbstractAsyncContextManager[tuple[AsyncVolume, str]]:
+        return self._volumes.at(self._strip_protocol(path), changes=changes)
+
+    # attributes and listings
+
+    async def _info(self, path: str, **_: Any) -> Info:
+        async with self._at(path) as (volume, inner):
+            found = await volume.lstat(inner)
+            is_link = stat.S_ISLNK(found.st_mode)
+            return _info_of(self._strip_protocol(path), await volume.stat(inner) if is_link else found, is_link)
+
+    async def _type(self, path: str) -> str:
+        """fsspec's own tests would answer "no" to a refused grant or a lost server."""
+        try:
+            return str((await self._info(path))["type"])
+        except _MISSING:
+            return ""
+
+    async def _exists(self, path: str, **_: Any) -> bool:
+        return bool(await self._type(path))
+
+    async def _isdir(self, path: str) -> bool:
+        return await self._type(path) == "directory"
+
+    async def _isfile(self, path: str) -> bool:
+        return await self._type(path) == "file"
+
+    def modified(self, path: str) -> datetime:
+        return datetime.fromtimestamp(self.info(path)["mtime"], UTC)
+
+    async def _ls(self, path: str, detail: bool = True, **_: Any) -> list[Any]:
+        path = self._strip_protocol(path)
+        try:
+            found = await self._entries(path)
+        except NotADirectoryError:
+            found = [await self._info(path)]
+        return found if detail else [one["name"] for one in found]
+
+    async def _entries(self, path: str) -> list[Info]:
+        """A link to a file counts as that file. Other links have the type `link`, so that no search runs in circles."""
+        async with self._at(path) as (volume, inner):
+            found = [_info_of(f"{path}/{one.name}", one.stat(), one.is_symlink()) for one in await volume.scandir(inner)]
+
+        async def follow(link: Info) -> None:
+            with contextlib.suppress(OSError):
+                if (target := await self._info(link["name"]))["type"] == "file":
+                    link.update(target)
+
+        await for_each([one for one in found if one["islink"]], follow, _WIDTH)
+        return sorted(found, key=lambda one: one["name"])
+
+    async def _find(
+        self, path: str, maxdepth: int | None = None, withdirs: bool = False, detail: bool = False, prefix: str = "", **_: Any
+    ) -> Any:
+        """Lists directories in parallel, and raises their errors. `prefix`: of the names in `path`."""
+        if maxdepth is not None and maxdepth < 1:
+            raise ValueError("maxdepth must be at least 1")
+        path, depth = self._strip_protocol(path), 0
+        found: list[Info] = []
+        with contextlib.suppress(*_MISSING):
+            found.append(await self._info(path))
+
+        async def add(directory: str) -> None:
+            with contextlib.suppress(*_MISSING):  # it was removed meanwhile
+                found.extend(one for one in await self._entries(directory) if one["name"].startswith(f"{path}/{prefix}"))
+
+        listed = 0
+        while listed < len(found) and depth != maxdepth:
+            level = [one["name"] for one in found[listed:] if one["type"] == "directory"]
+            listed, depth = len(found), depth + 1
+            await for_each(level, add, _WIDTH)
+        chosen = {one["name"]: one for one in found if withdirs or one["type"] != "directory"}
+        return dict(sorted(chosen.items())) if detail else sorted(chosen)
+
+    # reading
+
+    async def _cat_file(self, path: str, start: int | None = None, end: int | None = None, **_: Any) -> bytes:
+        async with self._at(path) as (volume, inner):
+            return await volume.read_bytes(inner, start, end)
+
+    async def _cat_ranges(
+        self, paths: list[str], starts: Limits, ends: Limits, max_gap: int | None = None, on_error: str = "return", **_: Any
+    ) -> list[bytes | OSError]:
+        """Each file is opened once, and all ranges are read in parallel. `max_gap` is not needed: they share blocks."""
+        limits = (side if isinstance(side, Iterable) else [side] * len(paths) for side in (starts, ends))
+        ranges = list(zip(self._strip_protocol(paths), *limits, strict=True))
+        by_top: dict[Top, list[int]] = defaultdict(list)
+        for at, (path, _start, _end) in enumerate(ranges):
+            by_top[await self._volumes.top(path)].append(at)
+        found: dict[int, bytes | OSError] = {}
+        for top, places in by_top.items():
+            own = [(top.inner(ranges[at][0]), *ranges[at][1:]) for at in places]
+            for at, result in zip(places, await top.volume.read_ranges(own, return_exceptions=True), strict=True):
+                found[at] = with_urls(result, top) if isinstance(result, OSError) else result
+                if isinstance(result, OSError) and on_error != "return":
+                    raise result
+        return [found[at] for at in range(len(ranges))]
+
+    async def _get_file(self, rpath: str, lpath: Any, callback: Callback = DEFAULT_CALLBACK, **_: Any) -> None:
+        if not isfilelike(lpath) and await self._isdir(rpath):
+            os.makedirs(lpath, exist_ok=True)
+            return
+        async with await self.open_async(rpath) as file:
+            callback.set_size((await file.stat()).st_size)
+            with _local_file(lpath) as local:
+                while data := await file.read(self.blocksize):
+                    await asyncio.to_thread(local.write, data)
+                    callback.relative_update(len(data))
+
+    # open files
+
+    async def open_async(self, path: str, mode: str = "rb", **_: Any) -> AsyncFile:
+        """A binary file with `async` methods. A transaction does not defer it."""
+        async with self._at(path, changes=mode != "rb") as (volume, inner):
+            try:
+                file = await volume.open(inner, mode)
+            except FileNotFoundError:
+                if "r" in mode:
+                    raise
+                await volume.makedirs(posixpath.dirname(inner), exist_ok=True)
+                file = await volume.open(inner, mode)
+        file.name = self.unstrip_protocol(path)
+        return file
+
+    def _open(self, path: str, mode: str = "rb", autocommit: bool = True, **_: Any) -> IO[bytes]:
+        if mode == "rb":
+            return runner().call(partial(self._open_reader, path))
+        if autocommit:
+            file = layered(RawFile(runner().call(partial(self.open_async, path, mode)), mode), mode, -1, None, None, None)
+            runner().writers[file] = id(self._volumes)
+        elif mode in ("wb", "xb"):
+            file = DeferredWriter(runner().call(partial(self._draft, path, replace=mode == "wb")))
+        else:
+            raise ValueError(f"a transaction can only write whole files; open {path} with the mode 'wb' or 'xb', not {mode!r}")
+        vars(file).update(fs=self, path=path)
+        return file
+
+    async def _open_reader(self, path: str) -> Reader:
+        file = await self.open_async(path)
+        return Reader(file, self, path, (await file.stat()).st_size)
+
+    # writing whole files
+
+    async def _draft(self, path: str, *, replace: bool) -> Draft:
+        async with self._at(path, changes=True) as (volume, inner):
+            permissions = 0o666
+            with contextlib.suppress(FileNotFoundError):
+                old = (await volume.stat(inner)).st_mode
+                if not replace or stat.S_ISDIR(old):
+                    number = errno.EISDIR if replace else errno.EEXIST
+                    raise OSError(number, os.strerror(number), inner)
+                permissions = old & 0o777  # a private file stays private
+            directory = posixpath.dirname(inner)
+            while directory != "/" and not await volume.isdir(directory):
+                directory = posixpath.dirname(directory)
+            file = await volume.open_unnamed(directory, permissions=permissions)
+        file.name = self.unstrip_protocol(path)
+        return Draft(file, volume, inner, replace)
+
+    @contextlib.asynccontextmanager
+    async def _writing(self, path: str, mode: str) -> AsyncIterator[AsyncFile]:
+        """A file that appears whole, after the block or with the transaction."""
+        if mode not in ("create", "overwrite"):
+            raise ValueError(f"the mode must be 'create' or 'overwrite', not {mode!r}")
+        draft = await self._draft(path, replace=mode == "overwrite")
+        try:
+            yield draft.file
+            await draft.file.fsync()
+        except BaseException:
+            draft.discard()
+            raise
+        if self._intrans:
+            self.transaction.files.append(draft)
+        else:
+            await draft.publish()
+
+    async def _pipe_file(self, path: str, value: Buffer, mode: str = "overwrite", **_: Any) -> None:
+        async with self._writing(path, mode) as file:
+            await file.write(value)
+
+    async def _put_file(
+        self, lpath: str, rpath: str, mode: str = "overwrite", callback: Callback = DEFAULT_CALLBACK, **_: Any
+    ) -> None:
+        if await asyncio.to_thread(os.path.isdir, lpath):
+            await self._makedirs(rpath, exist_ok=True)
+            return
+        with await asyncio.to_thread(open, lpath, "rb") as local:
+            callback.set_size(os.fstat(local.fileno()).st_size)
+            async with self._writing(rpath, mode) as file:
+                while data := await asyncio.to_thread(local.read, self.blocksize):
+                    callback.relative_update(await file.write(data))
+
+    async def _cp_file(self, path1: str, path2: str, **_: Any) -> None:
+        info = await self._info(path1)
+        if info["type"] == "directory":
+            await self._makedirs(path2, exist_ok=True)
+            return
+        with contextlib.suppress(FileNotFoundError):
+            if (await self._info(path2))["etag"] == info["etag"]:  # or a move would remove the only copy
+                raise shutil.SameFileError(f"{path1} and {path2} are the same file")
+        async with await self.open_async(path1) as source, self._writing(path2, "overwrite") as file:
+            await file.copy_from(source)
+
+    # names
+
+    async def _mkdir(self, path: str, create_parents: bool = True, **_: Any) -> None:
+        async with self._at(path, changes=True) as (volume, inner):
+            await (volume.makedirs if create_parents else volume.mkdir)(inner)
+
+    async def _makedirs(self, path: str, exist_ok: bool = False) -> None:
+        async with self._at(path, changes=True) as (volume, inner):
+            await volume.makedirs(inner, exist_ok=exist_ok)
+
+    async def _rmdir(self, path: str) -> None:
+        async with self._at(path, changes=True) as (volume, inner):
+            await volume.rmdir(inner)
+
+    def rmdir(self, path: str) -> None:
+        runner().call(partial(self._rmdir, path))
+
+    def touch(self, path: str, truncate: bool = True, **options: Any) -> None:
+        async def set_times() -> None:
+            async with self._at(path, changes=True) as (volume, inner):
+                await volume.utime(inner)
+
+        if truncate or not self.exists(path):
+            super().touch(path, **options)
+        else:
+            runner().call(set_times)
+
+    async def _rm_file(self, path: str, **_: Any) -> None:
+        async with self._at(path, changes=True) as (volume, inner):
+            await volume.remove(inner)
+
+    async def _rm(self, path: str | list[str], recursive: bool = False, maxdepth: int | None = None, **_: Any) -> None:
+        """With `maxdepth`, directories that have deeper entries stay."""
+        levels: dict[int, list[str]] = defaultdict(list)
+        for one in await self._expand_path(path, recursive and maxdepth is not None, maxdepth) if path else ():
+            levels[one.count("/")].append(one)
+
+        async def remove(path: str) -> None:
+            async with self._at(path, changes=True) as (volume, inner):
+                if not recursive or not stat.S_ISDIR((await volume.lstat(inner)).st_mode):
+                    await volume.remove(inner)
+                elif maxdepth is not None:
+                    if inner != "/" and not await volume.listdir(inner):
+                        await volume.rmdir(inner)
+                elif inner != "/":
+                    await volume.rmtree(inner)
+                else:  # the directory of a grant can only be emptied
+                    await for_each([f"{path}/{name}" for name in await volume.listdir()], remove, _WIDTH)
+
+        for depth in sorted(levels, reverse=True):
+            await for_each(levels[depth], remove, _WIDTH)
+
+    def mv(self, path1: Any, path2: Any, recursive: bool = False, maxdepth: int | None = None, **_: Any) -> None:
+        """One file or tree within a grant is renamed atomically. Anything else is copied and then removed."""
+        is_one = isinstance(path1, str) and isinstance(path2, str) and not glob.has_magic(path1) and not path1.endswith("/")
+        if is_one and maxdepth is None:
+            into = path2.endswith("/") or self.isdir(path2)
+            target = f"{path2}/{posixpath.basename(path1)}" if into and path1 != path2 else path2
+            if runner().call(partial(self._rename, *self._strip_protocol([path1, target]))):
+                return
+        if self._intrans:
+            raise ValueError("this move needs a copy, which an abort would lose; move the files outside the transaction")
+        super().mv(path1, path2, recursive=recursive, maxdepth=maxdepth)
+
+    async def _rename(self, path1: str, path2: str) -> bool:
+        """False if the paths have different connections."""
+        top = await self._volumes.top(path2, changes=True)
+        async with self._at(path1, changes=True) as (volume, inner):
+            if volume is not top.volume:
+                return False
+            await volume.lstat(inner)  # before a directory is created for it
+            await volume.makedirs(posixpath.dirname(top.inner(path2)), exist_ok=True)
+            await volume.rename(inner, top.inner(path2))
+        return True
+
+
+def _info_of(path: str, found: os.stat_result, is_link: bool) -> Info:
+    """Hugging Face datasets keeps its copy of a file for as long as `etag` stays the same."""
+    return {
+        "name": path,
+        "size": found.st_size,
+        "type": _TYPES.get(stat.S_IFMT(found.st_mode), "other"),
+        "islink": is_link,
+        "mtime": found.st_mtime,
+        "mode": found.st_mode,
+        "uid": found.st_uid,
+        "gid": found.st_gid,
+        "ino": found.st_ino,
+        "etag": f"{found.st_ino:x}-{found.st_ctime_ns:x}-{found.st_mtime_ns:x}-{found.st_size:x}",
+    }
+
+
+def _local_file(target: Any) -> contextlib.AbstractContextManager[IO[bytes]]:
+    if isfilelike(target):
+        return contextlib.nullcontext(target)
+    os.makedirs(os.path.dirname(target) or ".", exist_ok=True)
+    return open(target, "wb")

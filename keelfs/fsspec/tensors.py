@@ -1,0 +1,113 @@
+"""Reads safetensors files by URL. The library's own `safe_open` needs a local file; this one has its interface, without slices.
+
+A file is 8 bytes with the length of a JSON header, that header, and the data of the tensors. This module needs numpy.
+"""
+
+from __future__ import annotations
+
+import importlib
+import json
+import math
+import operator
+from typing import Any, Final, NamedTuple, Self
+
+import numpy
+
+from keelfs.fsspec.filesystem import KeelFileSystem
+
+_LENGTH_BYTES: Final = 8
+_HEADER_BYTES_MAX: Final = 100_000_000  # as in the library
+_MODULES: Final = {"numpy": "numpy", "np": "numpy", "pt": "torch", "torch": "torch"}
+#: The format's types by their names in numpy and torch.
+_DTYPES: Final = {
+    **{f"{letter}{bits}": f"{name}{bits}" for letter, name in (("I", "int"), ("U", "uint")) for bits in (8, 16, 32, 64)},
+    **{f"F{bits}": f"float{bits}" for bits in (16, 32, 64)},
+    "BOOL": "bool",
+    "C64": "complex64",
+    "BF16": "bfloat16",
+    "F8_E4M3": "float8_e4m3fn",
+    "F8_E5M2": "float8_e5m2",
+}
+
+
+class _Tensor(NamedTuple):
+    start: int  # in the file
+    stop: int
+    dtype: str
+    shape: tuple[int, ...]
+
+
+class TensorFile:
+    """An open safetensors file. Threads may share it. Methods raise OSError, and ValueError for a damaged file."""
+
+    def __init__(self, url: str, framework: str, **options: Any) -> None:
+        """`framework`: "numpy" or "pt". `options`: of KeelFileSystem. Reads only the header."""
+        if framework not in _MODULES:
+            raise ValueError(f"the framework {framework!r} is not supported; use 'numpy' or 'pt'")
+        self._module = importlib.import_module(_MODULES[framework])
+        self._file = KeelFileSystem(**options).open(url)
+        try:
+            self._metadata, self._tensors = self._read_header()
+        except (ValueError, TypeError, LookupError, AttributeError, RecursionError) as error:
+            self.close()
+            raise ValueError(f"{self._file.name} is damaged, or not a safetensors file: {error}") from None
+
+    def _read_header(self) -> tuple[dict[str, str] | None, dict[str, _Tensor]]:
+        length = int.from_bytes(self._file.read(_LENGTH_BYTES), "little")
+        if length > _HEADER_BYTES_MAX:
+            raise ValueError(f"its header would have {length} bytes")
+        header, tensors = json.loads(self._file.read(length)), {}
+        metadata = header.pop("__metadata__", None)
+        for name, one in header.items():
+            start, stop = (_LENGTH_BYTES + length + operator.index(offset) for offset in one["data_offsets"])
+            if not _LENGTH_BYTES + length <= start <= stop <= self._file.size:
+                raise ValueError(f"the tensor {name!r} lies outside the file's data")
+            tensors[name] = _Tensor(start, stop, str(one["dtype"]), tuple(map(operator.index, one["shape"])))
+        return metadata, tensors
+
+    def keys(self) -> list[str]:
+        return sorted(self._tensors)
+
+    def metadata(self) -> dict[str, str] | None:
+        return self._metadata
+
+    def get_tensor(self, name: str) -> Any:
+        """Read one tensor into new, writable memory of the CPU. Raises KeyError if there is none of that name."""
+        tensor, memory = self._tensors[name], self._memory_for(name)
+        if self._file.raw.preadinto(memory.data, tensor.start) != memory.size:
+            raise ValueError(f"{self._file.name} was truncated while it was read")
+        return self._shaped(tensor, memory)
+
+    def get_tensors(self) -> dict[str, Any]:
+        """All tensors. They are read in the order of the file, so that the client reads ahead."""
+        return {name: self.get_tensor(name) for name in sorted(self._tensors, key=self._tensors.__getitem__)}
+
+    def _dtype(self, tensor: _Tensor) -> Any:
+        dtype = getattr(self._module, _DTYPES.get(tensor.dtype, "?"), None)
+        if dtype is None:
+            raise ValueError(f"{self._file.name} has the type {tensor.dtype}, which cannot be read for {self._module.__name__}")
+        return numpy.dtype(dtype) if self._module is numpy else dtype
+
+    def _memory_for(self, name: str) -> numpy.ndarray[Any, Any]:
+        tensor = self._tensors[name]
+        size = tensor.stop - tensor.start
+        if min(tensor.shape, default=0) < 0 or math.prod(tensor.shape) * self._dtype(tensor).itemsize != size:
+            raise ValueError(f"{self._file.name} is damaged: the shape of {name!r} does not fit its {size} bytes")
+        return numpy.empty(size, numpy.uint8)
+
+    def _shaped(self, tensor: _Tensor, memory: numpy.ndarray[Any, Any]) -> Any:
+        if not memory.size:
+            return self._module.empty(tensor.shape, dtype=self._dtype(tensor))
+        return self._module.frombuffer(memory, dtype=self._dtype(tensor)).reshape(tensor.shape)
+
+    def close(self) -> None:
+        self._file.close()
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.close()
+
+
+safe_open: Final = TensorFile

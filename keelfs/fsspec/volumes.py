@@ -1,0 +1,114 @@
+"""Finds the connection that serves an fsspec path: host[:port]/volume/path, with literal names.
+
+A path does not say where its grant begins, so the servers are asked once for each grant. File systems with the same options
+share their connections, because fsspec makes one for each thread and each library.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import os
+from typing import TYPE_CHECKING, Final, NamedTuple
+from urllib.parse import quote, unquote
+
+from fuseclient.cache.recent import Recent
+from fuseclient.volume_url import SCHEME
+from keelfs.api.async_volume import AsyncVolume
+from keelfs.api.runner import on_loop
+
+if TYPE_CHECKING:
+    from collections.abc import AsyncIterator
+
+    from keelfs.api.client import Client
+    from keelfs.api.options import Options
+
+_ASKED_MAX: Final = 1024
+
+
+class Top(NamedTuple):
+    """The directory of a grant. `path`: for fsspec."""
+
+    path: str
+    volume: AsyncVolume
+    read_write: bool
+
+    def inner(self, path: str) -> str:
+        """The path in `volume`."""
+        return path.removeprefix(self.path) or "/"
+
+
+class Volumes:
+    """Safe in threads, on any event loop, and after a fork."""
+
+    def __init__(self, options: Options) -> None:
+        self._options = options
+        self._tops: dict[str, Top] = {}
+        self._asking: dict[tuple[int, str], asyncio.Task[None]] = {}  # by process and host
+        self._asked: Recent[str, bool] = Recent(_ASKED_MAX)  # directories
+
+    @contextlib.asynccontextmanager
+    async def at(self, path: str, *, changes: bool = False) -> AsyncIterator[tuple[AsyncVolume, str]]:
+        """The volume and the path in it. Errors of the block name the URL."""
+        top = await self.top(path, changes=changes)
+        try:
+            yield top.volume, top.inner(path)
+        except OSError as error:
+            raise with_urls(error, top) from None
+
+    async def top(self, path: str, *, changes: bool = False) -> Top:
+        """`changes`: below a read-only grant, look for another one. Raises OSError, or ValueError if the path has no volume."""
+        top = self._known(path)
+        return top if top is not None and (top.read_write or not changes) else await self._find(path)
+
+    def _known(self, path: str) -> Top | None:
+        while path and path not in self._tops:
+            path = path.rpartition("/")[0]
+        return self._tops.get(path)
+
+    @on_loop
+    async def _find(self, path: str) -> Top:
+        key, directory = (os.getpid(), path.partition("/")[0]), path.rpartition("/")[0]
+        while (top := self._known(path)) is None or not (top.read_write or self._asked.get(directory)):
+            if (asking := self._asking.get(key)) is None or asking.done():
+                self._asking[key] = asyncio.create_task(self._ask(path))
+                await asyncio.shield(self._asking[key])
+                self._asked.put(directory, True)
+            else:
+                with contextlib.suppress(ValueError, PermissionError, FileNotFoundError):  # these are about the other path
+                    await asyncio.shield(asking)
+        return top
+
+    async def _ask(self, path: str) -> None:
+        host, _, rest = path.partition("/")
+        volume = await AsyncVolume.containing(f"{SCHEME}{host}/{quote(os.fsencode(rest))}", **self._options)
+        top = f"{host}/{unquote(volume.url.split('/', 3)[3], errors='surrogateescape')}"
+        if not f"{path}/".startswith(f"{top}/"):
+            raise ValueError(f"{path!r} has a name that cannot be encoded")
+        if top not in self._tops:
+            self._tops[top] = Top(top, volume, await volume.run(_is_read_write))
+
+    @on_loop
+    async def close(self) -> None:
+        """The next call connects again. Raises OSError if data was lost."""
+        tops, self._tops, self._asked = self._tops, {}, Recent(_ASKED_MAX)
+        await asyncio.gather(*(top.volume.close() for top in tops.values()))
+
+
+async def _is_read_write(client: Client) -> bool:
+    return client.meta.terms.read_write
+
+
+def with_urls(error: OSError, top: Top) -> OSError:
+    """Replace the paths of an error of this volume."""
+    for field in ("filename", "filename2"):
+        if isinstance(name := getattr(error, field), str) and name.startswith("/"):
+            setattr(error, field, f"{SCHEME}{top.path}{name}".rstrip("/"))
+    return error
+
+
+_shared: Final[dict[frozenset[tuple[str, object]], Volumes]] = {}
+
+
+def volumes_for(options: Options) -> Volumes:
+    return _shared.setdefault(frozenset(options.items()), Volumes(options))
