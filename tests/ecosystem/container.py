@@ -89,7 +89,7 @@ class Team:
     def follow_guide(self, kind: str) -> None:
         """Run the guide's blocks that begin with ```python KIND, as one program. `# -> ` lines are its output."""
         script = "".join(re.findall(rf"^```python {kind}\n(.*?)^```$", GUIDE.read_text(), re.MULTILINE | re.DOTALL))
-        script = script.replace(_GUIDE_PLACE, self.url.removeprefix("keel://"))
+        script = script.replace(_GUIDE_PLACE, re.sub("keel://|,[^/]*", "", self.url))  # one node, as there
         expected = re.findall(r"# -> (.*)", script)
         assert expected
         assert self.in_container("-c", script).splitlines() == expected

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import itertools
 import os
+import re
 import sys
 import zlib
 from typing import Any, Final
@@ -112,7 +113,8 @@ def read_polars(place: str) -> Any:
     import polars as pl
     import pyarrow.dataset as ds
 
-    one = pl.read_parquet(f"{place}/parts/one.parquet", use_pyarrow=is_url(place))
+    at_one_node = re.sub(",[^/]*", "", place)
+    one = pl.read_parquet(f"{at_one_node}/parts/one.parquet", use_pyarrow=is_url(place))
     with fsspec.open(f"{place}/one.csv") as file:
         assert pl.read_csv(file).equals(one)
     assert pl.scan_pyarrow_dataset(ds.dataset(for_arrow(f"{place}/parts"))).filter(pl.col("id") < 9).collect().equals(one[:9])
