@@ -58,6 +58,7 @@ GROUPS: Final[tuple[tuple[str, ...], ...]] = (
     ("tests/monitoring",),
     ("tests/raft",),
     ("tests/jepsen",),
+    ("tests/transfer",),
     ("tests/dashboard",),
     ("tests/core", "tests/contracts"),
     ("tests/metaserver",),

@@ -58,6 +58,7 @@ class VolumeSettings:
     data_access: DataAccess = DataAccess.DIRECT
     compression: Compression | None = None  # of new objects; None if the volume never had any
     encryption: Encryption | None = None
+    sources: tuple[str, ...] = ()  # s3:// URLs of the prefixes whose objects may be read in place
 
     def objects(self, volume: str) -> ObjectNames:
         """The names of the volume's objects. `volume`: its name."""
@@ -116,6 +117,7 @@ class VolumeSettings:
             access,
             compression,
             encryption,
+            _sources(found.pop("sources", [])),
         )
 
 
@@ -135,6 +137,12 @@ def _origins(found: object) -> dict[int, Origin]:
         }
     except (AttributeError, KeyError, TypeError, ValueError):
         raise _wrong("'origins' is invalid") from None
+
+
+def _sources(found: object) -> tuple[str, ...]:
+    if not isinstance(found, list) or not all(isinstance(url, str) for url in found):
+        raise _wrong("'sources' is not a list of strings")
+    return tuple(found)
 
 
 def _size(found: dict[str, object], key: str, default: int, low: int, high: int) -> int:

@@ -202,8 +202,8 @@ def byte_progress(description: str, total: int = 0) -> Iterator[Callable[[int, i
 
 
 @contextlib.contextmanager
-def rate_progress(description: str, total: int) -> Iterator[Callable[[int], None]]:
-    """The same with the rate, for a known total. Any thread may call the function."""
+def rate_progress(description: str, total: int | None) -> Iterator[Callable[[int], None]]:
+    """The same with the rate. `total` is None if it is unknown. Any thread may call the function."""
     bar = progress(description, DownloadColumn(binary_units=True))
     bar.columns = (*bar.columns, TransferSpeedColumn())
     with bar:

@@ -46,6 +46,8 @@ COMMANDS: Final = {
     "summary": "summary.summary",
     "compact": "compact.compact",
     "warmup": "warmup.warmup",
+    "import": "transfer.import_objects",
+    "export": "transfer.export_files",
     "doctor": "observe.doctor.doctor",
     "gc": "gc.gc",
     "fsck": "fsck.fsck",
@@ -88,9 +90,9 @@ _LOCAL: Final = frozenset(
     )
 )
 #: Commands that need only the client port, and so accept a token.
-_WITH_TOKEN: Final = frozenset(("mount", "cache", "clone", "compact", "doctor"))
+_WITH_TOKEN: Final = frozenset(("mount", "cache", "clone", "compact", "import", "export", "doctor"))
 #: Commands that accept the key of an encrypted volume.
-_WITH_KEY: Final = frozenset(("format", "mount", "compact", "fsck"))
+_WITH_KEY: Final = frozenset(("format", "mount", "compact", "import", "export", "fsck"))
 #: Commands that are of a class of their own.
 _CLASSES: Final = {"fsck": "FsckCommand"}
 

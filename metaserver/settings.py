@@ -11,6 +11,7 @@ trash_days       for how many days what is removed can be had back, 0 = not at a
 durability       the mount option that applies to all mounts: dirsync or sync; with async each mount chooses
 data_access      direct: mounts have keys of the store; presigned: they get URLs from the leader
 compression, encryption   of objects (core/data/sealing.py). Both are absent if the volume never had any
+sources          s3:// prefixes whose objects may be read in place (core/data/sources.py); absent if there are none
 
 backup_last_s and backup_error are noted with them: when the last backup was made, and why the last attempt failed.
 The server adds `uuid`, which nobody gives: it tells a volume from another that had the same name, store and slice numbers,
@@ -26,7 +27,7 @@ import re
 from typing import TYPE_CHECKING, Any, Final
 from urllib.parse import parse_qsl, urlsplit
 
-from metaserver.core.data import sealing
+from metaserver.core.data import sealing, sources
 from metaserver.core.errors import FsError
 from metaserver.core.model import BLOCK_BYTES, CHUNK_BYTES, DURABILITIES, INLINE_MAX, TRASH_DAYS_MAX
 from metaserver.errors import AdminError
@@ -95,6 +96,23 @@ def check_stores(changes_json: str) -> None:
             check_store(changes["store"])
         if changes.get("far_store"):
             check_store(changes["far_store"])
+        for url in _sources(changes):
+            check_store(url)
+
+
+def _sources(settings: dict[str, Any]) -> list[str]:
+    try:
+        return list(sources.checked(settings).get(sources.SETTING, ()))
+    except FsError as error:
+        raise SettingsError(error.detail) from error
+
+
+def has_sources(settings_json: str) -> bool:
+    """Whether these settings, or changes of settings, have `sources`. False if they are invalid."""
+    try:
+        return sources.SETTING in json.loads(settings_json)
+    except (ValueError, TypeError, RecursionError):
+        return False
 
 
 def _number(name: str, low: int, high: int) -> Callable[[Any], int]:
@@ -176,13 +194,15 @@ def fill(settings_json: str, uuid: str) -> str:
         raise SettingsError(f"settings are not JSON: {error}") from error
     if not isinstance(given, dict):
         raise SettingsError("settings must be a JSON object")
-    known = [*_FIELDS, *sorted(sealing.SETTINGS)]
+    known = [*_FIELDS, *sorted(sealing.SETTINGS), sources.SETTING]
     unknown = sorted(set(given) - set(known))
     if unknown:
         raise SettingsError(f"unknown settings: {', '.join(unknown)[:200]}; known are {', '.join(known)}")
     filled = {name: check(given.get(name, default)) for name, (default, check) in _FIELDS.items()}
     _presigned_store(filled)
     filled |= _sealing(given)
+    if urls := _sources(given):
+        filled[sources.SETTING] = [check_store(url) for url in urls]
     return json.dumps(filled | {"uuid": uuid}, sort_keys=True, separators=(",", ":"))
 
 

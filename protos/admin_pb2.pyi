@@ -1294,6 +1294,7 @@ class InodeInfoReply(_message.Message):
     SHARED_WITH_FIELD_NUMBER: _builtins.int
     LEASED_TO_FIELD_NUMBER: _builtins.int
     LEASED_DIRECTORY_FIELD_NUMBER: _builtins.int
+    SETTINGS_JSON_FIELD_NUMBER: _builtins.int
     attr: _builtins.bytes
     symlink: _builtins.bytes
     open_by: _builtins.int
@@ -1302,6 +1303,8 @@ class InodeInfoReply(_message.Message):
     leased_to: _builtins.str
     leased_directory: _builtins.bytes
     """the mount that holds it exclusively, with this directory: itself or one above"""
+    settings_json: _builtins.str
+    """of its volume, if that has sources"""
     @_builtins.property
     def paths(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]: ...
     @_builtins.property
@@ -1326,10 +1329,11 @@ class InodeInfoReply(_message.Message):
         shared_with: _abc.Iterable[_builtins.str] | None = ...,
         leased_to: _builtins.str = ...,
         leased_directory: _builtins.bytes = ...,
+        settings_json: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["attr", b"attr", "chunks", b"chunks", "leased_directory", b"leased_directory", "leased_to", b"leased_to", "open_by", b"open_by", "paths", b"paths", "shared_by", b"shared_by", "shared_with", b"shared_with", "symlink", b"symlink", "truncated", b"truncated", "xattr_names", b"xattr_names"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["attr", b"attr", "chunks", b"chunks", "leased_directory", b"leased_directory", "leased_to", b"leased_to", "open_by", b"open_by", "paths", b"paths", "settings_json", b"settings_json", "shared_by", b"shared_by", "shared_with", b"shared_with", "symlink", b"symlink", "truncated", b"truncated", "xattr_names", b"xattr_names"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

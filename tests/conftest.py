@@ -33,6 +33,7 @@ REAL: Final = (
     "csi/test_node_mounts",
     "fsck/live/",
     "sealing/test_live",
+    "transfer/test_transfer_commands",
     "monitoring/test_live",
     "dashboard/test_browser",
     "keelfs/test_cli_",

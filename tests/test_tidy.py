@@ -40,7 +40,7 @@ MAY_IMPORT = {
 ONLY_IN = {
     "pysyncobj": ("raft/",),
     "lmdb": ("metaserver/store/lmdb_store.py", "metaserver/store/"),
-    "boto3": ("fuseclient/objects/",),
+    "boto3": ("fuseclient/objects/", "keelfs/transfer/uploads.py"),
     "botocore": ("fuseclient/objects/",),
     "urllib3": ("fuseclient/objects/url_client.py",),
     "lz4": ("fuseclient/objects/compression.py",),

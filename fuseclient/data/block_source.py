@@ -27,7 +27,7 @@ from fuseclient.errors import FsError
 from fuseclient.log import get_logger
 from fuseclient.objects import block
 from fuseclient.objects.block import SEGMENT_BYTES, BlockCorrupt, Trailer
-from fuseclient.objects.object_store import NowaitReads, ObjectMissing, ObjectStoreError, SecondCopies, UrlNeeded
+from fuseclient.objects.object_store import InPlaceReads, NowaitReads, ObjectMissing, ObjectStoreError, SecondCopies, UrlNeeded
 from fuseclient.statistics.durations import Waits
 from fuseclient.tasks import cancel_all
 
@@ -93,6 +93,7 @@ class BlockSource:
         self._threads = read_threads
         self._clock = clock
         self._get_again = store.get_again if isinstance(store, SecondCopies) else store.get
+        self._in_place = store if isinstance(store, InPlaceReads) else None
         nearest = cache if cache is not None else store
         self._nowait = nearest if isinstance(nearest, NowaitReads) else None
         self._scratch = memoryview(bytearray(block.object_bytes_max(settings.block_bytes)))
@@ -278,7 +279,8 @@ class BlockSource:
         if not count:
             return await self._insist(ref, lambda: run(self._threads, self._load_whole, ref))
         segments, trailer = await self._insist(ref, lambda: run(self._threads, self._load_range, ref, first, count))
-        self._remember(ref, trailer)
+        if trailer is not None:
+            self._remember(ref, trailer)
         self._promote(ref)
         return segments
 
@@ -365,7 +367,7 @@ class BlockSource:
             (self._cache.put if ref in self._keeping else self._cache.add)(key, (data,))
         return segments
 
-    def _load_range(self, ref: BlockRef, first: int, count: int) -> tuple[list[bytes], Trailer]:
+    def _load_range(self, ref: BlockRef, first: int, count: int) -> tuple[list[bytes], Trailer | None]:
         key = self._key(ref)
         block_id = self._objects.block(key)
         known = self._trailers.get(ref)
@@ -376,13 +378,26 @@ class BlockSource:
                     return found
             except BlockCorrupt:
                 self._cache.drop(key)
+        if segments := self._load_in_place(ref, first, count, look=False):
+            return segments, None
         try:
             found = self._codec.read_range(partial(self._store.get, key), block_id, first, count, known)
         except BlockCorrupt:
+            if segments := self._load_in_place(ref, first, count, look=True):
+                return segments, None
             found = self._codec.read_range(partial(self._get_again, key), block_id, first, count)
         assert found is not None  # a store raises an error where the cache returns None
         self.fetched_bytes += block.segment_range(found[1], first, count)[1]
         return found
+
+    def _load_in_place(self, ref: BlockRef, first: int, count: int, *, look: bool) -> list[bytes]:
+        """Segments from an imported object; none if the block is not in one. A reference cannot replace an encrypted block."""
+        key, start = self._key(ref), first << _SHIFT
+        if self._in_place is None or not self._codec.is_plain(self._objects.block(key)):
+            return []
+        data = self._in_place.read_in_place(key, start, min(count << _SHIFT, ref.size - start), look=look) or b""
+        self.fetched_bytes += len(data)
+        return [data[at : at + SEGMENT_BYTES] for at in range(0, len(data), SEGMENT_BYTES)]
 
     def _damaged(self, ref: BlockRef, error: BlockCorrupt) -> FsError:
         _log.error("a block in the object store is damaged", key=self._key(ref), error=str(error))

@@ -46,6 +46,9 @@ PLAIN_VERSION: Final = 2
 SEALED_VERSION: Final = 3
 DIGEST_BYTES: Final = 32
 MAGIC: Final = b"KEELBLK\n"
+#: In place of a block's object, a store may have a reference to a foreign object (foreign/reference.py).
+REFERENCE_VERSION: Final = 4
+REFERENCE_BYTES: Final = 3000
 
 #: First half of the SHA-256 of the writing volume's uuid, slice, block.
 IDENTITY: Final = struct.Struct("<16sQI")
@@ -128,6 +131,8 @@ def hashes_bytes(payload_bytes: int) -> int:
 
 def is_length(length: int, payload_bytes: int, *, compressed: bool = False) -> bool:
     """Whether the object for this payload can have this length. `compressed`: the volume may have compressed objects."""
+    if length == REFERENCE_BYTES:
+        return True
     if compressed:
         return trailer_bytes(payload_bytes) < length <= object_bytes_max(payload_bytes)
     return length in (object_bytes(payload_bytes), object_bytes_max(payload_bytes))
@@ -344,6 +349,8 @@ def _footer(tail: bytes, size: int) -> tuple[int, int, bytes]:
     magic, version, flags, segment_log2, _, stored, raw, crc = FOOTER.unpack_from(tail, len(tail) - FOOTER.size)
     if magic != MAGIC:
         raise BlockCorrupt("this is not a block, or its end is cut off: the magic number is missing")
+    if version == REFERENCE_VERSION:
+        raise BlockCorrupt("the object is a reference to an imported object, but it is damaged or does not belong here")
     if version not in _FLAGS:
         known = " or ".join(map(str, _FLAGS))
         raise BlockCorrupt(

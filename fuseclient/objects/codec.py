@@ -33,6 +33,10 @@ class Codec:
         """If so, no payload may be written to a disk."""
         return self.data_key is not None
 
+    def is_plain(self, block_id: BlockId) -> bool:
+        """Whether a block needs no key."""
+        return self._key(block_id) is None
+
     def encode(self, payload: Buffer, block_id: BlockId) -> Sequence[Buffer]:
         """The parts of the object."""
         key = self._key(block_id)

@@ -8,6 +8,7 @@ import time
 from typing import TYPE_CHECKING
 
 from fuseclient.objects import block
+from fuseclient.objects.foreign import reference
 from fuseclient.objects.object_store import ObjectMissing
 from fuseclient.objects.tiered_store import holds
 
@@ -62,7 +63,7 @@ def copy_block(
     for _ in range(2):  # the damage may have happened in transit
         try:
             data = source.get(key)
-            block.check(data, wanted)
+            reference.check(data, wanted)
         except ObjectMissing:
             return Outcome.MISSING
         except block.BlockCorrupt:
@@ -75,7 +76,7 @@ def copy_block(
 def _is_whole(store: ObjectStore, key: str, wanted: BlockId, pace: Pace) -> bool:
     pace.take(wanted.size)
     try:
-        block.check(store.get(key), wanted)
+        reference.check(store.get(key), wanted)
     except block.BlockCorrupt:
         return False
     return True

@@ -155,6 +155,15 @@ class NowaitReads(Protocol):
         wait, the object is missing, or anything else is wrong. Never raises."""
 
 
+@runtime_checkable
+class InPlaceReads(Protocol):
+    """Optional interface of stores that follow references (foreign/reference.py). Their `get` of a whole block follows one by
+    itself; that of a range does not, because a foreign object has no trailer."""
+
+    def read_in_place(self, key: str, start: int, length: int, *, look: bool) -> bytes | None:
+        """Bytes of a block's payload, or None if its object is not a reference. Without `look`, only if that is known."""
+
+
 def probe(store: ObjectStore, reading: str) -> None:
     """`ObjectStore.probe`, made of the other calls."""
     if reading:

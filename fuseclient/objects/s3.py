@@ -1,4 +1,4 @@
-"""An object store in an S3 bucket (s3://). Uses boto3, which no other module imports.
+"""An object store in an S3 bucket (s3://). Uses boto3.
 
     s3://bucket/prefix?endpoint=https://host:port&region=eu-west-1&path_style=1
 
@@ -40,7 +40,7 @@ if TYPE_CHECKING:
 
     from fuseclient.objects.object_store import Keys
 
-_MISSING: Final = frozenset({"NoSuchKey", "404", "NotFound"})
+_MISSING: Final = frozenset({"NoSuchKey", "NoSuchVersion", "NoSuchUpload", "404", "NotFound"})
 _DENIED: Final = frozenset(
     {
         "AccessDenied",
@@ -112,6 +112,41 @@ class Bucket(NamedTuple):
         return cls(parts.netloc, f"{prefix}/" if prefix else "", endpoint, options.get("region") or None, style == "1")
 
 
+def connect(
+    bucket: Bucket,
+    *,
+    pool: int = 64,
+    connect_s: float = 5.0,
+    read_s: float = 30.0,
+    attempts: int = 2,
+    keys: Keys = (),
+    profile: str = "",
+) -> tuple[boto3.session.Session, S3Client]:
+    """A client for a bucket. `keys` or a `profile` replace the credentials of this process. Raises ObjectStoreError."""
+    config = Config(
+        region_name=bucket.region or (None if bucket.endpoint is None else "us-east-1"),
+        s3={"addressing_style": "path" if bucket.path_style else "auto"},
+        signature_version="s3v4",  # also for presigned URLs
+        max_pool_connections=pool,
+        connect_timeout=connect_s,
+        read_timeout=read_s,
+        retries={"mode": "standard", "total_max_attempts": attempts},
+        # Many servers refuse the checksums that boto3 adds by default, or handle them wrongly. Our blocks have their own.
+        request_checksum_calculation="when_required",
+        response_checksum_validation="when_required",
+    )
+    with s3_errors("set up the S3 client"):
+        given = dict(keys).get
+        session = boto3.session.Session(
+            given("AWS_ACCESS_KEY_ID"),
+            given("AWS_SECRET_ACCESS_KEY"),
+            given("AWS_SESSION_TOKEN"),
+            given("AWS_DEFAULT_REGION"),
+            profile_name=profile or None,
+        )
+        return session, session.client("s3", endpoint_url=bucket.endpoint, config=config)
+
+
 class S3Store:
     """See the module docstring. Thread-safe."""
 
@@ -121,27 +156,7 @@ class S3Store:
         """`keys`: they replace the credentials of this process."""
         self._bucket = bucket
         self._multi_delete = True
-        config = Config(
-            region_name=bucket.region or (None if bucket.endpoint is None else "us-east-1"),
-            s3={"addressing_style": "path" if bucket.path_style else "auto"},
-            signature_version="s3v4",  # also for presigned URLs
-            max_pool_connections=pool,
-            connect_timeout=connect_s,
-            read_timeout=read_s,
-            retries={"mode": "standard", "total_max_attempts": 2},
-            # Many servers refuse the checksums that boto3 adds by default, or handle them wrongly. Our blocks have their own.
-            request_checksum_calculation="when_required",
-            response_checksum_validation="when_required",
-        )
-        with _errors("set up the S3 client"):
-            given = dict(keys).get
-            self._session = boto3.session.Session(
-                given("AWS_ACCESS_KEY_ID"),
-                given("AWS_SECRET_ACCESS_KEY"),
-                given("AWS_SESSION_TOKEN"),
-                given("AWS_DEFAULT_REGION"),
-            )
-            self._s3: S3Client = self._session.client("s3", endpoint_url=bucket.endpoint, config=config)
+        self._session, self._s3 = connect(bucket, pool=pool, connect_s=connect_s, read_s=read_s, keys=keys)
 
     @property
     def url(self) -> str:
@@ -155,7 +170,7 @@ class S3Store:
 
     def put(self, key: str, parts: Iterable[bytes | bytearray | memoryview]) -> None:
         body = b"".join(parts)  # botocore reads a body more than once: to sign it, and for retries
-        with _errors(f"write {key}"):
+        with s3_errors(f"write {key}"):
             self._s3.put_object(Bucket=self._bucket.bucket, Key=self._name(key), Body=body)
 
     def get(self, key: str, offset: int = 0, length: int | None = None) -> bytes:
@@ -172,7 +187,7 @@ class S3Store:
         return self._get(key, offset, length, extra)
 
     def _get(self, key: str, offset: int, length: int | None, extra: dict[str, Any]) -> bytes:
-        with _errors(f"read {key}", key):
+        with s3_errors(f"read {key}", key):
             try:
                 answer = self._s3.get_object(Bucket=self._bucket.bucket, Key=self._name(key), **extra)
             except ClientError as error:
@@ -198,7 +213,7 @@ class S3Store:
         return data
 
     def size(self, key: str) -> int:
-        with _errors(f"look at {key}", key):
+        with s3_errors(f"look at {key}", key):
             return int(self._s3.head_object(Bucket=self._bucket.bucket, Key=self._name(key))["ContentLength"])
 
     def delete(self, keys: Iterable[str]) -> None:
@@ -213,7 +228,7 @@ class S3Store:
     def _delete_together(self, names: Sequence[str]) -> Sequence[str]:
         """Delete in one request. Returns the names that must still be deleted one by one."""
         doomed: Any = {"Objects": [{"Key": name} for name in names], "Quiet": True}
-        with _errors("delete objects"):
+        with s3_errors("delete objects"):
             try:
                 answer = self._s3.delete_objects(Bucket=self._bucket.bucket, Delete=doomed)
             except ClientError as error:
@@ -224,14 +239,14 @@ class S3Store:
         return [failed["Key"] for failed in answer.get("Errors", ()) if failed.get("Code") not in _MISSING]
 
     def _delete_one(self, name: str) -> None:
-        with contextlib.suppress(ObjectMissing), _errors(f"delete {name}", name):
+        with contextlib.suppress(ObjectMissing), s3_errors(f"delete {name}", name):
             self._s3.delete_object(Bucket=self._bucket.bucket, Key=name)
 
     def list(self, prefix: str) -> Iterator[ObjectInfo]:
         token: str | None = None
         while True:
             extra: dict[str, Any] = {} if token is None else {"ContinuationToken": token}
-            with _errors(f"list {prefix or 'the bucket'}"):
+            with s3_errors(f"list {prefix or 'the bucket'}"):
                 page = self._s3.list_objects_v2(Bucket=self._bucket.bucket, Prefix=self._name(prefix), **extra)
             for item in page.get("Contents", ()):
                 yield ObjectInfo(item["Key"][len(self._bucket.prefix) :], item["Size"], item["LastModified"].timestamp())
@@ -248,7 +263,7 @@ class S3Store:
     def make(self) -> bool:
         """See Container. It is not an error if the credentials may use the bucket but not look at it."""
         name = self._bucket.bucket
-        with _errors(f"look at the bucket {name}"):
+        with s3_errors(f"look at the bucket {name}"):
             try:
                 self._s3.head_bucket(Bucket=name)
                 return False
@@ -258,7 +273,7 @@ class S3Store:
         region = self._s3.meta.region_name
         # us-east-1 is the default without a constraint, and is refused as a constraint.
         place: Any = {"CreateBucketConfiguration": {"LocationConstraint": region}} if region not in (None, "us-east-1") else {}
-        with _errors(f"make the bucket {name}, which does not exist"):
+        with s3_errors(f"make the bucket {name}, which does not exist"):
             try:
                 self._s3.create_bucket(Bucket=name, **place)
             except ClientError as error:
@@ -269,7 +284,7 @@ class S3Store:
 
     def signer(self) -> Signer:
         """A signer with the present keys. Those of a role are valid for at least ten more minutes."""
-        with _errors("sign URLs"):
+        with s3_errors("sign URLs"):
             sample = self._s3.generate_presigned_url("get_object", {"Bucket": self._bucket.bucket, "Key": self._name("sample")})
             found: Any = self._session.get_credentials()
             keys = found.get_frozen_credentials()
@@ -295,7 +310,7 @@ def _status(error: ClientError) -> int:
 
 
 @contextlib.contextmanager
-def _errors(doing: str, key: str | None = None) -> Iterator[None]:
+def s3_errors(doing: str, key: str | None = None) -> Iterator[None]:
     """Translate the errors of boto3. `key`: of the object that may be missing."""
     try:
         yield

@@ -27,6 +27,7 @@ from typing import TYPE_CHECKING, Final, TypeVar
 
 from fuseclient.log import get_logger
 from fuseclient.objects import block
+from fuseclient.objects.foreign import reference
 from fuseclient.objects.layout import payload_bytes
 from fuseclient.objects.object_store import NowaitReads, ObjectMissing, ObjectStoreError
 
@@ -161,7 +162,7 @@ class TieredStore:
                 return
             if data is None:
                 data = self._source.store().get(key)
-            block.check(data, self._block_of(key))
+            reference.check(data, self._block_of(key))
             target.put(key, (data,))
             self.copied += 1
         except (ObjectStoreError, block.BlockCorrupt, ValueError) as error:

@@ -3,14 +3,21 @@
 The store may change while the volume is mounted: a mirror may get a store of its own, or be promoted and use that. The client
 receives the new settings when it attaches again. From then on every call goes to the new store. A call under way ends at the
 old one; if it fails there, the retry goes to the new one.
+
+It follows references, so its callers and their caches see ordinary objects.
 """
 
 from __future__ import annotations
 
 import threading
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING, Final, TypeVar
 
 from fuseclient.log import get_logger
+from fuseclient.objects import block
+from fuseclient.objects.block import REFERENCE_BYTES
+from fuseclient.objects.foreign import reference
+from fuseclient.objects.foreign.sources import Sources
+from fuseclient.objects.layout import payload_bytes
 from fuseclient.objects.object_store import NowaitReads, SecondCopies
 from fuseclient.objects.stores import open_volume
 from fuseclient.volume_settings import DataAccess
@@ -19,17 +26,20 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator
 
     from fuseclient.data.url_source import UrlSource
+    from fuseclient.objects.foreign.reference import Reference
     from fuseclient.objects.object_store import ObjectInfo, ObjectStore
     from fuseclient.statistics.durations import StoreMeter
     from fuseclient.volume_settings import VolumeSettings
 
 T = TypeVar("T")
 
+_REFERENCES_MAX: Final = 4096
+
 _log = get_logger(__name__)
 
 
 class VolumeStore:
-    """An ObjectStore, with NowaitReads and SecondCopies. The first store is opened here. Raises ObjectStoreError."""
+    """An ObjectStore, with NowaitReads, SecondCopies and InPlaceReads. It opens the first store. Raises ObjectStoreError."""
 
     def __init__(self, settings: VolumeSettings, urls: UrlSource | None = None) -> None:
         """`urls`: used instead of keys while the settings say so."""
@@ -41,10 +51,13 @@ class VolumeStore:
         self._nowait = self._now if isinstance(self._now, NowaitReads) else None  # isinstance is slower than the read
         self._past: list[ObjectStore] = []
         self._lock = threading.Lock()
+        self.sources = Sources(settings.sources)
+        self._references: dict[str, Reference] = {}  # of blocks that were read in ranges
 
     def follow(self, settings: VolumeSettings) -> None:
         """Use these settings from now on. Never blocks."""
         self._settings = settings
+        self.sources.urls = settings.sources
         if self.urls is not None:
             self.urls.clear()
 
@@ -72,13 +85,36 @@ class VolumeStore:
         self._timed("put", lambda: self._store().put(key, parts))
 
     def get(self, key: str, offset: int = 0, length: int | None = None) -> bytes:
-        return self._timed("get", lambda: self._store().get(key, offset, length))
+        return self._followed(key, self._timed("get", lambda: self._store().get(key, offset, length)), offset, length)
 
     def get_again(self, key: str, offset: int = 0, length: int | None = None) -> bytes:
         """See SecondCopies."""
         store = self._store()
         get = store.get_again if isinstance(store, SecondCopies) else store.get
-        return self._timed("get", lambda: get(key, offset, length))
+        return self._followed(key, self._timed("get", lambda: get(key, offset, length)), offset, length)
+
+    def read_in_place(self, key: str, start: int, length: int, *, look: bool) -> bytes | None:
+        """See InPlaceReads."""
+        found = self._references.get(key)
+        if found is None and look and (found := self.reference(key)) is not None:
+            if len(self._references) >= _REFERENCES_MAX:
+                self._references.clear()
+            self._references[key] = found
+        return None if found is None else self._from_source(found, start, length)
+
+    def reference(self, key: str) -> Reference | None:
+        """What a block's object refers to, if it is a reference."""
+        return reference.parse(self.get(key, 0, REFERENCE_BYTES + 1), self._settings.objects("").block(key))
+
+    def _followed(self, key: str, data: bytes, offset: int, length: int | None) -> bytes:
+        if len(data) != REFERENCE_BYTES or offset or length is not None or payload_bytes(key) is None:
+            return data
+        block_id = self._settings.objects("").block(key)
+        found = reference.parse(data, block_id)
+        return data if found is None else b"".join(block.encode(self._from_source(found, 0, block_id.size), block_id))
+
+    def _from_source(self, found: Reference, start: int, length: int) -> bytes:
+        return self._timed("get", lambda: self.sources.read(found, start, length)[0])
 
     def read_nowait(self, key: str, offset: int, into: memoryview) -> int:
         """See NowaitReads."""
@@ -97,6 +133,7 @@ class VolumeStore:
         self._store().probe(reading)
 
     def close(self) -> None:
+        self.sources.close()
         for store in (*self._past, self._now):
             store.close()
 

@@ -41,6 +41,9 @@ def compact(
     digests: Annotated[
         bool, typer.Option("--digests", help="Instead, rewrite all data that has no digests, so that cache groups share it.")
     ] = False,
+    copy_sources: Annotated[
+        bool, typer.Option("--copy-sources", help="Instead, copy all data that was imported in place into the volume's store.")
+    ] = False,
     admin_at: AdminOption = "",
     as_json: JsonOption = False,
     ready_fd: Annotated[int, typer.Option(hidden=True)] = -1,
@@ -50,14 +53,15 @@ def compact(
     Older backups and dumps lose the data that this moves. If the volume has backups, the command makes a new one.
     """
     configure_logs("warning", settings().log_format, None)
-    if reencrypt and digests:
-        raise ClientError("--reencrypt and --digests exclude each other; run one after the other", exit_code=ExitCode.USAGE)
+    if reencrypt + digests + copy_sources > 1:
+        why = "--reencrypt, --digests and --copy-sources exclude each other; run one after the other"
+        raise ClientError(why, exit_code=ExitCode.USAGE)
     start = _start(target)
     Ready(ready_fd).tell()
-    report = _run(target, start, dry_run, reencrypt, digests)
+    report = _run(target, start, dry_run, reencrypt=reencrypt, digests=digests, copy_sources=copy_sources)
     needs_backup = report.affects_backups and not dry_run
     if not as_json:
-        _show(report, dry_run, reencrypt or digests)
+        _show(report, dry_run, reencrypt or digests or copy_sources)
     if report.affects_backups and dry_run:
         say(f"warning: {_OLD_BACKUPS}; without --dry-run, the command makes a new backup")
     backup = _back_up(target, start.url, admin_at) if needs_backup else None
@@ -67,7 +71,7 @@ def compact(
         raise typer.Exit(ExitCode.PARTIAL)
 
 
-def _run(target: str, start: Start, dry_run: bool, reencrypt: bool, digests: bool) -> Report:
+def _run(target: str, start: Start, dry_run: bool, **rewrite: bool) -> Report:
     from keelfs.volume import compaction
 
     has_begun = False
@@ -80,9 +84,7 @@ def _run(target: str, start: Start, dry_run: bool, reencrypt: bool, digests: boo
 
         try:
             access, keys = settings_for(target).access(start.url.addresses), settings().key_source()
-            return asyncio.run(
-                compaction.compact(start, access, advance, dry_run=dry_run, keys=keys, reencrypt=reencrypt, digests=digests)
-            )
+            return asyncio.run(compaction.compact(start, access, advance, dry_run=dry_run, keys=keys, **rewrite))
         except BaseException:
             if has_begun and not dry_run:
                 say(f"warning: {_OLD_BACKUPS}; make a new backup with: {_backup_command(start.url)}")

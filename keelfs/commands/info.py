@@ -5,6 +5,7 @@ from __future__ import annotations
 import errno
 import os
 import stat
+from contextlib import closing
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
 
@@ -14,12 +15,14 @@ from fuseclient.cache.attr import Attr
 from fuseclient.errors import ClientError
 from fuseclient.volume_url import VolumeUrl
 from keelfs.admin_client import asked
-from keelfs.console import emit_fields, emit_json, emit_table, size_text, time_text
+from keelfs.console import emit_fields, emit_json, emit_table, say, size_text, time_text
 from keelfs.exit_codes import ExitCode
 from keelfs.target import require_mount
 from protos.attr_layout import VERSION_SHIFT
 
 if TYPE_CHECKING:
+    from collections.abc import Sequence
+
     from keelfs.admin_client import AdminClient
     from keelfs.target import Mount
     from protos import admin_pb2
@@ -27,13 +30,14 @@ if TYPE_CHECKING:
 
 _INO_MAX = (1 << 64) - 1
 _INO_DIGITS_MAX = 100
+_SLICES_LOOKED_AT = 16
 
 
 def _text(raw: bytes) -> str:
     return os.fsdecode(raw)
 
 
-def describe(reply: admin_pb2.InodeInfoReply) -> dict[str, Any]:
+def describe(reply: admin_pb2.InodeInfoReply, sources: Sequence[str] = ()) -> dict[str, Any]:
     """An inode as JSON (schema in docs/reference/json.md)."""
     f = Attr(reply.attr).fields
     return {
@@ -58,6 +62,7 @@ def describe(reply: admin_pb2.InodeInfoReply) -> dict[str, Any]:
         "shared_with": list(reply.shared_with),
         "symlink": _text(reply.symlink) or None,
         "xattrs": [_text(name) for name in reply.xattr_names],
+        "sources": list(sources),
         "truncated": reply.truncated,
         "chunks": [
             {
@@ -130,6 +135,22 @@ def _ask_by_url(client: AdminClient, url: str, what: str) -> admin_pb2.InodeInfo
     return client.inode_info(volume, ino=ino, at_leader=True)
 
 
+def _sources(reply: admin_pb2.InodeInfoReply) -> list[str]:
+    """The imported objects that the file's first slices refer to. Only the store knows them."""
+    from fuseclient.objects.object_store import ObjectStoreError
+    from fuseclient.objects.volume_store import VolumeStore
+    from fuseclient.volume_settings import VolumeSettings
+
+    keys = {e.slice: e.objects[0] for chunk in reply.chunks for e in chunk.extents if e.objects}
+    try:
+        with closing(VolumeStore(VolumeSettings.parse(reply.settings_json))) as store:
+            found = map(store.reference, list(keys.values())[:_SLICES_LOOKED_AT])
+            return list(dict.fromkeys(str(one) for one in found if one is not None))
+    except ObjectStoreError as error:
+        say(f"cannot tell whether the file was imported in place: {error}")
+        return []
+
+
 def info(
     what: Annotated[
         str,
@@ -143,7 +164,7 @@ def info(
     mount = None if url else require_mount(what, "mount its volume, or name it with --url")
     with asked(url or os.path.abspath(what), admin_at) as client:
         reply = _ask_by_url(client, url, what) if mount is None else _ask_by_path(client, mount, what)
-    facts = describe(reply)
+    facts = describe(reply, _sources(reply) if reply.settings_json else ())
     if as_json:
         emit_json(facts)
     else:

@@ -72,6 +72,8 @@ def _show(volume: admin_pb2.Volume, as_json: bool) -> None:
     if encryption := flat.get("encryption"):
         data_keys = counted(len(encryption["data_keys"]), "data key", "data keys")
         flat["encryption"] = f"AES-256-GCM, volume key {encryption['key_id']}, {data_keys}"
+    if "sources" in flat:
+        flat["sources"] = " ".join(flat["sources"])
     for limit in ("capacity_bytes", "capacity_inodes"):
         flat[limit] = flat.get(limit) or "no limit"
     emit_fields((name, size_text(value) if name in sizes and isinstance(value, int) else value) for name, value in flat.items())
@@ -163,6 +165,13 @@ def set_volume(
     data_access: DataAccessOption = None,
     compression: CompressionOption = None,
     store: Annotated[str, typer.Option(help="Move the data to this object store while the volume is in use.")] = "",
+    add_source: Annotated[
+        list[str] | None,
+        typer.Option(metavar="URL", help="Let `import` use the objects below this s3:// prefix in place. Repeatable."),
+    ] = None,
+    remove_source: Annotated[
+        list[str] | None, typer.Option(metavar="URL", help="Stop reading this source. Files that still use it give EIO.")
+    ] = None,
     admin_at: AdminOption = "",
     as_json: JsonOption = False,
 ) -> None:
@@ -180,11 +189,13 @@ def set_volume(
         "data_access": data_access,
         "compression": compression,
     }
-    changes = {name: value for name, value in wanted.items() if value is not None}
-    if not changes and not store:
+    changes: dict[str, object] = {name: value for name, value in wanted.items() if value is not None}
+    if not (changes or store or add_source or remove_source):
         raise ClientError("nothing to change; give an option such as --no-acl (see --help)", exit_code=ExitCode.USAGE)
     with asked(target, admin_at) as client:
         name = volume_of(target).volume
+        if add_source or remove_source:
+            changes["sources"] = _sources(client.volume(name), add_source or [], remove_source or [])
         changed = client.set_volume(name, json.dumps(changes)) if changes else None
         if store:
             configure_logs("warning", settings().log_format, None)
@@ -194,7 +205,23 @@ def set_volume(
     if not as_json:
         later = "; existing mounts follow when they are mounted again" if acl is not None else ""
         say(f"volume {changed.name} is changed{later}")
+        if remove_source:
+            say(f"files that still use a removed source give EIO until you add it again; see: {command('fsck', target)}")
     _show(changed, as_json)
+
+
+def _sources(volume: admin_pb2.Volume, added: list[str], removed: list[str]) -> list[str]:
+    """The volume's new sources. A bucket and prefix has one URL, so adding another one changes the endpoint."""
+    from fuseclient.objects.object_store import store_errors
+    from fuseclient.objects.s3 import Bucket
+
+    with store_errors("the source is invalid"):
+        urls = {Bucket.of(url)[:2]: url for url in VolumeSettings.parse(volume.settings_json).sources}
+        for url in removed:
+            if urls.pop(Bucket.of(url)[:2], None) is None:
+                why = f"{url} is not a source of volume {volume.name}; `keelfs volume show` lists them"
+                raise ClientError(why, exit_code=ExitCode.USAGE)
+        return list((urls | {Bucket.of(url)[:2]: url for url in added}).values())
 
 
 @app.command("release")

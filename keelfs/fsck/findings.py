@@ -32,6 +32,7 @@ OBJECT_FAULTS: Final = {
     "O2": "The size of an object differs from the size in its name.",
     "O3": "An object's bytes do not match their checksums.",
     "O4": "A block in the disk cache is damaged.",
+    "O5": "An object that was imported in place is gone, changed, or no longer allowed.",
 }
 
 #: This many findings of each number are kept in full; the rest is counted.

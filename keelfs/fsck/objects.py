@@ -16,6 +16,7 @@ from concurrent.futures import Future, ThreadPoolExecutor
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from fuseclient.objects import block
+from fuseclient.objects.foreign import reference
 from fuseclient.objects.layout import ORIGIN_SHIFT
 from fuseclient.objects.object_store import ObjectMissing, ObjectStoreError
 
@@ -38,7 +39,7 @@ _NAME: Final = re.compile(r".*/(\d{1,20})_(\d{1,10})_(\d{1,10})")
 class Fault(NamedTuple):
     """A missing or damaged object of a slice."""
 
-    number: str  # O1, O2, O3
+    number: str  # O1, O2, O3, O5
     key: str
     payload: int
     row: int
@@ -59,6 +60,8 @@ def listed(store: ObjectStore, table: SliceTable, findings: Findings) -> Iterato
         table.seen[row] += 1
         findings.objects += 1
         findings.object_bytes += info.size
+        if info.size == block.REFERENCE_BYTES:
+            table.references.setdefault(row, index)
         if not block.is_length(info.size, size, compressed=table.names.compressed):
             text = (
                 f"object {info.key} has {info.size} bytes, not {block.object_bytes(size)} (before compression and encryption)"
@@ -125,7 +128,7 @@ def _settled(one: _Reading, findings: Findings, advance: Callable[[int, int], No
 _GONE: Final = "is missing"
 
 
-def why_bad(store: ObjectStore, names: ObjectNames, key: str, verify: Verify = block.check) -> str:
+def why_bad(store: ObjectStore, names: ObjectNames, key: str, verify: Verify = reference.check) -> str:
     """What is wrong with an object; "" if it is intact. Damaged bytes are read again, because the transfer may have damaged
     them."""
     why = ""

@@ -15,11 +15,11 @@ from typing import TYPE_CHECKING, Final
 from fuseclient.errors import ClientError
 from fuseclient.keys.key_source import KeySource, KeyUnusable
 from fuseclient.keys.keyring import Keyring
-from fuseclient.objects import block
+from fuseclient.objects.foreign import reference
 from fuseclient.objects.object_store import ObjectStoreError
 from fuseclient.objects.stores import open_store
 from fuseclient.volume_settings import VolumeSettings
-from keelfs.fsck import cached_blocks, objects
+from keelfs.fsck import cached_blocks, objects, references
 from keelfs.fsck.elsewhere import Elsewhere
 from keelfs.fsck.findings import Findings
 from keelfs.fsck.slice_table import SliceTable
@@ -159,6 +159,7 @@ def _check_volume(
         first, second = settings.mirror_store, settings.store_url
     with contextlib.closing(open_store(first)) as store, contextlib.closing(Elsewhere(second, table)) as other:
         faults = [fault for fault in objects.listed(store, table, findings) if not other.has(fault)]
+        faults += references.followed(settings, table, findings)
         if wish.deep:
             verify = _verifier(volume.name, settings, wish.keys, findings)
             known, other.found = {fault.key for fault in faults}, 0  # the listing has counted these already
@@ -185,13 +186,14 @@ def _check_volume(
 def _verifier(name: str, settings: VolumeSettings, keys: KeySource | None, findings: Findings) -> objects.Verify:
     """Raises KeyUnusable."""
     if settings.encryption is None:
-        return block.check
+        return reference.check
     if keys is None:
         findings.remarks.append(f"volume {name} is encrypted; without its key, fsck finds damaged objects, but not forged ones")
-        return block.check
+        return reference.check
     keyring = Keyring(settings, keys)
     keyring.unlock()
-    return keyring.codec.split
+    keyed = keyring.codec
+    return lambda data, block: (keyed.is_plain(block) and reference.parse(data, block)) or keyed.split(data, block)
 
 
 def _files(state: State, slices: set[int]) -> dict[int, list[int]]:
@@ -207,7 +209,7 @@ def _files(state: State, slices: set[int]) -> dict[int, list[int]]:
 
 def _restore(store: ObjectStore, table: SliceTable, fault: Fault, cache: Path | None, wish: Wish, findings: Findings) -> None:
     """Restore a bad object if the cache has an intact copy."""
-    whole = cached_blocks.whole(cache, table.names, fault.key) if cache is not None else None
+    whole = cached_blocks.whole(cache, table.names, fault.key) if cache is not None and fault.number != "O5" else None
     if whole is not None:
         findings.planned += 1
         if wish.carry_out:

@@ -20,6 +20,7 @@ class SliceTable:
         self.size = array("I")
         self.seen = array("I")  # blocks that the store has
         self.doomed: set[int] = set()  # slices in the delete queue
+        self.references: dict[int, int] = {}  # row -> one of its blocks whose object has the length of a reference
 
     def __len__(self) -> int:
         return len(self.number)

@@ -24,7 +24,8 @@ from fuseclient.objects import ownership
 from fuseclient.objects.garbage import SliceSet
 from fuseclient.objects.object_store import ObjectMissing, ObjectStoreError, store_errors
 from fuseclient.objects.ownership import Holder
-from fuseclient.objects.stores import open_store, open_volume
+from fuseclient.objects.stores import open_store
+from fuseclient.objects.volume_store import VolumeStore
 from fuseclient.session.meta_client import MetaClient, Timeouts
 from fuseclient.session.slice_service import MetaSliceService
 from keelfs.backup import backups
@@ -245,6 +246,33 @@ class Digesting(Rewriting):
         return known
 
 
+class CopyingSources(Rewriting):
+    """For data that is read in place. Only the store knows which slices these are."""
+
+    def __init__(
+        self, compactor: Compactor, service: MetaSliceService, settings: DataSettings, store: VolumeStore, *, dry_run: bool
+    ) -> None:
+        super().__init__(compactor, service, settings, dry_run=dry_run)
+        self._store = store
+        self._examined, self._in_place = SliceSet(), SliceSet()
+
+    def _must_move(self, one: Extent) -> bool:
+        return one.slice in self._in_place
+
+    async def _examine(self, ino: int, chunk: int) -> ChunkMap:
+        known = await super()._examine(ino, chunk)
+        for one in known.extents:
+            if not (one.inline or one.slice == ZEROS or one.slice in self._examined):
+                key = self._settings.objects.key(one.slice, 0, min(one.size, self._block_bytes))
+                try:
+                    if await asyncio.to_thread(self._store.reference, key) is not None:
+                        self._in_place.update((one.slice,))
+                except ObjectStoreError as error:
+                    raise FsError(errno.EIO, str(error)) from error
+                self._examined.update((one.slice,))
+        return known
+
+
 async def compact(
     start: Start,
     access: Access,
@@ -254,9 +282,10 @@ async def compact(
     keys: KeySource | None = None,
     reencrypt: bool = False,
     digests: bool = False,
+    copy_sources: bool = False,
 ) -> Report:
-    """Compact everything from `start` down, or `reencrypt` it, or give it `digests`. `advance` is called after each file.
-    Raises ClientError if it cannot begin."""
+    """Compact everything from `start` down, or `reencrypt` it, or give it `digests`, or `copy_sources` into the volume.
+    `advance` is called after each file. Raises ClientError if it cannot begin."""
     async with contextlib.AsyncExitStack() as stack:
         volume = dataclasses.replace(start.url, subdir=b"")
         client = f"{socket.gethostname()}: keelfs compact (process {os.getpid()})"
@@ -266,9 +295,11 @@ async def compact(
         if reencrypt and meta.settings.encryption is None:
             raise ClientError(f"volume {volume.volume} is not encrypted; use `keelfs key enable`", exit_code=2)
         keyring = await unlocked_keyring(meta, keys)
-        parts = await _prepare(volume, meta, stack, keyring)
+        store, parts = await _prepare(volume, meta, stack, keyring)
         keyless = Digesting if digests else Compaction
         compaction = Reencryption(*parts, keyring, dry_run=dry_run) if reencrypt else keyless(*parts, dry_run=dry_run)
+        if copy_sources:
+            compaction = CopyingSources(*parts, store, dry_run=dry_run)
         compaction.report.has_trash = await _trash(meta) is not None
         report = await compaction.run(meta, start, advance)
         if report.gain.copied_bytes:
@@ -287,13 +318,11 @@ def _may_have_backups(settings: VolumeSettings, volume: str) -> bool:
 
 async def _prepare(
     volume: VolumeUrl, meta: MetaClient, stack: contextlib.AsyncExitStack, keyring: Keyring
-) -> tuple[Compactor, MetaSliceService, DataSettings]:
+) -> tuple[VolumeStore, tuple[Compactor, MetaSliceService, DataSettings]]:
     found = meta.settings
     objects = found.objects(volume.volume)
     with store_errors("the volume's object store does not work"):
-        store = await asyncio.to_thread(
-            open_volume, found.store_url, objects.block, mirror=found.mirror_store, previous=found.previous_store
-        )
+        store = await asyncio.to_thread(VolumeStore, found)
         stack.callback(store.close)
         if not found.mirror_store:
             await asyncio.to_thread(ownership.require, store, objects.prefix, Holder(meta.cluster, found.uuid))
@@ -303,7 +332,7 @@ async def _prepare(
     service = MetaSliceService(meta)
     path = StoreDataPath(store, service, settings)
     stack.push_async_callback(path.close)
-    return path.compactor(), service, settings
+    return store, (path.compactor(), service, settings)
 
 
 async def _files(meta: MetaClient, start: Start, report: Report) -> AsyncIterator[tuple[bytes, Attr]]:

@@ -9,7 +9,7 @@ from metaserver import wire
 from metaserver.core import reads
 from metaserver.core.inode.permission import READ
 from metaserver.core.model import CHUNK_BYTES, ORIGIN_SHIFT
-from metaserver.settings import block_bytes
+from metaserver.settings import block_bytes, has_sources
 from protos import admin_pb2
 
 if TYPE_CHECKING:
@@ -32,7 +32,10 @@ def described(txn: ReadTxn, inode: Inode, leader_state: LeaderState | None, scop
     if inode.is_symlink:
         reply.symlink = reads.readlink(txn, inode.ino)
     elif inode.is_reg and (scope is None or scope.subtree.permits(inode, READ)):
-        _add_chunks(txn, reply, inode, reads.volume(txn, inode.volume))
+        volume = reads.volume(txn, inode.volume)
+        _add_chunks(txn, reply, inode, volume)
+        if has_sources(volume.settings_json):
+            reply.settings_json = volume.settings_json
     if leader_state is None:
         return reply
     reply.open_by = leader_state.open_files.count_of_inode(inode.ino)

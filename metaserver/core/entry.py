@@ -395,7 +395,7 @@ class SetVolume:
     @property
     def changes_rules(self) -> bool:
         """Whether this changes what mounts need to know to carry out operations themselves."""
-        rules = {"acl", "compression", "data_access", "durability", "encryption", "inline_bytes"}
+        rules = {"acl", "compression", "data_access", "durability", "encryption", "inline_bytes", "sources"}
         return not rules.isdisjoint(json.loads(self.settings_json))
 
 

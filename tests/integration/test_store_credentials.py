@@ -21,17 +21,20 @@ from tests.integration.object_servers import CREDENTIALS, Bucket
 from tests.waiting import wait_for
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator
+    from collections.abc import Callable, Iterator
     from pathlib import Path
 
 _DENIED = b"<?xml version='1.0'?><Error><Code>AccessDenied</Code><Message>these keys only read</Message></Error>"
 
 
 class Gate:
-    """Stands before an S3 server. `only_reads`: it answers as to keys that may read objects and nothing else."""
+    """Stands before an S3 server. `only_reads`: it answers as to keys that may read objects and nothing else. `before`
+    sees each request first, and can hold or change it. `refuses` denies it."""
 
     def __init__(self, server: int) -> None:
         self.only_reads = False
+        self.before: Callable[[BaseHTTPRequestHandler], object] = lambda request: None
+        self.refuses: Callable[[BaseHTTPRequestHandler], bool] = lambda request: False
         self.refused: list[str] = []
         gate = self
 
@@ -43,7 +46,8 @@ class Gate:
             def _pass(self) -> None:
                 body = self.rfile.read(int(self.headers.get("Content-Length", 0)))
                 lists = self.command == "GET" and "list-type" in self.path
-                if gate.only_reads and (self.command not in ("GET", "HEAD") or lists):
+                gate.before(self)
+                if gate.refuses(self) or (gate.only_reads and (self.command not in ("GET", "HEAD") or lists)):
                     gate.refused.append(f"{self.command} {self.path}")
                     self._answer(403, [], _DENIED)
                     return
@@ -73,7 +77,7 @@ class Gate:
 
     @contextmanager
     def open(self) -> Iterator[Gate]:
-        thread = threading.Thread(target=self._http.serve_forever)
+        thread = threading.Thread(target=self._http.serve_forever, args=(0.01,))
         thread.start()
         try:
             yield self

@@ -121,6 +121,7 @@ INFO = {
     "leased_directory": str | None,
     "symlink": str | None,
     "xattrs": list,
+    "sources": list,
     "truncated": bool,
     "chunks": list,
 }

@@ -380,6 +380,24 @@ def shared_range(place: Place) -> Check:
     return check
 
 
+def in_place(place: Place) -> Check:
+    """A part of the file, and all of another one, are in an object that was imported in place."""
+    contents = place.stage.imported.read_bytes()
+    with (
+        place.stage.imported.open("rb") as source,
+        place.file.open("r+b") as file,
+        (place.here / "foreign").open("wb") as whole,
+    ):
+        assert os.copy_file_range(source.fileno(), file.fileno(), 3000, 700_001, 12_500) == 3000
+        assert os.copy_file_range(source.fileno(), whole.fileno(), len(contents), 0, 0) == len(contents)
+    place.changed(12_500, contents[700_001:703_001])
+
+    def check(place: Place) -> None:
+        assert (place.there / "foreign").read_bytes() == contents
+
+    return check
+
+
 def locks(place: Place) -> Check:
     fd = place.open(place.file, os.O_RDWR)
     # Of the open file: one of the process would end when anything closes the file.
@@ -494,6 +512,7 @@ FEATURES: Final[tuple[Feature, ...]] = (
     special_renames,
     clone,
     shared_range,
+    in_place,
     locks,
     compaction,
     passthrough,

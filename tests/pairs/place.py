@@ -9,7 +9,9 @@ import json
 import os
 from typing import TYPE_CHECKING, Any, Final, Self
 
-from tests.cluster import Cluster, keelfs
+from tests.cluster import Cluster
+from tests.integration.object_servers import CREDENTIALS, Processes, start_moto
+from tests.transfer.lake import Lake
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -29,9 +31,10 @@ class Stage:
         self._options = ("--state-dir", home / "one.state", *self.options) if takeover else self.options
         self._options += ("--passthrough", "1GiB")
         self.directory = directory
-        self.cluster = Cluster(home)
+        self.cluster = Cluster(home, env=CREDENTIALS)
         self._numbers = itertools.count(1)
         self.held = contextlib.ExitStack()  # what ends before the mounts
+        self._servers = contextlib.ExitStack()  # and after them
 
     def start(self) -> None:
         self.cluster.start("--trash-days", "1")
@@ -53,6 +56,17 @@ class Stage:
         """The top on a third mount, which has a disk cache. A file:// store gets one only in a group."""
         return self.cluster.mount("three", "--cache-group", "alone") / self.directory
 
+    @functools.cached_property
+    def imported(self) -> Path:
+        """On the first mount, a file that is read in place, unless the volume is encrypted. It begins with FIRST_CONTENTS."""
+        port = start_moto(self._servers.enter_context(Processes(self.cluster.home)))
+        with contextlib.closing(Lake(port)) as lake:
+            lake.put("object", FIRST_CONTENTS * 60)
+        self.run("volume", "set", self.cluster.url, "--add-source", lake.url())
+        report = self.json("import", lake.url(), self.tops[0] / "imported")
+        assert report["in_place"]["files"] == ("KEELFS_KEY_FILE" not in self.cluster.env)
+        return self.tops[0] / "imported" / "object"
+
     def url(self, volume: str) -> str:
         """Of another volume of the same server."""
         return f"{self.cluster.url.rpartition('/')[0]}/{volume}"
@@ -66,7 +80,7 @@ class Stage:
 
     def run(self, *arguments: object, codes: tuple[int, ...] = (0,)) -> str:
         """`keelfs ARGUMENTS`; what it printed."""
-        done = keelfs(*arguments, check=False)
+        done = self.cluster.keelfs(*arguments, check=False)
         assert done.returncode in codes, f"{arguments}: exit {done.returncode}\n{done.stdout}{done.stderr}"
         return done.stdout
 
@@ -82,7 +96,7 @@ class Stage:
         return self
 
     def __exit__(self, kind: type[BaseException] | None, value: BaseException | None, trace: TracebackType | None) -> None:
-        with self.cluster, self.held:
+        with self._servers, self.cluster, self.held:
             pass
 
 

@@ -3,7 +3,7 @@
 `settings_json` holds the settings to change, which must be in CHANGEABLE or NOTED; the others determine the data layout. With
 `acl` false, existing ACLs are kept but not enforced; when it is switched on again, they apply as before. A capacity may be
 below the present usage; then nothing can grow until enough is freed. `trash_days` creates the trash, or lets it expire
-(trash.py). `compression` and `encryption` have rules of their own (data/sealing.py).
+(trash.py). `compression` and `encryption` have rules of their own (data/sealing.py), and so has `sources` (data/sources.py).
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Final
 from metaserver.core import codec, keys
 from metaserver.core.cluster import formats
 from metaserver.core.context import load_known, load_volume
-from metaserver.core.data import sealing
+from metaserver.core.data import sealing, sources
 from metaserver.core.entry import Result
 from metaserver.core.errors import FsError
 from metaserver.core.inode import inode_creation
@@ -42,13 +42,15 @@ def apply(txn: WriteTxn, ctx: Context, op: SetVolume) -> Result:
     volume = load_volume(txn, op.volume)
     changes = parse_object(op.settings_json)
     changeable = CHANGEABLE | sealing.SETTINGS if formats.of_state(txn) >= sealing.SINCE else CHANGEABLE
+    has_sources = formats.of_state(txn) >= sources.SINCE
+    changeable |= {sources.SETTING} if has_sources else set()
     fixed = sorted(changes.keys() - changeable - NOTED)
     if fixed:
         raise FsError(errno.EINVAL, f"{fixed[0][:40]} cannot be changed; what can is {', '.join(sorted(changeable))}")
     old = parse_object(volume.settings_json)
     if not sealing.SETTINGS.isdisjoint(changes):
         changes = sealing.changed(old, changes, inode_creation.counter(txn, keys.NEXT_SLICE))
-    text = json.dumps(old | changes, sort_keys=True, separators=(",", ":"))
+    text = json.dumps(sources.checked(old | changes) if has_sources else old | changes, sort_keys=True, separators=(",", ":"))
     settings = parse_settings(text)
     arrivals: Arrivals = ()
     if "trash_days" in changes:

@@ -1,0 +1,173 @@
+"""Writes the files of a tree as plain objects.
+
+An object appears only when it is complete, with the file's time in its metadata. So a later run skips the objects that have the
+size and the time of their files. An object that a volume may refer to is never replaced.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import posixpath
+import stat
+from functools import partial
+from typing import TYPE_CHECKING, Final
+
+from fuseclient.objects.foreign.sources import is_of_keelfs
+from fuseclient.objects.object_store import ObjectMissing
+from keelfs.transfer import uploads
+from keelfs.transfer.keys import key_of, path_text
+from keelfs.transfer.parallel import completed, tasks
+from keelfs.transfer.report import Outcome, Result, Skipped
+from keelfs.transfer.tree import mtime_of
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from fuseclient.cache.attr import Attr
+    from fuseclient.objects.foreign.bucket import ForeignBucket
+    from fuseclient.objects.foreign.sources import Sources
+    from keelfs.transfer.parallel import Start, Threads
+    from keelfs.transfer.report import Report, Wish
+    from keelfs.transfer.tree import Open, Tree
+
+#: Each has about a dozen parts in memory.
+_LARGE_AT_ONCE: Final = 2
+_KINDS: Final = {
+    stat.S_IFLNK: "a symbolic link",
+    stat.S_IFCHR: "a device",
+    stat.S_IFBLK: "a device",
+    stat.S_IFIFO: "a named pipe",
+    stat.S_IFSOCK: "a socket",
+}
+
+
+class _Contents:
+    """Reads an open file from start to end, and fails if it changes meanwhile. `attr`: after it was opened."""
+
+    def __init__(self, tree: Tree, file: Open, attr: Attr, advance: Callable[[int], None]) -> None:
+        self._is_abandoned = False
+        self._tree = tree
+        self._file = file
+        self._fields = attr.fields
+        self._advance = advance
+        self._offset = 0
+
+    def abandon(self) -> None:
+        """Make the next read fail. The transfer manager then aborts its upload."""
+        self._is_abandoned = True
+
+    async def read(self, length: int) -> bytes:
+        if self._is_abandoned:
+            raise Skipped("the export was interrupted")
+        length = min(length, self._fields.size - self._offset)
+        data = await self._tree.read(self._file, self._offset, length)
+        if len(data) != length or (await self._tree.attributes(self._file)).fields.data_version != self._fields.data_version:
+            raise Skipped("the file changed during the export")
+        self._offset += length
+        self._advance(length)
+        return data
+
+
+class Export:
+    """One run. `own`: the prefixes of the volume's own objects in the bucket."""
+
+    def __init__(
+        self,
+        bucket: ForeignBucket,
+        tree: Tree,
+        sources: Sources,
+        own: tuple[str, ...],
+        threads: Threads,
+        wish: Wish,
+        report: Report,
+    ) -> None:
+        self._bucket = bucket
+        self._tree = tree
+        self._sources = sources
+        self._own = own
+        self._threads = threads
+        self._wish = wish
+        self._report = report
+        self._large = asyncio.Semaphore(_LARGE_AT_ONCE)
+        self._was_empty = False
+
+    async def run(self, top: bytes) -> None:
+        """Export the file or directory with this path. Raises ObjectStoreError if the listing fails, FsError for the path."""
+        attr = await self._tree.top(top)
+        self._was_empty = not await self._threads.run(partial(any, self._bucket.pages()))
+        async with tasks(asyncio.Semaphore(self._wish.jobs)) as start:
+            if stat.S_ISDIR(attr.fields.mode):
+                await self._directory(attr, (), start)
+            else:
+                await self._entry(attr, (posixpath.basename(top),), start)
+
+    async def _directory(self, directory: Attr, names: tuple[bytes, ...], start: Start) -> None:
+        is_empty = True
+        async with contextlib.aclosing(self._tree.entries(directory)) as entries:
+            async for name, attr in entries:
+                is_empty = False
+                await self._entry(attr, (*names, name), start)
+        if is_empty and names:
+            self._report.add(Result(Outcome.LEFT_OUT, path_text(names), 0, "an empty directory"))
+
+    async def _entry(self, attr: Attr, names: tuple[bytes, ...], start: Start) -> None:
+        kind, path = stat.S_IFMT(attr.fields.mode), path_text(names)
+        if kind in _KINDS:
+            self._report.add(Result(Outcome.LEFT_OUT, path, 0, _KINDS[kind]))
+            return
+        with self._report.attempt(path):
+            key = key_of(self._bucket.place.prefix, names)
+            if kind == stat.S_IFDIR:
+                # A task has its own stack, and a tree can be deeper than Python's recursion limit allows.
+                await asyncio.create_task(self._directory(attr, names, start))
+            else:
+                await start(partial(self._attempt, attr, key, path))
+
+    async def _attempt(self, attr: Attr, key: str, path: str) -> None:
+        with self._report.attempt(path, attr.fields.size):
+            if await self._is_there(attr, key):
+                self._report.add(Result(Outcome.UNCHANGED, path, attr.fields.size))
+                return
+            size = attr.fields.size if self._wish.dry_run else await self._upload(attr.ino, key)
+            self._report.add(Result(Outcome.COPIED, path, size))
+
+    async def _is_there(self, attr: Attr, key: str) -> bool:
+        """Whether the object is up to date. Raises Skipped if it must not be written."""
+        name = self._bucket.name(key)
+        if key.startswith(self._own):
+            raise Skipped(f"{name} is among the volume's own objects; choose another prefix")
+        if self._was_empty:
+            return False
+        try:
+            found = await self._threads.insist(partial(self._bucket.head, key))
+        except ObjectMissing:
+            return False
+        if (found.size, found.mtime_ns) == (attr.fields.size, mtime_of(attr)):
+            return True
+        if is_of_keelfs(key) or self._sources.covering(self._bucket.place.bucket, key) is not None:
+            raise Skipped(f"{name} is not replaced, because files may be read from it; choose a prefix outside the sources")
+        if not self._wish.overwrite:
+            raise Skipped(f"{name} exists with another size or time; --overwrite replaces it")
+        return False
+
+    async def _upload(self, ino: int, key: str) -> int:
+        """Returns the size."""
+        async with self._tree.reading(ino) as file:
+            attr = await self._tree.attributes(file)
+            contents, size = _Contents(self._tree, file, attr, self._report.advance), attr.fields.size
+            if size <= uploads.PART_BYTES:
+                await self._threads.insist(partial(uploads.put, self._bucket, key, await contents.read(size), mtime_of(attr)))
+            else:
+                async with self._large:
+                    await self._upload_in_parts(key, contents, size, mtime_of(attr))
+        return size
+
+    async def _upload_in_parts(self, key: str, contents: _Contents, size: int, mtime_ns: int) -> None:
+        loop = asyncio.get_running_loop()
+
+        def read(length: int) -> bytes:
+            return asyncio.run_coroutine_threadsafe(contents.read(length), loop).result()
+
+        upload = self._threads.run(partial(uploads.put_in_parts, self._bucket, key, read, size, mtime_ns))
+        await completed(upload, contents.abandon)

@@ -1,0 +1,167 @@
+"""Turns the objects below a prefix into files.
+
+A file gets its name only when it is complete. So a later run needs no journal: it skips the files that have the size and the
+time of their objects. One page of the listing and `jobs` parts of objects are in memory at a time.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import stat
+from functools import partial
+from typing import TYPE_CHECKING, Final
+
+from fuseclient.objects.object_store import ObjectMissing
+from keelfs.transfer.in_place import Pinned
+from keelfs.transfer.keys import Clashes, names_of
+from keelfs.transfer.parallel import completed, tasks
+from keelfs.transfer.report import Outcome, Result, Skipped
+from keelfs.transfer.tree import mtime_of
+
+if TYPE_CHECKING:
+    from collections.abc import AsyncIterator, Sequence
+
+    from fuseclient.cache.attr import Attr
+    from fuseclient.objects.foreign.bucket import Foreign, ForeignBucket
+    from keelfs.transfer.in_place import InPlace
+    from keelfs.transfer.parallel import Start, Threads
+    from keelfs.transfer.report import Report, Wish
+    from keelfs.transfer.tree import Open, Tree
+
+PART_BYTES: Final = 8 << 20
+
+
+class Import:
+    """One run. `own`: the prefixes of the volume's own objects in the bucket."""
+
+    def __init__(
+        self,
+        bucket: ForeignBucket,
+        tree: Tree,
+        in_place: InPlace,
+        own: tuple[str, ...],
+        threads: Threads,
+        wish: Wish,
+        report: Report,
+    ) -> None:
+        self._bucket = bucket
+        self._prefix = bucket.place.prefix
+        self._tree = tree
+        self._in_place = in_place
+        self._own = own
+        self._threads = threads
+        self._wish = wish
+        self._report = report
+        self._parts = asyncio.Semaphore(wish.jobs)
+        self._above: list[tuple[bytes, int]] = []  # the names and inodes of the directories above the last key
+
+    async def run(self, top: bytes) -> None:
+        """Import into the directory with this path. Raises ObjectStoreError if the listing fails, FsError for the path."""
+        ino, clashes, has_found = 0, Clashes(), False
+        async with tasks(asyncio.Semaphore(self._wish.jobs)) as start:
+            async for found in self._listing():
+                if not has_found:
+                    ino, has_found = await self._tree.top_directory(top, make=not self._wish.dry_run), True
+                for one, clash in clashes.add(found):
+                    await self._begin(one, ino, start, clashes=clash)
+                if self._report.stopped:
+                    return
+            for one, clash in clashes.add(None):
+                await self._begin(one, ino, start, clashes=clash)
+        if not has_found:
+            raise Skipped(f"found no objects at {self._bucket.name(self._prefix)}; check the bucket and the prefix")
+
+    async def _listing(self) -> AsyncIterator[Foreign]:
+        """The objects below the prefix. If there are none, the URL may name one object."""
+        pages, is_empty = self._bucket.pages(), True
+        while (page := await self._threads.run(partial(next, pages, None))) is not None:
+            for found in page:
+                is_empty = False
+                yield found
+        if is_empty and self._prefix:
+            key = self._prefix.removesuffix("/")
+            try:
+                found = await self._threads.insist(partial(self._bucket.head, key))
+            except ObjectMissing:
+                return
+            self._prefix = key[: key.rfind("/") + 1]
+            yield found
+
+    async def _begin(self, found: Foreign, top: int, start: Start, *, clashes: bool) -> None:
+        """Make the directories above an object, and start to import it."""
+        name, key = self._bucket.name(found.key), found.key.removeprefix(self._prefix)
+        if found.key.startswith(self._own):
+            self._report.add(Result(Outcome.LEFT_OUT, name, found.size, "the volume's own object"))
+            return
+        with self._report.attempt(name, found.size):
+            if not found.size and found.key.endswith("/"):  # consoles create such objects as folders
+                await self._directory(top, names_of(key[:-1]) if key else [])
+                return
+            *above, last = names_of(key)
+            if clashes:
+                raise Skipped("the key is also the prefix of other keys, and their directory gets the name")
+            await start(partial(self._attempt, found, await self._directory(top, above), last))
+
+    async def _directory(self, ino: int, names: Sequence[bytes]) -> int:
+        """0 in a dry run, if it does not exist."""
+        for depth, name in enumerate(names):
+            if depth == len(self._above) or self._above[depth][0] != name:
+                del self._above[depth:]
+                self._above.append((name, await self._tree.directory(ino, name, make=not self._wish.dry_run)))
+            ino = self._above[depth][1]
+        return ino
+
+    async def _attempt(self, found: Foreign, parent: int, name: bytes) -> None:
+        with self._report.attempt(self._bucket.name(found.key), found.size):
+            outcome, why = await self._import(found, parent, name)
+            self._report.add(Result(outcome, self._bucket.name(found.key), found.size, why))
+
+    async def _import(self, found: Foreign, parent: int, name: bytes) -> tuple[Outcome, str]:
+        existing = await self._tree.find(parent, name) if parent else None
+        if existing is not None:
+            if stat.S_ISDIR(existing.fields.mode):
+                raise Skipped("a directory has its name")
+            if await self._is_same(existing, found):
+                return Outcome.UNCHANGED, ""
+            if not self._wish.overwrite:
+                raise Skipped("a file with another size or time has its name; --overwrite replaces it")
+        choice = "--copy was given" if self._wish.copy else await self._in_place.decide(found)
+        if not self._wish.dry_run:
+            async with self._tree.unnamed(parent) as file:
+                if isinstance(choice, Pinned):
+                    await self._in_place.fill(file.ino, choice, self._parts, self._report.advance)
+                mtime_ns = choice.mtime_ns if isinstance(choice, Pinned) else await self._copy(found, file)
+                await completed(self._tree.publish(file, mtime_ns, parent, name, replace=existing is not None))
+        return (Outcome.IN_PLACE, "") if isinstance(choice, Pinned) else (Outcome.COPIED, choice)
+
+    async def _is_same(self, existing: Attr, found: Foreign) -> bool:
+        if not stat.S_ISREG(existing.fields.mode) or existing.fields.size != found.size:
+            return False
+        return mtime_of(existing) == found.mtime_ns or mtime_of(existing) == await self._stated_time(found)
+
+    async def _stated_time(self, found: Foreign) -> int:
+        return (await self._threads.insist(partial(self._bucket.head, found.key))).mtime_ns
+
+    async def _copy(self, found: Foreign, file: Open) -> int:
+        """Returns the object's time. The parts are fetched in parallel but written in order, which gives whole slices."""
+        mtime_ns = 0
+
+        async def part(offset: int, before: asyncio.Task[None] | None) -> None:
+            nonlocal mtime_ns
+            length = min(PART_BYTES, found.size - offset)
+            data, seen = await self._threads.insist(partial(self._bucket.read, found.key, found.etag, "", offset, length))
+            if seen.size != found.size:
+                raise Skipped("the object was replaced during the import")
+            if before is not None:
+                await asyncio.wait([before])
+                if before.cancelled() or before.exception() is not None:
+                    return
+            await completed(self._tree.write(file, offset, data))
+            self._report.advance(length)
+            mtime_ns = seen.mtime_ns
+
+        async with tasks(self._parts) as start:
+            last = None
+            for offset in range(0, found.size, PART_BYTES):
+                last = await start(partial(part, offset, last))
+        return mtime_ns if found.size else await self._stated_time(found)

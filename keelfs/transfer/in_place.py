@@ -1,0 +1,124 @@
+"""Decides whether an object can be used in place, and makes a file refer to it (docs/OBJECTS.md, Objects in place)."""
+
+from __future__ import annotations
+
+from functools import partial
+from typing import TYPE_CHECKING, Final, NamedTuple
+
+from fuseclient.data.slices import CHUNK_BYTES, NewSlice
+from fuseclient.objects.block import BlockId
+from fuseclient.objects.foreign import reference
+from fuseclient.objects.foreign.bucket import ObjectChanged
+from fuseclient.objects.foreign.reference import Reference
+from fuseclient.objects.foreign.sources import is_followed
+from fuseclient.objects.layout import block_ranges, object_key
+from fuseclient.objects.object_store import ObjectDenied, ObjectStoreError
+from fuseclient.volume_settings import DataAccess
+from keelfs.transfer.parallel import completed, tasks
+from keelfs.transfer.report import NO_SOURCE
+
+if TYPE_CHECKING:
+    import asyncio
+    from collections.abc import Callable
+
+    from fuseclient.objects.foreign.bucket import Foreign
+    from fuseclient.objects.volume_store import VolumeStore
+    from fuseclient.session.slice_service import MetaSliceService
+    from fuseclient.volume_settings import VolumeSettings
+    from keelfs.transfer.parallel import Threads
+
+#: A smaller object costs about as much to copy as to refer to, and its copy is read with one request instead of two.
+BYTES_MIN: Final = 1 << 20
+_ANOTHER: Final = "the volume's source has another object"
+_ARCHIVES: Final = frozenset({"GLACIER", "GLACIER_IR", "DEEP_ARCHIVE"})
+_LONGEST_BLOCK: Final = BlockId("u" * 64, 1 << 48, 1024, CHUNK_BYTES)
+
+
+class Pinned(NamedTuple):
+    """An object that can be used in place."""
+
+    reference: Reference
+    size: int
+    mtime_ns: int
+
+
+class InPlace:
+    """For the objects of one bucket. `volume`: its name."""
+
+    def __init__(
+        self,
+        bucket: str,
+        volume: str,
+        settings: VolumeSettings,
+        store: VolumeStore,
+        service: MetaSliceService,
+        threads: Threads,
+    ) -> None:
+        self._bucket = bucket
+        self._objects = settings.objects(volume)
+        self._settings = settings
+        self._store = store
+        self._service = service
+        self._threads = threads
+
+    async def decide(self, found: Foreign) -> Pinned | str:
+        """The object, or why it must be copied. Raises ObjectStoreError after temporary errors."""
+        if why := self._objection(found):
+            return why
+        return await self._threads.insist(partial(self._pin, found))
+
+    def _objection(self, found: Foreign) -> str:
+        objections = {
+            "the volume is encrypted": self._settings.encryption is not None,
+            "the volume uses presigned URLs": self._settings.data_access is DataAccess.PRESIGNED,
+            "smaller than 1 MiB": found.size < BYTES_MIN,
+            "in an archive class": found.storage_class in _ARCHIVES,
+            "no ETag identifies the contents": not found.etag,
+            "the key is ambiguous, or that of a volume's object": not is_followed(found.key),
+            NO_SOURCE: self._store.sources.covering(self._bucket, found.key) is None,
+        }
+        return next((why for why, holds in objections.items() if holds), "")
+
+    def _pin(self, found: Foreign) -> Pinned | str:
+        """Read the last byte as a mount would: at the source's endpoint, with the credentials for the volume's store."""
+        pin, last = Reference(self._bucket, found.key, found.etag, ""), found.size - 1
+        try:
+            _, seen = self._store.sources.read(pin, last, 1)
+            if seen.version:
+                try:
+                    self._store.sources.read(pin._replace(version=seen.version), last, 1)
+                    pin = pin._replace(version=seen.version)
+                except ObjectDenied:
+                    pass  # reading a version needs a permission of its own, and the ETag is enough
+            reference.encode(pin._replace(offset=last), _LONGEST_BLOCK)
+        except ValueError:
+            return "the key is too long for a reference"
+        except ObjectStoreError as error:
+            if error.transient:
+                raise
+            return _ANOTHER if isinstance(error, ObjectChanged) else "mounts cannot read it with these credentials"
+        if seen.expires:
+            return "a lifecycle rule will delete it"
+        return Pinned(pin, found.size, seen.mtime_ns) if seen.size == found.size else _ANOTHER
+
+    async def fill(self, ino: int, pinned: Pinned, slots: asyncio.Semaphore, advance: Callable[[int], None]) -> None:
+        """Give an empty file the object's bytes: one slice for each chunk. Raises FsError, ObjectStoreError."""
+
+        async def chunk(offset: int) -> None:
+            number, size = await self._service.new_slice_id(), min(CHUNK_BYTES, pinned.size - offset)
+            await self._threads.insist(partial(self._put, pinned.reference._replace(offset=offset), number, size))
+            whole = NewSlice(offset // CHUNK_BYTES, 0, number, size, 0, size, b"")
+            await completed(self._service.commit(ino, [whole], 0, False))
+            self._service.settled(number)
+            advance(size)
+
+        async with tasks(slots) as start:
+            for offset in range(0, pinned.size, CHUNK_BYTES):
+                await start(partial(chunk, offset))
+
+    def _put(self, first: Reference, number: int, size: int) -> None:
+        block_bytes = self._settings.block_bytes
+        for block in block_ranges(size, 0, size, block_bytes):
+            key = object_key(self._objects.prefix, number, block.number, block.size)
+            placed = first._replace(offset=first.offset + block.number * block_bytes)
+            self._store.put(key, [reference.encode(placed, self._objects.block(key))])

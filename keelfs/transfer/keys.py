@@ -1,0 +1,77 @@
+"""The rules that relate keys to paths and to the volume's own objects. Pure logic, no I/O."""
+
+from __future__ import annotations
+
+import os
+from typing import TYPE_CHECKING, Final
+
+from fuseclient.objects.s3 import Bucket
+from fuseclient.objects.stores import is_local
+from keelfs.transfer.report import Skipped
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator, Sequence
+
+    from fuseclient.objects.foreign.bucket import Foreign
+    from fuseclient.volume_settings import VolumeSettings
+
+_NAME_BYTES_MAX: Final = 255
+_KEY_BYTES_MAX: Final = 1024
+
+
+def names_of(key: str) -> list[bytes]:
+    """The names in the path for a key without its prefix. Raises Skipped."""
+    names = key.encode(errors="surrogatepass").split(b"/")
+    for name in names:
+        if name in (b"", b".", b"..") or b"\0" in name:
+            raise Skipped(f"the key is not a valid path, because it has the name {name.decode(errors='replace')!r}")
+        if len(name) > _NAME_BYTES_MAX:
+            raise Skipped(f"the key is not a valid path, because it has a name of more than {_NAME_BYTES_MAX} bytes")
+    return names
+
+
+def key_of(prefix: str, names: Sequence[bytes]) -> str:
+    """Raises Skipped."""
+    try:
+        key = prefix + b"/".join(names).decode()
+    except UnicodeDecodeError:
+        raise Skipped("a key must be UTF-8, and the path is not") from None
+    if len(key.encode()) > _KEY_BYTES_MAX:
+        raise Skipped(f"a key has at most {_KEY_BYTES_MAX} bytes, and the path is longer")
+    return key
+
+
+def path_text(names: Sequence[bytes]) -> str:
+    return os.fsdecode(b"/".join(names))
+
+
+def own_prefixes(volume: str, settings: VolumeSettings, bucket: str) -> tuple[str, ...]:
+    """The prefixes in a bucket of this name that belong to the volume: `volume destroy` deletes everything there. Endpoints are
+    not compared, because many lead to one server."""
+    urls = (settings.store_url, settings.mirror_store, settings.previous_store)
+    stores = [Bucket.of(url) for url in urls if url and not is_local(url)]
+    return tuple(
+        f"{store.prefix}{folder}{prefix}/"
+        for store in stores
+        if store.bucket == bucket
+        for _, prefix in settings.objects(volume).prefixes()
+        for folder in ("", "_backups/")
+    )
+
+
+class Clashes:
+    """Finds the keys of a sorted listing that are also the prefix of other keys. `a` comes before `a.txt`, and that before
+    `a/b`, so a key waits until the listing has passed its prefix. Each waiting key is the start of the next, so few wait."""
+
+    def __init__(self) -> None:
+        self._waiting: list[Foreign] = []
+
+    def add(self, found: Foreign | None) -> Iterator[tuple[Foreign, bool]]:
+        """The objects that are decided now, and whether each clashes. None ends the listing."""
+        while self._waiting:
+            key = self._waiting[-1].key
+            if found is not None and key < found.key < f"{key}/":
+                break
+            yield self._waiting.pop(), found is not None and found.key.startswith(f"{key}/")
+        if found is not None:
+            self._waiting.append(found)

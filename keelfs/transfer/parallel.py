@@ -1,0 +1,81 @@
+"""Runs a bounded number of tasks at a time, and their blocking calls in threads."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import time
+from concurrent.futures import ThreadPoolExecutor
+from typing import TYPE_CHECKING, Any, Final, TypeVar
+
+from fuseclient.objects.object_store import ObjectStoreError
+
+if TYPE_CHECKING:
+    from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine
+
+    Start = Callable[[Callable[[], Coroutine[Any, Any, None]]], Awaitable[asyncio.Task[None]]]
+
+T = TypeVar("T")
+
+_PAUSES_S: Final = (0.5, 2.0, 8.0)
+
+
+@contextlib.asynccontextmanager
+async def tasks(slots: asyncio.Semaphore) -> AsyncIterator[Start]:
+    """Gives a function that waits for a slot and starts a task in it. The context waits for all of them. The first error
+    cancels the others, and is raised."""
+
+    async def start(work: Callable[[], Coroutine[Any, Any, None]]) -> asyncio.Task[None]:
+        await slots.acquire()
+        try:
+            task = group.create_task(work())
+        except BaseException:
+            slots.release()
+            raise
+        task.add_done_callback(lambda _: slots.release())
+        return task
+
+    try:
+        async with asyncio.TaskGroup() as group:
+            yield start
+    except ExceptionGroup as errors:
+        raise errors.exceptions[0] from None
+
+
+async def completed(work: Awaitable[T], on_cancel: Callable[[], None] = lambda: None) -> T:
+    """Wait for work that must not be cancelled. A cancellation of the caller takes effect when the work has ended."""
+    future = asyncio.ensure_future(work)
+    try:
+        return await asyncio.shield(future)
+    except asyncio.CancelledError:
+        on_cancel()
+        await asyncio.shield(asyncio.gather(future, return_exceptions=True))
+        raise
+
+
+class Threads:
+    """For the calls to object stores."""
+
+    def __init__(self, count: int) -> None:
+        self._pool = ThreadPoolExecutor(count, "transfer")
+
+    def run(self, call: Callable[[], T]) -> asyncio.Future[T]:
+        return asyncio.get_running_loop().run_in_executor(self._pool, call)
+
+    def insist(self, call: Callable[[], T]) -> asyncio.Future[T]:
+        """Like `run`, but repeats the call after temporary errors."""
+
+        def repeat() -> T:
+            for pause_s in _PAUSES_S:
+                try:
+                    return call()
+                except ObjectStoreError as error:
+                    if not error.transient:
+                        raise
+                time.sleep(pause_s)
+            return call()
+
+        return self.run(repeat)
+
+    def close(self) -> None:
+        self._pool.shutdown(wait=False, cancel_futures=True)

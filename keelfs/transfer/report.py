@@ -1,0 +1,94 @@
+"""What an import or export is asked to do, and what it has done. The report's size does not grow with the number of files."""
+
+from __future__ import annotations
+
+import contextlib
+import enum
+import errno
+import os
+from collections import Counter
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING, Final, NamedTuple
+
+from fuseclient.errors import ClientError, FsError
+from fuseclient.objects.object_store import ObjectStoreError
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterator
+
+FAILURES_KEPT: Final = 100
+NO_SOURCE: Final = "not in a source of the volume"
+#: After these errors of the volume, the remaining files would be fetched in vain.
+_FATAL: Final = frozenset({errno.ENOSPC, errno.EDQUOT, errno.EROFS})
+
+
+@dataclass(frozen=True, slots=True)
+class Wish:
+    bucket: str  # an s3:// URL
+    path: str  # a keel:// URL, or a path on a mount
+    exports: bool
+    profile: str = ""
+    jobs: int = 16
+    overwrite: bool = False
+    dry_run: bool = False
+    copy: bool = False  # import nothing in place
+
+
+class Outcome(enum.StrEnum):
+    IN_PLACE = "in_place"
+    COPIED = "copied"
+    UNCHANGED = "unchanged"
+    LEFT_OUT = "left_out"
+    FAILED = "failed"
+
+
+class Result(NamedTuple):
+    """Of one object or file. Unless it has failed, `why` is one of a few fixed texts."""
+
+    outcome: Outcome
+    name: str
+    size: int = 0
+    why: str = ""
+
+
+class Skipped(ClientError):
+    """One object or file cannot be transferred."""
+
+
+@dataclass(slots=True)
+class Report:
+    """For the event loop. `tell` gets each result, and `advance` the bytes that were transferred."""
+
+    tell: Callable[[Result], None] = lambda result: None
+    advance: Callable[[int], None] = lambda count: None
+    files: Counter[Outcome] = field(default_factory=Counter)
+    bytes: Counter[Outcome] = field(default_factory=Counter)
+    reasons: Counter[tuple[Outcome, str]] = field(default_factory=Counter)
+    failures: list[Result] = field(default_factory=list)
+    stopped: str = ""  # why the run ended early
+
+    def add(self, result: Result) -> None:
+        self.files[result.outcome] += 1
+        self.bytes[result.outcome] += result.size
+        if result.outcome is Outcome.FAILED:
+            if len(self.failures) < FAILURES_KEPT:
+                self.failures.append(result)
+        elif result.why:
+            self.reasons[result.outcome, result.why] += 1
+        self.tell(result)
+
+    @contextlib.contextmanager
+    def attempt(self, name: str, size: int = 0) -> Iterator[None]:
+        """Turn an error into the failure of one object or file."""
+        try:
+            yield
+        except (Skipped, ObjectStoreError) as error:
+            self.add(Result(Outcome.FAILED, name, size, str(error)))
+        except FsError as error:
+            self.add(Result(Outcome.FAILED, name, size, explained(error)))
+            if error.errno in _FATAL:
+                self.stopped = explained(error)
+
+
+def explained(error: FsError) -> str:
+    return os.strerror(error.errno) + (f" ({error.detail})" if error.detail else "")

@@ -1,0 +1,92 @@
+"""Connects to the volume and the bucket, and runs one import or export."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import errno
+import os
+import signal
+from dataclasses import replace
+from typing import TYPE_CHECKING, Final
+
+from fuseclient.errors import ClientError, FsError
+from fuseclient.objects.foreign.bucket import ForeignBucket
+from fuseclient.objects.object_store import ObjectStoreError, store_errors
+from fuseclient.objects.s3 import Bucket
+from fuseclient.session.slice_service import MetaSliceService
+from fuseclient.volume_url import SCHEME
+from keelfs.api.client import Client, top_of_grant
+from keelfs.api.options import Config
+from keelfs.api.paths import Paths
+from keelfs.exit_codes import ExitCode
+from keelfs.target import settings_for, volume_path
+from keelfs.transfer.exporting import Export
+from keelfs.transfer.importing import Import
+from keelfs.transfer.in_place import InPlace
+from keelfs.transfer.keys import own_prefixes
+from keelfs.transfer.parallel import Threads
+from keelfs.transfer.report import explained
+from keelfs.transfer.tree import Tree
+
+if TYPE_CHECKING:
+    from keelfs.transfer.report import Report, Wish
+
+#: Of one request. The parts of an upload have no other retries.
+_ATTEMPTS: Final = 4
+
+
+def run(wish: Wish, report: Report) -> None:
+    """Raises ClientError if it cannot begin, and KeyboardInterrupt after SIGINT or SIGTERM."""
+    if not wish.bucket.startswith("s3://"):
+        raise ClientError("the bucket must be an s3:// URL; check the order of the arguments", exit_code=ExitCode.USAGE)
+    with store_errors("the bucket does not work"):
+        bucket = ForeignBucket(Bucket.of(wish.bucket), profile=wish.profile, attempts=_ATTEMPTS)
+    with contextlib.closing(bucket), contextlib.closing(Threads(2 * wish.jobs)) as threads:
+        try:
+            asyncio.run(_connect_and_run(_config(wish), bucket, threads, wish, report))
+        except asyncio.CancelledError:
+            raise KeyboardInterrupt from None
+        except ObjectStoreError as error:
+            if not report.files:
+                raise
+            report.stopped = str(error)
+        except FsError as error:
+            code = ExitCode.DENIED if error.errno in (errno.EACCES, errno.EPERM) else ExitCode.FAILURE
+            raise ClientError(f"{wish.path}: {explained(error)}", exit_code=code) from error
+
+
+def _config(wish: Wish) -> Config:
+    """Each byte is used once, so there is no cache."""
+    url, path = volume_path(wish.path if wish.path.startswith(SCHEME) else os.path.realpath(wish.path))
+    site = settings_for(wish.path)
+    return Config(
+        url=replace(url, subdir=path),
+        cache_dir=site.cache_directory(),
+        cache_bytes=0,
+        prefetch=False,
+        access=site.access(url.addresses),
+        keys=site.key_source(),
+        read_only=wish.exports or wish.dry_run,
+    )
+
+
+async def _connect_and_run(config: Config, bucket: ForeignBucket, threads: Threads, wish: Wish, report: Report) -> None:
+    task = asyncio.current_task()
+    assert task is not None
+    asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, task.cancel)
+    top = await top_of_grant(config)
+    client = await Client.start(replace(config, url=top))
+    try:
+        tree, store, settings = Tree(Paths(client)), client.parts.store, client.meta.settings
+        path, own = b"/" + config.url.subdir.removeprefix(top.subdir), own_prefixes(top.volume, settings, bucket.place.bucket)
+        if wish.exports:
+            await Export(bucket, tree, store.sources, own, threads, wish, report).run(path)
+            return
+        if not client.meta.terms.read_write:
+            raise ClientError("an import needs a read-write grant", exit_code=ExitCode.DENIED)
+        in_place = InPlace(bucket.place.bucket, top.volume, settings, store, MetaSliceService(client.meta), threads)
+        await Import(bucket, tree, in_place, own, threads, wish, report).run(path)
+    finally:
+        with contextlib.suppress(FsError):  # only files without a name can have unstored data
+            await client.close()

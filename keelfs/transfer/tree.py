@@ -1,0 +1,146 @@
+"""The directories and files of one transfer, on a client of the Python API.
+
+Below the top directory everything goes by inode, and no symbolic link is followed. So nothing outside is reached, whatever
+other clients do meanwhile. All methods raise FsError. Changes of the file system must not be cancelled: see `completed`.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import errno
+import hashlib
+import os
+from typing import TYPE_CHECKING, Final, NamedTuple
+
+from fuseclient.errors import FsError
+from fuseclient.operations import FATTR_MTIME, Changes
+from fuseclient.tasks import result_of
+from keelfs.api.names import makedirs
+from keelfs.api.paths import is_directory, umask
+from keelfs.transfer.parallel import completed
+
+if TYPE_CHECKING:
+    from collections.abc import AsyncGenerator, AsyncIterator
+
+    from fuseclient.cache.attr import Attr
+    from keelfs.api.paths import Paths
+
+_PIECE_BYTES: Final = 1 << 20
+#: The name of a complete file just before it replaces another one. It is the same in each run, so the next one removes it.
+_REPLACING: Final = b".keelfs-import-"
+
+
+class Open(NamedTuple):
+    ino: int
+    fh: int
+
+
+def mtime_of(attr: Attr) -> int:
+    return attr.fields.mtime_s * 10**9 + attr.fields.mtime_nsec
+
+
+class Tree:
+    def __init__(self, paths: Paths) -> None:
+        self._paths = paths
+        self._files = paths.files
+        self._caller = paths.caller
+        self._umask = umask()
+
+    async def top(self, path: bytes) -> Attr:
+        """What the user has named. Only this path may have symbolic links."""
+        return await self._paths.find(path)
+
+    async def top_directory(self, path: bytes, *, make: bool) -> int:
+        """Like `directory`, for the path that the user has named."""
+        if make:
+            await makedirs(self._paths, path, 0o777, exist_ok=True)
+        try:
+            return (await self.top(path + b"/.")).ino
+        except FsError as error:
+            if make or error.errno != errno.ENOENT:
+                raise
+            return 0
+
+    async def find(self, parent: int, name: bytes) -> Attr | None:
+        self._files.check_lease()
+        return await result_of(self._files.lookup(parent, name, self._caller))
+
+    async def directory(self, parent: int, name: bytes, *, make: bool) -> int:
+        """The directory with this name, or 0 if it is missing and not to be made. A `parent` 0 is missing, too."""
+        found = await self.find(parent, name) if parent else None
+        if found is None and make:
+            try:
+                found = await completed(self._files.mkdir(parent, name, 0o777, self._umask, self._caller))
+            except FsError as error:
+                if error.errno != errno.EEXIST or (found := await self.find(parent, name)) is None:
+                    raise
+        if found is None:
+            return 0
+        if not is_directory(found):
+            raise FsError(errno.ENOTDIR, os.fsdecode(name))
+        await self._paths.require(found, os.X_OK)
+        return found.ino
+
+    async def entries(self, directory: Attr) -> AsyncGenerator[tuple[bytes, Attr], None]:
+        await self._paths.require(directory, os.R_OK | os.X_OK)
+        ino = directory.ino
+        fh, cookie = (await result_of(self._files.opendir(ino, self._caller))).fh, 0
+        try:
+            while items := list(await result_of(self._files.readdir(ino, fh, cookie, plus=True))):
+                cookie = items[-1].cookie
+                for item in items:
+                    if item.name not in (b".", b"..") and (attr := item.attr or await self.find(ino, item.name)) is not None:
+                        yield item.name, attr
+        finally:
+            self._files.releasedir(ino, fh)
+
+    async def attributes(self, file: Open) -> Attr:
+        self._files.check_lease()
+        return await result_of(self._files.getattr(file.ino, file.fh))
+
+    @contextlib.asynccontextmanager
+    async def reading(self, ino: int) -> AsyncIterator[Open]:
+        file = Open(ino, (await self._files.open(ino, os.O_RDONLY, self._caller)).fh)
+        try:
+            yield file
+        finally:
+            self._files.release(*file)
+
+    async def read(self, file: Open, offset: int, length: int) -> bytes:
+        """Fewer bytes only if the file is shorter."""
+        pieces: list[bytes] = []
+        for at in range(offset, offset + length, _PIECE_BYTES):
+            pieces += map(bytes, await result_of(self._files.read(*file, at, min(_PIECE_BYTES, offset + length - at))))
+        return b"".join(pieces)
+
+    @contextlib.asynccontextmanager
+    async def unnamed(self, parent: int) -> AsyncIterator[Open]:
+        """A new file. Unless it is published, the server removes it, also after a crash."""
+        attr, opened = await completed(self._files.tmpfile(parent, 0o666, self._umask, os.O_RDWR, self._caller))
+        try:
+            yield Open(attr.ino, opened.fh)
+        finally:
+            self._files.release(attr.ino, opened.fh)
+
+    async def write(self, file: Open, offset: int, data: bytes) -> None:
+        view, at = memoryview(data), 0
+        while at < len(view):  # a write is short just below a quota
+            at += await result_of(self._files.write(*file, offset + at, view[at : at + _PIECE_BYTES], False))
+
+    async def publish(self, file: Open, mtime_ns: int, parent: int, name: bytes, *, replace: bool) -> None:
+        """Store an unnamed file, and give it its time and then its name."""
+        files, caller = self._files, self._caller
+        await result_of(files.fsync(*file, False))
+        await files.setattr(file.ino, Changes(FATTR_MTIME, 0, 0, 0, 0, 0, mtime_ns, 0), file.fh, caller)
+        if not replace:
+            await files.link(file.ino, parent, name, caller)
+            return
+        aside = _REPLACING + hashlib.sha256(name).hexdigest()[:32].encode()
+        if await self.find(parent, aside) is not None:
+            await files.unlink(parent, aside, caller)
+        await files.link(file.ino, parent, aside, caller)
+        try:
+            await files.rename(parent, aside, parent, name, 0, caller)
+        except FsError:
+            await files.unlink(parent, aside, caller)
+            raise

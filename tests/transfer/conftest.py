@@ -1,0 +1,54 @@
+"""An S3 server behind a gate: moto, and MinIO in the soak."""
+
+from __future__ import annotations
+
+import tempfile
+from contextlib import closing
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+import pytest
+
+from tests.integration.object_servers import CREDENTIALS, KEY, SECRET, Processes, free_port, start_moto
+from tests.integration.test_store_credentials import Gate
+from tests.kubernetes.harness import programs
+from tests.transfer.lake import Lake
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+
+
+@pytest.fixture(scope="session", params=["moto", pytest.param("minio", marks=pytest.mark.soak)])
+def server(scratch: Path, request: pytest.FixtureRequest) -> Iterator[int]:
+    """Its port."""
+    with Processes(Path(tempfile.mkdtemp(dir=scratch))) as servers:
+        if request.param == "moto":
+            yield start_moto(servers)
+            return
+        programs.install()
+        port, keys = free_port(), (f"MINIO_ROOT_USER={KEY}", f"MINIO_ROOT_PASSWORD={SECRET}", "MINIO_BROWSER=off")
+        servers.spawn(
+            "env", *keys, f"{programs.PREFIX}/bin/minio", "server", f"{servers.folder}/data", f"--address=127.0.0.1:{port}"
+        )
+        servers.wait_for_port(port)
+        yield port
+
+
+@pytest.fixture
+def gate(server: int) -> Iterator[Gate]:
+    with Gate(server).open() as opened:
+        yield opened
+
+
+@pytest.fixture
+def lake(server: int, gate: Gate, monkeypatch: pytest.MonkeyPatch) -> Iterator[Lake]:
+    for name, value in CREDENTIALS.items():
+        monkeypatch.setenv(name, value)
+    with closing(Lake(server, gate.port)) as made:
+        yield made
+
+
+@pytest.fixture
+def only_moto(server: int, request: pytest.FixtureRequest) -> None:
+    if request.node.callspec.params["server"] != "moto":
+        pytest.skip("MinIO refuses the keys or the changed requests of this test")

@@ -1,0 +1,82 @@
+"""Which objects are used in place."""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import closing
+from dataclasses import replace
+from typing import TYPE_CHECKING, Any
+
+import pytest
+
+from fuseclient.keys.encryption import Encryption
+from fuseclient.objects.foreign.bucket import ForeignBucket
+from fuseclient.objects.s3 import Bucket
+from fuseclient.objects.volume_store import VolumeStore
+from fuseclient.volume_settings import DataAccess, VolumeSettings
+from keelfs.transfer.in_place import InPlace, Pinned
+from keelfs.transfer.parallel import Threads
+from tests.transfer.lake import MIB
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterator
+    from pathlib import Path
+
+    from tests.integration.test_store_credentials import Gate
+    from tests.transfer.lake import Lake
+
+    Decide = Callable[..., Pinned | str]
+
+DATA = b"x" * MIB
+
+
+@pytest.fixture
+def store(lake: Lake, tmp_path: Path) -> Iterator[VolumeStore]:
+    with closing(VolumeStore(VolumeSettings(f"file://{tmp_path}", sources=(lake.url("open"),)))) as opened:
+        yield opened
+
+
+@pytest.fixture
+def decide(lake: Lake, store: VolumeStore) -> Iterator[Decide]:
+    """For the object open/a, with other fields in its listing, or other `settings`."""
+    unused: Any = None
+
+    def run(settings: dict[str, Any] | None = None, **listed: Any) -> Pinned | str:
+        (found,) = next(bucket.pages())
+        in_place = InPlace(lake.name, "v", replace(VolumeSettings(""), **settings or {}), store, unused, threads)
+        return asyncio.run(in_place.decide(found._replace(**listed)))
+
+    lake.put("open/a", DATA, mtime="-1.25")
+    with closing(ForeignBucket(Bucket.of(lake.url()))) as bucket, closing(Threads(1)) as threads:
+        yield run
+
+
+def test_each_objection_leads_to_a_copy(decide: Decide, gate: Gate) -> None:
+    pinned = decide()
+    assert isinstance(pinned, Pinned)
+    assert (pinned.size, pinned.mtime_ns, pinned.reference.version) == (MIB, -1_250_000_000, "")
+    assert decide({"encryption": Encryption.new(bytes(32))}) == "the volume is encrypted"
+    assert decide({"data_access": DataAccess.PRESIGNED}) == "the volume uses presigned URLs"
+    assert decide(size=MIB - 1) == "smaller than 1 MiB"
+    assert decide(storage_class="DEEP_ARCHIVE") == "in an archive class"
+    assert decide(etag="") == "no ETag identifies the contents"
+    assert decide(etag="0" * 32) == "the volume's source has another object"
+    assert decide(key="opener/a") == "not in a source of the volume"
+    assert decide(key="open/v/chunks/0/0/1_0_9") == "the key is ambiguous, or that of a volume's object"
+    gate.refuses = lambda request: "list-type" not in request.path
+    assert decide() == "mounts cannot read it with these credentials"
+
+
+def test_a_version_outlasts_its_key(decide: Decide, store: VolumeStore, lake: Lake, gate: Gate) -> None:
+    lake.s3.put_bucket_versioning(Bucket=lake.name, VersioningConfiguration={"Status": "Enabled"})
+    lake.put("open/a", DATA)
+    by_version = decide()
+    gate.refuses = lambda request: "versionId" in request.path
+    by_etag = decide()
+    gate.refuses = lambda request: False
+    assert isinstance(by_version, Pinned)
+    assert isinstance(by_etag, Pinned)
+    assert by_etag.reference == by_version.reference._replace(version="")
+    lake.put("open/a", b"y" * MIB)
+    lake.delete("open/a")
+    assert store.sources.read(by_version.reference, 0, MIB)[0] == DATA

@@ -1,0 +1,365 @@
+"""`keelfs import` and `keelfs export` with a real server, a mount, and an S3 server."""
+
+from __future__ import annotations
+
+import errno
+import json
+import os
+import random
+import signal
+import threading
+from contextlib import closing, contextmanager
+from functools import partial
+from typing import TYPE_CHECKING, Any
+
+import pytest
+
+from fuseclient.objects.block import REFERENCE_BYTES
+from tests.cluster import Cluster, keelfs
+from tests.integration.object_servers import CREDENTIALS
+from tests.transfer.lake import MIB, Lake
+from tests.waiting import DEADLINE_S, wait_for
+from tests.zygote import zygote
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterator
+    from http.server import BaseHTTPRequestHandler
+    from pathlib import Path
+
+    from tests.integration.test_store_credentials import Gate
+    from tests.zygote import Child
+
+LARGE = random.Random(1).randbytes(17 * MIB + 5)  # three parts
+MEDIUM = LARGE[: MIB + 5]
+
+
+class Site:
+    """One volume with its store in a bucket, and a mount without a disk cache."""
+
+    def __init__(self, cluster: Cluster, store: Lake) -> None:
+        self.cluster = cluster
+        self.store = store
+
+    def run(self, *arguments: object, code: int = 0) -> Any:
+        done = self.cluster.keelfs(*arguments, "--json", check=False)
+        assert done.returncode == code, done.stdout + done.stderr
+        return json.loads(done.stdout) if done.stdout else done.stderr
+
+    @contextmanager
+    def volume(self, name: str, *options: object) -> Iterator[str]:
+        """Another volume; its URL."""
+        self.run("format", url := self.cluster.url_of(name), "--store", self.store.url("store"), *options)
+        yield url
+        if name in self.cluster.mounts:
+            self.cluster.unmount(name)
+        self.run("volume", "destroy", url, "--yes", "--force")
+
+    def mount(self, url: str) -> Path:
+        return self.cluster.mount(url.rpartition("/")[2], "--cache-size", 0, url=url)
+
+
+@pytest.fixture(scope="module")
+def site(scratch: Path, server: int) -> Iterator[Site]:
+    (home := scratch / f"transfer-{server}").mkdir()
+    with closing(Lake(server)) as store, Cluster(home, store=store.url("store"), env=CREDENTIALS) as cluster:
+        cluster.start_mounted("--cache-size", 0)
+        yield Site(cluster, store)
+
+
+@pytest.fixture
+def top(site: Site, lake: Lake) -> Path:
+    """A path on the mount that does not exist yet."""
+    return site.cluster.mountpoint / lake.name
+
+
+def files(report: dict[str, Any]) -> dict[str, int]:
+    return {name: value["files"] for name, value in report.items() if isinstance(value, dict) and value["files"]}
+
+
+def reasons(report: dict[str, Any]) -> dict[str, int]:
+    return {one["why"]: one["files"] for one in report["reasons"]}
+
+
+def tree(top: Path) -> dict[str, bytes | None]:
+    return {str(path.relative_to(top)): None if path.is_dir() else path.read_bytes() for path in top.rglob("*")}
+
+
+def is_part(number: int, request: BaseHTTPRequestHandler) -> bool:
+    return request.headers.get("Range", "").startswith(f"bytes={number * 8 * MIB}-")
+
+
+@contextmanager
+def held(
+    site: Site, gate: Gate, at: Callable[[BaseHTTPRequestHandler], bool], *words: object
+) -> Iterator[tuple[Child, threading.Event]]:
+    """Start a command, and wait until it makes such a request. Those wait for the event, or the end of the context."""
+    reached, go_on = threading.Event(), threading.Event()
+
+    def hold(request: BaseHTTPRequestHandler) -> None:
+        if at(request):
+            reached.set()
+            go_on.wait(2 * DEADLINE_S)
+
+    gate.before = hold
+    with open(os.devnull, "r+b") as nothing, open(site.cluster.home / "held.log", "wb") as log:
+        child = zygote().start(list(map(str, words)), site.cluster.env, "", (nothing.fileno(), log.fileno(), log.fileno()))
+    try:
+        wait_for(lambda: reached.is_set() or child.poll() is not None, "the request")
+        assert reached.is_set(), site.cluster.log("held")
+        yield child, go_on
+    finally:
+        child.send_signal(signal.SIGKILL)
+        child.wait()
+        go_on.set()
+
+
+def test_a_tree_goes_out_and_comes_back(site: Site, lake: Lake, top: Path) -> None:
+    wanted = {"empty": b"", "a b/é+%20?": b"small", "a b/deep/large": LARGE}
+    for number, (name, data) in enumerate(wanted.items()):
+        (path := top / "out" / name).parent.mkdir(parents=True, exist_ok=True)
+        path.write_bytes(data)
+        os.utime(path, ns=(0, (number - 1) * 1_234_567_890_123_456_789))
+    before = tree(top / "out")
+    (top / "out/nothing").mkdir()
+    (top / "out/link").symlink_to("a b")
+    os.mkfifo(top / "out/pipe")
+    assert files(site.run("export", top / "out", lake.url("p"), "--dry-run")) == {"copied": 3, "left_out": 3}
+    assert lake.sizes("") == {}
+    report = site.run("export", top / "out", lake.url("p"))
+    assert reasons(report) == {"an empty directory": 1, "a symbolic link": 1, "a named pipe": 1}
+    assert {key: lake.get(f"p/{key}") for key in lake.sizes("p/")} == wanted
+    assert files(site.run("export", top / "out", lake.url("p"))) == {"unchanged": 3, "left_out": 3}
+
+    back = f"{site.cluster.url}/{top.name}/new/back"
+    assert files(site.run("import", lake.url("p"), back, "--dry-run")) == {"copied": 3}
+    assert not (top / "new").exists()
+    assert site.run("import", lake.url("p"), back)["copied"] == {"files": 3, "bytes": len(LARGE) + 5}
+    assert tree(top / "new/back") == before
+    assert all((top / "new/back" / name).stat().st_mtime_ns == (top / "out" / name).stat().st_mtime_ns for name in wanted)
+    assert files(site.run("import", lake.url("p"), back)) == {"unchanged": 3}
+
+
+def test_nothing_is_replaced_unless_asked(site: Site, lake: Lake, top: Path) -> None:
+    lake.put("p/file", b"object")
+    top.mkdir()
+    (top / "file").write_bytes(b"a file")
+    os.utime(top / "file", (5, 5))
+    for words in (("import", lake.url("p"), top), ("export", top, lake.url("p"))):
+        assert "--overwrite" in site.run(*words, code=3)["failures"][0]["why"]
+    assert (lake.get("p/file"), tree(top)) == (b"object", {"file": b"a file"})
+    site.run("import", lake.url("p/file"), top, "--overwrite")  # one object
+    assert tree(top) == {"file": b"object"}
+    assert files(site.run("export", top, lake.url("p"))) == {"unchanged": 1}
+    (top / "file").write_bytes(b"newer file")
+    site.run("export", top / "file", lake.url("p"), "--overwrite")  # one file
+    assert lake.get("p/file") == b"newer file"
+
+
+@pytest.mark.soak
+def test_mistakes_are_explained(site: Site, lake: Lake, top: Path) -> None:
+    assert "order of the arguments" in site.run("import", top, lake.url(), code=2)
+    assert "no such bucket" in site.run("import", lake.url().replace("lake-", "none-"), top, code=1)
+    assert "no such bucket" in site.run("export", top.parent, lake.url().replace("lake-", "none-"), code=1)
+    assert "nobody" in site.run("import", lake.url(), top, "--profile", "nobody", code=12)
+    assert "found no objects" in site.run("import", lake.url("typo"), top / "typo", code=1)
+    assert "No such file" in site.run("export", top / "typo", lake.url("p"), code=1)
+
+
+@pytest.mark.usefixtures("only_moto")
+def test_no_key_leads_out_of_the_directory(site: Site, lake: Lake, top: Path) -> None:
+    (top / "in").mkdir(parents=True)
+    (top / "outside").mkdir()
+    (top / "in/link").symlink_to("../outside")
+    bad = {"../escaped", "a//b", "./c", "data/", "both", "link/escaped", "x" * 256}
+    for key in (*bad, "both.txt", "both/good"):
+        lake.put(f"p/{key}", b"data")
+    lake.put("p/folder/", b"")
+    report = site.run("import", lake.url("p"), top / "in", "--overwrite", code=3)
+    assert {one["name"].partition("/p/")[2] for one in report["failures"]} == bad
+    good = {"in/both.txt": b"data", "in/both/good": b"data"}
+    assert tree(top) == good | dict.fromkeys(("in", "outside", "in/link", "in/both", "in/folder"))
+
+
+def test_a_killed_import_leaves_no_half_file(site: Site, lake: Lake, gate: Gate, top: Path) -> None:
+    lake.put("p/done", b"done")
+    lake.put("p/large", LARGE)
+    words = ("import", lake.url("p"), top)
+    with held(site, gate, partial(is_part, 2), *words):
+        wait_for((top / "done").exists, "the small file")
+    assert tree(top) == {"done": b"done"}
+    assert files(site.run(*words)) == {"copied": 1, "unchanged": 1}
+    assert tree(top) == {"done": b"done", "large": LARGE}
+
+
+@pytest.mark.soak
+def test_an_object_that_is_replaced_during_its_import_gives_no_file(site: Site, lake: Lake, gate: Gate, top: Path) -> None:
+    lake.put("p/large", LARGE)
+    words = ("import", lake.url("p"), top, "--jobs", 1)
+    with held(site, gate, partial(is_part, 1), *words) as (
+        child,
+        go_on,
+    ):
+        lake.put("p/large", LARGE[::-1])
+        go_on.set()
+        assert child.wait() == 3
+    assert "has been replaced" in site.cluster.log("held")
+    assert tree(top) == {}
+
+
+@pytest.mark.parametrize("end", ["SIGKILL", *(pytest.param(end, marks=pytest.mark.soak) for end in ("SIGTERM", "write"))])
+def test_an_interrupted_export_leaves_no_upload(site: Site, lake: Lake, gate: Gate, top: Path, end: str) -> None:
+    top.mkdir()
+    (top / "large").write_bytes(b"start")
+    os.truncate(top / "large", 1 << 30)  # more parts than are read ahead
+    words = ("export", top, lake.url("p"))
+    # The upload is started, but its parts do not arrive.
+    with held(site, gate, lambda request: "partNumber" in request.path, *words) as (child, go_on):
+        if end == "write":
+            os.truncate(top / "large", 9 * MIB)
+        else:
+            child.send_signal(signal.Signals[end])
+        if end != "SIGKILL":
+            go_on.set()
+        assert child.wait() == {"SIGKILL": -9, "SIGTERM": 130, "write": 3}[end]
+        assert (lake.sizes(""), lake.uploads("p/large")) == ({}, end == "SIGKILL")
+    if end == "SIGKILL":
+        os.truncate(top / "large", 9 * MIB)
+        site.run(*words)
+        assert (lake.sizes("p/"), lake.uploads("p/large")) == ({"large": 9 * MIB}, 0)
+
+
+def test_a_tenant_imports_below_its_directory_and_within_its_quota(site: Site, lake: Lake, top: Path) -> None:
+    top.mkdir()
+    url, token = f"{site.cluster.url}/{top.name}", site.cluster.home / "token"
+    site.cluster.keelfs("token", "create", url, "--out", token)
+    site.run("quota", "set", top, "--bytes", "1536KiB")
+    site.run("volume", "set", site.cluster.url, "--add-source", lake.url("p"))
+    for name in "ab":
+        lake.put(f"p/{name}", MEDIUM)
+    report = site.run("import", lake.url("p"), f"{url}/new", "--token-file", token, "--jobs", 1, code=3)
+    assert (files(report), tree(top / "new")) == ({"in_place": 1, "failed": 1}, {"a": MEDIUM})
+    assert "quota" in report["stopped"]
+    site.run("import", lake.url("p"), f"{url}-other", "--token-file", token, code=12)
+
+
+def test_objects_in_place_are_never_changed(site: Site, lake: Lake, gate: Gate) -> None:
+    lake.put("p/large", LARGE, mtime="1234.5")
+    for name in ("removed", "cut"):
+        lake.put(f"p/{name}", MEDIUM)
+    lake.put("p/small", b"small")
+    methods: set[str] = set()
+    ranges: list[str] = []
+    gate.before = lambda request: (methods.add(request.command), ranges.append(request.headers.get("Range", "")))
+    with site.volume("kept", "--trash-days", 0) as url:
+        top = site.mount(url)  # it learns of the source while it runs
+        site.run("volume", "set", url, "--add-source", lake.url("p"))
+        assert files(site.run("import", lake.url("p"), url)) == {"in_place": 3, "copied": 1}
+        assert set(ranges) == {"", "bytes=0-4", *(f"bytes={len(one) - 1}-{len(one) - 1}" for one in (LARGE, MEDIUM))}
+        assert list(site.store.sizes("store/kept/chunks/").values()) == [REFERENCE_BYTES] * 7
+        assert (top / "large").stat().st_mtime_ns == 1_234_500_000_000
+        assert site.run("info", top / "large")["sources"] == [f"s3://{lake.name}/p/large"]
+        site.run("clone", top / "large", top / "clone")
+        with (top / "large").open("r+b") as file:
+            file.write(b"new")
+        os.truncate(top / "cut", 100_000)
+        (top / "removed").unlink()
+        wanted = {"large": b"new" + LARGE[3:], "clone": LARGE, "cut": MEDIUM[:100_000], "small": b"small"}
+        assert tree(top) == wanted
+        refused = site.run("export", url, lake.url("p"), "--overwrite", code=3)
+        assert sorted(one["name"] for one in refused["failures"]) == ["cut", "large"]
+        lake.delete("p/clone")  # which that export has added
+        methods.clear()
+        site.run("gc", url, "--delete", "--older-than", "0s")
+        assert site.run("fsck", url, "--deep")["clean"]
+
+        assert site.run("compact", "--copy-sources", url)["copied_bytes"] == len(LARGE) + 100_000
+        assert "sources" not in site.run("volume", "set", url, "--remove-source", lake.url("p"))["settings"]
+        assert site.run("fsck", url)["clean"]
+        site.cluster.unmount("kept")
+        assert tree(site.mount(url)) == wanted
+    assert methods == {"GET"}
+    assert lake.sizes("p/") == {"large": len(LARGE), "removed": len(MEDIUM), "cut": len(MEDIUM), "small": 5}
+
+
+def test_a_changed_object_gives_eio_and_fsck_names_its_file(site: Site, lake: Lake) -> None:
+    for name in ("replaced", "deleted", "intact"):
+        lake.put(f"p/{name}", MEDIUM)
+    with site.volume("changed") as url:
+        site.run("volume", "set", url, "--add-source", lake.url())
+        site.run("import", lake.url("p"), url)
+        lake.put("p/replaced", MEDIUM[::-1])
+        lake.delete("p/deleted")
+        top = site.mount(url)
+        for name in ("replaced", "deleted"):
+            with pytest.raises(OSError, match=os.strerror(errno.EIO)):
+                (top / name).read_bytes()
+            assert f"s3://{lake.name}/p/{name} has been {name}" in site.cluster.log("changed")
+        found = site.run("fsck", url, code=4)["findings"]
+        assert sorted((one["number"], *one["paths"]) for one in found) == [("O5", "/deleted"), ("O5", "/replaced")]
+
+
+@pytest.mark.soak
+def test_an_encrypted_volume_gets_copies(site: Site, lake: Lake) -> None:
+    lake.put("p/file", MEDIUM)
+    site.cluster.keelfs("key", "create", key := site.cluster.home / "key")
+    with site.volume("sealed", "--key-file", key) as url:
+        site.run("volume", "set", url, "--add-source", lake.url())
+        assert reasons(site.run("import", lake.url("p"), url, "--key-file", key)) == {"the volume is encrypted": 1}
+        site.run("export", url, lake.url("back"), "--key-file", key)
+    assert lake.get("back/file") == MEDIUM
+
+
+@pytest.mark.soak
+def test_a_mirror_with_its_own_store_reads_in_place(site: Site, lake: Lake) -> None:
+    lake.put("p/file", LARGE)
+    own = site.cluster.home / "own"
+    with site.volume("mirrored") as url, site.cluster.mirror("m1", "--store", f"file://{own}", "--only", "mirrored") as mirror:
+        site.run("volume", "set", url, "--add-source", lake.url())
+        site.run("import", lake.url("p"), url)
+        mirror.server.env = site.cluster.env
+        mirror.server.start()
+        wait_for(lambda: [one.stat().st_size for one in own.rglob("*_*_*")] == [REFERENCE_BYTES] * 5, "the references")
+        assert site.run("fsck", mirror.url_of("mirrored"))["clean"]
+        site.run("export", mirror.url_of("mirrored"), lake.url("back"))
+    assert lake.get("back/file") == LARGE
+
+
+@pytest.mark.soak
+def test_an_import_with_presigned_urls_outlasts_a_failover(
+    home: Path, server: int, lake: Lake, gate: Gate, request: pytest.FixtureRequest
+) -> None:
+    if request.node.callspec.params["server"] == "moto":
+        pytest.skip("moto does not enforce the limits of presigned URLs")
+    lake.put("p/file", LARGE)
+    with closing(Lake(server)) as store, Cluster(home, 3, store=store.url(), env=CREDENTIALS) as cluster:
+        cluster.start("--data-access", "presigned")
+        site, words = Site(cluster, store), ("import", lake.url("p"), cluster.url, "--jobs", 1)
+        assert "both sources and presigned" in site.run("volume", "set", cluster.url, "--add-source", lake.url(), code=2)
+        with held(site, gate, partial(is_part, 1), *words) as (child, go_on):
+            cluster.kill(cluster.leader())
+            go_on.set()
+            assert child.wait() == 0, cluster.log("held")
+        site.run("export", cluster.url, lake.url("back"))
+    assert lake.get("back/file") == LARGE
+
+
+@pytest.mark.soak
+@pytest.mark.usefixtures("only_moto")
+def test_an_object_that_only_the_profile_can_read_is_copied(site: Site, lake: Lake, gate: Gate, top: Path) -> None:
+    lake.put("p/file", MEDIUM)
+    site.run("volume", "set", site.cluster.url, "--add-source", lake.url())
+    profiles = site.cluster.home / "credentials"
+    profiles.write_text("[lake]\naws_access_key_id = stronger\naws_secret_access_key = secret\n")
+    gate.refuses = lambda request: "=stronger/" not in request.headers["Authorization"]
+    env = {**site.cluster.env, "AWS_SHARED_CREDENTIALS_FILE": str(profiles)}
+    done = keelfs("import", lake.url("p"), top, "--profile", "lake", "--json", env=env)
+    assert reasons(json.loads(done.stdout)) == {"mounts cannot read it with these credentials": 1}
+    assert tree(top) == {"file": MEDIUM}
+
+
+@pytest.mark.soak
+def test_the_volumes_own_objects_are_neither_imported_nor_written(site: Site, top: Path) -> None:
+    assert set(reasons(site.run("import", site.store.url("store/test"), top))) == {"the volume's own object"}
+    assert tree(top) == {}
+    (top / "file").touch()
+    assert "own objects" in site.run("export", top, site.store.url("store/test/x"), code=3)["failures"][0]["why"]
