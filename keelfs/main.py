@@ -7,7 +7,9 @@ Only the module of the command that is asked for is imported, and what it needs:
 
 from __future__ import annotations
 
+import atexit
 import errno
+import gc
 import os
 import sys
 from importlib import import_module
@@ -145,12 +147,23 @@ def _drop_output() -> None:
     os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
 
 
+def _load(names: Iterable[str]) -> typer.Typer:
+    """Like `make_app`. Collecting cycles among the imported modules, and again at the exit, would add half to a short command."""
+    gc.disable()
+    try:
+        return make_app(names)
+    finally:
+        gc.freeze()
+        gc.enable()
+        atexit.register(gc.freeze)
+
+
 def main() -> None:
     """Run the command line; exits the process."""
     asked = [word for word in sys.argv[1:2] if word in COMMANDS]
     try:
         try:
-            make_app(asked or COMMANDS)()
+            _load(asked or COMMANDS)()
         finally:
             if sys.stdout is not None:  # it was closed by the caller
                 sys.stdout.flush()  # here, where a failure gets its message

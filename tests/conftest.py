@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import os
 import signal
 import subprocess
@@ -48,6 +49,8 @@ SOAK_S: Final = 2 * 3600
 if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
     signal.signal(signal.SIGINT, signal.default_int_handler)
 
+gc.set_threshold(20_000, 10, 10)
+
 # The default for new volumes, however a test creates them.
 os.environ["KEELFS_DEFAULT_DURABILITY"] = DURABILITY
 
@@ -73,6 +76,12 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
             item.add_marker(pytest.mark.fuse)
             if WHY_NOT:
                 item.add_marker(pytest.mark.skip(reason=f"a real mount {WHY_NOT}"))
+
+
+def pytest_collection_finish() -> None:
+    """Modules and test items stay to the end. Searching them for cycles took a tenth of the tests' time."""
+    gc.collect()
+    gc.freeze()
 
 
 def pytest_unconfigure() -> None:
