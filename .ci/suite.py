@@ -1,7 +1,7 @@
 """All tests but the soak, in groups, three at a time: `.ci/test`, or `.ci/test PATH...` with groups of one's own.
 
-- The workers take the groups from one queue, the longest first, so that all end at about the same time. Real processes and
-  mounts often wait: two workers left a quarter of two cores idle.
+- The workers take the longest groups first, so that all end at about the same time. One of them takes the groups that mostly
+  wait, and two the others: a core is idle whenever two groups wait at once. A worker that runs out takes the other kind.
 - What a group prints comes whole, when the group is done. The last line counts everything.
 - All run in a mount namespace of their own. A program that starts a container meanwhile would copy our mounts into it, and a
   mount ends only when its last copy does.
@@ -39,39 +39,42 @@ WORKERS: Final = 3
 GRACE_S: Final = 30.0  # for fixtures to clean up after an interrupt
 LIMIT_S = 20 * 60.0  # of a group: pytest cannot end a test that the kernel holds, an unmount by force can
 
-#: The longest first, and small ones at the end, so that no worker is left alone for long. What no group names is the last one.
-GROUPS: Final[tuple[tuple[str, ...], ...]] = (
-    ("tests/keelfs",),
-    ("tests/kubernetes",),
-    ("tests/integration/test_cluster_crash.py",),
-    ("tests/fuse/test_fuse_applications.py", "tests/fuse/test_fuse_programs.py"),
-    ("tests/integration/test_full_disk.py", "tests/integration/test_store_faults.py", "tests/integration/test_many_inodes.py"),
-    ("tests/test_docs_examples.py",),
-    ("tests/fuse",),
-    ("tests/pairs",),
-    ("tests/takeover",),
-    ("tests/integration/test_cluster_damage.py",),
-    ("tests/integration/test_cluster_network.py", "tests/integration/test_cluster_slow.py"),
+#: Groups whose processes mostly wait: for elections, leases and time limits. The longest first.
+WAITING: Final[tuple[tuple[str, ...], ...]] = (
     ("tests/integration",),
-    ("tests/fsck",),
-    ("tests/ecosystem",),
-    ("tests/monitoring",),
-    ("tests/raft",),
-    ("tests/jepsen",),
-    ("tests/transfer",),
-    ("tests/dashboard",),
-    ("tests/core", "tests/contracts"),
     ("tests/metaserver",),
+    ("tests/kubernetes",),
+    ("tests/integration/test_cluster_network.py", "tests/integration/test_cluster_slow.py"),
+    ("tests/csi",),
+    ("tests/integration/test_full_disk.py", "tests/integration/test_store_faults.py", "tests/integration/test_many_inodes.py"),
+    ("tests/monitoring",),
+    ("tests/jepsen",),
+    ("tests/integration/test_cluster_damage.py",),
+    ("tests/integration/test_cluster_crash.py",),
+)
+#: The longest first, and small ones at the end, so that no worker is left alone for long. "tests" is what no other group names.
+GROUPS: Final[tuple[tuple[str, ...], ...]] = (
+    ("tests/fuse",),
+    ("tests/keelfs",),
+    ("tests/test_docs_examples.py",),
+    ("tests/pairs",),
+    ("tests/fuse/test_fuse_applications.py", "tests/fuse/test_fuse_programs.py"),
+    ("tests/core", "tests/contracts"),
+    ("tests/dashboard",),
+    ("tests/takeover",),
     ("tests/sim",),
     ("tests/fuseclient",),
+    ("tests/raft",),
+    ("tests",),
+    ("tests/fsck",),
+    ("tests/ecosystem",),
     ("tests/access",),
     ("tests/api",),
     ("tests/group",),
-    ("tests/csi",),
-    ("tests/activity",),
-    ("tests/passthrough",),
-    ("tests/kernel",),
     ("tests/sealing",),
+    ("tests/activity",),
+    ("tests/kernel",),
+    ("tests/passthrough",),
 )
 
 #: Folders and files of tests/ that create volumes and mount them.
@@ -109,14 +112,12 @@ def isolate() -> str:
 
 
 def arguments(groups: tuple[tuple[str, ...], ...]) -> list[list[str]]:
-    """What pytest is given for each group: a path belongs to the first group that names it, the rest of tests/ to the last."""
-    made: list[list[str]] = []
-    named: list[str] = []
-    for group in (*groups, ("tests",)):
-        inside = [path for path in named if any(path.startswith(f"{folder}/") for folder in group)]
-        made.append([*group, *(f"--ignore={path}" for path in inside)])
-        named += group
-    return made
+    """What pytest is given for each group: a folder comes without the paths in it that other groups name."""
+    named = [path for group in groups for path in group]
+    return [
+        [*group, *(f"--ignore={path}" for path in named if any(path.startswith(f"{folder}/") for folder in group))]
+        for group in groups
+    ]
 
 
 def in_mode(queue: list[list[str]], mode: str) -> list[list[str]]:
@@ -183,13 +184,15 @@ class Suite:
         self._running: dict[int, Group] = {}
         self._lock = threading.RLock()
 
-    def work(self) -> None:
+    def work(self, prefers_waiting: bool = False) -> None:
         """Of one worker: the next group, until there is none."""
+        waiting = {group[0] for group in WAITING}
         while True:
             with self._lock:
                 if self.stopped_by or not self._queue:
                     return
-                number, chosen = self._queue.pop(0)
+                number, chosen = min(self._queue, key=lambda one: (one[1][0] in waiting) != prefers_waiting)
+                self._queue.remove((number, chosen))
                 group = self._running[number] = Group(self._folder / str(number), chosen)
             try:
                 group.child.wait(LIMIT_S)
@@ -228,7 +231,7 @@ class Suite:
 
 def main(words: list[str]) -> int:
     began = time.monotonic()
-    queue = [[word] for word in words] or in_mode(arguments(GROUPS), os.environ.get("KEELFS_TEST_MODE", "leases"))
+    queue = [[word] for word in words] or in_mode(arguments(WAITING + GROUPS), os.environ.get("KEELFS_TEST_MODE", "leases"))
     why_not = isolate()
     if why_not:
         print(f"no mount namespace of our own ({why_not}): other programs' namespaces can hold the tests' mounts", flush=True)
@@ -237,7 +240,7 @@ def main(words: list[str]) -> int:
     suite = Suite(folder, queue)
     for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):  # also where a shell has put us into the background
         signal.signal(number, suite.stop)
-    workers = [threading.Thread(target=suite.work) for _ in range(WORKERS)]
+    workers = [threading.Thread(target=suite.work, args=(number == 0,)) for number in range(WORKERS)]
     try:
         for worker in workers:
             worker.start()

@@ -148,7 +148,7 @@ def _drop_output() -> None:
 
 
 def _load(names: Iterable[str]) -> typer.Typer:
-    """Like `make_app`. Collecting cycles among the imported modules, and again at the exit, would add half to a short command."""
+    """Like `make_app`. Searching the imported modules for cycles, and again at the exit, would slow a short command down."""
     gc.disable()
     try:
         return make_app(names)

@@ -136,13 +136,14 @@ def module(monkeypatch: pytest.MonkeyPatch) -> Any:
 
 
 def test_the_groups_exist_and_none_is_empty(module: Any) -> None:
-    GROUPS, arguments = module.GROUPS, module.arguments
+    GROUPS, arguments = module.WAITING + module.GROUPS, module.arguments
     for group in GROUPS:
         for path in group:
             assert (ROOT / path).exists(), path
-    assert arguments((("tests/a/b.py",), ("tests/a",), ("tests/c",))) == [
-        ["tests/a/b.py"],
+    assert ("tests",) in GROUPS
+    assert arguments((("tests/a",), ("tests/a/b.py",), ("tests",), ("tests/c",))) == [
         ["tests/a", "--ignore=tests/a/b.py"],
+        ["tests/a/b.py"],
+        ["tests", "--ignore=tests/a", "--ignore=tests/a/b.py", "--ignore=tests/c"],
         ["tests/c"],
-        ["tests", "--ignore=tests/a/b.py", "--ignore=tests/a", "--ignore=tests/c"],
     ]

@@ -12,8 +12,10 @@ from __future__ import annotations
 import contextlib
 import functools
 import gc
+import importlib
 import json
 import os
+import pkgutil
 import select
 import signal
 import socket
@@ -33,6 +35,11 @@ if TYPE_CHECKING:
 COMMAND_S: Final = 600.0
 _REQUEST_BYTES: Final = 128 << 10
 _NUMBER: Final = struct.Struct("i")
+#: Modules and packages that most commands, servers or mounts import only when they run.
+_ON_DEMAND: Final = (
+    *("raft.cluster", "keelfs.volume", "keelfs.fsck", "keelfs.backup", "keelfs.node", "fuseclient.group", "fuseclient.objects"),
+    *("encodings.idna", "grpc._channel", "rich.status"),
+)
 
 
 class Child:
@@ -130,6 +137,9 @@ def serve(requests: socket.socket) -> None:
     import metaserver.server
 
     assert all((fuseclient.objects.s3, fuseclient.mount, metaserver.server, keelfs.main.make_app()))
+    for package in map(importlib.import_module, _ON_DEMAND):
+        for found in pkgutil.iter_modules(getattr(package, "__path__", ()), f"{package.__name__}."):
+            importlib.import_module(found.name)
     gc.freeze()
     signal.signal(signal.SIGCHLD, signal.SIG_IGN)  # attendants leave no zombies
     while True:

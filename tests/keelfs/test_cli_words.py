@@ -27,7 +27,7 @@ def test_a_missing_permission_is_no_bug(monkeypatch: pytest.MonkeyPatch, capsys:
     def refuse(_names: Any) -> Any:
         raise PermissionError(errno.EACCES, os.strerror(errno.EACCES), "/data/meta/state/keelfs.lock")
 
-    monkeypatch.setattr(main, "make_app", refuse)
+    monkeypatch.setattr(main, "_load", refuse)
     monkeypatch.setattr(sys, "argv", ["keelfs", "stop", "/data"])
     with pytest.raises(SystemExit) as ended:
         main.main()
