@@ -6,7 +6,7 @@
 from __future__ import annotations
 
 import itertools
-import os
+import subprocess
 from typing import TYPE_CHECKING
 
 import pytest
@@ -81,7 +81,7 @@ def use_all(stage: Stage) -> list[tuple[Place, Check]]:
 
 
 def happen(stage: Stage, event: Event, in_use: list[tuple[Place, Check]]) -> None:
-    os.sync()
+    subprocess.run(["sync", "--file-system", *stage.tops], check=True)  # not the whole disk, with other tests' data
     wanted = {place.name: seen(place.here) for place, _ in in_use}
     for copy in event(stage):
         assert {name: seen(copy / stage.directory / name) for name in wanted} == wanted
