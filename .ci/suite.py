@@ -68,6 +68,7 @@ GROUPS: Final[tuple[tuple[str, ...], ...]] = (
     ("tests",),
     ("tests/fsck",),
     ("tests/ecosystem",),
+    ("tests/transfer",),
     ("tests/access",),
     ("tests/api",),
     ("tests/group",),
