@@ -65,9 +65,9 @@ def check_store(store: str, name: str) -> bool:
             return next(iter(opened.list(f"{name}/")), None) is None
 
 
-def finalize_if_empty(client: AdminClient) -> None:
+def finalize_if_empty(client: AdminClient, wait_s: float = _CONNECTING_S) -> None:
     """Give a cluster without volumes the newest format. It has no reason to go back, and its data would lack digests."""
-    until_s = time.monotonic() + _CONNECTING_S
+    until_s = time.monotonic() + wait_s
     while not client.volumes():
         try:
             client.finalize()

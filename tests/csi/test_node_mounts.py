@@ -165,7 +165,6 @@ def test_the_key_of_a_volume_stays_in_memory_and_a_successor_gets_the_rotated_on
     def with_keys(*words: str, keys: str) -> None:
         keelfs(*words, env={**cluster.env, "KEELFS_KEY": keys})
 
-    cluster.keelfs("cluster", "finalize", cluster.address)
     with_keys("format", url, "--store", cluster.store, keys=old)
     with staging(cluster, home, chores_s=3600) as scene:
         cluster.keelfs("grant", "add", scene.name, url)

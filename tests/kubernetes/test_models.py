@@ -1,4 +1,4 @@
-"""Cache groups, passthrough and encrypted volumes in real pods. They finalize their cluster, so they have one of their own."""
+"""Cache groups, passthrough and encrypted volumes in real pods. They change the release, so they have their own cluster."""
 
 from __future__ import annotations
 
@@ -45,7 +45,6 @@ def release(module_kubernetes: Kubernetes) -> Release:
     installed = Release(module_kubernetes)
     if not installed.namespace.get("statefulset", "keelfs-meta"):
         installed.install(SMALL)
-    installed.keelfs("cluster", "finalize", "keel://localhost")
     return installed
 
 
