@@ -66,6 +66,22 @@ class Options:
 DEFAULTS: Final = Options()
 
 
+def _caches(
+    meta: MetaApi, data: DataPath, room: QuotaReservation | None, options: Options, clock: Callable[[], float]
+) -> MetadataCache:
+    return MetadataCache(
+        meta,
+        data,
+        room,
+        attrs_max=options.attrs_max,
+        entries_max=options.entries_max,
+        huge=options.huge_directory,
+        kernel_ttl_s=max(options.entry_ttl_s, options.attr_ttl_s),
+        clock=clock,
+        hold_after_s=options.hold_after_s,
+    )
+
+
 class VirtualXattrs(Protocol):
     """Extended attributes that the mount computes. Their names begin with `prefix`, and their callers are not squashed."""
 
@@ -94,17 +110,7 @@ class FileSystem:
         self.acl = options.acl
         self.entry_ttl_s, self.negative_ttl_s, self.attr_ttl_s = options.entry_ttl_s, options.negative_ttl_s, options.attr_ttl_s
         self._data = data
-        known = self.known = MetadataCache(
-            meta,
-            data,
-            room,
-            attrs_max=options.attrs_max,
-            entries_max=options.entries_max,
-            huge=options.huge_directory,
-            kernel_ttl_s=max(options.entry_ttl_s, options.attr_ttl_s),
-            clock=clock,
-            hold_after_s=options.hold_after_s,
-        )
+        known = self.known = _caches(meta, data, room, options, clock)
         times = self._times = AccessTimes(known, options.atime)
         names = Namespace(known, listings := Listings(known, times, clock, options.page_entries, options.dir_cache_s))
         files = self.io = FileIo(known, names, times, options.open_cache_s)

@@ -139,9 +139,8 @@ class MetaClient:
         self.on_stream: Callable[[], None] = lambda: None  # a new one takes frames
         self.in_effect: InEffect = lambda notifications: None
         self.holds_follow: Callable[[Sequence[pb.Notification]], bool] = lambda notifications: False
-        self.root = 0
+        self.root = self.volume_id = 0
         self.ttl_s = 0.0
-        self.volume_id = 0
         self.limited = self.cached_opens = False
         self.certificate_expires_s = 0  # as in Attached
         self.reconnects = 0
