@@ -237,7 +237,8 @@ class AsyncFile:
     async def setxattr(self, attribute: AnyPath, value: bytes, flags: int = 0) -> None:
         """As os.setxattr."""
         with OsErrors(self.name):
-            await xattrs.put(Paths(await self._ready()), self.ino, attribute, value, flags)
+            paths = Paths(await self._ready())
+            await xattrs.put(paths, await result_of(paths.files.getattr(self.ino, self._fh)), attribute, value, flags)
 
     @on_loop
     async def fsync(self) -> None:

@@ -445,7 +445,7 @@ class AsyncVolume:
         """As os.setxattr."""
         with OsErrors(path):
             paths = await self._paths()
-            await paths.at(path, lambda attr: xattrs.put(paths, attr.ino, attribute, value, flags), follow=follow_symlinks)
+            await paths.at(path, lambda attr: xattrs.put(paths, attr, attribute, value, flags), follow=follow_symlinks)
 
     @on_loop
     async def listxattr(self, path: AnyPath, *, follow_symlinks: bool = True) -> list[str]:
@@ -460,14 +460,9 @@ class AsyncVolume:
     @on_loop
     async def removexattr(self, path: AnyPath, attribute: AnyPath, *, follow_symlinks: bool = True) -> None:
         """As os.removexattr."""
-
-        async def remove(attr: Attr) -> None:
-            paths.require_writable()
-            await shielded(paths.files.removexattr(attr.ino, xattrs.name_of(attribute), paths.caller))
-
         with OsErrors(path):
             paths = await self._paths()
-            await paths.at(path, remove, follow=follow_symlinks)
+            await paths.at(path, lambda attr: xattrs.remove(paths, attr, attribute), follow=follow_symlinks)
 
     @on_loop
     async def getacl(self, path: AnyPath, *, default: bool = False) -> str:

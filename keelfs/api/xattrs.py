@@ -52,13 +52,25 @@ async def get(paths: Paths, attr: Attr, attribute: AnyPath) -> bytes:
     return await result_of(paths.files.getxattr(attr.ino, name, paths.caller))
 
 
-async def put(paths: Paths, ino: int, attribute: AnyPath, value: bytes, flags: int) -> None:
+async def remove(paths: Paths, attr: Attr, attribute: AnyPath) -> None:
+    await shielded(paths.files.removexattr(attr.ino, await _changeable(paths, attr, attribute), paths.caller))
+
+
+async def _changeable(paths: Paths, attr: Attr, attribute: AnyPath) -> bytes:
+    name = name_of(attribute)
+    paths.require_writable()
+    if not name.startswith((*_PUBLIC, b"user.")):  # the server checks these, and knows no others
+        await paths.require(attr, os.W_OK)
+    return name
+
+
+async def put(paths: Paths, attr: Attr, attribute: AnyPath, value: bytes, flags: int) -> None:
     if flags & ~(os.XATTR_CREATE | os.XATTR_REPLACE):
         raise FsError(errno.EINVAL)
     if len(value) > _VALUE_MAX:
         raise FsError(errno.E2BIG)
-    paths.require_writable()
-    await shielded(paths.files.setxattr(ino, name_of(attribute), bytes(value), flags, paths.caller))
+    name = await _changeable(paths, attr, attribute)
+    await shielded(paths.files.setxattr(attr.ino, name, bytes(value), flags, paths.caller))
 
 
 def acl_name(default: bool) -> bytes:

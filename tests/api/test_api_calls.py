@@ -12,18 +12,18 @@ import os
 import random
 import threading
 from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import pytest
 
 import keelfs
 from keelfs.api.admin import Quota
+from keelfs.api.options import Options
 from keelfs.api.runner import runner
 from tests.waiting import until, wait_for
 
 if TYPE_CHECKING:
-    from pathlib import Path
-
     from keelfs.api.client import Client
     from tests.cluster import Cluster
 
@@ -280,6 +280,8 @@ def test_what_is_forgotten_gets_closed_even_in_the_clients_thread(url: str, here
 def test_both_classes_have_the_same_documented_methods() -> None:
     blocking, waiting = ({name for name in vars(one) if name[0] != "_"} for one in (keelfs.Volume, keelfs.AsyncVolume))
     assert blocking == waiting - {"connect"}
+    reference = (Path(keelfs.__file__).parent.parent / "docs/reference/python.md").read_text()
+    assert [name for name in (*waiting - {"run"}, *Options.__annotations__) if f"`{name}" not in reference] == []
     assert [name for name in blocking if not inspect.getdoc(getattr(keelfs.Volume, name))] == []
 
 
@@ -310,11 +312,10 @@ def test_cancelled_calls_leave_nothing_open_and_no_stale_cache(cluster: Cluster,
     async def run() -> None:
         async with keelfs.AsyncVolume(url) as volume:
             await volume.write_bytes("file", LARGE[:100_000])
-            reader = await volume.open("file")
             await volume.stat("file")
             cluster.freeze("n1")
             try:
-                calls = (volume.open("file"), volume.read_bytes("file"), volume.chmod("file", 0o600), reader.read())
+                calls = (volume.open("file", "r+b"), volume.open_unnamed(), volume.chmod("file", 0o600), volume.listdir())
                 tasks = [asyncio.ensure_future(one) for one in calls]
                 await asyncio.sleep(0)
                 await volume.run(open_inodes)  # by now all have begun
@@ -324,7 +325,6 @@ def test_cancelled_calls_leave_nothing_open_and_no_stale_cache(cluster: Cluster,
                 await volume.run(open_inodes)
             finally:
                 cluster.thaw("n1")
-            await reader.close()
 
             async def is_clean() -> bool:
                 mode = (await volume.stat("file")).st_mode
@@ -334,3 +334,11 @@ def test_cancelled_calls_leave_nothing_open_and_no_stale_cache(cluster: Cluster,
             await until(is_clean)
 
     asyncio.run(run())
+
+
+def test_no_module_that_the_api_may_load_logs_past_the_clients_logger() -> None:
+    """structlog's own loggers print, unless the program has configured them."""
+    top = Path(keelfs.__file__).parent.parent / "fuseclient"
+    only_mounts = ("kernel/", "takeover/", "passthrough/", "mount.py", "pyfuse3_driver.py", "group/standalone.py", "log.py")
+    direct = [str(path.relative_to(top)) for path in top.rglob("*.py") if "import structlog" in path.read_text()]
+    assert [name for name in direct if not name.startswith(only_mounts)] == []

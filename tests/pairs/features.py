@@ -453,6 +453,27 @@ def warm_up(place: Place) -> Check:
     return check
 
 
+def python_api(place: Place) -> Check:
+    """A program without a mount changes `file` and keeps it open. It sees what the mounts do, and they see what it does."""
+    volume, path = place.stage.volume, f"{place.name}/file"
+    file = place.held.enter_context(volume.open(path, "r+b", buffering=0))
+
+    def check(place: Place) -> None:
+        assert file.pread(-1, 0) == volume.read_bytes(path) == place.contents
+        assert {one.name: one.stat()[:2] for one in volume.scandir(place.name)} == {
+            one.name: one.lstat()[:2] for one in place.there.iterdir()
+        }
+        assert {name: volume.getxattr(path, name) for name in volume.listxattr(path)} == {
+            name: os.getxattr(place.file, name) for name in os.listxattr(place.file)
+        }
+        file.pwrite(data := os.urandom(5000), 13_000)
+        file.fsync()
+        place.changed(13_000, data)
+
+    check(place)
+    return check
+
+
 def compaction(place: Place) -> Check:
     for number in range(10):
         place.write(number * 6000, os.urandom(5000))
@@ -517,6 +538,7 @@ FEATURES: Final[tuple[Feature, ...]] = (
     compaction,
     passthrough,
     warm_up,
+    python_api,
     move,
     # No directories are leased after these: for good where there are limits, and for 20 s after the others.
     restore,

@@ -9,6 +9,7 @@ import json
 import os
 from typing import TYPE_CHECKING, Any, Final, Self
 
+from keelfs import Volume
 from tests.cluster import Cluster
 from tests.integration.object_servers import CREDENTIALS, Processes, start_moto
 from tests.transfer.lake import Lake
@@ -66,6 +67,11 @@ class Stage:
         report = self.json("import", lake.url(), self.tops[0] / "imported")
         assert report["in_place"]["files"] == ("KEELFS_KEY_FILE" not in self.cluster.env)
         return self.tops[0] / "imported" / "object"
+
+    @functools.cached_property
+    def volume(self) -> Volume:
+        """The top through the Python API."""
+        return self.held.enter_context(Volume(f"{self.cluster.url}/{self.directory}"))
 
     def url(self, volume: str) -> str:
         """Of another volume of the same server."""

@@ -1,0 +1,61 @@
+"""A program that closes nothing. Argument: a URL. It must print nothing but its last line, and lose nothing."""
+
+from __future__ import annotations
+
+import logging
+import os
+import signal
+import sys
+import threading
+from typing import Any
+
+import keelfs
+
+DATA = bytes(range(256)) * 400  # too much to stay inline, so storing it takes a thread
+
+
+def loaded(*packages: str) -> set[str]:
+    return {name.partition(".")[0] for name in sys.modules} & set(packages)
+
+
+def handlers() -> object:
+    return [signal.getsignal(number) for number in (signal.SIGINT, signal.SIGTERM, signal.SIGCHLD)], logging.root.handlers[:]
+
+
+async def log_a_warning(client: Any) -> None:
+    client.meta.reconnect("a test")
+
+
+def keep_busy(volume: keelfs.Volume) -> None:
+    with volume.open("busy", "rb") as file:
+        while True:
+            volume.listdir()
+            file.seek(0)
+            file.read()
+
+
+def write_late(volume: keelfs.Volume) -> None:
+    threading.main_thread().join()
+    volume.write_bytes("late", DATA)
+    print("done")
+
+
+if __name__ == "__main__":
+    assert not loaded("fuseclient", "asyncio")
+    before = handlers()
+    volume = keelfs.Volume(sys.argv[1])
+    volume.run(log_a_warning)
+    volume.write_bytes("busy", DATA)
+    assert not loaded("typer", "rich", "uvloop", "grpc", "boto3")
+    assert handlers() == before
+    assert not sys.modules["structlog"].is_configured()
+    unclosed = volume.open("unclosed", "a", encoding="latin-1", newline="")
+    unclosed.write(DATA.decode("latin-1"))
+    unclosed.write("in the buffer")
+    threading.Thread(target=keep_busy, args=(volume,), daemon=True).start()
+    if not (child := os.fork()):
+        assert volume.read_bytes("busy") == DATA
+        sys.exit()  # with all finalizers
+    assert os.waitpid(child, 0)[1] == 0
+    threading.Thread(target=list, args=(volume.watch(),), daemon=True).start()
+    threading.Thread(target=write_late, args=(volume,)).start()

@@ -1,0 +1,159 @@
+"""A volume object in forked and spawned processes, at exit, and at Ctrl-C."""
+
+from __future__ import annotations
+
+import contextlib
+import errno
+import multiprocessing
+import os
+import pickle
+import signal
+import subprocess
+import sys
+import threading
+from typing import TYPE_CHECKING
+
+import pytest
+
+import keelfs
+from tests.api import careless_program
+from tests.api.careless_program import DATA
+from tests.fuse.users import User, as_user, refusal_to
+from tests.waiting import DEADLINE_S, wait_for
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+    from pathlib import Path
+
+    from keelfs.api.client import Client
+    from tests.cluster import Cluster
+
+ROOT = User(0, 0)
+
+
+def processes_with_a_session(cluster: Cluster) -> set[int]:
+    with cluster.admin() as admin:
+        clients = [one.client for one in admin.status().sessions]
+    return {int(name.split()[-1].rstrip(")")) for name in clients if ": Python (" in name}
+
+
+async def socket_of(client: Client) -> str:
+    stream = vars(client.meta)["_stream"]
+    return os.readlink(f"/proc/self/fd/{vars(stream)['_transport'].get_extra_info('socket').fileno()}")
+
+
+def descriptors() -> list[str]:
+    found = []
+    for name in os.listdir("/proc/self/fd"):
+        with contextlib.suppress(FileNotFoundError):
+            found.append(os.readlink(f"/proc/self/fd/{name}"))
+    return found
+
+
+@contextlib.contextmanager
+def busy(volume: keelfs.Volume) -> Iterator[None]:
+    """Other threads are inside calls."""
+    stop = threading.Event()
+
+    def work(name: str) -> None:
+        while not stop.is_set():
+            volume.write_bytes(name, DATA)
+            assert volume.read_bytes(name) == DATA
+
+    threads = [threading.Thread(target=work, args=(f"busy{number}",)) for number in range(2)]
+    for thread in threads:
+        thread.start()
+    try:
+        yield
+    finally:
+        stop.set()
+        for thread in threads:
+            thread.join()
+
+
+@pytest.mark.parametrize("rounds", [1, pytest.param(15, marks=pytest.mark.soak)])
+def test_workers_of_a_data_loader(cluster: Cluster, volume: keelfs.Volume, here: Path, rounds: int) -> None:
+    volume.write_bytes("samples", DATA)
+    parents_socket = volume.run(socket_of)
+
+    def work(number: int) -> None:
+        assert parents_socket not in descriptors()
+        assert samples.read() == DATA[10:]
+        volume.write_bytes(f"result{number}", DATA)
+
+    with volume.open("samples", "rb", buffering=0) as samples, volume.open("log", "ab", buffering=0) as log, busy(volume):
+        samples.read(10)
+        volume.remove("samples")
+        log.write(b"not stored yet")
+        for _ in range(rounds):
+            workers = [multiprocessing.get_context("fork").Process(target=work, args=(n,), daemon=True) for n in range(4)]
+            for worker in workers:
+                worker.start()
+            for worker in workers:
+                worker.join(DEADLINE_S)
+            assert [worker.exitcode for worker in workers] == [0] * 4
+            assert not processes_with_a_session(cluster) & {worker.pid for worker in workers}
+        assert samples.read(5) == DATA[10:15]
+    assert [(here / name).read_bytes() for name in ("log", "result0", "result3")] == [b"not stored yet", DATA, DATA]
+    assert volume.run(socket_of) == parents_socket
+
+
+def test_a_child_cannot_use_the_parents_writers_or_grpc(volume: keelfs.Volume, here: Path) -> None:
+    with volume.open("file", "ab") as file, volume.watch() as changes:
+        file.write(b"once")
+        assert refusal_to(ROOT, file.close) == errno.EBADF
+        assert refusal_to(ROOT, volume.close) == 0
+        assert refusal_to(ROOT, lambda: next(changes)) == errno.EBADF
+        assert refusal_to(ROOT, volume.watch) == errno.EOPNOTSUPP
+    assert (here / "file").read_bytes() == b"once"
+
+
+def test_what_has_returned_survives_an_immediate_exit(cluster: Cluster) -> None:
+    """Nobody changes the directory afterwards: that would wait for the dead process's lease."""
+
+    def work() -> None:
+        volume.makedirs("a/b")
+        for number in range(6):
+            volume.write_bytes(f"a/b/{number}", DATA)
+        volume.rename("a/b/5", "a/b/last")
+
+    (cluster.mountpoint / "exit").mkdir()
+    with keelfs.Volume(f"{cluster.url}/exit") as volume:
+        as_user(ROOT, work)
+    assert (cluster.mountpoint / "exit/a/b/last").read_bytes() == DATA
+
+
+def test_a_pickled_volume_has_no_secret(cluster: Cluster, url: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    token = cluster.keelfs("token", "create", url).stdout.strip()
+    monkeypatch.setenv("KEELFS_TOKEN", token)
+    with keelfs.Volume(url, read_only=True) as volume:
+        pickled = pickle.dumps(volume)
+    assert token[-40:].encode() not in pickled
+    with pickle.loads(pickled) as copy:
+        assert (copy.url, copy.listdir(), copy.statvfs().f_flag) == (url, [], os.ST_RDONLY)
+
+
+def test_a_careless_program_ends_silently_and_loses_nothing(cluster: Cluster, url: str, here: Path) -> None:
+    command = [sys.executable, "-W", "error", careless_program.__file__, url]
+    done = subprocess.run(command, capture_output=True, text=True, timeout=DEADLINE_S, check=False)
+    assert (done.returncode, done.stdout, done.stderr) == (0, "done\n", "")
+    assert (here / "unclosed").read_bytes() == DATA + b"in the buffer"
+    assert (here / "late").read_bytes() == DATA
+
+
+def test_ctrl_c_interrupts_a_call_that_waits(cluster: Cluster, volume: keelfs.Volume) -> None:
+    def interrupt() -> None:
+        frames = sys._current_frames
+        wait_for(lambda: frames()[main].f_code.co_name == "call", "the call to wait")
+        signal.pthread_kill(main, signal.SIGINT)
+
+    main = threading.get_ident()
+    cluster.freeze("n1")
+    try:
+        threading.Thread(target=interrupt).start()
+        with pytest.raises(KeyboardInterrupt):
+            volume.write_text("file", "never")
+    finally:
+        cluster.thaw("n1")
+    volume.write_text("other", "text")
+    assert volume.read_text("other") == "text"
