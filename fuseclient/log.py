@@ -9,21 +9,31 @@ structlog is imported on first use: that takes a tenth of a short command's time
 from __future__ import annotations
 
 import logging
+import sys
+from functools import partial
 from typing import Any
 
-_library_logger: Any = None
+_library: logging.Logger | None = None
 
 
 class _Logger:
     def __init__(self, name: str) -> None:
         self._name = name
-        self._logger: Any = None
+        self._structured: Any = None
 
     def __getattr__(self, method: str) -> Any:
-        import structlog
+        if _library is not None and not ("structlog" in sys.modules and sys.modules["structlog"].is_configured()):
+            return partial(_write, getattr(_library, method))
+        if self._structured is None:
+            import structlog
 
-        self._logger = structlog.get_logger(self._name) if self._logger is None else self._logger
-        return getattr(self._logger if _library_logger is None or structlog.is_configured() else _library_logger, method)
+            self._structured = structlog.get_logger(self._name)
+        return getattr(self._structured, method)
+
+
+def _write(method: Any, event: str, exc_info: object = None, **fields: object) -> None:
+    text = " ".join([event, *(f"{name}={value!r}" for name, value in fields.items())])
+    method(text, **({} if exc_info is None else {"exc_info": exc_info}))
 
 
 def get_logger(name: str) -> Any:
@@ -33,11 +43,7 @@ def get_logger(name: str) -> Any:
 
 def log_as_library() -> None:
     """See the module docstring."""
-    import structlog
-
-    global _library_logger
-    if _library_logger is None:
-        standard = logging.getLogger("keelfs")
-        standard.addHandler(logging.NullHandler())
-        text = structlog.processors.KeyValueRenderer(key_order=["event"])
-        _library_logger = structlog.wrap_logger(standard, [structlog.processors.format_exc_info, text])
+    global _library
+    if _library is None:
+        _library = logging.getLogger("keelfs")
+        _library.addHandler(logging.NullHandler())

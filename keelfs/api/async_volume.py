@@ -511,7 +511,7 @@ class AsyncVolume:
     @on_loop
     async def watch(self, path: AnyPath = "/", *, after: str | None = None) -> Watch:
         """The changes below a directory, from now on or `after` the position of an earlier change. Close it when done. It
-        needs a certificate, and access to the admin port."""
+        needs a certificate whose grant names no users, and access to the admin port."""
         with OsErrors(path):
             paths, config = await self._paths(), self._connection.config
             place = await paths.place(path, follow=True)

@@ -46,9 +46,8 @@ if __name__ == "__main__":
     volume = keelfs.Volume(sys.argv[1])
     volume.run(log_a_warning)
     volume.write_bytes("busy", DATA)
-    assert not loaded("typer", "rich", "uvloop", "grpc", "boto3")
+    assert not loaded("typer", "structlog", "uvloop", "grpc", "boto3")
     assert handlers() == before
-    assert not sys.modules["structlog"].is_configured()
     unclosed = volume.open("unclosed", "a", encoding="latin-1", newline="")
     unclosed.write(DATA.decode("latin-1"))
     unclosed.write("in the buffer")

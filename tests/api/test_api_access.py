@@ -74,18 +74,25 @@ def test_a_grant_for_one_user_with_quotas(cluster: Cluster) -> None:
     options = certificate(team)
     with pytest.raises(PermissionError, match="no grant"):
         keelfs.Volume(cluster.url, **options)
-    with keelfs.Volume(team.url, **options) as volume, volume.watch() as changes:
+    with keelfs.Volume(team.url, **options) as volume:
         volume.mkdir("d")
-        assert next(changes).path == "/d"
         with volume.open("d/file", "wb", permissions=0o400) as file:
             file.write(b"12345")
             file.truncate(3)
         assert volume.stat("d/file")[4:7] == (7, 8, 3)
         volume.set_quota("d", inodes=5)
         refused = (lambda: volume.set_quota("/", inodes=5), lambda: volume.listdir("private"), lambda: volume.stat("private/x"))
-        assert [error_of(one) for one in refused] == [errno.EACCES] * 3
+        assert [error_of(one) for one in (*refused, volume.watch)] == [errno.EACCES] * 4
         cluster.keelfs("grant", "revoke", team.name, team.url)
         wait_for(lambda: error_of(lambda: volume.read_bytes("old")) == errno.EACCES, "the revocation")
+
+
+def test_a_team_watches_its_directory(cluster: Cluster) -> None:
+    team = Team(cluster, "watcher")
+    with keelfs.Volume(team.url, **certificate(team)) as volume, volume.watch() as changes:
+        (team.whole / "old").rename(cluster.mountpoint / "outside")
+        change = next(changes)
+    assert (change.op, change.path, change.path2) == ("rename", "/old", None)
 
 
 def test_an_append_only_token(cluster: Cluster) -> None:

@@ -99,12 +99,16 @@ def test_workers_of_a_data_loader(cluster: Cluster, volume: keelfs.Volume, here:
 
 
 def test_a_child_cannot_use_the_parents_writers_or_grpc(volume: keelfs.Volume, here: Path) -> None:
+    def watch() -> None:
+        with volume:
+            volume.watch()
+
     with volume.open("file", "ab") as file, volume.watch() as changes:
         file.write(b"once")
         assert refusal_to(ROOT, file.close) == errno.EBADF
         assert refusal_to(ROOT, volume.close) == 0
         assert refusal_to(ROOT, lambda: next(changes)) == errno.EBADF
-        assert refusal_to(ROOT, volume.watch) == errno.EOPNOTSUPP
+        assert refusal_to(ROOT, watch) == errno.EOPNOTSUPP
     assert (here / "file").read_bytes() == b"once"
 
 
@@ -136,14 +140,14 @@ def test_a_pickled_volume_has_no_secret(cluster: Cluster, url: str, monkeypatch:
 def test_a_careless_program_ends_silently_and_loses_nothing(cluster: Cluster, url: str, here: Path) -> None:
     command = [sys.executable, "-W", "error", careless_program.__file__, url]
     done = subprocess.run(command, capture_output=True, text=True, timeout=DEADLINE_S, check=False)
-    assert (done.returncode, done.stdout, done.stderr) == (0, "done\n", "")
+    assert (done.returncode, done.stdout, done.stderr) == (0, "done\n", ""), done.stderr
     assert (here / "unclosed").read_bytes() == DATA + b"in the buffer"
     assert (here / "late").read_bytes() == DATA
 
 
 def test_ctrl_c_interrupts_a_call_that_waits(cluster: Cluster, volume: keelfs.Volume) -> None:
     def interrupt() -> None:
-        frames = sys._current_frames
+        frames = sys._current_frames  # noqa: SLF001
         wait_for(lambda: frames()[main].f_code.co_name == "call", "the call to wait")
         signal.pthread_kill(main, signal.SIGINT)
 
