@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import asyncio
+import ctypes
 import errno
 import io
+import mmap
 import os
 from functools import partial
 from typing import TYPE_CHECKING, Final, Self
@@ -36,6 +38,7 @@ Range = tuple[int | None, int | None]
 _PART_BYTES: Final = 4 << 20
 _PARTS: Final = 8  # of one read at a time
 RANGES: Final = 32  # at a time
+_LIBC: Final = ctypes.CDLL(None)
 _FLAGS: Final = {
     "r": os.O_RDONLY,
     "w": os.O_WRONLY | os.O_CREAT | os.O_TRUNC,
@@ -126,6 +129,7 @@ class AsyncFile:
                 return b"".join(await result_of(files.read(self.ino, self._fh, offset, size)))
             whole = io.BytesIO(bytes(size))  # it lends these bytes as a buffer, and returns them without a copy
             with whole.getbuffer() as view:
+                _ask_for_huge_pages(view)
                 count = await self._fill(view, offset)
             whole.truncate(count)
             return whole.getvalue()
@@ -270,7 +274,10 @@ class AsyncFile:
 
     def close_later(self) -> None:
         """Close without waiting, in any thread."""
-        self._runner.start(self.close)
+        if self._runner.is_current:
+            self._runner.start(self.close)
+        else:
+            self.closed = True
 
     @property
     def is_attached(self) -> bool:
@@ -306,6 +313,13 @@ class AsyncFile:
     def __del__(self) -> None:
         if not self.closed:
             self.close_later()
+
+
+def _ask_for_huge_pages(fresh: memoryview) -> None:
+    """Otherwise the page faults of fresh memory cost more than reading, verifying and copying the data."""
+    start = ctypes.addressof(ctypes.c_char.from_buffer(fresh))
+    skipped = -start % mmap.PAGESIZE
+    _LIBC.madvise(ctypes.c_void_p(start + skipped), ctypes.c_size_t(len(fresh) - skipped), mmap.MADV_HUGEPAGE)
 
 
 def require_size(size: int) -> int:

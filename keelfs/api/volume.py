@@ -5,13 +5,14 @@
 from __future__ import annotations
 
 import os
+import sys
 from functools import partial
 from typing import IO, TYPE_CHECKING, Any, Literal, Self, TypeVar, Unpack, overload
 
 from keelfs.api.async_file import flags_of, frozen
 from keelfs.api.async_volume import AsyncVolume
 from keelfs.api.files import RawFile, check_layers, layered
-from keelfs.api.runner import blocking, runner
+from keelfs.api.runner import blocking, may_wait, runner
 
 if TYPE_CHECKING:
     import io
@@ -69,6 +70,11 @@ class Volume:
 
     def close(self) -> None:
         """Store the data of open files, and end the session. Raises OSError if data was lost."""
+        if sys.is_finalizing():  # in a finalizer of the program; the exit handler has ended the session
+            return
+        if not may_wait():
+            runner().start(self._inner.close)
+            return
         try:
             runner().flush(id(self._inner))
         finally:

@@ -40,6 +40,15 @@ def write_late(volume: keelfs.Volume) -> None:
     print("done")
 
 
+class Dataset:
+    def __init__(self, volume: keelfs.Volume) -> None:
+        self.volume, self.file = volume, volume.open("busy")
+
+    def __del__(self) -> None:
+        self.file.close()
+        self.volume.close()
+
+
 if __name__ == "__main__":
     assert not loaded("fuseclient", "asyncio")
     before = handlers()
@@ -48,6 +57,7 @@ if __name__ == "__main__":
     volume.write_bytes("busy", DATA)
     assert not loaded("typer", "structlog", "uvloop", "grpc", "boto3")
     assert handlers() == before
+    sys.dataset = Dataset(volume)  # type: ignore[attr-defined]  # the daemon threads keep this module's names alive
     unclosed = volume.open("unclosed", "a", encoding="latin-1", newline="")
     unclosed.write(DATA.decode("latin-1"))
     unclosed.write("in the buffer")

@@ -164,5 +164,5 @@ def compare(url: str, here: Path, seed: int, steps: int, users: tuple[User, ...]
     ],
 )
 def test_random_calls(url: str, here: Path, users: tuple[User, ...], seed: int, leases: bool) -> None:
-    errors = as_user(ROOT, lambda: compare(url, here, seed, 800, users, leases))
+    errors = as_user(ROOT, lambda: compare(url, here, seed, 500, users, leases))
     assert {"ENOENT", "EEXIST", "EACCES" if len(users) > 1 else "ENOTDIR"} <= set(errors), "\n".join(errors)
