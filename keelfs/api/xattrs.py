@@ -70,6 +70,8 @@ async def put(paths: Paths, attr: Attr, attribute: AnyPath, value: bytes, flags:
     if len(value) > _VALUE_MAX:
         raise FsError(errno.E2BIG)
     name = await _changeable(paths, attr, attribute)
+    if name == acl.DEFAULT and value in (b"", acl.encode(())) and stat.S_ISREG(mode_of(attr)):
+        return  # Linux lets anybody remove what a file cannot have
     await shielded(paths.files.setxattr(attr.ino, name, bytes(value), flags, paths.caller))
 
 

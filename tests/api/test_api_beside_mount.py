@@ -25,6 +25,7 @@ if TYPE_CHECKING:
 
 ROOT: Final = User(0, 0)
 NOREPLACE: Final = 1
+LONG: Final = "x" * 256  # not in renames: if the other path has an error too, the kernel reports that one
 MODES: Final = (0o777, 0o777, 0o755, 0o770, 0o666, 0o711, 0o744, 0o600, 0o000, 0o1777, 0o2775, 0o6777)
 XATTRS: Final = ("user.a", "user.a", "trusted.a", "other.a")
 ACLS: Final = ("u::rwx,u:4102:rwx,g::-,o::-", "u::rwx,g::rx,g:4202:-,o::rwx", "u::rw,u:4101:rwx,g::r,m::r,o::x", "")
@@ -73,9 +74,7 @@ def use(side: Any, path: str, mode: str, data: bytes, offset: int) -> object:
 
 
 def random_path(rng: random.Random) -> str:
-    names = rng.choices(
-        ("a", "b", "c", "d", ".", "..", "x" * 256), (30, 30, 20, 10, 2, 2, 0.3), k=rng.choice((1, 1, 1, 2, 2, 3))
-    )
+    names = rng.choices(("a", "b", "c", "d", ".", "..", LONG), (30, 30, 20, 10, 2, 2, 0.3), k=rng.choice((1, 1, 1, 2, 2, 3)))
     return "/".join(names) + ("/" if rng.random() < 0.06 else "")
 
 
@@ -91,7 +90,7 @@ def random_call(rng: random.Random) -> tuple[str, Callable[[Any], object]]:
         "mkdir with a mode": lambda side: side.mkdir(path, mode),
         "rmdir": lambda side: side.rmdir(path),
         "remove": lambda side: side.remove(path),
-        "rename": lambda side: side.rename(path, path2, replace=flag),
+        "rename": lambda side: side.rename(path.replace(LONG, "e"), path2.replace(LONG, "e"), replace=flag),
         "link": lambda side: side.link(path, path2),
         "symlink": lambda side: side.symlink(path2, path),
         "readlink": lambda side: side.readlink(path),

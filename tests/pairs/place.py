@@ -9,6 +9,8 @@ import json
 import os
 from typing import TYPE_CHECKING, Any, Final, Self
 
+import pytest
+
 from keelfs import Volume
 from tests.cluster import Cluster
 from tests.integration.object_servers import CREDENTIALS, Processes, start_moto
@@ -71,6 +73,9 @@ class Stage:
     @functools.cached_property
     def volume(self) -> Volume:
         """The top through the Python API."""
+        patch = self.held.enter_context(pytest.MonkeyPatch.context())
+        for name, value in CREDENTIALS.items():  # for imported objects
+            patch.setenv(name, value)
         return self.held.enter_context(Volume(f"{self.cluster.url}/{self.directory}"))
 
     def url(self, volume: str) -> str:
