@@ -295,13 +295,14 @@ def test_async_calls_from_several_loops(url: str, here: Path) -> None:
             assert (await file.seek(-4, os.SEEK_END), await file.read(2), file.tell()) == (6, b"67", 8)
 
     async def read() -> None:
-        async with volume, await volume.watch() as changes:
-            assert [len(files) async for _, _, files in volume.walk()] == [6]
+        assert [len(files) async for _, _, files in volume.walk()] == [6]
+        await volume.mkdir("d")
+        async with volume, await volume.watch("d") as changes:
             with pytest.raises(TimeoutError):
                 async with asyncio.timeout(0.02):
                     await anext(changes)
-            await volume.mkdir("seen")
-            assert (await anext(changes)).path == "/seen"
+            await volume.mkdir("d/seen")
+            assert (await anext(changes)).path == "/d/seen"
 
     asyncio.run(write())
     assert (here / "file").read_bytes() == b"0123456789"
@@ -322,6 +323,7 @@ def test_cancelled_calls_leave_nothing_open_and_no_stale_cache(cluster: Cluster,
                 for task in tasks:
                     task.cancel()
                 await asyncio.wait(tasks)
+                del task, tasks  # one may have been faster than the signal, and have a file
                 await volume.run(open_inodes)
             finally:
                 cluster.thaw("n1")

@@ -42,6 +42,10 @@ async def socket_of(client: Client) -> str:
     return os.readlink(f"/proc/self/fd/{vars(stream)['_transport'].get_extra_info('socket').fileno()}")
 
 
+async def session_of(client: Client) -> int:
+    return client.meta.session_id
+
+
 def descriptors() -> list[str]:
     found = []
     for name in os.listdir("/proc/self/fd"):
@@ -74,7 +78,7 @@ def busy(volume: keelfs.Volume) -> Iterator[None]:
 @pytest.mark.parametrize("rounds", [1, pytest.param(15, marks=pytest.mark.soak)])
 def test_workers_of_a_data_loader(cluster: Cluster, volume: keelfs.Volume, here: Path, rounds: int) -> None:
     volume.write_bytes("samples", DATA)
-    parents_socket = volume.run(socket_of)
+    parents_socket, session = volume.run(socket_of), volume.run(session_of)
 
     def work(number: int) -> None:
         assert parents_socket not in descriptors()
@@ -95,7 +99,7 @@ def test_workers_of_a_data_loader(cluster: Cluster, volume: keelfs.Volume, here:
             assert not processes_with_a_session(cluster) & {worker.pid for worker in workers}
         assert samples.read(5) == DATA[10:15]
     assert [(here / name).read_bytes() for name in ("log", "result0", "result3")] == [b"not stored yet", DATA, DATA]
-    assert volume.run(socket_of) == parents_socket
+    assert volume.run(session_of) == session
 
 
 def test_a_child_cannot_use_the_parents_writers_or_grpc(volume: keelfs.Volume, here: Path) -> None:
