@@ -66,6 +66,7 @@ class Experiment:
         self._site = site
         self._readings: dict[tuple[str, str, str], list[readers.Reading]] = defaultdict(list)  # by name, case and way
         self._checksums: dict[str, int] = {}
+        readers.preload()
         readers.in_process(site.lab.file(STORE), self._write)
         self._sizes = {name: sum(path.stat().st_size for path in _files(site.source / name)) for name in _PROGRAMS}
 
@@ -119,8 +120,6 @@ class Experiment:
             for case, way, its_case, goal in _COMPARED:
                 what = f"{title}, {self._sizes[name] >> 20} MiB, {case}"
                 yield Figure(what, "MB/s", rate(name, case, _URL), rate(name, its_case, way), way, goal)
-        own, other = (statistics.median(one.connect_s for one in self._readings[_MODEL, _FAR, way]) for way in (_URL, _S3FS))
-        yield Figure("the first call of a process, with imports", "s", own, other, _S3FS)
 
 
 def record(text: str, document: Path = DOCS / "BENCHMARKS.md") -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import importlib
 import json
 import multiprocessing
 import struct
@@ -11,7 +12,6 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 import numpy
 import pyarrow
-import pyarrow.dataset  # or the first read would import it
 import pyarrow.parquet
 import safetensors.numpy
 
@@ -32,7 +32,6 @@ _GROUP_ROWS: Final = 1 << 18
 
 
 class Reading(NamedTuple):
-    connect_s: float
     seconds: float
     checksum: int  # of all that was read
 
@@ -65,6 +64,12 @@ def write_data_set(folder: Path, size: int) -> None:
         pyarrow.parquet.write_table(pyarrow.table(columns), folder / f"part-{number}.parquet", row_group_size=_GROUP_ROWS)
 
 
+def preload() -> None:
+    """Import what the first read would. Otherwise that time would bring all ratios closer to 1."""
+    for name in ("pandas", "pyarrow.dataset", "pyarrow.pandas_compat", "s3fs"):
+        importlib.import_module(name)
+
+
 def read_data_set(fs: AbstractFileSystem | None, path: str) -> Mapping[str, Any]:
     """`fs`: None for a mount."""
     table = pyarrow.parquet.read_table(path, filesystem=fs)
@@ -92,9 +97,8 @@ def measure(
     name: str,
 ) -> Reading:
     """Read `name` in the directory that `connect` returns."""
-    began = time.monotonic()
     fs, top = connect()
-    connected = time.monotonic()
+    began = time.monotonic()
     arrays = read(fs, f"{top}/{name}")
     ended = time.monotonic()
     checksum = 0
@@ -102,4 +106,4 @@ def measure(
         checksum = zlib.crc32(numpy.asarray(arrays[key]).view(numpy.uint8).data, checksum)
     if fs is not None and fs.protocol == "keel":
         fs.disconnect()  # as at the exit of a program, which a forked process skips
-    return Reading(connected - began, ended - connected, checksum)
+    return Reading(ended - began, checksum)
