@@ -27,7 +27,7 @@ if TYPE_CHECKING:
     from fsspec import AbstractFileSystem
 
 PARQUET_FILES: Final = 8
-_ROW_BYTES: Final = 36  # in a file, about
+_ROW_BYTES: Final = 43  # in a file, about
 _GROUP_ROWS: Final = 1 << 18
 
 

@@ -273,7 +273,7 @@ class BlockSource:
             self._waits.end(wait)
             del self._fetching[wanted]
 
-    async def _load(self, ref: BlockRef, first: int, count: int) -> list[bytes]:
+    async def _load(self, ref: BlockRef, first: int, count: int) -> Sequence[Buffer]:
         """From the disk cache or the store."""
         run = asyncio.get_running_loop().run_in_executor
         if not count:
@@ -348,20 +348,20 @@ class BlockSource:
 
     # in worker threads
 
-    def _load_whole(self, ref: BlockRef) -> list[bytes]:
+    def _load_whole(self, ref: BlockRef) -> Sequence[Buffer]:
         key = self._key(ref)
         block_id = self._objects.block(key)
         if self._cache is not None and (data := self._cache.read(key)) is not None:
             try:
-                return self._codec.split(data, block_id)
+                return self._codec.views(data, block_id)
             except BlockCorrupt:
                 self._cache.drop(key)
         data = self._store.get(key)
         try:
-            segments = self._codec.split(data, block_id)
+            segments = self._codec.views(data, block_id)
         except BlockCorrupt:
             data = self._get_again(key)
-            segments = self._codec.split(data, block_id)
+            segments = self._codec.views(data, block_id)
         self.fetched_bytes += len(data)
         if self._cache is not None:
             (self._cache.put if ref in self._keeping else self._cache.add)(key, (data,))

@@ -41,6 +41,8 @@ if TYPE_CHECKING:
 _ZEROS: Final = memoryview(bytes(1 << 20))
 #: If one read needs this many separate segments of a block, the whole block is fetched.
 _SEGMENTS_MAX: Final = 4
+#: A read of this size fetches whole blocks also at its ends, because the disk cache keeps no others. The kernel's are shorter.
+_LONG_BYTES: Final = 4 << 20
 
 _log = get_logger(__name__)
 
@@ -132,11 +134,11 @@ class Reader:
                 except _NotDecrypted as waiting:
                     await self._codec.await_inline(waiting.stored)
                     continue
-            if stream is not None:
-                stream.active = True
+            if stream is not None and (stream.active or any(type(part) is _Wanted for part in parts)):
+                stream.active = True  # not after a wait for the map alone: cached blocks are read faster without threads
                 self._prefetch(stream)
             try:
-                return await self._fill(parts, whole=stream is not None)
+                return await self._fill(parts, whole=stream is not None or size >= _LONG_BYTES)
             except ObjectMissing as missing:
                 if missing.key == missed:
                     _log.error("an object of a file is missing", ino=self._ino, key=missing.key)

@@ -210,6 +210,18 @@ def split(data: Buffer, block: BlockId, data_key: bytes | None = None) -> list[b
         return verify(trailer, 0, view[: trailer.starts[-1]])
 
 
+def views(data: bytes, block: BlockId, data_key: bytes | None = None) -> Sequence[Buffer]:
+    """Like `split`, but plain segments are views of `data`: new memory for copies costs more than the checksums."""
+    trailer, view = parse_trailer(_tail(data, block), block, data_key), memoryview(data)
+    if trailer.flags:
+        return split(data, block, data_key)
+    _require_length(view, trailer)
+    segments = [view[start:end] for start, end in pairwise(trailer.starts)]
+    for number, segment in enumerate(segments):
+        _checked(trailer, number, segment)
+    return segments
+
+
 def parse_trailer(tail: bytes, block: BlockId, data_key: bytes | None = None) -> Trailer:
     """Parse the trailer at the end of `tail`. `data_key`: None if the block must be plain. Raises BlockCorrupt if the trailer
     is damaged, belongs to another block, or does not match the key."""

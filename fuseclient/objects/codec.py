@@ -48,6 +48,10 @@ class Codec:
         """The verified segments of a whole object's payload."""
         return block.split(data, block_id, self._key(block_id))
 
+    def views(self, data: bytes, block_id: BlockId) -> Sequence[Buffer]:
+        """The same; the segments may keep `data` alive."""
+        return block.views(data, block_id, self._key(block_id))
+
     def holds(self, data: Buffer, block_id: BlockId, payload: Buffer) -> bool:
         """Whether a whole object is intact and has this payload."""
         try:

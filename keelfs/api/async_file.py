@@ -147,17 +147,21 @@ class AsyncFile:
 
     async def _fill(self, view: memoryview, offset: int) -> int:
         count = len(view)
+        last = max(count // _PART_BYTES - 1, 0) * _PART_BYTES  # it takes the rest too: a short part would not be cached
 
         async def fill_part(at: int) -> None:
             nonlocal count
-            files, end = (await self._ready(reads=True, offset=offset)).files, min(at + _PART_BYTES, count)
+            files, end = (
+                (await self._ready(reads=True, offset=offset)).files,
+                count if at == last else min(at + _PART_BYTES, count),
+            )
             for piece in await result_of(files.read(self.ino, self._fh, offset + at, end - at)) if at < end else ():
                 view[at : at + len(piece)] = piece
                 at += len(piece)
             if at < end:
                 count = min(count, at)
 
-        await for_each(range(0, count, _PART_BYTES), fill_part, _PARTS)
+        await for_each(range(0, last + 1, _PART_BYTES), fill_part, _PARTS)
         return count
 
     @on_loop

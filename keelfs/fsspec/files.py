@@ -54,6 +54,16 @@ class Reader(io.BufferedReader):
         super().__init__(RawFile(file, "rb"), BUFFER_BYTES)
         self.fs, self.path, self.size = fs, path, size
 
+    def read_buffer(self, size: int) -> Any:
+        """pyarrow prefers this to `read`. Its pool reuses memory, whereas each new page of a `bytes` costs a fault."""
+        import pyarrow
+
+        buffer = pyarrow.allocate_buffer(size)
+        if size <= BUFFER_BYTES:
+            return buffer[: self.readinto(buffer)]
+        position = self.tell()
+        return buffer[: self.seek(position + self.raw.preadinto(buffer, position)) - position]
+
     def __reduce_ex__(self, protocol: object) -> tuple[Callable[..., Reader], tuple[Any, ...]]:
         return _reopen, (self.fs, self.path, self.tell())
 

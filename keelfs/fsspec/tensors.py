@@ -9,14 +9,18 @@ import importlib
 import json
 import math
 import operator
+from functools import partial
 from typing import Any, Final, NamedTuple, Self
 
 import numpy
 
+from keelfs.api.parallel import for_each
+from keelfs.api.runner import runner
 from keelfs.fsspec.filesystem import KeelFileSystem
 
 _LENGTH_BYTES: Final = 8
 _HEADER_BYTES_MAX: Final = 100_000_000  # as in the library
+_WIDTH: Final = 8  # tensors at a time
 _MODULES: Final = {"numpy": "numpy", "np": "numpy", "pt": "torch", "torch": "torch"}
 #: The format's types by their names in numpy and torch.
 _DTYPES: Final = {
@@ -45,22 +49,25 @@ class TensorFile:
         if framework not in _MODULES:
             raise ValueError(f"the framework {framework!r} is not supported; use 'numpy' or 'pt'")
         self._module = importlib.import_module(_MODULES[framework])
-        self._file = KeelFileSystem(**options).open(url)
+        self._url = url
+        self._file = runner().call(partial(KeelFileSystem(**options).open_async, url))
         try:
-            self._metadata, self._tensors = self._read_header()
+            self._metadata, self._tensors = runner().call(self._read_header)
         except (ValueError, TypeError, LookupError, AttributeError, RecursionError) as error:
             self.close()
-            raise ValueError(f"{self._file.name} is damaged, or not a safetensors file: {error}") from None
+            raise ValueError(f"{self._url} is damaged, or not a safetensors file: {error}") from None
 
-    def _read_header(self) -> tuple[dict[str, str] | None, dict[str, _Tensor]]:
-        length = int.from_bytes(self._file.read(_LENGTH_BYTES), "little")
+    async def _read_header(self) -> tuple[dict[str, str] | None, dict[str, _Tensor]]:
+        # A first read at offset 0 would count as sequential, and wait for a whole block.
+        size, rest = (await self._file.stat()).st_size, await self._file.pread(_LENGTH_BYTES - 1, 1)
+        length = int.from_bytes(await self._file.read(1) + rest, "little")
         if length > _HEADER_BYTES_MAX:
             raise ValueError(f"its header would have {length} bytes")
-        header, tensors = json.loads(self._file.read(length)), {}
+        header, tensors = json.loads(await self._file.pread(length, _LENGTH_BYTES)), {}
         metadata = header.pop("__metadata__", None)
         for name, one in header.items():
             start, stop = (_LENGTH_BYTES + length + operator.index(offset) for offset in one["data_offsets"])
-            if not _LENGTH_BYTES + length <= start <= stop <= self._file.size:
+            if not _LENGTH_BYTES + length <= start <= stop <= size:
                 raise ValueError(f"the tensor {name!r} lies outside the file's data")
             tensors[name] = _Tensor(start, stop, str(one["dtype"]), tuple(map(operator.index, one["shape"])))
         return metadata, tensors
@@ -73,26 +80,33 @@ class TensorFile:
 
     def get_tensor(self, name: str) -> Any:
         """Read one tensor into new, writable memory of the CPU. Raises KeyError if there is none of that name."""
-        tensor, memory = self._tensors[name], self._memory_for(name)
-        if self._file.raw.preadinto(memory.data, tensor.start) != memory.size:
-            raise ValueError(f"{self._file.name} was truncated while it was read")
-        return self._shaped(tensor, memory)
+        return self._read([name])[name]
 
     def get_tensors(self) -> dict[str, Any]:
-        """All tensors. They are read in the order of the file, so that the client reads ahead."""
-        return {name: self.get_tensor(name) for name in sorted(self._tensors, key=self._tensors.__getitem__)}
+        """All tensors, read in parallel."""
+        return self._read(sorted(self._tensors, key=self._tensors.__getitem__))
+
+    def _read(self, names: list[str]) -> dict[str, Any]:
+        memory = {name: self._memory_for(name) for name in names}
+
+        async def fill(name: str) -> None:
+            if await self._file.preadinto(memory[name].data, self._tensors[name].start) != memory[name].size:
+                raise ValueError(f"{self._url} was truncated while it was read")
+
+        runner().call(partial(for_each, names, fill, _WIDTH))
+        return {name: self._shaped(self._tensors[name], memory[name]) for name in names}
 
     def _dtype(self, tensor: _Tensor) -> Any:
         dtype = getattr(self._module, _DTYPES.get(tensor.dtype, "?"), None)
         if dtype is None:
-            raise ValueError(f"{self._file.name} has the type {tensor.dtype}, which cannot be read for {self._module.__name__}")
+            raise ValueError(f"{self._url} has the type {tensor.dtype}, which cannot be read for {self._module.__name__}")
         return numpy.dtype(dtype) if self._module is numpy else dtype
 
     def _memory_for(self, name: str) -> numpy.ndarray[Any, Any]:
         tensor = self._tensors[name]
         size = tensor.stop - tensor.start
         if min(tensor.shape, default=0) < 0 or math.prod(tensor.shape) * self._dtype(tensor).itemsize != size:
-            raise ValueError(f"{self._file.name} is damaged: the shape of {name!r} does not fit its {size} bytes")
+            raise ValueError(f"{self._url} is damaged: the shape of {name!r} does not fit its {size} bytes")
         return numpy.empty(size, numpy.uint8)
 
     def _shaped(self, tensor: _Tensor, memory: numpy.ndarray[Any, Any]) -> Any:
@@ -101,7 +115,7 @@ class TensorFile:
         return self._module.frombuffer(memory, dtype=self._dtype(tensor)).reshape(tensor.shape)
 
     def close(self) -> None:
-        self._file.close()
+        runner().call(self._file.close)
 
     def __enter__(self) -> Self:
         return self
