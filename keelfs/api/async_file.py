@@ -151,10 +151,8 @@ class AsyncFile:
 
         async def fill_part(at: int) -> None:
             nonlocal count
-            files, end = (
-                (await self._ready(reads=True, offset=offset)).files,
-                count if at == last else min(at + _PART_BYTES, count),
-            )
+            files = (await self._ready(reads=True, offset=offset)).files
+            end = count if at == last else min(at + _PART_BYTES, count)
             for piece in await result_of(files.read(self.ino, self._fh, offset + at, end - at)) if at < end else ():
                 view[at : at + len(piece)] = piece
                 at += len(piece)

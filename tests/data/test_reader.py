@@ -130,6 +130,22 @@ async def test_sequential_reads_fetch_ahead_and_each_block_once(world: World) ->
     assert world.paths[-1].stats()["prefetched_blocks"] >= len(CONTENT) // BLOCK - 2
 
 
+async def test_a_long_read_fetches_whole_blocks_at_its_ends(world: World) -> None:
+    """The disk cache keeps no parts of blocks, so a second run of a program went to the store again."""
+    await world.fill()
+    assert await _read(world.file(), BLOCK - 9, 4 * BLOCK + 18) == CONTENT[BLOCK - 9 : 5 * BLOCK + 9]
+    assert [length for _, _, length in world.store.gets] == [None] * 6
+
+
+async def test_a_wait_for_the_map_alone_starts_no_read_ahead(world: World) -> None:
+    await world.fill()
+    path = world.mount()
+    for at in range(2):
+        await _read(path.file(world.service.attr()), at * BLOCK + 1, BLOCK // 2)  # one block, and no stream
+    assert await _read(path.file(world.service.attr()), 0, 2 * BLOCK) == CONTENT[: 2 * BLOCK]
+    assert path.stats()["prefetched_blocks"] == 0
+
+
 async def test_two_sequential_readers_at_once(world: World) -> None:
     await world.fill()
     file = world.file()
