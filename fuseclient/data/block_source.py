@@ -53,6 +53,8 @@ _RANGED_MAX: Final = 8
 #: count, or random samples from a large data set would keep fetching whole packs.
 _PACK_RANGED_MAX: Final = 3
 _RECENT_PACKS: Final = 32
+#: Segments of random reads from a cache group that stay in memory. Fresh memory for more would cost a sixth of each read.
+_RECENT_RANGES: Final = 16
 _TRAILERS_MAX: Final = 1024
 _BACKOFF_FIRST_S: Final = 0.1
 _BACKOFF_MAX_S: Final = 5.0
@@ -102,6 +104,8 @@ class BlockSource:
         self._fetching: dict[tuple[BlockRef, int, int], asyncio.Task[Sequence[Buffer]]] = {}
         self._keeping: set[BlockRef] = set()  # see `keep`
         self._recent_packs: deque[BlockRef] = deque(maxlen=_RECENT_PACKS)
+        self._recent_ranges: dict[tuple[BlockRef, int, int], Sequence[Buffer]] = {}  # oldest first
+        self._not_on_disk: BlockRef | None = None  # the very object that was looked for last, so that one read looks once
         self.fetched_bytes = 0
         self.prefetches = 0
         self.memory_hits = self.memory_misses = 0
@@ -160,11 +164,11 @@ class BlockSource:
         try:
             if wider is not None:
                 try:
-                    segments = await self._segments(ref, *wider, place)
+                    segments = await self._segments(ref, *wider, place, is_random=False)
                     return cut(segments[first - wider[0] : last + 1 - wider[0]], start & _MASK, length)
                 except BlockCorrupt:
                     pass  # the requested part may be undamaged
-            return cut(await self._segments(ref, first, last - first + 1, place), start & _MASK, length)
+            return cut(await self._segments(ref, first, last - first + 1, place, is_random=True), start & _MASK, length)
         except BlockCorrupt as error:
             raise self._damaged(ref, error) from error
 
@@ -284,23 +288,34 @@ class BlockSource:
         self._promote(ref)
         return segments
 
-    async def _segments(self, ref: BlockRef, first: int, count: int, place: Place | None) -> Sequence[Buffer]:
+    async def _segments(self, ref: BlockRef, first: int, count: int, place: Place | None, *, is_random: bool) -> Sequence[Buffer]:
         """Like `_fetch`. A group answers small reads so fast that sharing them would cost more than it saves."""
         if count and (group := self._group_for(ref)) is not None:
+            recent, wanted = self._recent_ranges, (ref, first, count)
+            if wanted in recent:
+                return recent[wanted]
             wait = self._waits.begin()
             try:
                 segments = await group.read(ref, place, first, count)
             finally:
                 self._waits.end(wait)
             if segments is not None:
-                self._memory.add(ref, first, segments)
+                if is_random and count <= 2:
+                    recent[wanted] = segments
+                    if len(recent) > _RECENT_RANGES:
+                        del recent[next(iter(recent))]
+                else:
+                    self._memory.add(ref, first, segments)
                 return segments
         return await asyncio.shield(self._fetch(ref, first, count, place))
 
     def _group_for(self, ref: BlockRef) -> CacheGroup | None:
         """The cache group, unless the disk cache has the block."""
-        is_near = self._group is not None and self._cache is not None and self._cache.holds(self._key(ref))
-        return None if is_near else self._group
+        if self._group is not None and self._cache is not None and ref is not self._not_on_disk:
+            if self._cache.holds(self._key(ref)):
+                return None
+            self._not_on_disk = ref
+        return self._group
 
     async def _whole_from_group(self, ref: BlockRef, place: Place | None) -> list[Buffer] | None:
         """A member with a weight keeps no copies of others' blocks, so that the caches add up."""

@@ -110,7 +110,7 @@ class Reader:
             parts = self._lay_out(offset, size, committed)
         except (_MapUnknown, _NotDecrypted):
             parts = None
-        if parts is None or any(type(part) is _Wanted for part in parts):
+        if parts is None or _Wanted in map(type, parts):
             return self._wait(offset, size, stream, parts)
         if stream is not None and stream.active:
             self._prefetch(stream)
@@ -149,6 +149,9 @@ class Reader:
 
     async def _fill(self, parts: list[Buffer | _Wanted], *, whole: bool) -> list[Buffer]:
         """Replace each _Wanted with its data."""
+        if len(parts) == 1 and isinstance(only := parts[0], _Wanted) and only.place is not None:  # most random reads
+            self._waits(only.place.offset, only.ref)
+            return await self._source.read(*only, whole=whole)
         wanted = [part for part in parts if isinstance(part, _Wanted)]
         if wanted and wanted[0].place is not None:
             self._waits(wanted[0].place.offset, wanted[0].ref)

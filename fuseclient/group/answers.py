@@ -10,6 +10,7 @@ import asyncio
 import contextlib
 import os
 from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 from typing import TYPE_CHECKING, Final, TypeVar
 
 from fuseclient.data.slices import CHUNK_BYTES
@@ -39,6 +40,7 @@ if TYPE_CHECKING:
 
 _DISK_THREADS: Final = 16
 _SENDING_BYTES_MAX: Final = 256 << 20  # in memory; members that do not read their answers would take all of it
+_AT_ONCE_MAX: Final = 2  # segments
 _DRAIN_S: Final = 0.02  # a copy still takes the network after the socket's buffer has accepted it
 _WAVE_S: Final = 1.0  # older relays may have dropped the block
 
@@ -54,17 +56,13 @@ def parts_for(request: Request, get: Get) -> list[Buffer]:
     return [get(*block.locate(end[: -block.hashes_bytes(size)], size, request.first, request.segments)), end]
 
 
-def _file_getter(fd: int, size: int, flags: int) -> Get:
+def _read_file(fd: int, size: int, flags: int, offset: int, length: int) -> Buffer:
     """With RWF_NOWAIT in `flags`, it raises OSError for bytes that are not in the page cache."""
-
-    def get(offset: int, length: int) -> Buffer:
-        start = max(size + offset, 0) if offset < 0 else min(offset, size)
-        data = bytearray(min(length, size - start))
-        if os.preadv(fd, (data,), start, flags) < len(data):
-            raise BlockingIOError
-        return data
-
-    return get
+    start = max(size + offset, 0) if offset < 0 else min(offset, size)
+    data = bytearray(min(length, size - start))
+    if os.preadv(fd, (data,), start, flags) < len(data):
+        raise BlockingIOError
+    return data
 
 
 def getter(data: Buffer) -> Get:
@@ -108,7 +106,14 @@ class Answers:
     async def answer(self, channel: Channel, asker: bytes, request: Request) -> None:
         """Raises MemberFailed."""
         op, ref = request.op, request.ref
-        if op == Op.PING:
+        if (parts := self._at_once(request)) is not None:
+            size = sum(map(len, parts))
+            self._sending_bytes += size
+            try:
+                await channel.send(data_frame(size, size), *parts)
+            finally:
+                self._sending_bytes -= size
+        elif op == Op.PING:
             await channel.send(YES)
         elif op == Op.RELAY:  # the group has given out this block already
             await self._relay(channel, ref)
@@ -118,6 +123,21 @@ class Answers:
             await self._as_owner[op](self._holdings, channel, asker, request)
         else:
             await channel.send(NO)
+
+    def _at_once(self, request: Request) -> list[Buffer] | None:
+        """The answer to a small read from the page cache, by the shortest way. None for any other request."""
+        op, ref, _, _, count = request
+        holdings = self._holdings
+        if op != Op.FETCH or not 0 < count <= _AT_ONCE_MAX or holdings is None or self._sending_bytes >= _SENDING_BYTES_MAX:
+            return None
+        if not (self._is_valid(request) and self._rights.is_known(ref)) or (opened := holdings.open(ref)) is None:
+            return None
+        try:
+            return parts_for(request, partial(_read_file, *opened, os.RWF_NOWAIT))
+        except (BlockCorrupt, OSError):
+            return None
+        finally:
+            os.close(opened[0])
 
     def _is_valid(self, request: Request) -> bool:
         ref = request.ref
@@ -205,9 +225,9 @@ class Answers:
 
     async def _read_parts(self, request: Request, fd: int, size: int) -> list[Buffer]:
         try:
-            return parts_for(request, _file_getter(fd, size, os.RWF_NOWAIT))
+            return parts_for(request, partial(_read_file, fd, size, os.RWF_NOWAIT))
         except OSError:
-            return await in_thread(self._threads, parts_for, request, _file_getter(fd, size, 0))
+            return await in_thread(self._threads, parts_for, request, partial(_read_file, fd, size, 0))
 
     async def _relay(self, channel: Channel, ref: BlockRef) -> None:
         transfer, sent = self._receiving.get(ref), 0

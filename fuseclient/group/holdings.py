@@ -100,7 +100,7 @@ class Holdings:
     def open(self, ref: BlockRef) -> tuple[int, int] | None:
         """A descriptor of the holding's file, which the caller closes, and its size. None if it is not on the disk."""
         opened = self._cache.open(self._name(ref))
-        if opened is not None and not block.hashes_bytes(ref.size) < opened[1] <= Request(Op.COPY, ref).answer_bytes_max:
+        if opened is not None and not 0 < opened[1] - block.hashes_bytes(ref.size) <= block.object_bytes_max(ref.size):
             os.close(opened[0])
             self.drop(ref)
             return None

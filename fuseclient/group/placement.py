@@ -6,7 +6,6 @@ leaves takes or gives up only its own share. Blocks are hashed to slots first, s
 
 from __future__ import annotations
 
-import heapq
 from math import log
 from typing import TYPE_CHECKING, Final, NamedTuple
 
@@ -52,5 +51,5 @@ class Placement:
             point = _mixed(slot + 1)
             # Exponentially distributed, so a member's chance to draw the lowest is its share of the weights.
             draws = [(-log((_mixed(one.seed ^ point) + 1) / 2.0**64) / one.weight, one) for one in self._keepers]
-            found = self._ranked[slot] = tuple([member for _, member in heapq.nsmallest(RANKS, draws)])
+            found = self._ranked[slot] = tuple([member for _, member in sorted(draws)[:RANKS]])
         return found

@@ -62,6 +62,8 @@ _ENCRYPTED: Final = 4
 _FLAGS: Final = {PLAIN_VERSION: (0,), SEALED_VERSION: (1, 2, _ENCRYPTED, _ENCRYPTED | 1, _ENCRYPTED | 2)}
 #: After a segment that does not shrink, this many are stored without trying. Model weights and media rarely shrink.
 _SKIPPED: Final = 7
+#: Lengths are remembered for so many sizes, because a small read needs several.
+_SIZES_MAX: Final = 64
 
 _crc32c = google_crc32c.value
 
@@ -105,12 +107,14 @@ def segment_count(payload_bytes: int) -> int:
     return -(-payload_bytes // SEGMENT_BYTES)
 
 
+@lru_cache(_SIZES_MAX)
 def trailer_bytes(payload_bytes: int, flags: int = 0) -> int:
     """Length of the trailer for a payload of this size; by default that of a plain object."""
     table = segment_count(payload_bytes) * _CRC_BYTES * (2 if flags else 1)
     return table + (WRAPPED_BYTES if flags & _ENCRYPTED else 0) + IDENTITY.size + FOOTER.size
 
 
+@lru_cache(_SIZES_MAX)
 def trailer_bytes_max(payload_bytes: int) -> int:
     return trailer_bytes(payload_bytes, _ENCRYPTED)
 
@@ -120,11 +124,13 @@ def object_bytes(payload_bytes: int) -> int:
     return payload_bytes + trailer_bytes(payload_bytes)
 
 
+@lru_cache(_SIZES_MAX)
 def object_bytes_max(payload_bytes: int) -> int:
     """Length of the longest object for a payload of this size: one that is encrypted and not compressed."""
     return payload_bytes + segment_count(payload_bytes) * TAG_BYTES + trailer_bytes_max(payload_bytes)
 
 
+@lru_cache(_SIZES_MAX)
 def hashes_bytes(payload_bytes: int) -> int:
     return segment_count(payload_bytes) * DIGEST_BYTES
 

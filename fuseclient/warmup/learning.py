@@ -30,7 +30,7 @@ class Learning:
         self._samples = SamplePrefetch(meta, blocks, loader, clock, settings.inline_bytes)
 
     def waits(self, file: StoredFile, offset: int, ref: BlockRef) -> None:
-        if self._cache.holds(self._objects.key(*ref)):
+        if self._models.is_over(file.ino) or self._cache.holds(self._objects.key(*ref)):
             return
         if file.size > SAMPLE_BYTES_MAX:
             self._models.missed(file.ino, file.size, offset, ref)

@@ -64,6 +64,11 @@ class ModelPrefetch:
             if len(reading.missed) >= _MISSED_BLOCKS:
                 reading.task = asyncio.create_task(self._load(ino, size, reading))
 
+    def is_over(self, ino: int) -> bool:
+        """Whether further misses of an open file change nothing."""
+        reading = self._open.get(ino)
+        return reading is not None and reading.task is not None and reading.task.done()
+
     def closed(self, ino: int) -> None:
         reading = self._open.pop(ino, None)
         if reading is not None and reading.task is not None:
