@@ -244,6 +244,7 @@ async def _join_group(
     seed = seed_of(config.cache_dir, place)
     group = CacheGroup(config.group, seed, meta, store, settings, cache, store.urls)
     stack.push_async_callback(group.close)
+    group.peers.connect_ahead()
     if worker is not None and worker.is_proven:
         group.start_behind()
     else:

@@ -288,7 +288,9 @@ class BlockSource:
         self._promote(ref)
         return segments
 
-    async def _segments(self, ref: BlockRef, first: int, count: int, place: Place | None, *, is_random: bool) -> Sequence[Buffer]:
+    async def _segments(
+        self, ref: BlockRef, first: int, count: int, place: Place | None, *, is_random: bool
+    ) -> Sequence[Buffer]:
         """Like `_fetch`. A group answers small reads so fast that sharing them would cost more than it saves."""
         if count and (group := self._group_for(ref)) is not None:
             recent, wanted = self._recent_ranges, (ref, first, count)

@@ -138,7 +138,7 @@ class CacheGroup:
     async def _read(self, request: Request) -> tuple[memoryview, list[Buffer]] | None:
         """The answer, and the payload of its segments."""
         owner = self.owner(request.ref)
-        digest = b"" if owner is None else await self.digests.of(request.ref, request.place)
+        digest = b"" if owner is None else self.digests.known(request.ref) or await self.digests.of(request.ref, request.place)
         since_s = self._loop.time()
         while owner is not None and digest:
             is_mine = owner.key == self.membership.key
@@ -179,7 +179,7 @@ class CacheGroup:
             return block.verify_by_hashes(trailer, hashes, request.first, request.segments, data)
         if len(data) != trailer.starts[-1] + block.trailer_bytes(request.ref.size, trailer.flags) + len(hashes):
             raise BlockCorrupt(f"the object and its hashes cannot have {len(data)} bytes")
-        return block.verify_by_hashes(trailer, hashes, 0, len(trailer.crcs), data)
+        return block.verify_by_hashes(trailer, hashes, 0, len(trailer.starts) - 1, data)
 
     def _proven_trailer(self, ref: BlockRef, digest: bytes, end: bytes) -> tuple[Trailer, bytes]:
         """The trailer and the hashes at the end of an answer."""
@@ -187,6 +187,8 @@ class CacheGroup:
         tail, hashes = end[:-length], end[-length:]
         if block.digest_of(tail, hashes, ref.size) != digest:
             raise BlockCorrupt("the object does not match the block's digest")
+        if not self.codec.is_encrypted and (plain := block.plain_layout(tail, ref.size)) is not None:
+            return plain, hashes
         return self.codec.parse_trailer(tail, self._objects.block(self._objects.key(*ref))), hashes
 
     def owner(self, ref: BlockRef) -> Member | None:

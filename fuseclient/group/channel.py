@@ -199,7 +199,7 @@ class Channel:
     def _require_time(self) -> float:
         """A wait begins. Returns the time."""
         now_s = self._waits_since_s = self._loop.time()
-        if not self._has_time(now_s):
+        if now_s >= self.until_s and not self._has_time(now_s):
             raise MemberLate("it is too slow")
         return now_s
 

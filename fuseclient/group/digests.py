@@ -41,13 +41,17 @@ class Digests:
         self._quiet_until_s = 0.0  # of a cluster that keeps no digests
         self._has_warned = False
 
+    def known(self, ref: BlockRef) -> bytes:
+        """Empty if the block has none, or if it has not been asked for."""
+        return self._known.get(ref.slice, b"")[ref.number * DIGEST_BYTES : (ref.number + 1) * DIGEST_BYTES]
+
     async def of(self, ref: BlockRef, place: Place | None) -> bytes:
         """Empty if the block has none, or if the service does not answer within the group's timeout."""
         if ref.slice not in self._known and place is not None and self._may_ask:
             if ref.slice not in self._asking:
                 self._asking[ref.slice] = asyncio.create_task(self._ask(ref.slice, place))
             await asyncio.shield(self._asking[ref.slice])
-        return self._known.get(ref.slice, b"")[ref.number * DIGEST_BYTES : (ref.number + 1) * DIGEST_BYTES]
+        return self.known(ref)
 
     async def close(self) -> None:
         await cancel_all(self._asking.values())

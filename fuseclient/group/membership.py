@@ -67,6 +67,10 @@ class Membership:
                     await self._changed.wait()
         return self.members.get(key)
 
+    async def changed(self) -> None:
+        """Wait for the next list."""
+        await self._changed.wait()
+
     def secret_with(self, member: Member) -> bytes | None:
         """What only this process and the member know. None if its key is not valid."""
         try:

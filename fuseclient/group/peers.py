@@ -35,6 +35,7 @@ _PING_PAUSE_MAX_S: Final = 10.0
 _SHUNNED_S: Final = 30.0
 _IDLE_MAX: Final = 512  # connections
 _IDLE_OF_MEMBER_MAX: Final = 32
+_CONNECT_AHEAD_MAX: Final = 16  # owners
 _PING: Final = Request(Op.PING, BlockRef(0, 0, 0))
 
 _log = get_logger(__name__)
@@ -50,6 +51,7 @@ class Peers:
         self._loop = asyncio.get_running_loop()
         self._idle: dict[bytes, list[Channel]] = {}  # least recently used first
         self._idle_count = 0
+        self._connecting: asyncio.Task[None] | None = None
         self._failures: dict[bytes, tuple[int, float]] = {}  # how many, and when the last one was
         self.patience = Patience(settings, self._loop.time, lambda one: self.blame(one, MemberUnfit("the store is faster")))
         self.shunned: set[bytes] = set()
@@ -114,21 +116,39 @@ class Peers:
         self._close_idle(member.key)
         self.avoided[member.key] = asyncio.create_task(self._await_return(member, pause_s))
 
+    def connect_ahead(self) -> None:
+        """From now on, connect to each new owner of a small group. A handshake would triple the time of the first read."""
+        self._connecting = asyncio.create_task(self._connect_to_new())
+
+    async def _connect_to_new(self) -> None:
+        known: set[Member] = set()
+        while True:
+            owners = {one for one in self._membership.members.values() if one.weight and one.key != self._membership.key}
+            new, known = owners - known, owners
+            if new and len(owners) <= _CONNECT_AHEAD_MAX:
+                await asyncio.gather(*map(self._answers_ping, new))
+            else:
+                await self._membership.changed()
+
+    async def _answers_ping(self, member: Member) -> bool:
+        try:
+            await self._exchange(member, _PING, self._settings.silence_s)
+        except MemberFailed:
+            return False
+        return True
+
     async def close(self) -> None:
-        await cancel_all(self.avoided.values())
+        await cancel_all([*self.avoided.values(), self._connecting])
         for key in list(self._idle):
             self._close_idle(key)
 
     async def _await_return(self, member: Member, pause_s: float) -> None:
         while member.key in self._membership.members:
             await asyncio.sleep(pause_s)
-            try:
-                await self._exchange(member, _PING, self._settings.silence_s)
-            except MemberFailed:
-                pause_s = min(2 * pause_s, _PING_PAUSE_MAX_S)
-            else:
+            if await self._answers_ping(member):
                 _log.info("a member of the cache group answers again", host=member.host, port=member.port)
                 break
+            pause_s = min(2 * pause_s, _PING_PAUSE_MAX_S)
         del self.avoided[member.key]
 
     async def _exchange(

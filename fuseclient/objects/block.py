@@ -296,6 +296,16 @@ def digest_of(tail: bytes, hashes: bytes, payload_bytes: int) -> bytes:
     return hashlib.sha256(hashes + _footer(tail, payload_bytes)[2]).digest()
 
 
+def plain_layout(tail: bytes, payload_bytes: int) -> Trailer | None:
+    """All that `verify_by_hashes` needs of a plain object's trailer, which the digest has confirmed. None for other objects."""
+    return None if FOOTER.unpack_from(tail, len(tail) - FOOTER.size)[2] else _plain_layout(payload_bytes)
+
+
+@lru_cache(_SIZES_MAX)
+def _plain_layout(size: int) -> Trailer:
+    return Trailer(size, (), (*range(0, size, SEGMENT_BYTES), size), 0, b"")
+
+
 def verify_by_hashes(trailer: Trailer, hashes: bytes, first: int, count: int, data: memoryview) -> list[Buffer]:
     """The payload of `count` stored segments from number `first` on, with which `data` begins. The block's digest must have
     confirmed the trailer and the hashes. Plain segments are views of `data`. Raises BlockCorrupt."""

@@ -266,6 +266,12 @@ async def test_a_member_that_forges_blocks_with_valid_checksums_is_avoided(scene
             reader.peers.avoided.pop(owner.membership.key).cancel()
 
 
+async def test_a_plain_object_is_refused_on_an_encrypted_volume_even_with_its_digest(scene: Scene) -> None:
+    _, reader = await scene.group(1, 0)
+    reader.codec.data_key = lambda _: KEY
+    assert not await scene.reads(reader, scene.stored())
+
+
 async def test_a_forged_written_block_deceives_neither_its_owner_nor_a_mount_with_the_same_cache(scene: Scene) -> None:
     owner, forger = await scene.group(1, 0)
     entry = owner.membership.members[owner.membership.key]

@@ -95,6 +95,16 @@ async def test_members_pass_on_a_block_while_they_receive_it(scene: Scene, monke
     assert len(copies) == FANOUT
 
 
+async def test_a_reader_connects_to_each_new_owner_before_it_reads(scene: Scene) -> None:
+    first, reader = await scene.group(1, 0)
+    asked = intercept(first)
+    reader.peers.connect_ahead()
+    [second] = await scene.group(1)
+    keys = {first.membership.key, second.membership.key}
+    await until(lambda: {key for key, idle in reader.peers._idle.items() if idle} == keys)  # noqa: SLF001
+    assert [request.op for request in asked] == [Op.PING]
+
+
 async def test_a_new_member_takes_its_blocks_from_the_former_owner(scene: Scene) -> None:
     old, reader = await scene.group(1, 0)
     refs = [scene.stored(size) for size in (100, BLOCK) * 3]
