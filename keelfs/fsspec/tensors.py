@@ -20,7 +20,7 @@ from keelfs.fsspec.filesystem import KeelFileSystem
 
 _LENGTH_BYTES: Final = 8
 _HEADER_BYTES_MAX: Final = 100_000_000  # as in the library
-_WIDTH: Final = 8  # tensors at a time
+_WIDTH: Final = 4  # tensors at a time; with more, blocks that were read ahead leave the memory before their turn
 _MODULES: Final = {"numpy": "numpy", "np": "numpy", "pt": "torch", "torch": "torch"}
 #: The format's types by their names in numpy and torch.
 _DTYPES: Final = {

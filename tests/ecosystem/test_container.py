@@ -2,7 +2,12 @@
 
 from __future__ import annotations
 
+import fsspec
+import pytest
+
+from raft.peer.certificates import make_client
 from tests.ecosystem.container import UID
+from tests.integration.object_servers import CREDENTIALS
 
 _PROBE = """
 import os, sys, fsspec
@@ -32,3 +37,21 @@ def test_an_ordinary_user_without_fuse_reaches_only_the_directory_of_the_grant(t
     said = team.in_container("-c", _PROBE, team.url, team.mounted)
     assert said.splitlines() == [f"{UID} 1 0 False False", *["True"] * 4]
     assert (team.mounted / "new/probe").stat().st_uid == UID
+
+
+@pytest.mark.soak
+def test_a_transaction_survives_a_failover(team, monkeypatch):
+    cluster, certs = team.cluster, team.cluster.plan.certs
+    make_client(certs, "job")
+    cluster.keelfs("grant", "add", "job", team.url, "--as", f"{UID}:{UID}")
+    for name, value in CREDENTIALS.items():
+        monkeypatch.setenv(name, value)
+    fs = fsspec.filesystem("keel", tls_ca=certs / "ca.crt", tls_cert=certs / "job.crt", tls_key=certs / "job.key", cache_size=0)
+    try:
+        with fs.transaction:
+            fs.pipe(f"{team.url}/job/before", b"1" * 100_000)
+            cluster.kill(cluster.leader())
+            fs.pipe(f"{team.url}/job/after", b"2")
+    finally:
+        fs.disconnect()
+    assert [(team.mounted / "job" / name).read_bytes() for name in ("before", "after")] == [b"1" * 100_000, b"2"]

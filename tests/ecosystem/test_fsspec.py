@@ -62,6 +62,11 @@ class TestAbstract(abstract.AbstractFixtures, *(one for name, one in vars(abstra
         return fsspec.filesystem("file", auto_mkdir=True)
 
 
+def blocks(cluster):
+    """One for each LARGE. Other objects may be packs, which the mount uploads in the background."""
+    return cluster.objects(f"*_{4 << 20}")
+
+
 def names(folder):
     return sorted(str(path.relative_to(folder)) for path in folder.rglob("*"))
 
@@ -187,12 +192,13 @@ def test_a_misspelled_option_is_refused_and_those_of_libraries_are_not():
 
 def test_copies_share_data_and_moves_keep_the_inode(keel, top, here, cluster):
     keel.pipe({f"{top}/dir/large": LARGE, f"{top}/copy": b"old"})
-    before, ino = cluster.objects(), keel.info(f"{top}/dir")["ino"]
+    before, ino = blocks(cluster), keel.info(f"{top}/dir")["ino"]
     keel.copy(f"{top}/dir/large", f"{top}/copy")
     with pytest.raises(shutil.SameFileError):
         keel.mv(f"{top}/c*", f"{top}/")
     keel.mv(f"{top}/dir", f"{top}/new/place", recursive=True)
-    assert cluster.objects() <= before
+    assert before
+    assert blocks(cluster) <= before
     assert (here / "copy").read_bytes() == (here / "new/place/large").read_bytes() == LARGE
     assert (here / "new/place").stat().st_ino == ino
 
@@ -235,11 +241,11 @@ def _abort(fs, top):
 
 def test_an_aborted_transaction_leaves_nothing(keel, top, here, cluster):
     keel.pipe(f"{top}/old", b"old")
-    before = cluster.objects()
+    before = blocks(cluster)
     with pytest.raises(ZeroDivisionError):
         _abort(keel, top)
     assert (names(here), (here / "old").read_bytes()) == (["old"], b"old")
-    wait_for(lambda: cluster.objects() <= before, "the objects to be deleted", every_s=0.1)
+    wait_for(lambda: blocks(cluster) <= before, "the objects to be deleted", every_s=0.1)
 
 
 def test_a_commit_does_not_replace_a_file_that_was_to_be_created(keel, top, here):
@@ -297,11 +303,13 @@ def test_each_path_gets_the_grant_that_covers_it(top, here, cluster):
     (here / "own").mkdir()
     (here / "shared").write_text("shared")
     keelfs("grant", "add", "two", f"keel://{top}", "--mode", "read-only")
-    keelfs("grant", "add", "two", f"keel://{top}/own")
+    keelfs("grant", "add", "two", f"keel://{top}/own", "--mode", "append-only")
     fs = fsspec.filesystem("keel", tls_ca=f"{certs}/ca.crt", tls_cert=f"{certs}/two.crt", tls_key=f"{certs}/two.key")
     try:
         assert fs.cat(f"{top}/shared") == b"shared"
         fs.copy(f"{top}/shared", f"{top}/own/new/copy")
+        with pytest.raises(PermissionError):
+            fs.pipe(f"{top}/own/new/copy", b"replaced")
         with pytest.raises(OSError, match="ead-only"):
             fs.pipe(f"{top}/owner", b"")
     finally:
@@ -359,8 +367,8 @@ def test_a_crash_leaves_only_whole_files(keel, cluster, waits):
     """Keep it last: for some seconds, changes wait for the dead client."""
     top, here = f"{cluster.address}/test/crash-{waits}", cluster.mountpoint / f"crash-{waits}"
     keel.pipe(f"{top}/old", b"old")
-    before = cluster.objects()
+    before = blocks(cluster)
     assert in_child("spawn", _crash_in_the_commit, keel, top) == -signal.SIGKILL
     wait_for(lambda: names(here) == ["old"] and (here / "old").read_bytes() == LARGE, "the rename")
     if waits:
-        wait_for(lambda: len(cluster.objects() - before) == 2, "the blocks of the unnamed file to be deleted", every_s=0.1)
+        wait_for(lambda: len(blocks(cluster) - before) == 1, "the data of the unnamed file to be deleted", every_s=0.1)
