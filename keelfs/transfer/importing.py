@@ -1,12 +1,13 @@
 """Turns the objects below a prefix into files.
 
 A file gets its name only when it is complete. So a later run needs no journal: it skips the files that have the size and the
-time of their objects. One page of the listing and `jobs` parts of objects are in memory at a time.
+time of their objects. One page of the listing, `jobs` parts of objects, and the files of two packs are in memory at a time.
 """
 
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import stat
 from functools import partial
 from typing import TYPE_CHECKING, Final
@@ -14,6 +15,7 @@ from typing import TYPE_CHECKING, Final
 from fuseclient.objects.object_store import ObjectMissing
 from keelfs.transfer.in_place import Pinned
 from keelfs.transfer.keys import Clashes, names_of
+from keelfs.transfer.packs import FILES_MAX
 from keelfs.transfer.parallel import completed, tasks
 from keelfs.transfer.report import Outcome, Result, Skipped
 from keelfs.transfer.tree import mtime_of
@@ -24,6 +26,7 @@ if TYPE_CHECKING:
     from fuseclient.cache.attr import Attr
     from fuseclient.objects.foreign.bucket import Foreign, ForeignBucket
     from keelfs.transfer.in_place import InPlace
+    from keelfs.transfer.packs import Packs
     from keelfs.transfer.parallel import Start, Threads
     from keelfs.transfer.report import Report, Wish
     from keelfs.transfer.tree import Open, Tree
@@ -39,6 +42,7 @@ class Import:
         bucket: ForeignBucket,
         tree: Tree,
         in_place: InPlace,
+        packs: Packs,
         own: tuple[str, ...],
         threads: Threads,
         wish: Wish,
@@ -48,17 +52,19 @@ class Import:
         self._prefix = bucket.place.prefix
         self._tree = tree
         self._in_place = in_place
+        self._packs = packs
         self._own = own
         self._threads = threads
         self._wish = wish
         self._report = report
+        self._files = asyncio.Semaphore(wish.jobs)  # without those that wait for a pack
         self._parts = asyncio.Semaphore(wish.jobs)
         self._above: list[tuple[bytes, int]] = []  # the names and inodes of the directories above the last key
 
     async def run(self, top: bytes) -> None:
         """Import into the directory with this path. Raises ObjectStoreError if the listing fails, FsError for the path."""
         ino, clashes, has_found = 0, Clashes(), False
-        async with tasks(asyncio.Semaphore(self._wish.jobs)) as start:
+        async with tasks(asyncio.Semaphore(2 * FILES_MAX)) as start:
             async for found in self._listing():
                 if not has_found:
                     ino, has_found = await self._tree.top_directory(top, make=not self._wish.dry_run), True
@@ -112,9 +118,11 @@ class Import:
         return ino
 
     async def _attempt(self, found: Foreign, parent: int, name: bytes) -> None:
-        with self._report.attempt(self._bucket.name(found.key), found.size):
-            outcome, why = await self._import(found, parent, name)
-            self._report.add(Result(outcome, self._bucket.name(found.key), found.size, why))
+        async with contextlib.nullcontext() if self._packs.takes(found.size) else self._files:
+            if not self._report.stopped:
+                with self._report.attempt(self._bucket.name(found.key), found.size):
+                    outcome, why = await self._import(found, parent, name)
+                    self._report.add(Result(outcome, self._bucket.name(found.key), found.size, why))
 
     async def _import(self, found: Foreign, parent: int, name: bytes) -> tuple[Outcome, str]:
         existing = await self._tree.find(parent, name) if parent else None
@@ -130,7 +138,13 @@ class Import:
             async with self._tree.unnamed(parent) as file:
                 if isinstance(choice, Pinned):
                     await self._in_place.fill(file.ino, choice, self._parts, self._report.advance)
-                mtime_ns = choice.mtime_ns if isinstance(choice, Pinned) else await self._copy(found, file)
+                    mtime_ns = choice.mtime_ns
+                elif self._packs.takes(found.size):
+                    async with self._parts:
+                        data, mtime_ns = await self._fetch(found, 0)
+                    await self._packs.fill(file, data, parent)
+                else:
+                    mtime_ns = await self._copy(found, file)
                 await completed(self._tree.publish(file, mtime_ns, parent, name, replace=existing is not None))
         return (Outcome.IN_PLACE, "") if isinstance(choice, Pinned) else (Outcome.COPIED, choice)
 
@@ -142,23 +156,27 @@ class Import:
     async def _stated_time(self, found: Foreign) -> int:
         return (await self._threads.insist(partial(self._bucket.head, found.key))).mtime_ns
 
+    async def _fetch(self, found: Foreign, offset: int) -> tuple[bytes, int]:
+        """One part of an object, and the object's time."""
+        length = min(PART_BYTES, found.size - offset)
+        data, seen = await self._threads.insist(partial(self._bucket.read, found.key, found.etag, "", offset, length))
+        if seen.size != found.size:
+            raise Skipped("the object was replaced during the import")
+        self._report.advance(length)
+        return data, seen.mtime_ns
+
     async def _copy(self, found: Foreign, file: Open) -> int:
         """Returns the object's time. The parts are fetched in parallel but written in order, which gives whole slices."""
         mtime_ns = 0
 
         async def part(offset: int, before: asyncio.Task[None] | None) -> None:
             nonlocal mtime_ns
-            length = min(PART_BYTES, found.size - offset)
-            data, seen = await self._threads.insist(partial(self._bucket.read, found.key, found.etag, "", offset, length))
-            if seen.size != found.size:
-                raise Skipped("the object was replaced during the import")
+            data, mtime_ns = await self._fetch(found, offset)
             if before is not None:
                 await asyncio.wait([before])
                 if before.cancelled() or before.exception() is not None:
                     return
             await completed(self._tree.write(file, offset, data))
-            self._report.advance(length)
-            mtime_ns = seen.mtime_ns
 
         async with tasks(self._parts) as start:
             last = None

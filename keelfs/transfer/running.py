@@ -25,6 +25,7 @@ from keelfs.transfer.exporting import Export
 from keelfs.transfer.importing import Import
 from keelfs.transfer.in_place import InPlace
 from keelfs.transfer.keys import own_prefixes
+from keelfs.transfer.packs import Packs
 from keelfs.transfer.parallel import Threads
 from keelfs.transfer.report import explained
 from keelfs.transfer.tree import Tree
@@ -86,7 +87,8 @@ async def _connect_and_run(config: Config, bucket: ForeignBucket, threads: Threa
         if not client.meta.terms.read_write:
             raise ClientError("an import needs a read-write grant", exit_code=ExitCode.DENIED)
         in_place = InPlace(bucket.place.bucket, top.volume, settings, store, MetaSliceService(client.meta), threads)
-        await Import(bucket, tree, in_place, own, threads, wish, report).run(path)
+        packs = Packs(tree, settings.block_bytes, settings.inline_bytes)
+        await Import(bucket, tree, in_place, packs, own, threads, wish, report).run(path)
     finally:
         with contextlib.suppress(FsError):  # only files without a name can have unstored data
             await client.close()

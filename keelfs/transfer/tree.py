@@ -127,6 +127,15 @@ class Tree:
         while at < len(view):  # a write is short just below a quota
             at += await result_of(self._files.write(*file, offset + at, view[at : at + _PIECE_BYTES], False))
 
+    async def share(self, source: Open, offset: int, length: int, file: Open) -> None:
+        """Make a range of `source` the contents of an empty file, without copying data."""
+        at = 0
+        while at < length:
+            count = await self._files.copy_range(*source, offset + at, *file, at, length - at, self._caller)
+            if not count:
+                raise FsError(errno.EIO, "written data was lost")
+            at += count
+
     async def publish(self, file: Open, mtime_ns: int, parent: int, name: bytes, *, replace: bool) -> None:
         """Store an unnamed file, and give it its time and then its name."""
         files, caller = self._files, self._caller

@@ -29,7 +29,7 @@ if TYPE_CHECKING:
     from tests.integration.test_store_credentials import Gate
     from tests.zygote import Child
 
-LARGE = random.Random(1).randbytes(17 * MIB + 5)  # three parts
+LARGE = random.Random(1).randbytes(8 * MIB + 5)  # two parts, three blocks
 MEDIUM = LARGE[: MIB + 5]
 
 
@@ -139,6 +139,18 @@ def test_a_tree_goes_out_and_comes_back(site: Site, lake: Lake, top: Path) -> No
     assert files(site.run("import", lake.url("p"), back)) == {"unchanged": 3}
 
 
+def test_small_files_share_objects(site: Site, lake: Lake, top: Path) -> None:
+    wanted = {f"{number % 2}/{number}": LARGE[number : 5000 + 2000 * number] for number in range(20)}
+    for name, data in wanted.items():
+        lake.put(f"p/{name}", data, mtime="7")
+    site.run("import", lake.url("p"), top)
+    assert tree(top) == wanted | {"0": None, "1": None}
+    assert {(top / name).stat().st_mtime for name in wanted} == {7}
+    with site.cluster.admin() as client:
+        replies = [client.inode_info("test", ino=(top / name).stat().st_ino) for name in wanted]
+    assert len({extent.slice for reply in replies for extent in reply.chunks[0].extents}) < len(wanted)
+
+
 def test_nothing_is_replaced_unless_asked(site: Site, lake: Lake, top: Path) -> None:
     lake.put("p/file", b"object")
     top.mkdir()
@@ -184,7 +196,7 @@ def test_a_killed_import_leaves_no_half_file(site: Site, lake: Lake, gate: Gate,
     lake.put("p/done", b"done")
     lake.put("p/large", LARGE)
     words = ("import", lake.url("p"), top)
-    with held(site, gate, partial(is_part, 2), *words):
+    with held(site, gate, partial(is_part, 1), *words):
         wait_for((top / "done").exists, "the small file")
     assert tree(top) == {"done": b"done"}
     assert files(site.run(*words)) == {"copied": 1, "unchanged": 1}
@@ -206,7 +218,8 @@ def test_an_object_that_is_replaced_during_its_import_gives_no_file(site: Site, 
     assert tree(top) == {}
 
 
-@pytest.mark.parametrize("end", ["SIGKILL", *(pytest.param(end, marks=pytest.mark.soak) for end in ("SIGTERM", "write"))])
+@pytest.mark.soak
+@pytest.mark.parametrize("end", ["SIGKILL", "SIGTERM", "write"])
 def test_an_interrupted_export_leaves_no_upload(site: Site, lake: Lake, gate: Gate, top: Path, end: str) -> None:
     top.mkdir()
     (top / "large").write_bytes(b"start")
@@ -234,10 +247,11 @@ def test_a_tenant_imports_below_its_directory_and_within_its_quota(site: Site, l
     site.cluster.keelfs("token", "create", url, "--out", token)
     site.run("quota", "set", top, "--bytes", "1536KiB")
     site.run("volume", "set", site.cluster.url, "--add-source", lake.url("p"))
+    lake.put("p/0", LARGE[:9000])
     for name in "ab":
         lake.put(f"p/{name}", MEDIUM)
     report = site.run("import", lake.url("p"), f"{url}/new", "--token-file", token, "--jobs", 1, code=3)
-    assert (files(report), tree(top / "new")) == ({"in_place": 1, "failed": 1}, {"a": MEDIUM})
+    assert (files(report), tree(top / "new")) == ({"copied": 1, "in_place": 1, "failed": 1}, {"0": LARGE[:9000], "a": MEDIUM})
     assert "quota" in report["stopped"]
     site.run("import", lake.url("p"), f"{url}-other", "--token-file", token, code=12)
 
@@ -255,7 +269,7 @@ def test_objects_in_place_are_never_changed(site: Site, lake: Lake, gate: Gate) 
         site.run("volume", "set", url, "--add-source", lake.url("p"))
         assert files(site.run("import", lake.url("p"), url)) == {"in_place": 3, "copied": 1}
         assert set(ranges) == {"", "bytes=0-4", *(f"bytes={len(one) - 1}-{len(one) - 1}" for one in (LARGE, MEDIUM))}
-        assert list(site.store.sizes("store/kept/chunks/").values()) == [REFERENCE_BYTES] * 7
+        assert list(site.store.sizes("store/kept/chunks/").values()) == [REFERENCE_BYTES] * 5
         assert (top / "large").stat().st_mtime_ns == 1_234_500_000_000
         assert site.run("info", top / "large")["sources"] == [f"s3://{lake.name}/p/large"]
         site.run("clone", top / "large", top / "clone")
@@ -299,14 +313,24 @@ def test_a_changed_object_gives_eio_and_fsck_names_its_file(site: Site, lake: La
 
 
 @pytest.mark.soak
+def test_an_object_of_several_chunks(site: Site, lake: Lake, top: Path) -> None:
+    lake.put("p/file", data := (LARGE * 8)[: 64 * MIB + 1])
+    site.run("volume", "set", site.cluster.url, "--add-source", lake.url())
+    assert files(site.run("import", lake.url("p"), top / "in place")) == {"in_place": 1}
+    assert reasons(site.run("import", lake.url("p"), top / "copy", "--copy")) == {"--copy was given": 1}
+    assert tree(top / "in place") == tree(top / "copy") == {"file": data}
+
+
+@pytest.mark.soak
 def test_an_encrypted_volume_gets_copies(site: Site, lake: Lake) -> None:
     lake.put("p/file", MEDIUM)
+    lake.put("p/packed", b"small")
     site.cluster.keelfs("key", "create", key := site.cluster.home / "key")
     with site.volume("sealed", "--key-file", key) as url:
         site.run("volume", "set", url, "--add-source", lake.url())
-        assert reasons(site.run("import", lake.url("p"), url, "--key-file", key)) == {"the volume is encrypted": 1}
+        assert reasons(site.run("import", lake.url("p"), url, "--key-file", key)) == {"the volume is encrypted": 2}
         site.run("export", url, lake.url("back"), "--key-file", key)
-    assert lake.get("back/file") == MEDIUM
+    assert (lake.get("back/file"), lake.get("back/packed")) == (MEDIUM, b"small")
 
 
 @pytest.mark.soak
@@ -318,7 +342,7 @@ def test_a_mirror_with_its_own_store_reads_in_place(site: Site, lake: Lake) -> N
         site.run("import", lake.url("p"), url)
         mirror.server.env = site.cluster.env
         mirror.server.start()
-        wait_for(lambda: [one.stat().st_size for one in own.rglob("*_*_*")] == [REFERENCE_BYTES] * 5, "the references")
+        wait_for(lambda: [one.stat().st_size for one in own.rglob("*_*_*")] == [REFERENCE_BYTES] * 3, "the references")
         assert site.run("fsck", mirror.url_of("mirrored"))["clean"]
         site.run("export", mirror.url_of("mirrored"), lake.url("back"))
     assert lake.get("back/file") == LARGE
@@ -331,6 +355,7 @@ def test_an_import_with_presigned_urls_outlasts_a_failover(
     if request.node.callspec.params["server"] == "moto":
         pytest.skip("moto does not enforce the limits of presigned URLs")
     lake.put("p/file", LARGE)
+    lake.put("p/packed", LARGE[:9000])
     with closing(Lake(server)) as store, Cluster(home, 3, store=store.url(), env=CREDENTIALS) as cluster:
         cluster.start("--data-access", "presigned")
         site, words = Site(cluster, store), ("import", lake.url("p"), cluster.url, "--jobs", 1)
@@ -340,7 +365,7 @@ def test_an_import_with_presigned_urls_outlasts_a_failover(
             go_on.set()
             assert child.wait() == 0, cluster.log("held")
         site.run("export", cluster.url, lake.url("back"))
-    assert lake.get("back/file") == LARGE
+    assert (lake.get("back/file"), lake.get("back/packed")) == (LARGE, LARGE[:9000])
 
 
 @pytest.mark.soak

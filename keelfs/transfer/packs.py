@@ -1,0 +1,67 @@
+"""Stores small files together, so that a thousand need a few objects (docs/OBJECTS.md, Packs).
+
+A mount's packs need leased directories, where a crash can leave empty files. Here the data of several files is written to one
+more unnamed file, and each file shares its range of that.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from itertools import accumulate
+from typing import TYPE_CHECKING, Final
+
+from keelfs.transfer.parallel import completed
+
+if TYPE_CHECKING:
+    from keelfs.transfer.tree import Open, Tree
+
+FILE_BYTES_MAX: Final = 256 << 10
+FILES_MAX: Final = 128
+_WAIT_S: Final = 0.5
+
+
+class _Pack:
+    """Its task waits for more files, and then stores them. `directory`: one in which the user may create a file."""
+
+    def __init__(self, tree: Tree, directory: int) -> None:
+        self.files: list[tuple[Open, bytes]] = []
+        self.size = 0
+        self.is_closed = asyncio.Event()
+        self.stored = asyncio.create_task(self._store(tree, directory))
+
+    async def _store(self, tree: Tree, directory: int) -> None:
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(_WAIT_S):
+                await self.is_closed.wait()
+        self.is_closed.set()
+        async with tree.unnamed(directory) as whole:
+            await tree.write(whole, 0, b"".join([data for _, data in self.files]))
+            offsets = accumulate([len(data) for _, data in self.files], initial=0)
+            sharing = [tree.share(whole, at, len(data), file) for (file, data), at in zip(self.files, offsets, strict=False)]
+            for error in filter(None, await asyncio.gather(*sharing, return_exceptions=True)):
+                raise error
+
+
+class Packs:
+    """For the event loop."""
+
+    def __init__(self, tree: Tree, block_bytes: int, inline_bytes: int) -> None:
+        self._tree = tree
+        self._block_bytes = block_bytes
+        self._inline_bytes = inline_bytes
+        self._open: _Pack | None = None
+
+    def takes(self, size: int) -> bool:
+        return self._inline_bytes < size <= min(FILE_BYTES_MAX, self._block_bytes // 4)
+
+    async def fill(self, file: Open, data: bytes, directory: int) -> None:
+        """Give an empty file in this directory its data. Raises FsError, for all files of a pack."""
+        pack = self._open
+        if pack is not None and (pack.size + len(data) > self._block_bytes or len(pack.files) == FILES_MAX):
+            pack.is_closed.set()
+        if pack is None or pack.is_closed.is_set():
+            pack = self._open = _Pack(self._tree, directory)
+        pack.files.append((file, data))
+        pack.size += len(data)
+        await completed(pack.stored)
