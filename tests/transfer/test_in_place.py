@@ -82,9 +82,9 @@ def test_a_version_outlasts_its_key(decide: Decide, store: VolumeStore, lake: La
     assert store.sources.read(by_version.reference, 0, MIB)[0] == DATA
 
 
-def test_an_object_that_will_expire_is_copied(decide: Decide, lake: Lake, request: pytest.FixtureRequest) -> None:
-    if request.node.callspec.params["server"] == "moto":
-        pytest.skip("moto does not say when an object expires")
+@pytest.mark.soak
+@pytest.mark.usefixtures("only_minio")
+def test_an_object_that_will_expire_is_copied(decide: Decide, lake: Lake) -> None:
     rule: Any = {"ID": "old", "Status": "Enabled", "Filter": {"Prefix": "open/"}, "Expiration": {"Days": 30}}
     lake.s3.put_bucket_lifecycle_configuration(Bucket=lake.name, LifecycleConfiguration={"Rules": [rule]})
     assert decide() == "a lifecycle rule will delete it"

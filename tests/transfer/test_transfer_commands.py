@@ -313,6 +313,7 @@ def test_a_changed_object_gives_eio_and_fsck_names_its_file(site: Site, lake: La
 
 
 @pytest.mark.soak
+@pytest.mark.usefixtures("only_minio")
 def test_an_object_of_several_chunks(site: Site, lake: Lake, top: Path) -> None:
     lake.put("p/file", data := (LARGE * 8)[: 64 * MIB + 1])
     site.run("volume", "set", site.cluster.url, "--add-source", lake.url())
@@ -349,11 +350,8 @@ def test_a_mirror_with_its_own_store_reads_in_place(site: Site, lake: Lake) -> N
 
 
 @pytest.mark.soak
-def test_an_import_with_presigned_urls_outlasts_a_failover(
-    home: Path, server: int, lake: Lake, gate: Gate, request: pytest.FixtureRequest
-) -> None:
-    if request.node.callspec.params["server"] == "moto":
-        pytest.skip("moto does not enforce the limits of presigned URLs")
+@pytest.mark.usefixtures("only_minio")
+def test_an_import_with_presigned_urls_outlasts_a_failover(home: Path, server: int, lake: Lake, gate: Gate) -> None:
     lake.put("p/file", LARGE)
     lake.put("p/packed", LARGE[:9000])
     with closing(Lake(server)) as store, Cluster(home, 3, store=store.url(), env=CREDENTIALS) as cluster:
