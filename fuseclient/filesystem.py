@@ -124,7 +124,7 @@ class FileSystem:
         self.mkdir = names.mkdir
         self.mknod = names.mknod
         self.symlink = names.symlink
-        self.link = names.link
+        self.link, self.link_over = names.link, names.link_over
         self.clone = names.clone
         self.unlink = names.unlink
         self.rmdir = names.rmdir

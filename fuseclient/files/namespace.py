@@ -6,7 +6,10 @@ updates the caches. If a change is refused, the cached names involved may be wro
 
 from __future__ import annotations
 
+import asyncio
+import contextlib
 import errno
+import secrets
 import stat
 from functools import lru_cache
 from typing import TYPE_CHECKING, Final
@@ -27,6 +30,8 @@ if TYPE_CHECKING:
 NAME_MAX: Final = 255
 RENAME_EXCHANGE: Final = 2
 RENAME_WHITEOUT: Final = 4
+#: The start of the hidden name of `link_over`.
+STAGED: Final = b".keelfs-upload-"
 #: Names that exist although no listing contains them: always ask the metadata service.
 _UNLISTED: Final = (b".", b"..", b".trash")
 _DIRECTORY: Final = stat.S_IFDIR >> 12
@@ -203,6 +208,23 @@ class Namespace:
             await self._store_named(parent, name, caller)
             if self._known.late_holds.files:  # as in `_remove`
                 await self._known.late_holds.reported()
+        await self._rename(parent, name, parent2, name2, flags, caller)
+
+    async def link_over(self, ino: int, parent: int, name: bytes, caller: Caller) -> None:
+        """Give a file whose data is stored a name that another file may have. No request does that, so it gets a hidden name
+        first. Link and rename are queued together, and share a frame unless the limit of requests in flight parts them. Only
+        then can a crash of this process leave the hidden name."""
+        if self._known.late_holds.files:  # as in `_remove`
+            await self._known.late_holds.reported()
+        hidden = STAGED + secrets.token_hex(8).encode()
+        steps = self.link(ino, parent, hidden, caller), self._rename(parent, hidden, parent, name, 0, caller)
+        for outcome in await asyncio.gather(*steps, return_exceptions=True):
+            if isinstance(outcome, BaseException):
+                with contextlib.suppress(FsError):
+                    await self.unlink(parent, hidden, caller)
+                raise outcome
+
+    async def _rename(self, parent: int, name: bytes, parent2: int, name2: bytes, flags: int, caller: Caller) -> None:
         tick = self._attrs.tick
         moving = pb.Rename(parent=parent, name=name, parent2=parent2, name2=name2, flags=flags, cred=cred_of(caller))
         response, overtaken = await self._change(pb.Request(rename=moving), (parent, name), (parent2, name2))

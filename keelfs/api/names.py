@@ -2,12 +2,10 @@
 
 from __future__ import annotations
 
-import asyncio
 import contextlib
 import errno
 import os
 import posixpath
-import secrets
 import stat
 from functools import partial
 from typing import TYPE_CHECKING, Final
@@ -142,7 +140,7 @@ async def rename(paths: Paths, path: AnyPath, path2: AnyPath, *, replace: bool) 
 
 
 async def publish(paths: Paths, ino: int, path: AnyPath, *, replace: bool) -> None:
-    """Give a file a name. To replace one, it takes a hidden name first, as there is no request that does both."""
+    """Give a file whose data is stored a name."""
     place, files, caller = await paths.place(path), paths.files, paths.caller
     if place.needs_directory or (place.attr is not None and is_directory(place.attr)):
         raise FsError(errno.EISDIR if replace else errno.EEXIST)
@@ -156,14 +154,7 @@ async def publish(paths: Paths, ino: int, path: AnyPath, *, replace: bool) -> No
                 raise
     if not (terms := paths.client.meta.terms).read_write:
         raise terms.wrong_mode()
-    hidden = b".keelfs-" + secrets.token_hex(8).encode()
-    # Both requests leave in one frame, so a crash of this process cannot leave the hidden name behind.
-    steps = files.link(ino, parent, hidden, caller), files.rename(parent, hidden, parent, place.name, 0, caller)
-    for outcome in await asyncio.gather(*steps, return_exceptions=True):
-        if isinstance(outcome, BaseException):
-            with contextlib.suppress(FsError):
-                await files.unlink(parent, hidden, caller)
-            raise outcome
+    await files.link_over(ino, parent, place.name, caller)
 
 
 async def remove_tree(paths: Paths, path: AnyPath) -> None:
