@@ -71,6 +71,7 @@ GROUPS: Final[tuple[tuple[str, ...], ...]] = (
     ("tests/transfer",),
     ("tests/access",),
     ("tests/api",),
+    ("tests/gateway",),
     ("tests/group",),
     ("tests/sealing",),
     ("tests/activity",),

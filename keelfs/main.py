@@ -72,6 +72,7 @@ COMMANDS: Final = {
     "cluster": "cluster.app",
     "changelog": "changelog.app",
     "mirror": "mirror.app",
+    "gateway": "gateway.app",
     "csi": "csi.app",
 }
 #: Commands that ask no server, or find it without the options that say how to reach one.

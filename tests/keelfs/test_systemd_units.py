@@ -42,7 +42,7 @@ def complaints(text: str, name: str, directory: Path) -> list[str]:
 
 
 @needs_systemd
-@pytest.mark.parametrize("name", ["keelfs-meta@.service", "keelfs-mount@.service"])
+@pytest.mark.parametrize("name", ["keelfs-meta@.service", "keelfs-mount@.service", "keelfs-gateway@.service"])
 def test_systemd_understands(name: str, tmp_path: Path) -> None:
     text = (UNITS / name).read_text()
     assert PREFIX in text
@@ -62,7 +62,7 @@ def test_a_node_gets_the_credentials_that_health_asks_for() -> None:
     assert "/etc/keelfs/meta-NAME.env" in cluster_view.WHAT_TO_DO
 
 
-@pytest.mark.parametrize("name", ["keelfs-meta@.service", "keelfs-mount@.service"])
+@pytest.mark.parametrize("name", ["keelfs-meta@.service", "keelfs-mount@.service", "keelfs-gateway@.service"])
 def test_the_environment_file_can_add_options(name: str) -> None:
     (command,) = settings(name)["ExecStart"]
     assert command.endswith(" $OPTIONS")  # ${OPTIONS} would be one argument, even if it is empty

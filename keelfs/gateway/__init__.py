@@ -1,0 +1,1 @@
+"""Gateways: a volume over S3 and WebDAV, without a mount (docs/guides/gateway.md, docs/decisions/0074)."""

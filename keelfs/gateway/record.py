@@ -1,0 +1,77 @@
+"""What a gateway knows of a file beyond its attributes: the ETag, and the headers of its upload. It is an extended attribute.
+
+The ETag and the checksum count only for the contents that they were computed from. Other files, such as those that a mount
+wrote, get an ETag from their version: nobody has to read them for it.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import json
+import re
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING, Final
+
+from fuseclient.cache.attr import data_version_of
+
+if TYPE_CHECKING:
+    from fuseclient.cache.attr import Attr
+    from keelfs.gateway.tree import Tree
+
+ATTRIBUTE: Final = b"user.s3"
+META: Final = "x-amz-meta-"
+CHECKSUM: Final = "x-amz-checksum-"
+STANDARD: Final = ("cache-control", "content-disposition", "content-encoding", "content-language", "content-type", "expires")
+_NAME: Final = re.compile(rf"{'|'.join(STANDARD)}|({META}|{CHECKSUM})[-!#$%&'*+.^_`|~0-9a-z]*")
+_VALUE: Final = re.compile(r"([!-~\x80-\xff]([\t -~\x80-\xff]*[!-~\x80-\xff])?)?")
+_ETAG: Final = re.compile(r"[0-9a-f]{32}(-[0-9]{1,5})?")
+
+
+@dataclass(frozen=True, slots=True)
+class Record:
+    etag: str  # without quotes
+    headers: dict[str, str] = field(default_factory=dict)
+    upload: str = ""  # the multipart upload that made the file
+
+    def encode(self, attr: Attr) -> bytes:
+        fields = {"version": data_version_of(attr), "etag": self.etag, "headers": self.headers, "upload": self.upload}
+        return json.dumps(fields, separators=(",", ":")).encode()
+
+
+def is_value(text: str) -> bool:
+    """Whether a header can have this value."""
+    return _VALUE.fullmatch(text) is not None
+
+
+def derived_etag(attr: Attr) -> str:
+    """It looks like that of a multipart upload, so that no client takes it for the MD5 of the contents."""
+    return hashlib.sha256(f"{attr.ino} {data_version_of(attr)}".encode()).hexdigest()[:32] + "-1"
+
+
+def decode(value: bytes, attr: Attr) -> Record:
+    """Accepts any value: the file's owner can set the attribute through a mount."""
+    try:
+        fields = json.loads(value or b"0")
+        headers = {name: text for name, text in fields["headers"].items() if _NAME.fullmatch(name) and is_value(text)}
+        if fields["version"] == data_version_of(attr) and _ETAG.fullmatch(fields["etag"]):
+            return Record(fields["etag"], headers, str(fields["upload"]))
+    except (ValueError, TypeError, KeyError, AttributeError, RecursionError):
+        headers = {}
+    return Record(derived_etag(attr), {name: text for name, text in headers.items() if not name.startswith(CHECKSUM)})
+
+
+async def record_of(tree: Tree, attr: Attr) -> Record:
+    return decode(await tree.attribute(attr, ATTRIBUTE), attr)
+
+
+def matches(header: str, etag: str) -> bool:
+    """Whether an If-Match or If-None-Match header names this ETag."""
+    return any(one.strip().removeprefix("W/").strip('"') in ("*", etag) for one in header.split(","))
+
+
+async def may_write(tree: Tree, old: Attr | None, if_match: str | None, if_none_match: str | None) -> bool:
+    """Whether the conditions of a request allow it to replace or remove `old`."""
+    if old is None or (if_match is None and if_none_match is None):
+        return if_match is None
+    etag = (await record_of(tree, old)).etag
+    return (if_match is None or matches(if_match, etag)) and (if_none_match is None or not matches(if_none_match, etag))

@@ -1,0 +1,93 @@
+"""Puts a gateway together and runs it, all on one event loop."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import functools
+from dataclasses import replace
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+from fuseclient.errors import ClientError, FsError
+from fuseclient.session.token_source import TokenSource
+from fuseclient.tls import Access, TlsFiles
+from keelfs.api.client import Client
+from keelfs.api.options import config_of
+from keelfs.exit_codes import ExitCode
+from keelfs.gateway import serving
+from keelfs.gateway.tenants import Tenants
+from keelfs.gateway.tree import Tree
+from keelfs.settings import settings
+
+if TYPE_CHECKING:
+    import socket
+    from collections.abc import Callable
+
+    from starlette.types import ASGIApp
+
+    from keelfs.api.options import Config
+    from keelfs.gateway.keys import AccessKey
+
+
+def _access(key: AccessKey, own: Config) -> Access:
+    """The gateway's own certificate or token serves only a key that has neither."""
+    if not (key.tls_cert or key.token_file):
+        return own.access
+    files = settings().tls_files(own.url.addresses)
+    if files is None:
+        why = f"the access key {key.name} has an identity, but only a cluster with TLS enforces grants; give --tls-ca"
+        raise ClientError(why, exit_code=ExitCode.USAGE)
+    if key.token_file:
+        return Access(TlsFiles(files.ca).context(), token=TokenSource.of_file(Path(key.token_file)))
+    return Access(TlsFiles(files.ca, Path(key.tls_cert), Path(key.tls_key)).context())
+
+
+async def _connect(own: Config, key: AccessKey, stack: contextlib.AsyncExitStack) -> Tree:
+    subdir = b"/".join(part for part in (own.url.subdir, key.directory.strip("/").encode()) if part)
+    try:
+        client = await Client.start(replace(own, url=replace(own.url, subdir=subdir), access=_access(key, own)))
+    except FsError as error:
+        raise ClientError(f"cannot start the client of {own.url}: {error}") from error
+    stack.enter_context(contextlib.suppress(FsError))  # what is lost then had no name
+    stack.push_async_callback(client.close)
+    return Tree(client)
+
+
+def _assemble(protocol: str, keys: Path, own: Config) -> tuple[ASGIApp, Tenants[Any]]:
+    connect = functools.partial(_connect, own)
+    if protocol == "s3":
+        from keelfs.gateway.s3.app import S3Gateway
+        from keelfs.gateway.s3.call import Memory
+
+        memories = Tenants(keys, connect, lambda _: Memory())
+        return S3Gateway(memories), memories
+    from keelfs.gateway.webdav.app import Share, WebDavGateway
+
+    shares = Tenants(keys, connect, Share)
+    return WebDavGateway(shares), shares
+
+
+async def run(
+    protocol: str,
+    url: str,
+    keys: Path,
+    listening: socket.socket,
+    https: tuple[Path | None, Path | None],
+    ready: Callable[[], None],
+) -> None:
+    """Until SIGTERM or Ctrl-C. `protocol`: s3 or webdav. `https`: certificate and key. Raises ClientError."""
+    try:
+        own = config_of(url, {})
+    except (ValueError, OSError) as error:
+        raise ClientError(str(error), exit_code=ExitCode.USAGE) from error
+    app, tenants = _assemble(protocol, keys, own)
+    config = serving.configure(app, *https)
+    try:
+        await tenants.start()
+        async with asyncio.TaskGroup() as tasks:
+            following = tasks.create_task(tenants.run())
+            await serving.serve(config, listening, ready)
+            following.cancel()
+    finally:
+        await tenants.close()

@@ -1,0 +1,150 @@
+"""The S3 gateway as an ASGI application: checks the signature, finds the handler, and sends its answer.
+
+A parameter or an x-amz- header that the gateway does not know gives NotImplemented. To ignore it would break a promise in
+silence, such as encryption or a retention period.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import secrets
+import time
+from typing import TYPE_CHECKING, Final
+
+import structlog
+
+from fuseclient.errors import FsError
+from keelfs.gateway.record import CHECKSUM, META, STANDARD
+from keelfs.gateway.s3 import bucket_calls, multipart_calls, object_calls
+from keelfs.gateway.s3.body import Body
+from keelfs.gateway.s3.call import Call
+from keelfs.gateway.s3.errors import S3Error, translated
+from keelfs.gateway.s3.request import Reply, Request, document, elements, split
+from keelfs.gateway.s3.signature import Signer, claim_of
+from keelfs.gateway.serving import begin, break_off, is_gone, respond
+
+if TYPE_CHECKING:
+    from collections.abc import Awaitable, Callable
+
+    from starlette.types import Receive, Scope, Send
+
+    from keelfs.gateway.s3.call import Memory
+    from keelfs.gateway.tenants import Tenants
+
+log = structlog.get_logger()
+
+#: By the method, what the path names, and the parameters that choose the operation.
+ROUTES: Final[dict[tuple[str, ...], Callable[[Call], Awaitable[Reply]]]] = {
+    ("GET", "service"): bucket_calls.list_buckets,
+    ("PUT", "bucket"): bucket_calls.create_bucket,
+    ("HEAD", "bucket"): bucket_calls.head_bucket,
+    ("DELETE", "bucket"): bucket_calls.delete_bucket,
+    ("GET", "bucket"): bucket_calls.list_objects,
+    ("GET", "bucket", "versions"): bucket_calls.list_versions,
+    ("GET", "bucket", "location"): bucket_calls.get_location,
+    ("GET", "bucket", "versioning"): bucket_calls.get_versioning,
+    ("GET", "bucket", "uploads"): multipart_calls.list_uploads,
+    ("POST", "bucket", "delete"): object_calls.delete_objects,
+    ("GET", "object"): object_calls.get_object,
+    ("HEAD", "object"): object_calls.get_object,
+    ("PUT", "object"): object_calls.put_object,
+    ("DELETE", "object"): object_calls.delete_object,
+    ("GET", "object", "tagging"): object_calls.get_tagging,
+    ("POST", "object", "uploads"): multipart_calls.create_upload,
+    ("PUT", "object", "partNumber", "uploadId"): multipart_calls.upload_part,
+    ("GET", "object", "uploadId"): multipart_calls.list_parts,
+    ("POST", "object", "uploadId"): multipart_calls.complete_upload,
+    ("DELETE", "object", "uploadId"): multipart_calls.abort_upload,
+}
+_PARAMETERS: Final = frozenset(
+    (
+        *("prefix", "delimiter", "marker", "max-keys", "encoding-type", "list-type", "continuation-token", "start-after"),
+        *("fetch-owner", "key-marker", "version-id-marker", "upload-id-marker", "max-uploads", "max-parts", "max-buckets"),
+        *("part-number-marker", "x-id", "versionId", "X-Amz-Algorithm", "X-Amz-Credential", "X-Amz-Date", "X-Amz-Expires"),
+        *("X-Amz-SignedHeaders", "X-Amz-Signature", *(f"response-{name}" for name in STANDARD)),
+    )
+)
+#: Without `x-amz-`; each with the values that are supported, or with none if all are.
+_HEADERS: Final[dict[str, tuple[str, ...]]] = {
+    **dict.fromkeys(("date", "content-sha256", "decoded-content-length", "trailer", "sdk-checksum-algorithm", "te"), ()),
+    **dict.fromkeys(("user-agent", "api-version", "security-token", "request-payer", "expected-bucket-owner"), ()),
+    **dict.fromkeys(("copy-source", "copy-source-range", "copy-source-if-match", "copy-source-if-none-match"), ()),
+    **dict.fromkeys(("copy-source-if-modified-since", "copy-source-if-unmodified-since", "mp-object-size"), ()),
+    **dict.fromkeys(("bypass-governance-retention", "optional-object-attributes"), ()),
+    **dict.fromkeys(("tagging-directive", "object-annotation-directive"), ()),  # objects have neither
+    "metadata-directive": ("COPY", "REPLACE"),
+    "acl": ("private", "bucket-owner-full-control"),
+    "storage-class": ("STANDARD",),
+    "tagging": ("",),
+    "bucket-object-lock-enabled": ("false", "False"),
+}
+
+
+def handler_of(request: Request, bucket: bytes, key: bytes) -> Callable[[Call], Awaitable[Reply]]:
+    """Raises S3Error."""
+    others = {name: value for name, value in request.query.items() if name not in _PARAMETERS}
+    hoisted = {name: others.pop(name) for name in list(others) if name.lower().startswith("x-amz-")}
+    for name, value in (*request.headers.items(), *((name.lower(), value) for name, value in hoisted.items())):
+        if name.startswith("x-amz-") and not name.startswith((META, CHECKSUM)):
+            values = _HEADERS.get(name.removeprefix("x-amz-"))
+            if values is None or (values and value not in values) or ("copy-source" in name and name not in request.headers):
+                raise S3Error("NotImplemented", f"the gateway does not support this {name}")
+    if request.query.get("versionId", "null") != "null":
+        raise S3Error("NoSuchVersion", "objects have no versions")
+    handler = ROUTES.get((request.method, "object" if key else "bucket" if bucket else "service", *sorted(others)))
+    if handler is None:
+        raise S3Error("NotImplemented", f"the gateway does not support {' '.join([request.method, *others])} here")
+    return handler
+
+
+class S3Gateway:
+    def __init__(self, tenants: Tenants[Memory], clock: Callable[[], float] = time.time) -> None:
+        self._tenants = tenants
+        self._clock = clock
+
+    async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
+        request_id = secrets.token_hex(8)
+        with contextlib.ExitStack() as stack:
+            try:
+                reply = await self._handle(scope, receive, stack)
+                first = reply.body if reply.stream is None else await anext(reply.stream, b"")  # its error can still be told
+            except (FsError, S3Error) as cause:
+                error = translated(cause)
+                if error.status == 500:
+                    log.warning(
+                        "a request failed", request=request_id, method=scope["method"], path=scope["path"], why=str(error)
+                    )
+                reply = document("Error", [elements(Code=error.code, Message=error, RequestId=request_id)], error.status)
+                first = reply.body
+            headers = [*reply.headers.items(), ("x-amz-request-id", request_id)]
+            if "content-length" not in reply.headers:
+                await respond(send, reply.status, headers, first)
+                return
+            await begin(send, reply.status, headers)
+            await _stream(scope, send, first, reply)
+
+    async def _handle(self, scope: Scope, receive: Receive, stack: contextlib.ExitStack) -> Reply:
+        request, now_s = Request.of(scope), self._clock()
+        claim = claim_of(request, now_s)
+        tenant = self._tenants.get(claim.key)
+        if tenant is None:
+            raise S3Error("InvalidAccessKeyId", "the gateway does not know this access key")
+        signer = Signer(claim, tenant.key.secret)
+        signer.require_request(request)
+        bucket, key = split(request.path)
+        handler = handler_of(request, bucket, key)
+        stack.enter_context(tenant.admitted())
+        body = Body(request.headers, receive, claim.payload, signer)
+        tree, memory = await tenant.connected()
+        return await handler(Call(request, body, tenant.key, tree, memory, bucket, key, now_s, stack))
+
+
+async def _stream(scope: Scope, send: Send, first: bytes, reply: Reply) -> None:
+    try:
+        await send({"type": "http.response.body", "body": first, "more_body": True})
+        while reply.stream is not None and not is_gone(scope) and (piece := await anext(reply.stream, b"")):
+            await send({"type": "http.response.body", "body": piece, "more_body": True})
+    except FsError as error:
+        log.warning("a download was cut off", path=scope["path"], why=str(translated(error)))
+        break_off(scope)
+    await send({"type": "http.response.body"})

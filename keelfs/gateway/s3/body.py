@@ -1,0 +1,215 @@
+"""Reads a request's body, plain or in aws-chunked encoding, and verifies every digest that the client sends with it."""
+
+from __future__ import annotations
+
+import asyncio
+import base64
+import hashlib
+import re
+import zlib
+from functools import cache
+from typing import TYPE_CHECKING, Any, Final
+
+import anycrc
+import google_crc32c
+
+from keelfs.gateway.record import CHECKSUM
+from keelfs.gateway.s3.errors import S3Error
+from keelfs.gateway.s3.request import number
+from keelfs.gateway.s3.signature import UNSIGNED
+from keelfs.gateway.tree import PIECE_BYTES
+
+if TYPE_CHECKING:
+    from collections.abc import AsyncIterator, Callable, Mapping
+
+    from starlette.types import Receive
+
+    from keelfs.gateway.s3.signature import Signer
+
+_LINE_MAX: Final = 256
+_TRAILERS_MAX: Final = 8
+_IN_THREAD: Final = 128 << 10
+_SMALL_CHUNKS_MAX: Final = 1024
+_SMALL: Final = 1024
+_CHUNK: Final = re.compile(r"([0-9a-fA-F]{1,16})(?:;chunk-signature=([0-9a-f]{64}))?")
+#: x-amz-content-sha256 of aws-chunked bodies, and whether their chunks are signed.
+_CHUNKED: Final = {
+    "STREAMING-UNSIGNED-PAYLOAD-TRAILER": False,
+    "STREAMING-AWS4-HMAC-SHA256-PAYLOAD": True,
+    "STREAMING-AWS4-HMAC-SHA256-PAYLOAD-TRAILER": True,
+}
+
+
+class _Crc:
+    """With the interface of hashlib."""
+
+    def __init__(self, extend: Callable[[bytes, int], int], size: int) -> None:
+        self._extend, self._size, self._value = extend, size, 0
+
+    def update(self, data: bytes) -> None:
+        self._value = self._extend(data, self._value)
+
+    def digest(self) -> bytes:
+        return self._value.to_bytes(self._size)
+
+
+_nvme: Final = cache(lambda: anycrc.Model("CRC64-NVME").calc)
+_ALGORITHMS: Final[dict[str, Callable[[], Any]]] = {
+    f"{CHECKSUM}crc32": lambda: _Crc(zlib.crc32, 4),
+    f"{CHECKSUM}crc32c": lambda: _Crc(lambda data, value: google_crc32c.extend(value, data), 4),
+    f"{CHECKSUM}crc64nvme": lambda: _Crc(_nvme(), 8),
+    f"{CHECKSUM}sha1": lambda: hashlib.sha1(usedforsecurity=False),
+    f"{CHECKSUM}sha256": hashlib.sha256,
+    f"{CHECKSUM}sha512": hashlib.sha512,
+}
+_NO_VALUES: Final = (f"{CHECKSUM}algorithm", f"{CHECKSUM}mode", f"{CHECKSUM}type")
+
+
+class Digests:
+    """The MD5 of some data, and the checksums that these headers announce."""
+
+    def __init__(self, headers: Mapping[str, str], *, sha256: bool = False) -> None:
+        names = [*headers, *(name.strip().lower() for name in headers.get("x-amz-trailer", "").split(","))]
+        wanted = {name for name in names if name.startswith(CHECKSUM) and name not in _NO_VALUES}
+        if unknown := wanted - _ALGORITHMS.keys():
+            raise S3Error("NotImplemented", f"{min(unknown)} is not supported; use CRC32, CRC32C, CRC64NVME or SHA")
+        self._checksums = {name: _ALGORITHMS[name]() for name in wanted}
+        self.md5 = hashlib.md5(usedforsecurity=False)
+        self.sha256 = hashlib.sha256() if sha256 else None
+
+    async def add(self, data: bytes) -> None:
+        if len(data) < _IN_THREAD:
+            self._add(data)
+        else:
+            await asyncio.to_thread(self._add, data)
+
+    def _add(self, data: bytes) -> None:
+        for one in (self.md5, self.sha256, *self._checksums.values()):
+            if one is not None:
+                one.update(data)
+
+    @property
+    def checksums(self) -> dict[str, str]:
+        """As headers."""
+        return {name: base64.b64encode(one.digest()).decode() for name, one in self._checksums.items()}
+
+    def require(self, given: Mapping[str, str]) -> None:
+        for name, value in self.checksums.items():
+            if given.get(name) != value:
+                raise S3Error("BadDigest", f"the data does not have its {name}; send it again")
+
+
+class Body:
+    """All methods raise S3Error, and FsError if the connection ends."""
+
+    def __init__(self, headers: Mapping[str, str], receive: Receive, payload: str, signer: Signer) -> None:
+        self._headers, self._receive, self._payload, self._signer = headers, receive, payload, signer
+        self._buffer = bytearray()
+        self._has_more = True
+        self._trailers: dict[str, str] = {}
+
+    def digests(self, *, checksums: bool = True) -> Digests:
+        """For `pieces`."""
+        return Digests(self._headers if checksums else {}, sha256=self._payload != UNSIGNED and self._payload not in _CHUNKED)
+
+    async def whole(self, most: int, *, checksums: bool = True) -> bytes:
+        return b"".join([piece async for piece in self.pieces(self.digests(checksums=checksums), most)])
+
+    async def pieces(self, digests: Digests, most: int) -> AsyncIterator[bytes]:
+        """At most `most` bytes. They are verified only when the iteration has ended."""
+        is_chunked = self._payload in _CHUNKED
+        declared = self._headers.get("x-amz-decoded-content-length" if is_chunked else "content-length")
+        length = None if declared is None else number(declared, "the length")
+        md5, count, piece = _content_md5(self._headers), 0, bytearray()
+        too_large = S3Error("EntityTooLarge", f"the body of this request has at most {most} bytes")
+        if length is not None and length > most:
+            raise too_large
+        async for data in self._chunks() if is_chunked else self._plain():
+            count += len(data)
+            if count > most:
+                raise too_large
+            piece += data
+            if len(piece) >= PIECE_BYTES:
+                await digests.add(full := bytes(piece))
+                piece.clear()
+                yield full
+        await digests.add(last := bytes(piece))
+        if length not in (None, count):
+            raise S3Error("IncompleteBody", f"the body has {count} bytes instead of {length}")
+        if digests.sha256 is not None and digests.sha256.hexdigest() != self._payload:
+            raise S3Error("XAmzContentSHA256Mismatch", "the body does not have its x-amz-content-sha256")
+        if md5 not in (None, digests.md5.digest()):
+            raise S3Error("BadDigest", "the body does not have its Content-MD5; send it again")
+        digests.require({**self._trailers, **self._headers})
+        yield last
+
+    async def _next(self) -> bytes:
+        message = await self._receive()
+        self._has_more = message.get("more_body", False)
+        return bytes(message.get("body", b""))
+
+    async def _plain(self) -> AsyncIterator[bytes]:
+        while self._has_more:
+            yield await self._next()
+
+    async def _chunks(self) -> AsyncIterator[bytes]:
+        is_signed, small = _CHUNKED[self._payload], 0
+        while True:
+            head = _CHUNK.fullmatch(await self._line())
+            if head is None or small > _SMALL_CHUNKS_MAX:  # countless tiny chunks would keep the gateway busy
+                raise S3Error("IncompleteBody", "the aws-chunked encoding is broken")
+            size = left = int(head[1], 16)
+            small += size < _SMALL
+            sha256 = hashlib.sha256()
+            while left:
+                data = await self._take(left)
+                left -= len(data)
+                if is_signed:
+                    sha256.update(data)
+                yield data
+            if is_signed:
+                self._signer.require_chunk(head[2] or "", sha256.hexdigest())
+            if not size:
+                break
+            if await self._line():
+                raise S3Error("IncompleteBody", "a chunk is longer than it says")
+        await self._read_trailers()
+
+    async def _read_trailers(self) -> None:
+        """Clients differ in the empty lines that they send here."""
+        while self._has_more and len(self._buffer) <= _TRAILERS_MAX * _LINE_MAX:
+            self._buffer += await self._next()
+        if len(self._buffer) > _TRAILERS_MAX * _LINE_MAX:
+            raise S3Error("IncompleteBody", "the body goes on after its last chunk")
+        lines = (line.decode("latin-1").partition(":") for line in self._buffer.splitlines() if line)
+        self._trailers = {name.lower(): value.strip() for name, _, value in lines}
+        signature = self._trailers.pop("x-amz-trailer-signature", "")
+        if _CHUNKED[self._payload] and self._payload.endswith("TRAILER"):
+            text = "".join(f"{name}:{value}\n" for name, value in self._trailers.items())
+            self._signer.require_trailer(signature, hashlib.sha256(text.encode()).hexdigest())
+
+    async def _fill(self) -> None:
+        if not self._has_more:
+            raise S3Error("IncompleteBody", "the body ends before its last chunk")
+        self._buffer += await self._next()
+
+    async def _take(self, most: int) -> bytes:
+        while not self._buffer:
+            await self._fill()
+        data = bytes(self._buffer[:most])
+        del self._buffer[:most]
+        return data
+
+    async def _line(self) -> str:
+        while (end := self._buffer.find(b"\r\n", 0, _LINE_MAX)) < 0:
+            if len(self._buffer) >= _LINE_MAX:
+                raise S3Error("IncompleteBody", "the aws-chunked encoding is broken")
+            await self._fill()
+        return (await self._take(end + 2))[:-2].decode("latin-1")
+
+
+def _content_md5(headers: Mapping[str, str]) -> bytes | None:
+    given = headers.get("content-md5")
+    if given is not None and not re.fullmatch(r"[A-Za-z0-9+/]{22}==", given):
+        raise S3Error("InvalidDigest", "Content-MD5 must be 16 bytes in base64")
+    return None if given is None else base64.b64decode(given)

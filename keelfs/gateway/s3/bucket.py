@@ -1,0 +1,175 @@
+"""Maps the keys of a bucket to the files of a directory.
+
+A key that ends with a slash is a directory. Such a key exists if it was put, or if the directory is empty. The gateway creates
+the directories that a key needs, and marks them. It removes a marked directory with its last key, and no other: programs on
+mounts rely on theirs.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import errno
+import hashlib
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Final
+
+from fuseclient.errors import FsError
+from keelfs.api.paths import is_directory
+from keelfs.gateway import record
+from keelfs.gateway.record import ATTRIBUTE, Record
+from keelfs.gateway.s3.errors import S3Error
+from keelfs.gateway.tree import GONE, ignoring, is_name
+
+if TYPE_CHECKING:
+    from collections.abc import Awaitable, Callable, Mapping
+
+    from fuseclient.cache.attr import Attr
+    from keelfs.gateway.tree import Condition, File, Names, Tree
+
+IMPLICIT: Final = b"implicit"
+EMPTY_ETAG: Final = hashlib.md5(usedforsecurity=False).hexdigest()
+_ATTEMPTS: Final = 10
+
+
+@dataclass(frozen=True, slots=True)
+class Bucket:
+    tree: Tree
+    name: bytes
+    top: Names
+
+    def names(self, key: bytes) -> Names:
+        return (*self.top, *key.removesuffix(b"/").split(b"/"))
+
+    async def directory(self) -> Attr:
+        found = await self.tree.find(self.top)
+        if found is None or not is_directory(found):
+            raise S3Error("NoSuchBucket", "the bucket does not exist")
+        return found
+
+    async def find(self, key: bytes) -> Attr | None:
+        """The file of a key, or the directory if it ends with a slash."""
+        found = await self.tree.find(self.names(key))
+        return found if found is not None and is_directory(found) == key.endswith(b"/") else None
+
+    async def directory_record(self, directory: Attr, *, is_empty: bool) -> Record | None:
+        """None unless the directory is a key."""
+        value = await self.tree.attribute(directory, ATTRIBUTE)
+        if value in (b"", IMPLICIT) and not is_empty:
+            return None
+        return Record(EMPTY_ETAG, record.decode(value, directory).headers)
+
+    def condition(self, headers: Mapping[str, str]) -> Condition:
+        async def require(old: Attr | None) -> None:
+            if old is None and "if-match" in headers:
+                raise S3Error("NoSuchKey", "the key does not exist")
+            if not await record.may_write(self.tree, old, headers.get("if-match"), headers.get("if-none-match")):
+                raise S3Error("PreconditionFailed", "the object is not as If-Match or If-None-Match demands")
+
+        return require
+
+    # writing
+
+    async def unnamed(self, key: bytes) -> File:
+        """A new file for this key, in the nearest directory that exists."""
+        if key.endswith(b"/"):
+            raise S3Error("InvalidArgument", "a key that ends with a slash is a directory, and can only be put without data")
+        for _ in range(_ATTEMPTS):
+            with ignoring(*GONE):
+                return await self.tree.unnamed(await self._parent(key, create=False))
+        raise FsError(errno.EAGAIN, "others keep removing the directory")
+
+    async def publish(self, file: File, key: bytes, made: Record, condition: Condition) -> Record:
+        """Returns the record that the object has."""
+        await file.sync()
+        if self.tree.may_change:
+            await self.tree.set_attribute(file.attr, ATTRIBUTE, made.encode(file.attr))
+        elif any(name.startswith(record.META) for name in made.headers):
+            raise S3Error("AccessDenied", "an append-only grant cannot store x-amz-meta- headers")
+        else:
+            made = Record(record.derived_etag(file.attr))
+        await self._in_parent(key, lambda parent, name: self.tree.publish(file, parent, name, condition))
+        return made
+
+    async def put_directory(self, key: bytes, headers: dict[str, str]) -> None:
+        async def put(parent: Attr, name: bytes) -> None:
+            directory, _ = await self._subdirectory(parent, name)
+            if self.tree.may_change:
+                await self.tree.set_attribute(directory, ATTRIBUTE, Record(EMPTY_ETAG, headers).encode(directory))
+
+        if not self.tree.may_change and await self.find(key) is not None:
+            raise S3Error("AccessDenied", "the grant does not allow changes")
+        await self._in_parent(key, put)
+
+    async def _in_parent(self, key: bytes, change: Callable[[Attr, bytes], Awaitable[None]]) -> None:
+        """Starts again if the delete of another key removes the directory meanwhile."""
+        try:
+            for _ in range(_ATTEMPTS):
+                with ignoring(*GONE):
+                    return await change(await self._parent(key, create=True), self.names(key)[-1])
+            raise FsError(errno.EAGAIN, "others keep removing the directory")
+        except (FsError, S3Error):
+            with contextlib.suppress(FsError):
+                await self._prune(self.names(key)[:-1])
+            raise
+
+    async def _parent(self, key: bytes, *, create: bool) -> Attr:
+        names = self.names(key)[len(self.top) :]
+        if not all(map(is_name, names)):
+            raise S3Error("InvalidArgument", "a key is a path: no part may be empty, . or .., or longer than 255 bytes")
+        directory = await self.directory()
+        for name in names[:-1]:
+            if not create and await self.tree.child(directory, name) is None:
+                break
+            directory, is_new = await self._subdirectory(directory, name)
+            if is_new and self.tree.may_change:
+                await self.tree.set_attribute(directory, ATTRIBUTE, IMPLICIT)
+        return directory
+
+    async def _subdirectory(self, parent: Attr, name: bytes) -> tuple[Attr, bool]:
+        """Creates it if it is missing, and tells whether it did."""
+        found = await self.tree.child(parent, name)
+        if found is None:
+            with ignoring(errno.EEXIST):
+                return await self.tree.make_directory(parent, name), True
+            found = await self.tree.child(parent, name)
+        if found is None or not is_directory(found):
+            raise FsError(errno.ENOTDIR, "the start of this key is the name of a file")
+        return found, False
+
+    # deleting
+
+    async def delete(self, key: bytes, condition: Condition) -> None:
+        if not self.tree.may_change:
+            raise S3Error("AccessDenied", "the grant does not allow deletes")
+        names, found = self.names(key), await self.find(key)
+        parent = await self.tree.find(names[:-1])
+        if found is None or parent is None:
+            await condition(None)
+        elif is_directory(found):
+            with ignoring(*GONE):
+                await self._delete_directory(parent, found, names)
+        else:
+            with ignoring(errno.EISDIR):
+                await self.tree.remove(parent, names[-1], condition)
+            await self._prune(names[:-1])
+
+    async def _delete_directory(self, parent: Attr, directory: Attr, names: Names) -> None:
+        try:
+            await self.tree.remove_directory(parent, names[-1])
+        except FsError as error:
+            if error.errno != errno.ENOTEMPTY:
+                raise
+            await self.tree.set_attribute(directory, ATTRIBUTE, IMPLICIT)
+            await self._prune(names)
+        else:
+            await self._prune(names[:-1])
+
+    async def _prune(self, names: Names) -> None:
+        with ignoring(errno.ENOTEMPTY, errno.EACCES, errno.EPERM, *GONE):
+            while len(names) > len(self.top):
+                directory, parent = await self.tree.find(names), await self.tree.find(names[:-1])
+                if directory is not None and parent is not None:
+                    if await self.tree.attribute(directory, ATTRIBUTE) != IMPLICIT or not is_directory(directory):
+                        return
+                    await self.tree.remove_directory(parent, names[-1])
+                names = names[:-1]

@@ -1,0 +1,57 @@
+"""An authenticated request, with everything that its handler needs."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING
+
+from keelfs.gateway.s3.bucket import Bucket
+from keelfs.gateway.s3.errors import S3Error
+from keelfs.gateway.s3.listing import SortedNames
+from keelfs.gateway.s3.request import elements, nested
+from keelfs.gateway.s3.uploads import Uploads
+
+if TYPE_CHECKING:
+    from contextlib import ExitStack
+
+    from keelfs.gateway.keys import AccessKey
+    from keelfs.gateway.s3.body import Body
+    from keelfs.gateway.s3.request import Request
+    from keelfs.gateway.tree import Tree
+
+
+@dataclass(frozen=True, slots=True)
+class Memory:
+    """What the gateway keeps for one access key between requests."""
+
+    uploads: Uploads = field(default_factory=Uploads)
+    sorted_names: SortedNames = field(default_factory=SortedNames)
+
+    def expire(self, now_s: float) -> None:
+        self.uploads.expire(now_s)
+        self.sorted_names.expire(now_s)
+
+
+@dataclass(frozen=True, slots=True)
+class Call:
+    request: Request
+    body: Body
+    access: AccessKey
+    tree: Tree
+    memory: Memory
+    bucket_name: bytes
+    key: bytes
+    now_s: float
+    stack: ExitStack  # closed when the answer has been sent
+
+    async def bucket(self, name: bytes | None = None) -> Bucket:
+        """The request's bucket, or another one. Raises S3Error if it does not exist."""
+        name = self.bucket_name if name is None else name
+        if self.access.bucket and name != self.access.bucket.encode():
+            raise S3Error("NoSuchBucket", f"this access key has only the bucket {self.access.bucket}")
+        bucket = Bucket(self.tree, name, () if self.access.bucket else (name,))
+        await bucket.directory()
+        return bucket
+
+    def owner(self, element: str = "Owner") -> str:
+        return nested(element, elements(ID=self.access.name, DisplayName=self.access.name))

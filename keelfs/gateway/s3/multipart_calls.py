@@ -1,0 +1,190 @@
+"""The requests of multipart uploads. Completing one moves no data: the object shares the blocks of the parts."""
+
+from __future__ import annotations
+
+import contextlib
+import hashlib
+import re
+from itertools import pairwise
+from typing import TYPE_CHECKING, Final
+from urllib.parse import quote
+
+from keelfs.gateway.record import CHECKSUM, Record, record_of
+from keelfs.gateway.s3.body import Digests
+from keelfs.gateway.s3.bucket_calls import PAGE_MAX, shown
+from keelfs.gateway.s3.errors import S3Error
+from keelfs.gateway.s3.object_calls import XML_MAX, copy_source, kept_headers, receive_into
+from keelfs.gateway.s3.request import Reply, document, elements, nested, number, parsed, timestamp
+from keelfs.gateway.s3.uploads import Part
+from keelfs.gateway.tree import GONE, ignoring
+
+if TYPE_CHECKING:
+    from xml.etree.ElementTree import Element
+
+    from keelfs.gateway.s3.bucket import Bucket
+    from keelfs.gateway.s3.call import Call
+    from keelfs.gateway.s3.uploads import Upload
+    from keelfs.gateway.tree import File
+
+PART_NUMBER_MAX: Final = 10_000
+PART_MIN: Final = 5 << 20
+_RANGE: Final = re.compile(r"bytes=([0-9]{1,19})-([0-9]{1,19})")
+
+
+def _upload(call: Call) -> Upload:
+    return call.memory.uploads.get(call.request.query["uploadId"], call.bucket_name, call.key, call.now_s)
+
+
+async def create_upload(call: Call) -> Reply:
+    bucket = await call.bucket()
+    (await bucket.unnamed(call.key)).close()  # a bad key or a missing right fails now
+    upload = call.memory.uploads.begin(call.bucket_name, call.key, kept_headers(call), call.now_s)
+    return document("InitiateMultipartUploadResult", [elements(Bucket=call.bucket_name, Key=call.key, UploadId=upload.id)])
+
+
+async def upload_part(call: Call) -> Reply:
+    bucket, upload, part_number = await call.bucket(), _upload(call), call.request.number("partNumber", 0)
+    if not 0 < part_number <= PART_NUMBER_MAX:
+        raise S3Error("InvalidArgument", f"parts have the numbers 1 to {PART_NUMBER_MAX}")
+    is_copy = "x-amz-copy-source" in call.request.headers
+    with contextlib.ExitStack() as stack:
+        file = stack.enter_context(await bucket.unnamed(call.key))
+        etag, checksums = (await _copy_into(call, file), {}) if is_copy else await receive_into(call, file)
+        await file.sync()
+        async with upload.turn:
+            call.memory.uploads.add(_upload(call), part_number, Part(file, etag, checksums))
+        stack.pop_all()
+    if is_copy:
+        return document("CopyPartResult", [elements(LastModified=timestamp(call.now_s), ETag=f'"{etag}"')])
+    return Reply(headers={"etag": f'"{etag}"', **checksums})
+
+
+async def _copy_into(call: Call, file: File) -> str:
+    """Returns an ETag. It is not the MD5 of the bytes, because they are shared without being read."""
+    found, source = await copy_source(call)
+    start, stop = 0, 0 if source is None else source.size
+    if (asked := call.request.headers.get("x-amz-copy-source-range")) is not None:
+        part = _RANGE.fullmatch(asked)
+        if part is None or int(part[1]) > int(part[2]):
+            raise S3Error("InvalidArgument", "x-amz-copy-source-range must be bytes=FIRST-LAST")
+        if int(part[2]) >= stop:
+            raise S3Error("InvalidRange", f"the source has {stop} bytes")
+        start, stop = int(part[1]), int(part[2]) + 1
+    if source is not None:
+        await file.append_from(source, start, stop)
+    return hashlib.sha256(f"{found.etag} {start} {stop}".encode()).hexdigest()[:32]
+
+
+async def complete_upload(call: Call) -> Reply:
+    bucket = await call.bucket()
+    listed = parsed(await call.body.whole(XML_MAX, checksums=False)).findall("{*}Part")
+    try:
+        async with _upload(call).turn:
+            made = await _complete(call, bucket, _upload(call), listed)
+    except S3Error as error:
+        found = await bucket.find(call.key) if error.code == "NoSuchUpload" else None
+        made = Record("") if found is None else await record_of(call.tree, found)
+        if not made.upload or made.upload != call.request.query["uploadId"]:  # else the client repeats its request
+            raise
+    result = elements(Location=quote(call.request.path), Bucket=call.bucket_name, Key=call.key, ETag=f'"{made.etag}"')
+    return document("CompleteMultipartUploadResult", [result])
+
+
+async def _complete(call: Call, bucket: Bucket, upload: Upload, listed: list[Element]) -> Record:
+    parts, asked = _chosen(upload, listed), call.request.headers
+    md5 = hashlib.md5(b"".join(bytes.fromhex(part.etag) for part in parts), usedforsecurity=False)
+    size = sum(part.file.size for part in parts)
+    if asked.get("x-amz-mp-object-size", str(size)) != str(size):
+        raise S3Error("InvalidRequest", f"the parts have {size} bytes, which differs from x-amz-mp-object-size")
+    with await bucket.unnamed(call.key) as file:
+        with ignoring(*GONE):
+            for part in parts:
+                await file.append_from(part.file, 0, part.file.size)
+            await file.sync()
+            made = Record(f"{md5.hexdigest()}-{len(parts)}", upload.headers | await _checksums(call, file), upload.id)
+            made = await bucket.publish(file, call.key, made, bucket.condition(asked))
+            call.memory.uploads.end(upload)
+            return made
+        call.memory.uploads.end(upload)
+        raise S3Error("NoSuchUpload", "the parts were lost when the gateway's session ended; upload again")
+
+
+def _chosen(upload: Upload, listed: list[Element]) -> list[Part]:
+    numbers = [number(one.findtext("{*}PartNumber", "").strip(), "PartNumber") for one in listed]
+    if not numbers:
+        raise S3Error("MalformedXML", "the request names no part")
+    if any(before >= after for before, after in pairwise(numbers)):
+        raise S3Error("InvalidPartOrder", "the parts must be in ascending order")
+    parts = []
+    for part_number, one in zip(numbers, listed, strict=True):
+        part = upload.parts.get(part_number)
+        if part is None or part.etag != one.findtext("{*}ETag", "").strip().strip('"'):
+            raise S3Error("InvalidPart", f"part {part_number} was not uploaded with this ETag")
+        parts.append(part)
+    if any(part.file.size < PART_MIN for part in parts[:-1]):
+        raise S3Error("EntityTooSmall", "each part but the last needs at least 5 MiB")
+    return parts
+
+
+async def _checksums(call: Call, file: File) -> dict[str, str]:
+    """If the client gives a checksum of the whole object, the object is read for it."""
+    asked = call.request.headers
+    digests = Digests(asked)
+    if digests.checksums:
+        if asked.get(f"{CHECKSUM}type") == "COMPOSITE" or any("-" in asked.get(name, "") for name in digests.checksums):
+            raise S3Error("NotImplemented", "a checksum of the parts' checksums is not supported; each part was verified")
+        async for piece in file.pieces(0, file.size):
+            await digests.add(piece)
+        digests.require(asked)
+    return digests.checksums
+
+
+async def abort_upload(call: Call) -> Reply:
+    await call.bucket()
+    async with _upload(call).turn:
+        call.memory.uploads.end(_upload(call))
+    return Reply(204)
+
+
+async def list_parts(call: Call) -> Reply:
+    await call.bucket()
+    upload, request = _upload(call), call.request
+    after, most = request.number("part-number-marker", 0), min(request.number("max-parts", PAGE_MAX), PAGE_MAX)
+    numbers = sorted(one for one in upload.parts if one > after)
+    inner = [
+        elements(Bucket=call.bucket_name, Key=call.key, UploadId=upload.id, StorageClass="STANDARD", MaxParts=most),
+        elements(PartNumberMarker=after, NextPartNumberMarker=max(numbers[:most], default=0), IsTruncated=len(numbers) > most),
+        call.owner("Initiator") + call.owner(),
+    ]
+    for part_number in numbers[:most]:
+        file, etag, checksums = upload.parts[part_number]
+        sums = elements(**{f"Checksum{name.removeprefix(CHECKSUM).upper()}": value for name, value in checksums.items()})
+        time = timestamp(file.attr.fields.mtime_s)
+        inner.append(
+            nested("Part", elements(PartNumber=part_number, LastModified=time, ETag=f'"{etag}"', Size=file.size), sums)
+        )
+    return document("ListPartsResult", inner)
+
+
+async def list_uploads(call: Call) -> Reply:
+    """One page holds all uploads of an access key, unless the client asks for fewer."""
+    await call.bucket()
+    query, most = call.request.query, min(call.request.number("max-uploads", PAGE_MAX), PAGE_MAX)
+    if query.get("delimiter"):
+        raise S3Error("NotImplemented", "uploads cannot be listed with a delimiter")
+    prefix, after = (
+        query.get("prefix", "").encode(),
+        (query.get("key-marker", "").encode(), query.get("upload-id-marker") or "~"),
+    )
+    found = [
+        one
+        for one in call.memory.uploads.of_bucket(call.bucket_name)
+        if one.key.startswith(prefix) and (one.key, one.id) > after
+    ]
+    inner = [elements(Bucket=call.bucket_name, Prefix=shown(call, prefix), MaxUploads=most, IsTruncated=0 < most < len(found))]
+    if 0 < most < len(found):
+        inner.append(elements(NextKeyMarker=shown(call, found[most - 1].key), NextUploadIdMarker=found[most - 1].id))
+    for one in found[:most]:
+        fields = elements(Key=shown(call, one.key), UploadId=one.id, StorageClass="STANDARD", Initiated=timestamp(one.begun_s))
+        inner.append(nested("Upload", fields, call.owner("Initiator"), call.owner()))
+    return document("ListMultipartUploadsResult", [*inner, elements(EncodingType="url" if "encoding-type" in query else None)])

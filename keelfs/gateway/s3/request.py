@@ -1,0 +1,115 @@
+"""A request in S3's terms, and the parts of an answer."""
+
+from __future__ import annotations
+
+import re
+import time
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING, Final
+from urllib.parse import parse_qsl, unquote_to_bytes
+from xml.etree import ElementTree
+
+from keelfs.gateway.s3.errors import S3Error
+
+if TYPE_CHECKING:
+    from collections.abc import AsyncIterator, Iterable
+
+    from starlette.types import Scope
+
+KEY_MAX: Final = 1024
+_PARAMETERS_MAX: Final = 100
+_NUMBER: Final = re.compile(r"[0-9]{1,19}")
+_ESCAPED: Final = {code: f"&#{code};" for code in (*range(32), *b"&<>")}
+
+
+@dataclass(frozen=True, slots=True)
+class Request:
+    method: str
+    path: bytes  # decoded
+    query: dict[str, str]
+    headers: dict[str, str]  # by lowercase name; each byte is one character
+
+    @classmethod
+    def of(cls, scope: Scope) -> Request:
+        """Raises S3Error."""
+        headers: dict[str, str] = {}
+        for raw_name, raw_value in scope["headers"]:
+            name, value = raw_name.decode(), raw_value.decode("latin-1")
+            headers[name] = f"{headers[name]},{value}" if name in headers else value
+        try:
+            pairs = parse_qsl(scope["query_string"].decode(), True, errors="strict", max_num_fields=_PARAMETERS_MAX)
+        except ValueError as error:
+            raise S3Error("InvalidURI", "the query is too long, or not UTF-8") from error
+        if len(dict(pairs)) != len(pairs):
+            raise S3Error("InvalidArgument", "the query repeats a parameter")
+        return cls(scope["method"], unquote_to_bytes(scope["raw_path"]), dict(pairs), headers)
+
+    def number(self, parameter: str, default: int) -> int:
+        return number(self.query[parameter], parameter) if parameter in self.query else default
+
+
+def split(path: bytes) -> tuple[bytes, bytes]:
+    """The bucket and the key of a path. Raises S3Error."""
+    bucket, _, key = path.removeprefix(b"/").partition(b"/")
+    if len(key) > KEY_MAX:
+        raise S3Error("KeyTooLongError", f"a key has at most {KEY_MAX} bytes")
+    if path.decode(errors="ignore").encode() != path:
+        raise S3Error("InvalidURI", "the path is not UTF-8")
+    return bucket, key
+
+
+def number(text: str, what: str) -> int:
+    if not _NUMBER.fullmatch(text):
+        raise S3Error("InvalidArgument", f"{what} must be a number, 0 or more")
+    return int(text)
+
+
+@dataclass(frozen=True, slots=True)
+class Reply:
+    """With `stream`, the headers include the length."""
+
+    status: int = 200
+    headers: dict[str, str] = field(default_factory=dict)
+    body: bytes = b""
+    stream: AsyncIterator[bytes] | None = None
+
+
+def elements(**values: object) -> str:
+    """One XML element for each value that is not None."""
+    return "".join(f"<{name}>{_text(value)}</{name}>" for name, value in values.items() if value is not None)
+
+
+def _text(value: object) -> str:
+    if isinstance(value, bool):
+        return str(value).lower()
+    return (value.decode() if isinstance(value, bytes) else str(value)).translate(_ESCAPED)
+
+
+def nested(name: str, *inner: str) -> str:
+    return f"<{name}>{''.join(inner)}</{name}>"
+
+
+def document(name: str, inner: Iterable[str], status: int = 200) -> Reply:
+    space = "" if name == "Error" else ' xmlns="http://s3.amazonaws.com/doc/2006-03-01/"'
+    body = f'<?xml version="1.0" encoding="UTF-8"?>\n<{name}{space}>{"".join(inner)}</{name}>'
+    return Reply(status, {"content-type": "application/xml"}, body.encode())
+
+
+def clamped(seconds: float) -> float:
+    """A file can have a time that clients cannot parse. All parse the years 1970 to 9999."""
+    return min(max(seconds, 0), 253402300799)
+
+
+def timestamp(seconds: float) -> str:
+    return time.strftime("%Y-%m-%dT%H:%M:%S.000Z", time.gmtime(clamped(seconds)))
+
+
+def parsed(body: bytes) -> ElementTree.Element:
+    """Without a DOCTYPE there are no entities that could expand. Raises S3Error."""
+    try:
+        text = body.decode()
+        if "<!DOCTYPE" in text or "\0" in text:
+            raise ValueError("it has a DOCTYPE")
+        return ElementTree.fromstring(text)
+    except (ValueError, ElementTree.ParseError) as error:
+        raise S3Error("MalformedXML", f"the body is not usable XML: {error}") from error

@@ -1,0 +1,78 @@
+"""The multipart uploads of one access key. Their parts are open files without names, so they end with the gateway's session."""
+
+from __future__ import annotations
+
+import asyncio
+import secrets
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING, Final, NamedTuple
+
+from keelfs.gateway.s3.errors import S3Error
+
+if TYPE_CHECKING:
+    from keelfs.gateway.tree import File
+
+UPLOADS_MAX: Final = 1000
+PARTS_MAX: Final = 100_000  # of all uploads
+IDLE_S: Final = 24 * 3600.0
+
+
+class Part(NamedTuple):
+    file: File
+    etag: str
+    checksums: dict[str, str]
+
+
+@dataclass(slots=True)
+class Upload:
+    id: str
+    bucket: bytes
+    key: bytes
+    headers: dict[str, str]
+    begun_s: float
+    used_s: float
+    parts: dict[int, Part] = field(default_factory=dict)
+    turn: asyncio.Lock = field(default_factory=asyncio.Lock)  # held while `parts` changes or is read from
+
+
+class Uploads:
+    def __init__(self) -> None:
+        self._uploads: dict[str, Upload] = {}
+        self._parts = 0
+
+    def begin(self, bucket: bytes, key: bytes, headers: dict[str, str], now_s: float) -> Upload:
+        if len(self._uploads) >= UPLOADS_MAX:
+            raise S3Error("SlowDown", f"this access key has {UPLOADS_MAX} unfinished uploads; complete or abort some")
+        upload = Upload(f"{int(now_s * 1e6):016x}{secrets.token_hex(12)}", bucket, key, headers, now_s, now_s)
+        self._uploads[upload.id] = upload
+        return upload
+
+    def get(self, upload_id: str, bucket: bytes, key: bytes, now_s: float) -> Upload:
+        upload = self._uploads.get(upload_id)
+        if upload is None or (upload.bucket, upload.key) != (bucket, key):
+            raise S3Error("NoSuchUpload", "the upload has ended, or began at another gateway or before a restart; upload again")
+        upload.used_s = now_s
+        return upload
+
+    def of_bucket(self, bucket: bytes) -> list[Upload]:
+        return sorted((one for one in self._uploads.values() if one.bucket == bucket), key=lambda one: (one.key, one.id))
+
+    def add(self, upload: Upload, number: int, part: Part) -> None:
+        """The upload owns the part's file if this returns."""
+        if number in upload.parts:
+            upload.parts[number].file.close()
+        elif self._parts >= PARTS_MAX:
+            raise S3Error("SlowDown", f"the uploads of this access key have {PARTS_MAX} parts; complete or abort some")
+        else:
+            self._parts += 1
+        upload.parts[number] = part
+
+    def end(self, upload: Upload) -> None:
+        self._uploads.pop(upload.id, None)
+        self._parts -= len(upload.parts)
+        while upload.parts:
+            upload.parts.popitem()[1].file.close()
+
+    def expire(self, now_s: float) -> None:
+        for upload in [one for one in self._uploads.values() if now_s - one.used_s > IDLE_S and not one.turn.locked()]:
+            self.end(upload)

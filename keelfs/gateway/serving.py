@@ -1,0 +1,170 @@
+"""Runs a gateway under uvicorn, with the limits that keep slow and idle clients from using up its connections."""
+
+from __future__ import annotations
+
+import asyncio
+import errno
+import signal
+from typing import TYPE_CHECKING, Final
+
+import uvicorn
+from uvicorn.protocols.http.h11_impl import H11Protocol
+
+from fuseclient.errors import ClientError, FsError
+from keelfs.exit_codes import ExitCode
+
+if TYPE_CHECKING:
+    import socket
+    from collections.abc import Callable, Iterable
+    from pathlib import Path
+
+    from starlette.types import ASGIApp, Message, Receive, Scope, Send
+
+CONNECTIONS_MAX: Final = 1024
+HEADERS_MAX: Final = 32 << 10
+#: A client may pause for so long: before its headers are complete, within a body, and in reading an answer.
+SILENCE_S: Final = 60.0
+STOP_S: Final = 10
+#: Answers 200 without a key, for load balancers and probes. No bucket can have this name.
+HEALTH: Final = "/.keelfs/health"
+
+
+class _Connection(H11Protocol):
+    """uvicorn by itself would wait forever for a request, and for a client that does not read."""
+
+    def connection_made(self, transport: asyncio.Transport) -> None:  # type: ignore[override]
+        super().connection_made(transport)
+        self.app_state = {"transport": transport}
+        self.waiting = self.loop.call_later(SILENCE_S, self._end_if_idle)
+        self._unread: asyncio.TimerHandle | None = None
+        if len(self.connections) > CONNECTIONS_MAX:  # a request under way has a valid key; an idle connection may have none
+            idle = (one for one in self.connections if isinstance(one, _Connection) and one.is_idle())
+            min(idle, key=lambda one: one.waiting.when(), default=self).transport.abort()
+
+    def is_idle(self) -> bool:
+        return not self.transport.is_closing() and (self.cycle is None or self.cycle.response_complete)
+
+    def _end_if_idle(self) -> None:
+        if self.cycle is None or self.cycle.response_complete:
+            self.transport.abort()
+
+    def on_response_complete(self) -> None:
+        self.waiting.cancel()
+        self.waiting = self.loop.call_later(SILENCE_S, self._end_if_idle)
+        super().on_response_complete()
+
+    def pause_writing(self) -> None:
+        self._unread = self.loop.call_later(SILENCE_S, self.transport.abort)
+        super().pause_writing()
+
+    def resume_writing(self) -> None:
+        if self._unread is not None:
+            self._unread.cancel()
+        super().resume_writing()
+
+    def shutdown(self) -> None:
+        self.loop.call_later(STOP_S, self.transport.abort)
+        super().shutdown()
+
+    def connection_lost(self, exc: Exception | None) -> None:
+        self.waiting.cancel()
+        if self._unread is not None:
+            self._unread.cancel()
+        super().connection_lost(exc)
+
+
+def is_gone(scope: Scope) -> bool:
+    """Whether the client has closed its connection. uvicorn drops the rest of an answer in silence."""
+    return bool(scope["state"]["transport"].is_closing())
+
+
+def break_off(scope: Scope) -> None:
+    """After an error within a body, only the end of the connection can tell the client."""
+    scope["state"]["transport"].abort()
+
+
+async def respond(send: Send, status: int, headers: Iterable[tuple[str, str]] = (), body: bytes = b"") -> None:
+    await begin(send, status, [*headers, *([] if status in (204, 304) else [("content-length", str(len(body)))])])
+    await send({"type": "http.response.body", "body": body})
+
+
+async def begin(send: Send, status: int, headers: Iterable[tuple[str, str]]) -> None:
+    encoded = [(name.encode(), value.encode("latin-1")) for name, value in headers]
+    await send({"type": "http.response.start", "status": status, "headers": encoded})
+
+
+def _guarded(app: ASGIApp) -> ASGIApp:
+    """`receive` raises FsError (ECONNRESET) if a body breaks off, so that nobody takes a part for the whole."""
+
+    async def guarded(scope: Scope, receive: Receive, send: Send) -> None:
+        expects = any(name == b"expect" for name, _ in scope["headers"])
+
+        async def receive_in_time() -> Message:
+            nonlocal expects
+            expects = False
+            try:
+                async with asyncio.timeout(SILENCE_S):
+                    message = await receive()
+            except TimeoutError:
+                message = {}
+            if message.get("type") != "http.request":
+                raise FsError(errno.ECONNRESET, "the body did not arrive")
+            return message
+
+        async def send_closing(message: Message) -> None:
+            if expects and "headers" in message:  # the client may or may not send its body now
+                message["headers"] = [
+                    *(one for one in message["headers"] if one[0] != b"connection"),
+                    (b"connection", b"close"),
+                ]
+            if not is_gone(scope):  # uvicorn may not know it yet, and would complain of a short body
+                await send(message)
+
+        if (
+            len(scope["raw_path"]) + len(scope["query_string"]) + sum(len(a) + len(b) for a, b in scope["headers"])
+            > HEADERS_MAX
+        ):
+            await respond(send_closing, 431)
+        elif scope["path"] == HEALTH and scope["method"] == "GET":
+            await respond(send_closing, 200)
+        else:
+            await app(scope, receive_in_time, send_closing)
+        if is_gone(scope):
+            await asyncio.sleep(0)
+
+    return guarded
+
+
+def configure(app: ASGIApp, cert: Path | None, key: Path | None) -> uvicorn.Config:
+    """With a certificate, for HTTPS. Raises ClientError."""
+    config = uvicorn.Config(
+        _guarded(app),
+        http=_Connection,
+        ws="none",
+        lifespan="off",
+        log_config=None,
+        log_level="error",
+        access_log=False,  # a presigned URL is a secret
+        server_header=False,
+        proxy_headers=False,
+        h11_max_incomplete_event_size=HEADERS_MAX,
+        timeout_keep_alive=int(SILENCE_S),
+        timeout_graceful_shutdown=STOP_S + 2,
+        ssl_certfile=cert,
+        ssl_keyfile=key,
+    )
+    try:
+        config.load()
+    except OSError as error:
+        why = f"{cert} (--https-cert) and {key} (--https-key) cannot be used: {error}"
+        raise ClientError(why, exit_code=ExitCode.USAGE) from error
+    return config
+
+
+async def serve(config: uvicorn.Config, listening: socket.socket, ready: Callable[[], None]) -> None:
+    """Serve until SIGTERM or Ctrl-C. Requests under way get STOP_S to finish."""
+    server = uvicorn.Server(config)
+    for number in (signal.SIGTERM, signal.SIGINT):  # uvicorn raises the signal again when it has stopped
+        signal.signal(number, lambda *_: setattr(server, "should_exit", True))
+    ready()
+    await server.serve([listening])

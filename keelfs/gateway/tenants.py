@@ -1,0 +1,157 @@
+"""One client of the cluster for each access key, with the key's own identity. So the servers enforce the key's grant, and the
+gateway decides nothing about access. Follows changes of the file of keys."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import dataclasses
+import errno
+import time
+from typing import TYPE_CHECKING, Final, Generic, Protocol, TypeVar
+
+import structlog
+
+from fuseclient.errors import ClientError, FsError
+from keelfs.exit_codes import ExitCode
+from keelfs.gateway.keys import read_keys
+
+if TYPE_CHECKING:
+    from collections.abc import Awaitable, Callable, Iterator
+    from pathlib import Path
+
+    from keelfs.gateway.keys import AccessKey
+    from keelfs.gateway.tree import Tree
+
+    #: Connects with a key's identity. The stack ends the connection. Raises ClientError.
+    Connect = Callable[[AccessKey, contextlib.AsyncExitStack], Awaitable[Tree]]
+
+log = structlog.get_logger()
+
+REQUESTS_MAX: Final = 256  # of one key at a time
+LOOK_S: Final = 1.0
+#: A client that has had no connection for so long is replaced: it may have given up. Its session has expired anyway.
+CUT_OFF_S: Final = 120.0
+
+
+class Expiring(Protocol):
+    def expire(self, now_s: float) -> None: ...
+
+
+State = TypeVar("State", bound=Expiring)
+
+
+class Tenant(Generic[State]):
+    """`State`: what a protocol keeps for one key."""
+
+    def __init__(self, key: AccessKey, connect: Connect, state_of: Callable[[Tree], State]) -> None:
+        self.key = key
+        self.failure: ClientError | None = None  # of the last attempt to connect; the next comes when this is cleared
+        self._connect, self._state_of = connect, state_of
+        self._connection: tuple[Tree, State] | None = None
+        self._stack = contextlib.AsyncExitStack()
+        self._connecting = asyncio.Lock()
+        self._requests = 0
+        self._cut_off_s = 0.0
+        self._is_closed = False
+
+    @contextlib.contextmanager
+    def admitted(self) -> Iterator[None]:
+        """Counts a request. EBUSY if the key has too many."""
+        if self._requests >= REQUESTS_MAX:
+            raise FsError(errno.EBUSY, f"this access key has {REQUESTS_MAX} requests under way")
+        self._requests += 1
+        try:
+            yield
+        finally:
+            self._requests -= 1
+
+    async def connected(self) -> tuple[Tree, State]:
+        """Raises FsError: EACCES if the cluster refuses the key's identity, else ENOTCONN. Only the log has the reason."""
+        if self._connection is None:
+            await self.connect()
+        if self._connection is not None:
+            return self._connection
+        if self.failure is not None and self.failure.exit_code == ExitCode.DENIED:
+            raise FsError(errno.EACCES, "the cluster refuses the identity of this access key")
+        raise FsError(errno.ENOTCONN, "the gateway cannot reach the directory of this access key; see its log")
+
+    async def connect(self) -> None:
+        async with self._connecting:
+            if self._connection is None and self.failure is None and not self._is_closed:
+                try:
+                    tree = await self._connect(self.key, self._stack)
+                    self._connection = tree, self._state_of(tree)
+                except ClientError as error:
+                    log.warning("an access key cannot be used", key=self.key.name, why=str(error))
+                    self.failure = error
+
+    def tick(self, now_s: float) -> bool:
+        """Call this every LOOK_S. Returns whether the tenant has to be replaced."""
+        self.failure = None
+        if self._connection is not None:
+            tree, state = self._connection
+            state.expire(now_s)
+            self._cut_off_s = 0.0 if tree.is_connected else self._cut_off_s + LOOK_S
+        return self._cut_off_s > CUT_OFF_S
+
+    async def close(self) -> None:
+        """Requests under way fail."""
+        async with self._connecting:
+            self._is_closed, self._connection = True, None
+            await self._stack.aclose()
+
+
+class Tenants(Generic[State]):
+    def __init__(self, path: Path, connect: Connect, state_of: Callable[[Tree], State]) -> None:
+        """Raises ClientError if the file cannot be used."""
+        self._path, self._connect, self._state_of = path, connect, state_of
+        self._tenants: dict[str, Tenant[State]] = {}
+        self._closing: set[asyncio.Task[None]] = set()
+        self._complaint = ""
+        self._follow(read_keys(path))
+
+    def get(self, name: str) -> Tenant[State] | None:
+        return self._tenants.get(name)
+
+    async def start(self) -> None:
+        """Raises ClientError if no key works: then the fault is not with one key."""
+        tenants = list(self._tenants.values())
+        await asyncio.gather(*(one.connect() for one in tenants))
+        failures = [one.failure for one in tenants if one.failure is not None]
+        if failures and len(failures) == len(tenants):
+            raise failures[0]
+
+    async def run(self, clock: Callable[[], float] = time.time) -> None:
+        """Until it is cancelled."""
+        while True:
+            await asyncio.sleep(LOOK_S)
+            try:
+                self._follow(await asyncio.to_thread(read_keys, self._path))
+                self._complaint = ""
+            except ClientError as error:
+                if str(error) != self._complaint:
+                    log.error("the gateway keeps its old access keys", why=str(error))
+                self._complaint = str(error)
+            for key in [tenant.key for tenant in self._tenants.values() if tenant.tick(clock())]:
+                self._remove(key.name)
+                self._tenants[key.name] = Tenant(key, self._connect, self._state_of)
+
+    def _follow(self, keys: dict[str, AccessKey]) -> None:
+        """A key whose secret alone has changed keeps its connection and its uploads."""
+        for name, tenant in list(self._tenants.items()):
+            if name in keys and dataclasses.replace(tenant.key, secret=keys[name].secret) == keys[name]:
+                tenant.key = keys[name]
+            else:
+                self._remove(name)
+        for name in keys.keys() - self._tenants.keys():
+            self._tenants[name] = Tenant(keys[name], self._connect, self._state_of)
+
+    def _remove(self, name: str) -> None:
+        closing = asyncio.create_task(self._tenants.pop(name).close())
+        self._closing.add(closing)
+        closing.add_done_callback(self._closing.discard)
+
+    async def close(self) -> None:
+        self._follow({})
+        await asyncio.gather(*self._closing)

@@ -1,0 +1,334 @@
+"""The files and directories of one access key, as both protocols use them.
+
+- Only regular files and directories with UTF-8 names exist here. No symbolic link is followed, so no path leads outside.
+- A new file has no name until it is complete. If the gateway dies, the servers remove the file when its session ends.
+- Gateways replace or remove a file only while they hold a lock on it, so a condition on the old file holds until the change.
+
+Errors are FsError.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import errno
+import fcntl
+import os
+import stat
+import time
+import weakref
+from collections.abc import Awaitable, Callable
+from typing import TYPE_CHECKING, Final, Self
+
+from fuseclient.cache.attr import Attr, data_version_of, inode_flags_of, lacks_xattrs, mode_of, parse, size_of
+from fuseclient.errors import FsError
+from fuseclient.files.locks import LAST, LOCK_RECORD
+from fuseclient.files.namespace import NAME_MAX, STAGED, cred_of
+from fuseclient.operations import FIXED_FL, LockRange
+from fuseclient.tasks import result_of
+from keelfs.api.paths import Paths, is_directory
+from metaserver.core.entry import RENAME_NOREPLACE
+from protos import meta_pb2 as pb
+
+if TYPE_CHECKING:
+    from collections.abc import AsyncIterator
+
+    from fuseclient.filesystem import FileSystem
+    from fuseclient.operations import Caller
+    from keelfs.api.client import Client
+
+#: The names from the key's directory down to a file.
+Names = tuple[bytes, ...]
+#: Gets the file that is about to be replaced or removed, or None, and raises to prevent that.
+Condition = Callable[[Attr | None], Awaitable[None]]
+
+PIECE_BYTES: Final = 1 << 20
+STAGED_S: Final = 60
+LOCK_WAIT_S: Final = 20.0
+GONE: Final = (errno.ENOENT, errno.ESTALE)
+_UMASK: Final = 0o022
+_SHOWN: Final = {stat.S_IFREG >> 12: b"", stat.S_IFDIR >> 12: b"/"}
+
+
+def is_name(name: bytes) -> bool:
+    """Whether a file or directory of this name can be used through a gateway."""
+    if name in (b"", b".", b"..") or len(name) > NAME_MAX or b"\0" in name or name.startswith(STAGED):
+        return False
+    return name.isascii() or name.decode(errors="ignore").encode() == name
+
+
+class File:
+    """An open file. `attr` is from the open, or from the last `sync`. `size` includes appended bytes."""
+
+    def __init__(self, files: FileSystem, caller: Caller, attr: Attr, fh: int) -> None:
+        self._files, self._caller, self._fh = files, caller, fh
+        self.attr = attr
+        self.size = size_of(attr)
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.close()
+
+    def close(self) -> None:
+        """Also releases the lock. A file without a name is removed."""
+        self._files.release(self.attr.ino, self._fh)
+
+    async def read(self, offset: int, size: int) -> bytes:
+        """Exactly `size` bytes, at most PIECE_BYTES. ESTALE if a mount has changed the contents."""
+        data = b"".join(await result_of(self._files.read(self.attr.ino, self._fh, offset, size)))
+        await self._require_unchanged()
+        if len(data) != size:
+            raise FsError(errno.ESTALE, "the file was shortened while it was read")
+        return data
+
+    async def pieces(self, start: int, stop: int) -> AsyncIterator[bytes]:
+        for offset in range(start, stop, PIECE_BYTES):
+            yield await self.read(offset, min(PIECE_BYTES, stop - offset))
+
+    async def _require_unchanged(self) -> None:
+        if data_version_of(await self._stat()) != data_version_of(self.attr):
+            raise FsError(errno.ESTALE, "the file was changed while it was read")
+
+    async def _stat(self) -> Attr:
+        return await result_of(self._files.getattr(self.attr.ino, self._fh))
+
+    async def append(self, data: bytes) -> None:
+        rest = memoryview(data)
+        while rest:
+            count = await result_of(self._files.write(self.attr.ino, self._fh, self.size, rest[:PIECE_BYTES], False))
+            self.size += count
+            rest = rest[count:]
+
+    async def append_from(self, source: File, start: int, stop: int) -> None:
+        """Share the blocks of a range. Only if the servers refuse that, copy the bytes."""
+        try:
+            while start < stop:
+                places = (source.attr.ino, source._fh, start, self.attr.ino, self._fh, self.size)
+                count = await self._files.copy_range(*places, stop - start, self._caller)
+                if not count:
+                    raise FsError(errno.ESTALE, "the file was shortened while it was copied")
+                start += count
+                self.size += count
+        except FsError as error:
+            if error.errno != errno.EOPNOTSUPP:
+                raise
+            async for piece in source.pieces(start, stop):
+                await self.append(piece)
+        await source._require_unchanged()
+
+    async def sync(self) -> None:
+        await result_of(self._files.fsync(self.attr.ino, self._fh, False))
+        self.attr = await self._stat()
+
+    async def lock(self) -> None:
+        """EAGAIN if it is locked. The lock is on the last possible byte, where it hinders few programs."""
+        wanted = LockRange(self._fh, LOCK_RECORD, fcntl.F_WRLCK, LAST, LAST, 0)
+        await result_of(self._files.setlk(self.attr.ino, self._fh, wanted, wait=False))
+
+
+class Tree:
+    def __init__(self, client: Client) -> None:
+        self._client, self._meta, self._files = client, client.meta, client.files
+        self._terms = client.meta.terms
+        self._paths = Paths(client)
+        self._turns: weakref.WeakValueDictionary[tuple[int, bytes], asyncio.Lock] = weakref.WeakValueDictionary()
+
+    @property
+    def _caller(self) -> Caller:
+        return self._paths.caller
+
+    @property
+    def is_connected(self) -> bool:
+        return self._meta.connected
+
+    @property
+    def may_change(self) -> bool:
+        """Whether the grant allows more than reading and adding."""
+        return self._meta.terms.read_write
+
+    # reading
+
+    async def find(self, names: Names) -> Attr | None:
+        """Each request begins with this."""
+        self._files.check_lease()
+        if self._terms != self._meta.terms:  # the grant may name another user now
+            self._terms, self._paths = self._meta.terms, Paths(self._client)
+        found: Attr | None = await result_of(self._files.getattr(self._meta.root, None))
+        for name in names:
+            if found is None or not is_directory(found):
+                return None
+            found = await self.child(found, name)
+        return found
+
+    async def child(self, parent: Attr, name: bytes) -> Attr | None:
+        found = await self._look_up(parent, name) if is_name(name) else None
+        return found if found is not None and mode_of(found) >> 12 in _SHOWN else None
+
+    async def _look_up(self, parent: Attr, name: bytes) -> Attr | None:
+        await self._paths.require(parent, os.X_OK)
+        return await result_of(self._files.lookup(parent.ino, name, self._caller))
+
+    async def names(self, directory: Attr, most: int) -> list[bytes]:
+        """In no order; those of directories end with a slash. Stops soon after `most`."""
+        await self._paths.require(directory, os.R_OK)
+        found: list[bytes] = []
+        fh, cookie = (await result_of(self._files.opendir(directory.ino, self._caller))).fh, 0
+        try:
+            while len(found) < most and (items := await result_of(self._files.readdir(directory.ino, fh, cookie, plus=False))):
+                cookie = items[-1].cookie
+                found += [item.name + _SHOWN[item.type] for item in items if item.type in _SHOWN and is_name(item.name)]
+                for name in [item.name for item in items if item.name.startswith(STAGED)]:
+                    await self._sweep(directory, name)
+                await asyncio.sleep(0)
+        finally:
+            self._files.releasedir(directory.ino, fh)
+        return found
+
+    async def _sweep(self, directory: Attr, name: bytes) -> None:
+        """Remove a hidden name that `link_over` has left. If its client was only slow, the rename fails."""
+        with contextlib.suppress(FsError):
+            found = await self._look_up(directory, name)
+            if found is not None and time.time() - found.fields.ctime_s > STAGED_S:
+                await self._files.unlink(directory.ino, name, self._caller)
+
+    async def open(self, attr: Attr) -> File:
+        await self._paths.require(attr, os.R_OK)
+        fh = (await self._files.open(attr.ino, os.O_RDONLY, self._caller)).fh
+        try:
+            return File(self._files, self._caller, await result_of(self._files.getattr(attr.ino, fh)), fh)
+        except BaseException:
+            self._files.release(attr.ino, fh)
+            raise
+
+    async def open_path(self, names: Names) -> File | None:
+        """None unless it is a file. Looks again if the file is replaced meanwhile."""
+        pauses = Pauses()
+        while True:
+            await pauses.wait()
+            found = await self.find(names)
+            with ignoring(*GONE):
+                return None if found is None or is_directory(found) else await self.open(found)
+
+    async def attribute(self, attr: Attr, name: bytes) -> bytes:
+        """Empty if it is missing or may not be read."""
+        if not lacks_xattrs(attr):
+            with ignoring(errno.ENODATA, errno.EACCES, *GONE):
+                return await result_of(self._files.getxattr(attr.ino, name, self._caller))
+        return b""
+
+    # changing
+
+    async def set_attribute(self, attr: Attr, name: bytes, value: bytes) -> None:
+        await self._files.setxattr(attr.ino, name, value, 0, self._caller)
+
+    async def make_directory(self, parent: Attr, name: bytes) -> Attr:
+        return await self._files.mkdir(parent.ino, _valid(name), 0o777, _UMASK, self._caller)
+
+    async def remove_directory(self, parent: Attr, name: bytes) -> None:
+        await self._files.rmdir(parent.ino, _valid(name), self._caller)
+
+    async def move(self, parent: Attr, name: bytes, parent2: Attr, name2: bytes, *, replace: bool) -> None:
+        flags = 0 if replace else RENAME_NOREPLACE
+        await self._files.rename(parent.ino, _valid(name), parent2.ino, _valid(name2), flags, self._caller)
+
+    async def unnamed(self, directory: Attr) -> File:
+        """A new file, with the group and the ACL that this directory gives it."""
+        attr, opened = await self._files.tmpfile(directory.ino, stat.S_IFREG | 0o666, _UMASK, os.O_RDWR, self._caller)
+        return File(self._files, self._caller, attr, opened.fh)
+
+    async def publish(self, file: File, parent: Attr, name: bytes, condition: Condition) -> None:
+        """Give a synced file its name in one step. EISDIR if something other than a file has the name."""
+        pauses = Pauses()
+        while True:
+            await pauses.wait()
+            async with self._locked(parent, _valid(name)) as old:
+                session = self._meta.session_id
+                await condition(old)
+                if old is not None:
+                    if not self.may_change or inode_flags_of(parent) & FIXED_FL:  # the hidden name would have to stay
+                        raise FsError(errno.EPERM, "files may only be added here")
+                    self._require_session(session)
+                    return await self._files.link_over(file.attr.ino, parent.ino, name, self._caller)
+                with ignoring(errno.EEXIST):
+                    await self._files.link(file.attr.ino, parent.ino, name, self._caller)
+                    return None
+
+    async def remove(self, parent: Attr, name: bytes, condition: Condition) -> None:
+        """Remove a file, if there is one. EISDIR if something else has the name."""
+        async with self._locked(parent, _valid(name)) as old:
+            session = self._meta.session_id
+            await condition(old)
+            if old is not None:
+                self._require_session(session)
+                with ignoring(errno.ENOENT):
+                    await self._files.unlink(parent.ino, name, self._caller)
+
+    def _require_session(self, session: int) -> None:
+        if self._meta.session_id != session:
+            raise FsError(errno.EAGAIN, "the session ended, and with it the lock")
+
+    @contextlib.asynccontextmanager
+    async def _locked(self, parent: Attr, name: bytes) -> AsyncIterator[Attr | None]:
+        """The file that has the name, and keeps it against other gateways. None: the name is free, but not reserved."""
+        async with self._turns.setdefault((parent.ino, name), asyncio.Lock()):
+            pauses = Pauses()
+            while True:
+                await pauses.wait()
+                old = await self._ask(parent, name)
+                if old is not None and not stat.S_ISREG(mode_of(old)):
+                    raise FsError(errno.EISDIR, "a directory or a special file has this name")
+                if old is None:
+                    yield None
+                    return
+                with contextlib.ExitStack() as stack:
+                    now = None
+                    with ignoring(errno.EAGAIN, *GONE):
+                        await stack.enter_context(await self.open(old)).lock()
+                        now = await self._ask(parent, name)
+                    if now is not None and now.ino == old.ino:
+                        yield now
+                        return
+
+    async def _ask(self, parent: Attr, name: bytes) -> Attr | None:
+        """A lookup that no cache answers."""
+        with ignoring(errno.ENOENT):
+            asking = pb.Lookup(parent=parent.ino, name=name, cred=cred_of(self._caller))
+            return parse((await self._meta.read(pb.Request(lookup=asking))).attr)
+        return None
+
+
+def _valid(name: bytes) -> bytes:
+    if not is_name(name):
+        raise FsError(errno.EINVAL, "a file cannot have this name")
+    return name
+
+
+class ignoring:
+    """Suppresses an FsError with one of these numbers."""
+
+    def __init__(self, *numbers: int) -> None:
+        self._numbers = numbers
+
+    def __enter__(self) -> None:
+        pass
+
+    def __exit__(self, kind: object, error: BaseException | None, trace: object) -> bool:
+        return isinstance(error, FsError) and error.errno in self._numbers
+
+
+class Pauses:
+    """The growing pauses before the attempts to change a file that others change too."""
+
+    def __init__(self) -> None:
+        self._waited_s = self._next_s = 0.0
+
+    async def wait(self) -> None:
+        """Returns at once the first time. EAGAIN after LOCK_WAIT_S."""
+        if self._waited_s > LOCK_WAIT_S:
+            raise FsError(errno.EAGAIN, "the file is locked, or others keep changing it")
+        if self._next_s:
+            await asyncio.sleep(self._next_s)
+        self._waited_s += self._next_s
+        self._next_s = min(2 * self._next_s + 0.001, 0.1)

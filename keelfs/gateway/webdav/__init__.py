@@ -1,0 +1,1 @@
+"""WebDAV, by the library WsgiDAV. Start at app.py."""

@@ -1,0 +1,86 @@
+"""The WebDAV gateway as an ASGI application: checks the password, and passes the request to the key's own WsgiDAV."""
+
+from __future__ import annotations
+
+import asyncio
+import base64
+import contextlib
+import hmac
+import logging
+from typing import TYPE_CHECKING, Any, Final
+
+from a2wsgi import WSGIMiddleware
+from wsgidav.error_printer import ErrorPrinter
+from wsgidav.request_resolver import RequestResolver
+from wsgidav.wsgidav_app import WsgiDAVApp
+
+from fuseclient.errors import FsError
+from keelfs.gateway.serving import respond
+from keelfs.gateway.tree import PIECE_BYTES
+from keelfs.gateway.webdav.provider import Provider, status_of
+
+if TYPE_CHECKING:
+    from starlette.types import Message, Receive, Scope, Send
+
+    from keelfs.gateway.tenants import Tenant, Tenants
+    from keelfs.gateway.tree import Tree
+
+THREADS: Final = 32  # of one key; further requests wait
+#: A browser that has logged in must not run a stored page with that login.
+_HEADERS: Final = [(b"content-security-policy", b"sandbox"), (b"x-content-type-options", b"nosniff")]
+
+
+class Share:
+    """The WsgiDAV of one access key, which holds the key's WebDAV locks."""
+
+    def __init__(self, tree: Tree) -> None:
+        logging.getLogger("wsgidav").setLevel(logging.CRITICAL)  # it would log a traceback for each broken upload
+        settings = {
+            "provider_mapping": {"/": Provider(tree, asyncio.get_running_loop())},
+            "middleware_stack": [ErrorPrinter, RequestResolver],
+            "logging": {"enable": False},
+            "verbose": 0,
+            "block_size": PIECE_BYTES,
+            "suppress_version_info": True,
+        }
+        self.app: Any = WSGIMiddleware(WsgiDAVApp(settings), THREADS, send_queue_size=2)
+
+    def expire(self, now_s: float) -> None:
+        """WsgiDAV ends its locks itself."""
+
+
+class WebDavGateway:
+    def __init__(self, tenants: Tenants[Share]) -> None:
+        self._tenants = tenants
+
+    async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
+        tenant = self._tenant(dict(scope["headers"]).get(b"authorization", b""))
+        if tenant is None:
+            await respond(send, 401, [("www-authenticate", 'Basic realm="KeelFS", charset="UTF-8"')])
+            return
+        if ".." in scope["path"].split("/") or not scope["path"].startswith("/"):
+            await respond(send, 400)
+            return
+
+        async def send_safely(message: Message) -> None:
+            if "headers" in message:  # uvicorn adds the date
+                message["headers"] = [*(one for one in message["headers"] if one[0] != b"date"), *_HEADERS]
+            await send(message)
+
+        with contextlib.ExitStack() as stack:
+            try:
+                stack.enter_context(tenant.admitted())
+                _, share = await tenant.connected()
+            except FsError as error:
+                await respond(send, status_of(error), body=error.detail.encode())
+                return
+            await share.app(scope, receive, send_safely)
+
+    def _tenant(self, authorization: bytes) -> Tenant[Share] | None:
+        scheme, _, encoded = authorization.partition(b" ")
+        try:
+            name, _, secret = base64.b64decode(encoded).partition(b":")
+        except ValueError:
+            return None
+        tenant = self._tenants.get(name.decode("latin-1")) if scheme.lower() == b"basic" else None
+        return tenant if tenant is not None and hmac.compare_digest(secret, tenant.key.secret.encode()) else None

@@ -1,0 +1,86 @@
+"""What WebDAV does with whole files and trees. Runs on the event loop. Errors are FsError."""
+
+from __future__ import annotations
+
+import errno
+from typing import TYPE_CHECKING, Final
+
+from fuseclient.errors import FsError
+from keelfs.api.paths import is_directory
+
+if TYPE_CHECKING:
+    from fuseclient.cache.attr import Attr
+    from keelfs.gateway.tree import Condition, File, Names, Tree
+
+#: A JSON object with the properties that clients have set: XML by name.
+PROPERTIES: Final = b"user.webdav"
+MEMBERS_MAX: Final = 100_000
+
+
+async def members(tree: Tree, directory: Attr) -> list[tuple[bytes, Attr]]:
+    names = [name.removesuffix(b"/") for name in await tree.names(directory, MEMBERS_MAX + 1)]
+    if len(names) > MEMBERS_MAX:
+        raise FsError(errno.ENOSPC, f"WebDAV cannot list a directory with more than {MEMBERS_MAX} names")
+    return [(name, attr) for name in names if (attr := await tree.child(directory, name)) is not None]
+
+
+async def parent_of(tree: Tree, names: Names) -> Attr:
+    if not names:
+        raise FsError(errno.EPERM, "the top directory cannot be changed")
+    parent = await tree.find(names[:-1])
+    if parent is None or not is_directory(parent):
+        raise FsError(errno.ENOTDIR, "the parent directory does not exist")
+    return parent
+
+
+async def always(_: Attr | None) -> None:
+    pass
+
+
+async def publish(tree: Tree, file: File, names: Names, properties_of: Attr | None, condition: Condition) -> None:
+    await file.sync()
+    await _copy_properties(tree, properties_of, file.attr)
+    await tree.publish(file, await parent_of(tree, names), names[-1], condition)
+
+
+async def _copy_properties(tree: Tree, source: Attr | None, target: Attr) -> None:
+    if source is not None and tree.may_change and (properties := await tree.attribute(source, PROPERTIES)):
+        await tree.set_attribute(target, PROPERTIES, properties)
+
+
+async def remove(tree: Tree, names: Names, attr: Attr, condition: Condition = always) -> None:
+    """A directory goes with all that it holds."""
+    parent = await parent_of(tree, names)
+    if not is_directory(attr):
+        await tree.remove(parent, names[-1], condition)
+        return
+    for name, member in await members(tree, attr):
+        await remove(tree, (*names, name), member)
+    await tree.remove_directory(parent, names[-1])
+
+
+async def make_room(tree: Tree, source: Names, attr: Attr, target: Names) -> bool:
+    """Remove the target of a copy or a move, unless a file can replace it in one step. Returns whether it existed."""
+    if source[: len(target)] == target:
+        raise FsError(errno.EPERM, "the destination holds the source")
+    old = await tree.find(target)
+    if old is not None and (is_directory(old) or is_directory(attr)):
+        await remove(tree, target, old)
+    return old is not None
+
+
+async def move(tree: Tree, source: Names, target: Names, *, replace: bool) -> None:
+    await tree.move(await parent_of(tree, source), source[-1], await parent_of(tree, target), target[-1], replace=replace)
+
+
+async def copy(tree: Tree, attr: Attr, target: Names, condition: Condition, *, deep: bool) -> None:
+    """Files share their blocks."""
+    parent = await parent_of(tree, target)
+    if is_directory(attr):
+        await _copy_properties(tree, attr, await tree.make_directory(parent, target[-1]))
+        for name, member in await members(tree, attr) if deep else ():
+            await copy(tree, member, (*target, name), condition, deep=True)
+        return
+    with await tree.open(attr) as source, await tree.unnamed(parent) as file:
+        await file.append_from(source, 0, source.size)
+        await publish(tree, file, target, attr, condition)

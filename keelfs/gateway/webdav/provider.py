@@ -1,0 +1,284 @@
+"""Shows a Tree to WsgiDAV, which calls these classes in threads. `Provider.run` is the way to the event loop, and the border at
+which an FsError becomes WsgiDAV's error."""
+
+from __future__ import annotations
+
+import asyncio
+import errno
+import json
+from typing import TYPE_CHECKING, Any, Final, TypeVar
+
+import structlog
+from wsgidav import xml_tools
+from wsgidav.dav_error import DAVError, PRECONDITION_CODE_PropfindFiniteDepth
+from wsgidav.dav_provider import DAVCollection, DAVNonCollection, DAVProvider
+
+from fuseclient.cache.attr import lacks_xattrs
+from fuseclient.errors import FsError
+from keelfs.api.paths import is_directory
+from keelfs.gateway.record import derived_etag, matches
+from keelfs.gateway.serving import break_off, is_gone
+from keelfs.gateway.webdav import changes
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Coroutine, Iterable
+
+    from fuseclient.cache.attr import Attr
+    from keelfs.gateway.tree import File, Names, Tree
+
+log = structlog.get_logger()
+
+T = TypeVar("T")
+Environ = dict[str, Any]
+
+XML_MAX: Final = 64 << 10
+LOCKS_MAX: Final = 1000
+_CREATED: Final = "keelfs.created"
+_STATUS: Final = {
+    **dict.fromkeys((errno.EINVAL, errno.ECONNRESET), 400),
+    **dict.fromkeys((errno.EACCES, errno.EPERM, errno.EROFS), 403),
+    errno.ENOENT: 404,
+    **dict.fromkeys((errno.EISDIR, errno.ENOTDIR, errno.ENOTEMPTY), 409),
+    errno.EEXIST: 412,
+    **dict.fromkeys((errno.EAGAIN, errno.EBUSY, errno.ESTALE, errno.ENOTCONN), 503),
+    **dict.fromkeys((errno.EDQUOT, errno.ENOSPC, errno.E2BIG, errno.EFBIG), 507),
+}
+
+
+def status_of(error: FsError) -> int:
+    return _STATUS.get(error.errno, 500)
+
+
+def _names(path: str) -> Names:
+    return tuple(name.encode() for name in path.split("/") if name)
+
+
+class Provider(DAVProvider):  # type: ignore[misc]
+    def __init__(self, tree: Tree, loop: asyncio.AbstractEventLoop) -> None:
+        super().__init__()
+        self.tree = tree
+        self.loop = loop
+
+    def run(self, work: Coroutine[None, None, T]) -> T:
+        try:
+            return asyncio.run_coroutine_threadsafe(work, self.loop).result()
+        except FsError as error:
+            if status_of(error) == 500:
+                log.warning("a request failed", why=str(error))
+            raise DAVError(status_of(error), str(error)) from error
+
+    def get_resource_inst(self, path: str | None, environ: Environ) -> _Resource | None:
+        attr = None if path is None else self.run(self.tree.find(_names(path)))
+        return None if path is None or attr is None else _resource(path, environ, attr)
+
+    def custom_request_handler(self, environ: Environ, start_response: Callable[..., Any], default_handler: Any) -> Any:
+        """Refuses what WsgiDAV would do without a bound, or without looking at a condition."""
+        method = environ["REQUEST_METHOD"]
+        if method != "PUT" and int(environ.get("CONTENT_LENGTH") or 0) > XML_MAX:
+            raise DAVError(413)
+        if method == "PROPFIND" and environ.get("HTTP_DEPTH", "infinity") == "infinity":
+            raise DAVError(403, err_condition=PRECONDITION_CODE_PropfindFiniteDepth)
+        if method == "LOCK" and not self.tree.may_change:
+            raise DAVError(403, "the grant does not allow changes")
+        if method == "LOCK" and len(self.lock_manager.get_url_lock_list("/", recursive=True)) >= LOCKS_MAX:
+            raise DAVError(507, f"this access key has {LOCKS_MAX} locks")
+
+        def start(status: str, headers: object, *more: object) -> Any:
+            return start_response("201 Created" if environ.get(_CREATED) else status, headers, *more)
+
+        return default_handler(environ, start)
+
+
+class _Resource:
+    """What files and directories have in common."""
+
+    provider: Provider
+    environ: Environ
+    path: str
+    attr: Attr
+    get_ref_url: Callable[[], str]
+    remove_all_locks: Callable[..., None]
+
+    def get_creation_date(self) -> float:
+        return self.attr.fields.btime_ns / 1e9
+
+    def get_last_modified(self) -> int:
+        return min(max(self.attr.fields.mtime_s, 0), 1 << 37)
+
+    async def _condition(self, old: Attr | None) -> None:
+        """WsgiDAV has checked these headers when the request began, but only now can no other request come between."""
+        match, none_match = self.environ.get("HTTP_IF_MATCH"), self.environ.get("HTTP_IF_NONE_MATCH")
+        if match is not None and (old is None or not matches(match, derived_etag(old))):
+            raise DAVError(412)
+        if none_match is not None and old is not None and matches(none_match, derived_etag(old)):
+            raise DAVError(412)
+
+    def handle_delete(self) -> bool:
+        tokens, user = self.environ["wsgidav.ifLockTokenList"], self.environ["wsgidav.user_name"]
+        self.provider.lock_manager.check_write_permission(
+            url=self.get_ref_url(), depth="infinity", token_list=tokens, principal=user
+        )
+        self.provider.run(changes.remove(self.provider.tree, _names(self.path), self.attr, self._condition))
+        self.remove_all_locks(recursive=True)
+        return True
+
+    def handle_copy(self, dest_path: str, *, depth_infinity: bool) -> bool:
+        async def condition(old: Attr | None) -> None:
+            if old is not None and not self._may_replace:
+                raise DAVError(412)
+
+        tree, target = self.provider.tree, _names(dest_path)
+        return self._to(target, lambda: changes.copy(tree, self.attr, target, condition, deep=depth_infinity))
+
+    def handle_move(self, dest_path: str) -> bool:
+        tree, target = self.provider.tree, _names(dest_path)
+        self._to(target, lambda: changes.move(tree, _names(self.path), target, replace=self._may_replace))
+        self.remove_all_locks(recursive=True)
+        return True
+
+    @property
+    def _may_replace(self) -> bool:
+        return bool(self.environ["HTTP_OVERWRITE"] == "T")
+
+    def _to(self, target: Names, work: Callable[[], Coroutine[None, None, None]]) -> bool:
+        run = self.provider.run
+        was_taken = self._may_replace and run(changes.make_room(self.provider.tree, _names(self.path), self.attr, target))
+        run(work())
+        self.environ[_CREATED] = not was_taken
+        return True
+
+    # properties that clients set
+
+    def _properties(self) -> dict[str, str]:
+        value = (
+            b"" if lacks_xattrs(self.attr) else self.provider.run(self.provider.tree.attribute(self.attr, changes.PROPERTIES))
+        )
+        try:
+            return dict(json.loads(value or b"{}"))
+        except (ValueError, TypeError):  # the owner can set the attribute through a mount
+            return {}
+
+    def get_property_names(self, *, is_allprop: bool) -> list[str]:
+        return [*super().get_property_names(is_allprop=is_allprop), *self._properties()]  # type: ignore[misc]
+
+    def get_property_value(self, name: str) -> Any:
+        value = None if name.startswith("{DAV:}") else self._properties().get(name)
+        return super().get_property_value(name) if value is None else xml_tools.string_to_xml(value)  # type: ignore[misc]
+
+    def set_property_value(self, name: str, value: Any, *, dry_run: bool = False) -> None:
+        tree, run = self.provider.tree, self.provider.run
+        if name.startswith("{DAV:}") or not tree.may_change:
+            raise DAVError(403)
+        if not dry_run:
+            properties = self._properties()
+            properties.pop(name, None)
+            if value is not None:
+                properties[name] = xml_tools.etree.tostring(value).decode()
+            run(tree.set_attribute(self.attr, changes.PROPERTIES, json.dumps(properties).encode()))
+            self.attr = run(tree.find(_names(self.path))) or self.attr
+
+
+class _Directory(_Resource, DAVCollection):  # type: ignore[misc]
+    def __init__(self, path: str, environ: Environ, attr: Attr) -> None:
+        super().__init__(path, environ)
+        self.attr = attr
+
+    def _below(self, name: str) -> str:
+        return f"{self.path.rstrip('/')}/{name}"
+
+    def get_member_list(self) -> list[_Resource]:
+        found = self.provider.run(changes.members(self.provider.tree, self.attr))
+        return [_resource(self._below(name.decode()), self.environ, attr) for name, attr in found if min(name) >= ord(" ")]
+
+    def get_member_names(self) -> list[str]:
+        return [one.path.rpartition("/")[2] for one in self.get_member_list()]
+
+    def create_collection(self, name: str) -> None:
+        self.provider.run(self.provider.tree.make_directory(self.attr, name.encode()))
+
+    def create_empty_resource(self, name: str) -> _File:
+        """For a PUT, the file appears only when it is complete."""
+        made = _File(self._below(name), self.environ, self.attr)
+        made.is_new = True
+        if self.environ["REQUEST_METHOD"] != "PUT":
+            self.environ["HTTP_IF_NONE_MATCH"] = "*"
+            made.writelines(())
+        return made
+
+
+class _File(_Resource, DAVNonCollection):  # type: ignore[misc]
+    """Also its own stream for writing."""
+
+    is_new = False
+
+    def __init__(self, path: str, environ: Environ, attr: Attr) -> None:
+        super().__init__(path, environ)
+        self.attr = attr
+
+    def get_content_length(self) -> int:
+        return self.attr.fields.size
+
+    def get_etag(self) -> str:
+        return derived_etag(self.attr)
+
+    def support_etag(self) -> bool:
+        return True
+
+    def support_ranges(self) -> bool:
+        return True
+
+    def get_content(self) -> _Reader:
+        file = self.provider.run(self.provider.tree.open(self.attr))
+        reader = _Reader(self.provider, file, self.environ)
+        if derived_etag(file.attr) != self.get_etag():
+            reader.close()
+            raise DAVError(503, "the file has just been changed")
+        return reader
+
+    def begin_write(self, *, content_type: str | None = None) -> _File:
+        return self
+
+    def writelines(self, pieces: Iterable[bytes]) -> None:
+        tree, run, names = self.provider.tree, self.provider.run, _names(self.path)
+        file = run(tree.unnamed(run(changes.parent_of(tree, names))))
+        try:
+            for piece in pieces:
+                run(file.append(piece))
+            run(changes.publish(tree, file, names, None if self.is_new else self.attr, self._condition))
+            self.attr = file.attr
+        finally:
+            self.provider.loop.call_soon_threadsafe(file.close)
+
+    def close(self) -> None:
+        pass
+
+
+class _Reader:
+    def __init__(self, provider: Provider, file: File, environ: Environ) -> None:
+        self._provider, self._file, self._scope = provider, file, environ["asgi.scope"]
+        self._offset = 0
+
+    def seek(self, offset: int) -> None:
+        self._offset = offset
+
+    def read(self, size: int) -> bytes:
+        size = 0 if is_gone(self._scope) else min(size, self._file.size - self._offset)
+        data = self._provider.run(self._read(size)) if size > 0 else b""
+        self._offset += len(data)
+        return data
+
+    async def _read(self, size: int) -> bytes:
+        """WsgiDAV would send its error page as a part of the file."""
+        try:
+            return await self._file.read(self._offset, size)
+        except FsError as error:
+            log.warning("a download was cut off", path=self._scope["path"], why=str(error))
+            break_off(self._scope)
+            return b""
+
+    def close(self) -> None:
+        self._provider.loop.call_soon_threadsafe(self._file.close)
+
+
+def _resource(path: str, environ: Environ, attr: Attr) -> _Resource:
+    return _Directory(path, environ, attr) if is_directory(attr) else _File(path, environ, attr)

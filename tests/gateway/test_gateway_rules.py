@@ -1,0 +1,196 @@
+"""Rules that need no cluster: the file of keys, times of signatures, chunks, limits of connections and uploads."""
+
+from __future__ import annotations
+
+import asyncio
+import calendar
+import contextlib
+import socket
+from typing import TYPE_CHECKING, Any
+from unittest.mock import Mock
+
+import pytest
+import uvicorn
+
+from fuseclient.errors import ClientError, FsError
+from keelfs.gateway import serving
+from keelfs.gateway.keys import read_keys
+from keelfs.gateway.s3 import uploads
+from keelfs.gateway.s3.body import Body
+from keelfs.gateway.s3.errors import S3Error
+from keelfs.gateway.s3.request import Request
+from keelfs.gateway.s3.signature import Claim, Signer, claim_of
+from tests.gateway.site import SECRET
+from tests.waiting import until
+
+if TYPE_CHECKING:
+    from collections.abc import AsyncIterator
+    from pathlib import Path
+
+GOOD = f'[key]\nsecret = "{SECRET}"\n'
+DATE, SCOPE = "20130524T000000Z", "20130524/us-east-1/s3/aws4_request"
+
+
+@pytest.mark.parametrize(
+    ("text", "mode", "message"),
+    [
+        (GOOD, 0o644, "chmod 600"),
+        (GOOD[:-2], 0o600, "not valid TOML"),
+        (GOOD[6:], 0o600, "needs a line"),
+        ('[key]\nsecret = "short"', 0o600, "at least 16"),
+        (GOOD + 'tls_crt = "a"', 0o600, "unknown or empty"),
+        (GOOD + 'token_file = ""', 0o600, "unknown or empty"),
+        (GOOD + 'tls_cert = "a"', 0o600, "needs either"),
+    ],
+)
+def test_a_wrong_file_of_keys_is_refused_without_showing_a_secret(tmp_path: Path, text: str, mode: int, message: str) -> None:
+    (path := tmp_path / "keys").write_text(text)
+    path.chmod(mode)
+    with pytest.raises(ClientError, match=message) as caught:
+        read_keys(path)
+    assert SECRET not in str(caught.value)
+
+
+def test_a_signature_is_valid_for_a_limited_time() -> None:
+    fields = {"Credential": f"key/{SCOPE}", "SignedHeaders": "host", "Signature": "0"}
+    header = {"authorization": "AWS4-HMAC-SHA256 " + ", ".join(map("=".join, fields.items())), "x-amz-date": DATE}
+    query = {f"X-Amz-{name}": value for name, value in (fields | {"Algorithm": "AWS4-HMAC-SHA256", "Date": DATE}).items()}
+    signed_s = calendar.timegm((2013, 5, 24, 0, 0, 0))
+    for request, last_s in (
+        (Request("GET", b"/", {}, header), 900),
+        (Request("GET", b"/", query | {"X-Amz-Expires": "60"}, {}), 60),
+    ):
+        assert claim_of(request, signed_s + last_s).key == "key"
+        for later_s in (last_s + 1, -901):
+            with pytest.raises(S3Error):
+                claim_of(request, signed_s + later_s)
+
+
+#: The two examples of Amazon's reference: the signatures of the request and of its three chunks, and the trailer.
+_EXAMPLES = {
+    "STREAMING-AWS4-HMAC-SHA256-PAYLOAD": (
+        "4f232c4386841ef735655705268965c44a0e4690baa4adea153f7db9fa80a0a9",
+        "ad80c730a21e5b8d04586a2213dd63b9a0e99e0e2307b0ade35a65485a288648",
+        "0055627c9e194cb4542bae2aa5492e3c1575bbb81b612b7d234b86a503ef5497",
+        "b6c6ea8a5354eaf15b3cb7646744f4275b71ea724fed81ceb9323e279d449df9",
+        "",
+    ),
+    "STREAMING-AWS4-HMAC-SHA256-PAYLOAD-TRAILER": (
+        "106e2a8a18243abcf37539882f36619c00e2dfc72633413f02d3b74544bfeb8e",
+        "b474d8862b1487a5145d686f57f013e54db672cee1c953b3010fb58501ef5aa2",
+        "1c1344b170168f8e65b41376b44b20fe354e373826ccbbe2c1d40a8cae51e5c7",
+        "2ca2aba2005185cf7159c6277faf83795951dd77a3a99e6e65d5c9f85863f992",
+        "x-amz-checksum-crc32c:sOO8/Q==\r\n"
+        "x-amz-trailer-signature:d81f82fc3505edab99d459891051a732e8730629a2e4a59689829ca17fe2e435\r\n",
+    ),
+}
+
+
+async def decoded(payload: str, wire: str, headers: dict[str, str], seed: str = "") -> bytes:
+    pieces = [wire[at : at + 999].encode() for at in range(0, len(wire), 999)]
+
+    async def receive() -> Any:
+        return {"body": pieces.pop(0), "more_body": bool(pieces)}
+
+    signer = Signer(Claim("key", SCOPE, DATE, "", seed, payload), "wJalrXUtnFEMI/K7MDENG/bPxRfiCYEXAMPLEKEY")
+    return await Body(headers, receive, payload, signer).whole(1 << 20)
+
+
+@pytest.mark.parametrize("payload", _EXAMPLES)
+async def test_signed_chunks(payload: str) -> None:
+    seed, one, two, last, trailer = _EXAMPLES[payload]
+    chunks = [f"10000;chunk-signature={one}\r\n{'a' * 65536}\r\n", f"400;chunk-signature={two}\r\n{'a' * 1024}\r\n"]
+    wire = f"{''.join(chunks)}0;chunk-signature={last}\r\n{trailer}\r\n"
+    headers = {"x-amz-trailer": "x-amz-checksum-crc32c"} if trailer else {}
+    assert await decoded(payload, wire, headers, seed) == b"a" * 66560
+    forged = {wire.replace("aaaa\r", "aaab\r"), wire.replace(chunks[1], ""), "".join(chunks), wire.replace(":d81f", ":e81f")}
+    for one in forged - {wire}:
+        with pytest.raises(S3Error):
+            await decoded(payload, one, headers, seed)
+
+
+async def test_unsigned_chunks_need_their_checksum_and_their_length() -> None:
+    payload, wire = "STREAMING-UNSIGNED-PAYLOAD-TRAILER", "9\r\n123456789\r\n0\r\nx-amz-checksum-crc32:y/Q5Jg==\r\n\r\n"
+    headers = {"x-amz-trailer": "x-amz-checksum-crc32", "x-amz-decoded-content-length": "9"}
+    assert await decoded(payload, wire, headers) == b"123456789"
+    for broken in (wire.replace("123", "321"), wire[:17], "8" + wire[1:], "f" * 999, wire + "x" * 9999):
+        with pytest.raises(S3Error):
+            await decoded(payload, broken, headers)
+    for broken, given in ((wire, {"x-amz-decoded-content-length": "10"}), ("1\r\na\r\n" * 2000 + "0\r\n\r\n", {})):
+        with pytest.raises(S3Error):
+            await decoded(payload, broken, given)
+
+
+def test_uploads_are_bounded_and_expire(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(uploads, "UPLOADS_MAX", 2)
+    monkeypatch.setattr(uploads, "PARTS_MAX", 1)
+    table, files = uploads.Uploads(), [Mock(), Mock(), Mock()]
+    idle, used = table.begin(b"b", b"k", {}, 0), table.begin(b"b", b"k", {}, 0)
+    for file in files[:2]:
+        table.add(idle, 1, uploads.Part(file, "", {}))
+    with pytest.raises(S3Error, match="unfinished"):
+        table.begin(b"b", b"k", {}, 0)
+    with pytest.raises(S3Error, match="parts"):
+        table.add(used, 1, uploads.Part(files[2], "", {}))
+    table.get(used.id, b"b", b"k", 10)
+    table.expire(uploads.IDLE_S + 1)
+    table.add(used, 1, uploads.Part(files[2], "", {}))
+    assert (table.of_bucket(b"b"), [file.close.call_count for file in files]) == ([used], [1, 1, 0])
+
+
+@contextlib.asynccontextmanager
+async def served() -> AsyncIterator[tuple[uvicorn.Server, Any]]:
+    """A server that reads a body and answers without end, and a function that sends it bytes on a new connection."""
+
+    async def app(scope: Any, receive: Any, send: Any) -> None:
+        with contextlib.suppress(FsError):
+            while (await receive())["more_body"]:
+                pass
+            await serving.begin(send, 200, [])
+            while not serving.is_gone(scope):
+                await send({"type": "http.response.body", "body": bytes(1 << 20), "more_body": True})
+                await asyncio.sleep(0)
+            return
+        await serving.respond(send, 400)
+
+    with socket.create_server(("127.0.0.1", 0)) as listening, contextlib.ExitStack() as stack:
+        server = uvicorn.Server(serving.configure(app, None, None))
+        running = asyncio.create_task(server.serve([listening]))
+
+        def connect(data: bytes) -> socket.socket:
+            made = stack.enter_context(socket.create_connection(listening.getsockname()))
+            made.sendall(data)
+            return made
+
+        await until(lambda: server.started)
+        yield server, connect
+        stack.close()
+        server.should_exit = True
+        await running
+
+
+HEAD = b"PUT / HTTP/1.1\r\nHost: x\r\nContent-Length: 1\r\n\r\n"
+
+
+@pytest.mark.parametrize("sent", [b"", HEAD[:20], HEAD, HEAD + b"x"], ids=["nothing", "headers", "body", "answer"])
+async def test_a_client_that_stalls_loses_its_connection(sent: bytes, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(serving, "SILENCE_S", 0.05)
+    ended: list[object] = []
+    lost = serving._Connection.connection_lost  # noqa: SLF001
+    monkeypatch.setattr(serving._Connection, "connection_lost", lambda *words: ended.append(lost(*words)))  # noqa: SLF001
+    async with served() as (_, connect):
+        connect(sent)
+        await until(lambda: ended, "the end of the connection")
+
+
+async def test_idle_connections_make_room_for_new_ones(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(serving, "CONNECTIONS_MAX", 2)
+    async with served() as (server, connect):
+        busy = connect(HEAD)
+        await until(lambda: server.server_state.tasks)
+        idle = connect(b"")
+        await until(lambda: len(server.server_state.connections) == 2)
+        await asyncio.sleep(0.01)  # timers count in milliseconds
+        new = connect(f"GET {serving.HEALTH} HTTP/1.1\r\nHost: x\r\n\r\n".encode())
+        busy.sendall(b"x")
+        assert [await asyncio.to_thread(one.recv, 12) for one in (new, busy, idle)] == [b"HTTP/1.1 200"] * 2 + [b""]
