@@ -127,10 +127,10 @@ def test_an_upload_to_an_encrypted_volume_survives_a_failover_but_not_the_end_of
             cluster.kill(cluster.leader())
             s3.complete_multipart_upload(**kept)
             assert (folder / "kept").read_bytes() == b"".join(parts)
-            name = f"(process {gateway.process.pid})"
-            assert name in str(cluster.status()["sessions"])
+            name, leader = f"(process {gateway.process.pid})", cluster.place(cluster.leader()).listen
+            assert name in cluster.keelfs("status", leader, "--json").stdout
             gateway.process.tell(signal.SIGSTOP)
-            wait_for(lambda: name not in str(cluster.status()["sessions"]), "the end of the session", every_s=1)
+            wait_for(lambda: name not in cluster.keelfs("status", leader, "--json").stdout, "its end", every_s=1)
             gateway.process.tell(signal.SIGCONT)
             wait_for(lambda: gateway.raw("PUT", "/bucket/new", b"new")[0] == 200, "a new session", every_s=0.2)
             with refused("NoSuchUpload"):
