@@ -32,7 +32,7 @@ class Options:
     ready_fd: Annotated[int, typer.Option(hidden=True)] = -1
 
 
-_Listen = Annotated[str, typer.Option(help="Address for clients, host:port.")]
+_Listen = Annotated[str, typer.Option("--listen", help="Address for clients, host:port.")]
 _NAMES: Final = {"s3": "S3", "webdav": "WebDAV"}
 
 
@@ -40,18 +40,18 @@ _NAMES: Final = {"s3": "S3", "webdav": "WebDAV"}
 @with_token
 @with_key
 @grouped
-def s3(url: _Url, options: Options, listen: _Listen = "127.0.0.1:7440") -> None:
+def s3(url: _Url, options: Options, address: _Listen = "127.0.0.1:7440") -> None:
     """Serve a directory over S3, until Ctrl-C. Its subdirectories are the buckets."""
-    _serve("s3", url, listen, options)
+    _serve("s3", url, address, options)
 
 
 @app.command("webdav")
 @with_token
 @with_key
 @grouped
-def webdav(url: _Url, options: Options, listen: _Listen = "127.0.0.1:7441") -> None:
+def webdav(url: _Url, options: Options, address: _Listen = "127.0.0.1:7441") -> None:
     """Serve a directory over WebDAV, until Ctrl-C."""
-    _serve("webdav", url, listen, options)
+    _serve("webdav", url, address, options)
 
 
 def _serve(protocol: str, url: str, listen: str, options: Options) -> None:

@@ -13,7 +13,7 @@ import pytest
 import uvicorn
 
 from fuseclient.errors import ClientError, FsError
-from keelfs.gateway import serving
+from keelfs.gateway import serving, tenants
 from keelfs.gateway.keys import read_keys
 from keelfs.gateway.s3 import uploads
 from keelfs.gateway.s3.body import Body
@@ -119,6 +119,32 @@ async def test_unsigned_chunks_need_their_checksum_and_their_length() -> None:
     for broken, given in ((wire, {"x-amz-decoded-content-length": "10"}), ("1\r\na\r\n" * 2000 + "0\r\n\r\n", {})):
         with pytest.raises(S3Error):
             await decoded(payload, broken, given)
+
+
+async def test_a_client_that_stays_cut_off_is_replaced_and_requests_are_bounded(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    for name, value in {"LOOK_S": 0.001, "CUT_OFF_S": 0.005, "REQUESTS_MAX": 1}.items():
+        monkeypatch.setattr(tenants, name, value)
+    (path := tmp_path / "keys").touch(0o600)
+    path.write_text(GOOD)
+
+    async def connect(_: object, stack: contextlib.AsyncExitStack) -> Any:
+        stack.callback((tree := Mock(is_connected=True)).close)
+        return tree
+
+    table = tenants.Tenants(path, connect, lambda _: Mock())
+    running, first = asyncio.create_task(table.run()), table.get("key")
+    tree, state = await first.connected()
+    with first.admitted(), pytest.raises(FsError, match="under way"), first.admitted():
+        pass
+    await until(lambda: state.expire.call_count > 10)
+    assert table.get("key") is first
+    tree.is_connected = False
+    await until(lambda: tree.close.called)
+    assert (await table.get("key").connected())[0] is not tree
+    running.cancel()
+    await table.close()
 
 
 def test_uploads_are_bounded_and_expire(monkeypatch: pytest.MonkeyPatch) -> None:
