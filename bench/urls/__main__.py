@@ -36,7 +36,9 @@ if TYPE_CHECKING:
 
 BEGIN: Final = "<!-- urls: begin -->"
 END: Final = "<!-- urls: end -->"
-_MIB: Final = 256  # of the data set, and of the model
+_MIB: Final = 192  # of the data set, and of the model
+#: In a virtual machine, memory that was free for some seconds is slow to use again. That slows the first warm reader.
+_WARM_ROUNDS: Final = 3
 _DATA_SET, _MODEL = "table", "model.safetensors"
 _PROGRAMS: Final = {_DATA_SET: ("Parquet", readers.read_data_set), _MODEL: ("safetensors", readers.read_model)}
 _BUCKET: Final = "plain"
@@ -93,7 +95,7 @@ class Experiment:
             for name in _PROGRAMS:
                 for way, connect in ways.items():
                     self._read(host, name, case, way, connect)
-                if case == _FAR:
+                for _ in range(_WARM_ROUNDS if case == _FAR else 0):
                     self._read(host, name, _WARM, _URL, ways[_URL])
                     self._read(host, name, _WARM, _PAGES, ways[_MOUNT])
                     for path in _files(mount / name):
