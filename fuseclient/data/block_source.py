@@ -53,7 +53,7 @@ _RANGED_MAX: Final = 8
 #: count, or random samples from a large data set would keep fetching whole packs.
 _PACK_RANGED_MAX: Final = 3
 _RECENT_PACKS: Final = 32
-#: Segments of random reads from a cache group that stay in memory. Fresh memory for more would cost a sixth of each read.
+#: Segments of random reads from a cache group that stay in memory. Fresh memory for more would cost an eighth of each read.
 _RECENT_RANGES: Final = 16
 _TRAILERS_MAX: Final = 1024
 _BACKOFF_FIRST_S: Final = 0.1
