@@ -84,4 +84,5 @@ def test_operations_do_not_depend_on_their_task() -> None:
     found = {path.relative_to(package).as_posix() for path in package.rglob("*.py") if needs_task.search(path.read_text())}
     outside_operations = {"kernel/loop.py", "session/meta_stream.py", "statistics/endpoint.py", "pyfuse3_driver.py"}
     outside_operations |= {"group/membership.py", "group/rights.py"}  # they serve other members, in the listener's tasks
+    outside_operations.add("group/digests.py")  # it asks in a task of its own, which readers share
     assert found <= outside_operations
