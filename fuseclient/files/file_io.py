@@ -128,7 +128,7 @@ class FileIo:
             leased = self._meta.is_leased(ino)
             if leased and self._known.pages.get(ino) == version:
                 return self._open_leased(attr, flags)
-            known = None if leased else self._cached.get(ino)
+            known = None if leased or self._late.removals else self._cached.get(ino)
             if known is not None and known.data_version == version and self._is_trusted(known):
                 return self._open_cached(attr, flags, known.first)
         if self.terms is not None and flags & (os.O_ACCMODE | os.O_TRUNC):

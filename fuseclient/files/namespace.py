@@ -192,10 +192,9 @@ class Namespace:
         self._dirs.drop(await self._remove(request, parent, name))
 
     async def _remove(self, request: pb.Request, parent: int, name: bytes) -> int:
-        if self._known.late_holds.files:  # the service would reap a file that it does not hold
-            await self._known.late_holds.reported()
         tick = self._attrs.tick
-        response, overtaken = await self._change(request, (parent, name))
+        async with self._known.late_holds:
+            response, overtaken = await self._change(request, (parent, name))
         self._known.learn(response.parent_attr, tick)
         if overtaken:
             self._dirs.doubt(parent, name)
@@ -206,19 +205,17 @@ class Namespace:
     async def rename(self, parent: int, name: bytes, parent2: int, name2: bytes, flags: int, caller: Caller) -> None:
         if self._files:
             await self._store_named(parent, name, caller)
-            if self._known.late_holds.files:  # as in `_remove`
-                await self._known.late_holds.reported()
         await self._rename(parent, name, parent2, name2, flags, caller)
 
     async def link_over(self, ino: int, parent: int, name: bytes, caller: Caller) -> None:
         """Give a file whose data is stored a name that another file may have. No request does that, so it gets a hidden name
         first. Link and rename are queued together, and share a frame unless the limit of requests in flight parts them. Only
         then can a crash of this process leave the hidden name."""
-        if self._known.late_holds.files:  # as in `_remove`
-            await self._known.late_holds.reported()
         hidden = STAGED + secrets.token_hex(8).encode()
-        steps = self.link(ino, parent, hidden, caller), self._rename(parent, hidden, parent, name, 0, caller)
-        for outcome in await asyncio.gather(*steps, return_exceptions=True):
+        async with self._known.late_holds:  # so that the rename need not wait for reports
+            steps = self.link(ino, parent, hidden, caller), self._rename(parent, hidden, parent, name, 0, caller)
+            outcomes = await asyncio.gather(*steps, return_exceptions=True)
+        for outcome in outcomes:
             if isinstance(outcome, BaseException):
                 with contextlib.suppress(FsError):
                     await self.unlink(parent, hidden, caller)
@@ -227,7 +224,8 @@ class Namespace:
     async def _rename(self, parent: int, name: bytes, parent2: int, name2: bytes, flags: int, caller: Caller) -> None:
         tick = self._attrs.tick
         moving = pb.Rename(parent=parent, name=name, parent2=parent2, name2=name2, flags=flags, cred=cred_of(caller))
-        response, overtaken = await self._change(pb.Request(rename=moving), (parent, name), (parent2, name2))
+        async with self._known.late_holds:
+            response, overtaken = await self._change(pb.Request(rename=moving), (parent, name), (parent2, name2))
         learn = self._known.learn
         learn(response.parent_attr, tick)
         if response.parent2_attr:

@@ -58,13 +58,29 @@ def _kept(first: ChunkMap | None) -> ChunkMap | None:
 
 
 class LateHolds:
-    """The open files that the service does not hold yet."""
+    """The open files that the service does not hold yet.
+
+    Use `async with` around a change that may leave a file without a name. The service does not wait for the reports of a
+    change's author. So this sends them first, and every open asks until the change has its answer."""
 
     def __init__(self, after_s: float) -> None:
         self.on_due: Callable[[OpenFile], asyncio.Task[object]]  # starts the request for a file
         self._after_s = after_s
         self._timer: asyncio.TimerHandle | None = None
         self.files: dict[OpenFile, asyncio.Task[object] | None] = {}  # with the request, once it is sent
+        self.removals = 0  # such changes that are under way
+
+    async def __aenter__(self) -> None:
+        self.removals += 1
+        if self.files:
+            try:
+                await self.reported()
+            except BaseException:
+                self.removals -= 1
+                raise
+
+    async def __aexit__(self, *_: object) -> None:
+        self.removals -= 1
 
     def add(self, file: OpenFile) -> None:
         self.files.setdefault(file)

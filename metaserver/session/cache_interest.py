@@ -22,6 +22,7 @@ While a volume has a single stream, watches are recorded but no invalidations ar
 from __future__ import annotations
 
 import asyncio
+import itertools
 from functools import partial
 from typing import TYPE_CHECKING, Final
 
@@ -59,7 +60,7 @@ class CacheInterest:
     ) -> None:
         """`is_leased`: whether a change was made under an exclusive lease, so that no other stream has the old state."""
         self._is_leased = is_leased
-        self._evictions = 0
+        self._own_seqs = itertools.count(-1, -1)  # to wait for acknowledgements without a session's change
         self._watches_max = watches_max
         self._acknowledgements = acknowledgements
         self._open_files = open_files
@@ -194,21 +195,15 @@ class CacheInterest:
         # A repeated seq changes nothing, and nobody has checked that its operation is that of the result.
         if others and not result.again and not self._is_leased(item, result):
             touch(self, others, item.op, result)
+        seq = item.seq or (next(self._own_seqs) if self._moved else 0)  # `keelfs rmr` has none
         if self._notified:
             if author is not None:
                 self._notified.discard(author)  # of what its operation has changed in the trash
-            self._acknowledgements.notified(item.session, item.seq, self._notified)
+            self._acknowledgements.notified(item.session, seq, self._notified)
             self._notified.clear()
         while self._moved:
-            ino, sessions = self._moved.pop()
-            self._open_files.presume(ino, sessions)
-            self._acknowledgements.then(item.session, item.seq, partial(self._end_presumption, ino, sessions))
-
-    def _end_presumption(self, ino: int, sessions: set[int], after_s: float) -> None:
-        if after_s:
-            asyncio.get_running_loop().call_later(after_s, self._open_files.end_presumption, ino, sessions)
-        else:
-            self._open_files.end_presumption(ino, sessions)
+            end = self._open_files.presume(*self._moved.pop())
+            self._acknowledgements.then(item.session, seq, partial(_call_after, end))
 
     def evict(self, holder: Stream, directory: Inode, files: list[Inode], then: Callable[[bool], None]) -> None:
         """Before `holder` gets an exclusive lease: have the other streams drop a directory, its names and the attributes of
@@ -222,8 +217,7 @@ class CacheInterest:
             self.tell_inode(others, directory, data=True)
             for file in files:
                 self.tell_inode(others, file, data=False)
-        self._evictions += 1
-        seq = -self._evictions  # no change has such a seq
+        seq = next(self._own_seqs)
         self._acknowledgements.notified(holder.session, seq, self._notified)
         self._notified.clear()
         self._acknowledgements.then(holder.session, seq, lambda holds_s: then(holds_s > 0))
@@ -333,6 +327,13 @@ class CacheInterest:
             stream.notify_inode(inode.ino, False)
             self._notified.add(stream)
             self.watch(stream, inode.ino)
+
+
+def _call_after(call: Callable[[], None], after_s: float) -> None:
+    if after_s:
+        asyncio.get_running_loop().call_later(after_s, call)
+    else:
+        call()
 
 
 def _sees(stream: Stream, inode: Inode, mask: int = 0) -> bool:

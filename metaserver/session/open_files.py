@@ -10,6 +10,7 @@ cached, until they have had the time to report it (invariant L6).
 from __future__ import annotations
 
 import errno
+from functools import partial
 from typing import TYPE_CHECKING, Final
 
 from metaserver.core.errors import FsError
@@ -35,24 +36,33 @@ class OpenFiles:
         self._restricted: set[int] = set()
         #: inode -> its only session, or a set of sessions. Nearly every open file has one.
         self._holders: dict[int, int | set[int]] = {}
-        self._presumed: dict[int, list[set[int]]] = {}  # inode -> sessions, for each change
+        self._presumed: dict[int, int] = {}  # inode -> number of presumptions
+        self._presumed_by: dict[int, dict[int, int]] = {}  # the same for each session
 
     def held(self, ino: int) -> bool:
         return ino in self._holders or ino in self._presumed
 
-    def presume(self, ino: int, sessions: set[int]) -> None:
-        """Treat the inode as open in these sessions until `end_presumption`."""
-        self._presumed.setdefault(ino, []).append(sessions)
+    def presume(self, ino: int, sessions: Iterable[int]) -> Callable[[], None]:
+        """Treat the inode as open in these sessions until the returned function is called."""
+        tables = {session: self._presumed_by.setdefault(session, {}) for session in sessions}
+        for table in (self._presumed, *tables.values()):
+            table[ino] = table.get(ino, 0) + 1
+        return partial(self._end_presumption, ino, tables)
 
-    def end_presumption(self, ino: int, sessions: set[int]) -> None:
-        self._presumed[ino].remove(sessions)
-        if not self._presumed[ino]:
-            del self._presumed[ino]
+    def _end_presumption(self, ino: int, tables: dict[int, dict[int, int]]) -> None:
+        for table in (self._presumed, *tables.values()):
+            table[ino] -= 1
+            if not table[ino]:
+                del table[ino]
+        for session, table in tables.items():
+            if not table and self._presumed_by.get(session) is table:  # `replace` may have dropped it
+                del self._presumed_by[session]
+        if ino not in self._presumed:
             self._on_free(ino)
 
     def may_be_open(self, session: int, ino: int) -> bool:
         """Whether the session holds the inode, or is presumed to."""
-        return self.is_open(session, ino) or (ino in self._presumed and any(session in one for one in self._presumed[ino]))
+        return self.is_open(session, ino) or ino in self._presumed_by.get(session, ())
 
     def __len__(self) -> int:
         return len(self._holders)
@@ -113,9 +123,7 @@ class OpenFiles:
     def replace(self, session: int, inodes: Iterable[int]) -> None:
         """Set the session's open inodes to those that the client reports when it reconnects."""
         now = set(inodes)
-        for changes in self._presumed.values():  # the session may have another grant now
-            for sessions in changes:
-                sessions.discard(session)
+        self._presumed_by.pop(session, None)  # the session may have another grant now
         self.release(session, self._by_session.get(session, set()) - now)
         for ino in now:
             self.add(session, ino)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import errno
 import os
 from typing import TYPE_CHECKING
 from unittest import mock
@@ -13,15 +14,20 @@ from local_mount import USER
 from test_filesystem_files import close, read
 from test_filesystem_names import answer
 
+from fuseclient.errors import FsError
 from fuseclient.lease import demand
 from fuseclient.warmup.blocks import Blocks
 from metaserver.lease import footprint
+from metaserver.session.open_files import OpenFiles
 from metaserver.session.streams import MOVED
+from protos import admin_pb2
 from tests.waiting import until
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator
     from pathlib import Path
+
+    from protos import meta_pb2 as pb
 
 OLD, NEW = b"old" * 4000, b"new" * 4000  # too large for the metadata
 
@@ -115,3 +121,60 @@ async def test_no_other_mount_gets_a_lease_on_the_file(both: Scene, monkeypatch:
     await both.two.write("g")
     assert not await both.two.holds("f")
     await close(both.one.fs, ino, fh)
+
+
+@pytest.mark.parametrize("how", ["unlink", "rename"])
+async def test_an_open_asks_while_the_mount_itself_removes_a_name(both: Scene, how: str) -> None:
+    """The leader tells the author nothing, so it would reap the file under a cached open."""
+    await both.two.write("g", NEW)
+    ino, fs, change = await both.one.ino("f"), both.one.fs, both.one.meta.change
+    applied, may_answer = asyncio.Event(), asyncio.Event()
+
+    async def answer_late(request: pb.Request) -> pb.Response:
+        response = await change(request)
+        applied.set()
+        await may_answer.wait()
+        return response
+
+    with mock.patch.object(both.one.meta, "change", lambda request: asyncio.ensure_future(answer_late(request))):
+        removing = asyncio.create_task(both.one.unlink("f") if how == "unlink" else both.one.rename("g", "f"))
+        await applied.wait()
+    try:
+        with pytest.raises(FsError) as refused:
+            await answer(fs.open(ino, os.O_RDONLY, USER))
+    finally:
+        may_answer.set()
+        await removing
+    assert refused.value.errno in (errno.ESTALE, errno.ENOENT)
+    await both.two.write("h", NEW)
+    await both.one.read("h")
+    with mock.patch.object(both.one.meta, "read", side_effect=AssertionError):
+        assert await both.one.read("h") == NEW
+
+
+async def test_the_file_outlives_keelfs_rmr(both: Scene) -> None:
+    ino, fh = await cached_open(both)
+    async with both.harness.admin_stub() as stub:
+        await stub.RemoveTree(admin_pb2.RemoveTreeRequest(volume="vol", path=b"/f", skip_trash=True))
+    leader = both.harness.server.leader_state
+    await until(lambda: not leader.acknowledgements.unfinished)
+    assert leader.open_files.held(ino)
+    await both.one.fs.known.late_holds.reported()
+    assert await read(both.one.fs, ino, fh, 0, 1 << 20) == OLD
+    await close(both.one.fs, ino, fh)
+
+
+def test_presumptions_end_in_any_order_and_after_a_new_attach() -> None:
+    """A file was renamed and then removed. Only the first change had to wait for a report."""
+    freed: list[int] = []
+    files = OpenFiles(freed.append)
+    end_first, end_second = files.presume(7, {1}), files.presume(7, {1})
+    end_second()
+    assert files.may_be_open(1, 7)
+    files.replace(1, ())
+    assert not files.may_be_open(1, 7)
+    end_third = files.presume(7, {1})
+    end_first()
+    assert files.may_be_open(1, 7)
+    end_third()
+    assert (freed, files.held(7), files.may_be_open(1, 7)) == ([7], False, False)
