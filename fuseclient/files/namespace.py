@@ -236,6 +236,8 @@ class Namespace:
         if overtaken or (flags & RENAME_EXCHANGE and not response.other_attr):
             self._dirs.doubt(parent, name)
             self._dirs.doubt(parent2, name2)
+            if response.other_attr:  # no invalidation tells the author of it
+                self._known.unlinked(response.other_attr, tick)
         elif flags & RENAME_EXCHANGE:
             self._exchanged((parent, name), (parent2, name2), moved, learn(response.other_attr, tick))
         else:

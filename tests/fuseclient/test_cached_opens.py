@@ -15,6 +15,7 @@ from test_filesystem_files import close, read
 from test_filesystem_names import answer
 
 from fuseclient.errors import FsError
+from fuseclient.files.namespace import Namespace
 from fuseclient.lease import demand
 from fuseclient.warmup.blocks import Blocks
 from metaserver.lease import footprint
@@ -178,3 +179,17 @@ def test_presumptions_end_in_any_order_and_after_a_new_attach() -> None:
     assert files.may_be_open(1, 7)
     end_third()
     assert (freed, files.held(7), files.may_be_open(1, 7)) == ([7], False, False)
+
+
+async def test_a_replaced_file_is_not_opened_from_the_cache_after_an_overtaken_rename(both: Scene) -> None:
+    """Another mount has changed one of the names meanwhile. An open that had looked up the old file may still arrive."""
+    await both.two.write("g", NEW)
+    ino, change = await both.one.ino("f"), Namespace._change
+
+    async def overtaken(names: Namespace, request: pb.Request, *places: tuple[int, bytes]) -> tuple[pb.Response, bool]:
+        return (await change(names, request, *places))[0], True
+
+    with mock.patch.object(Namespace, "_change", overtaken):
+        await both.one.rename("g", "f")
+    with pytest.raises(FsError):
+        await answer(both.one.fs.open(ino, os.O_RDONLY, USER))
