@@ -154,14 +154,21 @@ def test_ctrl_c_interrupts_a_call_that_waits(cluster: Cluster, volume: keelfs.Vo
         frames = sys._current_frames  # noqa: SLF001
         wait_for(lambda: frames()[main].f_code.co_name == "call", "the call to wait")
         signal.pthread_kill(main, signal.SIGINT)
+        # Python overlooks a signal that comes just before a thread blocks. Any later one makes it look again.
+        while not has_ended.wait(0.05):
+            signal.pthread_kill(main, signal.SIGURG)
 
-    main = threading.get_ident()
+    main, has_ended, thread = threading.get_ident(), threading.Event(), threading.Thread(target=interrupt)
+    before = signal.signal(signal.SIGURG, lambda *_: None)
     cluster.freeze("n1")
+    thread.start()
     try:
-        threading.Thread(target=interrupt).start()
         with pytest.raises(KeyboardInterrupt):
             volume.write_text("file", "never")
     finally:
         cluster.thaw("n1")
+        has_ended.set()
+        thread.join()
+        signal.signal(signal.SIGURG, before)
     volume.write_text("other", "text")
     assert volume.read_text("other") == "text"
