@@ -74,6 +74,7 @@ def test_a_grant_for_one_user_with_quotas(cluster: Cluster) -> None:
     options = certificate(team)
     with pytest.raises(PermissionError, match="no grant"):
         keelfs.Volume(cluster.url, **options)
+    wait_for(lambda: was_refused(team), "the refusal in the server's log")
     with keelfs.Volume(team.url, **options) as volume:
         volume.mkdir("d")
         with volume.open("d/file", "wb", permissions=0o400) as file:

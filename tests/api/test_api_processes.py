@@ -96,7 +96,7 @@ def test_workers_of_a_data_loader(cluster: Cluster, volume: keelfs.Volume, here:
             for worker in workers:
                 worker.join(DEADLINE_S)
             assert [worker.exitcode for worker in workers] == [0] * 4
-            assert not processes_with_a_session(cluster) & {worker.pid for worker in workers}
+            assert processes_with_a_session(cluster) & {os.getpid(), *(worker.pid for worker in workers)} == {os.getpid()}
         assert samples.read(5) == DATA[10:15]
     assert [(here / name).read_bytes() for name in ("log", "result0", "result3")] == [b"not stored yet", DATA, DATA]
     assert volume.run(session_of) == session
