@@ -74,8 +74,8 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
             item.add_marker(pytest.mark.skip(reason="needs exclusive leases"))
         if item.path.is_relative_to(ROOT) and str(item.path.relative_to(ROOT)).startswith(REAL):
             item.add_marker(pytest.mark.fuse)
-            if WHY_NOT:
-                item.add_marker(pytest.mark.skip(reason=f"a real mount {WHY_NOT}"))
+        if WHY_NOT and item.get_closest_marker("fuse"):
+            item.add_marker(pytest.mark.skip(reason=f"a real mount {WHY_NOT}"))
 
 
 def pytest_collection_finish() -> None:
