@@ -109,7 +109,8 @@ class Tenants(Generic[State]):
         self._tenants: dict[str, Tenant[State]] = {}
         self._closing: set[asyncio.Task[None]] = set()
         self._complaint = ""
-        self._follow(read_keys(path))
+        self._last_read = read_keys(path)
+        self._follow(self._last_read)
 
     def get(self, name: str) -> Tenant[State] | None:
         return self._tenants.get(name)
@@ -127,7 +128,7 @@ class Tenants(Generic[State]):
         while True:
             await asyncio.sleep(LOOK_S)
             try:
-                self._follow(await asyncio.to_thread(read_keys, self._path))
+                await self._read_again()
                 self._complaint = ""
             except ClientError as error:
                 if str(error) != self._complaint:
@@ -136,6 +137,13 @@ class Tenants(Generic[State]):
             for key in [tenant.key for tenant in self._tenants.values() if tenant.tick(clock())]:
                 self._remove(key.name)
                 self._tenants[key.name] = Tenant(key, self._connect, self._state_of)
+
+    async def _read_again(self) -> None:
+        """A change counts when it has been read twice. A file that is being written can be valid, but lack keys or the lines
+        that restrict one."""
+        before, self._last_read = self._last_read, await asyncio.to_thread(read_keys, self._path)
+        if self._last_read == before:
+            self._follow(before)
 
     def _follow(self, keys: dict[str, AccessKey]) -> None:
         """A key whose secret alone has changed keeps its connection and its uploads."""

@@ -147,6 +147,28 @@ async def test_a_client_that_stays_cut_off_is_replaced_and_requests_are_bounded(
     await table.close()
 
 
+@pytest.mark.parametrize("half", ["", GOOD], ids=["empty", "without its directory"])
+async def test_a_file_of_keys_that_is_half_written_changes_no_key(
+    half: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    whole = GOOD + 'directory = "team"'
+    texts = [whole, half, whole]
+    (path := tmp_path / "keys").touch(0o600)
+
+    def read(_: Path) -> Any:
+        path.write_text(texts.pop(0) if texts else whole + GOOD.replace("[key]", "\n[new]"))
+        return read_keys(path)
+
+    monkeypatch.setattr(tenants, "LOOK_S", 0.001)
+    monkeypatch.setattr(tenants, "read_keys", read)
+    table = tenants.Tenants(path, Mock(), Mock())
+    running, first = asyncio.create_task(table.run()), table.get("key")
+    await until(lambda: table.get("new"), "the last change")
+    assert table.get("key") is first
+    running.cancel()
+    await table.close()
+
+
 def test_uploads_are_bounded_and_expire(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(uploads, "UPLOADS_MAX", 2)
     monkeypatch.setattr(uploads, "PARTS_MAX", 1)
