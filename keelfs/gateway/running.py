@@ -19,6 +19,7 @@ from keelfs.gateway import serving
 from keelfs.gateway.tenants import Tenants
 from keelfs.gateway.tree import Tree
 from keelfs.settings import settings
+from metaserver.port import descriptors
 
 if TYPE_CHECKING:
     import socket
@@ -82,6 +83,7 @@ async def run(
     except (ValueError, OSError) as error:
         raise ClientError(str(error), exit_code=ExitCode.USAGE) from error
     app, tenants = _assemble(protocol, keys, own)
+    descriptors.raised(serving.CONNECTIONS_MAX)
     config = serving.configure(app, *https)
     try:
         await tenants.start()

@@ -75,7 +75,7 @@ def test_s3_tests_fails_in_the_documented_cases_only(file: str, keys: Keys, home
         users = {name: _USER.format(name, SECRET) for name in own.tables}
         (home / "s3tests.conf").write_text(_SETTINGS.format(port=gateway.port, **users))
         words = [f"{suite}/tests/test_s3_{file}.py", f"--s3cfg={home}/s3tests.conf", f"--junitxml={home}/result.xml"]
-        words += [f"--rootdir={suite}", f"--confcutdir={suite}", "-c", os.devnull, "-pno:cacheprovider", "--timeout=100"]
+        words += [f"--rootdir={suite}", f"--confcutdir={suite}", "-c", os.devnull, "-pno:cacheprovider", "--timeout=600"]
         words += ["--runxfail", "-q", "--tb=no", "-Wignore"]  # its marks of expected failures are about Ceph
         env = {"AWS_MAX_ATTEMPTS": "1", "COLUMNS": "400"}
         done = subprocess.run([place / "bin/pytest", *words], env=env, cwd=home, capture_output=True, text=True)

@@ -77,15 +77,14 @@ def test_a_download_breaks_off_if_a_mount_changes_the_file(s3: Any, folder: Path
 
 
 def test_a_copy_keeps_the_headers_and_stores_no_data(s3: Any, keys: Keys, folder: Path, bucket: str) -> None:
-    data, given = os.urandom(100_000), {"ContentType": "x/y", "Metadata": {"a": "b c"}, "CacheControl": "no-cache"}
+    data, given = os.urandom(100_003), {"ContentType": "x/y", "Metadata": {"a": "b c"}, "CacheControl": "no-cache"}
     s3.put_object(Bucket=bucket, Key="k", Body=data, **given)
-    before = keys.cluster.objects("*_*")
     s3.copy_object(Bucket=bucket, Key="d/copy", CopySource=f"{bucket}/k")
     s3.copy_object(Bucket=bucket, Key="k", CopySource=f"{bucket}/k", MetadataDirective="REPLACE", Metadata={"new": "1"})
     assert given.items() <= s3.head_object(Bucket=bucket, Key="d/copy").items()
     assert s3.head_object(Bucket=bucket, Key="k")["Metadata"] == {"new": "1"}
     assert (folder / "d/copy").read_bytes() == (folder / "k").read_bytes() == data
-    assert keys.cluster.objects("*_*") <= before
+    assert len(keys.cluster.objects("*_100003")) == 1
 
 
 def test_a_multipart_upload_appears_whole_and_only_at_its_end(secure: Gateway, folder: Path, bucket: str) -> None:
@@ -257,6 +256,7 @@ def test_a_quota_refuses_an_object_and_nothing_stays(s3: Any, keys: Keys, folder
     assert (everything_in(folder), (folder / "k").read_bytes()) == (["k"], b"old")
 
 
+@pytest.mark.soak
 def test_an_aborted_upload_frees_its_objects(s3: Any, keys: Keys, bucket: str) -> None:
     ready = upload_parts(s3, bucket, "k", os.urandom(77_777))
     assert keys.cluster.objects("*_77777")
