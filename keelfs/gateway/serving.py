@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import errno
 import signal
 from typing import TYPE_CHECKING, Final
@@ -128,7 +129,8 @@ def _guarded(app: ASGIApp) -> ASGIApp:
         elif scope["path"] == HEALTH and scope["method"] == "GET":
             await respond(send_closing, 200)
         else:
-            await app(scope, receive_in_time, send_closing)
+            with contextlib.suppress(asyncio.CancelledError):  # only the stop cancels, and it has closed the connection
+                await app(scope, receive_in_time, send_closing)
         if is_gone(scope):
             await asyncio.sleep(0)
 

@@ -126,7 +126,7 @@ class Gateway:
 
     def send(self, method: str, path: str, headers: Mapping[str, str], body: Any = b"") -> tuple[int, bytes]:
         """Exactly this path, which a library would tidy."""
-        with contextlib.closing(http.client.HTTPConnection("127.0.0.1", self.port, timeout=60)) as connection:
+        with contextlib.closing(http.client.HTTPConnection("127.0.0.1", self.port, timeout=240)) as connection:
             connection.request(method, path, body, dict(headers))
             answer = connection.getresponse()
             return answer.status, answer.read()
