@@ -114,9 +114,9 @@ class Tree:
         return b"".join(pieces)
 
     @contextlib.asynccontextmanager
-    async def unnamed(self, parent: int) -> AsyncIterator[Open]:
+    async def unnamed(self, parent: int, mode: int) -> AsyncIterator[Open]:
         """A new file. Unless it is published, the server removes it, also after a crash."""
-        attr, opened = await completed(self._files.tmpfile(parent, 0o666, self._umask, os.O_RDWR, self._caller))
+        attr, opened = await completed(self._files.tmpfile(parent, mode, self._umask, os.O_RDWR, self._caller))
         try:
             yield Open(attr.ino, opened.fh)
         finally:

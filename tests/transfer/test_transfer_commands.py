@@ -155,12 +155,13 @@ def test_nothing_is_replaced_unless_asked(site: Site, lake: Lake, top: Path) -> 
     lake.put("p/file", b"object")
     top.mkdir()
     (top / "file").write_bytes(b"a file")
+    (top / "file").chmod(0o600)
     os.utime(top / "file", (5, 5))
     for words in (("import", lake.url("p"), top), ("export", top, lake.url("p"))):
         assert "--overwrite" in site.run(*words, code=3)["failures"][0]["why"]
     assert (lake.get("p/file"), tree(top)) == (b"object", {"file": b"a file"})
     site.run("import", lake.url("p/file"), top, "--overwrite")  # one object
-    assert tree(top) == {"file": b"object"}
+    assert (tree(top), (top / "file").stat().st_mode & 0o777) == ({"file": b"object"}, 0o600)
     assert files(site.run("export", top, lake.url("p"))) == {"unchanged": 1}
     (top / "file").write_bytes(b"newer file")
     site.run("export", top / "file", lake.url("p"), "--overwrite")  # one file
