@@ -13,6 +13,8 @@ import os
 import subprocess
 from typing import TYPE_CHECKING
 
+from metaserver.pidfd import pidfd_open
+
 if TYPE_CHECKING:
     from collections.abc import AsyncGenerator, Mapping, Sequence
 
@@ -40,7 +42,7 @@ class ChildProcess:
         """Its exit code."""
         if self._process.returncode is None:
             loop, ended = asyncio.get_running_loop(), asyncio.Event()
-            pidfd = os.pidfd_open(self._process.pid)
+            pidfd = pidfd_open(self._process.pid)
             loop.add_reader(pidfd, ended.set)
             try:
                 await ended.wait()

@@ -21,6 +21,7 @@ from fuseclient.group.relay import Transfer, Wave
 from fuseclient.objects import block
 from fuseclient.objects.block import BlockCorrupt
 from fuseclient.objects.layout import ORIGIN_SHIFT
+from fuseclient.objects.local_dir import pread_nowait
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Iterator
@@ -56,11 +57,11 @@ def parts_for(request: Request, get: Get) -> list[Buffer]:
     return [get(*block.locate(end[: -block.hashes_bytes(size)], size, request.first, request.segments)), end]
 
 
-def _read_file(fd: int, size: int, flags: int, offset: int, length: int) -> Buffer:
-    """With RWF_NOWAIT in `flags`, it raises OSError for bytes that are not in the page cache."""
+def _read_file(fd: int, size: int, may_wait: bool, offset: int, length: int) -> Buffer:
+    """Unless it `may_wait`, it raises OSError for bytes that are not in the page cache."""
     start = max(size + offset, 0) if offset < 0 else min(offset, size)
     data = bytearray(min(length, size - start))
-    if os.preadv(fd, (data,), start, flags) < len(data):
+    if (os.preadv(fd, (data,), start) if may_wait else pread_nowait(fd, data, start)) < len(data):
         raise BlockingIOError
     return data
 
@@ -133,7 +134,7 @@ class Answers:
         if not (self._is_valid(request) and self._rights.is_known(ref)) or (opened := holdings.open(ref)) is None:
             return None
         try:
-            return parts_for(request, partial(_read_file, *opened, os.RWF_NOWAIT))
+            return parts_for(request, partial(_read_file, *opened, False))
         except (BlockCorrupt, OSError):
             return None
         finally:
@@ -225,9 +226,9 @@ class Answers:
 
     async def _read_parts(self, request: Request, fd: int, size: int) -> list[Buffer]:
         try:
-            return parts_for(request, partial(_read_file, fd, size, os.RWF_NOWAIT))
+            return parts_for(request, partial(_read_file, fd, size, False))
         except OSError:
-            return await in_thread(self._threads, parts_for, request, partial(_read_file, fd, size, 0))
+            return await in_thread(self._threads, parts_for, request, partial(_read_file, fd, size, True))
 
     async def _relay(self, channel: Channel, ref: BlockRef) -> None:
         transfer, sent = self._receiving.get(ref), 0

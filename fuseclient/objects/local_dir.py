@@ -286,13 +286,20 @@ class LocalDir:
         return ObjectInfo(key, info.st_size, info.st_mtime) if stat.S_ISREG(info.st_mode) else None
 
 
+def pread_nowait(fd: int, into: bytearray | memoryview, offset: int) -> int:
+    """Read what the page cache holds. Raises OSError if the read must be repeated in a thread."""
+    if not hasattr(os, "RWF_NOWAIT"):  # conda builds Python for an old C library
+        raise OSError(errno.EOPNOTSUPP, "this build of Python has no preadv2")
+    return os.preadv(fd, (into,), offset, os.RWF_NOWAIT)
+
+
 def read_file_nowait(path: str, offset: int, into: memoryview) -> int:
     """Read from a file what the page cache holds. Returns the number of bytes, or -1 if the file has more of the range."""
     try:
         fd = os.open(path, os.O_RDONLY | os.O_NOFOLLOW | os.O_CLOEXEC)
         try:
             offset = _from_start(fd, offset)
-            got = os.preadv(fd, (into,), offset, os.RWF_NOWAIT)
+            got = pread_nowait(fd, into, offset)
             # Short: the end of the file, or the end of what is in memory.
             if got < len(into) and offset + got < os.fstat(fd).st_size:
                 return -1

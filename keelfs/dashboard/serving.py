@@ -16,6 +16,7 @@ from uvicorn.protocols.http.h11_impl import H11Protocol
 
 from fuseclient.errors import ClientError
 from keelfs.exit_codes import ExitCode
+from metaserver.pidfd import pidfd_open
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -65,7 +66,7 @@ def behind_server(path: Path) -> socket.socket:
     """The socket for the server that has started this process. The process ends when that server does."""
     os.chdir(path.parent)  # the path of a Unix socket has to be short
     path.unlink(missing_ok=True)
-    parent = os.pidfd_open(os.getppid())
+    parent = pidfd_open(os.getppid())
 
     def follow() -> None:
         select.select([parent], [], [])

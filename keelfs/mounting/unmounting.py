@@ -21,6 +21,7 @@ from keelfs.console import counted, say, size_text
 from keelfs.exit_codes import ExitCode
 from keelfs.mounting.mounted import MountRecord, log_path, socket_path
 from keelfs.target import FS_TYPE
+from metaserver.pidfd import pidfd_open
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -88,7 +89,7 @@ def require_clean_end(pid: int, mountpoint: Path) -> None:
 def wait_until_stored(pid: int, mountpoint: Path, device: str) -> None:
     """Wait until all written data is stored. Raises ClientError with the reason if there is no progress."""
     try:
-        process = os.pidfd_open(pid)
+        process = pidfd_open(pid)
     except ProcessLookupError:
         return
     with os.fdopen(process, "rb") as watched:

@@ -28,6 +28,7 @@ from keelfs.node import joining, local_plan
 from keelfs.node.embedded import VOLUME, interrupt, stop_child
 from keelfs.node.node_directory import found, is_node
 from keelfs.volume.formatting import TRASH_DAYS, create_volume
+from metaserver.pidfd import pidfd_open
 
 if TYPE_CHECKING:
     import subprocess
@@ -181,7 +182,7 @@ class LocalCluster:
             fds = {}
             for name, child in children.items():
                 with contextlib.suppress(ProcessLookupError):  # reaped already, as poll() will report
-                    fd = os.pidfd_open(child.pid)
+                    fd = pidfd_open(child.pid)
                     stack.callback(os.close, fd)
                     fds[fd] = name
             if len(fds) == len(children):
@@ -274,7 +275,7 @@ def end(pids: Iterable[int]) -> None:
         waiting = {}
         for pid in pids:
             with contextlib.suppress(ProcessLookupError):
-                fd = os.pidfd_open(pid)
+                fd = pidfd_open(pid)
                 stack.callback(os.close, fd)
                 os.kill(pid, signal.SIGTERM)
                 waiting[fd] = pid

@@ -152,6 +152,7 @@ def _fsync(directory: Path) -> facts.Fsync:
     with tempfile.TemporaryFile(dir=directory) as file:
         for _ in range(_FSYNCS):
             began_s = time.monotonic()
-            os.pwritev(file.fileno(), [block], 0, os.RWF_DSYNC)
+            os.pwrite(file.fileno(), block, 0)
+            os.fdatasync(file.fileno())
             durations_s.append(time.monotonic() - began_s)
     return facts.Fsync(statistics.median(durations_s))
