@@ -1,7 +1,9 @@
 """The `keelfs` command and the Python API of KeelFS."""
 
+import atexit
 import importlib
 import os
+import sys
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
@@ -16,6 +18,14 @@ _LAZY = {"AsyncVolume": "keelfs.api.async_volume", "Volume": "keelfs.api.volume"
 # Silences gRPC's C++ core, which writes errors to stderr (a port in use, a refused connection) that our own messages already
 # report. It reads this once, when it is loaded.
 os.environ.setdefault("GRPC_VERBOSITY", "NONE")
+
+
+@atexit.register
+def _finish() -> None:
+    """Registered this early, so that it runs after the exit handlers of the program, which may still write."""
+    if (runner := sys.modules.get("keelfs.api.runner")) is not None:
+        runner.finish()
+
 
 if not TYPE_CHECKING:  # or mypy would accept any name
 

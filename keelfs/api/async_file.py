@@ -7,6 +7,7 @@ import ctypes
 import errno
 import io
 import mmap
+import operator
 import os
 from functools import partial
 from typing import TYPE_CHECKING, Final, Self
@@ -25,7 +26,7 @@ from keelfs.api.paths import Paths
 from keelfs.api.runner import on_loop, runner
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable
+    from collections.abc import Awaitable, Callable, Iterable
 
     from typing_extensions import Buffer
 
@@ -67,6 +68,7 @@ class AsyncFile:
     all of their data or raise. Close the file to make the data durable and visible to others."""
 
     closed = True  # for `__del__`
+    _turn: asyncio.Lock | None = None
 
     def __init__(self, connection: Connection, client: Client, name: AnyPath, ino: int, fh: int, flags: int) -> None:
         self.name = os.fspath(name)
@@ -96,7 +98,7 @@ class AsyncFile:
         start = {os.SEEK_SET: 0, os.SEEK_CUR: self.position, os.SEEK_END: size}.get(whence)
         if start is None or start + offset < 0:
             raise OSError(errno.EINVAL, os.strerror(errno.EINVAL), self.name)
-        self.position = start + offset
+        self.position = start + operator.index(offset)
         return self.position
 
     async def read(self, size: int = -1) -> bytes:
@@ -274,10 +276,19 @@ class AsyncFile:
             finally:
                 files.release(self.ino, self._fh)
 
+    def put_later(self, data: bytes, offset: int) -> None:
+        """Write without waiting, in any thread. `close_later` comes after it."""
+        runner().start(partial(self._in_turn, partial(self.put, data, offset)))
+
+    async def _in_turn(self, work: Callable[[], Awaitable[object]]) -> None:
+        self._turn = self._turn or asyncio.Lock()
+        async with self._turn:
+            await work()
+
     def close_later(self) -> None:
         """Close without waiting, in any thread."""
         if self._runner.is_current:
-            self._runner.start(self.close)
+            self._runner.start(partial(self._in_turn, self.close))
         else:
             self.closed = True
 
@@ -290,7 +301,7 @@ class AsyncFile:
         """Check a call. After a fork, open the file in the child's session."""
         if (reads and not self.readable()) or (writes and not self.writable()):
             raise io.UnsupportedOperation(f"File not open for {'reading' if reads else 'writing'}")
-        if offset < 0:
+        if operator.index(offset) < 0:  # a float would damage the unstored data
             raise FsError(errno.EINVAL)
         if not self.closed and not self.is_attached:
             if self.writable() and not self._connection.is_closed:
@@ -325,6 +336,6 @@ def _ask_for_huge_pages(fresh: memoryview) -> None:
 
 
 def require_size(size: int) -> int:
-    if not 0 <= size <= FILE_SIZE_MAX:
+    if not 0 <= operator.index(size) <= FILE_SIZE_MAX:
         raise FsError(errno.EINVAL if size < 0 else errno.EFBIG)
     return size

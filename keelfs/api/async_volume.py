@@ -46,6 +46,7 @@ Level = tuple[str, list[str], list[str]]
 
 _FILES: Final = 64  # that `read_ranges` has open at a time
 _UNNAMED: Final = os.O_TMPFILE | os.O_RDWR
+_NO_ID: Final = 2**32 - 1
 _USAGE: Final = ("keel.rsize", "keel.rfiles", "keel.rdirs")
 
 
@@ -262,6 +263,8 @@ class AsyncVolume:
 
     async def chown(self, path: AnyPath, uid: int, gid: int, *, follow_symlinks: bool = True) -> None:
         """As os.chown: -1 leaves the user or group as it is."""
+        if not (-1 <= uid < _NO_ID and -1 <= gid < _NO_ID):
+            raise OverflowError(f"a user or group ID must be -1, or from 0 to {_NO_ID - 1}")
         valid = (FATTR_UID if uid != -1 else 0) | (FATTR_GID if gid != -1 else 0)
         await self._change(path, NO_CHANGES._replace(valid=valid, uid=abs(uid), gid=abs(gid)), follow_symlinks)
 

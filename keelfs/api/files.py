@@ -73,7 +73,7 @@ class RawFile(io.RawIOBase):
         if may_wait():
             inner.position = self._put(content, self.tell())
         else:
-            runner().start(partial(inner.put, content, self.tell()))
+            inner.put_later(content, self.tell())
             inner.position += len(content)
         return len(content)
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Final, Literal, TypedDict
+from typing import Final, Literal, TypedDict, cast
 
 from fuseclient.assembly import CONSISTENCY, ClientConfig
 from fuseclient.group.settings import GroupSettings
@@ -20,11 +20,12 @@ from keelfs.settings import Settings, settings
 
 _GROUP_TIMEOUT_S: Final = 2.0
 _TLS: Final = frozenset(("tls_ca", "tls_cert", "tls_key"))
+_SWITCHES: Final = frozenset(("read_only", "prefetch", "leases", "insecure"))
 
 
 class Options(TypedDict, total=False):
     """Each has the meaning of the option of `keelfs mount` with that name. Sizes are bytes or text such as "10GiB"; durations
-    are seconds or text such as "5m"."""
+    are seconds or text such as "5m". None counts as left out."""
 
     read_only: bool
     cache_dir: str | os.PathLike[str]
@@ -55,6 +56,10 @@ def config_of(url: str, options: Options) -> Config:
     """Reads the settings and credentials. Raises TypeError for an unknown option, and ValueError for a wrong value."""
     if unknown := options.keys() - Options.__annotations__.keys():
         raise TypeError(f"there is no option {min(unknown)!r}; the options are {', '.join(Options.__annotations__)}")
+    options = cast("Options", {name: value for name, value in options.items() if value is not None})
+    for name, value in options.items():
+        if name in _SWITCHES and not isinstance(value, bool):  # as text, even "false" and 0 would be true
+            raise ValueError(f"the option {name} must be True or False, not {value!r}")
     with OsErrors(url):
         parsed, site = VolumeUrl.parse(url), _settings(options)
         if site.consistency not in CONSISTENCY:

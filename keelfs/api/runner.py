@@ -10,15 +10,17 @@ A client must answer the servers while the program is busy, so it never runs on 
 from __future__ import annotations
 
 import asyncio
-import atexit
 import contextlib
 import ctypes
 import errno
 import functools
+import gc
+import io
 import os
 import selectors
 import sys
 import threading
+import time
 import weakref
 from concurrent.futures import Future
 from typing import TYPE_CHECKING, Any, Concatenate, Final, Generic, ParamSpec, Protocol, TypeVar, cast
@@ -78,7 +80,10 @@ def in_daemon_thread(function: Callable[[], T]) -> asyncio.Future[T]:
         except Exception as error:
             outcome.set_exception(error)
 
-    threading.Thread(target=run, name="keelfs-call", daemon=True).start()
+    try:
+        threading.Thread(target=run, name="keelfs-call", daemon=True).start()
+    except RuntimeError:  # early releases of Python 3.12 start no thread at exit
+        run()
     return asyncio.wrap_future(outcome)
 
 
@@ -127,9 +132,10 @@ class Runner:
         log_as_library()
         self.owned: set[Owned] = set()
         self._connecting: set[asyncio.Future[Any]] = set()
-        self.writers: weakref.WeakKeyDictionary[IO[Any], object] = weakref.WeakKeyDictionary()  # buffered file -> its volume
+        self._writers: weakref.WeakKeyDictionary[IO[Any], tuple[object, object]] = weakref.WeakKeyDictionary()  # see `track`
         self._tasks: set[asyncio.Task[Any]] = set()
         self._is_exiting = False
+        self._deadline_s: float | None = None  # of all calls, while `finish` runs
         self._paused: dict[int, threading.Event] = {}  # by the thread that forks
         self._selector = selectors.DefaultSelector()
         self._loop = _Loop(self._selector)
@@ -142,17 +148,17 @@ class Runner:
         """False in a forked child, and when the interpreter has stopped its daemon threads."""
         return self is _runner and not sys.is_finalizing()
 
-    def call(self, work: Callable[[], Awaitable[T]], timeout_s: float = -1) -> T:
+    def call(self, work: Callable[[], Awaitable[T]]) -> T:
         """Run `work` on the loop and wait for it. Ctrl-C cancels it."""
         self._end_daemon()
         if threading.get_ident() == self._thread.ident or sys.is_finalizing():
             raise OSError(errno.EDEADLK, "A volume cannot be used in its own thread, or while Python shuts down")
         done = threading.Lock()
         done.acquire()
-        call = _Call(work, done.release)
+        call, deadline_s = _Call(work, done.release), self._deadline_s
         try:
             self._loop.call_soon_threadsafe(call.start, self)
-            if not done.acquire(timeout=timeout_s):
+            if not done.acquire(timeout=-1 if deadline_s is None else max(deadline_s - time.monotonic(), 0)):
                 raise TimeoutError
         except BaseException:
             self._loop.call_soon_threadsafe(call.cancel)
@@ -192,28 +198,38 @@ class Runner:
         task.add_done_callback(self._connecting.discard)
         return task
 
+    def track(self, file: IO[Any], volume: object) -> None:
+        """Remember a file for `flush`. Its next layer is kept alive, or the garbage collector would close that one first."""
+        self._writers[file] = volume, getattr(file, "buffer", None) or getattr(file, "raw", None)
+
     def flush(self, volume: object = None) -> None:
         """Flush the buffers of one volume's open files, or of all. Raises the first OSError after trying all."""
+        files = [file for reference in self._writers.keyrefs() if (file := reference()) is not None and _is_open(file)]
+        files = [file for file in files if volume in (None, self._writers[file][0])]
+        if files:  # fsspec and programs add text layers, which have buffers of their own
+            files += [one for one in gc.get_referrers(*files) if isinstance(one, io.TextIOWrapper)]
         with contextlib.ExitStack() as stack:
-            for reference in self.writers.keyrefs():
-                if (file := reference()) is not None and volume in (None, self.writers.get(file)):
-                    stack.callback(_flush, file)
+            for file in files:
+                stack.callback(_flush, file)
 
     # exit
 
     def _end_daemon(self) -> None:
-        if self._is_exiting and threading.current_thread().daemon:
+        # The main thread is a daemon if one has forked this process, as a pool does to replace its workers.
+        if self._is_exiting and (thread := threading.current_thread()).daemon and thread is not threading.main_thread():
             raise SystemExit
 
     def finish(self) -> None:
-        self._is_exiting = True
+        self._is_exiting, self._deadline_s = True, time.monotonic() + _EXIT_S
         try:
             try:
                 self.flush()
             finally:
-                self.call(self._close_all, _EXIT_S)
+                self.call(self._close_all)
         except OSError as error:
             _log.error("not all data of open files was stored at exit", why=str(error) or "the time is up")
+        finally:
+            self._deadline_s = None
 
     async def _close_all(self) -> None:
         await asyncio.gather(*(_logged(one.aclose) for one in list(self.owned)))
@@ -243,6 +259,13 @@ class Runner:
         for fd in list(self._selector.get_map()):
             os.dup2(nothing, cast("int", fd), inheritable=False)
         os.close(nothing)
+
+
+def _is_open(file: IO[Any]) -> bool:
+    try:
+        return not file.closed
+    except ValueError:  # it is detached
+        return False
 
 
 def _flush(file: IO[Any]) -> None:
@@ -277,24 +300,42 @@ def runner() -> Runner:
         with _starting:
             if _runner is None:
                 _runner = Runner()
-                _finish_with_worker()
+                _finish_with_worker(_runner)
     return _runner
 
 
-def _finish() -> None:
+def finish() -> None:
+    """At exit: store the data of open files, and end the sessions."""
     if _runner is not None:
         _runner.finish()
 
 
-def _finish_with_worker() -> None:
+def _finish_with_worker(started: Runner) -> None:
     """A worker of multiprocessing runs no exit handlers. Unless its session ends, others would wait for its lease."""
-    if "multiprocessing.util" in sys.modules and sys.modules["multiprocessing"].parent_process() is not None:
-        sys.modules["multiprocessing.util"].Finalize(None, _finish_if_alone, exitpriority=-100)
+    if (util := sys.modules.get("multiprocessing.util")) is None or not started.is_current:
+        return
+    if sys.modules["multiprocessing"].parent_process() is not None:
+        util.Finalize(None, _finish_after_threads, exitpriority=-100)
+    else:  # the child of a fork server imports the program before it becomes a worker
+        util.register_after_fork(started, _finish_with_worker)
 
 
-def _finish_if_alone() -> None:
-    if sum(not thread.daemon for thread in threading.enumerate()) <= 1:
-        _finish()
+def _finish_after_threads() -> None:
+    """Python 3.11 runs a worker's finalizers before it stops thread pools and waits for threads."""
+
+    def others() -> list[threading.Thread]:
+        own = threading.current_thread(), threading.main_thread()
+        return [thread for thread in threading.enumerate() if thread.is_alive() and not thread.daemon and thread not in own]
+
+    def wait_and_finish() -> None:
+        while running := others():
+            running[0].join()
+        finish()
+
+    if others():
+        threading.Thread(target=wait_and_finish, name="keelfs-exit", daemon=False).start()
+    else:
+        finish()
 
 
 def _in_child() -> None:
@@ -304,7 +345,6 @@ def _in_child() -> None:
         parents.abandon()
 
 
-atexit.register(_finish)
 os.register_at_fork(
     before=lambda: None if _runner is None else _runner.pause(),
     after_in_parent=lambda: None if _runner is None else _runner.resume(),

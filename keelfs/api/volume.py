@@ -146,7 +146,7 @@ class Volume:
         raw = RawFile(runner().call(partial(self._inner.open, path, binary, permissions=permissions)), binary)
         file = layered(raw, mode, buffering, encoding, errors, newline)
         if raw.writable():
-            runner().writers[file] = id(self._inner)
+            runner().track(file, id(self._inner))
         return file
 
     def open_unnamed(self, directory: AnyPath = "/", *, permissions: int = 0o666) -> RawFile:

@@ -11,11 +11,11 @@ import os
 import posixpath
 import shutil
 import stat
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import Iterable
 from datetime import UTC, datetime
 from functools import partial
-from typing import IO, TYPE_CHECKING, Any, Final, cast
+from typing import IO, TYPE_CHECKING, Any, Final, NamedTuple, cast
 
 from fsspec.asyn import AsyncFileSystem, get_loop
 from fsspec.callbacks import DEFAULT_CALLBACK
@@ -33,6 +33,7 @@ if TYPE_CHECKING:
     from collections.abc import AsyncIterator
 
     from fsspec.callbacks import Callback
+    from fsspec.transaction import Transaction
     from typing_extensions import Buffer
 
     from keelfs.api.async_file import AsyncFile
@@ -46,6 +47,14 @@ _WIDTH: Final = 64  # files or directories that one call works on at a time
 _TYPES: Final = {stat.S_IFREG: "file", stat.S_IFDIR: "directory", stat.S_IFLNK: "link"}
 _MISSING: Final = (FileNotFoundError, NotADirectoryError)
 _SIMILAR: Final = 0.85  # an unknown option that is this close to one of ours is a typing error
+#: Options of other file systems. If they were ignored, the program would run with other rights than it has asked for.
+_CREDENTIALS: Final = ("token", "key", "secret")
+
+
+class _Move(NamedTuple):
+    source: str
+    target: str
+    info: Info  # of the source
 
 
 class KeelFileSystem(AsyncFileSystem):  # type: ignore[misc]  # fsspec has no types
@@ -62,6 +71,8 @@ class KeelFileSystem(AsyncFileSystem):  # type: ignore[misc]  # fsspec has no ty
         super().__init__(asynchronous=asynchronous, batch_size=batch_size)
         known = Options.__annotations__.keys()
         for name in options.keys() - known:
+            if name in _CREDENTIALS and options[name]:
+                raise ValueError(f"keel:// has no option {name!r}; use token_file, key_file, or the environment for the store")
             if meant := difflib.get_close_matches(name, known, 1, _SIMILAR):
                 raise ValueError(f"keel:// has no option {name!r}; did you mean {meant[0]}?")
         self._volumes = volumes_for(cast("Options", {name: options[name] for name in options.keys() & known}))
@@ -224,7 +235,7 @@ class KeelFileSystem(AsyncFileSystem):  # type: ignore[misc]  # fsspec has no ty
             return runner().call(partial(self._open_reader, path))
         if autocommit:
             file = layered(RawFile(runner().call(partial(self.open_async, path, mode)), mode), mode, -1, None, None, None)
-            runner().writers[file] = id(self._volumes)
+            runner().track(file, id(self._volumes))
         elif mode in ("wb", "xb"):
             file = DeferredWriter(runner().call(partial(self._draft, path, replace=mode == "wb")))
         else:
@@ -254,8 +265,24 @@ class KeelFileSystem(AsyncFileSystem):  # type: ignore[misc]  # fsspec has no ty
         file.name = self.unstrip_protocol(path)
         return Draft(file, volume, inner, replace)
 
+    def _running(self) -> Transaction | None:
+        return self.transaction if self._intrans else None
+
+    def _bound(self, options: dict[str, Any]) -> dict[str, Any]:
+        """Add the transaction in which a call begins. The call can outlast it, because fsspec lets it go on after Ctrl-C."""
+        return {"transaction": self._running()} | options
+
+    async def _pipe(self, *arguments: Any, **options: Any) -> Any:
+        return await super()._pipe(*arguments, **self._bound(options))
+
+    async def _put(self, *arguments: Any, **options: Any) -> Any:
+        return await super()._put(*arguments, **self._bound(options))
+
+    async def _copy(self, *arguments: Any, **options: Any) -> Any:
+        return await super()._copy(*arguments, **self._bound(options))
+
     @contextlib.asynccontextmanager
-    async def _writing(self, path: str, mode: str) -> AsyncIterator[AsyncFile]:
+    async def _writing(self, path: str, mode: str, transaction: Transaction | None) -> AsyncIterator[AsyncFile]:
         """A file that appears whole, after the block or with the transaction."""
         if mode not in ("create", "overwrite"):
             raise ValueError(f"the mode must be 'create' or 'overwrite', not {mode!r}")
@@ -263,39 +290,46 @@ class KeelFileSystem(AsyncFileSystem):  # type: ignore[misc]  # fsspec has no ty
         try:
             yield draft.file
             await draft.file.fsync()
+            if transaction not in (None, self._running()):
+                raise OSError(errno.ECANCELED, "The transaction ended before the file was complete", draft.file.name)
         except BaseException:
             draft.discard()
             raise
-        if self._intrans:
-            self.transaction.files.append(draft)
+        if transaction is not None:
+            transaction.files.append(draft)
         else:
             await draft.publish()
 
-    async def _pipe_file(self, path: str, value: Buffer, mode: str = "overwrite", **_: Any) -> None:
-        async with self._writing(path, mode) as file:
+    async def _pipe_file(self, path: str, value: Buffer, mode: str = "overwrite", **options: Any) -> None:
+        async with self._writing(path, mode, self._bound(options)["transaction"]) as file:
             await file.write(value)
 
     async def _put_file(
-        self, lpath: str, rpath: str, mode: str = "overwrite", callback: Callback = DEFAULT_CALLBACK, **_: Any
+        self, lpath: str, rpath: str, mode: str = "overwrite", callback: Callback = DEFAULT_CALLBACK, **options: Any
     ) -> None:
+        transaction = self._bound(options)["transaction"]
         if await asyncio.to_thread(os.path.isdir, lpath):
             await self._makedirs(rpath, exist_ok=True)
             return
         with await asyncio.to_thread(open, lpath, "rb") as local:
             callback.set_size(os.fstat(local.fileno()).st_size)
-            async with self._writing(rpath, mode) as file:
+            async with self._writing(rpath, mode, transaction) as file:
                 while data := await asyncio.to_thread(local.read, self.blocksize):
                     callback.relative_update(await file.write(data))
 
-    async def _cp_file(self, path1: str, path2: str, **_: Any) -> None:
-        info = await self._info(path1)
+    async def _cp_file(self, path1: str, path2: str, plan: list[_Move] | None = None, **options: Any) -> None:
+        """With a `plan`, it only adds the pair to it."""
+        transaction, info = self._bound(options)["transaction"], await self._info(path1)
+        if plan is not None:
+            plan.append(_Move(info["name"], self._strip_protocol(path2), info))
+            return
         if info["type"] == "directory":
             await self._makedirs(path2, exist_ok=True)
             return
         with contextlib.suppress(FileNotFoundError):
             if (await self._info(path2))["etag"] == info["etag"]:  # or a move would remove the only copy
                 raise shutil.SameFileError(f"{path1} and {path2} are the same file")
-        async with await self.open_async(path1) as source, self._writing(path2, "overwrite") as file:
+        async with await self.open_async(path1) as source, self._writing(path2, "overwrite", transaction) as file:
             await file.copy_from(source)
 
     # names
@@ -360,7 +394,29 @@ class KeelFileSystem(AsyncFileSystem):  # type: ignore[misc]  # fsspec has no ty
                 return
         if self._intrans:
             raise ValueError("this move needs a copy, which an abort would lose; move the files outside the transaction")
-        super().mv(path1, path2, recursive=recursive, maxdepth=maxdepth)
+        if path1 == path2:
+            return
+        # fsspec's own move expands `path1` again after the copy, and so removes what it has not copied, or the copies.
+        plan: list[_Move] = []
+        self.copy(path1, path2, recursive=recursive, maxdepth=maxdepth, on_error="raise", plan=plan)
+        if not plan:
+            raise OSError(errno.EISDIR, "Is a directory; pass recursive=True", path1)
+        _check(plan)
+        self.copy([one.source for one in plan], [one.target for one in plan], on_error="raise")
+        runner().call(partial(self._remove_moved, plan, has_all=maxdepth is None))
+
+    async def _remove_moved(self, plan: list[_Move], *, has_all: bool) -> None:
+        """`has_all`: a directory that is not empty afterwards is an error, unless it holds a target."""
+        await for_each([one.source for one in plan if one.info["type"] != "directory"], self._rm_file, _WIDTH)
+        directories = {one.source for one in plan if one.info["type"] == "directory"}
+        for target in {one.target for one in plan}:
+            while target:
+                directories.discard(target)
+                target = target.rpartition("/")[0]
+        for directory in sorted(directories, reverse=True):
+            async with self._at(directory, changes=True) as (volume, inner):
+                if inner != "/" and (has_all or not await volume.listdir(inner)):
+                    await volume.rmdir(inner)
 
     async def _rename(self, path1: str, path2: str) -> bool:
         """False if the paths have different connections."""
@@ -372,6 +428,20 @@ class KeelFileSystem(AsyncFileSystem):  # type: ignore[misc]  # fsspec has no ty
             await volume.makedirs(posixpath.dirname(top.inner(path2)), exist_ok=True)
             await volume.rename(inner, top.inner(path2))
         return True
+
+
+def _check(plan: list[_Move]) -> None:
+    """Raise if a move by copying would lose something."""
+    files = [one for one in plan if one.info["type"] != "directory"]
+    sources, targets = {one.source for one in files}, Counter(one.target for one in files)
+    for one in files:
+        if one.target in sources:
+            raise shutil.SameFileError(f"{one.target} is both a source and a target; move the files one by one")
+        if targets[one.target] > 1:
+            raise OSError(errno.EEXIST, "Several files would get this name; give each its own target", one.target)
+    for one in plan:
+        if one.info["type"] == "directory" and one.info["islink"]:
+            raise OSError(errno.EXDEV, "A link to a directory can only be renamed; move it separately", one.source)
 
 
 def _info_of(path: str, found: os.stat_result, is_link: bool) -> Info:

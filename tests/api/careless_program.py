@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import atexit
 import logging
 import os
 import signal
@@ -40,6 +41,10 @@ def write_late(volume: keelfs.Volume) -> None:
     print("done")
 
 
+def write_at_exit() -> None:
+    unclosed.write(", at exit")
+
+
 class Dataset:
     def __init__(self, volume: keelfs.Volume) -> None:
         self.volume, self.file = volume, volume.open("busy")
@@ -52,6 +57,7 @@ class Dataset:
 if __name__ == "__main__":
     assert not loaded("fuseclient", "asyncio")
     before = handlers()
+    atexit.register(write_at_exit)
     volume = keelfs.Volume(sys.argv[1])
     volume.run(log_a_warning)
     volume.write_bytes("busy", DATA)
@@ -64,6 +70,7 @@ if __name__ == "__main__":
     threading.Thread(target=keep_busy, args=(volume,), daemon=True).start()
     if not (child := os.fork()):
         assert volume.read_bytes("busy") == DATA
+        atexit.unregister(write_at_exit)
         sys.exit()  # with all finalizers
     assert os.waitpid(child, 0)[1] == 0
     threading.Thread(target=list, args=(volume.watch(),), daemon=True).start()

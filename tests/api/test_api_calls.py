@@ -10,6 +10,8 @@ import inspect
 import io
 import os
 import random
+import select
+import subprocess
 import threading
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
@@ -19,9 +21,10 @@ import pytest
 
 import keelfs
 from keelfs.api.admin import Quota
-from keelfs.api.options import Options
+from keelfs.api.options import Options, config_of
 from keelfs.api.runner import runner
-from tests.waiting import until, wait_for
+from metaserver.pidfd import pidfd_open
+from tests.waiting import DEADLINE_S, until, wait_for
 
 if TYPE_CHECKING:
     from keelfs.api.client import Client
@@ -275,6 +278,64 @@ def test_what_is_forgotten_gets_closed_even_in_the_clients_thread(url: str, here
     wait_for(lambda: (here / "file").read_bytes() == b"forgotten", "the file to be stored")
     del volume
     wait_for(lambda: len(runner().owned) <= sessions, "the session to end")
+
+
+@pytest.mark.parametrize("mode", ["w", "ab"])
+def test_the_buffer_of_a_file_in_a_cycle_is_stored(volume: keelfs.Volume, here: Path, mode: str) -> None:
+    """The collector closes the oldest object first. Under a quota the last write waits, and the close must not overtake it."""
+
+    async def collect(_: Client) -> None:
+        gc.collect(0)
+
+    volume.set_quota("/", bytes=1 << 30)
+    gc.disable()
+    try:
+        cycle: list[Any] = [volume.open("file", mode, 8 << 20)]
+        cycle[0].write(LARGE[: 5 << 20] if "b" in mode else "x" * (5 << 20))
+        cycle.append(cycle)
+        del cycle
+        volume.run(collect)
+    finally:
+        gc.enable()
+    wait_for(lambda: (here / "file").stat().st_size == 5 << 20, "the file to be stored")
+
+
+def test_closing_a_volume_flushes_a_text_layer_of_the_program(url: str, here: Path) -> None:
+    with keelfs.Volume(url) as volume:
+        text = io.TextIOWrapper(volume.open("file", "wb"))
+        text.write("buffered")
+    assert (here / "file").read_text() == "buffered"
+
+
+def test_a_wrong_number_is_refused_before_it_changes_anything(volume: keelfs.Volume) -> None:
+    half: Any = 1.0
+    with volume.open("file", "wb", buffering=0) as file:
+        file.write(b"kept")
+        for call in (file.seek, file.truncate, lambda offset: file.pwrite(b"x", offset)):
+            with pytest.raises(TypeError):
+                call(half)
+    for uid in (-2, 2**32 - 1):
+        with pytest.raises(OverflowError):
+            volume.chown("file", uid, -1)
+    assert (volume.read_bytes("file"), volume.stat("file").st_uid) == (b"kept", 0)
+
+
+def test_an_option_that_is_none_is_left_out_and_a_switch_must_be_a_bool(url: str) -> None:
+    nothing: Any = dict.fromkeys(Options.__annotations__)
+    config = config_of(url, nothing)
+    assert (config.access.insecure, config.cache_dir) == (False, config_of(url, {}).cache_dir)
+    for wrong in list[Any]((0, "false")):
+        with pytest.raises(ValueError, match="True or False"):
+            config_of(url, {"insecure": wrong})
+
+
+def test_condas_python_lacks_some_system_calls(volume: keelfs.Volume, here: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    for name in ("RWF_NOWAIT", "pidfd_open"):
+        monkeypatch.delattr(os, name, raising=False)
+    (here / "file").write_bytes(LARGE[:100_000])
+    assert volume.read_bytes("file") == LARGE[:100_000]
+    with subprocess.Popen(["true"]) as child, open(pidfd_open(child.pid), "rb") as ended:
+        assert select.select([ended], [], [], DEADLINE_S)[0]
 
 
 def test_both_classes_have_the_same_documented_methods() -> None:

@@ -2,8 +2,12 @@
 
 from __future__ import annotations
 
+import asyncio
+import concurrent.futures.thread
 import contextlib
 import errno
+import importlib
+import io
 import multiprocessing
 import os
 import pickle
@@ -11,11 +15,14 @@ import signal
 import subprocess
 import sys
 import threading
+from concurrent.futures import ThreadPoolExecutor
 from typing import TYPE_CHECKING
+from unittest import mock
 
 import pytest
 
 import keelfs
+from keelfs.api import runner
 from tests.api import careless_program
 from tests.api.careless_program import DATA
 from tests.fuse.users import User, as_user, refusal_to
@@ -102,6 +109,62 @@ def test_workers_of_a_data_loader(cluster: Cluster, volume: keelfs.Volume, here:
     assert volume.run(session_of) == session
 
 
+@pytest.mark.parametrize("how", ["forked by a daemon thread", "with a thread pool", "connected before it began"])
+def test_a_worker_stores_the_files_that_it_leaves_open(volume: keelfs.Volume, here: Path, how: str) -> None:
+    kept: list[object] = []
+
+    def work() -> None:
+        kept.append(file := volume.open("file", "wb"))
+        file.write(DATA)
+        if how == "with a thread pool":
+            kept.append(pool := ThreadPoolExecutor(1))
+            pool.submit(int).result()
+
+    def as_the_child_of_a_fork_server() -> None:
+        vars(multiprocessing.process)["_parent_process"] = None
+        volume.listdir()
+        worker._bootstrap()  # type: ignore[attr-defined]  # noqa: SLF001
+
+    worker = multiprocessing.get_context("fork").Process(target=work, daemon=True)
+    if how == "connected before it began":
+        importlib.import_module("multiprocessing.util")
+        as_user(ROOT, as_the_child_of_a_fork_server)
+    else:
+        (starter := threading.Thread(target=worker.start, daemon=how == "forked by a daemon thread")).start()
+        starter.join()
+        worker.join(DEADLINE_S)
+    assert (here / "file").read_bytes() == DATA
+
+
+def test_an_exit_does_not_wait_for_ever_to_flush_a_buffer(monkeypatch: pytest.MonkeyPatch) -> None:
+    class Stuck(io.BytesIO):
+        def flush(self) -> None:
+            runner.runner().call(asyncio.Event().wait)  # as a write that needs a dead server
+
+    def leave() -> None:
+        signal.signal(signal.SIGALRM, signal.SIG_DFL)
+        signal.alarm(int(DEADLINE_S))
+        kept.append(Stuck())
+        runner.runner().track(kept[0], None)
+        runner.finish()
+
+    kept: list[Stuck] = []
+    monkeypatch.setattr(runner, "_EXIT_S", 0.01)
+    as_user(ROOT, leave)
+
+
+def test_an_exit_stores_files_when_python_starts_no_more_threads(volume: keelfs.Volume, here: Path) -> None:
+    def leave() -> None:
+        (file := volume.open("file", "wb")).write(DATA)
+        vars(concurrent.futures.thread)["_shutdown"] = True
+        with mock.patch.object(threading.Thread, "start", side_effect=RuntimeError("can't create new thread")):
+            runner.finish()
+        assert not file.closed
+
+    as_user(ROOT, leave)
+    assert (here / "file").read_bytes() == DATA
+
+
 def test_a_child_cannot_use_the_parents_writers_or_grpc(volume: keelfs.Volume, here: Path) -> None:
     def watch() -> None:
         with volume:
@@ -145,7 +208,7 @@ def test_a_careless_program_ends_silently_and_loses_nothing(cluster: Cluster, ur
     command = [sys.executable, "-W", "error", careless_program.__file__, url]
     done = subprocess.run(command, capture_output=True, text=True, timeout=DEADLINE_S, check=False)
     assert (done.returncode, done.stdout, done.stderr) == (0, "done\n", ""), done.stderr
-    assert (here / "unclosed").read_bytes() == DATA + b"in the buffer"
+    assert (here / "unclosed").read_bytes() == DATA + b"in the buffer, at exit"
     assert (here / "late").read_bytes() == DATA
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import errno
 import io
 import itertools
@@ -187,7 +188,9 @@ def test_an_error_is_that_of_a_mount_and_changes_nothing(keel, top, here, call, 
 def test_a_misspelled_option_is_refused_and_those_of_libraries_are_not():
     with pytest.raises(ValueError, match="did you mean read_only"):
         fsspec.filesystem("keel", readonly=True)
-    fsspec.filesystem("keel", encoding="utf-8", block_size=1, cache_type="none")
+    with pytest.raises(ValueError, match="use token_file"):
+        fsspec.filesystem("keel", token="of a tenant")
+    fsspec.filesystem("keel", token=None, encoding="utf-8", block_size=1, cache_type="none")
 
 
 def test_copies_share_data_and_moves_keep_the_inode(keel, top, here, cluster):
@@ -210,6 +213,27 @@ def test_a_move_to_another_volume_copies(keel, top, here, cluster):
     assert (keel.cat(f"{cluster.address}/second/dir/large"), names(here)) == (LARGE, [])
     keel.rm(f"{cluster.address}/second", recursive=True)
     assert keel.ls(f"{cluster.address}/second") == []
+
+
+@pytest.mark.parametrize(
+    ("source", "target", "options", "number", "files"),
+    [
+        ("a", "b", {"maxdepth": 1}, 0, "a/d/x1 b/x1 b/x[1]"),
+        ("a/", "a/new", {}, 0, "a/new/d/x1 a/new/x1 a/new/x[1]"),
+        ("a/*", "a/new/", {}, 0, "a/new/d/x1 a/new/x1 a/new/x[1]"),
+        (["a/x[1]"], ["b"], {}, 0, "a/d/x1 a/x1 b"),
+        (["a/d"], ["b"], {}, errno.ENOTEMPTY, "a/d/x1 a/x1 a/x[1]"),
+        (["a/x1", "a/d/x1"], "b/", {}, errno.EEXIST, "a/d/x1 a/x1 a/x[1]"),
+    ],
+)
+def test_a_move_removes_only_what_it_has_copied(keel, top, here, source, target, options, number, files):
+    def full(paths):
+        return f"{top}/{paths}" if isinstance(paths, str) else list(map(full, paths))
+
+    keel.pipe({full(name): name.encode() for name in ("a/x1", "a/x[1]", "a/d/x1")})
+    with pytest.raises(OSError, check=lambda error: error.errno == number) if number else contextlib.nullcontext():
+        keel.mv(full(source), full(target), recursive=True, **options)
+    assert [name for name in names(here) if (here / name).is_file()] == files.split()
 
 
 def write_all(fs, top):
@@ -246,6 +270,17 @@ def test_an_aborted_transaction_leaves_nothing(keel, top, here, cluster):
         _abort(keel, top)
     assert (names(here), (here / "old").read_bytes()) == (["old"], b"old")
     wait_for(lambda: blocks(cluster) <= before, "the objects to be deleted", every_s=0.1)
+
+
+async def test_a_call_that_outlasts_its_transaction_leaves_nothing(keel, top, here):
+    """As after Ctrl-C, when fsspec's thread goes on."""
+    transaction = keel.start_transaction()
+    call = asyncio.create_task(keel._pipe({f"{top}/a": b"", f"{top}/b": b""}))  # noqa: SLF001
+    await asyncio.sleep(0)
+    transaction.complete(commit=False)
+    with pytest.raises(OSError, match="transaction ended"):
+        await call
+    assert names(here) == []
 
 
 def test_a_commit_does_not_replace_a_file_that_was_to_be_created(keel, top, here):
