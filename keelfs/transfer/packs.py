@@ -35,7 +35,7 @@ class _Pack:
             async with asyncio.timeout(_WAIT_S):
                 await self.is_closed.wait()
         self.is_closed.set()
-        async with tree.unnamed(directory) as whole:
+        async with tree.unnamed(directory, 0o600) as whole:
             await tree.write(whole, 0, b"".join([data for _, data in self.files]))
             offsets = accumulate([len(data) for _, data in self.files], initial=0)
             sharing = [tree.share(whole, at, len(data), file) for (file, data), at in zip(self.files, offsets, strict=False)]

@@ -332,8 +332,9 @@ def test_an_option_that_is_none_is_left_out_and_a_switch_must_be_a_bool(url: str
 def test_condas_python_lacks_some_system_calls(volume: keelfs.Volume, here: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     for name in ("RWF_NOWAIT", "pidfd_open"):
         monkeypatch.delattr(os, name, raising=False)
-    (here / "file").write_bytes(LARGE[:100_000])
-    assert volume.read_bytes("file") == LARGE[:100_000]
+    (here / "file").write_bytes(LARGE)
+    with volume.open("file", "rb", buffering=0) as file:  # the first read fetches the extents, and takes a thread anyway
+        assert [file.pread(9, at) for at in (5 << 20, 1 << 20)] == [LARGE[at : at + 9] for at in (5 << 20, 1 << 20)]
     with subprocess.Popen(["true"]) as child, open(pidfd_open(child.pid), "rb") as ended:
         assert select.select([ended], [], [], DEADLINE_S)[0]
 
