@@ -690,10 +690,10 @@ class MetaClient:
     async def _take_over(self, found: Found) -> ClientStream:
         """Continue with another node, which leads while the one in use does not answer."""
         _log.warning("the metadata server does not answer, another one leads", url=str(self.url), leader=str(found.address))
-        if not self._session.holds_only(found.attach.open_inodes):  # an answer has opened another inode since that attach
+        self._reset(LOST)  # first: it adds the holds of cached opens
+        if not self._session.holds_only(found.attach.open_inodes):  # another inode was opened since that attach
             await found.stream.close()
             return await self._redial(StreamEnded(StreamEnd.LOST, "another node leads", hint=found.address))
-        self._reset(LOST)
         return await self._take_up(found, self._session.id)
 
     async def _take_up(self, found: Found, session: int) -> ClientStream:

@@ -341,6 +341,17 @@ async def test_what_was_opened_while_others_were_asked_is_held_at_the_new_leader
         assert list(nodes[1].live.attach.open_inodes) == [9]
 
 
+async def test_a_cached_open_that_is_not_reported_yet_is_held_at_the_new_leader(nodes: list[FakeMeta]) -> None:
+    """The file system adds such holds when it hears of the reset."""
+    async with connected(*nodes) as client:
+        await client.change(mkdir(b"a"))
+        client.on_reset = lambda reason: client.hold(9)
+        nodes[0].answer = silent
+        nodes[1].lead()
+        await client.change(mkdir(b"b"))
+        assert list(nodes[1].live.attach.open_inodes) == [9]
+
+
 async def test_one_node_under_two_names_is_no_other_process(nodes: list[FakeMeta]) -> None:
     """The broken-off attempt at the other name took effect in between and replaced the stream that won."""
     async with connected(nodes[0], timeouts=Timeouts(attach_s=0.2, stagger_s=0.05, close_s=0.5)) as client:
