@@ -28,6 +28,7 @@ if TYPE_CHECKING:
     from fuseclient.operations import Caller
 
 NAME_MAX: Final = 255
+RENAME_NOREPLACE: Final = 1
 RENAME_EXCHANGE: Final = 2
 RENAME_WHITEOUT: Final = 4
 #: The start of the hidden name of `link_over`.

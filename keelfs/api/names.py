@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Final
 from fuseclient.cache.attr import mode_of
 from fuseclient.eager import shielded
 from fuseclient.errors import FsError
+from fuseclient.files.namespace import RENAME_NOREPLACE
 from fuseclient.operations import OPEN_KILL_PRIV
 from fuseclient.permission import wanted_by
 from fuseclient.tasks import result_of
@@ -29,7 +30,6 @@ if TYPE_CHECKING:
     from keelfs.api.errors import AnyPath
     from keelfs.api.paths import Paths, Place
 
-_RENAME_NOREPLACE: Final = 1
 _OPEN_TRIES: Final = 4
 _REMOVALS: Final = 256  # at a time
 
@@ -135,7 +135,7 @@ async def rename(paths: Paths, path: AnyPath, path2: AnyPath, *, replace: bool) 
         raise FsError(errno.EEXIST)
     if (source.needs_directory or target.needs_directory) and not is_directory(source.attr):
         raise FsError(errno.ENOTDIR)
-    flags = 0 if replace else _RENAME_NOREPLACE
+    flags = 0 if replace else RENAME_NOREPLACE
     await shielded(paths.files.rename(source.parent.ino, source.name, target.parent.ino, target.name, flags, paths.caller))
 
 

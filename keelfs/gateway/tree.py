@@ -23,11 +23,10 @@ from typing import TYPE_CHECKING, Final, Self
 from fuseclient.cache.attr import Attr, data_version_of, inode_flags_of, lacks_xattrs, mode_of, parse, size_of
 from fuseclient.errors import FsError
 from fuseclient.files.locks import LAST, LOCK_RECORD
-from fuseclient.files.namespace import NAME_MAX, STAGED, cred_of
+from fuseclient.files.namespace import NAME_MAX, RENAME_NOREPLACE, STAGED, cred_of
 from fuseclient.operations import FIXED_FL, LockRange
 from fuseclient.tasks import result_of
 from keelfs.api.paths import Paths, is_directory
-from metaserver.core.entry import RENAME_NOREPLACE
 from protos import meta_pb2 as pb
 
 if TYPE_CHECKING:
@@ -43,10 +42,11 @@ Names = tuple[bytes, ...]
 Condition = Callable[[Attr | None], Awaitable[None]]
 
 PIECE_BYTES: Final = 1 << 20
-STAGED_S: Final = 60
+STAGED_S: Final = 60  # a hidden name of `link_over` that is older has been left by a crash
 LOCK_WAIT_S: Final = 20.0
 GONE: Final = (errno.ENOENT, errno.ESTALE)
 _UMASK: Final = 0o022
+#: The types of entries that a gateway shows, and what follows their names in a listing.
 _SHOWN: Final = {stat.S_IFREG >> 12: b"", stat.S_IFDIR >> 12: b"/"}
 
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 from typing import TYPE_CHECKING, Final
 
+from fuseclient.files.namespace import NAME_MAX
 from fuseclient.objects.s3 import Bucket
 from fuseclient.objects.stores import is_local
 from keelfs.transfer.report import Skipped
@@ -15,7 +16,6 @@ if TYPE_CHECKING:
     from fuseclient.objects.foreign.bucket import Foreign
     from fuseclient.volume_settings import VolumeSettings
 
-_NAME_BYTES_MAX: Final = 255
 _KEY_BYTES_MAX: Final = 1024
 
 
@@ -25,8 +25,8 @@ def names_of(key: str) -> list[bytes]:
     for name in names:
         if name in (b"", b".", b"..") or b"\0" in name:
             raise Skipped(f"the key is not a valid path, because it has the name {name.decode(errors='replace')!r}")
-        if len(name) > _NAME_BYTES_MAX:
-            raise Skipped(f"the key is not a valid path, because it has a name of more than {_NAME_BYTES_MAX} bytes")
+        if len(name) > NAME_MAX:
+            raise Skipped(f"the key is not a valid path, because it has a name of more than {NAME_MAX} bytes")
     return names
 
 

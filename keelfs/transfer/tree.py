@@ -12,11 +12,13 @@ import hashlib
 import os
 from typing import TYPE_CHECKING, Final, NamedTuple
 
+from fuseclient.cache.attr import times_of
 from fuseclient.errors import FsError
-from fuseclient.operations import FATTR_MTIME, Changes
+from fuseclient.operations import FATTR_MTIME
 from fuseclient.tasks import result_of
+from keelfs.api.entries import NO_CHANGES
 from keelfs.api.names import makedirs
-from keelfs.api.paths import is_directory, umask
+from keelfs.api.paths import DOTS, is_directory, umask
 from keelfs.transfer.parallel import completed
 
 if TYPE_CHECKING:
@@ -27,6 +29,7 @@ if TYPE_CHECKING:
 
 _PIECE_BYTES: Final = 1 << 20
 #: The name of a complete file just before it replaces another one. It is the same in each run, so the next one removes it.
+#: That is why an import does not use `link_over`, whose names are random.
 _REPLACING: Final = b".keelfs-import-"
 
 
@@ -36,7 +39,7 @@ class Open(NamedTuple):
 
 
 def mtime_of(attr: Attr) -> int:
-    return attr.fields.mtime_s * 10**9 + attr.fields.mtime_nsec
+    return times_of(attr)[1]
 
 
 class Tree:
@@ -89,7 +92,7 @@ class Tree:
             while items := list(await result_of(self._files.readdir(ino, fh, cookie, plus=True))):
                 cookie = items[-1].cookie
                 for item in items:
-                    if item.name not in (b".", b"..") and (attr := item.attr or await self.find(ino, item.name)) is not None:
+                    if item.name not in DOTS and (attr := item.attr or await self.find(ino, item.name)) is not None:
                         yield item.name, attr
         finally:
             self._files.releasedir(ino, fh)
@@ -140,7 +143,7 @@ class Tree:
         """Store an unnamed file, and give it its time and then its name."""
         files, caller = self._files, self._caller
         await result_of(files.fsync(*file, False))
-        await files.setattr(file.ino, Changes(FATTR_MTIME, 0, 0, 0, 0, 0, mtime_ns, 0), file.fh, caller)
+        await files.setattr(file.ino, NO_CHANGES._replace(valid=FATTR_MTIME, mtime_ns=mtime_ns), file.fh, caller)
         if not replace:
             await files.link(file.ino, parent, name, caller)
             return
