@@ -216,10 +216,11 @@ class CacheGroup:
         return memoryview(b"".join(parts) if request.segments else parts[0])
 
     async def _receive(self, owner: Member, request: Request, since_s: float) -> tuple[memoryview | None, Member | None]:
-        """The answer, and the relay that the owner has named. Other members can have a large block as it arrives."""
+        """The answer, and the relay that the owner has named. A large block is passed on to others while it arrives."""
         ref, transfer, relay = request.ref, Transfer(request.answer_bytes_max), None
         if request.segments or ref.size <= SMALL_BYTES:
-            return transfer.data if await self.peers.ask(owner, request, transfer, (), since_s) is True else None, None
+            has_arrived = await self.peers.ask(owner, request, transfer, (), since_s) is True
+            return (transfer.data if has_arrived else None), None
         self.receiving.begin(ref, transfer)
         try:
             answer = await self.peers.ask(owner, request, transfer, (), since_s)
@@ -231,7 +232,7 @@ class CacheGroup:
             if not transfer.is_complete:
                 transfer.fail()
             self.receiving.end(ref, transfer, keep=transfer.is_complete)
-        return transfer.data if transfer.is_complete else None, relay
+        return (transfer.data if transfer.is_complete else None), relay
 
     # writing
 

@@ -66,11 +66,11 @@ class AsyncVolume:
     async def containing(cls, url: str, **options: Unpack[Options]) -> Self:
         """The volume at the top of the grant that covers `url`, which may name a file or nothing yet. See `path_of`."""
         volume = cls(url, **options)
-        await volume._rise()
+        await volume._move_to_top_of_grant()
         return volume
 
     @on_loop
-    async def _rise(self) -> None:
+    async def _move_to_top_of_grant(self) -> None:
         """The part of `containing` that asks the servers."""
         config = self._connection.config
         with OsErrors(self.url):
@@ -503,7 +503,10 @@ class AsyncVolume:
         """Replace the limits of a directory; 0 is none. `grace_s` 0 leaves the grace period as it is. It needs a certificate
         whose grant has `--quotas` for a directory above, and access to the admin port."""
         limits = {"bytes": bytes, "inodes": inodes, "soft_bytes": soft_bytes, "soft_inodes": soft_inodes}
-        limits = limits | ({"grace_s": grace_s} if grace_s else {}) if any(limits.values()) else {}
+        if not any(limits.values()):
+            limits = {}  # removes the quota
+        elif grace_s:
+            limits["grace_s"] = grace_s
         with OsErrors(path):
             paths = await self._paths()
             attr = await _directory(paths, path)

@@ -90,14 +90,17 @@ async def _attach(config: Config, url: VolumeUrl) -> MetaClient:
 async def top_of_grant(config: Config) -> VolumeUrl:
     """The directory of the grant that covers the URL, which need not exist. Raises ClientError.
 
-    It asks from the bottom up: the servers choose the grant by the directory, and count each try outside as a refusal."""
+    It tries the URL, and then each directory above it until one exists. It cannot start at the top: the servers choose the
+    grant by the directory, and log each attempt outside a grant as a refusal."""
     url, missing = config.url, None
     while True:
         try:
             meta = await _attach(config, url)
         except ClientError as error:
             if error.exit_code != ExitCode.NO_VOLUME or not url.subdir:
-                raise missing if missing and error.errno == errno.EACCES else error from None
+                if missing is not None and error.errno == errno.EACCES:  # the grant's own directory is missing
+                    raise missing from None
+                raise
             url, missing = replace(url, subdir=url.subdir.rpartition(b"/")[0]), error
         else:
             await meta.close()

@@ -49,7 +49,7 @@ class Volume:
     def containing(cls, url: str, **options: Unpack[Options]) -> Self:
         """The volume at the top of the grant that covers `url`, which may name a file or nothing yet. See `path_of`."""
         inner = AsyncVolume(url, **options)
-        runner().call(inner._rise)
+        runner().call(inner._move_to_top_of_grant)
         runner().call(inner.connect)
         return cls._around(inner)
 

@@ -89,7 +89,7 @@ async def get_object(call: Call) -> Reply:
     headers = {"etag": f'"{found.etag}"', "last-modified": formatdate(clamped(attr.fields.mtime_s), usegmt=True)}
     if not _is_modified(asked, "", attr, found.etag):
         return Reply(304, headers)
-    is_same = asked.get("if-range", headers["etag"]) in headers.values()
+    is_same = asked.get("if-range", headers["etag"]) in headers.values()  # If-Range names the ETag or the date
     part = _range(asked.get("range", ""), size) if is_same else None
     start, stop = part or (0, size)
     with_checksum = part is None and f"{CHECKSUM}mode" in asked
@@ -237,4 +237,5 @@ async def _delete_listed(bucket: Bucket, key: bytes, one: Element) -> None:
     etag = one.findtext("{*}ETag")
     conditions = {} if etag is None else {"if-match": etag}
     _refuse_conditions(conditions, key)
-    await bucket.delete(split(b"//" + key)[1], bucket.condition(conditions))
+    _, checked = split(b"//" + key)  # as the key of a path, with an empty bucket
+    await bucket.delete(checked, bucket.condition(conditions))

@@ -187,6 +187,7 @@ class _Directory(_Resource, DAVCollection):  # type: ignore[misc]
         return f"{self.path.rstrip('/')}/{name}"
 
     def get_member_list(self) -> list[_Resource]:
+        """Leaves out names with control characters, which XML cannot hold."""
         found = self.provider.run(changes.members(self.provider.tree, self.attr))
         return [_resource(self._below(name.decode()), self.environ, attr) for name, attr in found if min(name) >= ord(" ")]
 
