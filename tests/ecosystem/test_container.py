@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+import contextlib
+
 import fsspec
 import pytest
 
 from raft.peer.certificates import make_client
 from tests.ecosystem.container import UID
 from tests.integration.object_servers import CREDENTIALS
+from tests.waiting import wait_for
 
 _PROBE = """
 import os, sys, fsspec
@@ -23,13 +26,26 @@ for call, path in (fs.cat_file, "../secret"), (fs.isfile, "../secret"), (fs.glob
 """
 
 
+def refusals(team):
+    return sum(team.cluster.log(name).count("access denied") for name in team.cluster.nodes)
+
+
+@contextlib.contextmanager
+def no_refusal(team):
+    """Another test with the same cluster is refused on purpose."""
+    before = refusals(team)
+    yield
+    assert refusals(team) == before, "a false alarm in the audit"
+
+
 def test_pyarrow_and_safetensors_agree_with_a_mount(team):
-    team.exchange("pyarrow", "safetensors")
+    with no_refusal(team):
+        team.exchange("pyarrow", "safetensors")
 
 
 def test_the_guide_works(team):
-    team.follow_guide("run")
-    assert not [name for name in team.cluster.nodes if "access denied" in team.cluster.log(name)], "a false alarm in the audit"
+    with no_refusal(team):
+        team.follow_guide("run")
 
 
 def test_an_ordinary_user_without_fuse_reaches_only_the_directory_of_the_grant(team):
@@ -37,6 +53,7 @@ def test_an_ordinary_user_without_fuse_reaches_only_the_directory_of_the_grant(t
     said = team.in_container("-c", _PROBE, team.url, team.mounted)
     assert said.splitlines() == [f"{UID} 1 0 False False", *["True"] * 4]
     assert (team.mounted / "new/probe").stat().st_uid == UID
+    wait_for(lambda: refusals(team), "a refusal in the log")
 
 
 @pytest.mark.soak
