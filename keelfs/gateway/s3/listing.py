@@ -43,7 +43,7 @@ class SortedNames:
     def __init__(self) -> None:
         self._kept: dict[int, _Sorted] = {}  # the last used is the last
         self._cost = 0
-        self._ticks = itertools.count(1)
+        self._tick = 0
         self._nonce = secrets.token_hex(8)
 
     def begin(self, stamp: str = "") -> str:
@@ -51,7 +51,10 @@ class SortedNames:
         Otherwise each page would read a directory again that is being written to."""
         nonce, _, tick = stamp.partition("-")
         is_ours = nonce == self._nonce and tick.isascii() and tick.isdigit() and len(tick) < 20
-        return stamp if is_ours else f"{self._nonce}-{next(self._ticks)}"
+        if is_ours and int(tick) <= self._tick:  # a tick of the future would keep old names current
+            return stamp
+        self._tick += 1
+        return f"{self._nonce}-{self._tick}"
 
     async def of(self, tree: Tree, directory: Attr, stamp: str, now_s: float) -> list[bytes]:
         """`directory`: attributes that were read after `begin`."""
@@ -83,6 +86,13 @@ class Listed(NamedTuple):
     size: int
     mtime_s: int
     etag: str
+
+
+class _Level(NamedTuple):
+    directory: Attr
+    base: bytes  # its key
+    names: list[bytes]
+    at: int  # the names before this one are done
 
 
 @dataclass(slots=True)
@@ -124,23 +134,26 @@ class Page:
             self.last = self._after = key
         return not self.is_truncated
 
-    async def _walk(self, directory: Attr, base: bytes) -> None:
+    async def _walk(self, top: Attr, base: bytes) -> None:
+        """Without recursion: a key can have more parts than Python has frames."""
+        levels = [await self._enter(top, base)]
+        while levels and not self.is_truncated:
+            directory, base, names, at = levels.pop()
+            at = bisect_left(names, self._least(base), at)
+            if at < len(names) and (key := base + names[at]).startswith(self.prefix):
+                levels.append(_Level(directory, base, names, at + 1))
+                if (below := await self._visit(directory, names[at], key)) is not None:
+                    levels.append(await self._enter(below, key))
+
+    async def _enter(self, directory: Attr, base: bytes) -> _Level:
         names = None
         with ignoring(*GONE):
             names = await self.sorted_names.of(self.bucket.tree, directory, self.stamp, self.now_s)
-        if names is None:
-            return
-        if base > self._after and base >= self.prefix:
+        if names is not None and base > self._after and base >= self.prefix:
             own = await self.bucket.directory_record(directory, is_empty=not names)
             if own is not None and self._has_room(base):
                 self.objects.append(Listed(base, 0, directory.fields.mtime_s, own.etag))
-        at = 0
-        while not self.is_truncated and (at := bisect_left(names, self._least(base), at)) < len(names):
-            name, key = names[at], base + names[at]
-            at += 1
-            if not key.startswith(self.prefix):
-                return
-            await self._visit(directory, name, key)
+        return _Level(directory, base, names or [], 0)
 
     def _least(self, base: bytes) -> bytes:
         """No smaller name in this directory can lead to a wanted key."""
@@ -150,7 +163,8 @@ class Page:
         name, slash, _ = bound[len(base) :].partition(b"/")
         return name + slash
 
-    async def _visit(self, directory: Attr, name: bytes, key: bytes) -> None:
+    async def _visit(self, directory: Attr, name: bytes, key: bytes) -> Attr | None:
+        """Returns the directory to enter, if any."""
         common = self._common(key)
         if common is not None:
             if common > self._after and self._has_room(common):
@@ -159,9 +173,10 @@ class Page:
         elif name.endswith(b"/"):
             below = await self.bucket.tree.child(directory, name[:-1])
             if below is not None and is_directory(below):
-                await self._walk(below, key)
+                return below
         elif key > self._after and self._has_room(key):
             self._files.append((directory, name, key))
+        return None
 
     async def _describe(self, directory: Attr, name: bytes, key: bytes) -> Listed | None:
         found = await self.bucket.tree.child(directory, name)

@@ -10,6 +10,7 @@ from urllib.parse import parse_qsl, unquote_to_bytes
 from xml.etree import ElementTree
 
 from keelfs.gateway.s3.errors import S3Error
+from keelfs.gateway.xml_limits import require_modest
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Iterable
@@ -105,11 +106,12 @@ def timestamp(seconds: float) -> str:
 
 
 def parsed(body: bytes) -> ElementTree.Element:
-    """Without a DOCTYPE there are no entities that could expand. Raises S3Error."""
+    """Raises S3Error."""
     try:
         text = body.decode()
-        if "<!DOCTYPE" in text or "\0" in text:
-            raise ValueError("it has a DOCTYPE")
+        if "\0" in text:
+            raise ValueError("it is not UTF-8")
+        require_modest(text)
         return ElementTree.fromstring(text)
     except (ValueError, ElementTree.ParseError) as error:
         raise S3Error("MalformedXML", f"the body is not usable XML: {error}") from error

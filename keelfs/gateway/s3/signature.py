@@ -61,6 +61,8 @@ class Signer:
         names = claim.signed_headers.split(";")
         if "host" not in names or any(name.startswith("x-amz-") and name not in names for name in request.headers):
             raise S3Error("AccessDenied", "the Host header and all x-amz- headers must be signed")
+        if len(set(names)) != len(names):  # each repetition would cost the header's length, and needs no secret
+            raise S3Error("AuthorizationHeaderMalformed", "SignedHeaders must name each header once")
         query = sorted(
             (quote(name, ""), quote(value, "")) for name, value in request.query.items() if name != "X-Amz-Signature"
         )
