@@ -57,7 +57,7 @@ def _route_to(servers: Sequence[Address]) -> str:
         return _route_to(servers[1:])
 
 
-def _raise_descriptor_limit() -> int:
+def raise_descriptor_limit() -> int:
     """Raise the limit on open files as far as allowed, and return it."""
     _, most = resource.getrlimit(resource.RLIMIT_NOFILE)
     with contextlib.suppress(OSError, ValueError):
@@ -74,7 +74,7 @@ class Listener:
         self._settings = settings
         self._answers = answers
         self._loop = asyncio.get_running_loop()
-        descriptors = _raise_descriptor_limit()
+        descriptors = raise_descriptor_limit()
         self._strangers_max, self._members_max = min(_STRANGERS_MAX, descriptors // 8), min(_CONNECTIONS_MAX, descriptors // 4)
         self._strangers: dict[Channel, None] = {}
         self._members: dict[Channel, None] = {}  # least recently used first

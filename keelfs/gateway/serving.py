@@ -8,10 +8,12 @@ import errno
 import signal
 from typing import TYPE_CHECKING, Final
 
+import h11
 import uvicorn
 from uvicorn.protocols.http.h11_impl import H11Protocol
 
 from fuseclient.errors import ClientError, FsError
+from fuseclient.group.listener import raise_descriptor_limit
 from keelfs.exit_codes import ExitCode
 
 if TYPE_CHECKING:
@@ -30,17 +32,42 @@ STOP_S: Final = 10
 HEALTH: Final = "/.keelfs/health"
 
 
+class _Parser(h11.Connection):
+    """Leaves a chunked body alone until the application asks for it. Otherwise a client without a key could stop the event
+    loop for seconds with tiny chunks."""
+
+    is_holding = False
+
+    def next_event(self) -> h11.Event | type[h11.NEED_DATA | h11.PAUSED]:
+        if self.is_holding:
+            return h11.PAUSED
+        event = super().next_event()
+        self.is_holding = isinstance(event, h11.Request) and any(name == b"transfer-encoding" for name, _ in event.headers)
+        return event
+
+
 class _Connection(H11Protocol):
     """uvicorn by itself would wait forever for a request, and for a client that does not read."""
 
     def connection_made(self, transport: asyncio.Transport) -> None:  # type: ignore[override]
         super().connection_made(transport)
-        self.app_state = {"transport": transport}
+        self.conn = self._parser = _Parser(h11.SERVER, HEADERS_MAX)
+        self.app_state = {"transport": transport, "want_body": self._want_body}
         self.waiting = self.loop.call_later(SILENCE_S, self._end_if_idle)
         self._unread: asyncio.TimerHandle | None = None
-        if len(self.connections) > CONNECTIONS_MAX:  # a request under way has a valid key; an idle connection may have none
+        if len(self.connections) > CONNECTIONS_MAX:  # a request without a key is answered at once, and then idle
             idle = (one for one in self.connections if isinstance(one, _Connection) and one.is_idle())
             min(idle, key=lambda one: one.waiting.when(), default=self).transport.abort()
+
+    def _want_body(self) -> None:
+        if self._parser.is_holding and not self.transport.is_closing():
+            self._parser.is_holding = False
+            self.handle_events()
+
+    def send_400_response(self, msg: str) -> None:
+        with contextlib.suppress(h11.LocalProtocolError):  # the request has its answer already
+            super().send_400_response(msg)
+        self.transport.close()
 
     def is_idle(self) -> bool:
         return not self.transport.is_closing() and (self.cycle is None or self.cycle.response_complete)
@@ -98,11 +125,13 @@ def _guarded(app: ASGIApp) -> ASGIApp:
     """`receive` raises FsError (ECONNRESET) if a body breaks off, so that nobody takes a part for the whole."""
 
     async def guarded(scope: Scope, receive: Receive, send: Send) -> None:
-        expects = any(name == b"expect" for name, _ in scope["headers"])
+        names = {name for name, _ in scope["headers"]}
+        must_close = bool(names & {b"expect", b"transfer-encoding"})  # unless the application asks for the body
 
         async def receive_in_time() -> Message:
-            nonlocal expects
-            expects = False
+            nonlocal must_close
+            must_close = False
+            scope["state"]["want_body"]()
             try:
                 async with asyncio.timeout(SILENCE_S):
                     message = await receive()
@@ -113,7 +142,7 @@ def _guarded(app: ASGIApp) -> ASGIApp:
             return message
 
         async def send_closing(message: Message) -> None:
-            if expects and "headers" in message:  # the client may or may not send its body now
+            if must_close and "headers" in message:  # nobody will find the end of the body
                 message["headers"] = [
                     *(one for one in message["headers"] if one[0] != b"connection"),
                     (b"connection", b"close"),
@@ -126,6 +155,8 @@ def _guarded(app: ASGIApp) -> ASGIApp:
             > HEADERS_MAX
         ):
             await respond(send_closing, 431)
+        elif {b"content-length", b"transfer-encoding"} <= names:  # a proxy may see another end of the body than we do
+            await respond(send_closing, 400, body=b"send either Content-Length or Transfer-Encoding")
         elif scope["path"] == HEALTH and scope["method"] == "GET":
             await respond(send_closing, 200)
         else:
@@ -139,6 +170,7 @@ def _guarded(app: ASGIApp) -> ASGIApp:
 
 def configure(app: ASGIApp, cert: Path | None, key: Path | None) -> uvicorn.Config:
     """With a certificate, for HTTPS. Raises ClientError."""
+    raise_descriptor_limit()  # the usual 1,024 would run out before CONNECTIONS_MAX
     config = uvicorn.Config(
         _guarded(app),
         http=_Connection,
@@ -149,7 +181,6 @@ def configure(app: ASGIApp, cert: Path | None, key: Path | None) -> uvicorn.Conf
         access_log=False,  # a presigned URL is a secret
         server_header=False,
         proxy_headers=False,
-        h11_max_incomplete_event_size=HEADERS_MAX,
         timeout_keep_alive=int(SILENCE_S),
         timeout_graceful_shutdown=STOP_S + 2,
         ssl_certfile=cert,

@@ -5,20 +5,23 @@ from __future__ import annotations
 import asyncio
 import calendar
 import contextlib
+import resource
 import socket
+from dataclasses import replace
 from typing import TYPE_CHECKING, Any
-from unittest.mock import Mock
+from unittest.mock import AsyncMock, Mock
 
+import h11
 import pytest
 import uvicorn
 
 from fuseclient.errors import ClientError, FsError
 from keelfs.gateway import serving, tenants
 from keelfs.gateway.keys import read_keys
-from keelfs.gateway.s3 import uploads
+from keelfs.gateway.s3 import listing, uploads
 from keelfs.gateway.s3.body import Body
 from keelfs.gateway.s3.errors import S3Error
-from keelfs.gateway.s3.request import Request
+from keelfs.gateway.s3.request import Request, parsed
 from keelfs.gateway.s3.signature import Claim, Signer, claim_of
 from tests.gateway.site import SECRET
 from tests.waiting import until
@@ -64,6 +67,41 @@ def test_a_signature_is_valid_for_a_limited_time() -> None:
         for later_s in (last_s + 1, -901):
             with pytest.raises(S3Error):
                 claim_of(request, signed_s + later_s)
+
+
+def test_a_header_cannot_be_signed_twice() -> None:
+    claim, request = Claim("key", SCOPE, DATE, "a;host", "0", ""), Request("GET", b"/", {}, {"a": "long"})
+    with pytest.raises(S3Error, match="signature is wrong"):
+        Signer(claim, SECRET).require_request(request)
+    with pytest.raises(S3Error, match="each header once"):
+        Signer(replace(claim, signed_headers="a;a;host"), SECRET).require_request(request)
+
+
+@pytest.mark.parametrize(
+    "xml",
+    [f'<a xmlns:x="{"u" * 257}"/>', f"<a>{'<b/>' * 100_000}</a>", "<a>" * 33 + "</a>" * 33],
+    ids=["namespace", "elements", "levels"],
+)
+def test_xml_that_costs_far_more_than_its_size_is_refused(xml: str) -> None:
+    with pytest.raises(S3Error, match="more than"):
+        parsed(xml.encode())
+
+
+async def test_a_key_with_many_parts_does_not_break_the_listing(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(listing, "is_directory", lambda _: True)
+    bucket, names = AsyncMock(), AsyncMock()
+    bucket.directory_record.side_effect = lambda _, is_empty: Mock() if is_empty else None
+    names.of.side_effect = [[b"a/"]] * 512 + [[]]
+    page = listing.Page(bucket, names, "", 0, b"", b"", b"", 10)
+    await page.fill()
+    assert [one.key for one in page.objects] == [b"a/" * 512]
+
+
+def test_a_continuation_token_from_the_future_starts_a_new_listing() -> None:
+    names = listing.SortedNames()
+    stamp = names.begin()
+    assert names.begin(stamp) == stamp
+    assert names.begin(stamp + "000") not in (stamp, stamp + "000")
 
 
 #: The two examples of Amazon's reference: the signatures of the request and of its three chunks, and the trailer.
@@ -187,7 +225,7 @@ def test_uploads_are_bounded_and_expire(monkeypatch: pytest.MonkeyPatch) -> None
 
 
 @contextlib.asynccontextmanager
-async def served() -> AsyncIterator[tuple[uvicorn.Server, Any]]:
+async def served(other: Any = None) -> AsyncIterator[tuple[uvicorn.Server, Any]]:
     """A server that reads a body and answers without end, and a function that sends it bytes on a new connection."""
 
     async def app(scope: Any, receive: Any, send: Any) -> None:
@@ -202,7 +240,7 @@ async def served() -> AsyncIterator[tuple[uvicorn.Server, Any]]:
         await serving.respond(send, 400)
 
     with socket.create_server(("127.0.0.1", 0)) as listening, contextlib.ExitStack() as stack:
-        server = uvicorn.Server(serving.configure(app, None, None))
+        server = uvicorn.Server(serving.configure(other or app, None, None))
         running = asyncio.create_task(server.serve([listening]))
 
         def connect(data: bytes) -> socket.socket:
@@ -242,3 +280,44 @@ async def test_idle_connections_make_room_for_new_ones(monkeypatch: pytest.Monke
         new = connect(f"GET {serving.HEALTH} HTTP/1.1\r\nHost: x\r\n\r\n".encode())
         busy.sendall(b"x")
         assert [await asyncio.to_thread(one.recv, 12) for one in (new, busy, idle)] == [b"HTTP/1.1 200"] * 2 + [b""]
+
+
+CHUNKED = f"GET {serving.HEALTH} HTTP/1.1\r\nHost: x\r\nTransfer-Encoding: chunked\r\n".encode()
+
+
+async def test_chunks_that_nobody_asks_for_are_not_parsed(monkeypatch: pytest.MonkeyPatch) -> None:
+    events: list[object] = []
+    parse = h11.Connection.next_event
+    monkeypatch.setattr(h11.Connection, "next_event", lambda parser: events.append(parse(parser)) or events[-1])
+    async with served() as (_, connect):
+        answer = await asyncio.to_thread(connect(CHUNKED + b"\r\n" + b"1\r\na\r\n" * 100).recv, 1000)
+    assert b"connection: close" in answer
+    assert not any(isinstance(one, h11.Data) for one in events)
+
+
+async def test_a_body_with_two_lengths_hides_no_second_request() -> None:
+    async with served() as (_, connect):
+        answer = await asyncio.to_thread(connect(CHUNKED + b"Content-Length: 99\r\n\r\n0\r\n\r\n" + HEAD).recv, 1000)
+    assert answer.startswith(b"HTTP/1.1 400 ")
+    assert b"connection: close" in answer
+
+
+async def test_a_broken_chunk_after_the_answer_logs_no_traceback(monkeypatch: pytest.MonkeyPatch) -> None:
+    async def app(_: Any, receive: Any, send: Any) -> None:
+        await receive()
+        await serving.respond(send, 403)
+
+    monkeypatch.setattr(asyncio.get_running_loop(), "call_exception_handler", logged := Mock())
+    async with served(app) as (server, connect):
+        client = connect(b"PUT / HTTP/1.1\r\nHost: x\r\nTransfer-Encoding: chunked\r\n\r\n1\r\na\r\n")
+        await until(lambda: server.server_state.total_requests)
+        client.sendall(b"nonsense\r\n")
+        await until(lambda: not server.server_state.connections)
+    assert not logged.called
+
+
+def test_a_gateway_takes_all_the_descriptors_that_it_may(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(resource, "getrlimit", lambda _: (1024, 4096))
+    monkeypatch.setattr(resource, "setrlimit", changed := Mock())
+    serving.configure(Mock(), None, None)
+    changed.assert_called_once_with(resource.RLIMIT_NOFILE, (4096, 4096))
