@@ -230,8 +230,11 @@ class Tree:
         await self._files.rmdir(parent.ino, _valid(name), self._caller)
 
     async def move(self, parent: Attr, name: bytes, parent2: Attr, name2: bytes, *, replace: bool) -> None:
+        old = await self._look_up(parent2, _valid(name2))
+        if old is not None and mode_of(old) >> 12 not in _SHOWN:
+            raise FsError(errno.EISDIR, "a special file has this name")
         flags = 0 if replace else RENAME_NOREPLACE
-        await self._files.rename(parent.ino, _valid(name), parent2.ino, _valid(name2), flags, self._caller)
+        await self._files.rename(parent.ino, _valid(name), parent2.ino, name2, flags, self._caller)
 
     async def unnamed(self, directory: Attr) -> File:
         """A new file, with the group and the ACL that this directory gives it."""

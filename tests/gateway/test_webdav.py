@@ -4,13 +4,19 @@ from __future__ import annotations
 
 import contextlib
 import http.client
+import json
 import os
 import re
 import socket
+from concurrent.futures import ThreadPoolExecutor
 from typing import TYPE_CHECKING, Any
+from unittest.mock import Mock
+from xml.etree import ElementTree
 
 import pytest
+from wsgidav.dav_error import DAVError
 
+from keelfs.gateway.webdav import provider
 from tests.gateway.site import Gateway, Keys, everything_in, login
 
 if TYPE_CHECKING:
@@ -118,3 +124,65 @@ def test_refusals(dav: Gateway, ask: Any, folder: Path, bucket: str) -> None:
     assert ask("PROPFIND", "", Depth="0", Content_Length=str(1 << 30))[0] == 413
     assert ask("PROPFIND", "", b'<!DOCTYPE a [<!ENTITY x "y">]><propfind xmlns="DAV:">&x;</propfind>', Depth="0")[0] == 400
     assert (everything_in(folder), (folder / "k").read_bytes()) == (["k", "link"], b"old")
+
+
+@pytest.mark.parametrize("method", ["MOVE", "COPY"])
+@pytest.mark.parametrize(
+    ("sent", "name"), [("a;b", "a;b"), ("a%3Fb", "a?b"), ("a%09", "a\t"), ("a%2541", "a%41"), ("\xc3\xbc", "ü")]
+)
+def test_a_destination_keeps_its_whole_name(ask: Any, folder: Path, bucket: str, method: str, sent: str, name: str) -> None:
+    (folder / "a").write_bytes(b"other")
+    (folder / "k").write_bytes(b"data")
+    assert ask(method, "k", Destination=f"http://gateway/{bucket}/{sent}")[0] == 201
+    assert ((folder / "a").read_bytes(), (folder / name).read_bytes()) == (b"other", b"data")
+
+
+def test_names_that_are_not_utf_8_do_not_become_one_name(ask: Any, folder: Path, bucket: str) -> None:
+    (folder / "k").touch()
+    assert ask("PUT", "%E4")[0] == 400
+    assert [ask("MOVE", "k", Destination=f"/{bucket}/{name}")[0] for name in ("%E4", "\xe4", "a?b")] == [400] * 3
+    assert everything_in(folder) == ["k"]
+
+
+def test_a_move_does_not_replace_an_invisible_file(ask: Any, folder: Path, bucket: str) -> None:
+    (folder / "k").touch()
+    (folder / "link").symlink_to("k")
+    assert ask("MOVE", "k", Destination=f"/{bucket}/link")[0] == 409
+    assert (folder / "link").is_symlink()
+
+
+def test_an_unusable_range_gives_the_whole_file(ask: Any, folder: Path) -> None:
+    (folder / "k").write_bytes(b"0123456789")
+    assert {ask("GET", "k", Range=f"bytes={one}") for one in ("5-2", "-0", "0-1,5-6")} == {(200, b"0123456789")}
+    assert {ask("GET", "k", Range=f"bytes={one}") for one in ("8-", "-2", "8-99")} == {(206, b"89")}
+
+
+def test_no_name_or_attribute_from_a_mount_spoils_a_listing(ask: Any, folder: Path) -> None:
+    values = ["[[1,2]]", "[" * 3000, json.dumps({"a": "<a>" * 2000 + "</a>" * 2000}), '{"x/><y":"<"}', '{"a":1}', "{}"]
+    for name, value in zip("abcd\x01\uffff", values, strict=True):
+        (folder / name).touch()
+        os.setxattr(folder / name, "user.webdav", value.encode())
+    status, answer = ask("PROPFIND", "", Depth="1")
+    assert (status, len(ElementTree.fromstring(answer))) == (207, 7)
+
+
+def test_simultaneous_changes_of_properties_are_all_kept(ask: Any, folder: Path) -> None:
+    (folder / "k").touch()
+    change = '<propertyupdate xmlns="DAV:"><set><prop><p{0} xmlns="x">kept</p{0}>tail</prop></set></propertyupdate>'
+    with ThreadPoolExecutor(8) as pool:
+        assert all(pool.map(lambda n: b"200 OK" in ask("PROPPATCH", "k", change.format(n).encode())[1], range(8)))
+    assert ask("PROPFIND", "k", Depth="0")[1].count(b">kept<") == 8
+
+
+def test_xml_is_read_and_bounded_also_in_chunks(ask: Any) -> None:
+    question = '<propfind xmlns="DAV:"><prop><a xmlns="{}"/></prop></propfind>'
+    assert b"404 Not Found" in ask("PROPFIND", "", iter([question.format("x").encode()]), Depth="0")[1]
+    assert ask("PROPFIND", "", question.format("x" * 257).encode(), Depth="0")[0] == 400
+
+
+def test_the_answer_to_a_propfind_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(provider, "PROPERTIES_MAX", 3)
+    file = provider._File("/k", {"wsgidav.provider": Mock(share_path="")}, Mock())  # noqa: SLF001
+    assert len(file.get_properties("named", name_list=["{DAV:}a", "{DAV:}b"] * 9)) == 2
+    with pytest.raises(DAVError, match="507"):
+        file.get_properties("named", name_list=["{DAV:}a", "{DAV:}b"])

@@ -8,6 +8,7 @@ import contextlib
 import hmac
 import logging
 from typing import TYPE_CHECKING, Any, Final
+from urllib.parse import unquote_to_bytes
 
 from a2wsgi import WSGIMiddleware
 from wsgidav.error_printer import ErrorPrinter
@@ -17,6 +18,7 @@ from wsgidav.wsgidav_app import WsgiDAVApp
 from fuseclient.errors import FsError
 from keelfs.gateway.serving import respond
 from keelfs.gateway.tree import PIECE_BYTES
+from keelfs.gateway.webdav.checks import is_utf8
 from keelfs.gateway.webdav.provider import Provider, status_of
 
 if TYPE_CHECKING:
@@ -58,8 +60,9 @@ class WebDavGateway:
         if tenant is None:
             await respond(send, 401, [("www-authenticate", 'Basic realm="KeelFS", charset="UTF-8"')])
             return
-        if ".." in scope["path"].split("/") or not scope["path"].startswith("/"):
-            await respond(send, 400)
+        path = unquote_to_bytes(scope["raw_path"])
+        if b".." in path.split(b"/") or not path.startswith(b"/") or not is_utf8(path):
+            await respond(send, 400, body=b"the path must be absolute, UTF-8, and without ..")
             return
 
         async def send_safely(message: Message) -> None:

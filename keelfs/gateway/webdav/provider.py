@@ -4,13 +4,16 @@ which an FsError becomes WsgiDAV's error."""
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import errno
 import json
+import re
+import threading
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 import structlog
 from wsgidav import xml_tools
-from wsgidav.dav_error import DAVError, PRECONDITION_CODE_PropfindFiniteDepth
+from wsgidav.dav_error import DAVError
 from wsgidav.dav_provider import DAVCollection, DAVNonCollection, DAVProvider
 
 from fuseclient.cache.attr import lacks_xattrs
@@ -18,22 +21,26 @@ from fuseclient.errors import FsError
 from keelfs.api.paths import is_directory
 from keelfs.gateway.record import derived_etag, matches
 from keelfs.gateway.serving import break_off, is_gone
-from keelfs.gateway.webdav import changes
+from keelfs.gateway.webdav import changes, checks
+from keelfs.gateway.xml_limits import require_modest
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Coroutine, Iterable
 
     from fuseclient.cache.attr import Attr
     from keelfs.gateway.tree import File, Names, Tree
+    from keelfs.gateway.webdav.checks import Environ
 
 log = structlog.get_logger()
 
 T = TypeVar("T")
-Environ = dict[str, Any]
 
-XML_MAX: Final = 64 << 10
+#: Of one PROPFIND, whose answer WsgiDAV builds in memory. Long names and stored properties count as several.
+PROPERTIES_MAX: Final = 1_500_000
 LOCKS_MAX: Final = 1000
 _CREATED: Final = "keelfs.created"
+_COUNTED: Final = "keelfs.counted"
+_NOT_IN_XML: Final = re.compile("[\x00-\x1f\ufffe\uffff]")
 _STATUS: Final = {
     **dict.fromkeys((errno.EINVAL, errno.ECONNRESET), 400),
     **dict.fromkeys((errno.EACCES, errno.EPERM, errno.EROFS), 403),
@@ -58,6 +65,7 @@ class Provider(DAVProvider):  # type: ignore[misc]
         super().__init__()
         self.tree = tree
         self.loop = loop
+        self.patching = threading.Lock()  # all properties of a file are read and written together
 
     def run(self, work: Coroutine[None, None, T]) -> T:
         try:
@@ -74,10 +82,7 @@ class Provider(DAVProvider):  # type: ignore[misc]
     def custom_request_handler(self, environ: Environ, start_response: Callable[..., Any], default_handler: Any) -> Any:
         """Refuses what WsgiDAV would do without a bound, or without looking at a condition."""
         method = environ["REQUEST_METHOD"]
-        if method != "PUT" and int(environ.get("CONTENT_LENGTH") or 0) > XML_MAX:
-            raise DAVError(413)
-        if method == "PROPFIND" and environ.get("HTTP_DEPTH", "infinity") == "infinity":
-            raise DAVError(403, err_condition=PRECONDITION_CODE_PropfindFiniteDepth)
+        checks.prepare(environ)
         if method == "LOCK" and not self.tree.may_change:
             raise DAVError(403, "the grant does not allow changes")
         if method == "LOCK" and len(self.lock_manager.get_url_lock_list("/", recursive=True)) >= LOCKS_MAX:
@@ -98,6 +103,10 @@ class _Resource:
     attr: Attr
     get_ref_url: Callable[[], str]
     remove_all_locks: Callable[..., None]
+    _stored: dict[str, str] | None = None
+
+    def get_display_name(self) -> str:
+        return _NOT_IN_XML.sub("\ufffd", self.path.rstrip("/").rpartition("/")[2])
 
     def get_creation_date(self) -> float:
         return self.attr.fields.btime_ns / 1e9
@@ -150,13 +159,19 @@ class _Resource:
     # properties that clients set
 
     def _properties(self) -> dict[str, str]:
-        value = (
-            b"" if lacks_xattrs(self.attr) else self.provider.run(self.provider.tree.attribute(self.attr, changes.PROPERTIES))
-        )
-        try:
-            return dict(json.loads(value or b"{}"))
-        except (ValueError, TypeError):  # the owner can set the attribute through a mount
-            return {}
+        if self._stored is None:
+            tree, run = self.provider.tree, self.provider.run
+            self._stored = {} if lacks_xattrs(self.attr) else _usable(run(tree.attribute(self.attr, changes.PROPERTIES)))
+        return self._stored
+
+    def get_properties(self, mode: str, *, name_list: list[str] | None = None) -> Any:
+        names = name_list and list(dict.fromkeys(name_list))
+        found = super().get_properties(mode, name_list=names)  # type: ignore[misc]
+        count = sum(1 + len(name) // 64 for name, _ in found) + sum(map(len, (self._stored or {}).values())) // 8
+        self.environ[_COUNTED] = self.environ.get(_COUNTED, 0) + count
+        if self.environ[_COUNTED] > PROPERTIES_MAX:
+            raise DAVError(507, "the answer would be too large; ask for fewer properties")
+        return found
 
     def get_property_names(self, *, is_allprop: bool) -> list[str]:
         return [*super().get_property_names(is_allprop=is_allprop), *self._properties()]  # type: ignore[misc]
@@ -169,13 +184,27 @@ class _Resource:
         tree, run = self.provider.tree, self.provider.run
         if name.startswith("{DAV:}") or not tree.may_change:
             raise DAVError(403)
-        if not dry_run:
+        if dry_run:
+            return
+        with self.provider.patching:
+            self.attr, self._stored = run(tree.find(_names(self.path))) or self.attr, None
             properties = self._properties()
             properties.pop(name, None)
             if value is not None:
+                value.tail = None  # the text after the element
                 properties[name] = xml_tools.etree.tostring(value).decode()
             run(tree.set_attribute(self.attr, changes.PROPERTIES, json.dumps(properties).encode()))
-            self.attr = run(tree.find(_names(self.path))) or self.attr
+
+
+def _usable(stored: bytes) -> dict[str, str]:
+    """Accepts any value: a file's owner can set the attribute through a mount, and must not spoil the directory's listing."""
+    usable = {}
+    with contextlib.suppress(ValueError, TypeError, AttributeError, SyntaxError, RecursionError):
+        for name, xml in json.loads(stored).items():
+            require_modest(xml)
+            if xml_tools.string_to_xml(xml).tag == name and not name.startswith("{DAV:}"):
+                usable[name] = xml
+    return usable
 
 
 class _Directory(_Resource, DAVCollection):  # type: ignore[misc]
@@ -189,7 +218,7 @@ class _Directory(_Resource, DAVCollection):  # type: ignore[misc]
     def get_member_list(self) -> list[_Resource]:
         """Leaves out names with control characters, which XML cannot hold."""
         found = self.provider.run(changes.members(self.provider.tree, self.attr))
-        return [_resource(self._below(name.decode()), self.environ, attr) for name, attr in found if min(name) >= ord(" ")]
+        return [_resource(self._below(name.decode()), self.environ, attr) for name, attr in found]
 
     def get_member_names(self) -> list[str]:
         return [one.path.rpartition("/")[2] for one in self.get_member_list()]
