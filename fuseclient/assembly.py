@@ -26,7 +26,7 @@ from fuseclient.keys.keyring import unlocked_keyring
 from fuseclient.lease.leasing_client import LeasingClient
 from fuseclient.lease.packer import Packer
 from fuseclient.objects import ownership
-from fuseclient.objects.object_store import store_errors
+from fuseclient.objects.object_store import NoCredentials, ObjectDenied, store_errors
 from fuseclient.objects.ownership import Holder, NotOwner
 from fuseclient.objects.stores import is_local
 from fuseclient.objects.volume_store import VolumeStore
@@ -162,6 +162,15 @@ def _start_deletes(config: ClientConfig, meta: MetaClient, store: ObjectStore) -
     return deletes
 
 
+_LOCAL_ADVICE: Final = (
+    "Clients use a file:// store directly, and its files are private. Run as the user who owns it, or keep the volume in S3"
+)
+_S3_ADVICE: Final = (
+    "Check that AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, or your profile, are those of the volume's store. "
+    "Keys that only allow reading need a read-only client"
+)
+
+
 class ForeignObjects(ClientError):
     """According to the store, another cluster owns the volume's objects, so this mount must not write."""
 
@@ -180,8 +189,14 @@ async def open_store(meta: MetaClient, prefix: str, writer: Holder | None) -> Vo
 def _open_with_keys(settings: VolumeSettings, urls: UrlSource, prefix: str, writer: Holder | None) -> VolumeStore:
     """Open the store and check that it works. Without a `writer` it is only read: the access keys may allow no more."""
     with store_errors("the volume's object store does not work"):
-        store = VolumeStore(settings, urls)
-        store.probe(ownership.record_key(prefix) if writer is None else "")
+        try:
+            store = VolumeStore(settings, urls)
+            store.probe(ownership.record_key(prefix) if writer is None else "")
+        except NoCredentials:
+            raise  # it has its own advice
+        except ObjectDenied as error:
+            advice = _LOCAL_ADVICE if is_local(settings.mirror_store or settings.store_url) else _S3_ADVICE
+            raise ObjectDenied(f"{str(error).rstrip('.')}. {advice}") from error
         if writer is not None and not settings.mirror_store:  # the store of a mirror's source may be away
             try:
                 ownership.require(store, prefix, writer)

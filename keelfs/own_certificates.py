@@ -16,6 +16,7 @@ import contextlib
 import fcntl
 import json
 import os
+import re
 import time
 from dataclasses import asdict, dataclass
 from pathlib import Path
@@ -114,7 +115,9 @@ def forget(addresses: Iterable[str], *, but: str = "") -> None:
 
 def remembered(addresses: Iterable[str]) -> TlsFiles | None:
     """The credentials for the first of these servers that has a note; None without a note."""
-    notes = (_read(_home() / "servers" / address) for address in addresses)
+    # The server's certificate is valid for both names.
+    names = (name for address in addresses for name in (address, re.sub("^localhost:", "127.0.0.1:", address)))
+    notes = (_read(_home() / "servers" / name) for name in names)
     return next((note.files for note in notes if note is not None), None)
 
 

@@ -477,7 +477,12 @@ class AsyncVolume:
 
     async def setacl(self, path: AnyPath, acl: str, *, default: bool = False) -> None:
         """Replace the ACL, as `setfacl --set` does. Users and groups are names or numbers. "" removes it."""
-        await self.setxattr(path, xattrs.acl_name(default), xattrs.acl_value(acl))
+        try:
+            await self.setxattr(path, xattrs.acl_name(default), xattrs.acl_value(acl))
+        except OSError as error:
+            if error.errno == errno.EINVAL:
+                error.add_note("setacl replaces the whole ACL, so it needs the entries user::, group:: and other::.")
+            raise
 
     # quotas and changes
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import errno
 import os
+import re
 from typing import TYPE_CHECKING, Final
 
 from fuseclient.errors import ClientError, FsError
@@ -19,6 +20,8 @@ _ERRNO: Final[dict[int, int]] = {
     ExitCode.UNAVAILABLE: errno.ECONNREFUSED,
     ExitCode.DENIED: errno.EACCES,
 }
+#: The client's messages name the options of the command line.
+_FLAG: Final = re.compile(r"--(tls-ca|tls-cert|tls-key|token-file|insecure|key-file|key-command)\b")
 
 
 class OsErrors:
@@ -45,6 +48,11 @@ def translated(error: FsError | ClientError, path: AnyPath, path2: AnyPath | Non
         if error.detail:
             made.add_note(error.detail)
         return made
-    if error.exit_code == ExitCode.USAGE and not error.errno:
-        return ValueError(str(error))
-    return OSError(error.errno or _ERRNO.get(error.exit_code, errno.EIO), str(error), *names)
+    text = str(error).removesuffix(".")  # OSError appends a colon and the name
+    is_wrong_value = error.exit_code == ExitCode.USAGE and not error.errno
+    number = error.errno or _ERRNO.get(error.exit_code, errno.EIO)
+    refusal = ValueError(str(error)) if is_wrong_value else OSError(number, text, *names)
+    if options := dict.fromkeys(flag.replace("-", "_") for flag in _FLAG.findall(text)):
+        variables = ", ".join(f"KEELFS_{option.upper()}" for option in options)
+        refusal.add_note(f"In Python, use the options {', '.join(options)}, or the environment variables {variables}.")
+    return refusal

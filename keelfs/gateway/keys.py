@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import re
 import stat
 import tomllib
@@ -65,7 +66,9 @@ def _key(path: Path, name: str, table: object) -> AccessKey:
         raise _wrong(path, f"[{name}] needs either tls_cert and tls_key, or token_file")
     if "/" in table.get("bucket", ""):
         raise _wrong(path, f"the bucket of [{name}] is a name, without slashes")
-    files = {setting: str(path.absolute().parent / table[setting]) for setting in _FILES if setting in table}
+    files = {
+        setting: str(path.absolute().parent / os.path.expanduser(table[setting])) for setting in _FILES if setting in table
+    }
     return AccessKey(name, **(table | files))
 
 

@@ -20,6 +20,7 @@ from typing import TYPE_CHECKING, Any
 import pytest
 
 import keelfs
+from fuseclient.objects.object_store import ObjectDenied
 from keelfs.api.admin import Quota
 from keelfs.api.options import Options, config_of
 from keelfs.api.runner import runner
@@ -200,6 +201,36 @@ def test_acls_as_text(volume: keelfs.Volume) -> None:
     assert volume.getacl("d/heir") == "user::rw-,user:0:--x,user:7:rw-,group::r--,mask::rw-,other::---"
     with pytest.raises(ValueError, match="'u:7:q' is not an entry"):
         volume.setacl("d", "u:7:q")
+
+
+def test_an_incomplete_acl_is_explained(volume: keelfs.Volume) -> None:
+    with pytest.raises(OSError, match="needs the entries user::") as raised:
+        volume.setacl(".", "u:7:r")
+    assert raised.value.errno == errno.EINVAL
+
+
+def test_advice_names_the_options_of_python() -> None:
+    with pytest.raises(PermissionError, match=r"options tls_ca, tls_cert, tls_key, insecure, or .* KEELFS_TLS_CA") as raised:
+        keelfs.Volume("keel://192.0.2.1/test")
+    assert ".: " not in str(raised.value)
+
+
+def test_localhost_finds_the_certificate(url: str) -> None:
+    with keelfs.Volume(url.replace("127.0.0.1", "localhost")) as volume:
+        assert volume.listdir() == []
+
+
+@pytest.mark.parametrize(
+    ("is_local", "advice"), [(True, "Run as the user who owns it"), (False, "those of the volume's store")]
+)
+def test_a_store_that_refuses_is_explained(url: str, monkeypatch: pytest.MonkeyPatch, is_local: bool, advice: str) -> None:
+    def refuse(*_: object) -> None:
+        raise ObjectDenied("no.")
+
+    monkeypatch.setattr("fuseclient.assembly.VolumeStore.probe", refuse)
+    monkeypatch.setattr("fuseclient.assembly.is_local", lambda _: is_local)
+    with pytest.raises(PermissionError, match=rf"does not work: no\. .*{advice}"):
+        keelfs.Volume(url)
 
 
 def test_quotas(volume: keelfs.Volume) -> None:

@@ -54,6 +54,13 @@ def test_a_wrong_file_of_keys_is_refused_without_showing_a_secret(tmp_path: Path
     assert SECRET not in str(caught.value)
 
 
+def test_a_tilde_in_the_file_of_keys_is_the_home(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("HOME", "/home/ada")
+    (path := tmp_path / "keys").write_text(GOOD + 'token_file = "~/token"')
+    path.chmod(0o600)
+    assert read_keys(path)["key"].token_file == "/home/ada/token"
+
+
 def test_a_signature_is_valid_for_a_limited_time() -> None:
     fields = {"Credential": f"key/{SCOPE}", "SignedHeaders": "host", "Signature": "0"}
     header = {"authorization": "AWS4-HMAC-SHA256 " + ", ".join(map("=".join, fields.items())), "x-amz-date": DATE}
