@@ -89,7 +89,7 @@ def fsck(
     data: Annotated[
         Path | None, typer.Option("--data", help="Check the data directory of a stopped node instead of TARGET.")
     ] = None,
-    deep: Annotated[bool, typer.Option("--deep", help="Read every object and verify its checksums.")] = False,
+    deep: Annotated[bool, typer.Option("--deep", help="Read every object; verify its checksums and its digest.")] = False,
     metadata_only: Annotated[bool, typer.Option("--metadata-only", help="Do not check the object store.")] = False,
     cache: Annotated[Path | None, typer.Option("--cache", help="Also check the blocks in this cache directory.")] = None,
     repair: Annotated[bool, typer.Option("--repair", help="Show what a repair would change; with --yes, repair.")] = False,

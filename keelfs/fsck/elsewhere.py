@@ -39,12 +39,14 @@ class Elsewhere:
         """Whether the store's listing contains an object that is missing or damaged in the first store."""
         return self._count(self._ask(lambda store: self._holds(store, fault)))
 
-    def why_bad(self, first: ObjectStore, verify: objects.Verify, key: str) -> str:
+    def why_bad(self, first: ObjectStore, verify: objects.Verify, key: str, digest: bytes) -> str:
         """What is wrong with an object in the first store; "" if either store has it intact. Raises ObjectStoreError if the
         first store does not answer."""
         names = self._table.names
-        why = objects.why_bad(first, names, key, verify)
-        return "" if why and self._count(self._ask(lambda store: not objects.why_bad(store, names, key, verify))) else why
+        why = objects.why_bad(first, names, key, verify, digest)
+        if why in ("", objects.OTHER_DIGEST):  # mounts accept such an object, and never ask the second store
+            return why
+        return "" if self._count(self._ask(lambda store: not objects.why_bad(store, names, key, verify, digest))) else why
 
     def _count(self, has: bool) -> bool:
         with self._lock:  # objects are read by several threads

@@ -33,6 +33,7 @@ OBJECT_FAULTS: Final = {
     "O3": "An object's bytes do not match their checksums.",
     "O4": "A block in the disk cache is damaged.",
     "O5": "An object that was imported in place is gone, changed, or no longer allowed.",
+    "O6": "An object matches its checksums, but not its digest in the metadata.",
 }
 
 #: This many findings of each number are kept in full; the rest is counted.

@@ -1,4 +1,4 @@
-"""Checks that the store has the objects that files consist of: existence by listing (O1, O2), content by reading (O3).
+"""Checks that the store has the objects that files consist of: existence by listing (O1, O2), content by reading (O3, O6).
 
 Rules
  - The state is older than the listing, and an object is stored before its slice is committed. So every object that the state
@@ -39,7 +39,7 @@ _NAME: Final = re.compile(r".*/(\d{1,20})_(\d{1,10})_(\d{1,10})")
 class Fault(NamedTuple):
     """A missing or damaged object of a slice."""
 
-    number: str  # O1, O2, O3, O5
+    number: str  # O1, O2, O3, O5, O6
     key: str
     payload: int
     row: int
@@ -90,23 +90,26 @@ class _Reading(NamedTuple):
 
 
 def read(
-    why_bad: Callable[[str], str],
+    why_bad: Callable[[str, bytes], str],
     table: SliceTable,
+    digests_of: Callable[[int], bytes],
     known: set[str],
     findings: Findings,
     advance: Callable[[int, int], None],
 ) -> Iterator[Fault]:
-    """Read every object except the `known` bad ones, several at a time, and verify its checksums. `why_bad`: as the function
-    below, for the volume's stores. Raises ObjectStoreError."""
+    """Read every object except the `known` bad ones, several at a time, and verify its checksums and its digest. `why_bad`: as
+    the function below, for the volume's stores. `digests_of`: those of a slice, or none. Raises ObjectStoreError."""
     total = sum(table.size)
     with ThreadPoolExecutor(THREADS, "fsck") as pool:
         waiting: deque[_Reading] = deque()
         try:
             for row in range(len(table)):
-                for key, size in table.objects(row):
+                digests = digests_of(table.number[row])
+                for index, (key, size) in enumerate(table.objects(row)):
                     if key in known:
                         continue
-                    waiting.append(_Reading(key, size, row, pool.submit(why_bad, key)))
+                    digest = digests[index * block.DIGEST_BYTES : (index + 1) * block.DIGEST_BYTES]
+                    waiting.append(_Reading(key, size, row, pool.submit(why_bad, key, digest)))
                     if len(waiting) >= 2 * THREADS:
                         yield from _settled(waiting.popleft(), findings, advance, total)
             while waiting:
@@ -121,27 +124,33 @@ def _settled(one: _Reading, findings: Findings, advance: Callable[[int, int], No
     findings.read_bytes += block.object_bytes(size)
     advance(size, total)
     if why:
-        number = "O1" if why == _GONE else "O3"
+        number = {_GONE: "O1", OTHER_DIGEST: "O6"}.get(why, "O3")
         yield Fault(number, key, size, row, f"object {key} {why}")
 
 
 _GONE: Final = "is missing"
+OTHER_DIGEST: Final = "matches its checksums, but not the digest that its writer committed"
 
 
-def why_bad(store: ObjectStore, names: ObjectNames, key: str, verify: Verify = reference.check) -> str:
+def why_bad(store: ObjectStore, names: ObjectNames, key: str, verify: Verify = reference.check, digest: bytes = b"") -> str:
     """What is wrong with an object; "" if it is intact. Damaged bytes are read again, because the transfer may have damaged
-    them."""
-    why = ""
+    them. `digest`: empty if the block has none."""
+    why, block_id = "", names.block(key)
     for _ in range(2):
         try:
-            verify(_get(store, key), names.block(key))
+            verify(data := _get(store, key), block_id)
         except ObjectMissing:
             return _GONE
         except block.BlockCorrupt as error:
             why = f"is damaged: {error}"
         else:
-            return ""
+            return OTHER_DIGEST if digest and not _has_digest(data, block_id, digest) else ""
     return why
+
+
+def _has_digest(data: bytes, block_id: BlockId, digest: bytes) -> bool:
+    """For an intact object. An honest writer commits no digest for a reference."""
+    return reference.parse(data, block_id) is None and block.prove((data,), block_id).digest == digest
 
 
 def _get(store: ObjectStore, key: str) -> bytes:

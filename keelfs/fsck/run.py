@@ -26,7 +26,7 @@ from keelfs.fsck.slice_table import SliceTable
 from keelfs.fsck.source import MovedOn
 from metaserver.core import codec, keys, reads
 from metaserver.core.cluster import mirror
-from metaserver.core.data import extents
+from metaserver.core.data import digests, extents
 from metaserver.core.errors import CorruptState, FsError
 from metaserver.core.invariants import State, violations
 from metaserver.core.invariants.contents import held_slices, uses
@@ -164,7 +164,8 @@ def _check_volume(
             verify = _verifier(volume.name, settings, wish.keys, findings)
             known, other.found = {fault.key for fault in faults}, 0  # the listing has counted these already
             with progress(f"reading the objects of {volume.name}") as advance:
-                faults += objects.read(partial(other.why_bad, store, verify), table, known, findings, advance)
+                why_bad = partial(other.why_bad, store, verify)
+                faults += objects.read(why_bad, table, partial(_digests, state), known, findings, advance)
         if other.found:
             findings.remarks.append(f"{other.found} objects of volume {volume.name} are intact only in {second}")
         if other.trouble:
@@ -181,6 +182,13 @@ def _check_volume(
             _restore(store, table, fault, directory, wish, findings)
         if directory is not None:
             cached_blocks.check(directory, table.names, wish.carry_out, findings)
+
+
+def _digests(state: State, slice_id: int) -> bytes:
+    try:
+        return digests.of_slice(state.txn, slice_id)
+    except CorruptState:
+        return b""  # the check of the metadata has reported it
 
 
 def _verifier(name: str, settings: VolumeSettings, keys: KeySource | None, findings: Findings) -> objects.Verify:
@@ -208,8 +216,9 @@ def _files(state: State, slices: set[int]) -> dict[int, list[int]]:
 
 
 def _restore(store: ObjectStore, table: SliceTable, fault: Fault, cache: Path | None, wish: Wish, findings: Findings) -> None:
-    """Restore a bad object if the cache has an intact copy."""
-    whole = cached_blocks.whole(cache, table.names, fault.key) if cache is not None and fault.number != "O5" else None
+    """Restore a bad object if the cache has an intact copy. After O6, the cache may have the same wrong bytes."""
+    may_help = fault.number not in ("O5", "O6")
+    whole = cached_blocks.whole(cache, table.names, fault.key) if cache is not None and may_help else None
     if whole is not None:
         findings.planned += 1
         if wish.carry_out:

@@ -7,10 +7,12 @@ import json
 import shutil
 from pathlib import Path
 from typing import TYPE_CHECKING
+from unittest import mock
 
 import pytest
 
 from fuseclient.objects import block
+from fuseclient.objects.foreign import reference
 from fuseclient.objects.layout import ObjectNames, object_key, object_keys
 from fuseclient.objects.object_store import ObjectStoreError
 from fuseclient.volume_settings import VolumeSettings
@@ -82,6 +84,25 @@ def test_exchanged_objects_are_found(scene: Scene, others: tuple[str, int]) -> N
     found = fsck(scene, Wish(deep=True))
     assert found.counts == {"O3": 2}
     assert "holds block" in found.found[0].text
+
+
+@pytest.mark.parametrize("forgery", ["other bytes", "a reference"])
+def test_an_object_that_does_not_match_its_digest_is_found(scene: Scene, tmp_path: Path, forgery: str) -> None:
+    paths = [path_of(scene, index) for index in range(3)]
+    ids = [ObjectNames("vol").block(str(path.relative_to(scene.objects))) for path in paths]
+    digests = [block.prove([path.read_bytes()], one).digest for path, one in zip(paths, ids, strict=True)]
+    with contextlib.closing(Editor(scene)) as editor:
+        editor.put(keys.digests(scene.slice["e/x/y/deep"]), bytes([codec.VERSION]) + b"".join(digests))
+    assert fsck(scene, Wish(deep=True)).found == []
+    if forgery == "a reference":
+        paths[1].write_bytes(reference.encode(reference.Reference("bucket", "key", "etag", ""), ids[1]))
+    else:
+        paths[1].write_bytes(b"".join(block.encode(bytes(BLOCK), ids[1])))
+        shutil.copytree(scene.objects / "vol", cache_of(scene, tmp_path / "cache") / "vol")  # it repairs nothing
+    with mock.patch("keelfs.fsck.references.followed", return_value=()):  # the volume has no such source
+        found = fsck(scene, Wish(deep=True, cache=tmp_path / "cache", repair=True, carry_out=True))
+    assert (found.exit_code, [(one.number, one.paths) for one in found.found]) == (ExitCode.LEFT, [("O6", ("/e/x/y/deep",))])
+    assert paths[1].name in found.found[0].text
 
 
 def test_all_objects_gone(scene: Scene) -> None:
