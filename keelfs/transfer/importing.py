@@ -32,6 +32,7 @@ if TYPE_CHECKING:
     from keelfs.transfer.tree import Open, Tree
 
 PART_BYTES: Final = 8 << 20
+_REPLACED: Final = "the object was replaced during the import; repeat the command"
 
 
 class Import:
@@ -143,8 +144,9 @@ class Import:
                     mtime_ns = choice.mtime_ns
                 elif self._packs.takes(found.size):
                     async with self._parts:
-                        data, mtime_ns = await self._fetch(found, 0)
+                        data, seen = await self._fetch(found, 0)
                     await self._packs.fill(file, data, parent)
+                    mtime_ns = seen.mtime_ns
                 else:
                     mtime_ns = await self._copy(found, file)
                 await completed(self._tree.publish(file, mtime_ns, parent, name, replace=existing is not None))
@@ -158,22 +160,26 @@ class Import:
     async def _stated_time(self, found: Foreign) -> int:
         return (await self._threads.insist(partial(self._bucket.head, found.key))).mtime_ns
 
-    async def _fetch(self, found: Foreign, offset: int) -> tuple[bytes, int]:
-        """One part of an object, and the object's time."""
+    async def _fetch(self, found: Foreign, offset: int) -> tuple[bytes, Foreign]:
+        """One part of an object, and the object that it is from."""
         length = min(PART_BYTES, found.size - offset)
         data, seen = await self._threads.insist(partial(self._bucket.read, found.key, found.etag, "", offset, length))
         if seen.size != found.size:
-            raise Skipped("the object was replaced during the import")
+            raise Skipped(_REPLACED)
         self._report.advance(length)
-        return data, seen.mtime_ns
+        return data, seen
 
     async def _copy(self, found: Foreign, file: Open) -> int:
         """Returns the object's time. The parts are fetched in parallel but written in order, which gives whole slices."""
-        mtime_ns = 0
+        first: Foreign | None = None
 
         async def part(offset: int, before: asyncio.Task[None] | None) -> None:
-            nonlocal mtime_ns
-            data, mtime_ns = await self._fetch(found, offset)
+            nonlocal first
+            data, seen = await self._fetch(found, offset)
+            if first is None:
+                first = seen
+            elif not found.etag:  # else the read has checked it
+                _require_same(first, seen)
             if before is not None:
                 await asyncio.wait([before])
                 if before.cancelled() or before.exception() is not None:
@@ -184,4 +190,13 @@ class Import:
             last = None
             for offset in range(0, found.size, PART_BYTES):
                 last = await start(partial(part, offset, last))
-        return mtime_ns if found.size else await self._stated_time(found)
+        return await self._stated_time(found) if first is None else first.mtime_ns
+
+
+def _require_same(one: Foreign, other: Foreign) -> None:
+    """Raises Skipped unless two parts are from the same upload, as far as the store tells."""
+    marks = one.etag, one.version, one.uploaded_s
+    if marks != (other.etag, other.version, other.uploaded_s):
+        raise Skipped(_REPLACED)
+    if not any(marks):
+        raise Skipped("the store gives no ETag and no Last-Modified, so two versions could be mixed; copy it with another tool")

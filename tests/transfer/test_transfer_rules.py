@@ -3,21 +3,28 @@
 from __future__ import annotations
 
 import asyncio
+import io
 import json
+from contextlib import closing
+from datetime import UTC, datetime
 from functools import partial
 from typing import Any
+from unittest import mock
 
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
 from fuseclient.errors import FsError
-from fuseclient.objects.foreign.bucket import Foreign
+from fuseclient.objects.foreign.bucket import Foreign, ForeignBucket
 from fuseclient.objects.layout import Origin
+from fuseclient.objects.s3 import Bucket
 from fuseclient.volume_settings import VolumeSettings
+from keelfs.transfer import importing
 from keelfs.transfer.keys import Clashes, key_of, names_of, own_prefixes
-from keelfs.transfer.parallel import tasks
-from keelfs.transfer.report import FAILURES_KEPT, Outcome, Report, Skipped
+from keelfs.transfer.parallel import Threads, tasks
+from keelfs.transfer.report import FAILURES_KEPT, Outcome, Report, Skipped, Wish
+from keelfs.transfer.tree import Tree
 from metaserver.core.data import sources
 from metaserver.core.entry import RaiseFormat, SetVolume
 from tests.core.core_world import World
@@ -111,3 +118,23 @@ def test_a_failed_task_cancels_the_others_and_frees_their_slots() -> None:
 
     asyncio.run(run())
     assert started == [0, 1, 2]
+
+
+@pytest.mark.parametrize(("seconds", "why"), [((5, 5), ""), ((5, 6), "was replaced"), ((0, 0), "no Last-Modified"), ((0,), "")])
+def test_parts_without_an_etag_must_be_from_one_upload(seconds: tuple[int, ...], why: str) -> None:
+    """`seconds`: the Last-Modified of each part, or 0 for none."""
+    size, client, tree, report = len(seconds), mock.Mock(), mock.create_autospec(Tree, instance=True), Report()
+    client.get_paginator().paginate.return_value = [{"Contents": [{"Key": "a", "Size": size}]}]
+    client.get_object.side_effect = [
+        {"Body": io.BytesIO(b"x"), "ContentLength": 1, "ContentRange": f"bytes {at}-{at}/{size}", "Metadata": {"mtime": "1"}}
+        | ({"LastModified": datetime.fromtimestamp(second, UTC)} if second else {})
+        for at, second in enumerate(seconds)
+    ]
+    tree.find.return_value = None
+    with mock.patch("fuseclient.objects.foreign.bucket.connect", return_value=(None, client)):
+        bucket = ForeignBucket(Bucket.of("s3://lake"))
+    no_packs, wish = mock.Mock(takes=lambda size: False), Wish("", "", exports=False, jobs=1, copy=True)
+    with closing(Threads(1)) as threads, mock.patch.object(importing, "PART_BYTES", 1):
+        asyncio.run(importing.Import(bucket, tree, mock.Mock(), no_packs, (), threads, wish, report).run(b"/"))
+    assert [why in one.why for one in report.failures] == ([True] if why else [])
+    assert tree.publish.called == (not why)

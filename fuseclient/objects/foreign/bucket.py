@@ -1,4 +1,4 @@
-"""Lists and reads the plain objects of a bucket. A read returns bytes of the expected version of an object, or fails."""
+"""Lists and reads the plain objects of a bucket. A read that names an ETag returns bytes of that object, or fails."""
 
 from __future__ import annotations
 
@@ -40,6 +40,7 @@ class Foreign(NamedTuple):
     storage_class: str
     version: str = ""
     expires: bool = False  # a lifecycle rule will delete it
+    uploaded_s: int = 0  # Last-Modified; 0 if the store does not tell it
 
 
 class ForeignBucket:
@@ -115,4 +116,5 @@ def _described(key: str, size: int, answer: Any) -> Foreign:
         answer.get("StorageClass", "STANDARD"),
         "" if version == "null" else version,
         "Expiration" in answer,
+        uploaded_s,
     )
