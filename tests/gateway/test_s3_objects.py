@@ -13,9 +13,12 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 from boto3.s3.transfer import TransferConfig
+from botocore.auth import S3SigV4QueryAuth
+from botocore.awsrequest import AWSRequest
+from botocore.credentials import Credentials
 from botocore.exceptions import ClientError, IncompleteReadError, ResponseStreamingError
 
-from tests.gateway.site import PART, everything_in, keys_of, refused, upload_parts
+from tests.gateway.site import PART, SECRET, everything_in, keys_of, refused, upload_parts
 from tests.waiting import wait_for
 
 if TYPE_CHECKING:
@@ -264,3 +267,21 @@ def test_an_aborted_upload_frees_its_objects(s3: Any, keys: Keys, bucket: str) -
     with refused("NoSuchUpload"):
         s3.complete_multipart_upload(**ready)
     wait_for(lambda: not keys.cluster.objects("*_77777"), "the part's object to go", every_s=0.1)
+
+
+def test_a_checksum_in_a_presigned_url_is_verified(s3: Any, gateway: Gateway, folder: Path, bucket: str) -> None:
+    def send(method: str, body: bytes, query: dict[str, str]) -> tuple[int, bytes]:
+        request = AWSRequest(method, f"{gateway.url}/{bucket}/k", params=query)
+        S3SigV4QueryAuth(Credentials("team", SECRET), "s3", "us-east-1").add_auth(request)
+        return gateway.send(method, str(request.url).removeprefix(gateway.url), {}, body)
+
+    checksum = {"X-Amz-Checksum-Sha256": base64.b64encode(hashlib.sha256(b"data").digest()).decode()}
+    assert b"BadDigest" in send("PUT", b"evil", checksum)[1]
+    assert b"NotImplemented" in send("PUT", b"evil", {"X-Amz-Content-Sha256": hashlib.sha256(b"data").hexdigest()})[1]
+    upload = upload_parts(s3, bucket, "k", b"evil")
+    part = f"<Part><PartNumber>1</PartNumber><ETag>{upload['MultipartUpload']['Parts'][0]['ETag']}</ETag></Part>"
+    parts = f"<CompleteMultipartUpload>{part}</CompleteMultipartUpload>".encode()
+    assert b"BadDigest" in send("POST", parts, {"uploadId": upload["UploadId"], **checksum})[1]
+    assert everything_in(folder) == []
+    assert send("PUT", b"data", checksum)[0] == 200
+    assert (folder / "k").read_bytes() == b"data"

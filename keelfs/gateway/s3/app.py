@@ -20,7 +20,7 @@ from keelfs.gateway.s3.body import Body
 from keelfs.gateway.s3.call import Call
 from keelfs.gateway.s3.errors import S3Error, translated
 from keelfs.gateway.s3.request import Reply, Request, document, elements, split
-from keelfs.gateway.s3.signature import Signer, claim_of
+from keelfs.gateway.s3.signature import UNSIGNED, Signer, claim_of
 from keelfs.gateway.serving import begin, break_off, is_gone, respond
 
 if TYPE_CHECKING:
@@ -89,6 +89,8 @@ def handler_of(request: Request, bucket: bytes, key: bytes) -> Callable[[Call], 
             values = _HEADERS.get(name.removeprefix("x-amz-"))
             if values is None or (values and value not in values) or ("copy-source" in name and name not in request.headers):
                 raise S3Error("NotImplemented", f"the gateway does not support this {name}")
+    if any(name.lower() == "x-amz-content-sha256" and value != UNSIGNED for name, value in hoisted.items()):
+        raise S3Error("NotImplemented", "the gateway does not verify x-amz-content-sha256 in a URL; use x-amz-checksum-sha256")
     if request.query.get("versionId", "null") != "null":
         raise S3Error("NoSuchVersion", "objects have no versions")
     handler = ROUTES.get((request.method, "object" if key else "bucket" if bucket else "service", *sorted(others)))
@@ -134,7 +136,7 @@ class S3Gateway:
         bucket, key = split(request.path)
         handler = handler_of(request, bucket, key)
         stack.enter_context(tenant.admitted())
-        body = Body(request.headers, receive, claim.payload, signer)
+        body = Body(request.headers_with_checksums, receive, claim.payload, signer)
         tree, memory = await tenant.connected()
         return await handler(Call(request, body, tenant.key, tree, memory, bucket, key, now_s, stack))
 

@@ -128,7 +128,7 @@ def _chosen(upload: Upload, listed: list[Element]) -> list[Part]:
 
 async def _checksums(call: Call, file: File) -> dict[str, str]:
     """If the client gives a checksum of the whole object, the object is read for it."""
-    asked = call.request.headers
+    asked = call.request.headers_with_checksums
     digests = Digests(asked)
     if digests.checksums:
         if asked.get(f"{CHECKSUM}type") == "COMPOSITE" or any("-" in asked.get(name, "") for name in digests.checksums):

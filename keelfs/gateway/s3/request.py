@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Final
 from urllib.parse import parse_qsl, unquote_to_bytes
 from xml.etree import ElementTree
 
+from keelfs.gateway.record import CHECKSUM
 from keelfs.gateway.s3.errors import S3Error
 from keelfs.gateway.xml_limits import require_modest
 
@@ -44,6 +45,11 @@ class Request:
         if len(dict(pairs)) != len(pairs):
             raise S3Error("InvalidArgument", "the query repeats a parameter")
         return cls(scope["method"], unquote_to_bytes(scope["raw_path"]), dict(pairs), headers)
+
+    @property
+    def headers_with_checksums(self) -> dict[str, str]:
+        """A presigned URL may have the checksum headers in its query."""
+        return {name.lower(): value for name, value in self.query.items() if name.lower().startswith(CHECKSUM)} | self.headers
 
     def number(self, parameter: str, default: int) -> int:
         return number(self.query[parameter], parameter) if parameter in self.query else default
