@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import contextlib
 import errno
-import hashlib
 import os
 from typing import TYPE_CHECKING, Final, NamedTuple
 
@@ -28,9 +27,6 @@ if TYPE_CHECKING:
     from keelfs.api.paths import Paths
 
 _PIECE_BYTES: Final = 1 << 20
-#: The name of a complete file just before it replaces another one. It is the same in each run, so the next one removes it.
-#: That is why an import does not use `link_over`, whose names are random.
-_REPLACING: Final = b".keelfs-import-"
 
 
 class Open(NamedTuple):
@@ -144,15 +140,4 @@ class Tree:
         files, caller = self._files, self._caller
         await result_of(files.fsync(*file, False))
         await files.setattr(file.ino, NO_CHANGES._replace(valid=FATTR_MTIME, mtime_ns=mtime_ns), file.fh, caller)
-        if not replace:
-            await files.link(file.ino, parent, name, caller)
-            return
-        aside = _REPLACING + hashlib.sha256(name).hexdigest()[:32].encode()
-        if await self.find(parent, aside) is not None:
-            await files.unlink(parent, aside, caller)
-        await files.link(file.ino, parent, aside, caller)
-        try:
-            await files.rename(parent, aside, parent, name, 0, caller)
-        except FsError:
-            await files.unlink(parent, aside, caller)
-            raise
+        await (files.link_over if replace else files.link)(file.ino, parent, name, caller)
