@@ -17,6 +17,8 @@ from keelfs.api.parallel import for_each
 from keelfs.api.paths import DOTS, is_directory, is_gone
 
 if TYPE_CHECKING:
+    from collections.abc import AsyncGenerator
+
     from fuseclient.cache.attr import Attr
     from fuseclient.operations import DirItem
     from keelfs.api.paths import Paths
@@ -98,16 +100,20 @@ async def listing(paths: Paths, directory: Attr) -> list[DirItem]:
     if not is_directory(directory):
         raise FsError(errno.ENOTDIR)
     await paths.require(directory, os.R_OK)
-    files, ino, items, cookie = paths.files, directory.ino, list["DirItem"](), 0
+    return [item async for batch in batches(paths, directory.ino, plus=True) for item in batch]
+
+
+async def batches(paths: Paths, ino: int, *, plus: bool) -> AsyncGenerator[list[DirItem], None]:
+    """The same in parts, without the checks. `plus`: with attributes. A caller that may stop early must close it."""
+    files, cookie = paths.files, 0
     fh = (await result_of(files.opendir(ino, paths.caller))).fh
     try:
-        while batch := await result_of(files.readdir(ino, fh, cookie, plus=True)):
-            items += (item for item in batch if item.name not in DOTS)
+        while batch := await result_of(files.readdir(ino, fh, cookie, plus=plus)):
             cookie = batch[-1].cookie
+            yield [item for item in batch if item.name not in DOTS]
             await asyncio.sleep(0)
     finally:
         files.releasedir(ino, fh)
-    return items
 
 
 async def listing_with_attributes(paths: Paths, directory: Attr) -> list[DirItem]:

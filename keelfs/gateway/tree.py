@@ -26,6 +26,7 @@ from fuseclient.files.locks import LAST, LOCK_RECORD
 from fuseclient.files.namespace import NAME_MAX, RENAME_NOREPLACE, STAGED, cred_of
 from fuseclient.operations import FIXED_FL, LockRange
 from fuseclient.tasks import result_of
+from keelfs.api.entries import batches
 from keelfs.api.paths import Paths, is_directory
 from protos import meta_pb2 as pb
 
@@ -174,16 +175,11 @@ class Tree:
         """In no order; those of directories end with a slash. Stops soon after `most`."""
         await self._paths.require(directory, os.R_OK)
         found: list[bytes] = []
-        fh, cookie = (await result_of(self._files.opendir(directory.ino, self._caller))).fh, 0
-        try:
-            while len(found) < most and (items := await result_of(self._files.readdir(directory.ino, fh, cookie, plus=False))):
-                cookie = items[-1].cookie
+        async with contextlib.aclosing(batches(self._paths, directory.ino, plus=False)) as listing:
+            while len(found) < most and (items := await anext(listing, None)) is not None:
                 found += [item.name + _SHOWN[item.type] for item in items if item.type in _SHOWN and is_name(item.name)]
                 for name in [item.name for item in items if item.name.startswith(STAGED)]:
                     await self._sweep(directory, name)
-                await asyncio.sleep(0)
-        finally:
-            self._files.releasedir(directory.ino, fh)
         return found
 
     async def _sweep(self, directory: Attr, name: bytes) -> None:

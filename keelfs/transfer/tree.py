@@ -15,9 +15,9 @@ from fuseclient.cache.attr import times_of
 from fuseclient.errors import FsError
 from fuseclient.operations import FATTR_MTIME
 from fuseclient.tasks import result_of
-from keelfs.api.entries import NO_CHANGES
+from keelfs.api.entries import NO_CHANGES, batches
 from keelfs.api.names import makedirs
-from keelfs.api.paths import DOTS, is_directory, umask
+from keelfs.api.paths import is_directory, umask
 from keelfs.transfer.parallel import completed
 
 if TYPE_CHECKING:
@@ -82,16 +82,11 @@ class Tree:
 
     async def entries(self, directory: Attr) -> AsyncGenerator[tuple[bytes, Attr], None]:
         await self._paths.require(directory, os.R_OK | os.X_OK)
-        ino = directory.ino
-        fh, cookie = (await result_of(self._files.opendir(ino, self._caller))).fh, 0
-        try:
-            while items := list(await result_of(self._files.readdir(ino, fh, cookie, plus=True))):
-                cookie = items[-1].cookie
+        async with contextlib.aclosing(batches(self._paths, directory.ino, plus=True)) as listing:
+            async for items in listing:
                 for item in items:
-                    if item.name not in DOTS and (attr := item.attr or await self.find(ino, item.name)) is not None:
+                    if (attr := item.attr or await self.find(directory.ino, item.name)) is not None:
                         yield item.name, attr
-        finally:
-            self._files.releasedir(ino, fh)
 
     async def attributes(self, file: Open) -> Attr:
         self._files.check_lease()
