@@ -94,7 +94,7 @@ class Watch:
         """`path`: below the volume's root. Raises ClientError or FsError."""
         watch = cls(shown, config.url.subdir)
         try:
-            await runner().connect(in_daemon_thread(lambda: watch._open(config, path, after)))
+            await runner().run_delaying_forks(in_daemon_thread(lambda: watch._open(config, path, after)))
         except BaseException:
             await watch.aclose()
             raise

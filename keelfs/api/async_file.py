@@ -91,9 +91,9 @@ class AsyncFile:
 
     async def seek(self, offset: int, whence: int = os.SEEK_SET) -> int:
         """Returns the new position."""
-        return self.move(offset, whence, (await self.stat()).st_size if whence == os.SEEK_END else 0)
+        return self._set_position(offset, whence, (await self.stat()).st_size if whence == os.SEEK_END else 0)
 
-    def move(self, offset: int, whence: int, size: int) -> int:
+    def _set_position(self, offset: int, whence: int, size: int) -> int:
         """`seek` in a file of this size."""
         start = {os.SEEK_SET: 0, os.SEEK_CUR: self.position, os.SEEK_END: size}.get(whence)
         if start is None or start + offset < 0:
@@ -110,13 +110,13 @@ class AsyncFile:
     async def write(self, data: Buffer) -> int:
         """Returns the number of bytes."""
         content = frozen(data)
-        self.position = await self.put(content, self.position)
+        self.position = await self._write_at(content, self.position)
         return len(content)
 
     async def pwrite(self, data: Buffer, offset: int) -> int:
         """As os.pwrite."""
         content = frozen(data)
-        await self.put(content, offset)
+        await self._write_at(content, offset)
         return len(content)
 
     @on_loop
@@ -132,22 +132,22 @@ class AsyncFile:
             whole = io.BytesIO(bytes(size))  # it lends these bytes as a buffer, and returns them without a copy
             with whole.getbuffer() as view:
                 _ask_for_huge_pages(view)
-                count = await self._fill(view, offset)
+                count = await self._read_parts(view, offset)
             whole.truncate(count)
             return whole.getvalue()
 
     async def preadinto(self, buffer: Buffer, offset: int) -> int:
         """Like `pread`, into a writable buffer. Returns the number of bytes."""
         with memoryview(buffer) as given, given.cast("B") as view:
-            return await self.fill(view, offset)
+            return await self._read_into(view, offset)
 
     @on_loop
-    async def fill(self, view: memoryview, offset: int) -> int:
+    async def _read_into(self, view: memoryview, offset: int) -> int:
         """The caller releases the view when it stops waiting. So nothing writes to its memory afterwards."""
         with OsErrors(self.name):
-            return await self._fill(view, offset)
+            return await self._read_parts(view, offset)
 
-    async def _fill(self, view: memoryview, offset: int) -> int:
+    async def _read_parts(self, view: memoryview, offset: int) -> int:
         count = len(view)
         last = max(count // _PART_BYTES - 1, 0) * _PART_BYTES  # it takes the rest too: a short part would not be cached
 
@@ -187,7 +187,7 @@ class AsyncFile:
         return found
 
     @on_loop
-    async def put(self, data: bytes, offset: int) -> int:
+    async def _write_at(self, data: bytes, offset: int) -> int:
         """Write, and return the offset after the data."""
         with OsErrors(self.name):
             rest = memoryview(data)
@@ -214,7 +214,7 @@ class AsyncFile:
                 if error.errno != errno.EOPNOTSUPP:
                     raise
         while at < size and (data := await source.pread(_PART_BYTES, at)):
-            at = await self.put(data, at)
+            at = await self._write_at(data, at)
 
     @on_loop
     async def stat(self) -> os.stat_result:
@@ -278,7 +278,7 @@ class AsyncFile:
 
     def put_later(self, data: bytes, offset: int) -> None:
         """Write without waiting, in any thread. `close_later` comes after it."""
-        runner().start(partial(self._in_turn, partial(self.put, data, offset)))
+        runner().start(partial(self._in_turn, partial(self._write_at, data, offset)))
 
     async def _in_turn(self, work: Callable[[], Awaitable[object]]) -> None:
         self._turn = self._turn or asyncio.Lock()

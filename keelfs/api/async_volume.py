@@ -74,7 +74,7 @@ class AsyncVolume:
         """The part of `containing` that asks the servers."""
         config = self._connection.config
         with OsErrors(self.url):
-            self._connection = Connection(replace(config, url=await runner().connect(top_of_grant(config))))
+            self._connection = Connection(replace(config, url=await runner().run_delaying_forks(top_of_grant(config))))
 
     @property
     def url(self) -> str:
@@ -517,7 +517,9 @@ class AsyncVolume:
             attr = await _directory(paths, path)
             paths.require_writable()
             await paths.files.syncfs()
-            await runner().connect(in_daemon_thread(partial(admin.set_quota, self._connection.config, attr.ino, limits)))
+            await runner().run_delaying_forks(
+                in_daemon_thread(partial(admin.set_quota, self._connection.config, attr.ino, limits))
+            )
 
     @on_loop
     async def watch(self, path: AnyPath = "/", *, after: str | None = None) -> Watch:

@@ -115,7 +115,7 @@ class _Started:
         self.client: Client | None = None
         self.closing: asyncio.Task[None] | None = None
         self.runner.owned.add(self)
-        self.task = self.runner.connect(self._start(config))
+        self.task = self.runner.run_delaying_forks(self._start(config))
         self.task.add_done_callback(self._has_started)
 
     async def _start(self, config: Config) -> Client:

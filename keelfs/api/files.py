@@ -35,13 +35,13 @@ class RawFile(io.RawIOBase):
     setxattr = blocking(AsyncFile.setxattr)
     fsync = blocking(AsyncFile.fsync)
     publish = blocking(AsyncFile.publish)
-    _put = blocking(AsyncFile.put)
-    _fill = blocking(AsyncFile.fill)
+    _write_at = blocking(AsyncFile._write_at)  # noqa: SLF001
+    _read_into = blocking(AsyncFile._read_into)  # noqa: SLF001
 
     def preadinto(self, buffer: Buffer, offset: int) -> int:
         """Like `pread`, into a writable buffer. Returns the number of bytes."""
         with memoryview(buffer) as given, given.cast("B") as view:
-            return self._fill(view, offset)
+            return self._read_into(view, offset)
 
     def read_ranges(self, ranges: Iterable[Range]) -> list[bytes]:
         """The bytes that each slice [start:stop] selects, read in parallel."""
@@ -50,7 +50,7 @@ class RawFile(io.RawIOBase):
     def pwrite(self, data: Buffer, offset: int) -> int:
         """As os.pwrite."""
         content = frozen(data)
-        self._put(content, offset)
+        self._write_at(content, offset)
         return len(content)
 
     # The position moves in the caller's thread. So a buffer that repeats an interrupted call repeats it at the same place.
@@ -71,7 +71,7 @@ class RawFile(io.RawIOBase):
     def write(self, data: Buffer, /) -> int:
         content, inner = frozen(data), self._inner
         if may_wait():
-            inner.position = self._put(content, self.tell())
+            inner.position = self._write_at(content, self.tell())
         else:
             inner.put_later(content, self.tell())
             inner.position += len(content)
@@ -79,7 +79,7 @@ class RawFile(io.RawIOBase):
 
     def seek(self, offset: int, whence: int = os.SEEK_SET, /) -> int:
         self.tell()
-        return self._inner.move(offset, whence, self.stat().st_size if whence == os.SEEK_END else 0)
+        return self._inner._set_position(offset, whence, self.stat().st_size if whence == os.SEEK_END else 0)  # noqa: SLF001
 
     def tell(self) -> int:
         if self.closed:

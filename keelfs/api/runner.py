@@ -191,7 +191,7 @@ class Runner:
         task.add_done_callback(self._tasks.discard)
         return task
 
-    def connect(self, work: Awaitable[T]) -> asyncio.Future[T]:
+    def run_delaying_forks(self, work: Awaitable[T]) -> asyncio.Future[T]:
         """Run `work` as a task that a fork waits for. It may import modules, whose locks would stay taken in the child."""
         task = asyncio.ensure_future(work)
         self._connecting.add(task)

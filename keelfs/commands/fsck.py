@@ -101,16 +101,16 @@ def fsck(
     left, 8 operational error, 16 usage, 32 cancelled."""
     with _codes():
         _require_sense(target, data, deep, metadata_only, repair, yes)
-        from keelfs.fsck.run import Wish, run
+        from keelfs.fsck.run import FsckOptions, run
 
         keys = settings().key_source()
-        wish = Wish("" if data else volume_of(target), not metadata_only, deep, cache, repair, repair and yes, keys)
+        options = FsckOptions("" if data else volume_of(target), not metadata_only, deep, cache, repair, repair and yes, keys)
         with _source(target, data, admin_at) as source:
-            found = run(source, wish, byte_progress, say)
+            found = run(source, options, byte_progress, say)
         if as_json:
             emit_json(found.describe())
         else:
-            _show(found, wish.volume, wish.repair, wish.carry_out)
+            _show(found, options.volume, options.repair, options.carry_out)
         raise typer.Exit(int(found.exit_code))
 
 

@@ -12,7 +12,7 @@ from keelfs.console import counted, emit_fields, emit_json, fail, rate_progress,
 from keelfs.exit_codes import ExitCode
 from keelfs.logs import configure_logs
 from keelfs.settings import settings
-from keelfs.transfer.report import NO_SOURCE, Outcome, Report, Wish
+from keelfs.transfer.report import NO_SOURCE, Outcome, Report, TransferOptions
 
 if TYPE_CHECKING:
     from keelfs.transfer.report import Result
@@ -45,8 +45,10 @@ def import_objects(
 
     The objects are never changed or deleted. After an interruption, the same command continues.
     """
-    wish = Wish(bucket, path, exports=False, profile=profile, jobs=jobs, overwrite=overwrite, dry_run=dry_run, copy=copy)
-    _run(wish, verbose=verbose, as_json=as_json)
+    options = TransferOptions(
+        bucket, path, exports=False, profile=profile, jobs=jobs, overwrite=overwrite, dry_run=dry_run, copy=copy
+    )
+    _run(options, verbose=verbose, as_json=as_json)
 
 
 def export_files(
@@ -60,31 +62,31 @@ def export_files(
     as_json: JsonOption = False,
 ) -> None:
     """Write files as plain objects below a prefix. After an interruption, the same command continues."""
-    wish = Wish(bucket, path, exports=True, profile=profile, jobs=jobs, overwrite=overwrite, dry_run=dry_run)
-    _run(wish, verbose=verbose, as_json=as_json)
+    options = TransferOptions(bucket, path, exports=True, profile=profile, jobs=jobs, overwrite=overwrite, dry_run=dry_run)
+    _run(options, verbose=verbose, as_json=as_json)
 
 
-def _run(wish: Wish, *, verbose: bool, as_json: bool) -> None:
+def _run(options: TransferOptions, *, verbose: bool, as_json: bool) -> None:
     from keelfs.transfer import running
 
     def tell(result: Result) -> None:
         if result.outcome is Outcome.FAILED:
             fail(f"{result.name}: {result.why}")
-        elif verbose or wish.dry_run:
+        elif verbose or options.dry_run:
             (say if as_json else show)(f"{_label(result.outcome):<9}  {result.name}{result.why and f' ({result.why})'}")
         if result.why == NO_SOURCE and report.reasons[result.outcome, NO_SOURCE] == 1:
             say(_ADD_SOURCE)
 
     configure_logs("warning", settings().log_format, None)
     began_s = time.monotonic()
-    with rate_progress("export" if wish.exports else "import", None) as advance:
+    with rate_progress("export" if options.exports else "import", None) as advance:
         report = Report(tell, advance)
-        running.run(wish, report)
+        running.run(options, report)
     seconds = time.monotonic() - began_s
     if as_json:
         emit_json(_describe(report, seconds))
     else:
-        _show(report, seconds, dry_run=wish.dry_run)
+        _show(report, seconds, dry_run=options.dry_run)
     if report.stopped:
         fail(f"stopped early: {report.stopped}. The same command continues")
     if report.stopped or report.files[Outcome.FAILED]:

@@ -51,7 +51,7 @@ _PATHS_MAX: Final = 4
 
 
 @dataclass(frozen=True, slots=True)
-class Wish:
+class FsckOptions:
     volume: str = ""  # whose objects; "" = every volume's
     objects: bool = True
     deep: bool = False
@@ -61,15 +61,15 @@ class Wish:
     keys: KeySource | None = None  # for `deep`
 
 
-def run(source: Source, wish: Wish, progress: Progress, say: Callable[[str], None]) -> Findings:
-    """Check, and repair as wished. Raises ClientError."""
+def run(source: Source, options: FsckOptions, progress: Progress, say: Callable[[str], None]) -> Findings:
+    """Check, and repair if the options say so. Raises ClientError."""
     findings = Findings()
     for attempt in range(TRIES):
         with progress("reading the metadata") as advance, source.view(advance) as view:
             state = State(view.txn)
-            found = _look(view, state, wish, findings, first=not attempt)
-            if not (wish.carry_out and found.changes):
-                _check_objects(source, state, wish, findings, progress)
+            found = _look(view, state, options, findings, first=not attempt)
+            if not (options.carry_out and found.changes):
+                _check_objects(source, state, options, findings, progress)
                 return findings
         try:
             for op in steps(found.changes):
@@ -83,13 +83,13 @@ def run(source: Source, wish: Wish, progress: Progress, say: Callable[[str], Non
     )
 
 
-def _look(view: View, state: State, wish: Wish, findings: Findings, *, first: bool) -> Plan:
+def _look(view: View, state: State, options: FsckOptions, findings: Findings, *, first: bool) -> Plan:
     """Check the metadata and, with `repair`, plan the repairs. Always covers all volumes, because a repair does; problems of
     volumes that were not selected are remarks."""
     broken = list(violations(state))
-    mine = [one for one in broken if _concerns(state, one, wish.volume)]
+    mine = [one for one in broken if _concerns(state, one, options.volume)]
     found = Plan(mine, [], [], [], [])
-    if mine and wish.repair:
+    if mine and options.repair:
         found = plan(view.txn)._replace(found=mine)
     if len(broken) > len(mine):
         findings.remarks.append(f"other volumes have {len(broken) - len(mine)} errors; run fsck without a volume to check all")
@@ -117,12 +117,12 @@ def _concerns(state: State, violation: Violation, name: str) -> bool:
 # --- objects ----------------------------------------------------------------------------------------------------------
 
 
-def _check_objects(source: Source, state: State, wish: Wish, findings: Findings, progress: Progress) -> None:
+def _check_objects(source: Source, state: State, options: FsckOptions, findings: Findings, progress: Progress) -> None:
     findings.inodes = len(state.inodes)
-    volumes = [one for one in state.volumes.values() if not one.destroyed and wish.volume in ("", one.name)]
-    if wish.volume and not volumes:
-        raise ClientError(f"there is no volume {wish.volume!r} here")
-    if not wish.objects:
+    volumes = [one for one in state.volumes.values() if not one.destroyed and options.volume in ("", one.name)]
+    if options.volume and not volumes:
+        raise ClientError(f"there is no volume {options.volume!r} here")
+    if not options.objects:
         return
     if not source.is_current:
         findings.remarks.append("the objects were not checked: this node may lack later changes of its cluster")
@@ -130,7 +130,7 @@ def _check_objects(source: Source, state: State, wish: Wish, findings: Findings,
     tables = _tables(state, volumes)
     for volume in volumes:
         try:
-            _check_volume(source, state, volume, tables[volume.id], wish, findings, progress)
+            _check_volume(source, state, volume, tables[volume.id], options, findings, progress)
         except (ObjectStoreError, KeyUnusable, ValueError) as error:
             findings.trouble.append(f"the objects of volume {volume.name!r} could not be checked: {error}")
 
@@ -151,7 +151,13 @@ def _tables(state: State, volumes: Iterable[Volume]) -> dict[int, SliceTable]:
 
 
 def _check_volume(
-    source: Source, state: State, volume: Volume, table: SliceTable, wish: Wish, findings: Findings, progress: Progress
+    source: Source,
+    state: State,
+    volume: Volume,
+    table: SliceTable,
+    options: FsckOptions,
+    findings: Findings,
+    progress: Progress,
 ) -> None:
     settings = VolumeSettings.parse(mirror.settings_for_mount(state.txn, volume))
     first, second = settings.store_url, settings.previous_store
@@ -160,8 +166,8 @@ def _check_volume(
     with contextlib.closing(open_store(first)) as store, contextlib.closing(Elsewhere(second, table)) as other:
         faults = [fault for fault in objects.listed(store, table, findings) if not other.has(fault)]
         faults += references.followed(settings, table, findings)
-        if wish.deep:
-            verify = _verifier(volume.name, settings, wish.keys, findings)
+        if options.deep:
+            verify = _verifier(volume.name, settings, options.keys, findings)
             known, other.found = {fault.key for fault in faults}, 0  # the listing has counted these already
             with progress(f"reading the objects of {volume.name}") as advance:
                 why_bad = partial(other.why_bad, store, verify)
@@ -174,14 +180,14 @@ def _check_volume(
         if faults:
             held = source.held_now({table.number[fault.row] for fault in faults})
             faults = [fault for fault in faults if table.number[fault.row] in held]
-        directory = cached_blocks.directory(wish.cache, settings, volume.id) if wish.cache is not None else None
+        directory = cached_blocks.directory(options.cache, settings, volume.id) if options.cache is not None else None
         files = _files(state, {table.number[fault.row] for fault in faults}) if faults else {}
         for fault in faults:
             paths = (path for ino in files[table.number[fault.row]] for path in _paths(state, ino))
             findings.add(fault.number, fault.text, paths)
-            _restore(store, table, fault, directory, wish, findings)
+            _restore(store, table, fault, directory, options, findings)
         if directory is not None:
-            cached_blocks.check(directory, table.names, wish.carry_out, findings)
+            cached_blocks.check(directory, table.names, options.carry_out, findings)
 
 
 def _digests(state: State, slice_id: int) -> bytes:
@@ -215,13 +221,15 @@ def _files(state: State, slices: set[int]) -> dict[int, list[int]]:
     return found
 
 
-def _restore(store: ObjectStore, table: SliceTable, fault: Fault, cache: Path | None, wish: Wish, findings: Findings) -> None:
+def _restore(
+    store: ObjectStore, table: SliceTable, fault: Fault, cache: Path | None, options: FsckOptions, findings: Findings
+) -> None:
     """Restore a bad object if the cache has an intact copy. After O6, the cache may have the same wrong bytes."""
     may_help = fault.number not in ("O5", "O6")
     whole = cached_blocks.whole(cache, table.names, fault.key) if cache is not None and may_help else None
     if whole is not None:
         findings.planned += 1
-        if wish.carry_out:
+        if options.carry_out:
             store.put(fault.key, [whole])
             findings.repaired += 1
             findings.remarks.append(f"object {fault.key} was restored from the disk cache")

@@ -49,7 +49,7 @@ class ExitCode(enum.IntEnum):
     FAILURE = 32
 
 
-class Wish(NamedTuple):
+class Translation(NamedTuple):
     """The translated options: arguments of `keelfs mount`, and the file with credentials."""
 
     arguments: list[str]
@@ -75,7 +75,7 @@ def _parser() -> argparse.ArgumentParser:
     return parser
 
 
-def translate(options: str, *, sloppy: bool = False) -> Wish:
+def translate(options: str, *, sloppy: bool = False) -> Translation:
     """Translate fstab options into arguments of `keelfs mount`. Raises ClientError for an unknown option."""
     from fuseclient.mount import OPTIONS as KERNELS
 
@@ -97,7 +97,7 @@ def translate(options: str, *, sloppy: bool = False) -> Wish:
         elif not (sloppy or name in FSTAB_NOISE or name.startswith("x-")):
             known = ", ".join(sorted((*SETTINGS, *SWITCHES, CREDENTIALS, *KERNELS)))
             raise ClientError(f"there is no mount option {name!r}; the options are {known}", exit_code=2)
-    return Wish([*arguments, *(("-o", ",".join(plain)) if plain else ())], credentials)
+    return Translation([*arguments, *(("-o", ",".join(plain)) if plain else ())], credentials)
 
 
 def read_credentials(path: Path) -> dict[str, str]:
@@ -117,13 +117,13 @@ def run(words: Sequence[str]) -> None:
     given = _parser().parse_args(words)
     if given.namespace:
         raise ClientError("-N is not supported; run mount in that namespace: nsenter --mount=...", exit_code=2)
-    wish = translate(",".join(given.options), sloppy=given.sloppy)
-    if wish.credentials:
-        os.environ.update(read_credentials(Path(wish.credentials)))
+    translation = translate(",".join(given.options), sloppy=given.sloppy)
+    if translation.credentials:
+        os.environ.update(read_credentials(Path(translation.credentials)))
     if given.fake:
         return
     mountpoint = os.path.abspath(given.directory)
-    mount_in_background(given.source, Path(mountpoint), ["mount", given.source, mountpoint, *wish.arguments])
+    mount_in_background(given.source, Path(mountpoint), ["mount", given.source, mountpoint, *translation.arguments])
 
 
 def main() -> None:

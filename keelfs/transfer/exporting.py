@@ -28,7 +28,7 @@ if TYPE_CHECKING:
     from fuseclient.objects.foreign.bucket import ForeignBucket
     from fuseclient.objects.foreign.sources import Sources
     from keelfs.transfer.parallel import Start, Threads
-    from keelfs.transfer.report import Report, Wish
+    from keelfs.transfer.report import Report, TransferOptions
     from keelfs.transfer.tree import Open, Tree
 
 #: Each has about a dozen parts in memory.
@@ -79,7 +79,7 @@ class Export:
         sources: Sources,
         own: tuple[str, ...],
         threads: Threads,
-        wish: Wish,
+        options: TransferOptions,
         report: Report,
     ) -> None:
         self._bucket = bucket
@@ -87,7 +87,7 @@ class Export:
         self._sources = sources
         self._own = own
         self._threads = threads
-        self._wish = wish
+        self._options = options
         self._report = report
         self._large = asyncio.Semaphore(_LARGE_AT_ONCE)
         self._was_empty = False
@@ -96,7 +96,7 @@ class Export:
         """Export the file or directory with this path. Raises ObjectStoreError if the listing fails, FsError for the path."""
         attr = await self._tree.top(top)
         self._was_empty = not await self._threads.run(partial(any, self._bucket.pages()))
-        async with tasks(asyncio.Semaphore(self._wish.jobs)) as start:
+        async with tasks(asyncio.Semaphore(self._options.jobs)) as start:
             if stat.S_ISDIR(attr.fields.mode):
                 await self._directory(attr, (), start)
             else:
@@ -129,7 +129,7 @@ class Export:
             if await self._is_there(attr, key):
                 self._report.add(Result(Outcome.UNCHANGED, path, attr.fields.size))
                 return
-            size = attr.fields.size if self._wish.dry_run else await self._upload(attr.ino, key)
+            size = attr.fields.size if self._options.dry_run else await self._upload(attr.ino, key)
             self._report.add(Result(Outcome.COPIED, path, size))
 
     async def _is_there(self, attr: Attr, key: str) -> bool:
@@ -140,14 +140,14 @@ class Export:
         if self._was_empty:
             return False
         try:
-            found = await self._threads.insist(partial(self._bucket.head, key))
+            found = await self._threads.run_with_retries(partial(self._bucket.head, key))
         except ObjectMissing:
             return False
         if (found.size, found.mtime_ns) == (attr.fields.size, mtime_of(attr)):
             return True
         if is_of_keelfs(key) or self._sources.covering(self._bucket.place.bucket, key) is not None:
             raise Skipped(f"{name} is not replaced, because files may be read from it; choose a prefix outside the sources")
-        if not self._wish.overwrite:
+        if not self._options.overwrite:
             raise Skipped(f"{name} exists with another size or time; --overwrite replaces it")
         return False
 
@@ -157,7 +157,9 @@ class Export:
             attr = await self._tree.attributes(file)
             contents, size = _Contents(self._tree, file, attr, self._report.advance), attr.fields.size
             if size <= uploads.PART_BYTES:
-                await self._threads.insist(partial(uploads.put, self._bucket, key, await contents.read(size), mtime_of(attr)))
+                await self._threads.run_with_retries(
+                    partial(uploads.put, self._bucket, key, await contents.read(size), mtime_of(attr))
+                )
             else:
                 async with self._large:
                     await self._upload_in_parts(key, contents, size, mtime_of(attr))

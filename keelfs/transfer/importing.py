@@ -28,7 +28,7 @@ if TYPE_CHECKING:
     from keelfs.transfer.in_place import InPlace
     from keelfs.transfer.packs import Packs
     from keelfs.transfer.parallel import Start, Threads
-    from keelfs.transfer.report import Report, Wish
+    from keelfs.transfer.report import Report, TransferOptions
     from keelfs.transfer.tree import Open, Tree
 
 PART_BYTES: Final = 8 << 20
@@ -46,7 +46,7 @@ class Import:
         packs: Packs,
         own: tuple[str, ...],
         threads: Threads,
-        wish: Wish,
+        options: TransferOptions,
         report: Report,
     ) -> None:
         self._bucket = bucket
@@ -56,10 +56,10 @@ class Import:
         self._packs = packs
         self._own = own
         self._threads = threads
-        self._wish = wish
+        self._options = options
         self._report = report
-        self._files = asyncio.Semaphore(wish.jobs)  # without those that wait for a pack
-        self._parts = asyncio.Semaphore(wish.jobs)
+        self._files = asyncio.Semaphore(options.jobs)  # without those that wait for a pack
+        self._parts = asyncio.Semaphore(options.jobs)
         self._above: list[tuple[bytes, int]] = []  # the names and inodes of the directories above the last key
 
     async def run(self, top: bytes) -> None:
@@ -68,7 +68,7 @@ class Import:
         async with tasks(asyncio.Semaphore(2 * FILES_MAX)) as start:
             async for found in self._listing():
                 if not has_found:
-                    ino, has_found = await self._tree.top_directory(top, make=not self._wish.dry_run), True
+                    ino, has_found = await self._tree.top_directory(top, make=not self._options.dry_run), True
                 for one, clash in clashes.add(found):
                     await self._begin(one, ino, start, clashes=clash)
                 if self._report.stopped:
@@ -88,7 +88,7 @@ class Import:
         if is_empty and self._prefix:
             key = self._prefix.removesuffix("/")
             try:
-                found = await self._threads.insist(partial(self._bucket.head, key))
+                found = await self._threads.run_with_retries(partial(self._bucket.head, key))
             except ObjectMissing:
                 return
             self._prefix = key[: key.rfind("/") + 1]
@@ -114,7 +114,7 @@ class Import:
         for depth, name in enumerate(names):
             if depth == len(self._above) or self._above[depth][0] != name:
                 del self._above[depth:]
-                self._above.append((name, await self._tree.directory(ino, name, make=not self._wish.dry_run)))
+                self._above.append((name, await self._tree.directory(ino, name, make=not self._options.dry_run)))
             ino = self._above[depth][1]
         return ino
 
@@ -132,10 +132,10 @@ class Import:
                 raise Skipped("a directory has its name")
             if await self._is_same(existing, found):
                 return Outcome.UNCHANGED, ""
-            if not self._wish.overwrite:
+            if not self._options.overwrite:
                 raise Skipped("a file with another size or time has its name; --overwrite replaces it")
-        choice = "--copy was given" if self._wish.copy else await self._in_place.decide(found)
-        if not self._wish.dry_run:
+        choice = "--copy was given" if self._options.copy else await self._in_place.decide(found)
+        if not self._options.dry_run:
             # A private file stays private.
             mode = existing.fields.mode & 0o777 if existing is not None and stat.S_ISREG(existing.fields.mode) else 0o666
             async with self._tree.unnamed(parent, mode) as file:
@@ -158,12 +158,12 @@ class Import:
         return mtime_of(existing) == found.mtime_ns or mtime_of(existing) == await self._stated_time(found)
 
     async def _stated_time(self, found: Foreign) -> int:
-        return (await self._threads.insist(partial(self._bucket.head, found.key))).mtime_ns
+        return (await self._threads.run_with_retries(partial(self._bucket.head, found.key))).mtime_ns
 
     async def _fetch(self, found: Foreign, offset: int) -> tuple[bytes, Foreign]:
         """One part of an object, and the object that it is from."""
         length = min(PART_BYTES, found.size - offset)
-        data, seen = await self._threads.insist(partial(self._bucket.read, found.key, found.etag, "", offset, length))
+        data, seen = await self._threads.run_with_retries(partial(self._bucket.read, found.key, found.etag, "", offset, length))
         if seen.size != found.size:
             raise Skipped(_REPLACED)
         self._report.advance(length)

@@ -65,7 +65,7 @@ class InPlace:
         """The object, or why it must be copied. Raises ObjectStoreError after temporary errors."""
         if why := self._objection(found):
             return why
-        return await self._threads.insist(partial(self._pin, found))
+        return await self._threads.run_with_retries(partial(self._pin, found))
 
     def _objection(self, found: Foreign) -> str:
         objections = {
@@ -106,7 +106,7 @@ class InPlace:
 
         async def chunk(offset: int) -> None:
             number, size = await self._service.new_slice_id(), min(CHUNK_BYTES, pinned.size - offset)
-            await self._threads.insist(partial(self._put, pinned.reference._replace(offset=offset), number, size))
+            await self._threads.run_with_retries(partial(self._put, pinned.reference._replace(offset=offset), number, size))
             whole = NewSlice(offset // CHUNK_BYTES, 0, number, size, 0, size, b"")
             await completed(self._service.commit(ino, [whole], 0, False))
             self._service.settled(number)

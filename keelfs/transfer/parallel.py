@@ -62,7 +62,7 @@ class Threads:
     def run(self, call: Callable[[], T]) -> asyncio.Future[T]:
         return asyncio.get_running_loop().run_in_executor(self._pool, call)
 
-    def insist(self, call: Callable[[], T]) -> asyncio.Future[T]:
+    def run_with_retries(self, call: Callable[[], T]) -> asyncio.Future[T]:
         """Like `run`, but repeats the call after temporary errors."""
 
         def repeat() -> T:

@@ -23,7 +23,7 @@ _FATAL: Final = frozenset({errno.ENOSPC, errno.EDQUOT, errno.EROFS})
 
 
 @dataclass(frozen=True, slots=True)
-class Wish:
+class TransferOptions:
     bucket: str  # an s3:// URL
     path: str  # a keel:// URL, or a path on a mount
     exports: bool

@@ -31,21 +31,21 @@ from keelfs.transfer.report import explained
 from keelfs.transfer.tree import Tree
 
 if TYPE_CHECKING:
-    from keelfs.transfer.report import Report, Wish
+    from keelfs.transfer.report import Report, TransferOptions
 
 #: Of one request. The parts of an upload have no other retries.
 _ATTEMPTS: Final = 4
 
 
-def run(wish: Wish, report: Report) -> None:
+def run(options: TransferOptions, report: Report) -> None:
     """Raises ClientError if it cannot begin, and KeyboardInterrupt after SIGINT or SIGTERM."""
-    if not wish.bucket.startswith("s3://"):
+    if not options.bucket.startswith("s3://"):
         raise ClientError("the bucket must be an s3:// URL; check the order of the arguments", exit_code=ExitCode.USAGE)
     with store_errors("the bucket does not work"):
-        bucket = ForeignBucket(Bucket.of(wish.bucket), profile=wish.profile, attempts=_ATTEMPTS)
-    with contextlib.closing(bucket), contextlib.closing(Threads(2 * wish.jobs)) as threads:
+        bucket = ForeignBucket(Bucket.of(options.bucket), profile=options.profile, attempts=_ATTEMPTS)
+    with contextlib.closing(bucket), contextlib.closing(Threads(2 * options.jobs)) as threads:
         try:
-            asyncio.run(_connect_and_run(_config(wish), bucket, threads, wish, report))
+            asyncio.run(_connect_and_run(_config(options), bucket, threads, options, report))
         except asyncio.CancelledError:
             raise KeyboardInterrupt from None
         except ObjectStoreError as error:
@@ -54,13 +54,13 @@ def run(wish: Wish, report: Report) -> None:
             report.stopped = str(error)
         except FsError as error:
             code = ExitCode.DENIED if error.errno in (errno.EACCES, errno.EPERM) else ExitCode.FAILURE
-            raise ClientError(f"{wish.path}: {explained(error)}", exit_code=code) from error
+            raise ClientError(f"{options.path}: {explained(error)}", exit_code=code) from error
 
 
-def _config(wish: Wish) -> Config:
+def _config(options: TransferOptions) -> Config:
     """Each byte is used once, so there is no cache."""
-    url, path = volume_path(wish.path if wish.path.startswith(SCHEME) else os.path.realpath(wish.path))
-    site = settings_for(wish.path)
+    url, path = volume_path(options.path if options.path.startswith(SCHEME) else os.path.realpath(options.path))
+    site = settings_for(options.path)
     return Config(
         url=replace(url, subdir=path),
         cache_dir=site.cache_directory(),
@@ -68,11 +68,13 @@ def _config(wish: Wish) -> Config:
         prefetch=False,
         access=site.access(url.addresses),
         keys=site.key_source(),
-        read_only=wish.exports or wish.dry_run,
+        read_only=options.exports or options.dry_run,
     )
 
 
-async def _connect_and_run(config: Config, bucket: ForeignBucket, threads: Threads, wish: Wish, report: Report) -> None:
+async def _connect_and_run(
+    config: Config, bucket: ForeignBucket, threads: Threads, options: TransferOptions, report: Report
+) -> None:
     task = asyncio.current_task()
     assert task is not None
     asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, task.cancel)
@@ -81,14 +83,14 @@ async def _connect_and_run(config: Config, bucket: ForeignBucket, threads: Threa
     try:
         tree, store, settings = Tree(Paths(client)), client.parts.store, client.meta.settings
         path, own = b"/" + config.url.subdir.removeprefix(top.subdir), own_prefixes(top.volume, settings, bucket.place.bucket)
-        if wish.exports:
-            await Export(bucket, tree, store.sources, own, threads, wish, report).run(path)
+        if options.exports:
+            await Export(bucket, tree, store.sources, own, threads, options, report).run(path)
             return
         if not client.meta.terms.read_write:
             raise ClientError("an import needs a read-write grant", exit_code=ExitCode.DENIED)
         in_place = InPlace(bucket.place.bucket, top.volume, settings, store, MetaSliceService(client.meta), threads)
         packs = Packs(tree, settings.block_bytes, settings.inline_bytes)
-        await Import(bucket, tree, in_place, packs, own, threads, wish, report).run(path)
+        await Import(bucket, tree, in_place, packs, own, threads, options, report).run(path)
     finally:
         with contextlib.suppress(FsError):  # only files without a name can have unstored data
             await client.close()

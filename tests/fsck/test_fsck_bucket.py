@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 import pytest
 
 from keelfs.fsck.findings import ExitCode
-from keelfs.fsck.run import Wish
+from keelfs.fsck.run import FsckOptions
 from metaserver.core import codec, keys
 from tests.fsck.scene import Editor, Scene, build
 from tests.fsck.test_fsck_objects import flip, fsck, path_of
@@ -44,11 +44,11 @@ def move(scene: Scene, bucket: Bucket) -> None:
 def test_a_bucket(bucket: Bucket, tmp_path: Path) -> None:
     scene = build(tmp_path)
     move(scene, bucket)
-    found = fsck(scene, Wish(deep=True))
+    found = fsck(scene, FsckOptions(deep=True))
     assert (found.exit_code, found.objects, found.strays) == (ExitCode.OK, 9, 0)
     names = [path_of(scene, index).relative_to(scene.objects).as_posix() for index in range(3)]
     flip(path_of(scene, 2), 9)
     bucket.delete(names[0])
     bucket.put(names[1], b"short")
     bucket.put(names[2], path_of(scene, 2).read_bytes())
-    assert fsck(scene, Wish(deep=True)).counts == {"O1": 1, "O2": 1, "O3": 1}
+    assert fsck(scene, FsckOptions(deep=True)).counts == {"O1": 1, "O2": 1, "O3": 1}

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 import pytest
 
 from keelfs.fsck.findings import ExitCode
-from keelfs.fsck.run import Wish, run
+from keelfs.fsck.run import FsckOptions, run
 from keelfs.fsck.source import StoppedNode
 from metaserver.core import invariants
 from metaserver.core.errors import CorruptState
@@ -43,8 +43,8 @@ def silent(_: str) -> Iterator[Callable[[int, int], None]]:
     yield lambda count, size: None
 
 
-def fsck(node: StoppedNode, **wish: bool) -> Findings:
-    return run(node, Wish(**wish), silent, lambda text: None)  # type: ignore[arg-type]
+def fsck(node: StoppedNode, **options: bool) -> Findings:
+    return run(node, FsckOptions(**options), silent, lambda text: None)  # type: ignore[arg-type]
 
 
 def held(scene: Scene, node: StoppedNode) -> dict[str, tuple[int, object]]:

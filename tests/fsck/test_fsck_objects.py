@@ -18,7 +18,7 @@ from fuseclient.objects.object_store import ObjectStoreError
 from fuseclient.volume_settings import VolumeSettings
 from keelfs.fsck import cached_blocks, objects
 from keelfs.fsck.findings import ExitCode, Findings
-from keelfs.fsck.run import Wish, run
+from keelfs.fsck.run import FsckOptions, run
 from keelfs.fsck.source import StoppedNode
 from metaserver.core import codec, keys
 from metaserver.core.cluster import mirror
@@ -34,9 +34,9 @@ def scene(tmp_path: Path) -> Scene:
     return build(tmp_path)
 
 
-def fsck(scene: Scene, wish: Wish) -> Findings:
+def fsck(scene: Scene, options: FsckOptions) -> Findings:
     with contextlib.closing(StoppedNode(scene.data)) as node:
-        return run(node, wish, silent, lambda text: None)
+        return run(node, options, silent, lambda text: None)
 
 
 def path_of(scene: Scene, index: int, path: str = "e/x/y/deep") -> Path:
@@ -66,8 +66,8 @@ def test_a_fault_is_found_and_names_the_file(scene: Scene, name: str, index: int
     number, deep, damage = FAULTS[name]
     damage(path_of(scene, index))
     if deep:
-        assert fsck(scene, Wish()).exit_code == ExitCode.OK, "a listing does not show it"
-    found = fsck(scene, Wish(deep=deep, repair=True, carry_out=True))
+        assert fsck(scene, FsckOptions()).exit_code == ExitCode.OK, "a listing does not show it"
+    found = fsck(scene, FsckOptions(deep=deep, repair=True, carry_out=True))
     assert found.exit_code == ExitCode.LEFT
     assert [(one.number, one.paths) for one in found.found] == [(number, ("/e/x/y/deep",))]
     assert path_of(scene, index).name in found.found[0].text
@@ -80,8 +80,8 @@ def test_exchanged_objects_are_found(scene: Scene, others: tuple[str, int]) -> N
     data = one.read_bytes()
     one.write_bytes(other.read_bytes())
     other.write_bytes(data)
-    assert fsck(scene, Wish()).exit_code == ExitCode.OK, "a listing does not show it"
-    found = fsck(scene, Wish(deep=True))
+    assert fsck(scene, FsckOptions()).exit_code == ExitCode.OK, "a listing does not show it"
+    found = fsck(scene, FsckOptions(deep=True))
     assert found.counts == {"O3": 2}
     assert "holds block" in found.found[0].text
 
@@ -93,28 +93,28 @@ def test_an_object_that_does_not_match_its_digest_is_found(scene: Scene, tmp_pat
     digests = [block.prove([path.read_bytes()], one).digest for path, one in zip(paths, ids, strict=True)]
     with contextlib.closing(Editor(scene)) as editor:
         editor.put(keys.digests(scene.slice["e/x/y/deep"]), bytes([codec.VERSION]) + b"".join(digests))
-    assert fsck(scene, Wish(deep=True)).found == []
+    assert fsck(scene, FsckOptions(deep=True)).found == []
     if forgery == "a reference":
         paths[1].write_bytes(reference.encode(reference.Reference("bucket", "key", "etag", ""), ids[1]))
     else:
         paths[1].write_bytes(b"".join(block.encode(bytes(BLOCK), ids[1])))
         shutil.copytree(scene.objects / "vol", cache_of(scene, tmp_path / "cache") / "vol")  # it repairs nothing
     with mock.patch("keelfs.fsck.references.followed", return_value=()):  # the volume has no such source
-        found = fsck(scene, Wish(deep=True, cache=tmp_path / "cache", repair=True, carry_out=True))
+        found = fsck(scene, FsckOptions(deep=True, cache=tmp_path / "cache", repair=True, carry_out=True))
     assert (found.exit_code, [(one.number, one.paths) for one in found.found]) == (ExitCode.LEFT, [("O6", ("/e/x/y/deep",))])
     assert paths[1].name in found.found[0].text
 
 
 def test_all_objects_gone(scene: Scene) -> None:
     shutil.rmtree(scene.objects / "vol")
-    found = fsck(scene, Wish())
+    found = fsck(scene, FsckOptions())
     assert found.counts == {"O1": 9}
 
 
 def test_a_store_that_is_away_is_trouble_and_no_finding(scene: Scene) -> None:
     shutil.rmtree(scene.objects)
     scene.objects.write_text("no directory")
-    found = fsck(scene, Wish(deep=True))
+    found = fsck(scene, FsckOptions(deep=True))
     assert (found.exit_code, found.found) == (ExitCode.OPERATIONAL, [])
     assert "could not be checked" in found.trouble[0]
 
@@ -135,8 +135,8 @@ def test_a_store_that_fails_now_and_then_is_asked_again() -> None:
 
 def test_other_volumes_objects_are_left_alone(scene: Scene) -> None:
     path_of(scene, 0).unlink()
-    assert fsck(scene, Wish(volume="other")).exit_code == ExitCode.OK
-    assert fsck(scene, Wish(volume="vol")).exit_code == ExitCode.LEFT
+    assert fsck(scene, FsckOptions(volume="other")).exit_code == ExitCode.OK
+    assert fsck(scene, FsckOptions(volume="vol")).exit_code == ExitCode.LEFT
 
 
 def cache_of(scene: Scene, cache: Path) -> Path:
@@ -151,11 +151,11 @@ def test_a_whole_copy_in_the_cache_is_put_back(scene: Scene, tmp_path: Path) -> 
     shutil.copytree(scene.objects / "vol", directory / "vol")
     path_of(scene, 0).unlink()
     flip(path_of(scene, 1), 5)
-    wish = Wish(deep=True, cache=tmp_path / "cache", repair=True)
-    assert fsck(scene, wish).planned == 2
-    repaired = fsck(scene, Wish(deep=True, cache=tmp_path / "cache", repair=True, carry_out=True))
+    options = FsckOptions(deep=True, cache=tmp_path / "cache", repair=True)
+    assert fsck(scene, options).planned == 2
+    repaired = fsck(scene, FsckOptions(deep=True, cache=tmp_path / "cache", repair=True, carry_out=True))
     assert (repaired.exit_code, repaired.repaired) == (ExitCode.REPAIRED, 2)
-    assert fsck(scene, Wish(deep=True)).exit_code == ExitCode.OK
+    assert fsck(scene, FsckOptions(deep=True)).exit_code == ExitCode.OK
 
 
 def test_a_damaged_block_in_the_cache_is_removed(scene: Scene, tmp_path: Path) -> None:
@@ -163,9 +163,9 @@ def test_a_damaged_block_in_the_cache_is_removed(scene: Scene, tmp_path: Path) -
     shutil.copytree(scene.objects / "vol", directory / "vol")
     bad = directory / path_of(scene, 1).relative_to(scene.objects)
     flip(bad, 100)
-    found = fsck(scene, Wish(cache=tmp_path / "cache"))
+    found = fsck(scene, FsckOptions(cache=tmp_path / "cache"))
     assert (found.exit_code, found.counts) == (ExitCode.LEFT, {"O4": 1})
-    repaired = fsck(scene, Wish(cache=tmp_path / "cache", repair=True, carry_out=True))
+    repaired = fsck(scene, FsckOptions(cache=tmp_path / "cache", repair=True, carry_out=True))
     assert (repaired.exit_code, bad.exists()) == (ExitCode.REPAIRED, False)
 
 
@@ -177,7 +177,7 @@ def test_what_was_deleted_since_the_state_was_taken_is_no_finding(scene: Scene) 
 
     path_of(scene, 0).unlink()
     with contextlib.closing(Busy(scene.data)) as node:
-        assert run(node, Wish(deep=True), silent, lambda text: None).exit_code == ExitCode.OK
+        assert run(node, FsckOptions(deep=True), silent, lambda text: None).exit_code == ExitCode.OK
 
 
 def with_another_store(scene: Scene, *, promoted: bool) -> Path:
@@ -204,20 +204,20 @@ def test_what_only_the_second_store_has_is_there(scene: Scene, promoted: bool) -
     other = with_another_store(scene, promoted=promoted)
     path_of(scene, 0).unlink()
     flip(path_of(scene, 1), 12_345)
-    found = fsck(scene, Wish(deep=True))
+    found = fsck(scene, FsckOptions(deep=True))
     assert (found.exit_code, found.found) == (ExitCode.OK, [])
     assert found.remarks == [f"2 objects of volume vol are intact only in file://{other}"]
     path_of(scene, 2).unlink()
     (other / path_of(scene, 2).relative_to(scene.objects)).unlink()
-    found = fsck(scene, Wish(deep=True))
+    found = fsck(scene, FsckOptions(deep=True))
     assert [(one.number, one.paths) for one in found.found] == [("O1", ("/e/x/y/deep",))]
 
 
 def test_a_second_store_that_is_away_is_trouble_when_it_is_needed(scene: Scene) -> None:
     shutil.rmtree(with_another_store(scene, promoted=True))
-    assert fsck(scene, Wish(deep=True)).exit_code == ExitCode.OK
+    assert fsck(scene, FsckOptions(deep=True)).exit_code == ExitCode.OK
     path_of(scene, 0).unlink()
-    found = fsck(scene, Wish())
+    found = fsck(scene, FsckOptions())
     assert found.exit_code == ExitCode.LEFT | ExitCode.OPERATIONAL
     assert found.counts == {"O1": 1}
     assert "which has objects that" in found.trouble[0]
@@ -229,8 +229,8 @@ def test_errors_of_another_volume_are_a_remark(tmp_path: Path, damaged: str, fin
     editor = Editor(scene)
     editor.change(damaged, nlink=7)
     editor.close()
-    found = fsck(scene, Wish(volume=fine, repair=True))
+    found = fsck(scene, FsckOptions(volume=fine, repair=True))
     assert (found.exit_code, found.found, found.planned) == (ExitCode.OK, [], 0)
     assert any("other volumes have " in remark for remark in found.remarks)
     for name in ("", "other" if fine == "vol" else "vol"):
-        assert fsck(scene, Wish(volume=name)).counts["I3"] == 1
+        assert fsck(scene, FsckOptions(volume=name)).counts["I3"] == 1

@@ -23,7 +23,7 @@ from fuseclient.volume_settings import VolumeSettings
 from keelfs.transfer import importing
 from keelfs.transfer.keys import Clashes, key_of, names_of, own_prefixes
 from keelfs.transfer.parallel import Threads, tasks
-from keelfs.transfer.report import FAILURES_KEPT, Outcome, Report, Skipped, Wish
+from keelfs.transfer.report import FAILURES_KEPT, Outcome, Report, Skipped, TransferOptions
 from keelfs.transfer.tree import Tree
 from metaserver.core.data import sources
 from metaserver.core.entry import RaiseFormat, SetVolume
@@ -133,8 +133,8 @@ def test_parts_without_an_etag_must_be_from_one_upload(seconds: tuple[int, ...],
     tree.find.return_value = None
     with mock.patch("fuseclient.objects.foreign.bucket.connect", return_value=(None, client)):
         bucket = ForeignBucket(Bucket.of("s3://lake"))
-    no_packs, wish = mock.Mock(takes=lambda size: False), Wish("", "", exports=False, jobs=1, copy=True)
+    no_packs, options = mock.Mock(takes=lambda size: False), TransferOptions("", "", exports=False, jobs=1, copy=True)
     with closing(Threads(1)) as threads, mock.patch.object(importing, "PART_BYTES", 1):
-        asyncio.run(importing.Import(bucket, tree, mock.Mock(), no_packs, (), threads, wish, report).run(b"/"))
+        asyncio.run(importing.Import(bucket, tree, mock.Mock(), no_packs, (), threads, options, report).run(b"/"))
     assert [why in one.why for one in report.failures] == ([True] if why else [])
     assert tree.publish.called == (not why)

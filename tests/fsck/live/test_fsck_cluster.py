@@ -8,7 +8,7 @@ import pytest
 
 from fuseclient.errors import ClientError
 from keelfs.fsck.findings import ExitCode
-from keelfs.fsck.run import Wish, run
+from keelfs.fsck.run import FsckOptions, run
 from keelfs.fsck.source import LiveCluster
 from tests.cluster import Cluster
 from tests.fsck.live.damage import damage
@@ -20,13 +20,13 @@ if TYPE_CHECKING:
     from keelfs.fsck.findings import Findings
 
 
-REPAIR = Wish(repair=True, carry_out=True)
+REPAIR = FsckOptions(repair=True, carry_out=True)
 
 
-def fsck(cluster: Cluster, node: str, wish: Wish) -> Findings:
+def fsck(cluster: Cluster, node: str, options: FsckOptions) -> Findings:
     """Of the state that this node has; in this process, which spares the start of another one."""
     with cluster.admin(node) as client:
-        return run(LiveCluster(client, cluster.connect), wish, silent, print)
+        return run(LiveCluster(client, cluster.connect), options, silent, print)
 
 
 def test_three_nodes(home: Path) -> None:
@@ -55,6 +55,6 @@ def test_three_nodes(home: Path) -> None:
         assert repaired.exit_code == ExitCode.REPAIRED, repaired
         assert {"I3", "I14", "I27"} <= repaired.counts.keys()
         cluster.same_state()
-        assert fsck(cluster, "n3", Wish()).exit_code == ExitCode.OK
+        assert fsck(cluster, "n3", FsckOptions()).exit_code == ExitCode.OK
         (found,) = (cluster.mount("mnt") / "lost+found").iterdir()
         assert found.read_bytes() == b"whole" * 30_000
