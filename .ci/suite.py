@@ -92,6 +92,9 @@ MOUNTING: Final = frozenset(
         "dashboard",
         "activity",
         "ecosystem",
+        "api",
+        "gateway",
+        "transfer",
         "test_docs_examples.py",
     }
 )
