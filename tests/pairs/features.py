@@ -474,6 +474,21 @@ def python_api(place: Place) -> Check:
     return check
 
 
+def s3_gateway(place: Place) -> Check:
+    """A client of the gateway uploads an object and copies `file`. It sees what the mounts do, and they see its objects."""
+    ask, bucket = place.stage.gateway.raw, f"/{place.name}"
+    objects = {"uploaded": os.urandom(9000), "copied-object": bytes(place.contents)}
+    assert ask("PUT", f"{bucket}/uploaded", objects["uploaded"])[0] == 200
+    assert ask("PUT", f"{bucket}/copied-object", headers={"x-amz-copy-source": f"{bucket}/file"})[0] == 200
+
+    def check(place: Place) -> None:
+        for name, data in {**objects, "file": place.contents}.items():
+            assert (place.there / name).read_bytes() == data
+            assert ask("GET", f"{bucket}/{name}") == (200, data)
+
+    return check
+
+
 def compaction(place: Place) -> Check:
     for number in range(10):
         place.write(number * 6000, os.urandom(5000))
@@ -546,6 +561,7 @@ FEATURES: Final[tuple[Feature, ...]] = (
     rmr_for_good,
     directory_quota,
     user_quota,
+    s3_gateway,  # it needs no lease
 )
 
 #: Of these the second, after the first, does not give back what was there before, as docs/TRASH.md says.

@@ -13,6 +13,7 @@ import pytest
 
 from keelfs import Volume
 from tests.cluster import Cluster
+from tests.gateway.site import Gateway, Keys
 from tests.integration.object_servers import CREDENTIALS, Processes, start_moto
 from tests.transfer.lake import Lake
 
@@ -77,6 +78,13 @@ class Stage:
         for name, value in CREDENTIALS.items():  # for imported objects
             patch.setenv(name, value)
         return self.held.enter_context(Volume(f"{self.cluster.url}/{self.directory}"))
+
+    @functools.cached_property
+    def gateway(self) -> Gateway:
+        """The top through S3: each place is a bucket."""
+        keys = Keys(self.cluster)
+        keys.add("team")
+        return self.held.enter_context(Gateway(keys, url=f"{self.cluster.url}/{self.directory}"))
 
     def url(self, volume: str) -> str:
         """Of another volume of the same server."""

@@ -1,6 +1,6 @@
 """Every feature meets every other one: both are used in one place, in both orders, and then both must keep their promise.
 
-`make test` has each pair in one order, the soak in both.
+`make test` has each pair in one order, the soak in both. Only the soak has the pairs of the gateway.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ import pytest
 
 from tests.cluster import keelfs
 from tests.pairs.events import EVENTS, killed_server, killed_worker, new_keys
-from tests.pairs.features import FEATURES, NO_PAIRS, seen, small_attributes
+from tests.pairs.features import FEATURES, NO_PAIRS, s3_gateway, seen, small_attributes
 from tests.pairs.place import Stage
 from tests.waiting import wait_for
 
@@ -34,7 +34,8 @@ def pairs() -> Iterator[ParameterSet]:
         if (first, second) not in NO_PAIRS:
             # One order of the two; the other one where this one is left out.
             quick = row == column or (row < column) == bool((row + column) % 2) or (second, first) in NO_PAIRS
-            marks = () if quick else (pytest.mark.soak,)
+            is_costly = row != column and s3_gateway in (first, second)  # its pairs would add some 10 s
+            marks = () if quick and not is_costly else (pytest.mark.soak,)
             yield pytest.param(first, second, id=f"{first.__name__}-{second.__name__}", marks=marks)
 
 
