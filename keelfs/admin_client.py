@@ -54,6 +54,7 @@ _NOT_DONE: Final = ("not-leader", "starting", "grants-unknown", "too-many-calls"
 #: Changelog errors that concern one node: it is down, or keeps less than another one.
 _OTHERS_MAY: Final = (grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.OUT_OF_RANGE, grpc.StatusCode.DATA_LOSS)
 
+_BROKE: Final = "broke, and the command may have taken effect"
 #: gRPC's text for a call that never had a connection.
 _NOT_SENT: Final = "failed to connect"
 #: gRPC's text when it closed a connection after a long silence.
@@ -377,6 +378,7 @@ class AdminClient:
     def _call(self, method: str, request: Any, timeout_s: float | None = None, *, reads: bool = False) -> Any:
         """Call the leader, wherever it is. `reads`: the call may be repeated."""
         until_s = time.monotonic() + self.election_s
+        may_be_stale = reads and bool(self._served)  # gRPC may notice only at this call that a node has restarted
         while True:
             failures: list[_NotHere] = []
             line = [self._leader, *self.addresses] if self._leader else list(self.addresses)
@@ -393,7 +395,9 @@ class AdminClient:
                     self._leader = refused.leader or ""
                     if refused.leader:
                         line.insert(0, refused.leader)
-            _wait_for_leader(failures, until_s)
+            if not may_be_stale or not any(_BROKE in str(one) for one in failures):
+                _wait_for_leader(failures, until_s)
+            may_be_stale = False
 
     def _call_node(self, method: str, request: Any, timeout_s: float | None = None) -> Any:
         """Call the first node that answers. Waits for a starting node as long as for an election."""
@@ -508,7 +512,7 @@ class AdminClient:
         if "Connection refused" in details:
             return self._nobody(node)
         if node in self._served:
-            why = f"the connection to {node} broke, and the command may have taken effect; check before you repeat it"
+            why = f"the connection to {node} {_BROKE}; check before you repeat it"
             return ClientError(why, exit_code=ExitCode.UNAVAILABLE)
         tls = self._access.tls
         if tls is None:

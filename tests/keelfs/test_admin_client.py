@@ -70,6 +70,13 @@ class Node(admin_pb2_grpc.AdminServicer):
         self._lead(context)
         return admin_pb2.Volume(name=request.name)
 
+    def ListVolumes(self, request: Any, context: Any) -> admin_pb2.ListVolumesReply:
+        try:
+            self._lead(context)
+        finally:
+            self.breaks = None
+        return admin_pb2.ListVolumesReply()
+
     def PromoteMember(self, request: Any, context: Any) -> admin_pb2.MembersReply:
         self._lead(context)
         context.set_trailing_metadata((("keelfs-reason", "behind"), ("keelfs-errno", str(errno.EBUSY))))
@@ -180,6 +187,14 @@ def test_a_change_whose_connection_broke_is_not_made_again() -> None:
         with pytest.raises(ClientError, match="broke, and the command may have taken effect"):
             create(using)
         assert second.calls == 0
+
+
+def test_a_read_on_the_connection_to_a_node_that_has_restarted_is_repeated() -> None:
+    node = Node("a")
+    with serving(node), client(node.address) as using:
+        assert create(using) == "v"
+        node.breaks = (grpc.StatusCode.UNAVAILABLE, "Stream removed (Socket closed)")
+        assert (using.volumes(), node.calls) == ([], 3)
 
 
 def test_a_call_goes_where_the_leader_is_said_to_be() -> None:
