@@ -40,7 +40,8 @@ _ATTEMPTS: Final = 4
 def run(options: TransferOptions, report: Report) -> None:
     """Raises ClientError if it cannot begin, and KeyboardInterrupt after SIGINT or SIGTERM."""
     if not options.bucket.startswith("s3://"):
-        raise ClientError("the bucket must be an s3:// URL; check the order of the arguments", exit_code=ExitCode.USAGE)
+        advice = "check the order of the arguments. To copy local files, use a mount or fsspec's put and get"
+        raise ClientError(f"the bucket must be an s3:// URL; {advice}", exit_code=ExitCode.USAGE)
     with store_errors("the bucket does not work"):
         bucket = ForeignBucket(Bucket.of(options.bucket), profile=options.profile, attempts=_ATTEMPTS)
     with contextlib.closing(bucket), contextlib.closing(Threads(2 * options.jobs)) as threads:
