@@ -118,7 +118,7 @@ class LocalMeta:
         attached = pb.ServerFrame.FromString(self._stream.gather()[0]).attached
         self._session.id, self._session.secret = attached.session, attached.secret
         self.limited = attached.limited
-        self.cached_opens = False  # tests deliver or lose notifications as they like
+        self.cached_opens = self._stream.cached_opens = False  # tests deliver or lose notifications as they like
 
     # MetaApi
 

@@ -22,12 +22,12 @@ if TYPE_CHECKING:
     from tests.kubernetes.harness.namespace import Namespace
 
 _SIZE_MAX = 200 << 20
-#: Imports every module but those of the other extras. Prints the user, and the modules that had no bytecode.
+#: Imports every module but those that need other extras or numpy. Prints the user, and the modules that had no bytecode.
 _IMPORT_ALL = """
 import importlib, os, pkgutil, sys
 for package in ("keelfs", "metaserver", "fuseclient", "raft"):
     for module in pkgutil.walk_packages(importlib.import_module(package).__path__, package + "."):
-        if not module.name.endswith(("__main__", "pyfuse3_driver", "metrics.tracing")):
+        if not module.name.endswith(("__main__", "pyfuse3_driver", "metrics.tracing", "fsspec.tensors")):
             importlib.import_module(module.name)
 cached = [getattr(getattr(module, "__spec__", None), "cached", None) for module in list(sys.modules.values())]
 print(os.getuid(), [path for path in cached if path and not os.path.exists(path)])
