@@ -180,7 +180,7 @@ class BlockSource:
             self._asking_ahead[ref] = asyncio.create_task(self._ask_ahead(self._urls, ref, place))
             self._asking_ahead[ref].add_done_callback(_unheard)
         else:
-            self._fetch(ref, 0, 0, place).add_done_callback(_unheard)
+            self._fetch_ahead(ref, place)
         self.prefetches += 1
         return True
 
@@ -211,7 +211,7 @@ class BlockSource:
     async def _ask_ahead(self, urls: UrlSource, ref: BlockRef, place: Place) -> None:
         try:
             if await urls.for_reading(ref, place) and not self._memory.holds(ref):
-                self._fetch(ref, 0, 0, place).add_done_callback(_unheard)
+                self._fetch_ahead(ref, place)
         finally:
             del self._asking_ahead[ref]
 
@@ -263,6 +263,13 @@ class BlockSource:
             self._fetching[wanted] = task
         return task
 
+    def _fetch_ahead(self, ref: BlockRef, place: Place | None) -> None:
+        if (ref, 0, 0) not in self._fetching:
+            task = self._fetch(ref, 0, 0, place)
+            task.add_done_callback(_unheard)
+            if self._group is not None:
+                task.add_done_callback(self._group.peers.patience.read_ahead(ref))
+
     async def _run(self, wanted: tuple[BlockRef, int, int], place: Place | None) -> Sequence[Buffer]:
         ref, first, count = wanted
         wait = self._waits.begin()
@@ -309,6 +316,8 @@ class BlockSource:
                 else:
                     self._memory.add(ref, first, segments)
                 return segments
+        if self._group is not None:
+            self._group.peers.patience.needed(ref)
         return await asyncio.shield(self._fetch(ref, first, count, place))
 
     def _group_for(self, ref: BlockRef) -> CacheGroup | None:

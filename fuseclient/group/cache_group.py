@@ -144,7 +144,7 @@ class CacheGroup:
             is_mine = owner.key == self.membership.key
             data, relay = (await self._load(request), None) if is_mine else await self._receive(owner, request, since_s)
             if data is None:
-                if relay is None or self._loop.time() >= self.peers.patience.due_s(since_s):
+                if relay is None or self._loop.time() >= self.peers.patience.due_s(since_s, request.ref):
                     break
                 request = request._replace(op=Op.DIRECT)
                 continue

@@ -5,6 +5,9 @@ its word proves nothing. So this process trusts only its own fetches from the st
  - While these take more than half a timeout, a read waits twice as long as the slowest, up to `deadline_s`. Otherwise all
    readers would turn to a store that is overloaded already.
  - A late owner is to blame only if the store then delivers the block clearly faster.
+
+For read-ahead, the time counts from when a program needs the block. A busy group queues such requests for seconds, and readers
+that gave up on them would fetch the blocks a second time.
 """
 
 from __future__ import annotations
@@ -32,14 +35,31 @@ class Patience:
         self._blame = blame
         self._suspects: dict[BlockRef, tuple[Member, float]] = {}  # owners that have not delivered, and the seconds lost
         self._fetching: dict[object, float] = {}  # when own fetches began, oldest first
+        self._ahead: dict[BlockRef, float | None] = {}  # blocks that are read ahead, and since when a program needs them
         self._slowest_s = 0.0  # of the recent ones
         self._slowest_counts_until_s = -math.inf
 
-    def due_s(self, since_s: float) -> float:
-        """When a read that began at `since_s` stops waiting for members. A later call may give a later time."""
-        now_s = self.clock()
+    def due_s(self, since_s: float, ref: BlockRef | None = None) -> float:
+        """When a read that began at `since_s` stops waiting for members. A later call may give a later time. Without `ref`,
+        read-ahead gets no more time than other reads."""
+        now_s, timeout_s = self.clock(), self._settings.silence_s
         store_s = max(self._recent_s(now_s), now_s - next(iter(self._fetching.values()), now_s))
-        return since_s + max(self._settings.silence_s, min(2 * store_s, self._settings.deadline_s))
+        wait_s = max(timeout_s, 2 * store_s)
+        due_s = since_s + wait_s
+        if ref is not None and ref in self._ahead:
+            needed_s = self._ahead[ref]
+            due_s = max(due_s, now_s + timeout_s / 8 if needed_s is None else needed_s + wait_s)
+        return min(due_s, since_s + self._settings.deadline_s)
+
+    def read_ahead(self, ref: BlockRef) -> Callable[[object], object]:
+        """No program needs the block yet. Call the result when its fetch has ended."""
+        self._ahead[ref] = None
+        return lambda _: self._ahead.pop(ref, None)
+
+    def needed(self, ref: BlockRef) -> None:
+        """A program waits for the block."""
+        if self._ahead.get(ref, 0.0) is None:
+            self._ahead[ref] = self.clock()
 
     def suspect(self, ref: BlockRef, owner: Member, lost_s: float) -> None:
         """A read has waited for the owner in vain."""

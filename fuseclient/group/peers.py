@@ -164,7 +164,7 @@ class Peers:
         if since_s is None:
             until_s, extend = self._loop.time() + self._settings.deadline_s, None
         else:
-            until_s, extend = since_s + self._settings.silence_s, partial(self.patience.due_s, since_s)
+            until_s, extend = since_s + self._settings.silence_s, partial(self._due_s, member, request, since_s)
         while True:
             kept = self._take_idle(member.key)
             channel = kept or await Channel.connect(member.host, member.port, silence_s, extend() if extend else until_s)
@@ -187,6 +187,12 @@ class Peers:
             else:
                 self._keep_idle(member.key, channel)
                 return answer
+
+    def _due_s(self, member: Member, request: Request, since_s: float) -> float:
+        """Once a member is avoided, its other requests get no more time: each would cost the program another timeout."""
+        is_patient = request.op in (Op.FETCH, Op.DIRECT, Op.RELAY) and member.key not in self.avoided
+        is_patient = is_patient and (request.op != Op.RELAY or member.key not in self.shunned)
+        return self.patience.due_s(since_s, request.ref if is_patient else None)
 
     def _take_idle(self, key: bytes) -> Channel | None:
         idle = self._idle.get(key)

@@ -52,3 +52,18 @@ def test_a_late_owner_is_blamed_only_if_the_store_is_faster() -> None:
     reader.patience.suspect(REF, OWNER, 2)
     reader.fetch(0.05)
     assert reader.blamed == [OWNER]
+
+
+def test_the_time_of_read_ahead_counts_from_when_a_program_needs_the_block() -> None:
+    """Otherwise the readers of a busy group would turn to the store although no program waits."""
+    reader = Reader()
+    ended = reader.patience.read_ahead(REF)
+    reader.now_s = 5
+    assert (reader.patience.due_s(0, REF), reader.patience.due_s(0)) == (5.25, 2)
+    assert reader.patience.due_s(-11, REF) == 5
+    reader.patience.needed(REF)
+    reader.now_s = 6
+    reader.patience.needed(REF)
+    assert reader.patience.due_s(0, REF) == 7
+    ended(None)
+    assert reader.patience.due_s(0, REF) == 2
