@@ -23,6 +23,7 @@ if TYPE_CHECKING:
     from pathlib import Path
 
     from starlette.applications import Starlette
+    from starlette.types import ASGIApp
 
 CONNECTIONS_MAX: Final = 512
 _LIFE_S: Final = 30.0
@@ -77,20 +78,21 @@ def behind_server(path: Path) -> socket.socket:
     return socket.create_server(path.name, family=socket.AF_UNIX)
 
 
-def configure(app: Starlette, cert: Path | None, key: Path | None) -> uvicorn.Config:
-    """With a certificate, for HTTPS. Raises ClientError."""
+def http_config(
+    app: ASGIApp, connection: type[asyncio.Protocol], cert: Path | None, key: Path | None, *, stop_s: int
+) -> uvicorn.Config:
+    """Also for gateways. With a certificate, for HTTPS. `stop_s`: how long a stop waits for requests. Raises ClientError."""
     config = uvicorn.Config(
         app,
-        http=_Connection,
+        http=connection,
         ws="none",
         lifespan="off",
         log_config=None,
         log_level="error",
-        access_log=False,  # a login link is a secret
+        access_log=False,  # login links and presigned URLs are secrets
         server_header=False,
         proxy_headers=False,
-        limit_concurrency=CONNECTIONS_MAX,
-        timeout_graceful_shutdown=_STOP_S,
+        timeout_graceful_shutdown=stop_s,
         ssl_certfile=cert,
         ssl_keyfile=key,
     )
@@ -99,6 +101,13 @@ def configure(app: Starlette, cert: Path | None, key: Path | None) -> uvicorn.Co
     except OSError as error:
         why = f"{cert} (--https-cert) and {key} (--https-key) cannot be used: {error}"
         raise ClientError(why, exit_code=ExitCode.USAGE) from error
+    return config
+
+
+def configure(app: Starlette, cert: Path | None, key: Path | None) -> uvicorn.Config:
+    """With a certificate, for HTTPS. Raises ClientError."""
+    config = http_config(app, _Connection, cert, key, stop_s=_STOP_S)
+    config.limit_concurrency = CONNECTIONS_MAX
     return config
 
 

@@ -12,9 +12,9 @@ import h11
 import uvicorn
 from uvicorn.protocols.http.h11_impl import H11Protocol
 
-from fuseclient.errors import ClientError, FsError
+from fuseclient.errors import FsError
 from fuseclient.group.listener import raise_descriptor_limit
-from keelfs.exit_codes import ExitCode
+from keelfs.dashboard.serving import http_config
 
 if TYPE_CHECKING:
     import socket
@@ -171,26 +171,8 @@ def _guarded(app: ASGIApp) -> ASGIApp:
 def configure(app: ASGIApp, cert: Path | None, key: Path | None) -> uvicorn.Config:
     """With a certificate, for HTTPS. Raises ClientError."""
     raise_descriptor_limit()  # the usual 1,024 would run out before CONNECTIONS_MAX
-    config = uvicorn.Config(
-        _guarded(app),
-        http=_Connection,
-        ws="none",
-        lifespan="off",
-        log_config=None,
-        log_level="error",
-        access_log=False,  # a presigned URL is a secret
-        server_header=False,
-        proxy_headers=False,
-        timeout_keep_alive=int(SILENCE_S),
-        timeout_graceful_shutdown=STOP_S + 2,
-        ssl_certfile=cert,
-        ssl_keyfile=key,
-    )
-    try:
-        config.load()
-    except OSError as error:
-        why = f"{cert} (--https-cert) and {key} (--https-key) cannot be used: {error}"
-        raise ClientError(why, exit_code=ExitCode.USAGE) from error
+    config = http_config(_guarded(app), _Connection, cert, key, stop_s=STOP_S + 2)
+    config.timeout_keep_alive = int(SILENCE_S)
     return config
 
 
