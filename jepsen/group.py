@@ -59,7 +59,6 @@ class Group:
         """After the volume was created, and before it is mounted. Raises HarnessError."""
         for disk in self.disks.values():
             disk.make()
-        self.keelfs("cluster", "finalize", self.url)
         if self.key_file:
             self.keelfs("key", "create", self.key_file)
             self.keelfs("key", "enable", self.url, "--key-file", self.key_file)

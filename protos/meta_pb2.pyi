@@ -1293,7 +1293,7 @@ Global___JoinGroup: _TypeAlias = JoinGroup  # noqa: Y015
 
 @_typing.final
 class ReadDigests(_message.Message):
-    """-> digests: of `slice` and of other slices near it; none if the chunk does not have it. ENOSYS before format 6"""
+    """-> digests: of `slice` and of other slices near it; none if the chunk does not have it"""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -1742,7 +1742,7 @@ class NewSlice(_message.Message):
     a pack: an earlier commit of this session gave the slice an owner, and it still has one
     """
     digests: _builtins.bytes
-    """32 bytes for each block of a new slice, or none (docs/OBJECTS.md). Ignored before format 6"""
+    """32 bytes for each block of a new slice, or none (docs/OBJECTS.md)"""
     def __init__(
         self,
         *,

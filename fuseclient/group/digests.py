@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import errno
 from typing import TYPE_CHECKING, Final
 
 from fuseclient.data.slices import CHUNK_BYTES
@@ -21,7 +20,6 @@ if TYPE_CHECKING:
 
 _KNOWN_BYTES_MAX: Final = 32 << 20  # for some 3 TiB of large files
 _ENTRY_BYTES: Final = 128
-_QUIET_S: Final = 10.0
 
 NO_DIGEST: Final = "it has no digest, so the cache group cannot verify it; `keelfs compact --digests` adds them"
 
@@ -38,7 +36,6 @@ class Digests:
         self._known: dict[int, bytes] = {}  # by slice; empty if it has none
         self._known_bytes = 0
         self._asking: dict[int, asyncio.Task[None]] = {}
-        self._quiet_until_s = 0.0  # of a cluster that keeps no digests
         self._has_warned = False
 
     def known(self, ref: BlockRef) -> bytes:
@@ -47,7 +44,7 @@ class Digests:
 
     async def of(self, ref: BlockRef, place: Place | None) -> bytes:
         """Empty if the block has none, or if the service does not answer within the group's timeout."""
-        if ref.slice not in self._known and place is not None and self._may_ask:
+        if ref.slice not in self._known and place is not None and self._meta.connected:
             if ref.slice not in self._asking:
                 self._asking[ref.slice] = asyncio.create_task(self._ask(ref.slice, place))
             await asyncio.shield(self._asking[ref.slice])
@@ -56,18 +53,11 @@ class Digests:
     async def close(self) -> None:
         await cancel_all(self._asking.values())
 
-    @property
-    def _may_ask(self) -> bool:
-        return self._meta.connected and self._loop.time() >= self._quiet_until_s
-
     async def _ask(self, slice_id: int, place: Place) -> None:
         try:
             async with asyncio.timeout(self._settings.silence_s):
                 found = await MetaSliceService(self._meta).digests(place.ino, place.offset // CHUNK_BYTES, slice_id)
-        except (FsError, TimeoutError) as error:
-            if error.errno == errno.ENOSYS:
-                self._quiet_until_s = self._loop.time() + _QUIET_S
-                self._warn("the cluster keeps no digests yet; upgrade all nodes, then run `keelfs cluster finalize`")
+        except (FsError, TimeoutError):
             return
         finally:
             del self._asking[slice_id]

@@ -18,7 +18,6 @@ from fuseclient.lease.journal import Journal, Sending
 from fuseclient.lease.local_state import LocalState
 from fuseclient.log import get_logger
 from metaserver.core.cluster import formats
-from metaserver.core.data import sealing
 from metaserver.wire import RELEASED_MAX
 from protos import meta_pb2 as pb
 
@@ -116,12 +115,11 @@ class HeldDirectories:
         if self._stream is None:
             return
         touched = touched.union(*self._remote.values())
-        # Of the operations that a mount applies itself, the known formats differ only in `may_spill`.
         if lease.ino in touched or not formats.OLDEST <= lease.format <= formats.NEWEST:
             self._give_back(lease.ino)
             return
         settings = self._link.settings
-        self.may_spill = lease.format >= sealing.SPILLS_SINCE if settings.encryption else settings.inline_bytes > 0
+        self.may_spill = bool(settings.encryption) or settings.inline_bytes > 0
         self.state.load(lease, settings.inline_bytes or int(self.may_spill), acl=settings.acl)  # 0 would refuse spills
         self.hand_over(touched - self.state.directories.keys())
         # The answer took some time, so this underestimates the servers' time. The best estimate counts.

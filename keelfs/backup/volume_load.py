@@ -20,7 +20,6 @@ from fuseclient.objects.stores import open_store
 from fuseclient.volume_settings import VolumeSettings
 from keelfs.exit_codes import ExitCode
 from keelfs.volume import store_owner
-from keelfs.volume.formatting import finalize_if_empty
 from protos import admin_pb2, dump_frames
 from protos.dump_pb2 import End, Header
 
@@ -87,7 +86,6 @@ def _begin(client: AdminClient, frame: Frame, name: str, store: str, take_over: 
             owned = {one.prefix for one in header.origins if not one.borrowed}
             effort = store_owner.Effort.FORCED if force else store_owner.Effort.ASKED
             store_owner.require_unused(client, opened, owned, name, effort)
-        finalize_if_empty(client)
         begun = _patiently(lambda: client.begin_load(name, frame.message, store, take_over=take_over))
         settings = VolumeSettings.parse(begun.settings_json)
         for origin in settings.origins.values():

@@ -9,7 +9,6 @@ from __future__ import annotations
 import errno
 import json
 import os
-import time
 from contextlib import closing
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
@@ -30,8 +29,6 @@ from keelfs.volume import store_owner
 if TYPE_CHECKING:
     from keelfs.admin_client import AdminClient
     from protos import admin_pb2
-
-_CONNECTING_S: Final = 5.0  # for the nodes of a cluster that has just started
 
 #: Default number of days for which a new volume keeps removed files.
 TRASH_DAYS: Final = 1
@@ -65,20 +62,6 @@ def check_store(store: str, name: str) -> bool:
             return next(iter(opened.list(f"{name}/")), None) is None
 
 
-def finalize_if_empty(client: AdminClient, wait_s: float = _CONNECTING_S) -> None:
-    """Give a cluster without volumes the newest format. It has no reason to go back, and its data would lack digests."""
-    until_s = time.monotonic() + wait_s
-    while not client.volumes():
-        try:
-            client.finalize()
-            return
-        except ClientError as error:
-            if error.errno != errno.EBUSY or time.monotonic() > until_s:
-                say(f"warning: cache groups will not share data that is written before `keelfs cluster finalize`: {error}")
-                return
-        time.sleep(_CONNECTING_S / 50)
-
-
 def create_volume(
     client: AdminClient, name: str, settings: dict[str, Any], owner: tuple[int, int] | None = None
 ) -> admin_pb2.Volume:
@@ -96,7 +79,6 @@ def create_volume(
             "volume is no longer needed, start its cluster and remove it with 'keelfs volume destroy'."
         )
     settings = settings | {"durability": settings.get("durability") or site_settings().default_durability}
-    finalize_if_empty(client)
     uid, gid = owner or (os.getuid(), os.getgid())
     made = client.create_volume(name, json.dumps(settings), uid=uid, gid=gid, mode=0o755)
     store_owner.claim_at(client, made, store_owner.Effort.FORCED)  # the store has no other volume's objects

@@ -25,15 +25,14 @@ from metaserver.admin.grant_admin import GrantAdmin
 from metaserver.admin.refusals import answering, streaming
 from metaserver.core import entry as ops
 from metaserver.core import quarantine, reads
-from metaserver.core.cluster import formats, mirror, succession
-from metaserver.core.data import sealing, sources
+from metaserver.core.cluster import mirror, succession
 from metaserver.core.errors import CorruptState, FsError
 from metaserver.core.ops.repair import require_sane
 from metaserver.core.tree import trash
 from metaserver.data import buckets
 from metaserver.errors import AdminError
 from metaserver.replica import log_format, slices_in_use
-from metaserver.settings import check_stores, check_volume_name, fill, has_sources, sealing_in, store_to_sign_for, without_keys
+from metaserver.settings import check_stores, check_volume_name, fill, sealing_in, store_to_sign_for, without_keys
 from protos import admin_pb2, admin_pb2_grpc, raft_pb2
 
 if TYPE_CHECKING:
@@ -128,8 +127,6 @@ class AdminService(ClusterAdmin, GrantAdmin, admin_pb2_grpc.AdminServicer):
         check_stores(request.settings_json)
         await self._require_keys(volume.settings_json, request.settings_json)
         self._require_sealable(leader_state, volume, request.settings_json)
-        if has_sources(request.settings_json):
-            self._require_format(sources.SETTING, sources.SINCE)
         keeps_leases = _concerns_only_backups(request.settings_json)
         async with contextlib.nullcontext() if keeps_leases else leader_state.without_leases(volume.id):
             change = ops.SetVolume(volume.id, request.settings_json)
@@ -137,16 +134,8 @@ class AdminService(ClusterAdmin, GrantAdmin, admin_pb2_grpc.AdminServicer):
         _log.info("volume settings changed", volume=volume.name, changes=without_keys(request.settings_json))
         return self._volume(self._find(request.name))
 
-    def _require_format(self, setting: str, since: int) -> None:
-        if formats.of_state(self._txn) < since:
-            why = f"a change of {setting} needs a state of format {since}"
-            raise AdminError(errno.ENOSYS, "refused", f"{why}; upgrade all nodes, then run `keelfs cluster finalize`")
-
     def _require_sealable(self, leader_state: LeaderState, volume: Volume, changes_json: str) -> None:
-        changed = sealing_in(changes_json)
-        if changed:
-            self._require_format(min(changed), sealing.SINCE)
-        if "encryption" in changed - sealing_in(volume.settings_json):
+        if "encryption" in sealing_in(changes_json) - sealing_in(volume.settings_json):
             clients = sum(session.volume == volume.id for session in leader_state.sessions)
             if clients:  # they have no key, and could write no more
                 raise AdminError(errno.EBUSY, "refused", f"volume {volume.name!r} has mounts ({clients}); unmount them first")

@@ -22,7 +22,7 @@ if TYPE_CHECKING:
 
 VERSION: Final = 1
 #: The format of a new state (keys.FORMAT). cluster/formats.py says how it is raised.
-FORMAT_VERSION: Final = 4
+FORMAT_VERSION: Final = 7
 MARK: Final = b"\x01"
 
 _NS: Final = 1_000_000_000

@@ -15,7 +15,6 @@ import structlog
 
 from metaserver import wire
 from metaserver.core import reads
-from metaserver.core.cluster import formats
 from metaserver.core.context import gone
 from metaserver.core.data import digests
 from metaserver.core.errors import CorruptState, FsError
@@ -218,8 +217,6 @@ def _read_slices(query: Queries, session: LiveSession, stream: Stream, r: meta_p
 def _read_digests(query: Queries, session: LiveSession, stream: Stream, r: meta_pb2.Request) -> None:
     m = r.read_digests
     inode = _own(session, reads.getattr(query.txn, m.ino))
-    if formats.of_state(query.txn) < digests.SINCE:
-        raise FsError(errno.ENOSYS, "the cluster keeps no digests yet; upgrade all nodes, then run `keelfs cluster finalize`")
     found = digests.around(query.txn, inode.ino, m.chunk, m.slice)
     stream.frame.responses.add(id=r.id, digests=found)
     stream.account(16 * len(found) + sum(map(len, found.values())))

@@ -14,9 +14,8 @@ ONE, TWO = b"1" * 32, b"2" * 64
 
 
 class Files:
-    def __init__(self, state_format: int = digests.SINCE) -> None:
+    def __init__(self) -> None:
         self.world = World(f'{{"block_bytes": {BLOCK}}}')
-        self.world.serve(e.RaiseFormat(state_format))
         self.first = self.world.do(e.LeaseIds(e.LEASE_SLICES, 100)).first
         self.a, self.b = (
             self.world.inode_of(e.Create(self.world.root, name, 0o644, 0, False, ROOT)).ino for name in (b"a", b"b")
@@ -28,12 +27,6 @@ class Files:
 
     def kept(self) -> dict[int, bytes]:
         return {keys.number_at(key): digests.decode(value) for key, value in self.world.txn.scan(keys.DIGESTS)}
-
-
-def test_an_older_format_keeps_none() -> None:
-    files = Files(digests.SINCE - 1)
-    files.commit(files.a, e.NewSlice(0, 0, files.first, 10, 0, 10, digests=ONE))
-    assert not files.kept()
 
 
 def test_a_slice_gets_one_for_each_block_or_none() -> None:

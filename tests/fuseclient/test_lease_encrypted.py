@@ -92,14 +92,11 @@ async def extent_of(mount: Mount, path: str) -> Extent:
 
 
 @pytest.fixture
-async def site(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, request: pytest.FixtureRequest) -> AsyncIterator[Site]:
+async def site(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Site]:
     """No timer seals a pack or gives it up. At the end, no server has written plain data to its disk."""
     for name in ("OPEN_S", "UPLOAD_S", "RECALLED_S"):
         monkeypatch.setattr(packer, name, 3600)
     async with serving(tmp_path / "source", volume=False) as source, contextlib.AsyncExitStack() as stack:
-        if getattr(request, "param", True):
-            async with source.admin_stub() as stub:
-                await stub.Finalize(admin_pb2.FinalizeRequest())
         await source.make_volume(encryption=Encryption.new(*KEYS.read()).describe())
         yield (made := Site(tmp_path, source, Store(), stack))
         assert not list(invariants.check(made.source.server.store))
@@ -107,15 +104,14 @@ async def site(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, request: pytest.
     assert not any_has(tmp_path, MARKER)
 
 
-@pytest.mark.parametrize(("site", "objects"), [(True, 1), (False, 40)], indirect=["site"], ids=["final", "older-format"])
-async def test_small_files_share_an_object_once_the_cluster_is_finalized(site: Site, objects: int) -> None:
+async def test_small_files_share_an_object(site: Site) -> None:
     one, two = await site.holder(), await site.mount()
     before, files = site.store.puts, {f"d/{size}": DATA[:size] for size in range(1, 10_000, 250)}
     for path, data in files.items():
         await one.write(path, data)
     assert {path: await one.read(path) for path in files} == files
     assert {path: await two.read(path) for path in files} == files
-    assert site.store.puts - before == objects
+    assert site.store.puts - before == 1
     assert not any(MARKER in site.store.get(key) for key in site.store.objects)
 
 

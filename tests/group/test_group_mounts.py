@@ -11,10 +11,12 @@ import re
 import signal
 import subprocess
 import time
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 import pytest
 
+from fuseclient.data.uploader import Uploader
+from keelfs import Volume
 from tests.cluster import Cluster, Process
 from tests.waiting import wait_for
 
@@ -102,20 +104,23 @@ def test_a_written_file_is_read_without_the_store_and_no_fault_reaches_a_program
         assert "Traceback" not in "".join(map(cluster.log, ("one", "two", "reader", "writer", "hasty")))
 
 
-def test_all_kinds_of_data_get_digests_and_keep_them_through_a_dump(home: Path) -> None:
+def test_all_kinds_of_data_get_digests_and_keep_them_through_a_dump(home: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    put = Uploader.put
+
+    async def put_without_digest(*arguments: Any) -> bytes:
+        await put(*arguments)
+        return b""
+
     def copied_bytes(*options: str) -> int:
         return int(json.loads(cluster.keelfs("compact", cluster.url, "--json", *options).stdout)["copied_bytes"])
 
     with Cluster(home) as cluster:
-        cluster.server.start()
-        (home / "objects").mkdir(exist_ok=True)
-        with cluster.admin() as admin:  # `keelfs format` would finalize the cluster
-            admin.create_volume("test", json.dumps({"store": cluster.store, "block_bytes": BLOCK}), uid=0, gid=0, mode=0o755)
-            writer = cluster.mount("writer")
-            (writer / "old").write_bytes(DATA[: 2 * BLOCK])
-            with open(writer / "old", "rb") as file:
-                os.fsync(file.fileno())
-            admin.finalize()
+        cluster.start("--block-size", BLOCK)
+        with monkeypatch.context() as patched, Volume(cluster.url) as volume:  # as a client that knows no digests
+            patched.setattr(Uploader, "put", put_without_digest)
+            with volume.open("old", "wb") as old:
+                old.write(DATA[: 2 * BLOCK])
+        writer = cluster.mount("writer")
         (writer / "packed").mkdir()
         files = {f"packed/{number}": DATA[number : 9000 + number] for number in range(5)} | {"large": DATA[: 3 * BLOCK + 5]}
         for name, data in files.items():

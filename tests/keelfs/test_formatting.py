@@ -30,9 +30,6 @@ class Volumes:
     def volumes(self) -> list[admin_pb2.Volume]:
         return [admin_pb2.Volume(name=name) for name in self.names]
 
-    def finalize(self) -> None:
-        assert not self.volumes(), "a cluster with data must keep its way back"
-
     def create_volume(self, name: str, settings_json: str, *, uid: int, gid: int, mode: int) -> admin_pb2.Volume:
         if name in self.names:
             raise ClientError(f"volume {name} exists")

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import errno
-import itertools
 import socket
 import time
 from dataclasses import replace
@@ -17,7 +15,6 @@ from keelfs.kubernetes.meta import issuing, membership, setup
 from keelfs.kubernetes.meta.issuing import Secrets, Wanted, issue
 from keelfs.kubernetes.secret import Secret
 from keelfs.node import node_directory
-from keelfs.volume import formatting
 from metaserver.port.health import LAG_MAX, can_vote
 from raft.api import ReplicatorStatus
 
@@ -45,16 +42,6 @@ def test_a_store_that_does_not_work_points_to_the_charts_values(tmp_path: Path) 
     (tmp_path / "file").touch()
     with pytest.raises(ClientError, match=r"object store does not work.*store\.url.*store\.secret"):
         setup.first_volume(Mock(volumes=list), "main", {"store": f"file://{tmp_path}/file/objects"})
-
-
-def test_a_new_cluster_is_finalized_although_its_pods_take_a_minute_to_connect(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Otherwise cache groups would share nothing after an install."""
-    monkeypatch.setattr(formatting, "time", Mock(monotonic=itertools.count().__next__))
-    monkeypatch.setattr(formatting, "create_volume", Mock())
-    refusals = [ClientError("a node is not connected", errno=errno.EBUSY)] * 60
-    cluster = Mock(volumes=list, **{"finalize.side_effect": [*refusals, None], "grants.return_value.grants_json": []})
-    setup.first_volume(cluster, "main", {})
-    assert cluster.finalize.call_count == 61
 
 
 def test_only_the_secret_of_the_ca_has_its_key() -> None:

@@ -101,14 +101,12 @@ def sync_and_back(stage: Stage) -> list[Path]:
 
 def compression(stage: Stage) -> list[Path]:
     """It stays on, so later events meet objects of both versions, and a state of the newest format."""
-    stage.run("cluster", "finalize", stage.cluster.url)
     stage.run("volume", "set", stage.cluster.url, "--compression", "lz4" if next(_NUMBERS) % 2 else "zstd")
     return []
 
 
 def new_keys(stage: Stage) -> list[Path]:
     """Not in EVENTS, because it needs an encrypted volume, with the key file in the environment."""
-    stage.run("cluster", "finalize", stage.cluster.url)
     stage.run("key", "create", "--add", os.environ["KEELFS_KEY_FILE"])
     said = stage.cluster.keelfs("key", "rotate", stage.cluster.url, "--reencrypt").stderr
     process = Path(f"/proc/{said.partition('process ')[2].split()[0]}/cwd")

@@ -141,7 +141,6 @@ def test_events_while_everything_is_in_use_on_an_encrypted_volume(
     monkeypatch.setenv("KEELFS_KEY_FILE", str(home / "key"))
     with Stage(home, takeover=True) as encrypted:
         encrypted.start()
-        encrypted.run("cluster", "finalize", encrypted.cluster.url)  # for packs and spills
         in_use = use_all(encrypted)
         for event in events:
             happen(encrypted, event, in_use)

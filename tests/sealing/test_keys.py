@@ -212,11 +212,8 @@ def test_inline_data_is_authenticated_and_older_data_stays_readable() -> None:
         lagging.inline(stored)
 
 
-@pytest.mark.parametrize("is_final", [False, True])
-async def test_only_encrypted_volumes_of_a_new_format_spill_without_inline_data(tmp_path: Path, is_final: bool) -> None:
-    async with serving(tmp_path, volume=False) as harness, harness.admin_stub() as stub:
-        if is_final:
-            await stub.Finalize(admin_pb2.FinalizeRequest())
+async def test_only_encrypted_volumes_spill_without_inline_data(tmp_path: Path) -> None:
+    async with serving(tmp_path, volume=False) as harness:
         await harness.make_volume("secret", encryption=Encryption.new(OLD).describe())
         await harness.make_volume("plain", inline_bytes=0)
         accepted = []
@@ -226,13 +223,12 @@ async def test_only_encrypted_volumes_of_a_new_format_spill_without_inline_data(
             commit = pb.CommitSlices(ino=ino_of(await peer.create(b"%d" % extra)), spills=True)
             commit.slices.add(slice=number, size=size, len=1, data=bytes(size))
             accepted.append(not (await peer.change(commit_slices=commit)).errno)
-        assert accepted == [is_final, False, False]
+        assert accepted == [True, False, False]
 
 
 async def test_no_client_gets_slice_numbers_before_it_knows_their_key(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """The change of the key and a lease of numbers are applied in one step, before the stream has ended."""
-    async with serving(tmp_path) as harness, harness.admin_stub() as stub:
-        await stub.Finalize(admin_pb2.FinalizeRequest())
+    async with serving(tmp_path) as harness:
         volume = await harness.make_volume("secret", encryption=Encryption.new(OLD).describe())
         peer = await harness.peer(volume="secret")
         submit, found = Writes.submit, VolumeSettings.parse(volume.settings_json)
@@ -295,8 +291,6 @@ async def test_a_change_waits_for_the_format_and_keeps_old_clients_out(tmp_path:
             return ""
 
         await harness.peer(unseals=0)
-        assert "keelfs cluster finalize" in await refusal(compression="lz4")
-        await stub.Finalize(admin_pb2.FinalizeRequest())
         assert "unmount them first" in await refusal(encryption=Encryption.new(OLD).describe())
         assert "must be one of" in await refusal(compression="gzip")
         assert not await refusal(compression="none")

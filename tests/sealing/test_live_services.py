@@ -61,7 +61,6 @@ def test_leaders_die_while_programs_write_and_the_keys_change(home: Path, key_fi
 
     with Cluster(home, 3) as cluster, ThreadPoolExecutor() as threads:
         cluster.start("--compression", "lz4")
-        cluster.keelfs("cluster", "finalize", cluster.address)
         one, two = cluster.mount("one"), cluster.mount("two")
         (one / "d").mkdir()
         writing = threads.submit(write, one / "d")
@@ -96,7 +95,6 @@ def test_a_tenant_with_presigned_urls_packs_spills_at_a_takeover_and_reads(home:
         monkeypatch.setenv(name, value)
     with strict_s3() as s3, Cluster(home, store=f"s3://bucket?endpoint=http://127.0.0.1:{s3.port}") as cluster:
         cluster.start("--data-access", "presigned")
-        cluster.keelfs("cluster", "finalize", cluster.address)
         (cluster.mount("admin") / "team").mkdir()
         url, token, held = f"{cluster.url}/team", ("--token-file", home / "token"), Held(cluster, "tenant")
         cluster.keelfs("token", "create", url, "--out", token[1])
@@ -155,7 +153,6 @@ def test_the_key_comes_from_vault(home: Path, vault: Callable[[str], str]) -> No
     vault("vault kv put secret/keelfs/demo key=@volume.key")
     with Cluster(home) as cluster:
         cluster.start(*key)
-        cluster.keelfs("cluster", "finalize", cluster.address)
         top = cluster.mount("running", *key)
         (top / "old").write_bytes(marked(1000))
         keelfs("key", "create", "--add", home / "volume.key")

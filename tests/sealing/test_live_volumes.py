@@ -57,7 +57,6 @@ def any_has(top: Path, wanted: bytes) -> bool:
 def server(module_home: Path) -> Iterator[Cluster]:
     with Cluster(module_home, env=CREDENTIALS) as running:
         running.server.start()
-        running.keelfs("cluster", "finalize", running.address)
         yield running
 
 

@@ -26,7 +26,7 @@ from keelfs.transfer.parallel import Threads, tasks
 from keelfs.transfer.report import FAILURES_KEPT, Outcome, Report, Skipped, TransferOptions
 from keelfs.transfer.tree import Tree
 from metaserver.core.data import sources
-from metaserver.core.entry import RaiseFormat, SetVolume
+from metaserver.core.entry import SetVolume
 from tests.core.core_world import World
 
 
@@ -72,15 +72,12 @@ def test_invalid_sources_are_refused(settings: dict[str, Any]) -> None:
         sources.checked(settings)
 
 
-def test_sources_need_format_6_and_exclude_presigned_urls() -> None:
+def test_sources_exclude_presigned_urls() -> None:
     world = World()
 
     def refusal(**changes: object) -> str:
         return world.serve(SetVolume(world.volume, json.dumps(changes))).detail
 
-    world.serve(RaiseFormat(5))
-    assert "cannot be changed" in refusal(sources=["s3://b"])
-    world.serve(RaiseFormat(6))
     assert not refusal(sources=["s3://b"])
     assert "both sources and presigned" in refusal(data_access="presigned")
     assert not refusal(data_access="presigned", sources=[])

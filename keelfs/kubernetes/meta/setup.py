@@ -29,7 +29,6 @@ if TYPE_CHECKING:
 RECORD: Final = "keelfs-cluster"  # a ConfigMap; see membership.py
 _CHANGEABLE: Final = ("backup_interval_s", "backup_count")
 _WAIT_S: Final = 300.0
-_JOINING_S: Final = 120.0  # a pod becomes a member in its init container, and connects when its server has started
 _STORE_ADVICE: Final = (
     "Check the chart's value store.url, and the keys in the Secret that store.secret names. After you change the keys, restart "
     "the metadata pods. See 'If the install fails' in docs/guides/kubernetes.md."
@@ -102,7 +101,6 @@ def first_volume(cluster: AdminClient, name: str, settings: dict[str, Any]) -> N
             changed = cluster.set_volume(name, json.dumps({key: settings[key] for key in _CHANGEABLE}))
             store_owner.claim_at(cluster, changed)  # an earlier run may have ended before this step
         else:
-            formatting.finalize_if_empty(cluster, _JOINING_S)
             formatting.create_volume(cluster, name, settings, owner=(0, 0))
     except ClientError as error:
         if not isinstance(error.__cause__, ObjectStoreError):

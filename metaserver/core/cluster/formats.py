@@ -20,10 +20,7 @@ if TYPE_CHECKING:
 
 #: Of a new cluster, and of a release that does not say which formats it supports.
 OLDEST: Final = codec.FORMAT_VERSION
-#: 5: compression and encryption can be changed. 6: encrypted volumes accept spills. Both are in core/data/sealing.py.
-#: 6 also: slices have digests (core/data/digests.py).
-#: 6 also adds the setting `sources` (core/data/sources.py).
-NEWEST: Final = 6
+NEWEST: Final = 7
 
 INSTALL_NEWER: Final = "a newer release has probably written it; install that release on this node"
 

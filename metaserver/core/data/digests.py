@@ -9,7 +9,6 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Final
 
 from metaserver.core import codec, keys
-from metaserver.core.cluster import formats
 from metaserver.core.context import load_volume
 from metaserver.core.data import extents
 from metaserver.core.errors import CorruptState
@@ -21,7 +20,6 @@ if TYPE_CHECKING:
 
     from metaserver.core.txn import ReadTxn, WriteTxn
 
-SINCE: Final = 6
 DIGEST_BYTES: Final = 32
 _VERSION: Final = bytes([codec.VERSION])
 #: An answer covers the wanted chunk and its neighbours, so that a reader seldom asks.
@@ -32,7 +30,7 @@ _ANSWER_BYTES_MAX: Final = 256 << 10
 
 def keep(txn: WriteTxn, volume: int, slice_id: int, size: int, digests: bytes) -> None:
     """Record the digests of a new slice of `size` bytes. They are ignored unless there is one for each block."""
-    if digests and formats.of_state(txn) >= SINCE:
+    if digests and txn.get(keys.volume(volume)) is not None:  # a lease holder has no volume record, and needs no digests
         settings = parse_object(load_volume(txn, volume, loading=True, destroyed=True).settings_json)
         block_bytes = settings.get("block_bytes", BLOCK_BYTES)
         if isinstance(block_bytes, int) and block_bytes > 0 and len(digests) == -(-size // block_bytes) * DIGEST_BYTES:

@@ -10,18 +10,14 @@ import json
 import re
 from typing import TYPE_CHECKING, Any, Final
 
-from metaserver.core.cluster import formats
 from metaserver.core.context import load_volume
 from metaserver.core.errors import FsError
 
 if TYPE_CHECKING:
     from metaserver.core.txn import ReadTxn
 
-#: Changes of these settings need a state of this format.
 SETTINGS: Final = frozenset({"compression", "encryption"})
-SINCE: Final = 5
-#: From this format on, encrypted volumes accept spills. A mount encrypts them, which adds some bytes to each slice.
-SPILLS_SINCE: Final = 6
+#: Encrypted volumes accept spills. A mount encrypts them, which adds some bytes to each slice.
 SPILL_EXTRA_BYTES: Final = 48
 COMPRESSIONS: Final = ("none", "lz4", "zstd")
 DATA_KEYS_MAX: Final = 100
@@ -42,7 +38,7 @@ def changed(settings: dict[str, Any], changes: dict[str, Any], next_slice: int) 
 
 def accepts_spills(txn: ReadTxn, volume: int) -> bool:
     """Whether a volume accepts spills although its inline_bytes is 0."""
-    return formats.of_state(txn) >= SPILLS_SINCE and "encryption" in json.loads(load_volume(txn, volume).settings_json)
+    return "encryption" in json.loads(load_volume(txn, volume).settings_json)
 
 
 def check_compression(value: object) -> object:

@@ -79,8 +79,7 @@ def release(txn: WriteTxn, ctx: Context, volume: int, freed: Iterable[Held]) -> 
             txn.delete(keys.inline(one.slice))
         else:
             txn.put(keys.doomed(one.slice), codec.encode_doomed(one.size, volume, ctx.entry_ns))
-            if txn.get(keys.digests(one.slice)) is not None:  # older formats must see no further write
-                txn.delete(keys.digests(one.slice))
+            txn.delete(keys.digests(one.slice))
             queued += 1
     return queued
 

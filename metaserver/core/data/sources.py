@@ -8,13 +8,11 @@ from typing import Any, Final
 from metaserver.core.errors import FsError
 
 SETTING: Final = "sources"
-#: A change of the setting needs a state of this format.
-SINCE: Final = 6
 SOURCES_MAX: Final = 64
 
 
 def checked(settings: dict[str, Any]) -> dict[str, Any]:
-    """A volume's settings as they are stored: without an empty list, which older releases cannot load. Raises FsError."""
+    """A volume's settings as they are stored: without an empty list. Raises FsError."""
     urls = settings.get(SETTING, [])
     if not isinstance(urls, list) or not all(isinstance(url, str) and url.startswith("s3://") for url in urls):
         raise FsError(errno.EINVAL, "sources must be a list of s3:// URLs")

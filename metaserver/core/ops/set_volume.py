@@ -13,7 +13,6 @@ import json
 from typing import TYPE_CHECKING, Final
 
 from metaserver.core import codec, keys
-from metaserver.core.cluster import formats
 from metaserver.core.context import load_known, load_volume
 from metaserver.core.data import sealing, sources
 from metaserver.core.entry import Result
@@ -41,16 +40,14 @@ SLICES_SKIPPED: Final = 1 << 30
 def apply(txn: WriteTxn, ctx: Context, op: SetVolume) -> Result:
     volume = load_volume(txn, op.volume)
     changes = parse_object(op.settings_json)
-    changeable = CHANGEABLE | sealing.SETTINGS if formats.of_state(txn) >= sealing.SINCE else CHANGEABLE
-    has_sources = formats.of_state(txn) >= sources.SINCE
-    changeable |= {sources.SETTING} if has_sources else set()
+    changeable = CHANGEABLE | sealing.SETTINGS | {sources.SETTING}
     fixed = sorted(changes.keys() - changeable - NOTED)
     if fixed:
         raise FsError(errno.EINVAL, f"{fixed[0][:40]} cannot be changed; what can is {', '.join(sorted(changeable))}")
     old = parse_object(volume.settings_json)
     if not sealing.SETTINGS.isdisjoint(changes):
         changes = sealing.changed(old, changes, inode_creation.counter(txn, keys.NEXT_SLICE))
-    text = json.dumps(sources.checked(old | changes) if has_sources else old | changes, sort_keys=True, separators=(",", ":"))
+    text = json.dumps(sources.checked(old | changes), sort_keys=True, separators=(",", ":"))
     settings = parse_settings(text)
     arrivals: Arrivals = ()
     if "trash_days" in changes:
