@@ -47,6 +47,10 @@ class FileData(Protocol):
         """Whether the dirty data is small enough to be stored inline, so that a flush takes one request."""
 
     @property
+    def has_uploads(self) -> bool:
+        """Whether written data has ever gone to the store as objects of this file, and not with a commit."""
+
+    @property
     def written_ns(self) -> int:
         """Time of this mount's last write; 0 = never."""
 

@@ -126,6 +126,10 @@ class StoredFile:
         return self._writer.dirty.is_inline
 
     @property
+    def has_uploads(self) -> bool:
+        return self._writer.has_uploads
+
+    @property
     def written_ns(self) -> int:
         return self._writer.written_ns
 

@@ -102,7 +102,7 @@ class Writer:
         self._kill_priv = False
         self._failed = False
         self._forsaken = False
-        self._has_uploads = False  # ever; the commit of a small file carries its data
+        self.has_uploads = False  # ever; the commit of a small file carries its data
         self._last_attr: Attr | None = None
         self.dirty = DirtyFile(settings.block_bytes, settings.inline_bytes)
         self.written_ns = 0  # time of the last write
@@ -144,7 +144,7 @@ class Writer:
         if not extents:
             return None
         self._try_failed_again(extents)
-        if self._has_uploads:
+        if self.has_uploads:
             await _uploaded(_carriers(extents))
         # Shielded: if the caller is interrupted, the answer to the commit must still be awaited, or it would be made twice.
         return await eager.shielded(self._commit(extents, mark))
@@ -187,7 +187,7 @@ class Writer:
 
     def _submit(self) -> None:
         ready, self.dirty.ready = self.dirty.ready, []
-        self._has_uploads = True
+        self.has_uploads |= bool(ready)
         loop = asyncio.get_running_loop()
         for carrier, number in ready:
             if not carrier.gone:

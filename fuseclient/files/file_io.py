@@ -7,6 +7,8 @@
   the second attempt.
 - Written data is stored by flush (close(2)), fsync, O_SYNC, or when the data path's buffer fills. The next flush or fsync
   reports errors. `release` never waits: remaining dirty data is stored in the background.
+- Under a lease, a flush that has waited for the store also waits until the service has the commit. That adds little, and the
+  file then survives the mount. So does the flush of a large copy.
 - flush, fsync, truncation, fallocate and copy_range return when other mounts show the change. A synchronous write waits for
   that only with direct I/O. Otherwise it may hold a page, and the kernel follows it with an fsync.
 - A write with O_WRONLY | O_APPEND is direct. It returns when the kernel has dropped the pages that readers have filled.
@@ -46,6 +48,7 @@ if TYPE_CHECKING:
 _FMODE_EXEC: Final = 0o40  # the kernel adds this to the flags of open(2) to execute a program
 _FLAGS_SENT: Final = os.O_ACCMODE | os.O_APPEND | os.O_TRUNC | _FMODE_EXEC
 _DOUBTED_MAX: Final = 1000
+_SMALL_BYTES: Final = 1 << 20  # the largest file whose commit can carry its data
 _SYSTEM: Final = Caller(0, 0, 0)
 
 
@@ -474,8 +477,17 @@ class FileIo:
             return None
         file = handle.file
         if handle.losses == file.losses and (not file.dirty or file.gone):
-            return self._meta.visible(ino)
-        return self._publish(file, handle)
+            return self._await_commit(file) if file.is_bulky else self._meta.visible(ino)
+        return self._publish_closed(file, handle)
+
+    async def _publish_closed(self, file: OpenFile, handle: Handle) -> None:
+        await self._flush(file, handle)
+        await self._await_commit(file)
+
+    async def _await_commit(self, file: OpenFile) -> None:
+        if file.is_bulky and not file.gone and (drained := self._meta.drained()) is not None:
+            await drained
+        await self.visible(file.ino)
 
     def fsync(self, ino: int, fh: int, datasync: bool) -> Awaitable[None] | None:
         handle = self._handles.files.get(fh)
@@ -578,8 +590,9 @@ class FileIo:
         killing = not keeps_set_id(caller)
         change = pb.CopyRange(ino=ino, offset=offset, ino2=ino2, offset2=offset2, length=length, kill_priv=killing)
         async with target.exclusive:
-            _, response = await self._change(target, pb.Request(copy_range=change))
+            attr, response = await self._change(target, pb.Request(copy_range=change))
         if response.count:
+            target.copied |= size_of(attr) > _SMALL_BYTES
             self._times.note_unasked_if_due(ino)
         await self.visible(ino2)
         return response.count

@@ -47,6 +47,7 @@ class OpenFile:
     unread: bool = False  # the next read counts for the access time
     gone: bool = False  # no name is left: dirty data need not be stored at the last close
     killing: bool = False  # a write that clears setuid and setgid is not committed yet
+    copied: bool = False  # copy_range has made it large
     losses: int = 0  # how often a session ended with writes that were not stored
     _turn: asyncio.Lock | None = field(default=None, init=False)
     _at_end: asyncio.Lock | None = field(default=None, init=False)
@@ -64,6 +65,11 @@ class OpenFile:
     @property
     def dirty(self) -> bool:
         return self.used is not None and self.used.dirty
+
+    @property
+    def is_bulky(self) -> bool:
+        """Whether `close` waits for the metadata service even under a lease."""
+        return self.copied or (self.used is not None and self.used.has_uploads)
 
     @property
     def exclusive(self) -> asyncio.Lock:

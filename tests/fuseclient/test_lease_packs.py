@@ -18,6 +18,7 @@ from fuseclient.lease import local_state, packer
 from fuseclient.objects.object_store import ObjectStoreFull
 from fuseclient.operations import FATTR_MTIME, Changes
 from fuseclient.session.slice_service import MetaSliceService
+from metaserver.core import reads
 from tests.waiting import until
 
 if TYPE_CHECKING:
@@ -44,6 +45,26 @@ async def test_a_thousand_small_files_are_a_few_objects(both: Scene) -> None:
     assert both.store.puts == 3
     for n in range(0, 1000, 37):
         assert await both.two.read(f"d/{n}") == DATA[n:]
+
+
+@pytest.mark.parametrize("how", ["written", "committed before the close", "copied"])
+async def test_the_service_has_a_large_file_when_its_close_returns(both: Scene, how: str) -> None:
+    """So the file survives a kill -9 of the mount. The pack of an earlier small file holds the journal back."""
+    fs, large = both.one.fs, DATA * 200
+    await both.one.write("d/source", large)
+    await both.one.write("d/small", DATA)
+    attr, opened = await fs.create(*await both.one.place("d/large"), 0o644, 0, os.O_WRONLY, USER)
+    if how == "copied":
+        source = await both.one.ino("d/source")
+        reading = await fs.open(source, os.O_RDONLY, USER)
+        await fs.copy_range(source, reading.fh, 0, attr.ino, opened.fh, 0, len(large), USER)
+    else:
+        await write(fs, attr.ino, opened.fh, 0, large)
+    if how == "committed before the close":
+        await both.one.data.store()
+    assert b"large" not in both.at_server("d")
+    await close(fs, attr.ino, opened.fh)
+    assert reads.resolve(both.harness.server.store, fs.root, b"d/large").size == len(large)
 
 
 async def test_the_commit_of_a_packed_file_carries_the_time_that_tar_sets(both: Scene) -> None:
