@@ -58,7 +58,7 @@ VERBATIM_BYTES_MAX: Final = 128
 PROTOCOL: Final = 1
 
 _NS: Final = 1_000_000_000
-_REGULAR: Final = 8
+_SYMLINK: Final = 10
 _KEPT_CREDS_MAX: Final = 4096
 _kept_creds: dict[tuple[int, int], ops.Cred] = {}
 
@@ -400,6 +400,8 @@ def encode_attr(inode: Inode, shift: int = VERSION_SHIFT) -> bytes:
         flags,
         attribute_bytes,
     ) = inode
+    if mode >> 12 == _SYMLINK:
+        attribute_bytes += size
     attributes = charged_attributes(attribute_bytes) >> 12 if attribute_bytes else 0
     return ATTR.pack(
         ino,

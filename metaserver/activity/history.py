@@ -105,7 +105,7 @@ def full_in_s(samples: Sequence[Sample], settings: Settings) -> float | None:
         max(capacity - used, 0) * (last.time_s - first.time_s) / max(used - before, 1)
         for capacity, before, used in (
             (settings.capacity_bytes, first.bytes, last.bytes),
-            (settings.capacity_inodes, first.inodes, last.inodes),
+            (settings.inodes_max, first.inodes, last.inodes),
         )
         if capacity and (used > before or used >= capacity)
     ]

@@ -16,6 +16,9 @@ SYMLINK_MAX: Final = 4095
 XATTR_NAME_MAX: Final = 255
 XATTR_VALUE_MAX: Final = 64 << 10
 XATTR_LIST_MAX: Final = 64 << 10
+#: The attributes of one inode: their number without the ACLs, and all names and values with the ACLs.
+XATTRS_MAX: Final = 1024
+XATTRS_BYTES_MAX: Final = 1 << 20
 LINK_MAX: Final = 2**31 - 1
 FILE_SIZE_MAX: Final = 2**57
 DURABILITIES: Final = ("async", "dirsync", "sync")  # the mount options that a volume can impose
@@ -38,6 +41,10 @@ ORIGINS_MAX: Final = 2**16 - 2  # the last one is where ZEROS is
 TRASH_DAYS_MAX: Final = 36500
 #: Limit per chunk. With more, extents would be shorter than 256 bytes on average.
 EXTENTS_MAX: Final = 1 << 18
+
+#: A limit of bytes without a limit of inodes allows this many inodes, and one more for each BYTES_PER_INODE.
+INODES_FREE: Final = 8192
+BYTES_PER_INODE: Final = 4096
 
 #: st_size of every directory; directories have no allocated bytes.
 DIRECTORY_SIZE: Final = 4096
@@ -150,6 +157,11 @@ class Usage(NamedTuple):
     inodes: int
 
 
+def implied_inodes(limit_bytes: int) -> int:
+    """The limit of inodes that comes with a limit of bytes; 0 = none. Empty files take no bytes, but they take state."""
+    return limit_bytes and INODES_FREE + limit_bytes // BYTES_PER_INODE
+
+
 class Limits(NamedTuple):
     """The limits of a directory, user or group; 0 = no limit. A soft limit may be exceeded for `grace_s` seconds."""
 
@@ -158,6 +170,11 @@ class Limits(NamedTuple):
     soft_bytes: int = 0
     soft_inodes: int = 0
     grace_s: int = 0
+
+    @property
+    def inodes_max(self) -> int:
+        """The hard limit of inodes that applies."""
+        return self.inodes or implied_inodes(self.bytes)
 
 
 class Settings(NamedTuple):
@@ -168,3 +185,8 @@ class Settings(NamedTuple):
     inline_bytes: int
     acl: bool = True  # POSIX ACLs are enforced; if not, existing ones are kept
     trash_days: int = 0  # for how long removed files can be restored; 0 = no trash
+
+    @property
+    def inodes_max(self) -> int:
+        """The limit of inodes that applies."""
+        return self.capacity_inodes or implied_inodes(self.capacity_bytes)

@@ -55,14 +55,14 @@ def capacity_ratio(txn: ReadTxn, volume: int) -> float | None:
         usage, settings = reads.statfs(txn, volume)
     except (FsError, CorruptState):
         return None
-    return _ratio((usage.bytes, settings.capacity_bytes), (usage.inodes, settings.capacity_inodes))
+    return _ratio((usage.bytes, settings.capacity_bytes), (usage.inodes, settings.inodes_max))
 
 
 def _note_fullest(fullest: dict[int, Fullest], accounts: Iterable[quota_admin.Account]) -> None:
     """A soft limit counts only if there is no hard one."""
     for kind, number, held in accounts:
         if (limits := held.limits) is not None:
-            inodes = (held.files + held.dirs, limits.inodes or limits.soft_inodes)
+            inodes = (held.files + held.dirs, limits.inodes_max or limits.soft_inodes)
             ratio = _ratio((held.bytes, limits.bytes or limits.soft_bytes), inodes)
             if ratio is not None and (kind not in fullest or ratio > fullest[kind].ratio):
                 fullest[kind] = Fullest(ratio, kind, number)

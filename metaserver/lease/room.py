@@ -105,12 +105,12 @@ class LeaseRoom:
         inodes = (holders * WINDOW_CHANGES + self._changes[account] + more_changes) * CHANGE_INODES
         if account.startswith(keys.LEDGER):
             used, settings = ledger(self._txn, keys.short_at(account, 1))
-            return _within(used[0] + size, settings.capacity_bytes) and _within(used[1] + inodes, settings.capacity_inodes)
+            return _within(used[0] + size, settings.capacity_bytes) and _within(used[1] + inodes, settings.inodes_max)
         held = quotas.of_directory(self._txn, keys.number_at(account))
         limits = held.limits
         return limits is None or (
             _within(held.bytes + size, limits.bytes, limits.soft_bytes)
-            and _within(held.files + held.dirs + inodes, limits.inodes, limits.soft_inodes)
+            and _within(held.files + held.dirs + inodes, limits.inodes_max, limits.soft_inodes)
         )
 
 

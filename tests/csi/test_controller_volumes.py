@@ -48,6 +48,15 @@ async def test_a_new_directory_has_its_owner_mode_and_exact_quota(scene: Scene) 
     assert (await scene.root.change(mkdir=pb.MkDir(parent=found.ino, name=b"fourth"))).errno == errno.EDQUOT
 
 
+async def test_a_claim_has_a_limit_of_inodes_that_grows_with_it(scene: Scene) -> None:
+    made = await scene.create("pvc-a")
+    asked = admin_pb2.QuotaRequest(volume="vol", path=b"k8s/pvc-a")
+    async with scene.site.admin.admin_stub() as stub:
+        assert (await stub.GetQuota(asked)).limits.inodes == 8192 + 256
+        await scene.call("ControllerExpandVolume", volume_id=made.volume_id, capacity_range={"required_bytes": 4 * MIB})
+        assert (await stub.GetQuota(asked)).limits.inodes == 8192 + 1024
+
+
 async def test_any_name_and_no_capacity_will_do(scene: Scene) -> None:
     made = await scene.create("../ünï code/" + "x" * 100, capacity_range=None)
     assert made.capacity_bytes == 0

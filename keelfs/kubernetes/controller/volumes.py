@@ -23,6 +23,7 @@ from keelfs.kubernetes.controller.ledger import DATA, MADE, MARK, Entry, Record
 from keelfs.kubernetes.controller.tree import Tree, opened
 from keelfs.kubernetes.parameters import PLACEHOLDER, PLAIN_NAME
 from keelfs.kubernetes.serving import CsiError
+from metaserver.core.model import implied_inodes
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -107,15 +108,17 @@ async def create(secret: Secret, order: Order) -> int:
 
 
 async def expand(secret: Secret, handle: Handle, capacity: Capacity) -> int:
-    """Never lowers the quota; returns it. Raises ClientError."""
+    """Never lowers the quota; returns it. A default limit of inodes grows with it. Raises ClientError."""
     async with opened(secret, handle.volume, handle.directory) as tree:
         _, ino = await ledger.existing(tree, handle)
         assert tree is not None
-        quota = (await tree.account(ino)).limits.bytes
+        limits = (await tree.account(ino)).limits
+        quota = limits.bytes
         if capacity.most and quota > capacity.most:
             raise CsiError(StatusCode.OUT_OF_RANGE, f"the volume has {quota} bytes already, and cannot shrink")
         if quota < capacity.quota:
-            await tree.limit(ino, capacity.quota)
+            is_default = limits.inodes in (0, implied_inodes(quota))
+            await tree.limit(ino, capacity.quota, implied_inodes(capacity.quota) if is_default else None)
         return max(quota, capacity.quota)
 
 
@@ -159,7 +162,7 @@ async def _prepare(tree: Tree, order: Order, entry: Entry) -> None:
         ino = staged.ino if staged else await _copy(tree, order.source, entry, order.capacity)
         await _require_room(tree, ino, order.capacity)  # the source may have grown meanwhile
     await tree.put_note(ino, MARK, entry.handle.name.encode())
-    await tree.limit(ino, order.capacity.quota, given.inodes)
+    await tree.limit(ino, order.capacity.quota, given.inodes or implied_inodes(order.capacity.quota))
     await tree.put_note(entry.ino, MADE, b"%d" % ino, once=True)
 
 

@@ -17,7 +17,6 @@ from metaserver.core.errors import FsError
 from metaserver.core.inode import acl, acl_store, xattrs
 from metaserver.core.inode.inode_flags import require_free
 from metaserver.core.inode.permission import S_ISGID, keeps_setgid, require_owner
-from metaserver.core.model import XATTR_LIST_MAX
 from metaserver.core.space import usage
 from metaserver.core.tree import directory
 
@@ -76,8 +75,7 @@ def _replace(txn: WriteTxn, ctx: Context, inode: Inode, name: bytes, new: Acl | 
     before = number_of(inode, name)
     value = acl.encode(new) if new is not None else None
     changed = xattrs.changed(inode, name, acl_store.kept(txn, before).value if before else None, value)
-    if changed.xattr_bytes > XATTR_LIST_MAX:
-        raise FsError(errno.ENOSPC, f"the names of all attributes have at most {XATTR_LIST_MAX} bytes")
+    xattrs.require_room(txn, inode, changed)
     changed = changed._replace(mode=mode, ctime_ns=ctx.now_ns, version=ctx.version)
     ctx.accounting.require_change(inode, changed)
     ctx.accounting.change_inode(inode, changed)

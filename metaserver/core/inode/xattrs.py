@@ -19,7 +19,7 @@ from metaserver.core.errors import FsError
 from metaserver.core.inode import acl
 from metaserver.core.inode.inode_flags import require_free
 from metaserver.core.inode.permission import READ, S_ISVTX, WRITE, is_owner, require, require_root
-from metaserver.core.model import XATTR_NAME_MAX
+from metaserver.core.model import XATTR_LIST_MAX, XATTR_NAME_MAX, XATTRS_BYTES_MAX, XATTRS_MAX
 
 if TYPE_CHECKING:
     from metaserver.core.entry import Cred
@@ -89,6 +89,17 @@ def changed(inode: Inode, name: bytes, before: bytes | None, after: bytes | None
     if after is not None:
         listing, size = listing + listed(name), size + len(name) + len(after)
     return inode._replace(xattr_bytes=listing, attribute_bytes=size)
+
+
+def require_room(txn: ReadTxn, before: Inode, after: Inode) -> None:
+    """ENOSPC if the attributes grow beyond the limits of one inode. An inode from an older dump may be beyond them already."""
+    if after.attribute_bytes > max(XATTRS_BYTES_MAX, before.attribute_bytes):
+        raise FsError(errno.ENOSPC, f"the attributes of an inode have at most {XATTRS_BYTES_MAX} bytes")
+    if after.xattr_bytes > XATTR_LIST_MAX:
+        raise FsError(errno.ENOSPC, f"the names of all attributes have at most {XATTR_LIST_MAX} bytes")
+    may_be_full = after.xattr_bytes > before.xattr_bytes >= XATTRS_MAX * listed(USER)
+    if may_be_full and sum(1 for _ in txn.scan(keys.xattrs(before.ino))) >= XATTRS_MAX:
+        raise FsError(errno.ENOSPC, f"an inode has at most {XATTRS_MAX} attributes")
 
 
 def listed(name: bytes) -> int:

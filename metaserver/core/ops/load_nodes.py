@@ -35,7 +35,7 @@ from metaserver.core.ops.set_quota import OWNERS, require_sound
 from metaserver.core.space import usage
 from metaserver.core.space.accounts import DEFAULT_ID
 from metaserver.core.space.usage import Cost
-from metaserver.core.tree import directory, loaded_trash
+from metaserver.core.tree import directory, loaded_trash, trash
 from metaserver.core.tree.naming import MAKE, require_name
 from metaserver.core.write_buffer import WriteBuffer
 
@@ -303,7 +303,7 @@ class _Batch:
                 good = _good_acl(node, name, value)
                 numbers[at] = acl_store.use(self._txn, self._volume, good)
                 listed, size = listed + xattrs.listed(name), size + len(name) + len(good)
-        if listed > XATTR_LIST_MAX:
+        if listed > XATTR_LIST_MAX + xattrs.listed(trash.FULL_NAME):  # the trash adds this one even to a full list
             raise FsError(errno.EINVAL, f"the names of a node's attributes take {listed} bytes")
         return listed, numbers[0], numbers[1], size
 

@@ -10,7 +10,7 @@ from metaserver.core.context import load_for
 from metaserver.core.entry import XATTR_CREATE, XATTR_REPLACE, Result
 from metaserver.core.errors import FsError
 from metaserver.core.inode import acl, acl_change, xattrs
-from metaserver.core.model import XATTR_LIST_MAX, XATTR_VALUE_MAX
+from metaserver.core.model import XATTR_VALUE_MAX
 from metaserver.core.tree import directory
 
 if TYPE_CHECKING:
@@ -39,8 +39,7 @@ def set_xattr(txn: WriteTxn, ctx: Context, op: SetXattr) -> Result:
     if not exists and op.flags & XATTR_REPLACE:
         raise FsError(errno.ENODATA, "the attribute does not exist")
     changed = xattrs.changed(inode, op.name, before, op.value)
-    if changed.xattr_bytes > XATTR_LIST_MAX:
-        raise FsError(errno.ENOSPC, f"the names of all attributes have at most {XATTR_LIST_MAX} bytes")
+    xattrs.require_room(txn, inode, changed)
     changed = changed._replace(ctime_ns=ctx.now_ns, version=ctx.version)
     ctx.accounting.require_change(inode, changed)
     ctx.accounting.change_inode(inode, changed)

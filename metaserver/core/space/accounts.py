@@ -3,7 +3,7 @@
 What is charged
  - Bytes are allocated bytes, rounded up to 4 KiB per file. Holes are free; shared slices count in full for every file.
  - Extended attributes, including ACLs, are free up to 512 bytes in total. Beyond that they are charged like a file of that
-   size.
+   size. The target of a symbolic link counts with them.
  - Every inode that exists, even without a name, is charged to its volume, owner and group.
  - A directory is charged for everything below it, but not for itself: each file counts once in every directory that holds a
    name of it. So a tree's usage is the sum of what its directories hold, and moving a tree of any size moves its usage too.
@@ -11,7 +11,8 @@ What is charged
 Rules
  - There is one UsageAccounting per log entry. Until its `close`, accounts are read and changed only through it.
  - `require_*` check and change nothing: EDQUOT, or ENOSPC for the volume as a whole. The other methods refuse nothing.
- - A limit of 0 means no limit. Freeing is never refused, even above a limit.
+ - A limit of 0 means no limit, but a limit of bytes implies one of inodes (model.py).
+ - Freeing is never refused, even above a limit.
  - A soft limit may be exceeded for its grace period, counted from the entry that exceeded it.
  - Most entries change the same accounts as the entry before. So the last written accounts are cached in decoded form
    (`_RECENT`). A cached account is valid as long as the state holds that very value: the same object, not an equal one.
@@ -203,7 +204,7 @@ class UsageAccounting:
         what = _WHAT[prefix]
         for used, added, hard, soft, unit in (
             (size, new_bytes, limits.bytes, limits.soft_bytes, "bytes"),
-            (inodes, new_inodes, limits.inodes, limits.soft_inodes, "inodes"),
+            (inodes, new_inodes, limits.inodes_max, limits.soft_inodes, "inodes"),
         ):
             if added > 0 and hard and used > hard:
                 raise FsError(errno.EDQUOT, f"{what} {number} may hold {hard} {unit}, it would hold {used}")
@@ -213,8 +214,8 @@ class UsageAccounting:
     def _require_volume(self, number: int, more_bytes: int, more_inodes: int) -> None:
         held = self._volume(number)
         settings = held.settings
-        if more_inodes and settings.capacity_inodes and held.inodes + more_inodes > settings.capacity_inodes:
-            raise FsError(errno.ENOSPC, f"the volume holds its {settings.capacity_inodes} inodes")
+        if more_inodes and 0 < settings.inodes_max < held.inodes + more_inodes:
+            raise FsError(errno.ENOSPC, f"the volume holds its {settings.inodes_max} inodes")
         if more_bytes > 0 and held.bytes + more_bytes > BYTES_MAX:
             raise FsError(errno.ENOSPC, f"a volume holds at most {BYTES_MAX} bytes")
         if more_bytes and settings.capacity_bytes and held.bytes + more_bytes > settings.capacity_bytes:

@@ -95,7 +95,7 @@ def room(account: KeptAccount, now_ns: int) -> Headroom:
         return Headroom(None, None)
     late = account.since_ns and now_ns - account.since_ns > limits.grace_s * _NS
     size = _least(limits.bytes or None, (limits.soft_bytes or None) if late else None)
-    inodes = _least(limits.inodes or None, (limits.soft_inodes or None) if late else None)
+    inodes = _least(limits.inodes_max or None, (limits.soft_inodes or None) if late else None)
     return Headroom(
         None if size is None else max(size - account.bytes, 0),
         None if inodes is None else max(inodes - account.files - account.dirs, 0),
@@ -106,7 +106,7 @@ def room_of_volume(txn: ReadTxn, volume: int) -> Headroom:
     (used, inodes), settings = ledger(txn, volume)
     return Headroom(
         max(settings.capacity_bytes - used, 0) if settings.capacity_bytes else None,
-        max(settings.capacity_inodes - inodes, 0) if settings.capacity_inodes else None,
+        max(settings.inodes_max - inodes, 0) if settings.inodes_max else None,
     )
 
 
@@ -114,12 +114,12 @@ def gauges(txn: ReadTxn, inode: Inode) -> tuple[Gauge, Gauge]:
     """The bytes and inodes that df(1) shows for an inode: of the hard limits of the volume, the directory and those above it,
     the one that leaves least. User and group limits do not count, because df does not ask for a particular user."""
     (used, inodes), settings = ledger(txn, inode.volume)
-    size, count = Gauge(settings.capacity_bytes, used), Gauge(settings.capacity_inodes, inodes)
+    size, count = Gauge(settings.capacity_bytes, used), Gauge(settings.inodes_max, inodes)
     for parent in _places(txn, inode):
         for _, account in above(txn, parent):
             if account.limits is not None:
                 size = _tighter(size, Gauge(account.limits.bytes, account.bytes))
-                count = _tighter(count, Gauge(account.limits.inodes, account.files + account.dirs))
+                count = _tighter(count, Gauge(account.limits.inodes_max, account.files + account.dirs))
     return size, count
 
 

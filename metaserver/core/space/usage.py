@@ -14,7 +14,7 @@ if TYPE_CHECKING:
 
 UNIT: Final = 4096
 #: Up to this many bytes of extended attributes (labels, capabilities, short ACLs) are free, as on ext4. Beyond, all are
-#: charged.
+#: charged. The target of a symbolic link counts with them.
 ATTRIBUTES_FREE: Final = 512
 
 
@@ -46,12 +46,12 @@ def charged_attributes(attributes: int) -> int:
 
 def bytes_of(inode: Inode) -> int:
     """The bytes charged for an inode."""
-    return charged(inode.allocated, inode.attribute_bytes)
+    return charged(inode.allocated, inode.attribute_bytes + (inode.size if inode.is_symlink else 0))
 
 
 def cost_of(inode: Inode) -> Cost:
     """The charge for an inode."""
-    if inode.allocated or inode.attribute_bytes:
+    if inode.allocated or inode.attribute_bytes or inode.is_symlink:
         return tuple.__new__(Cost, (bytes_of(inode), 0, 1) if inode.is_dir else (bytes_of(inode), 1, 0))
     return _EMPTY_DIRECTORY if inode.is_dir else _EMPTY_FILE
 

@@ -68,7 +68,7 @@ def exact(pieces: Iterable[ClonePiece]) -> Cost:
             dirs += piece.inode.is_dir
             files += not piece.inode.is_dir
             allocated = 0
-            attributes = sum(
+            attributes = len(piece.target) + sum(
                 [len(name) + len(value) for name, value in zip(acl.NAMES, (piece.acl, piece.default_acl), strict=True) if value]
             )
         allocated += sum([extents.allocated(value) for _, value in piece.chunks])
