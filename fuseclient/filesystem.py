@@ -31,7 +31,7 @@ from fuseclient.files.listings import PAGE_ENTRIES, Listings
 from fuseclient.files.locks import Locks
 from fuseclient.files.namespace import Namespace
 from fuseclient.files.open_cache import HOLD_AFTER_S
-from fuseclient.session.meta_api import DENIED, EXPIRED, RECONNECTED
+from fuseclient.session.meta_api import DENIED, DORMANT, EXPIRED, RECONNECTED
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Sequence
@@ -252,10 +252,10 @@ class FileSystem:
         self.io.denied = reason == DENIED
         self.known.forget_all()
         self.known.room.reset(reason)
-        if reason == EXPIRED:
+        if reason in (DORMANT, EXPIRED):
             self.known.again.session_ended()
             self.locks.session_ended()
-            self.io.session_ended()
+            self.io.session_ended(wakes=reason == DORMANT)
         else:
             self.locks.stream_lost()
             self.known.late_holds.report()

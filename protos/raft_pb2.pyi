@@ -198,11 +198,13 @@ class OpenSession(_message.Message):
     CLIENT_FIELD_NUMBER: _builtins.int
     ROOT_FIELD_NUMBER: _builtins.int
     IDENTITY_FIELD_NUMBER: _builtins.int
+    WAKES_FIELD_NUMBER: _builtins.int
     volume_id: _builtins.int
     secret: _builtins.bytes
     client: _builtins.str
     root: _builtins.int
     identity: _builtins.str
+    wakes: _builtins.int
     def __init__(
         self,
         *,
@@ -211,10 +213,11 @@ class OpenSession(_message.Message):
         client: _builtins.str = ...,
         root: _builtins.int = ...,
         identity: _builtins.str = ...,
+        wakes: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["client", b"client", "identity", b"identity", "root", b"root", "secret", b"secret", "volume_id", b"volume_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["client", b"client", "identity", b"identity", "root", b"root", "secret", b"secret", "volume_id", b"volume_id", "wakes", b"wakes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -292,17 +295,20 @@ class CloseSession(_message.Message):
 
     SESSION_FIELD_NUMBER: _builtins.int
     EXPIRED_FIELD_NUMBER: _builtins.int
+    KEEP_FIELD_NUMBER: _builtins.int
     session: _builtins.int
     expired: _builtins.bool
+    keep: _builtins.bool
     def __init__(
         self,
         *,
         session: _builtins.int = ...,
         expired: _builtins.bool = ...,
+        keep: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["expired", b"expired", "session", b"session"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["expired", b"expired", "keep", b"keep", "session", b"session"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -633,13 +633,15 @@ class FileIo:
         if handle is not None:
             handle.fenced = handle.sync = True
 
-    def session_ended(self) -> None:
-        """The server no longer holds any file open for us: reopen the files that are open here, and discard unstored writes.
-        Discard them at once: a running flush would commit them under the next session, over newer writes of other mounts."""
+    def session_ended(self, *, wakes: bool) -> None:
+        """The server no longer holds any file open for us: reopen the files that are open here. Unstored writes are discarded
+        if their session or their lock is gone. That happens at once: a running flush would commit them over newer writes of
+        other mounts."""
+        unlocked = {handle.file for handle in self._handles.files.values() if handle.fenced}
         for file in self._files.values():
             file.holds = 0
             file.stale = True
-            lost = file.dirty and bool(file.data.written_ns)
+            lost = file.dirty and bool(file.data.written_ns) and (not wakes or file in unlocked)
             if lost:
                 file.losses += 1
                 file.killing = False

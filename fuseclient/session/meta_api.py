@@ -21,6 +21,9 @@ if TYPE_CHECKING:
 
 #: `on_reset`: the session is over, and the server has released everything that it held open.
 EXPIRED: Final = "expired"
+#: `on_reset`: the session has expired, with its locks and open files. Its changes and written data are still good, because the
+#: client wakes it. If that fails, EXPIRED follows.
+DORMANT: Final = "dormant"
 #: `on_reset`, after EXPIRED: the server denies access. Every request fails at once, until the next reset.
 DENIED: Final = "denied"
 RECONNECTED: Final = "reconnected"

@@ -11,11 +11,10 @@
    which order), and unanswered requests are sent again. Only `Timeouts` end the waiting earlier.
  - If a request on a stream waits for long, `Pulse` has the other nodes asked in parallel, and a node that leads replaces the
    current one. A leader that was frozen is deposed when it wakes; changes that it made all the same are recognized by seq.
- - When the session itself is over, the client attaches with a new one. Requests that may have taken effect under the old one,
-   or that depend on it (locks, commits of data), fail with EIO. Reads, and changes of names and attributes that were never
-   sent, wait for the new one.
+ - A session that has expired is woken: only its locks and holds are lost. If the server no longer has it, the client attaches
+   with a new one. Then requests that may have taken effect, or that depend on the old one (commits of data), fail with EIO.
  - `on_reset(reason)`: LOST when a stream ends (caches are no longer kept current), RECONNECTED before the first answer of the
-   next one, EXPIRED when the session is over: the server holds nothing open any more, and old handles are invalid.
+   next one; DORMANT and EXPIRED as in meta_api.py.
  - If the server denies access DENIALS times in a row, the client gives the session up, and all requests fail with EACCES. It
    keeps asking, slowly, and continues with a new session when the grant, its directory or a valid token is back.
  - Caches are valid under a lease, which the client renews (cache_lease.py). When it lapses, `check_lease` ends the stream and
@@ -41,7 +40,7 @@ from fuseclient.session.acknowledger import Acknowledger
 from fuseclient.session.cache_lease import CacheLease, lease_time
 from fuseclient.session.dialer import STAGGER_S, Dialer, Found, NotFound
 from fuseclient.session.id_ranges import INODES, SLICES, IdRanges
-from fuseclient.session.meta_api import DENIED, EXPIRED, RECONNECTED
+from fuseclient.session.meta_api import DENIED, DORMANT, EXPIRED, RECONNECTED
 from fuseclient.session.meta_stream import StreamEnd, StreamEnded, explained, open_stream
 from fuseclient.session.redial import GROWTH, TICK_S, Backoff, Doubt, Pulse
 from fuseclient.session.session import NEVER, Limits, Session
@@ -630,7 +629,7 @@ class MetaClient:
                     self._denied(why)
                     await self._clock.sleep(self._denied_backoff.next())
                 elif failed.verdict is not None and session:  # whatever the reason, the session is over
-                    self._expire(str(failed.verdict))
+                    (self._expire if self._session.is_dormant else self._doze)(str(failed.verdict))
                 elif failed.verdict is not None and failed.verdict.end is not StreamEnd.SESSION_OVER:
                     raise self._refusal(failed) from None
                 else:
@@ -710,7 +709,7 @@ class MetaClient:
     def _stream_ended(self, ended: StreamEnded) -> None:
         self._lease = CacheLease()
         if ended.end is StreamEnd.SESSION_OVER:
-            self._expire(str(ended))
+            self._doze(str(ended))
             return
         _log.warning("the connection to the metadata service is lost", url=str(self.url), why=str(ended))
         self._reset(LOST)
@@ -757,13 +756,14 @@ class MetaClient:
         if self._heartbeat is None:
             self._heartbeat = self._clock.call_later(self.ttl_s / HEARTBEATS_PER_TTL, self._beat)
 
+    def _doze(self, why: str) -> None:
+        _log.warning("the session has expired, and its locks with it", url=str(self.url), session=self.session_id, why=why)
+        self._session.expire(FsError(errno.EIO, f"the session with the metadata service has expired: {why}"))
+        self._backoff.reset()
+        self._reset(DORMANT)
+
     def _expire(self, why: str) -> None:
-        _log.error(
-            "the session has ended; unsaved data and locks are lost",
-            url=str(self.url),
-            session=self.session_id,
-            why=why,
-        )
+        _log.error("the session has ended and cannot be woken", url=str(self.url), session=self.session_id, why=why)
         self._end_session(FsError(errno.EIO, f"the session with the metadata service has ended: {why}"), go_on=True)
         self._reset(EXPIRED)
 

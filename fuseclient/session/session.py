@@ -38,6 +38,8 @@ _FREE: Final = _OF_NAMES | {"setattr", "setxattr", "removexattr", "set_flags"}
 #: Changes that are safe to repeat, whether or not the first one took effect.
 _REPEATABLE: Final = frozenset(("lease_ids", "note_reads"))
 _BOUND: Final = frozenset(("lock_wait", "await_heard"))  # reads that depend on the session, because they name a seq
+#: Requests that end when the session expires, even if it is woken later: their results would name locks that are lost.
+OF_LOCKS: Final = frozenset(("set_lock", "cancel_lock", "lock_wait"))
 #: Requests that open a file in the session.
 _OPENING: Final = frozenset(("open", "create", "tmpfile"))
 #: Requests whose duration says nothing about the service's speed, or for which no program waits.
@@ -87,6 +89,7 @@ class Session:
 
     def _begin(self) -> None:
         self._new_secret = secrets.token_bytes(SECRET_BYTES)  # of the next session: attaching twice with it creates only one
+        self.is_dormant = False
         self._last_seq = 0
         self.acked_seq = 0  # every seq up to this one is answered
         self._answered: set[int] = set()  # seqs above the watermark
@@ -295,6 +298,7 @@ class Session:
             acknowledges=True,
             unseals=2,
             consistency=consistency,
+            wakes=self.is_dormant,
             new_secret=b"" if self.id else self._new_secret,
         )
 
@@ -305,12 +309,24 @@ class Session:
     def resume(self, told: Iterable[int]) -> None:
         """A new stream has resumed the session: send all unanswered requests again. `told`: the inodes that the attach listed
         as held open. Only those of them that were released since then have to be reported as released."""
+        self.is_dormant = False
         self._released = {ino: None for ino in told if ino not in self._held}
         self._insist = False
         self.in_flight = self._in_flight_bytes = self._openings_in_flight = 0
         for pending in [p for p in self._pending.values() if p.seq == 0 and p.future.done()]:
             del self._pending[pending.id]
         self._waiting = deque(self._pending.values())
+
+    def expire(self, error: FsError) -> None:
+        """The session has expired: nothing is held, and requests about locks fail. The next attach wakes the session."""
+        self.is_dormant = True
+        self._held.clear()
+        for one in [one for one in self._pending.values() if _request_of(one).WhichOneof("op") in OF_LOCKS]:
+            del self._pending[one.id]
+            if one.seq:
+                self._settle(one.seq)
+            if not one.future.done():
+                one.future.set_exception(FsError(error.errno, error.detail))
 
     def end(self, error: FsError, *, go_on: bool = False) -> None:
         """The session is over: unanswered requests fail, nothing is held, and the next attach begins a new session. `go_on`:
@@ -323,8 +339,7 @@ class Session:
         for one in pending.values():
             if one.future.done():
                 continue
-            (raw,) = pb.ClientFrame.FromString(one.raw).requests
-            request = pb.Request.FromString(raw)
+            request = _request_of(one)
             has_gap = has_gap or bool(request.at_ns)
             if go_on and self._ask_again(one, request, has_gap):
                 continue
@@ -343,6 +358,11 @@ class Session:
         self._pending[pending.id] = pending
         self._waiting.append(pending)
         return True
+
+
+def _request_of(pending: _Pending) -> pb.Request:
+    (raw,) = pb.ClientFrame.FromString(pending.raw).requests
+    return pb.Request.FromString(raw)
 
 
 def _varint(value: int) -> bytes:

@@ -97,6 +97,11 @@ class RecordedSession(Session):
                     self._changes.answered(pending.seq, response)
         super().take(responses, now_s)
 
+    def expire(self, error: FsError) -> None:
+        self._journal.lose_locks()
+        super().expire(error)
+        self._changes.keep_only({one.seq for one in self._pending.values()})
+
     def end(self, error: FsError, *, go_on: bool = False) -> None:
         seqs = {number: pending.seq for number, pending in self._pending.items()}
         uniques = self._journal.end_session()
@@ -118,6 +123,8 @@ class RecordingClient(MetaClient):
     inherited: list[tuple[pb.Request, _Answer]]
     #: The session in which earlier workers held their files open; 0 = none.
     inherited_session = 0
+    #: Whether that session has expired since.
+    has_dozed = False
     _needs_session = False
 
     @classmethod
@@ -168,7 +175,7 @@ class RecordingClient(MetaClient):
             if request.WhichOneof("op") in _OPENING and not self._is_followed(request) and answer.exception() is None:
                 created.append(Attr(answer.result().attr).ino)
         self.inherited = []
-        if self.session_id == self.inherited_session:
+        if self.session_id == self.inherited_session and not self.has_dozed:
             for ino in created:
                 self.release(ino)
 
@@ -214,6 +221,10 @@ class RecordingClient(MetaClient):
     def _adopt(self, found: Found) -> None:
         super()._adopt(found)
         self._session.note(self.volume_id, self.root)
+
+    def _doze(self, why: str) -> None:
+        self.has_dozed = True
+        super()._doze(why)
 
     def _expire(self, why: str) -> None:
         if self._task is None and self._needs_session:

@@ -111,13 +111,16 @@ class Journal:
         handle that it does not know (invariant T6). Returns the kernel's request for each unanswered seq."""
         uniques = self.changes.end_session()
         self.lose_writes({file.ino for file in self.writes.files})
+        self.lose_locks()
+        return uniques
+
+    def lose_locks(self) -> None:
         for key, handles in list(self.locks.items()):
             for fh in handles:
                 self.closed(fh)
             self.locked_through(key, ())
         for seq in list(self.waits):
             self.waited(seq)
-        return uniques
 
     def lose_writes(self, inodes: Collection[int]) -> None:
         for fh in [fh for fh, handle in self.handles.items() if handle.ino in inodes]:

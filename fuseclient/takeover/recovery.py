@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING
 import structlog
 
 from fuseclient.errors import FsError
-from fuseclient.session.meta_api import EXPIRED
+from fuseclient.session.meta_api import DORMANT, EXPIRED
 from protos import meta_pb2 as pb
 
 if TYPE_CHECKING:
@@ -70,8 +70,8 @@ def _open(journal: Journal, meta: RecordingClient, files: FileSystem, attrs: dic
     opened = [files.io.adopt(files.known.learn(raw, files.known.attrs.tick), handles[ino]) for ino, raw in attrs.items()]
     for key, fh in journal.inherited_locks:
         files.locks.adopt(key, fh)
-    if meta.session_id != meta.inherited_session and meta.on_reset is not None:
-        meta.on_reset(EXPIRED)
+    if meta.on_reset is not None and (meta.has_dozed or meta.session_id != meta.inherited_session):
+        meta.on_reset(DORMANT if meta.session_id == meta.inherited_session else EXPIRED)
     return opened
 
 

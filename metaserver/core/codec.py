@@ -54,7 +54,7 @@ _LONG: Final = 0x20
 _COUNTER: Final = struct.Struct(">BQ")
 _U64: Final = struct.Struct(">Q")
 _COUNT: Final = struct.Struct(">BI")
-_ACKED: Final = struct.Struct(">BQI")
+_ACKED: Final = struct.Struct(">BQIIQ")
 _DOOMED: Final = struct.Struct(">BIIq")
 _LEDGER: Final = struct.Struct(">BQQQQI")
 #: For a volume with features switched off: their bits.
@@ -85,10 +85,12 @@ class Doomed(NamedTuple):
 
 class Acked(NamedTuple):
     """The part of a session that every operation needs: results up to `seq` were dropped; the session's inodes are those of
-    `volume`."""
+    `volume`. `dormant`: see Session. `journaled`: the seq of the last change from its journal that has taken effect."""
 
     seq: int
     volume: int
+    dormant: int = 0
+    journaled: int = 0
 
 
 class Ledger(NamedTuple):
@@ -290,8 +292,8 @@ def decode_count(value: bytes) -> int:
     return _unpack(_COUNT, value, "count")[0]
 
 
-def encode_acked(seq: int, volume: int) -> bytes:
-    return _ACKED.pack(VERSION, seq, volume)
+def encode_acked(seq: int, volume: int, dormant: int = 0, journaled: int = 0) -> bytes:
+    return _ACKED.pack(VERSION, seq, volume, dormant, journaled)
 
 
 @lru_cache(1024)  # a session's operations read the same value many times

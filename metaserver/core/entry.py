@@ -337,6 +337,7 @@ class OpenSession:
     secret: bytes
     client: str
     identity: str = ""
+    wakes: int = 0  # a dormant session, to open instead of a new one
 
 
 @_value
@@ -363,6 +364,7 @@ class RaiseFormat:
 class CloseSession:
     session: int
     expired: bool
+    keep: bool = False  # the session becomes dormant
 
 
 @_value

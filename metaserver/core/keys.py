@@ -78,7 +78,7 @@ TABLE: Final = (
         SESSION_ACKED,
         "what a session has acknowledged",
         "session u64",
-        "acked seq u64 (2^64 - 1: the session is fenced), volume u32",
+        "acked seq u64, volume u32, dormant u32, last seq of its journal u64",
     ),
     Kind(RESULT, "result of an operation", "session u64, seq u64", "the result"),
     Kind(LEASE, "inode numbers leased to a session", "session u64", "pairs of first and last, u64 each"),

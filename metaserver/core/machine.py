@@ -299,7 +299,9 @@ def _apply_item(
         value = txn.get(keys.session_acked(session))
         if value is None:
             return Result(errno.ESTALE, f"session {session} is not open")
-        acked, volume = codec.decode_acked(value)
+        acked, volume, dormant, _ = codec.decode_acked(value)
+        if dormant:
+            return Result(errno.ESTALE, f"session {session} has expired")
         if acked == FENCED_SEQ:
             return Result(errno.ESTALE, f"session {session} is fenced: a change that it made under a lease has failed")
         if item.acked_seq > acked:

@@ -134,6 +134,7 @@ class Session(NamedTuple):
     opened_ns: int
     acked_seq: int
     identity: str = ""  # authenticated, unlike `client`; empty on a server without TLS
+    dormant: int = 0  # 0: it is open; otherwise 1 + the number of its results
 
 
 class Volume(NamedTuple):

@@ -371,18 +371,19 @@ def volumes(txn: ReadTxn) -> Iterator[Volume]:
 
 
 def session(txn: ReadTxn, number: int) -> Session | None:
-    """The session if it is open, or None."""
+    """The session if it is open or dormant, or None."""
     value = txn.get(keys.session(number))
     if value is None:
         return None
     acked = txn.get(keys.session_acked(number))
     if acked is None:
         raise CorruptState(f"session {number} has no acknowledged seq")
-    return codec.decode_session(number, value, codec.decode_acked(acked).seq)
+    found = codec.decode_acked(acked)
+    return codec.decode_session(number, value, found.seq)._replace(dormant=found.dormant)
 
 
 def sessions(txn: ReadTxn) -> Iterator[Session]:
-    """All open sessions whose records are sound, by number."""
+    """All open and dormant sessions whose records are sound, by number."""
     return _sound(txn.scan(keys.SESSION), lambda key, _: session(txn, keys.number_at(key)))
 
 

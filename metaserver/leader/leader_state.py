@@ -213,6 +213,7 @@ class LeaderState:
         self.sessions.on_all_back += [self.orphans.end_grace, self.sweeper.allow]
         if isinstance(self.writes, MirrorWrites):
             self.writes.handlers = self.sessions.handlers
+        self.sessions.on_woken.append(self.leases.make_late)
         self.sessions.on_closed += [self._forget_session, self.deletes.drop_session, self.clones.drop_session]
 
     def _too_slow(self, stream: Stream) -> None:
@@ -403,7 +404,7 @@ class LeaderState:
             self.orphans.load(reads.orphans(resources.store))
             sessions = list(reads.sessions(resources.store))
             self.sessions.load(sessions)
-            self.leases.load(sessions)
+            self.leases.load([one for one in sessions if not one.dormant])
             self._start(self.orphans.run, "reaper")
             self._start(self.sweeper.run, "sweeper")
             self._start(Deleter(resources.store, self.deletes, self.writes, self._objects.objects).run, "deleter")

@@ -121,6 +121,10 @@ class LeaseTable:
             self._awaited.setdefault(session.volume, {})[session.session] = None
             self.wait([(session.session, EVERYTHING)], partial(self._is_back, session))
 
+    def make_late(self, session: int) -> None:
+        """A session that had expired is back. It has no leases, but may have changes that it made under them."""
+        self._late[session] = _Late()
+
     def _is_back(self, session: Session) -> None:
         awaited = self._awaited[session.volume]
         del awaited[session.session]

@@ -197,7 +197,9 @@ class MirrorService(AdminPortService, changelog_pb2_grpc.MirrorServicer):
             source=self._resources.admins(),
             clients=self._resources.clients(),
         )
-        lease_s = max((lease_period.of_secret(one.secret) for one in reads.sessions(self._txn)), default=LEASE_S)
+        lease_s = max(
+            (lease_period.of_secret(one.secret) for one in reads.sessions(self._txn) if not one.dormant), default=LEASE_S
+        )
         try:
             async with aclosing(OtherCluster(at.source, self._resources.config.tls)) as source:
                 await source.call("Replace", changelog_pb2.ReplaceRequest(cluster=at.cluster, owner=owner), lease_s + _FENCE_S)

@@ -132,6 +132,9 @@ class Attachments:
         if forwarded is not None:
             session = forwarded.session
         elif attach.session:
+            if attach.wakes and at_source is None:
+                limits = session_limits.of_permit(self.permits.policy, permit, sessions_max)
+                await self.sessions.wake(attach.session, attach.secret, permit, limits)
             session = await self._resume(attach, permit)
         else:
             root = self._directory(volume, attach.subdir, subtree)

@@ -294,6 +294,9 @@ class Requests:
             stream.end(self._owner.ending_of(outcome))
             return
         self._admission.end(item.session, item.seq)
+        if outcome.errno == errno.ESTALE and stream.ending is not None:
+            stream.in_flight -= 1
+            return  # the session has expired first; the client sends the change again when it has woken the session
         if item.at_ns and outcome.errno:
             self._owner.fence(item.session, outcome.detail or os.strerror(outcome.errno))
         if not self._acknowledgements.is_unheard(item.session, item.seq):

@@ -5,6 +5,8 @@ the last frame, the acknowledged seq. A session is closed by an operation in the
 takes effect. When this node becomes leader, every session has a full time-to-live to reconnect. The table is updated from
 applied entries (`observe`), so it is correct even if the caller that requested a change is gone.
 
+A session that expires becomes dormant (dormant.py), unless it was never used or is fenced. It leaves this table then.
+
 Abandoned sessions do not lock new clients out:
  - A client that got no answer asks again with the same secret and gets the same session.
  - A session whose client has sent nothing after attaching expires early.
@@ -15,6 +17,7 @@ Abandoned sessions do not lock new clients out:
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import hmac
 import math
 import secrets
@@ -28,12 +31,13 @@ from metaserver.core.model import FENCED_SEQ
 from metaserver.errors import MetaserverError
 from metaserver.limits.session_limits import Occupant
 from metaserver.session import lease_period
+from metaserver.session.dormant import DormantSessions
 from metaserver.session.streams import DETACHED, EXPIRED, REPLACED, Ending
 from protos.meta_pb2 import End, Notification, SessionExpired
 from raft.errors import ReplicationError
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Iterator, Sequence
+    from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Sequence
 
     from metaserver.access.permits import Permit
     from metaserver.core.entry import Item, Result
@@ -152,11 +156,16 @@ class Sessions:
         self.ttl_s = ttl_s
         self.on_closed: list[Callable[[LiveSession], None]] = []
         self.on_all_back: list[Callable[[], None]] = []
+        self.on_woken: list[Callable[[int], None]] = []
+        self.dormant: Final = DormantSessions(clock)
 
     def load(self, records: Iterable[Session]) -> None:
         """Load the sessions from the state at the start of a leadership."""
         now = self._clock()
         for record in records:
+            if record.dormant:
+                self.dormant.add(record)
+                continue
             self._live[record.session] = LiveSession(record, now, awaited=True)
             self._by_secret[lease_period.random_part(record.secret)] = record.session
         self._awaited = len(self._live)
@@ -211,19 +220,9 @@ class Sessions:
         if before is not None and not before.used and not before.closing and (before.root, before.identity) == (root, identity):
             return before
         secret = secret if secret and before is None else self._make_secret()
-        self._opening[secret] = done = asyncio.get_running_loop().create_future()
-        try:
-            while (abandoned := self._in_the_way(limits, replaces)) is not None:
-                _log.warning("closing an abandoned session, because its identity needs a new one", session=abandoned.id)
-                await self.close(abandoned, expired=True)
-            self._admitted[secret] = Occupant(identity, volume, permit)
-            await self._make_room(replaces)
+        async with self._admitting(secret, Occupant(identity, volume, permit), limits, replaces=replaces):
             logged = lease_period.secret_with(secret, lease_period.choose(len(self), self.ttl_s)) if renews else secret
             result = await self._writes.call(ops.OpenSession(volume, root, logged, client[:CLIENT_CHARS_MAX], identity))
-        finally:
-            del self._opening[secret]
-            self._admitted.pop(secret, None)
-            done.set_result(None)
         if result.errno:
             detail = result.detail or "the session was refused"
             raise AttachRefused(Ending(End.NOT_FOUND, "no-volume", detail, result.errno))
@@ -231,6 +230,41 @@ class Sessions:
         if live is None:
             raise AttachRefused(Ending(End.ABORTED, "session-expired", "the session was closed at once"))
         return live
+
+    async def wake(self, number: int, secret: bytes, permit: Permit, limits: Sequence[SessionLimit]) -> None:
+        """Open a session again if it is dormant and the client's own; `resume` tells whether it is open then. Raises
+        AttachRefused, ReplicationError."""
+        random, identity = lease_period.random_part(secret), permit.caller.identity
+        while (under_way := self._opening.get(random)) is not None:
+            await asyncio.wait([under_way])
+        if (live := self._live.get(number)) is not None and live.closing and not live.fenced:
+            raise AttachRefused(Ending(End.UNAVAILABLE, "failed", f"session {number} is expiring; try again"))
+        record = self._record_of(number) if live is None else None
+        if record is None or record.volume != permit.subtree.volume or record.identity not in (identity, ""):
+            return
+        if hmac.compare_digest(record.secret, secret):
+            async with self._admitting(random, Occupant(identity, record.volume, permit), limits, replaces=True):
+                await self._writes.call(
+                    ops.OpenSession(record.volume, record.root, b"", record.client, record.identity, number)
+                )
+
+    @contextlib.asynccontextmanager
+    async def _admitting(
+        self, secret: bytes, occupant: Occupant, limits: Sequence[SessionLimit], *, replaces: bool
+    ) -> AsyncIterator[None]:
+        """Keep a place for a session that is being opened. Raises AttachRefused if there is none."""
+        self._opening[secret] = done = asyncio.get_running_loop().create_future()
+        try:
+            while (abandoned := self._in_the_way(limits, replaces)) is not None:
+                _log.warning("closing an abandoned session, because its identity needs a new one", session=abandoned.id)
+                await self.close(abandoned, expired=True)
+            self._admitted[secret] = occupant
+            await self._make_room(replaces)
+            yield
+        finally:
+            del self._opening[secret]
+            self._admitted.pop(secret, None)
+            done.set_result(None)
 
     def _in_the_way(self, limits: Sequence[SessionLimit], replaces: bool) -> LiveSession | None:
         """An abandoned session that must be closed before one more fits. Raises AttachRefused if a limit has none."""
@@ -279,20 +313,30 @@ class Sessions:
 
     def _on_close(self, item: Item, _: Result) -> None:
         assert isinstance(item.op, ops.CloseSession)
+        if item.op.keep and (record := self._record_of(item.op.session)) is not None:
+            self.dormant.add(record)
+        else:
+            self.dormant.remove(item.op.session)
         session = self._live.get(item.op.session)
         if session is not None:
             self._closed(session, expired=item.op.expired)
 
-    def _on_open(self, _: Item, result: Result) -> None:
+    def _on_open(self, item: Item, result: Result) -> None:
+        assert isinstance(item.op, ops.OpenSession)
         number = result.first
         record = self._record_of(number)
-        if record is None or number in self._live:
+        if record is None or record.dormant or number in self._live:
             return  # closed by the same entry
         self._live[number] = LiveSession(record, self._clock(), awaited=False)
         random = lease_period.random_part(record.secret)
         self._by_secret[random] = number
         if (admitted := self._admitted.pop(random, None)) is not None:
             self._live[number].permit = admitted.permit
+        if item.op.wakes:
+            self.dormant.remove(number)
+            self._live[number].used = self._live[number].has_leased = True
+            for hook in self.on_woken:
+                hook(number)
         _log.info("session opened", session=number, volume=record.volume, identity=record.identity, client=record.client)
 
     def resume(self, number: int, secret: bytes, volume: int, identity: str = "") -> LiveSession:
@@ -329,7 +373,9 @@ class Sessions:
             return
         session.closing = True
         try:
-            result = await self._writes.call(ops.CloseSession(session.id, expired))
+            result = await self._writes.call(
+                ops.CloseSession(session.id, expired, expired and session.used and not session.fenced)
+            )
         except ReplicationError:
             session.closing = False
             raise
@@ -346,7 +392,7 @@ class Sessions:
             session.heard_s = min(session.heard_s + seconds, now)
 
     async def sweep(self) -> None:
-        """Close the sessions that have expired."""
+        """Close the sessions that have expired, and the dormant ones that cannot be kept."""
         for session in [live for live in self._live.values() if self._is_overdue(live)]:
             if not self._is_overdue(session) or session.closing:
                 continue  # it sent a frame while another one was being closed
@@ -355,6 +401,14 @@ class Sessions:
             except ReplicationError as error:
                 _log.warning("an expired session cannot be closed yet", session=session.id, reason=str(error))
                 return
+        with contextlib.suppress(ReplicationError):
+            while (number := self.dormant.surplus()) and not self._is_waking(number):
+                await self._writes.call(ops.CloseSession(number, True))
+                self.dormant.remove(number)  # also if its volume is gone
+
+    def _is_waking(self, number: int) -> bool:
+        record = self._record_of(number)
+        return record is not None and lease_period.random_part(record.secret) in self._opening
 
     def _is_overdue(self, session: LiveSession) -> bool:
         ttl_s = self.ttl_s if session.used or session.stream is not None else min(self.ttl_s, UNUSED_TTL_S)

@@ -9,6 +9,7 @@ import threading
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Any
 
+import pytest
 from local_mount import USER
 from test_filesystem_files import close, read, write
 from test_filesystem_names import answer
@@ -25,6 +26,7 @@ from metaserver.core import invariants, reads
 from protos import admin_pb2
 from tests.contracts.memory_store import MemoryStore
 from tests.metaserver.stream_peer import Harness, serving
+from tests.waiting import until
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator
@@ -119,6 +121,34 @@ class Scene:
         state = self.harness.server.store
         ino = reads.resolve(state, self.one.fs.root, path.encode()).ino
         return [entry[0] for entry in reads.readdir(state, ino, 0, 1 << 20).entries]
+
+    @contextlib.asynccontextmanager
+    async def away(self, *, is_heard: bool = False) -> AsyncIterator[None]:
+        """Mount `one` hears nothing and cannot connect, but keeps its leases until its stream ends. `is_heard`: its own frames
+        still arrive."""
+        meta, back = self.one.meta, asyncio.Event()
+        search, reconnects = meta._dialer.search, meta.reconnects
+
+        async def search_later(*args: Any, **options: Any) -> Any:
+            await back.wait()
+            return await search(*args, **options)
+
+        with pytest.MonkeyPatch.context() as patch:
+            patch.setattr(meta._dialer, "search", search_later)
+            patch.setattr(meta, "frame", lambda frame: None)
+            if not is_heard:
+                patch.setattr(meta._session, "next_frame", lambda due: None)
+            try:
+                yield
+            finally:
+                meta.reconnect("the test is over")
+                back.set()
+        await until(lambda: meta.reconnects > reconnects)
+
+    async def expire(self) -> None:
+        """Let the session of mount `one` expire."""
+        sessions = self.harness.server.leader_state.sessions
+        await sessions.close(sessions.get(self.one.meta.session_id), expired=True)
 
     async def limit(self, path: str, **limits: int) -> None:
         async with self.harness.admin_stub() as stub:

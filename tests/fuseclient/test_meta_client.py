@@ -375,7 +375,7 @@ def test_backoff_is_immediate_first_then_grows_to_its_cap() -> None:
 
 
 @pytest.mark.parametrize("how", ["notification", "status", "attach"])
-async def test_an_expired_session_fails_what_waits_and_begins_a_new_one(
+async def test_a_session_that_cannot_be_woken_fails_what_waits_and_begins_a_new_one(
     service: FakeMeta, client: MetaClient, how: str
 ) -> None:
     resets: list[str] = []
@@ -385,13 +385,13 @@ async def test_an_expired_session_fails_what_waits_and_begins_a_new_one(
     future = client.change(mkdir(b"lost"))
     await until(lambda: service.live.requests)
     service.answer = service.apply
+    service.refuse_attach = lambda attach: (pb.End.NOT_FOUND, "no-session") if attach.session else None
     if how == "notification":
         note = pb.Notification(session_expired=pb.SessionExpired(reason="silent"))
         service.live.send(notifications=[note])
     elif how == "status":
         service.live.end(pb.End.ABORTED, "session-expired")
     else:
-        service.refuse_attach = lambda attach: (pb.End.NOT_FOUND, "no-session") if attach.session else None
         service.live.end()
     with pytest.raises(FsError, match=r"EIO.*session"):
         await future
@@ -400,7 +400,7 @@ async def test_an_expired_session_fails_what_waits_and_begins_a_new_one(
     assert client.held() == {}
     assert service.applied == [(2, 1, b"after")]
     assert (service.live.attach.secret, list(service.live.attach.open_inodes)) == (b"", [])
-    assert [r for r in resets if r != "lost"] == ["expired", "reconnected"]
+    assert [r for r in resets if r != "lost"] == ["dormant", "expired", "reconnected"]
 
 
 async def test_another_volume_of_that_name_is_not_the_one_that_was_mounted(service: FakeMeta, client: MetaClient) -> None:

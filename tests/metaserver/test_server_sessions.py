@@ -89,7 +89,7 @@ async def test_expiry_is_logged_and_told():
     assert stream.ending[:2] == (End.ABORTED, "session-expired")
     with pytest.raises(AttachRefused, match="is not open"):
         sessions.resume(live.id, live.secret, live.volume)
-    assert reads.session(bench.store, live.id) is None
+    assert reads.session(bench.store, live.id).dormant
     assert reads.session(bench.store, other.id) is not None
     assert (await bench.change(live.id, ops.LeaseIds(1, 1))).errno
 
@@ -185,7 +185,7 @@ async def test_when_the_table_is_full_abandoned_sessions_make_room():
     bench.now_s += IDLE_S + 1
     fourth = await opened(bench, sessions)
     assert {one.id for one in sessions} == {first.id, third.id, fourth.id}
-    assert reads.session(bench.store, second.id) is None
+    assert reads.session(bench.store, second.id).dormant
     with pytest.raises(AttachRefused):
         await opened(bench, sessions)
 

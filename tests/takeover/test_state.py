@@ -169,24 +169,24 @@ def restart(cluster: Cluster, session_ttl: str) -> None:
 
 
 @pytest.mark.leases
-def test_a_pause_beyond_the_session_is_reported(home: Path) -> None:
+def test_a_pause_beyond_the_session_loses_only_locks(home: Path) -> None:
     with Cluster(home, options=("--session-ttl", "120s")) as cluster:
         cluster.start()
         with mounted(mount := Held(cluster, "expired")):
             clean, dirty, locked = (os.open(mount.path / name, os.O_CREAT | os.O_RDWR) for name in "abc")
             os.fsync(clean)
             fcntl.flock(locked, fcntl.LOCK_EX)
-            os.write(dirty, b"lost")
+            os.write(dirty, b"late")
             with mount.pause():
                 restart(cluster, "1s")
                 wait_for(lambda: "session expired" in cluster.log("n1"), "the session to expire")
                 restart(cluster, "120s")
             mount.crash()  # the next worker must know of the loss, too
-            for call in (lambda: os.fsync(dirty), lambda: os.write(locked, b"x")):
-                with pytest.raises(OSError, check=is_eio):
-                    call()
+            os.fsync(dirty)
+            with pytest.raises(OSError, check=is_eio):
+                os.write(locked, b"x")
             os.write(clean, b"kept")
             for fd in (clean, dirty, locked):
                 with contextlib.suppress(OSError):
                     os.close(fd)
-            assert [(mount.path / name).read_bytes() for name in "abc"] == [b"kept", b"", b""]
+            assert [(mount.path / name).read_bytes() for name in "abc"] == [b"kept", b"late", b""]

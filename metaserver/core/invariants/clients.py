@@ -30,6 +30,8 @@ def _sessions(state: State) -> Iterator[Violation]:
         found = acked.get(number)
         if session.volume not in state.volumes or (found is not None and found.volume != session.volume):
             yield Violation(16, f"session {number} is of volume {session.volume}")
+        if found is not None and found.dormant and any(True for _ in state.pairs(keys.locked_bys(number))):
+            yield Violation(25, f"session {number} is dormant and has locks")
     for key, _ in state.pairs(keys.RESULT):
         number, seq = keys.number_at(key), keys.number_at(key, 9)
         if number not in acked or seq <= acked[number].seq:

@@ -1,8 +1,14 @@
-"""open_session and close_session: register a client, and delete it with its results, leases and locks."""
+"""open_session and close_session: register a client, and delete it with its results, leases and locks.
+
+A session that expires becomes dormant instead: it loses its locks, and nothing that it sends is applied. It keeps its results,
+and its inode and slice numbers, so `keelfs gc` spares its objects. If its client comes back, it wakes the session and sends its
+unanswered changes again, which still take effect exactly once.
+"""
 
 from __future__ import annotations
 
 import errno
+from itertools import islice
 from typing import TYPE_CHECKING, Final
 
 from metaserver.core import codec, keys
@@ -20,6 +26,8 @@ if TYPE_CHECKING:
     from metaserver.core.txn import WriteTxn
 
 TEXT_MAX: Final = 1024
+#: A session with more results does not become dormant. A mount has at most 4,096 unanswered requests.
+DORMANT_RESULTS_MAX: Final = 8192
 
 
 def open_session(txn: WriteTxn, ctx: Context, op: OpenSession) -> Result:
@@ -29,6 +37,8 @@ def open_session(txn: WriteTxn, ctx: Context, op: OpenSession) -> Result:
     if len(op.secret) > TEXT_MAX or len(client) > TEXT_MAX:
         raise FsError(errno.EINVAL, f"secret and client have at most {TEXT_MAX} characters")
     load_volume(txn, op.volume)
+    if op.wakes:
+        return _wake(txn, op.wakes)
     root = load(txn, op.root)
     if root.volume != op.volume:
         raise FsError(errno.ENOENT, f"inode {op.root} is not of volume {op.volume}")
@@ -42,11 +52,27 @@ def open_session(txn: WriteTxn, ctx: Context, op: OpenSession) -> Result:
     return Result(inode=root, first=number)
 
 
+def _wake(txn: WriteTxn, number: int) -> Result:
+    value = txn.get(keys.session_acked(number))
+    if value is None:
+        raise FsError(errno.ESTALE, f"session {number} was closed")
+    txn.put(keys.session_acked(number), codec.encode_acked(*codec.decode_acked(value)._replace(dormant=0)))
+    return Result(first=number)
+
+
 def close_session(txn: WriteTxn, _ctx: Context, op: CloseSession) -> Result:
     """Nothing that the session sends later is applied. Result: count (0 or 1), granted: the waiting requests that got its
     locks. Closing a session that is not open is no error: an expiry and a detach can cross."""
     if txn.get(keys.session(op.session)) is None:
         return Result()
+    value = txn.get(keys.session_acked(op.session)) if op.keep else None
+    if value is not None:
+        results = sum(1 for _ in islice(txn.scan(keys.results(op.session)), DORMANT_RESULTS_MAX + 1))
+        if results <= DORMANT_RESULTS_MAX:
+            txn.put(
+                keys.session_acked(op.session), codec.encode_acked(*codec.decode_acked(value)._replace(dormant=1 + results))
+            )
+            return Result(count=1, granted=lock_table.drop_session(txn, op.session))
     return Result(count=1, granted=close(txn, op.session))
 
 

@@ -38,7 +38,7 @@ def repair(planned: PlannedChanges, state: State, notes: Notes) -> None:
             planned.delete(key)
     _repair_leases(planned, state, whole)
     _repair_slice_leases(planned, state, whole, notes)
-    _repair_locks(planned, state, whole, notes)
+    _repair_locks(planned, state, {number for number in whole if not acked[number].dormant}, notes)
 
 
 def _repair_leases(planned: PlannedChanges, state: State, whole: set[int]) -> None:

@@ -1,0 +1,68 @@
+"""The dormant sessions: those that have expired, and whose clients may still come back with unsent changes.
+
+The state keeps what those changes need (core/ops/session.py). This table decides when to give up on a client: after KEPT_S of
+this leadership, or when all dormant sessions together weigh too much. Then the identity that weighs most loses one, so a tenant
+cannot push out the sessions of others. Within an identity, the same holds for its mounted directories.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from typing import TYPE_CHECKING, Final, NamedTuple
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from metaserver.core.model import Session
+
+KEPT_S: Final = 14 * 86_400.0
+#: A session weighs SESSION_WEIGHT, and one more for each result that it keeps. So there are at most 8,192.
+SESSION_WEIGHT: Final = 64
+WEIGHT_MAX: Final = 1 << 19
+
+
+class _Kept(NamedTuple):
+    identity: str
+    root: int
+    weight: int
+    since_s: float
+
+
+class DormantSessions:
+    """For one leadership. `clock` returns monotonic seconds, so a wrong time of day ends no session."""
+
+    def __init__(self, clock: Callable[[], float]) -> None:
+        self._clock = clock
+        self._kept: dict[int, _Kept] = {}  # by session, oldest first
+        self._weight = 0
+
+    def __len__(self) -> int:
+        return len(self._kept)
+
+    def add(self, record: Session) -> None:
+        self.remove(record.session)
+        kept = self._kept[record.session] = _Kept(
+            record.identity, record.root, SESSION_WEIGHT + record.dormant - 1, self._clock()
+        )
+        self._weight += kept.weight
+
+    def remove(self, number: int) -> None:
+        if (kept := self._kept.pop(number, None)) is not None:
+            self._weight -= kept.weight
+
+    def surplus(self) -> int:
+        """The next session to close; 0 if all may stay."""
+        oldest = next(iter(self._kept), 0)
+        if oldest and self._kept[oldest].since_s < self._clock() - KEPT_S:
+            return oldest
+        if self._weight <= WEIGHT_MAX:
+            return 0
+        return next(iter(_heaviest(_heaviest(self._kept, lambda one: one.identity), lambda one: one.root)))
+
+
+def _heaviest(kept: dict[int, _Kept], group: Callable[[_Kept], object]) -> dict[int, _Kept]:
+    weights: Counter[object] = Counter()
+    for one in kept.values():
+        weights[group(one)] += one.weight
+    [(most, _)] = weights.most_common(1)
+    return {number: one for number, one in kept.items() if group(one) == most}
