@@ -19,6 +19,7 @@ from metaserver.core import entry as ops
 from metaserver.core.cluster import formats
 from metaserver.core.data.sealing import SPILL_EXTRA_BYTES
 from metaserver.core.errors import CorruptState, FsError
+from metaserver.core.inode.inode_flags import TRASHED
 from metaserver.core.model import INLINE_MAX, SPILL_MAX, SYMLINK_MAX, XATTR_NAME_MAX, XATTR_VALUE_MAX, Ino
 from metaserver.core.ops import repack
 from metaserver.core.space.usage import charged_attributes
@@ -414,7 +415,7 @@ def encode_attr(inode: Inode, shift: int = VERSION_SHIFT) -> bytes:
         mtime_ns % _NS,
         ctime_ns % _NS,
         mode,
-        nlink,
+        0 if flags & TRASHED else nlink,
         uid,
         gid,
         rdev,

@@ -988,6 +988,8 @@ Global___Quota: _TypeAlias = Quota  # noqa: Y015
 
 @_typing.final
 class Limits(_message.Message):
+    """0 = no limit"""
+
     DESCRIPTOR: _descriptor.Descriptor
 
     BYTES_FIELD_NUMBER: _builtins.int
@@ -995,11 +997,16 @@ class Limits(_message.Message):
     SOFT_BYTES_FIELD_NUMBER: _builtins.int
     SOFT_INODES_FIELD_NUMBER: _builtins.int
     GRACE_S_FIELD_NUMBER: _builtins.int
+    TRASH_BYTES_FIELD_NUMBER: _builtins.int
+    TRASH_INODES_FIELD_NUMBER: _builtins.int
     bytes: _builtins.int
     inodes: _builtins.int
     soft_bytes: _builtins.int
     soft_inodes: _builtins.int
     grace_s: _builtins.int
+    trash_bytes: _builtins.int
+    trash_inodes: _builtins.int
+    """the budget of its trash; 0 = as large as the quota"""
     def __init__(
         self,
         *,
@@ -1008,10 +1015,12 @@ class Limits(_message.Message):
         soft_bytes: _builtins.int = ...,
         soft_inodes: _builtins.int = ...,
         grace_s: _builtins.int = ...,
+        trash_bytes: _builtins.int = ...,
+        trash_inodes: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["bytes", b"bytes", "grace_s", b"grace_s", "inodes", b"inodes", "soft_bytes", b"soft_bytes", "soft_inodes", b"soft_inodes"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["bytes", b"bytes", "grace_s", b"grace_s", "inodes", b"inodes", "soft_bytes", b"soft_bytes", "soft_inodes", b"soft_inodes", "trash_bytes", b"trash_bytes", "trash_inodes", b"trash_inodes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1058,12 +1067,16 @@ class SetQuotaRequest(_message.Message):
     SOFT_BYTES_FIELD_NUMBER: _builtins.int
     SOFT_INODES_FIELD_NUMBER: _builtins.int
     GRACE_S_FIELD_NUMBER: _builtins.int
+    TRASH_BYTES_FIELD_NUMBER: _builtins.int
+    TRASH_INODES_FIELD_NUMBER: _builtins.int
     unset: _builtins.bool
     bytes: _builtins.int
     inodes: _builtins.int
     soft_bytes: _builtins.int
     soft_inodes: _builtins.int
     grace_s: _builtins.int
+    trash_bytes: _builtins.int
+    trash_inodes: _builtins.int
     @_builtins.property
     def whose(self) -> Global___QuotaRequest: ...
     def __init__(
@@ -1076,10 +1089,12 @@ class SetQuotaRequest(_message.Message):
         soft_bytes: _builtins.int | None = ...,
         soft_inodes: _builtins.int | None = ...,
         grace_s: _builtins.int | None = ...,
+        trash_bytes: _builtins.int | None = ...,
+        trash_inodes: _builtins.int | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["_bytes", b"_bytes", "_grace_s", b"_grace_s", "_inodes", b"_inodes", "_soft_bytes", b"_soft_bytes", "_soft_inodes", b"_soft_inodes", "bytes", b"bytes", "grace_s", b"grace_s", "inodes", b"inodes", "soft_bytes", b"soft_bytes", "soft_inodes", b"soft_inodes", "whose", b"whose"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_bytes", b"_bytes", "_grace_s", b"_grace_s", "_inodes", b"_inodes", "_soft_bytes", b"_soft_bytes", "_soft_inodes", b"_soft_inodes", "_trash_bytes", b"_trash_bytes", "_trash_inodes", b"_trash_inodes", "bytes", b"bytes", "grace_s", b"grace_s", "inodes", b"inodes", "soft_bytes", b"soft_bytes", "soft_inodes", b"soft_inodes", "trash_bytes", b"trash_bytes", "trash_inodes", b"trash_inodes", "whose", b"whose"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_bytes", b"_bytes", "_grace_s", b"_grace_s", "_inodes", b"_inodes", "_soft_bytes", b"_soft_bytes", "_soft_inodes", b"_soft_inodes", "bytes", b"bytes", "grace_s", b"grace_s", "inodes", b"inodes", "soft_bytes", b"soft_bytes", "soft_inodes", b"soft_inodes", "unset", b"unset", "whose", b"whose"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_bytes", b"_bytes", "_grace_s", b"_grace_s", "_inodes", b"_inodes", "_soft_bytes", b"_soft_bytes", "_soft_inodes", b"_soft_inodes", "_trash_bytes", b"_trash_bytes", "_trash_inodes", b"_trash_inodes", "bytes", b"bytes", "grace_s", b"grace_s", "inodes", b"inodes", "soft_bytes", b"soft_bytes", "soft_inodes", b"soft_inodes", "trash_bytes", b"trash_bytes", "trash_inodes", b"trash_inodes", "unset", b"unset", "whose", b"whose"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__bytes: _TypeAlias = _typing.Literal["bytes"]  # noqa: Y015
     _WhichOneofArgType__bytes: _TypeAlias = _typing.Literal["_bytes", b"_bytes"]  # noqa: Y015
@@ -1091,6 +1106,10 @@ class SetQuotaRequest(_message.Message):
     _WhichOneofArgType__soft_bytes: _TypeAlias = _typing.Literal["_soft_bytes", b"_soft_bytes"]  # noqa: Y015
     _WhichOneofReturnType__soft_inodes: _TypeAlias = _typing.Literal["soft_inodes"]  # noqa: Y015
     _WhichOneofArgType__soft_inodes: _TypeAlias = _typing.Literal["_soft_inodes", b"_soft_inodes"]  # noqa: Y015
+    _WhichOneofReturnType__trash_bytes: _TypeAlias = _typing.Literal["trash_bytes"]  # noqa: Y015
+    _WhichOneofArgType__trash_bytes: _TypeAlias = _typing.Literal["_trash_bytes", b"_trash_bytes"]  # noqa: Y015
+    _WhichOneofReturnType__trash_inodes: _TypeAlias = _typing.Literal["trash_inodes"]  # noqa: Y015
+    _WhichOneofArgType__trash_inodes: _TypeAlias = _typing.Literal["_trash_inodes", b"_trash_inodes"]  # noqa: Y015
     @_typing.overload
     def WhichOneof(self, oneof_group: _WhichOneofArgType__bytes) -> _WhichOneofReturnType__bytes | None: ...
     @_typing.overload
@@ -1101,6 +1120,10 @@ class SetQuotaRequest(_message.Message):
     def WhichOneof(self, oneof_group: _WhichOneofArgType__soft_bytes) -> _WhichOneofReturnType__soft_bytes | None: ...
     @_typing.overload
     def WhichOneof(self, oneof_group: _WhichOneofArgType__soft_inodes) -> _WhichOneofReturnType__soft_inodes | None: ...
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__trash_bytes) -> _WhichOneofReturnType__trash_bytes | None: ...
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__trash_inodes) -> _WhichOneofReturnType__trash_inodes | None: ...
 
 Global___SetQuotaRequest: _TypeAlias = SetQuotaRequest  # noqa: Y015
 

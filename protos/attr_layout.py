@@ -29,7 +29,8 @@ so a client hands them on without touching them. What follows is ours.
                                restored from the trash
     120     u32   flags        bit 0 (NO_XATTRS): the inode has no extended attributes; bits 8 to 31: how much of `blocks` is
                                charged for extended attributes, in units of 4 KiB; the rest is reserved, 0
-    124     u32   inode_flags  FS_*_FL of ioctl_iflags(2): immutable, append-only, nodump, noatime, sync
+    124     u32   inode_flags  FS_*_FL of ioctl_iflags(2): immutable, append-only, nodump, noatime, sync. Bit 30 (TRASHED): it is an
+                               entry of the trash, so it still exists although its nlink is 0
 """
 
 from __future__ import annotations
@@ -42,6 +43,7 @@ ATTR_BYTES: Final = 128
 FUSE_ATTR_BYTES: Final = 88
 BLKSIZE: Final = 4096
 NO_XATTRS: Final = 1
+TRASHED: Final = 1 << 30
 ATTRIBUTES_SHIFT: Final = 8
 VERSION_SHIFT: Final = 20
 

@@ -265,11 +265,15 @@ class Limits(_message.Message):
     SOFT_BYTES_FIELD_NUMBER: _builtins.int
     SOFT_INODES_FIELD_NUMBER: _builtins.int
     GRACE_S_FIELD_NUMBER: _builtins.int
+    TRASH_BYTES_FIELD_NUMBER: _builtins.int
+    TRASH_INODES_FIELD_NUMBER: _builtins.int
     bytes: _builtins.int
     inodes: _builtins.int
     soft_bytes: _builtins.int
     soft_inodes: _builtins.int
     grace_s: _builtins.int
+    trash_bytes: _builtins.int
+    trash_inodes: _builtins.int
     def __init__(
         self,
         *,
@@ -278,10 +282,12 @@ class Limits(_message.Message):
         soft_bytes: _builtins.int = ...,
         soft_inodes: _builtins.int = ...,
         grace_s: _builtins.int = ...,
+        trash_bytes: _builtins.int = ...,
+        trash_inodes: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["bytes", b"bytes", "grace_s", b"grace_s", "inodes", b"inodes", "soft_bytes", b"soft_bytes", "soft_inodes", b"soft_inodes"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["bytes", b"bytes", "grace_s", b"grace_s", "inodes", b"inodes", "soft_bytes", b"soft_bytes", "soft_inodes", b"soft_inodes", "trash_bytes", b"trash_bytes", "trash_inodes", b"trash_inodes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -404,6 +404,8 @@ class SetQuota(_message.Message):
     SOFT_BYTES_FIELD_NUMBER: _builtins.int
     SOFT_INODES_FIELD_NUMBER: _builtins.int
     GRACE_S_FIELD_NUMBER: _builtins.int
+    TRASH_BYTES_FIELD_NUMBER: _builtins.int
+    TRASH_INODES_FIELD_NUMBER: _builtins.int
     volume_id: _builtins.int
     kind: _builtins.int
     """0 directory, 1 user, 2 group"""
@@ -416,6 +418,8 @@ class SetQuota(_message.Message):
     soft_bytes: _builtins.int
     soft_inodes: _builtins.int
     grace_s: _builtins.int
+    trash_bytes: _builtins.int
+    trash_inodes: _builtins.int
     def __init__(
         self,
         *,
@@ -428,10 +432,12 @@ class SetQuota(_message.Message):
         soft_bytes: _builtins.int = ...,
         soft_inodes: _builtins.int = ...,
         grace_s: _builtins.int = ...,
+        trash_bytes: _builtins.int = ...,
+        trash_inodes: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["bytes", b"bytes", "grace_s", b"grace_s", "inodes", b"inodes", "kind", b"kind", "number", b"number", "soft_bytes", b"soft_bytes", "soft_inodes", b"soft_inodes", "unset", b"unset", "volume_id", b"volume_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["bytes", b"bytes", "grace_s", b"grace_s", "inodes", b"inodes", "kind", b"kind", "number", b"number", "soft_bytes", b"soft_bytes", "soft_inodes", b"soft_inodes", "trash_bytes", b"trash_bytes", "trash_inodes", b"trash_inodes", "unset", b"unset", "volume_id", b"volume_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -896,9 +902,11 @@ class RemoveTree(_message.Message):
     NAME_FIELD_NUMBER: _builtins.int
     FOR_GOOD_FIELD_NUMBER: _builtins.int
     CRED_FIELD_NUMBER: _builtins.int
+    SPLIT_FIELD_NUMBER: _builtins.int
     parent: _builtins.int
     name: _builtins.bytes
     for_good: _builtins.bool
+    split: _builtins.bool
     @_builtins.property
     def cred(self) -> _meta_pb2.Cred: ...
     def __init__(
@@ -908,10 +916,11 @@ class RemoveTree(_message.Message):
         name: _builtins.bytes = ...,
         for_good: _builtins.bool = ...,
         cred: _meta_pb2.Cred | None = ...,
+        split: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["cred", b"cred"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["cred", b"cred", "for_good", b"for_good", "name", b"name", "parent", b"parent"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cred", b"cred", "for_good", b"for_good", "name", b"name", "parent", b"parent", "split", b"split"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -928,6 +937,7 @@ class Sweep(_message.Message):
     HELD_FIELD_NUMBER: _builtins.int
     SINCE_NS_FIELD_NUMBER: _builtins.int
     SPARE_ALL_FIELD_NUMBER: _builtins.int
+    VICTIMS_FIELD_NUMBER: _builtins.int
     volume_id: _builtins.int
     limit: _builtins.int
     since_ns: _builtins.int
@@ -938,6 +948,10 @@ class Sweep(_message.Message):
     def held(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
         """open somewhere, as the leader knew at `since_ns` of the log: they stay, without a name"""
 
+    @_builtins.property
+    def victims(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """entries of the trash to evict, instead"""
+
     def __init__(
         self,
         *,
@@ -946,10 +960,11 @@ class Sweep(_message.Message):
         held: _abc.Iterable[_builtins.int] | None = ...,
         since_ns: _builtins.int = ...,
         spare_all: _builtins.bool = ...,
+        victims: _abc.Iterable[_builtins.int] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["held", b"held", "limit", b"limit", "since_ns", b"since_ns", "spare_all", b"spare_all", "volume_id", b"volume_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["held", b"held", "limit", b"limit", "since_ns", b"since_ns", "spare_all", b"spare_all", "victims", b"victims", "volume_id", b"volume_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -13,7 +13,7 @@ from operator import attrgetter
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from fuseclient.errors import FsError
-from protos.attr_layout import ATTR, ATTR_BYTES, ATTRIBUTES_SHIFT, NO_XATTRS
+from protos.attr_layout import ATTR, ATTR_BYTES, ATTRIBUTES_SHIFT, NO_XATTRS, TRASHED
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -148,6 +148,11 @@ def times_of(attr: Attr) -> tuple[int, int, int]:
     """atime, mtime, ctime in nanoseconds."""
     atime, mtime, ctime, atime_nsec, mtime_nsec, ctime_nsec = _TIMES.unpack_from(attr.raw, _ATIME_S)
     return atime * NS + atime_nsec, mtime * NS + mtime_nsec, ctime * NS + ctime_nsec
+
+
+def is_named(attr: Attr) -> bool:
+    """Whether the inode has a name, if only in the trash."""
+    return bool(nlink_of(attr) or inode_flags_of(attr) & TRASHED)
 
 
 def without_names(attr: Attr) -> Attr:

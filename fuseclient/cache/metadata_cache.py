@@ -11,7 +11,7 @@ import time
 from typing import TYPE_CHECKING, Final
 
 from fuseclient import eager
-from fuseclient.cache.attr import Attr, data_version_of, nlink_of, parse, version_of
+from fuseclient.cache.attr import Attr, data_version_of, is_named, parse, version_of
 from fuseclient.cache.attr_cache import LIMIT as ATTRS_MAX
 from fuseclient.cache.attr_cache import AttrCache
 from fuseclient.cache.dir_cache import HUGE, DirCache
@@ -112,7 +112,7 @@ class MetadataCache:
 
     def learn_map(self, attr: Attr, first: ChunkMap, tick: int) -> None:
         """Cache the map of a file's first chunk, from the answer to a request sent at `tick`."""
-        if nlink_of(attr) and self.attrs.fresh(attr.ino, tick) and not self.meta.is_leased(attr.ino):
+        if is_named(attr) and self.attrs.fresh(attr.ino, tick) and not self.meta.is_leased(attr.ino):
             self.learn(attr.raw, tick)
             self.opens.put(attr.ino, data_version_of(attr), first)
 
@@ -161,14 +161,14 @@ class MetadataCache:
         ino = attr.ino
         self.opens.drop(ino)
         file = self.files.get(ino)
-        if nlink_of(attr) or file is not None:
+        if is_named(attr) or file is not None:
             self.learn(raw, tick)
         else:
             self.attrs.forget(attr)
             self.xattrs.drop(ino)
             self.pages.drop(ino)
         if file is not None:
-            file.gone = not nlink_of(attr)
+            file.gone = not is_named(attr)
         return ino
 
     # notifications

@@ -13,7 +13,7 @@ import asyncio
 import errno
 from typing import TYPE_CHECKING, Final, TypeVar
 
-from fuseclient.cache.attr import Attr, inode_flags_of, lacks_xattrs, nlink_of, times_of, without_names
+from fuseclient.cache.attr import Attr, inode_flags_of, is_named, lacks_xattrs, times_of, without_names
 from fuseclient.cache.recent import Recent
 from fuseclient.errors import FsError
 from fuseclient.files.namespace import NAME_MAX, cred_of
@@ -125,7 +125,7 @@ class Attributes:
             raise error
         left = without_names(last)
         self._attrs.former.put(ino, left)
-        if nlink_of(last) and self._known.kernel_is_behind():
+        if is_named(last) and self._known.kernel_is_behind():
             raise error
         return self._attrs.put(ino, left, self._attrs.tick)
 
@@ -213,10 +213,10 @@ class Attributes:
 
     def getflags(self, ino: int) -> int | Awaitable[int]:
         attr = self._attrs.get(ino)
-        return self._getflags(ino) if attr is None else inode_flags_of(attr)
+        return self._getflags(ino) if attr is None else inode_flags_of(attr) & KNOWN_FL
 
     async def _getflags(self, ino: int) -> int:
-        return inode_flags_of(await self.ask_server(ino))
+        return inode_flags_of(await self.ask_server(ino)) & KNOWN_FL
 
     async def setflags(self, ino: int, flags: int, caller: Caller) -> int:
         if flags & ~KNOWN_FL:

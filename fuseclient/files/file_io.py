@@ -25,7 +25,7 @@ import stat
 from collections.abc import Awaitable
 from typing import TYPE_CHECKING, Final
 
-from fuseclient.cache.attr import Attr, data_version_of, inode_flags_of, lacks_xattrs, mode_of, nlink_of, size_of, version_of
+from fuseclient.cache.attr import Attr, data_version_of, inode_flags_of, is_named, lacks_xattrs, mode_of, size_of, version_of
 from fuseclient.cache.recent import Recent
 from fuseclient.data.slices import CHUNK_BYTES, ChunkMap, Extent
 from fuseclient.errors import FsError
@@ -305,7 +305,7 @@ class FileIo:
     def adopt(self, attr: Attr, handles: Iterable[int]) -> OpenFile:
         """Take over a file that the session holds open, with the handles of another process. Call `adopted` afterwards."""
         file = self._opening(attr)
-        file.holds, file.paged, file.gone = 1, True, not nlink_of(attr)
+        file.holds, file.paged, file.gone = 1, True, not is_named(attr)
         file.refresh(attr)
         for fh in handles:
             file.opens += 1

@@ -34,6 +34,7 @@ from metaserver.core.ops import (
     xattr,
 )
 from metaserver.core.space.accounts import UsageAccounting
+from metaserver.core.space.budgets import Stage
 from metaserver.core.space.usage import Cost
 from metaserver.core.tree import directory
 from protos.attr_layout import VERSION_SHIFT
@@ -98,7 +99,7 @@ class _Unlimited(UsageAccounting):
 
     def require_change(self, old: Inode, new: Inode) -> None: ...
 
-    def require_directories(self, places: Iterable[tuple[int, Cost]]) -> None: ...
+    def require_directories(self, places: Iterable[tuple[int, Cost]], *, orphans: bool = True) -> None: ...
 
     def add_inode(self, inode: Inode, parent: int = 0) -> None: ...
 
@@ -109,6 +110,12 @@ class _Unlimited(UsageAccounting):
     def change_inode(self, old: Inode, new: Inode) -> None: ...
 
     def add_to_directory(self, directory: int, cost: Cost, sign: int = 1) -> None: ...
+
+    def abandon(self, inode: Inode, parent: int, stage: Stage = Stage.ORPHAN) -> Inode:
+        return inode
+
+    def release(self, inode: Inode) -> Inode:
+        return inode
 
     def open_tree(self, ino: int, parent: int) -> None: ...
 

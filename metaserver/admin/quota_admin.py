@@ -21,7 +21,6 @@ from metaserver.core.model import Limits
 from metaserver.core.space import quotas
 from metaserver.core.space.accounts import DEFAULT_ID
 from metaserver.core.space.usage import cost_of
-from metaserver.core.tree import trash
 from metaserver.errors import AdminError
 from protos import admin_pb2
 
@@ -76,6 +75,8 @@ def changed_limits(held: KeptAccount, request: admin_pb2.SetQuotaRequest) -> Lim
         request.soft_bytes if request.HasField("soft_bytes") else before.soft_bytes,
         request.soft_inodes if request.HasField("soft_inodes") else before.soft_inodes,
         request.grace_s if request.HasField("grace_s") else before.grace_s,
+        request.trash_bytes if request.HasField("trash_bytes") else before.trash_bytes,
+        request.trash_inodes if request.HasField("trash_inodes") else before.trash_inodes,
     )
 
 
@@ -230,9 +231,3 @@ def _sizes(txn: ReadTxn, page: reads.Page) -> Iterator[_Size]:
         else:
             cost = cost_of(inode)
         yield _Size(cost[0], cost[1] + cost[2], cookie, name, inode.ino, dentry.type, cost[1], cost[2])
-    # The trash counts for the volume's root, whose listing leaves it out.
-    kept = trash.of_volume(txn, page.directory.volume) if page.eof and not page.directory.parent else None
-    if kept is not None:
-        held = quotas.of_directory(txn, kept.ino)
-        if inodes := held.files + held.dirs:
-            yield _Size(held.bytes, inodes, 0, trash.NAME, kept.ino, _DIRECTORY_TYPE, held.files, held.dirs)

@@ -71,8 +71,8 @@ _ACCOUNT: Final = struct.Struct(">BQQQQ")
 _ACCOUNT_BYTES: Final = _ACCOUNT.size
 _account_pack: Final = _ACCOUNT.pack
 _account_unpack: Final = _ACCOUNT.unpack
-#: With limits: hard and soft ones, the time of grace, since when a soft one is exceeded, whether they are the default ones.
-_ACCOUNT_LIMITED: Final = struct.Struct(">BQQQQQQQQIqB")
+#: With limits: the fields of Limits, since when a soft one is exceeded, whether they are the default ones.
+_ACCOUNT_LIMITED: Final = struct.Struct(">BQQQQQQQQIQQqB")
 
 
 class Doomed(NamedTuple):

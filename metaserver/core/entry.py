@@ -446,19 +446,22 @@ class RemoveTree:
     name: bytes
     for_good: bool
     cred: Cred
+    split: bool = False  # it is part of a tree in the trash, and becomes an entry of its own
 
 
 @_value
 class Sweep:
     """Remove what is left of removed trees, and the hours of the trash that have expired, about `limit` inodes at a time. Open
     inodes stay as orphans: those in `held`, which is what the leader knew at `since_ns` of the log, and all inodes created
-    since. If there are too many to list, all inodes stay (`spare_all`)."""
+    since. If there are too many to list, all inodes stay (`spare_all`). If there are `victims`, the step evicts these entries
+    of the trash and does nothing else."""
 
     volume: int
     limit: int
     held: tuple[Ino, ...]
     since_ns: int
     spare_all: bool = False
+    victims: tuple[Ino, ...] = ()
 
 
 @_value

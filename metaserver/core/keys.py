@@ -59,6 +59,9 @@ CLONE: Final = b"c"
 MIRRORED_BY: Final = b"m"
 QUARANTINE: Final = b"d"
 GRANTS: Final = b"g"
+REMOVAL: Final = b"r"
+BUDGET: Final = b"e"
+QUEUE: Final = b"f"
 
 TABLE: Final = (
     Kind(INODE, "inode", "ino u64", "the inode, without its number"),
@@ -110,6 +113,9 @@ TABLE: Final = (
     ),
     Kind(QUARANTINE, "damaged volume", "volume u32", "entry and time since which it is read-only, and why"),
     Kind(GRANTS, "grants of an identity", "name", "version u8, a line of JSON for each"),
+    Kind(REMOVAL, "removal", "ino u64", "stage, volume, turn, cookie, bytes, inodes; the keys of its accounts"),
+    Kind(BUDGET, "budget of an account", "key of the account", "volume; bytes and inodes in the trash, and outside; turns"),
+    Kind(QUEUE, "trash of an account, by age", "key of the account, turn u64", "ino u64"),
 )
 
 #: Counters assign each number once. Inode 1 is the root of a mount in FUSE, so the first real inode is 2.
@@ -184,6 +190,7 @@ limiteds: Final = partial(_VOLUME, LIMITED)
 detached: Final = partial(_LIMITED, TRASH)
 detacheds: Final = partial(_VOLUME, TRASH)  # the trash itself is the first of them
 clone: Final = partial(_TWO, CLONE)
+removal: Final = partial(_ONE, REMOVAL)
 
 
 def dentry(parent: int, name: bytes) -> bytes:
@@ -204,6 +211,18 @@ def acl_number(digest: bytes) -> bytes:
 
 def trash(volume: int) -> bytes:
     return _LIMITED(TRASH, volume, 0)
+
+
+def budget(account: bytes) -> bytes:
+    return BUDGET + account
+
+
+def queue(account: bytes) -> bytes:
+    return QUEUE + account
+
+
+def queued(account: bytes, turn: int) -> bytes:
+    return QUEUE + account + _U64.pack(turn)
 
 
 def mirrored_by(cluster: str) -> bytes:

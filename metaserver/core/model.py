@@ -171,6 +171,18 @@ class Limits(NamedTuple):
     soft_bytes: int = 0
     soft_inodes: int = 0
     grace_s: int = 0
+    trash_bytes: int = 0  # 0 = as much as the quota
+    trash_inodes: int = 0
+
+    @property
+    def quota(self) -> Usage:
+        """The hard limits, or else the soft ones."""
+        return Usage(self.bytes or self.soft_bytes, self.inodes or self.soft_inodes or self.inodes_max)
+
+    @property
+    def budget(self) -> Usage:
+        """How much the trash keeps for the account (space/budgets.py); 0 = no limit."""
+        return Usage(self.trash_bytes or self.quota.bytes, self.trash_inodes or self.quota.inodes)
 
     @property
     def inodes_max(self) -> int:
@@ -191,3 +203,7 @@ class Settings(NamedTuple):
     def inodes_max(self) -> int:
         """The limit of inodes that applies."""
         return self.capacity_inodes or implied_inodes(self.capacity_bytes)
+
+    @property
+    def capacity(self) -> Usage:
+        return Usage(self.capacity_bytes, self.inodes_max)

@@ -18,6 +18,7 @@ from metaserver.core import entry as ops
 from metaserver.core.data import extents, slice_uses
 from metaserver.core.errors import CorruptState
 from metaserver.core.inode import inode_creation
+from metaserver.core.space import budgets
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
@@ -139,6 +140,9 @@ _OWNERS: Final[dict[bytes, Callable[[ReadTxn, bytes, bytes], int]]] = {
     keys.LINK: _inodes,
     keys.ORPHAN: _inodes,
     keys.TREE: _inodes,
+    keys.REMOVAL: _inodes,
+    keys.QUEUE: lambda txn, key, value: of_key(txn, keys.removal(codec.decode_counter(value))),
+    keys.BUDGET: lambda txn, key, value: budgets.decode_budget(value).volume,
     keys.LOCKS: _inodes,
     keys.INODE: lambda txn, key, value: codec.decode_inode(keys.number_at(key), value).volume,
     keys.RESULT: _sessions,

@@ -1,5 +1,5 @@
-"""Removes detached trees and expired trash in the background. The leader proposes this work in small steps, so that requests
-are not delayed.
+"""Removes detached trees, expired trash and evicted trash in the background. The leader proposes this work in small steps, so
+that requests are not delayed.
 
 It starts when every session from before this leadership has reconnected or expired, because only then are all open files known.
 Files in a tree that is being removed cannot be opened, so the list of open files in a step is still correct when the step is
@@ -10,15 +10,17 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+from itertools import takewhile
 from typing import TYPE_CHECKING, Final
 
 import structlog
 
 from metaserver.core import entry as ops
-from metaserver.core import machine, quarantine, reads
+from metaserver.core import keys, machine, quarantine, reads
 from metaserver.core.errors import CorruptState
 from metaserver.core.model import Ino
 from metaserver.core.tree import trash, tree_removal
+from metaserver.leader.evictions import Evictions
 from raft.errors import ReplicationError
 
 if TYPE_CHECKING:
@@ -38,6 +40,9 @@ STEP: Final = 500
 #: With more open files than this, they are not checked one by one; every removed file becomes an orphan first.
 HELD_MAX: Final = 5000
 INTERVAL_S: Final = 10.0
+_ACCOUNTS_STEP: Final = 200
+_PRESUMED_S: Final = 0.02
+_NEVER: Final = (1 << 63) - 1
 
 
 class Sweeper:
@@ -61,6 +66,8 @@ class Sweeper:
         self._allowed = asyncio.Event()
         self._wake = asyncio.Event()
         self._volume = 0  # the volume that is being swept
+        self._evictions = Evictions(txn)
+        self._victims: tuple[Ino, ...] = ()  # of the step in progress
         self.removed = 0
 
     def allow(self) -> None:
@@ -69,19 +76,67 @@ class Sweeper:
 
     @property
     def handlers(self) -> Handlers:
-        return {ops.RemoveTree: self._on_removed, ops.DropClone: self._on_removed}
+        return {**self._evictions.handlers, ops.RemoveTree: self._on_removed, ops.DropClone: self._on_removed}
 
-    def _on_removed(self, _: Item, result: Result) -> None:
+    def _on_removed(self, item: Item, result: Result) -> None:
+        self._evictions.on_changed(item, result)
         if result.count:
             self._wake.set()
 
     def forbids(self, inode: Inode) -> bool:
         """Whether the inode is being removed, and can no longer be opened."""
+        if inode.ino in self._victims:
+            return True
         return self._volume == inode.volume and tree_removal.contains(self._txn, inode.ino)
 
     async def run(self) -> None:
         """Sweep until cancelled."""
         await self._allowed.wait()
+        async with asyncio.TaskGroup() as tasks:
+            tasks.create_task(self._keep_evicting())
+            await self._keep_sweeping()
+
+    async def _keep_evicting(self) -> None:
+        """Each account gets one step in turn."""
+        evictions = self._evictions
+        while True:
+            await evictions.wait(self._interval_s)
+            for count, (account, volume) in enumerate(evictions.take(), 1):
+                try:
+                    if await self._evict(account, volume):
+                        evictions.again(account, volume)
+                except (CorruptState, ReplicationError) as error:
+                    _log.warning("evicting from the trash is delayed", volume=volume, reason=str(error))
+                if count % _ACCOUNTS_STEP == 0:
+                    await asyncio.sleep(0)
+
+    async def _evict(self, account: bytes, volume: int) -> bool:
+        """Evict some entries, if the account has too many. Returns whether to look at it again."""
+        txn, open_files = self._txn, self._open_files
+        if txn.get(keys.ledger(volume)) is None or not (victims := self._evictions.victims(account, volume)):
+            return False
+        if not reads.volume(txn, volume).is_live or quarantine.find(txn, volume) is not None:
+            return False
+        # A file that was just removed is presumed to be open for a moment. As an orphan it would count against the limits.
+        certain = list(takewhile(lambda one: open_files.count_of_inode(one.ino) or not open_files.held(one.ino), victims))
+        if not certain:
+            await asyncio.sleep(_PRESUMED_S)
+            return True
+        self._victims = tuple([one.ino for one in certain])
+        held = tuple(filter(open_files.held, self._victims))
+        try:
+            result = await self._writes.call(ops.Sweep(volume, STEP, held, _NEVER, victims=self._victims))
+        finally:
+            self._victims = ()
+        if result.errno:
+            return False
+        self._evictions.evicted(account, certain[result.count - 1])
+        self.removed += result.count
+        if next(tree_removal.of_volume(txn, volume), None) is not None:
+            self._wake.set()
+        return True
+
+    async def _keep_sweeping(self) -> None:
         while True:
             self._wake.clear()
             waits = self._interval_s

@@ -18,7 +18,6 @@ from typing import TYPE_CHECKING, TypeVar
 from metaserver.core import keys
 from metaserver.core.errors import CorruptState
 from metaserver.core.space import quotas
-from metaserver.core.space.usage import ledger
 from metaserver.lease.footprint import CHANGE_INODES, WINDOW_BYTES, WINDOW_CHANGES
 
 if TYPE_CHECKING:
@@ -104,9 +103,10 @@ class LeaseRoom:
         size = holders * WINDOW_BYTES + self._bytes[account] + more_bytes
         inodes = (holders * WINDOW_CHANGES + self._changes[account] + more_changes) * CHANGE_INODES
         if account.startswith(keys.LEDGER):
-            used, settings = ledger(self._txn, keys.short_at(account, 1))
+            used, settings = quotas.in_use(self._txn, keys.short_at(account, 1))
             return _within(used[0] + size, settings.capacity_bytes) and _within(used[1] + inodes, settings.inodes_max)
-        held = quotas.of_directory(self._txn, keys.number_at(account))
+        ino = keys.number_at(account)
+        held = quotas.with_orphans(self._txn, ino, quotas.of_directory(self._txn, ino))
         limits = held.limits
         return limits is None or (
             _within(held.bytes + size, limits.bytes, limits.soft_bytes)

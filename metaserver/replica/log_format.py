@@ -37,12 +37,14 @@ _PLAIN: Final = tuple(ops.LoadedNode._field_defaults.values())[2:]
 
 
 def _set_quota(m: raft_pb2.SetQuota) -> ops.Op:
-    limits = None if m.unset else Limits(m.bytes, m.inodes, m.soft_bytes, m.soft_inodes, m.grace_s)
+    limits = (
+        None if m.unset else Limits(m.bytes, m.inodes, m.soft_bytes, m.soft_inodes, m.grace_s, m.trash_bytes, m.trash_inodes)
+    )
     return ops.SetQuota(m.volume_id, m.kind, m.number, limits)
 
 
 def _remove_tree(m: raft_pb2.RemoveTree) -> ops.Op:
-    return ops.RemoveTree(Ino(m.parent), m.name, m.for_good, wire.decode_cred(m.cred))
+    return ops.RemoveTree(Ino(m.parent), m.name, m.for_good, wire.decode_cred(m.cred), m.split)
 
 
 def _mirror_record(m: raft_pb2.MirrorRecord) -> ops.Op:
@@ -84,7 +86,7 @@ def load_nodes(volume: int, batch: int, encoded: bytes) -> ops.LoadNodes:
 
 
 def _limits(m: dump_pb2.Limits, there: bool) -> Limits | None:
-    return Limits(m.bytes, m.inodes, m.soft_bytes, m.soft_inodes, m.grace_s) if there else None
+    return Limits(m.bytes, m.inodes, m.soft_bytes, m.soft_inodes, m.grace_s, m.trash_bytes, m.trash_inodes) if there else None
 
 
 def _loaded_chunk(m: dump_pb2.Chunk) -> ops.LoadedChunk:
@@ -137,11 +139,11 @@ def decode_repair(m: raft_pb2.Repair) -> ops.Repair:
 def _write_set_quota(m: raft_pb2.SetQuota, op: ops.SetQuota) -> None:
     m.volume_id, m.kind, m.number, m.unset = op.volume, op.kind, op.number, op.limits is None
     if op.limits is not None:
-        m.bytes, m.inodes, m.soft_bytes, m.soft_inodes, m.grace_s = op.limits
+        m.bytes, m.inodes, m.soft_bytes, m.soft_inodes, m.grace_s, m.trash_bytes, m.trash_inodes = op.limits
 
 
 def _write_remove_tree(m: raft_pb2.RemoveTree, op: ops.RemoveTree) -> None:
-    m.parent, m.name, m.for_good = op.parent, op.name, op.for_good
+    m.parent, m.name, m.for_good, m.split = op.parent, op.name, op.for_good, op.split
     _write_cred(m.cred, op.cred)
 
 

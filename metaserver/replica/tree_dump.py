@@ -21,7 +21,7 @@ from metaserver.core.data import digests, extents
 from metaserver.core.errors import CorruptState
 from metaserver.core.inode import acl
 from metaserver.core.inode.inode_creation import counter
-from metaserver.core.inode.inode_flags import IMMUTABLE, TRASH
+from metaserver.core.inode.inode_flags import IMMUTABLE, TRASH, TRASHED
 from metaserver.core.space import quotas
 from metaserver.core.tree import trash
 from protos import dump_frames, wide_times
@@ -226,7 +226,7 @@ class TreeWalk:
         )
         self._size += len(name)
         if flags:
-            node.flags = flags
+            node.flags = flags & ~TRASHED
         if rdev:
             node.rdev = rdev
         if xattrs:

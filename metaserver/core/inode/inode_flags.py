@@ -24,6 +24,10 @@ SYNC: Final = 0x08  # FS_SYNC_FL: clients write as with O_SYNC
 KNOWN: Final = IMMUTABLE | APPEND | NODUMP | NOATIME | SYNC
 #: One of the trash's own directories (trash.py), which users cannot change. Not a kernel flag.
 TRASH: Final = 1 << 31
+#: An entry of the trash, which has a removal record (space/budgets.py). Programs see a link count of 0. Not a kernel flag.
+TRASHED: Final = 1 << 30
+#: Not charged to the owner and the group.
+UNOWNED: Final = TRASH | TRASHED
 #: Changed by root only (CAP_LINUX_IMMUTABLE).
 PRIVILEGED: Final = IMMUTABLE | APPEND
 _TYPE: Final = 0o170000

@@ -17,6 +17,7 @@ from metaserver.core.invariants import (
     contents,
     namespace,
     numbers,
+    removals,
     succession,
     trash,
     volumes,
@@ -70,6 +71,7 @@ RULES: Final[dict[int, str]] = {
     40: "No mirror of this cluster has reported an index or a time after the newest entry.",
     41: "A cluster that replaced this one did so in a later epoch than this one's own.",
     44: "No volume is in quarantine.",
+    48: "Removal records agree with their inodes, and budgets and their queues with the records.",
 }
 
 GROUPS: Final[tuple[Callable[[State], Iterator[Violation]], ...]] = (
@@ -78,6 +80,7 @@ GROUPS: Final[tuple[Callable[[State], Iterator[Violation]], ...]] = (
     volumes.check,
     trash.check,
     accounts.check,
+    removals.check,
     numbers.check,
     clients.check,
     clones.check,

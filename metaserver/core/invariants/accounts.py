@@ -52,8 +52,8 @@ def below(state: State) -> Sums:
     inside = array("I", bytes(4 * rows))  # unfinished subdirectories of each
     above = array("q", [NOWHERE]) * rows
     _count_entries(state, sums)
-    for row, (mode, parent) in enumerate(zip(table.mode, table.parent, strict=True)):
-        if mode >> 12 == DIRECTORY and parent and (found := table.find(parent)) != NOWHERE:
+    for row, mode in enumerate(table.mode):
+        if mode >> 12 == DIRECTORY and (found := table.find(account_parent(state, row))) != NOWHERE:
             above[row] = found
             inside[found] += 1
     ready = [row for row, mode in enumerate(table.mode) if mode >> 12 == DIRECTORY and not inside[row]]
@@ -67,6 +67,16 @@ def below(state: State) -> Sums:
             if not inside[parent]:
                 ready.append(parent)
     return sums
+
+
+def account_parent(state: State, row: int) -> int:
+    """The directory that is charged for the contents of this one. None is charged for those of `.trash`."""
+    table = state.inodes
+    if table.number[row] in table.of_trash:
+        volume = state.volumes.get(table.volume[row])
+        if volume is not None and volume.root == table.parent[row]:
+            return 0
+    return table.parent[row]
 
 
 def _count_entries(state: State, sums: Sums) -> None:
@@ -108,7 +118,7 @@ def _trees(state: State, limited: set[bytes]) -> Iterator[Violation]:
             continue
         found += 1
         counted = sums.of(row)
-        if (held.parent, held.bytes, held.files, held.dirs) != (table.parent[row], *counted):
+        if (held.parent, held.bytes, held.files, held.dirs) != (account_parent(state, row), *counted):
             yield Violation(27, f"directory {ino} in {table.parent[row]} holds {counted}, its account says {held}", ino=ino)
         yield from _grace(f"directory {ino}", held)
     living = [row for row, mode in enumerate(table.mode) if mode >> 12 == DIRECTORY and table.nlink[row]]
@@ -122,7 +132,11 @@ def owners(state: State) -> dict[bytes, usage.Cost]:
     """The recounted usage of each user and group, by the key of the account."""
     table = state.inodes
     counted: dict[tuple[int, bytes, int], list[int]] = {}
-    for volume, uid, gid, mode, charged in zip(table.volume, table.uid, table.gid, table.mode, table.charged, strict=True):
+    unowned = table.of_trash | table.trashed
+    columns = (table.number, table.volume, table.uid, table.gid, table.mode, table.charged)
+    for ino, volume, uid, gid, mode, charged in zip(*columns, strict=True):
+        if ino in unowned:
+            continue
         for who in ((volume, keys.USER, uid), (volume, keys.GROUP, gid)):
             held = counted.get(who)
             if held is None:

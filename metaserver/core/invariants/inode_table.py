@@ -10,7 +10,7 @@ from array import array
 from bisect import bisect_left
 from typing import TYPE_CHECKING, Final
 
-from metaserver.core.inode.inode_flags import TRASH
+from metaserver.core.inode.inode_flags import TRASH, TRASHED
 from metaserver.core.space.usage import bytes_of
 
 if TYPE_CHECKING:
@@ -42,6 +42,7 @@ class InodeTable:
         self.next_cookie = array("Q")
         self.rare = False
         self.of_trash: set[int] = set()  # directories of the trash itself
+        self.trashed: set[int] = set()  # its entries
         #: The row of the first inode in each block of 64 numbers, which limits a search to one block.
         self._pages: dict[int, int] = {}
 
@@ -65,6 +66,8 @@ class InodeTable:
             self.rare = True
         if inode.flags & TRASH:
             self.of_trash.add(inode.ino)
+        if inode.flags & TRASHED:
+            self.trashed.add(inode.ino)
 
     def find(self, ino: int) -> int:
         """The row of an inode; NOWHERE if it does not exist."""

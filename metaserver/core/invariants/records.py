@@ -15,6 +15,7 @@ from metaserver.core.data import digests, extents, slice_uses
 from metaserver.core.errors import CorruptState
 from metaserver.core.lock import locks
 from metaserver.core.model import NAME_MAX, SYMLINK_MAX, XATTR_NAME_MAX, XATTR_VALUE_MAX
+from metaserver.core.space import budgets
 from metaserver.core.tree import orphan_mark
 
 if TYPE_CHECKING:
@@ -132,6 +133,9 @@ KINDS: Final[dict[bytes, Kind]] = {
     keys.SLICE_LEASE: _exactly(_U64, _value(codec.decode_ranges)),
     keys.SLICE_USES: _exactly(_U64, _value(slice_uses.session_of)),
     keys.TRASH: _exactly(_U32 + _U64, _trash),
+    keys.REMOVAL: _exactly(_U64, _value(budgets.decode_removal)),
+    keys.BUDGET: Kind(1 + _U32, 2 + 2 * _U32, _value(budgets.decode_budget)),
+    keys.QUEUE: Kind(1 + _U32 + _U64, 2 + 2 * _U32 + _U64, _value(codec.decode_counter)),
     keys.CLONE: _exactly(2 * _U64, _value(codec.decode_clone)),
     keys.MIRRORED_BY: Kind(1, claims.CLUSTER_MAX, claims.decode),
     keys.QUARANTINE: _exactly(_U32, _value(quarantine.decode)),

@@ -1,7 +1,7 @@
 """link: add a name to a file of any type except a directory. Result: inode, parent.
 
 Order of errors: ENOENT for the inode, then those of the directory's lookup, EEXIST, EXDEV, EACCES, EPERM for a directory,
-ENOENT for an orphan that lost its last name (it cannot get a new one; a file that never had a name gets its first), EMLINK.
+ENOENT for a file that lost its last name, also to the trash (a file that never had a name gets its first), EMLINK.
 Immutable and append-only files get no further names.
 """
 
@@ -14,7 +14,7 @@ from metaserver.core import keys
 from metaserver.core.context import load_for
 from metaserver.core.entry import Result
 from metaserver.core.errors import FsError
-from metaserver.core.inode.inode_flags import require_free
+from metaserver.core.inode.inode_flags import TRASHED, require_free
 from metaserver.core.model import LINK_MAX
 from metaserver.core.space.usage import cost_of
 from metaserver.core.tree import directory, orphan_mark
@@ -23,7 +23,8 @@ from metaserver.core.tree.naming import MAKE, require_name
 if TYPE_CHECKING:
     from metaserver.core.context import Context
     from metaserver.core.entry import Link
-    from metaserver.core.txn import WriteTxn
+    from metaserver.core.model import Inode
+    from metaserver.core.txn import ReadTxn, WriteTxn
 
 
 def apply(txn: WriteTxn, ctx: Context, op: Link) -> Result:
@@ -40,10 +41,12 @@ def apply(txn: WriteTxn, ctx: Context, op: Link) -> Result:
         raise FsError(errno.EPERM, "a directory has one name")
     if not inode.nlink and not orphan_mark.decode(txn.get(keys.orphan(op.ino)) or orphan_mark.encode()).unnamed:
         raise FsError(errno.ENOENT, f"inode {op.ino} has no name any more")
+    if inode.parent and txn.get(keys.trash(inode.volume)) is not None and _is_removed(txn, ctx, inode):
+        raise FsError(errno.ENOENT, f"inode {op.ino} was removed; restore it from the trash")
     if inode.nlink >= LINK_MAX:
         raise FsError(errno.EMLINK, f"inode {op.ino} has {inode.nlink} names")
     if not directory.names_in(txn, inode, op.parent):
-        ctx.accounting.require_directories(((op.parent, cost_of(inode)),))
+        ctx.accounting.require_directories(((op.parent, cost_of(inode)),), orphans=bool(inode.nlink))
     cookie = parent.next_cookie
     parent = directory.touched(parent, ctx, next_cookie=cookie + 1)
     inode = directory.gain_name(txn, ctx, inode, op.parent)
@@ -51,3 +54,7 @@ def apply(txn: WriteTxn, ctx: Context, op: Link) -> Result:
     directory.store(txn, inode)
     directory.store(txn, parent)
     return Result(0, "", inode, parent, first=cookie)
+
+
+def _is_removed(txn: ReadTxn, ctx: Context, inode: Inode) -> bool:
+    return bool(inode.flags & TRASHED) or directory.is_removed(txn, inode.volume, ctx.accounting.above(inode.parent))

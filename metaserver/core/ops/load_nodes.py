@@ -16,7 +16,7 @@ from metaserver.core.data import digests, extents, slices
 from metaserver.core.entry import Result
 from metaserver.core.errors import FsError
 from metaserver.core.inode import acl, acl_store, xattrs
-from metaserver.core.inode.inode_flags import TRASH
+from metaserver.core.inode.inode_flags import IMMUTABLE, TRASH, TRASHED, UNOWNED
 from metaserver.core.model import (
     CHUNK_BYTES,
     DIRECTORY_SIZE,
@@ -76,7 +76,7 @@ def apply(txn: WriteTxn, ctx: Context, op: LoadNodes) -> Result:
     batch.check_owners(op.owners)
     batch.finish()
     buffer.commit()
-    batch.charge(ctx.accounting)
+    batch.charge(txn, ctx.accounting)
     for kind, number, limits in op.owners:
         ctx.accounting.limit_owner(op.volume, OWNERS[kind], number, limits)
     return Result(count=progress.batches + 1)
@@ -101,14 +101,14 @@ class _Charges:
         self.opened: list[tuple[int, int]] = []  # new directories and their parents
         self.root: tuple[Inode, Inode] | None = None  # as created, and as in the dump
         self.limits: list[tuple[Inode, Limits]] = []  # of directories
-        self._owners: dict[tuple[int, int], tuple[Inode, list[int]]] = {}
+        self._owners: dict[tuple[int, int, int], tuple[Inode, list[int]]] = {}
         self._places: dict[int, list[int]] = {}
 
     def add(self, owner: Inode | None, cost: Cost, places: Iterable[int]) -> None:
         """Add a cost for the owners of an inode, and for directories that hold a name of it."""
         sums = [self._places.setdefault(place, [0, 0, 0]) for place in places]
         if owner is not None:
-            sums.append(self._owners.setdefault((owner.uid, owner.gid), (owner, [0, 0, 0]))[1])
+            sums.append(self._owners.setdefault((owner.uid, owner.gid, owner.flags & UNOWNED), (owner, [0, 0, 0]))[1])
         more_bytes, files, dirs = cost
         for one in sums:
             one[0] += more_bytes
@@ -140,9 +140,12 @@ class _Batch:
         self._next = progress.nodes
         self._directories: dict[int, _Directory] = {}
         self._charges = _Charges()
+        self._removed: dict[int, tuple[bytes, int]] = {}  # entries of the trash: the name and cookie of new ones
 
     def add(self, node: LoadedNode) -> None:
         """Add a new node, another name of a node, or more chunks of one."""
+        if node.flags & TRASHED:
+            node = node._replace(flags=node.flags & ~TRASHED)
         if node.more:
             inode = self._earlier(node.more, _REG)
             allocated = inode.allocated + self._put_chunks(inode.ino, inode.size, node)
@@ -150,6 +153,7 @@ class _Batch:
             more = Cost(usage.bytes_of(grown) - usage.bytes_of(inode))
             self._charges.add(inode, more, directory.parents_of(self._txn, inode))
             directory.store(self._txn, grown)
+            self._note_change(inode)
         elif node.link:
             inode = self._earlier(node.link)
             above = self._above(node)
@@ -160,8 +164,13 @@ class _Batch:
                 self._charges.add(None, usage.cost_of(inode), (parent,))
             named = directory.add_name(self._txn, self._ctx, inode, parent)
             directory.store(self._txn, named._replace(ctime_ns=inode.ctime_ns))
+            self._note_change(inode)
         else:
             self._add_node(node)
+
+    def _note_change(self, inode: Inode) -> None:
+        if inode.flags & TRASHED:
+            self._removed[inode.ino] = (b"", 0)
 
     def check_owners(self, owners: tuple[LoadedOwner, ...]) -> None:
         """EINVAL for invalid limits of users and groups."""
@@ -179,11 +188,13 @@ class _Batch:
             directory.store(txn, inode)
         txn.put(keys.load(self._volume), codec.encode_load(before._replace(nodes=self._next, batches=before.batches + 1)))
 
-    def charge(self, accounting: UsageAccounting) -> None:
+    def charge(self, txn: WriteTxn, accounting: UsageAccounting) -> None:
         """Charge the accounts. This cannot be undone, so nothing may be refused after it."""
         self._charges.apply(accounting)
         for number, one in self._directories.items():
             accounting.add_files(self._load.first_ino + number, one.files)
+        for ino, (label, cookie) in self._removed.items():
+            loaded_trash.record(txn, accounting, load(txn, ino), label, cookie)
 
     # --- nodes ---
 
@@ -199,6 +210,8 @@ class _Batch:
             above = self._above(node)
             if (node.flags | above.inode.flags) & TRASH:
                 node = loaded_trash.fit(txn, self._load, above.inode, node, ino)
+            if above.inode.flags & (TRASH | IMMUTABLE) == TRASH:
+                self._removed[ino] = (node.name, above.cookie)
             parent = self._enter(above, node, ino, kind)
         elif node.flags & TRASH:
             node = node._replace(flags=0)
@@ -226,7 +239,8 @@ class _Batch:
         inode = self._made(node, ino, parent, DIRECTORY_SIZE, is_dir=True)
         if number:
             self._charges.add(inode, usage.cost_of(inode), (parent,))
-            self._charges.opened.append((ino, parent))
+            is_trash = inode.flags & TRASH and not node.parent
+            self._charges.opened.append((ino, 0 if is_trash else parent))
         else:
             self._charges.root = (load(self._txn, ino), inode)
         if node.limits is not None:

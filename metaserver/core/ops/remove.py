@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING
 from metaserver.core.context import load_known
 from metaserver.core.entry import Result
 from metaserver.core.errors import FsError
+from metaserver.core.inode.inode_flags import TRASH
 from metaserver.core.inode.permission import require_removal
 from metaserver.core.tree import directory, trash, tree_removal
 from metaserver.core.tree.naming import RMDIR, UNLINK, require_name
@@ -67,6 +68,8 @@ def remove_tree(txn: WriteTxn, ctx: Context, op: RemoveTree) -> Result:
     Only root may delete permanently, because ownership is not checked below the directory. Other users delete their files
     themselves. They may move a directory of their own into the trash, as they may rename it.
     """
+    if op.split:
+        return _split(txn, ctx, op)
     parent, entry, inode = _find(txn, ctx, op, RMDIR)
     if inode.is_dir:
         _require_right(txn, ctx, op, inode)
@@ -84,6 +87,25 @@ def remove_tree(txn: WriteTxn, ctx: Context, op: RemoveTree) -> Result:
     directory.store(txn, parent)
     swept = int(inode.is_dir and taken is None)
     return Result(0, "", left, parent, count=swept, arrivals=() if taken is None else taken.arrivals)
+
+
+def _split(txn: WriteTxn, ctx: Context, op: RemoveTree) -> Result:
+    """Make a part of a tree in the trash an entry of its own, which frees its owner's quota. What does not fit into the owner's
+    budget is deleted. ENOENT unless it is such a part with one name."""
+    parent = directory.enter(txn, ctx, op.parent, op.cred)
+    entry = directory.find_existing(txn, op.parent, op.name)
+    inode, kept = load_known(txn, entry.ino), trash.of_volume(txn, parent.volume)
+    if kept is None or kept.ino != ctx.accounting.above(op.parent)[-1] or parent.flags & TRASH or not inode.parent:
+        raise FsError(errno.ENOENT, f"inode {inode.ino} is no part of a tree in the trash, or has other names")
+    taken = trash.keep(txn, ctx, inode, op.parent, op.name)
+    if taken is None and inode.is_dir:
+        raise FsError(errno.EDQUOT, f"directory {inode.ino} does not fit into its owner's budget")  # it may hold others' files
+    directory.delete_entry(txn, op.parent, op.name, entry.cookie)
+    left, arrivals = taken or trash.Lost(directory.lose_name(txn, ctx, inode, op.parent))
+    parent = directory.touched(parent, ctx, subdirs=-int(inode.is_dir))
+    directory.store(txn, left)
+    directory.store(txn, parent)
+    return Result(0, "", left, parent, arrivals=arrivals)
 
 
 def _require_right(txn: ReadTxn, ctx: Context, op: RemoveTree, inode: Inode) -> None:

@@ -22,6 +22,7 @@ from metaserver.core.context import load_known
 from metaserver.core.entry import RENAME_EXCHANGE, RENAME_NOREPLACE, RENAME_WHITEOUT, Result
 from metaserver.core.errors import CorruptState, FsError
 from metaserver.core.inode import inode_creation
+from metaserver.core.inode.inode_flags import TRASHED
 from metaserver.core.inode.permission import WRITE, require, require_removal
 from metaserver.core.model import LINK_MAX
 from metaserver.core.space.usage import Cost
@@ -154,6 +155,8 @@ def _require_quota(txn: ReadTxn, ctx: Context, move: _Move, exchange: bool) -> N
     elif victim is not None and directory.names_in(txn, victim, target.ino) == 1:
         places.append((target.ino, Cost().plus(ctx.accounting.cost_with_contents(victim), -1)))
     ctx.accounting.require_directories(places)
+    if inode.flags & TRASHED:
+        ctx.accounting.require_release(inode)
 
 
 def _carried(txn: ReadTxn, ctx: Context, inode: Inode, source: Inode, target: Inode) -> list[tuple[int, Cost]]:

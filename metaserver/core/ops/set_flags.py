@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING
 from metaserver.core.context import load_for
 from metaserver.core.entry import Result
 from metaserver.core.errors import FsError
-from metaserver.core.inode.inode_flags import KNOWN, PRIVILEGED, TRASH, require_free
+from metaserver.core.inode.inode_flags import KNOWN, PRIVILEGED, TRASH, TRASHED, require_free
 from metaserver.core.inode.permission import require_owner, require_root
 from metaserver.core.tree import directory
 
@@ -33,6 +33,6 @@ def apply(txn: WriteTxn, ctx: Context, op: SetFlags) -> Result:
     require_owner(inode, op.cred)
     if (op.flags ^ inode.flags) & PRIVILEGED:
         require_root(op.cred, "making a file immutable or append-only, or ending that")
-    inode = inode._replace(flags=op.flags, ctime_ns=ctx.now_ns, version=ctx.version)
+    inode = inode._replace(flags=op.flags | inode.flags & TRASHED, ctime_ns=ctx.now_ns, version=ctx.version)
     directory.store(txn, inode)
     return Result(0, "", inode)

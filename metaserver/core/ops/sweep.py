@@ -1,7 +1,10 @@
 """sweep: one step of background deletion: the rest of removed trees (tree_removal.py), expired hours of the trash, and the
 trash itself if it was switched off and is empty.
 
-Result: count = what this step removed; 0 = there is nothing to do now. first = slices put into the delete queue. survivors.
+Or it evicts the entries of the trash that the leader names.
+
+Result: count = what this step removed, or how many of the victims it has dealt with; 0 = there is nothing to do now. first =
+slices put into the delete queue. survivors.
 """
 
 from __future__ import annotations
@@ -28,13 +31,18 @@ def apply(txn: WriteTxn, ctx: Context, op: Sweep) -> Result:
         raise FsError(errno.ENOENT, f"volume {op.volume} does not exist, or is being loaded")
     if op.limit < 1:
         raise FsError(errno.EINVAL, "limit is at least 1")
+    spared = tree_removal.Spared(frozenset(op.held), op.since_ns, op.spare_all)
+    work = tree_removal.TreeRemoval(txn, ctx, op.limit, spared)
+    if op.victims:
+        evicted = [trash.evict(txn, ctx, work, op.volume, ino) for ino in op.victims if work.left > 0]
+        arrivals = tuple([one for entries in evicted for one in entries])
+        return Result(first=work.slices, count=len(evicted), arrivals=arrivals, survivors=tuple(work.survivors.values()))
     gone = trash.expire(txn, ctx, op.volume, op.limit)
     if gone:  # the leader has not yet checked which files are open there
         return Result(count=len(gone), arrivals=gone)
-    spared = tree_removal.Spared(frozenset(op.held), op.since_ns, op.spare_all)
-    work = tree_removal.TreeRemoval(txn, ctx, op.limit, spared)
     for ino, trail in list(islice(tree_removal.of_volume(txn, op.volume), op.limit)):
         if work.left <= 0:
             break
         work.remove_tree(load_known(txn, ino), trail)
+    ctx.accounting.reweigh_trees()  # later operations of this entry must not count the freed room twice
     return Result(first=work.slices, count=work.removed, survivors=tuple(work.survivors.values()))

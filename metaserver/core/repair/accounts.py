@@ -42,7 +42,9 @@ def _recount_trees(planned: PlannedChanges, state: State) -> None:
             continue
         value = state.get(keys.tree(ino))
         held = _EMPTY if value is None else codec.decode_account(value)
-        planned.put(keys.tree(ino), codec.encode_account(_with(held, table.parent[row], sums.of(row), planned)))
+        planned.put(
+            keys.tree(ino), codec.encode_account(_with(held, accounts.account_parent(state, row), sums.of(row), planned))
+        )
         if held.limits is not None:
             limited.add(keys.limited(table.volume[row], ino))
     for key, _ in state.pairs(keys.LIMITED):

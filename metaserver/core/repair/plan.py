@@ -76,6 +76,7 @@ STAGES: Final[tuple[tuple[frozenset[int], Callable[[PlannedChanges, State, Notes
     (frozenset({33, 34}), trash.repair),
     (frozenset({14}), volumes.recount),
     (frozenset({27, 28, 29}), accounts.recount),
+    (frozenset({48}), trash.recount),
     (frozenset({40, 41}), succession.repair),
     (frozenset({44}), volumes.release),
 )

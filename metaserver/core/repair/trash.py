@@ -6,7 +6,8 @@ import re
 from typing import TYPE_CHECKING, Final
 
 from metaserver.core import codec, keys
-from metaserver.core.inode.inode_flags import IMMUTABLE, TRASH
+from metaserver.core.inode.inode_flags import IMMUTABLE, TRASH, TRASHED
+from metaserver.core.invariants import removals
 from metaserver.core.invariants.trash import is_leaving
 from metaserver.core.model import NAME_MAX
 from metaserver.core.tree import directory
@@ -30,6 +31,19 @@ def repair(planned: PlannedChanges, state: State, notes: Notes) -> None:
         inode = planned.inode(ino)
         if inode is not None and not is_leaving(state, ino):
             planned.store(inode._replace(flags=inode.flags & ~(TRASH | IMMUTABLE)))
+
+
+def recount(planned: PlannedChanges, state: State, notes: Notes) -> None:
+    """Repair I48. An entry whose record is lost is charged to its owner again, and stays until its hour expires."""
+    found = removals.differences(state)
+    for ino in found.flagged:
+        if (inode := planned.inode(ino)) is not None:
+            planned.store(inode._replace(flags=inode.flags & ~TRASHED))
+    for key, value in found.values.items():
+        if value is None:
+            planned.delete(key)
+        else:
+            planned.put(key, value)
 
 
 def unlist(planned: PlannedChanges, state: State, notes: Notes) -> None:

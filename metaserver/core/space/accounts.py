@@ -4,7 +4,8 @@ What is charged
  - Bytes are allocated bytes, rounded up to 4 KiB per file. Holes are free; shared slices count in full for every file.
  - Extended attributes, including ACLs, are free up to 512 bytes in total. Beyond that they are charged like a file of that
    size. The target of a symbolic link counts with them.
- - Every inode that exists, even without a name, is charged to its volume, owner and group.
+ - Every inode that exists, even without a name, is charged to its volume, owner and group. The trash's own directories and
+   its entries are charged to no owner or group. The account of `.trash` has no parent. budgets.py bounds what was removed.
  - A directory is charged for everything below it, but not for itself: each file counts once in every directory that holds a
    name of it. So a tree's usage is the sum of what its directories hold, and moving a tree of any size moves its usage too.
 
@@ -27,7 +28,10 @@ from typing import TYPE_CHECKING, Final, TypeVar
 
 from metaserver.core import codec, keys
 from metaserver.core.errors import CorruptState, FsError
+from metaserver.core.inode.inode_flags import TRASH, TRASHED, UNOWNED
 from metaserver.core.model import Usage
+from metaserver.core.space import budgets
+from metaserver.core.space.budgets import Removal, Stage
 from metaserver.core.space.usage import Cost, bytes_of, cost_of, exceeds_soft
 from metaserver.core.tree.directory import parents_of
 
@@ -44,6 +48,7 @@ DEFAULT_ID: Final = 2**32 - 1
 _T = TypeVar("_T")
 _NS: Final = 1_000_000_000
 _PATHS_MAX: Final = 64  # per entry; each is as long as its directory is deep
+_ENTRY_LEVELS: Final = 4  # .trash, hour, owner, entry
 _new: Final = tuple.__new__
 _WHAT: Final = {keys.USER: "user", keys.GROUP: "group", keys.TREE: "directory"}
 
@@ -100,6 +105,10 @@ def _recall(recent: dict[bytes, tuple[bytes, _T]], key: bytes, value: bytes) -> 
 
 def _account(key: bytes, value: bytes) -> _Account:
     return _recall(_RECENT, key, value) or _Account(codec.decode_account(value))
+
+
+def _directories(removal: Removal) -> tuple[bytes, ...]:
+    return tuple([key for key in removal.accounts if key[:1] == keys.TREE])
 
 
 class _Volume:
@@ -159,7 +168,11 @@ class UsageAccounting:
         """Check for room for the additional cost of an inode that changes from `old` to `new`, possibly with another owner."""
         more = bytes_of(new) - bytes_of(old)
         cost = _new(Cost, (more, 0, 0))
-        if old.uid != new.uid or old.gid != new.gid:
+        if more > 0:
+            self._require_budgets(old, more)
+        if old.flags & UNOWNED:
+            pass
+        elif old.uid != new.uid or old.gid != new.gid:
             self._require_owners(old, new, cost)
         elif more > 0:
             _, user, group = self._accounts_of(new)
@@ -177,8 +190,9 @@ class UsageAccounting:
             elif more.bytes > 0:
                 self._require(self._owner(new.volume, prefix, after), more, prefix, after)
 
-    def require_directories(self, places: Iterable[tuple[int, Cost]]) -> None:
-        """Check for room in these directories and all above them, for the sum of what is added and removed below each."""
+    def require_directories(self, places: Iterable[tuple[int, Cost]], *, orphans: bool = True) -> None:
+        """Check for room in these directories and all above them, for the sum of what is added and removed below each.
+        `orphans`: whether those that exceed a directory's budget count."""
         sums: dict[int, Cost] = {}
         more_bytes = held_bytes = 0
         for place, cost in places:
@@ -192,7 +206,11 @@ class UsageAccounting:
                 errno.ENOSPC, f"a volume's directories hold at most {BYTES_MAX} bytes; a file counts in each with its name"
             )
         for number, cost in sums.items():
-            self._require(self._tree(number), cost, keys.TREE, number)
+            account = self._tree(number)
+            if orphans and account.limits is not None and (value := self._txn.get(keys.budget(keys.tree(number)))):
+                size, inodes = budgets.overhang(budgets.decode_budget(value), account.limits)
+                cost = cost.plus(Cost(size if cost.bytes > 0 else 0, inodes if cost.files + cost.dirs > 0 else 0))
+            self._require(account, cost, keys.TREE, number)
 
     def _require(self, account: _Account, more: Cost, prefix: bytes, number: int) -> None:
         limits = account.limits
@@ -214,12 +232,17 @@ class UsageAccounting:
     def _require_volume(self, number: int, more_bytes: int, more_inodes: int) -> None:
         held = self._volume(number)
         settings = held.settings
-        if more_inodes and 0 < settings.inodes_max < held.inodes + more_inodes:
-            raise FsError(errno.ENOSPC, f"the volume holds its {settings.inodes_max} inodes")
         if more_bytes > 0 and held.bytes + more_bytes > BYTES_MAX:
             raise FsError(errno.ENOSPC, f"a volume holds at most {BYTES_MAX} bytes")
-        if more_bytes and settings.capacity_bytes and held.bytes + more_bytes > settings.capacity_bytes:
-            raise FsError(errno.ENOSPC, f"the volume's capacity is {settings.capacity_bytes} bytes, {held.bytes} are used")
+        inodes_max, bytes_max = settings.inodes_max, settings.capacity_bytes
+        if (
+            more_inodes
+            and 0 < inodes_max < held.inodes + more_inodes
+            and inodes_max < self._in_use(number).inodes + more_inodes
+        ):
+            raise FsError(errno.ENOSPC, f"the volume holds its {inodes_max} inodes")
+        if more_bytes and 0 < bytes_max < held.bytes + more_bytes and bytes_max < self._in_use(number).bytes + more_bytes:
+            raise FsError(errno.ENOSPC, f"the volume's capacity is {bytes_max} bytes, {held.bytes} are used")
 
     # --- inodes, for volume and owners --------------------------------------------------------------------------------
 
@@ -236,13 +259,17 @@ class UsageAccounting:
     def remove_inode(self, inode: Inode) -> None:
         """Credit a deleted inode."""
         self._charge(inode, cost_of(inode), -1)
+        if inode.flags & TRASHED or not inode.parent:
+            budgets.drop(self._txn, inode.ino)
 
     def add_files(self, parent: int, files: Sequence[Inode], sign: int = 1) -> None:
         """Charge files that were created in `parent` with their only names (-1: credit deleted ones). Each account is updated
         once, since there may be many files."""
-        owners: dict[tuple[int, int], list[Inode]] = {}
+        owners: dict[tuple[int, int, int], list[Inode]] = {}
         for inode in files:
-            owners.setdefault((inode.uid, inode.gid), []).append(inode)
+            owners.setdefault((inode.uid, inode.gid, inode.flags & UNOWNED), []).append(inode)
+            if inode.flags & TRASHED:
+                budgets.drop(self._txn, inode.ino)
         total = Cost()
         for same in owners.values():
             cost = Cost(sum([bytes_of(inode) for inode in same]), len(same), 0)
@@ -254,8 +281,8 @@ class UsageAccounting:
     def change_inode(self, old: Inode, new: Inode) -> None:
         """Account for a change of an inode's owners, allocation or attributes, also in the directories that hold its names."""
         if old.uid != new.uid or old.gid != new.gid:
-            self.remove_inode(old)
-            self.add_inode(new)
+            self._charge(old, cost_of(old), -1)
+            self._charge(new, cost_of(new), 1)
         more = bytes_of(new) - bytes_of(old)
         if not more:
             return
@@ -264,6 +291,8 @@ class UsageAccounting:
             self._charge(new, cost, 1)
         for parent in parents_of(self._txn, old):
             self.add_to_directory(parent, cost)
+        if old.flags & TRASHED or not old.parent:
+            self.reweigh(new)
 
     def _charge(self, inode: Inode, cost: Cost, sign: int) -> None:
         volume, user, group = self._accounts_of(inode)
@@ -272,7 +301,8 @@ class UsageAccounting:
         volume.changed = True
         if volume.bytes < 0 or volume.inodes < 0:
             raise CorruptState(f"volume {inode.volume} would hold {volume.bytes} bytes and {volume.inodes} inodes")
-        _add((user, group), cost, sign)
+        if not inode.flags & UNOWNED:
+            _add((user, group), cost, sign)
 
     def _accounts_of(self, inode: Inode) -> tuple[_Volume, _Account, _Account]:
         """The accounts of the volume, the owner and the group."""
@@ -283,6 +313,126 @@ class UsageAccounting:
             found = (self._volume(volume), self._owner(volume, keys.USER, uid), self._owner(volume, keys.GROUP, gid))
             self._charged[who] = found
         return found
+
+    # --- what was removed (budgets.py) --------------------------------------------------------------------------------
+
+    def limited_above(self, volume: int, directory: int) -> tuple[bytes, ...]:
+        """The keys of the directories whose budgets pay for what is removed from this one."""
+        path = self._path(directory)
+        if (removal := self._removal_above(volume, path, detached=True)) is not None:
+            return _directories(removal)
+        limited = [keys.tree(number) for number, account in path.items() if account.limits is not None]
+        return tuple(limited[-budgets.DIRECTORIES_MAX :])
+
+    def limited_owners(self, inode: Inode) -> tuple[bytes, ...]:
+        """The keys of the inode's owner and group, if they have limits."""
+        _, user, group = self._accounts_of(inode)
+        rows = ((user, keys.USER, inode.uid), (group, keys.GROUP, inode.gid))
+        return tuple([keys.owner(inode.volume, kind, number) for one, kind, number in rows if one.limits is not None])
+
+    def may_keep(self, inode: Inode, accounts: Iterable[bytes]) -> bool:
+        """Whether the budgets of these accounts take the inode, with its contents."""
+        weight, limits = self._weight(inode), [(key, one.limits) for key in accounts if (one := self._by_key(key)) is not None]
+        return all(one is None or budgets.takes(budgets.of_account(self._txn, key), one, weight) for key, one in limits)
+
+    def keep(self, inode: Inode, cookie: int, accounts: tuple[bytes, ...]) -> Inode:
+        """The inode has become an entry of the trash. Returns it changed."""
+        budgets.add(self._txn, inode.ino, Removal(Stage.KEPT, inode.volume, 0, cookie, self._weight(inode), accounts))
+        _add(self._accounts_of(inode)[1:], cost_of(inode), -1)
+        return inode._replace(flags=inode.flags | TRASHED)
+
+    def require_release(self, inode: Inode) -> None:
+        """Check that the owner and the group have room for an entry of the trash."""
+        _, user, group = self._accounts_of(inode)
+        self._require(user, cost_of(inode), keys.USER, inode.uid)
+        self._require(group, cost_of(inode), keys.GROUP, inode.gid)
+
+    def release(self, inode: Inode) -> Inode:
+        """The inode is no longer an entry of the trash, or no longer an orphan. Returns it changed."""
+        budgets.drop(self._txn, inode.ino)
+        if not inode.flags & TRASHED:
+            return inode
+        _add(self._accounts_of(inode)[1:], cost_of(inode), 1)
+        return inode._replace(flags=inode.flags & ~TRASHED)
+
+    def abandon(self, inode: Inode, parent: int, stage: Stage = Stage.ORPHAN) -> Inode:
+        """The inode becomes an orphan, or the top of a detached tree. `parent`: where it was. Returns it changed."""
+        if inode.flags & TRASHED and (removal := budgets.find(self._txn, inode.ino)) is not None:
+            accounts, inode = _directories(removal), self.release(inode)
+        else:
+            accounts = self.limited_above(inode.volume, parent)
+        if accounts or stage is Stage.LEAVING:
+            budgets.add(self._txn, inode.ino, Removal(stage, inode.volume, 0, 0, self._weight(inode), accounts))
+        return inode
+
+    def reweigh(self, inode: Inode) -> None:
+        """Bring the record of the inode's removal up to date, if it has one."""
+        if (removal := budgets.find(self._txn, inode.ino)) is not None:
+            budgets.reweigh(self._txn, inode.ino, removal, self._weight(inode))
+
+    def reweigh_trees(self) -> None:
+        """The same for the removed trees whose contents have changed."""
+        tops = [ino for ino, account in self._trees.items() if account.changed and not account.parent]
+        if any(self._txn.get(keys.removal(ino)) is not None or self._is_trash(ino) for ino in tops):
+            for ino in [ino for ino, account in self._trees.items() if account.changed]:
+                if self._txn.get(keys.removal(ino)) is not None and (value := self._txn.get(keys.inode(ino))) is not None:
+                    self.reweigh(codec.decode_inode(ino, value))
+
+    def _is_trash(self, ino: int) -> bool:
+        value = self._txn.get(keys.inode(ino))
+        return value is not None and bool(codec.decode_inode(ino, value).flags & TRASH)
+
+    def _weight(self, inode: Inode) -> Usage:
+        cost = self.cost_with_contents(inode) if inode.nlink else cost_of(inode)
+        return Usage(cost.bytes, cost.files + cost.dirs)
+
+    def _trash(self, volume: int) -> int:
+        value = self._txn.get(keys.trash(volume))
+        return 0 if value is None else codec.decode_trash(value).ino
+
+    def _removal_above(self, volume: int, path: dict[int, _Account], *, detached: bool) -> Removal | None:
+        """The record of the tree in the trash, or (`detached`) of the detached tree, that a directory is in."""
+        top = next(reversed(path), 0)
+        if top != self._trash(volume) and not (detached and self._txn.get(keys.removal(top)) is not None):
+            return None
+        found = [budgets.find(self._txn, ino) for ino in [*path][-_ENTRY_LEVELS:]]
+        return next(filter(None, found), None)
+
+    def _require_budgets(self, inode: Inode, more_bytes: int) -> None:
+        """Check that a file may grow, if it was removed."""
+        if inode.flags & TRASHED or not inode.nlink:
+            removals = [budgets.find(self._txn, inode.ino)]
+        elif self._trash(inode.volume):
+            removals = [
+                self._removal_above(inode.volume, self._path(one), detached=False) for one in parents_of(self._txn, inode)
+            ]
+        else:
+            return
+        for key in {key for removal in removals if removal is not None for key in removal.accounts}:
+            account, budget = self._by_key(key), budgets.of_account(self._txn, key)
+            if account is not None and (limits := account.limits) is not None and limits.quota.bytes:
+                unevicted = budgets.excess(budget.kept, limits.budget).bytes if inode.nlink else 0
+                over = budgets.overhang(budget, limits, more_bytes + unevicted).bytes
+                if over and account.bytes + over > limits.quota.bytes:
+                    raise FsError(
+                        errno.EDQUOT, f"removed files that are still open exceed a quota of {limits.quota.bytes} bytes"
+                    )
+
+    def _by_key(self, key: bytes) -> _Account | None:
+        """The account of a directory, user or group. None if the directory is gone."""
+        if key[:1] == keys.OWNER:
+            return self._owner(keys.short_at(key, 1), key[5:6], keys.short_at(key, 6))
+        ino = keys.number_at(key)
+        return self._tree(ino) if self.has_tree(ino) else None
+
+    def _in_use(self, number: int) -> Usage:
+        """What counts against the capacity of a volume."""
+        held = self._volume(number)
+        used, trash = Usage(held.bytes, held.inodes), self._trash(number)
+        if not trash:
+            return used
+        kept = self._tree(trash)
+        return budgets.in_use(self._txn, number, used, held.settings.capacity, Usage(kept.bytes, kept.files + kept.dirs))
 
     # --- directories --------------------------------------------------------------------------------------------------
 
@@ -316,6 +466,10 @@ class UsageAccounting:
                 self._paths.clear()
             self._paths[directory] = path
         return path
+
+    def has_tree(self, ino: int) -> bool:
+        """Whether this is a directory that has an account."""
+        return ino in self._trees or self._txn.get(keys.tree(ino)) is not None
 
     def open_tree(self, ino: int, parent: int) -> None:
         """Create the account of a new directory."""
@@ -356,6 +510,8 @@ class UsageAccounting:
         for key in [key for key, _ in self._txn.scan(keys.owners(number))]:
             self._txn.delete(key)
         self._txn.delete(keys.ledger(number))
+        if self._txn.get(budget := keys.budget(keys.ledger(number))) is not None:
+            self._txn.delete(budget)
 
     def limit_tree(self, inode: Inode, limits: Limits | None) -> None:
         """Set a directory's limits; None = no limits."""
@@ -386,6 +542,7 @@ class UsageAccounting:
 
     def close(self) -> None:
         """Write all changed accounts at the end of the entry."""
+        self.reweigh_trees()
         for recent in (_RECENT, _RECENT_LEDGERS):
             if len(recent) > _RECENT_MAX:
                 recent.clear()

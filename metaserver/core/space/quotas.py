@@ -8,6 +8,9 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 from metaserver.core import codec, keys
 from metaserver.core.errors import CorruptState
+from metaserver.core.inode.inode_flags import UNOWNED
+from metaserver.core.model import Usage
+from metaserver.core.space import budgets
 from metaserver.core.space.accounts import DEFAULT_ID
 from metaserver.core.space.usage import ledger
 from metaserver.core.tree.directory import parents_of
@@ -102,8 +105,27 @@ def room(account: KeptAccount, now_ns: int) -> Headroom:
     )
 
 
+def in_use(txn: ReadTxn, volume: int) -> codec.Ledger:
+    """A volume's ledger with the usage that counts against its capacity, which leaves out the trash."""
+    held, kept = ledger(txn, volume), txn.get(keys.trash(volume))
+    value = None if kept is None else txn.get(keys.tree(codec.decode_trash(kept).ino))
+    if value is None:
+        return held
+    trash = codec.decode_account(value)
+    used = budgets.in_use(txn, volume, held.usage, held.settings.capacity, Usage(trash.bytes, trash.files + trash.dirs))
+    return codec.Ledger(used, held.settings)
+
+
+def with_orphans(txn: ReadTxn, ino: int, account: KeptAccount) -> KeptAccount:
+    """A directory's account, with those of its orphans that count as its usage (budgets.py)."""
+    if account.limits is None or (value := txn.get(keys.budget(keys.tree(ino)))) is None:
+        return account
+    size, inodes = budgets.overhang(budgets.decode_budget(value), account.limits)
+    return account._replace(bytes=account.bytes + size, files=account.files + inodes)
+
+
 def room_of_volume(txn: ReadTxn, volume: int) -> Headroom:
-    (used, inodes), settings = ledger(txn, volume)
+    (used, inodes), settings = in_use(txn, volume)
     return Headroom(
         max(settings.capacity_bytes - used, 0) if settings.capacity_bytes else None,
         max(settings.inodes_max - inodes, 0) if settings.inodes_max else None,
@@ -113,10 +135,11 @@ def room_of_volume(txn: ReadTxn, volume: int) -> Headroom:
 def gauges(txn: ReadTxn, inode: Inode) -> tuple[Gauge, Gauge]:
     """The bytes and inodes that df(1) shows for an inode: of the hard limits of the volume, the directory and those above it,
     the one that leaves least. User and group limits do not count, because df does not ask for a particular user."""
-    (used, inodes), settings = ledger(txn, inode.volume)
+    (used, inodes), settings = in_use(txn, inode.volume)
     size, count = Gauge(settings.capacity_bytes, used), Gauge(settings.inodes_max, inodes)
     for parent in _places(txn, inode):
-        for _, account in above(txn, parent):
+        for number, held in above(txn, parent):
+            account = with_orphans(txn, number, held)
             if account.limits is not None:
                 size = _tighter(size, Gauge(account.limits.bytes, account.bytes))
                 count = _tighter(count, Gauge(account.limits.inodes_max, account.files + account.dirs))
@@ -135,11 +158,11 @@ def _tighter(one: Gauge, other: Gauge) -> Gauge:
 def byte_limits(txn: ReadTxn, inode: Inode, now_ns: int) -> dict[bytes, int]:
     """The accounts that currently limit the bytes of a file, by key, with the headroom of each."""
     found: dict[bytes, int | None] = {keys.ledger(inode.volume): room_of_volume(txn, inode.volume).bytes}
-    for kind, number in ((keys.USER, inode.uid), (keys.GROUP, inode.gid)):
+    for kind, number in () if inode.flags & UNOWNED else ((keys.USER, inode.uid), (keys.GROUP, inode.gid)):
         found[keys.owner(inode.volume, kind, number)] = room(of_owner(txn, inode.volume, kind, number), now_ns).bytes
     for parent in parents_of(txn, inode):
         for number, account in above(txn, parent):
-            found[keys.tree(number)] = room(account, now_ns).bytes
+            found[keys.tree(number)] = room(with_orphans(txn, number, account), now_ns).bytes
     return {key: left for key, left in found.items() if left is not None}
 
 

@@ -21,7 +21,7 @@ from metaserver.core.data import extents
 from metaserver.core.entry import ClonePiece
 from metaserver.core.errors import CorruptState, FsError
 from metaserver.core.inode import acl_store, xattrs
-from metaserver.core.inode.inode_flags import PRIVILEGED, TRASH
+from metaserver.core.inode.inode_flags import PRIVILEGED, UNOWNED
 from metaserver.core.inode.permission import EXEC, READ, S_ISGID, S_ISUID, allowed, in_group
 
 if TYPE_CHECKING:
@@ -115,8 +115,8 @@ def _require_readable(txn: ReadTxn, inode: Inode, cred: Cred, path: list[bytes])
 
 
 def _owned(inode: Inode, cred: Cred) -> Inode:
-    """The inode as it is in the copy. The trash's own directories become ordinary ones."""
-    if inode.flags & TRASH:
+    """The inode as it is in the copy. The trash's own directories and its entries become ordinary ones."""
+    if inode.flags & UNOWNED:
         inode = inode._replace(flags=0)
     if cred.uid == 0:
         return inode

@@ -131,6 +131,8 @@ def gain_name(txn: WriteTxn, ctx: Context, inode: Inode, parent: int) -> Inode:
     """Add a name in `parent` to a non-directory, with its link keys and accounting. Returns the changed inode."""
     if not names_in(txn, inode, parent):
         ctx.accounting.add_to_directory(parent, cost_of(inode))
+    if not inode.nlink:
+        ctx.accounting.release(inode)
     return add_name(txn, ctx, inode, parent)
 
 
@@ -155,6 +157,7 @@ def lose_name(txn: WriteTxn, ctx: Context, inode: Inode, parent: int) -> Inode:
         ctx.accounting.add_to_directory(parent, cost_of(inode), -1)
     own_parent = 0
     if nlink == 0:
+        inode = ctx.accounting.abandon(inode, parent)
         txn.put(keys.orphan(inode.ino), orphan_mark.encode(ctx.accounting.above(parent)))
     elif nlink == 1:
         own_parent = _last_parent(txn, inode.ino, parent)
@@ -167,6 +170,8 @@ def lose_directory(txn: WriteTxn, ctx: Context, inode: Inode) -> Inode:
     """Remove the name of an empty directory. Returns the changed inode."""
     ctx.accounting.add_to_directory(inode.parent, cost_of(inode), -1)
     ctx.accounting.close_tree(inode)
+    if inode.flags & inode_flags.TRASHED:
+        inode = ctx.accounting.release(inode)
     txn.put(keys.orphan(inode.ino), orphan_mark.encode())
     return _named(ctx, inode, 0, 0)
 
@@ -176,6 +181,8 @@ def move_name(txn: WriteTxn, ctx: Context, inode: Inode, source: int, target: in
     if source == target:
         return _named(ctx, inode, inode.nlink, inode.parent)
     accounting, weight = ctx.accounting, ctx.accounting.cost_with_contents(inode)
+    if inode.flags & inode_flags.TRASHED:
+        inode = accounting.release(inode)
     if names_in(txn, inode, source) == 1:
         accounting.add_to_directory(source, weight, -1)
     if not names_in(txn, inode, target):

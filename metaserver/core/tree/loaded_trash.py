@@ -12,15 +12,16 @@ from typing import TYPE_CHECKING, Final
 
 from metaserver.core import codec, keys
 from metaserver.core.errors import FsError
-from metaserver.core.inode.inode_flags import IMMUTABLE, TRASH
+from metaserver.core.inode.inode_flags import IMMUTABLE, TRASH, TRASHED
 from metaserver.core.model import NAME_MAX, TRASH_DAYS_MAX
 from metaserver.core.ops.create_volume import parse_settings
-from metaserver.core.tree import trash
+from metaserver.core.tree import directory, trash
 
 if TYPE_CHECKING:
     from metaserver.core.codec import Load
     from metaserver.core.entry import LoadedNode
     from metaserver.core.model import Inode
+    from metaserver.core.space.accounts import UsageAccounting
     from metaserver.core.txn import WriteTxn
 
 HOUR: Final = re.compile(rb"\d{4,}-\d\d-\d\d-\d\d")
@@ -44,6 +45,19 @@ def fit(txn: WriteTxn, progress: Load, parent: Inode, node: LoadedNode, ino: int
     if not is_dir or not (HOUR.fullmatch(node.name) if is_hour else node.name == b"%d" % node.uid):
         raise FsError(errno.EINVAL, f"the dump's trash has {node.name!r} of mode {node.mode:o} among its own directories")
     return node._replace(flags=IMMUTABLE | TRASH if is_hour else TRASH)
+
+
+def record(txn: WriteTxn, accounting: UsageAccounting, inode: Inode, label: bytes, cookie: int) -> None:
+    """Record the removal of a loaded entry, or bring that up to date. A dump does not say which budgets paid for it: those of
+    its former directory do, if that is known by now. An entry with other names gets no record."""
+    if not inode.parent:
+        directory.store(txn, accounting.release(inode))
+    elif inode.flags & TRASHED:
+        accounting.reweigh(inode)
+    else:
+        origin = trash.origin_of(label, None)[0]
+        above = accounting.limited_above(inode.volume, origin) if accounting.has_tree(origin) else ()
+        directory.store(txn, accounting.keep(inode, cookie, above + accounting.limited_owners(inode)))
 
 
 def _open(txn: WriteTxn, volume: int, ino: int, days: int) -> None:

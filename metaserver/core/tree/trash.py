@@ -3,14 +3,13 @@
     .trash / 2026-12-18-05 / 1000 / 12-345-notes.txt      an hour (UTC), the owner, then: old directory, inode, old name
 
 Rules
- - The inode does not change: number, attributes, ACLs, data. A program that has the file open notices only that nlink is 1.
+ - The inode does not change: number, attributes, ACLs, data. It gets the flag TRASHED, so programs see a link count of 0.
  - Whiteouts (character devices 0:0, with which overlayfs marks removed names) are not kept.
  - A file with other names only loses one. What is removed inside the trash, or in a tree that is being removed, is deleted.
  - `.trash` and its hours belong to root, and the directories in them to the users whose files they hold. So the mounting kernel
    controls who sees what. Users cannot change these directories; entries come into them only by removals (inode_flags.TRASH).
- - When there is no room for these directories, files are deleted at once: a removal is never refused because of the trash.
- - A removed file is no longer charged to its former directories, but still to the root directory, the volume, its owner and its
-   group.
+ - A removed file leaves all quotas, and counts in budgets instead (space/budgets.py). What does not fit there is deleted at
+   once: a removal is never refused because of the trash.
  - An hour is deleted `days` days after its end, by the log's time.
 """
 
@@ -23,13 +22,14 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 from metaserver.core import codec, keys
 from metaserver.core.context import load_known
-from metaserver.core.entry import Cred
-from metaserver.core.errors import FsError
+from metaserver.core.errors import CorruptState, FsError
 from metaserver.core.inode import inode_creation, xattrs
 from metaserver.core.inode.inode_flags import IMMUTABLE, TRASH
 from metaserver.core.model import LINK_MAX, NAME_MAX
+from metaserver.core.space import budgets
+from metaserver.core.space.budgets import Stage
 from metaserver.core.space.usage import ledger
-from metaserver.core.tree import directory, tree_removal
+from metaserver.core.tree import directory, orphan_mark, tree_removal
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -100,7 +100,14 @@ def takes(txn: ReadTxn, ctx: Context, volume: int, parent: int) -> bool:
 def take(txn: WriteTxn, ctx: Context, inode: Inode, parent: int, name: bytes) -> Lost | None:
     """Move an inode that lost its only entry into the trash, a directory with everything in it. Returns None and leaves the
     inode unchanged if it does not belong in the trash or there is no room."""
-    if not takes(txn, ctx, inode.volume, parent):
+    return keep(txn, ctx, inode, parent, name) if takes(txn, ctx, inode.volume, parent) else None
+
+
+def keep(txn: WriteTxn, ctx: Context, inode: Inode, parent: int, name: bytes) -> Lost | None:
+    """Like `take`, also for a part of a tree that is in the trash already."""
+    accounting = ctx.accounting
+    accounts = accounting.limited_above(inode.volume, parent) + accounting.limited_owners(inode)
+    if not accounting.may_keep(inode, accounts):
         return None
     arrivals: list[tuple[Inode, bytes]] = []
     try:
@@ -113,6 +120,7 @@ def take(txn: WriteTxn, ctx: Context, inode: Inode, parent: int, name: bytes) ->
     label = label_of(parent, inode.ino, name)
     if len(label) == NAME_MAX:
         moved = _keep_name(txn, ctx, moved, name)
+    moved = accounting.keep(moved, place.next_cookie, accounts)
     directory.put_entry(txn, place.ino, label, inode.ino, inode.mode >> 12, place.next_cookie)
     place = directory.touched(place, ctx, subdirs=int(inode.is_dir), next_cookie=place.next_cookie + 1)
     directory.store(txn, place)
@@ -131,7 +139,7 @@ def origin_of(label: bytes, full_name: bytes | None) -> tuple[int, bytes]:
 
 
 def _place(txn: WriteTxn, ctx: Context, inode: Inode, arrivals: list[tuple[Inode, bytes]]) -> Inode:
-    """The trash directory for this hour and owner, created if missing. FsError if there is no room for it."""
+    """The trash directory for this hour and owner, created if missing. FsError if it cannot be."""
     kept = of_volume(txn, inode.volume)
     assert kept is not None
     place = load_known(txn, kept.ino)
@@ -153,10 +161,13 @@ def _place(txn: WriteTxn, ctx: Context, inode: Inode, arrivals: list[tuple[Inode
 def _prepare(
     txn: ReadTxn, ctx: Context, parent: Inode, name: bytes, uid: int, mode: int, flags: int
 ) -> inode_creation.NewInode:
-    created = inode_creation.prepare(txn, ctx, parent, name, _DIR | mode, Cred(uid, 0), 0)
-    # The trash does not inherit the root's setgid bit or default ACL.
-    own = created.inode._replace(mode=_DIR | mode, flags=flags, xattr_bytes=0, acl=0, default_acl=0, attribute_bytes=0)
-    return created._replace(inode=own, lists=())
+    """One of the trash's own directories. No limit applies to it, and it inherits nothing."""
+    if parent.nlink >= LINK_MAX:
+        raise FsError(errno.EMLINK, f"directory {parent.ino} has {parent.nlink} links")
+    ino, cookie = inode_creation.counter(txn, keys.NEXT_INO), parent.next_cookie
+    own = inode_creation.new_inode(ino, _DIR | mode, uid, 0, parent.volume, parent.ino, ctx.now_ns, ctx.version)
+    after = directory.touched(parent, ctx, subdirs=1, next_cookie=cookie + 1)
+    return inode_creation.NewInode(own._replace(flags=flags), after, name, cookie, None, ())
 
 
 def _keep_name(txn: WriteTxn, ctx: Context, inode: Inode, name: bytes) -> Inode:
@@ -191,7 +202,7 @@ def hidden_name(txn: ReadTxn, root: Inode) -> bytes:
 
 def switch(txn: WriteTxn, ctx: Context, root: Inode, days: int) -> Arrivals:
     """Keep removed files for `days` from now on. 0: nothing more is added, and the present contents expire as planned. EEXIST
-    if something else is called `.trash`, ENOSPC without room for it. Returns the entry added to the root, if any."""
+    if something else is called `.trash`. Returns the entry added to the root, if any."""
     kept = of_volume(txn, root.volume)
     arrivals: Arrivals = ()
     if not days:
@@ -201,6 +212,7 @@ def switch(txn: WriteTxn, ctx: Context, root: Inode, days: int) -> Arrivals:
             raise FsError(errno.EEXIST, "the root of the volume has a .trash already; rename it")
         created = _prepare(txn, ctx, root, NAME, 0, 0o755, IMMUTABLE | TRASH)
         inode_creation.write(txn, ctx, created)
+        ctx.accounting.move_tree(created.inode.ino, 0)
         kept = codec.Trash(created.inode.ino, days)
         arrivals = ((created.parent, NAME),)
     txn.put(keys.trash(root.volume), codec.encode_trash(kept.ino, days))
@@ -249,6 +261,37 @@ def expire(txn: WriteTxn, ctx: Context, volume: int, limit: int) -> Arrivals:
     if ctx.accounting.settings(volume).trash_days or not directory.is_empty(txn, kept.ino):
         return ()
     return ((_end(txn, ctx, own), NAME),)
+
+
+def evict(txn: WriteTxn, ctx: Context, work: tree_removal.TreeRemoval, volume: int, ino: int) -> Arrivals:
+    """Delete an entry of the trash before its time, if it still is one. A directory is only detached. Returns the removed
+    entries with their directories."""
+    removal = budgets.find(txn, ino)
+    if removal is None or removal.stage is not Stage.KEPT or removal.volume != volume:
+        return ()
+    inode = load_known(txn, ino)
+    entry = txn.get(keys.listing(inode.parent, removal.cookie))
+    if entry is None:
+        raise CorruptState(f"inode {ino} is not where the record of its removal says")
+    label = codec.decode_listing(entry)[2]
+    directory.delete_entry(txn, inode.parent, label, removal.cookie)
+    if inode.is_dir:
+        directory.store(txn, tree_removal.detach(txn, ctx, inode))
+        work.left -= 1
+    else:
+        work.remove_file(inode, inode.parent)
+        if ino in work.survivors and ctx.accounting.has_tree(origin := origin_of(label, None)[0]):
+            txn.put(keys.orphan(ino), orphan_mark.encode(ctx.accounting.above(origin)))  # for a tenant that has it open
+    place = directory.touched(load_known(txn, inode.parent), ctx, subdirs=-int(inode.is_dir))
+    directory.store(txn, place)
+    if place.next_cookie != removal.cookie + 1 or not directory.is_empty(txn, place.ino):
+        return ((place, label),)
+    name = b"%d" % place.uid
+    directory.delete_entry(txn, place.parent, name, directory.find_existing(txn, place.parent, name).cookie)
+    directory.store(txn, tree_removal.detach(txn, ctx, place))
+    hour = directory.touched(load_known(txn, place.parent), ctx, subdirs=-1)
+    directory.store(txn, hour)
+    return ((place, label), (hour, name))
 
 
 def _end(txn: WriteTxn, ctx: Context, own: Inode) -> Inode:

@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 from metaserver.core import codec, keys
 from metaserver.core.context import load_known
 from metaserver.core.inode import inode_removal
+from metaserver.core.space.budgets import Stage
 from metaserver.core.space.usage import cost_of
 from metaserver.core.tree import directory
 
@@ -52,6 +53,7 @@ def detach(txn: WriteTxn, ctx: Context, inode: Inode) -> Inode:
     stored yet."""
     accounting = ctx.accounting
     accounting.add_to_directory(inode.parent, accounting.cost_with_contents(inode), -1)
+    inode = accounting.abandon(inode, inode.parent, Stage.LEAVING)
     accounting.move_tree(inode.ino, 0)
     txn.put(keys.detached(inode.volume, inode.ino), codec.encode_ranges([]))
     return inode._replace(parent=0, ctime_ns=ctx.now_ns, version=ctx.version)
@@ -145,6 +147,14 @@ class TreeRemoval:
     def remove_inode(self, inode: Inode) -> None:
         """Remove an inode that has no entry."""
         self._count(inode_removal.remove(self._txn, self._ctx, inode))
+
+    def remove_file(self, inode: Inode, parent: int) -> None:
+        """Remove a file whose only entry, in `parent`, was deleted. If it takes more steps, its space counts as free already."""
+        accounting = self._ctx.accounting
+        if self._remove_file(inode, parent):
+            accounting.add_files(parent, [inode], -1)
+        elif not self._spared.has(inode):
+            accounting.abandon(accounting.release(self.survivors[inode.ino][0]), parent, Stage.LEAVING)
 
     def _count(self, slices: int) -> None:
         self.slices += slices

@@ -1,0 +1,149 @@
+"""Chooses what leaves the trash before its time: the oldest entries of each account above its budget, and then of each volume
+above its capacity (core/space/budgets.py). sweeper.py proposes the steps.
+
+Operations tell which accounts to look at. A survey of all budgets finds the rest, for example after a change of leader.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import math
+from itertools import islice
+from typing import TYPE_CHECKING, Final, NamedTuple
+
+from metaserver.core import entry as ops
+from metaserver.core import keys
+from metaserver.core.inode.inode_flags import TRASHED
+from metaserver.core.model import Ino
+from metaserver.core.ops.set_quota import OWNERS
+from metaserver.core.space import budgets
+from metaserver.core.space.usage import ledger
+
+if TYPE_CHECKING:
+    from metaserver.core.entry import Item, Result
+    from metaserver.core.model import Usage
+    from metaserver.core.txn import ReadTxn
+    from metaserver.replica.observers import Handlers
+
+#: Per step, which then takes about 10 ms.
+VICTIMS_MAX: Final = 100
+_PAGE: Final = 200
+_REMOVING: Final = (ops.Unlink, ops.RmDir, ops.Rename, ops.RemoveTree)
+_GROWING: Final = (
+    *(ops.Create, ops.MkDir, ops.MkNod, ops.SymLink, ops.TmpFile, ops.Clone),
+    *(ops.CommitSlices, ops.Fallocate, ops.CopyRange, ops.SetXattr),
+)
+
+
+class Victim(NamedTuple):
+    turn: int
+    ino: Ino
+
+
+class Evictions:
+    """For one leadership."""
+
+    def __init__(self, txn: ReadTxn) -> None:
+        self._txn = txn
+        self._wanted = asyncio.Event()
+        self._surveyed_s = -math.inf
+        self._accounts: dict[bytes, int] = {}  # of directories, users and groups -> their volume
+        self._volumes: set[int] = set()
+        self._bounded: set[int] = set()  # volumes that have a capacity, and had something in the trash
+        self._evicted: dict[bytes, int] = {}  # account -> up to which turn: a scan would have to pass all these deleted keys
+
+    @property
+    def handlers(self) -> Handlers:
+        changing = dict.fromkeys((*_REMOVING, *_GROWING), self.on_changed)
+        return changing | dict.fromkeys((ops.SetQuota, ops.SetVolume, ops.FinishLoad), self._on_limits)
+
+    def on_changed(self, _: Item, result: Result) -> None:
+        """Note the accounts that an operation may have taken beyond their limits."""
+        inode = result.other or result.inode
+        if inode is None:
+            return
+        if inode.flags & TRASHED and (removal := budgets.find(self._txn, inode.ino)) is not None:
+            self._accounts |= dict.fromkeys(removal.accounts, inode.volume)
+        elif inode.volume not in self._bounded:
+            return
+        self._volumes.add(inode.volume)
+        self._wanted.set()
+
+    def _on_limits(self, item: Item, _: Result) -> None:
+        op = item.op
+        if isinstance(op, ops.SetQuota):
+            is_tree = op.kind == ops.QUOTA_DIRECTORY
+            self.again(keys.tree(op.number) if is_tree else keys.owner(op.volume, OWNERS[op.kind], op.number), op.volume)
+            return
+        self._surveyed_s = -math.inf
+        self._wanted.set()
+
+    async def wait(self, interval_s: float) -> None:
+        """Return when there are accounts to look at. A survey is due every `interval_s`."""
+        loop = asyncio.get_running_loop()
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(max(self._surveyed_s + interval_s - loop.time(), 0)):
+                await self._wanted.wait()
+        if loop.time() >= self._surveyed_s + interval_s:
+            self._surveyed_s = loop.time()
+            await self._survey()
+
+    async def _survey(self) -> None:
+        """Find the accounts that have something in the trash."""
+        self._evicted.clear()
+        after = b""
+        while page := list(islice(self._txn.scan(keys.BUDGET, after), _PAGE)):
+            after = page[-1][0]
+            for key, value in page:
+                volume = budgets.volume_of(value)
+                self._volumes.add(volume)
+                if key[1:2] != keys.LEDGER:
+                    self._accounts[key[1:]] = volume
+            await asyncio.sleep(0)
+
+    def take(self) -> list[tuple[bytes, int]]:
+        """The accounts to look at now, each with its volume. Volumes come last: a tenant's excess must not cost others their
+        trash."""
+        self._wanted.clear()
+        found = [*self._accounts.items(), *[(keys.ledger(volume), volume) for volume in self._volumes]]
+        self._accounts, self._volumes = {}, set()
+        return found
+
+    def again(self, account: bytes, volume: int) -> None:
+        """Look at the account in the next round too."""
+        if account[:1] != keys.LEDGER:
+            self._accounts[account] = volume
+        self._volumes.add(volume)
+        self._wanted.set()
+
+    def victims(self, account: bytes, volume: int) -> list[Victim]:
+        """The next entries to evict for an account. Raises CorruptState."""
+        excess, found = self._excess(account, volume), list[Victim]()
+        if not any(excess):
+            return found
+        for turn, ino in islice(budgets.oldest(self._txn, account, self._evicted.get(account, 0)), VICTIMS_MAX):
+            if (removal := budgets.find(self._txn, ino)) is not None:
+                found.append(Victim(turn, Ino(ino)))
+                excess = budgets.plus(excess, removal.weight, -1)
+            if max(excess) <= 0:
+                break
+        return found
+
+    def evicted(self, account: bytes, last: Victim) -> None:
+        self._evicted[account] = last.turn
+
+    def _excess(self, account: bytes, volume: int) -> Usage:
+        budget = budgets.of_account(self._txn, account)
+        if account[:1] == keys.LEDGER:
+            used, settings = ledger(self._txn, volume)
+            if any(settings.capacity) and budget.kept.inodes:
+                self._bounded.add(volume)
+            else:
+                self._bounded.discard(volume)
+            busy = [key for key, its in islice(self._accounts.items(), _PAGE) if its == volume]  # these evict their own excess
+            for leaving in (budget.other, *[self._excess(key, volume) for key in busy]):
+                used = budgets.plus(used, leaving, -1)
+            return budgets.excess(used, settings.capacity)
+        limits = budgets.limits_of(self._txn, account)
+        return budgets.NOTHING if limits is None else budgets.excess(budget.kept, limits.budget)
