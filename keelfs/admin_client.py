@@ -173,7 +173,7 @@ class AdminClient:
         request = admin_pb2.RemoveTreeRequest(
             volume=volume, path=path, skip_trash=skip_trash, uid=who[0], gid=who[1], groups=who[2], ino=ino
         )
-        return self._call("RemoveTree", request)  # type: ignore[no-any-return]
+        return self._call("RemoveTree", request, timeout_s=_LONG_S)  # type: ignore[no-any-return]
 
     def trash(self, volume: str) -> Iterator[admin_pb2.TrashPage]:
         """What is in the trash, page by page."""

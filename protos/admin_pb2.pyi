@@ -945,6 +945,10 @@ class Quota(_message.Message):
     INHERITED_FIELD_NUMBER: _builtins.int
     SINCE_NS_FIELD_NUMBER: _builtins.int
     GRACE_LEFT_S_FIELD_NUMBER: _builtins.int
+    TRASH_BYTES_USED_FIELD_NUMBER: _builtins.int
+    TRASH_INODES_USED_FIELD_NUMBER: _builtins.int
+    TRASH_BYTES_MAX_FIELD_NUMBER: _builtins.int
+    TRASH_INODES_MAX_FIELD_NUMBER: _builtins.int
     volume: _builtins.str
     kind: _builtins.int
     number: _builtins.int
@@ -959,6 +963,12 @@ class Quota(_message.Message):
     """a soft limit is exceeded since then; 0 = none is"""
     grace_left_s: _builtins.int
     """of that; below 0: nothing may grow any more"""
+    trash_bytes_used: _builtins.int
+    trash_inodes_used: _builtins.int
+    """with limits: what the trash keeps for the account,"""
+    trash_bytes_max: _builtins.int
+    trash_inodes_max: _builtins.int
+    """and the budget that applies; 0 = no limit"""
     @_builtins.property
     def limits(self) -> Global___Limits:
         """absent: none"""
@@ -977,10 +987,14 @@ class Quota(_message.Message):
         inherited: _builtins.bool = ...,
         since_ns: _builtins.int = ...,
         grace_left_s: _builtins.int = ...,
+        trash_bytes_used: _builtins.int = ...,
+        trash_inodes_used: _builtins.int = ...,
+        trash_bytes_max: _builtins.int = ...,
+        trash_inodes_max: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["limits", b"limits"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["bytes_used", b"bytes_used", "dirs", b"dirs", "files", b"files", "grace_left_s", b"grace_left_s", "inherited", b"inherited", "kind", b"kind", "limits", b"limits", "number", b"number", "path", b"path", "since_ns", b"since_ns", "volume", b"volume"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["bytes_used", b"bytes_used", "dirs", b"dirs", "files", b"files", "grace_left_s", b"grace_left_s", "inherited", b"inherited", "kind", b"kind", "limits", b"limits", "number", b"number", "path", b"path", "since_ns", b"since_ns", "trash_bytes_max", b"trash_bytes_max", "trash_bytes_used", b"trash_bytes_used", "trash_inodes_max", b"trash_inodes_max", "trash_inodes_used", b"trash_inodes_used", "volume", b"volume"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

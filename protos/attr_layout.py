@@ -29,8 +29,8 @@ so a client hands them on without touching them. What follows is ours.
                                restored from the trash
     120     u32   flags        bit 0 (NO_XATTRS): the inode has no extended attributes; bits 8 to 31: how much of `blocks` is
                                charged for extended attributes, in units of 4 KiB; the rest is reserved, 0
-    124     u32   inode_flags  FS_*_FL of ioctl_iflags(2): immutable, append-only, nodump, noatime, sync. Bit 30 (TRASHED): it is an
-                               entry of the trash, so it still exists although its nlink is 0
+    124     u32   inode_flags  FS_*_FL of ioctl_iflags(2): immutable, append-only, nodump, noatime, sync. Bit 30 (TRASHED):
+                               an entry of the trash, so it still exists although its nlink is 0
 """
 
 from __future__ import annotations

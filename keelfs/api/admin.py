@@ -37,6 +37,8 @@ class Quota:
     soft_bytes: int = 0
     soft_inodes: int = 0
     grace_s: int = 0
+    trash_bytes: int = 0  # the budget of its trash; 0: as large as the quota
+    trash_inodes: int = 0
 
 
 @dataclass(frozen=True, slots=True)

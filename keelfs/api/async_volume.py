@@ -503,11 +503,21 @@ class AsyncVolume:
 
     @on_loop
     async def set_quota(
-        self, path: AnyPath, *, bytes: int = 0, inodes: int = 0, soft_bytes: int = 0, soft_inodes: int = 0, grace_s: int = 0
+        self,
+        path: AnyPath,
+        *,
+        bytes: int = 0,
+        inodes: int = 0,
+        soft_bytes: int = 0,
+        soft_inodes: int = 0,
+        grace_s: int = 0,
+        trash_bytes: int = 0,
+        trash_inodes: int = 0,
     ) -> None:
         """Replace the limits of a directory; 0 is none. `grace_s` 0 leaves the grace period as it is. It needs a certificate
         whose grant has `--quotas` for a directory above, and access to the admin port."""
         limits = {"bytes": bytes, "inodes": inodes, "soft_bytes": soft_bytes, "soft_inodes": soft_inodes}
+        limits |= {"trash_bytes": trash_bytes, "trash_inodes": trash_inodes}
         if not any(limits.values()):
             limits = {}  # removes the quota
         elif grace_s:

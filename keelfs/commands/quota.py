@@ -59,6 +59,9 @@ def _number(text: str, look_up: Callable[[str], int], what: str) -> int:
         raise ClientError(f"there is no {what} {text!r} on this machine; give its number", exit_code=ExitCode.USAGE) from None
 
 
+_TRASH = ("bytes_used", "inodes_used", "bytes_max", "inodes_max")
+
+
 def _account(target: str, whose: Whose) -> admin_pb2.QuotaRequest:
     """The account that the options select."""
     if sum(map(bool, astuple(whose))) > 1:
@@ -86,6 +89,7 @@ def describe(quota: admin_pb2.Quota) -> dict[str, Any]:
         "files": quota.files,
         "dirs": quota.dirs,
         "limits": {field.name: getattr(limits, field.name) for field in limits.DESCRIPTOR.fields} if limits else None,
+        "trash": {name: getattr(quota, f"trash_{name}") for name in _TRASH} if limits else None,
         "inherited": quota.inherited,
         "soft_exceeded_since_ns": quota.since_ns or None,
         "grace_left_s": quota.grace_left_s if quota.since_ns else None,
@@ -126,9 +130,13 @@ def _show(quotas: list[admin_pb2.Quota]) -> None:
                 _share(inodes, limits.inodes),
                 limits.soft_inodes or "-",
                 grace_text(one),
+                size_text(one.trash_bytes_used) if one.HasField("limits") else "-",
+                size_text(one.trash_bytes_max) if one.trash_bytes_max else "-",
             )
         )
-    emit_table("", ("whose", "used", "limit", "use", "soft", "inodes", "limit", "use", "soft", "grace"), rows)
+    emit_table(
+        "", ("whose", "used", "limit", "use", "soft", "inodes", "limit", "use", "soft", "grace", "trash", "budget"), rows
+    )
 
 
 @app.command("set")
@@ -145,14 +153,21 @@ def set_quota(
     ] = "",
     soft_inodes: Annotated[str, typer.Option("--soft-inodes", help="Soft limit on the number of files and directories.")] = "",
     grace: Annotated[str, typer.Option("--grace", help="Grace period of the soft limits; 7d if it was never set.")] = "",
+    trash_size: Annotated[
+        str, typer.Option("--trash-bytes", help="How much of its removed files the trash keeps; 0 = as much as the quota.")
+    ] = "",
+    trash_inodes: Annotated[
+        str, typer.Option("--trash-inodes", help="How many of its removed files the trash keeps; 0 = as many as the quota.")
+    ] = "",
     admin_at: AdminOption = "",
     as_json: JsonOption = False,
 ) -> None:
     """Set or change the limits of a directory, user or group. Limits that are not named stay as they are."""
     request = admin_pb2.SetQuotaRequest(whose=_account(target, whose))
-    if not any((size, inodes, soft_size, soft_inodes, grace)):
+    if not any((size, inodes, soft_size, soft_inodes, grace, trash_size, trash_inodes)):
         raise ClientError(
-            "say what to limit: --bytes, --inodes, --soft-bytes, --soft-inodes or --grace", exit_code=ExitCode.USAGE
+            "say what to limit: --bytes, --inodes, --soft-bytes, --soft-inodes, --grace, --trash-bytes or --trash-inodes",
+            exit_code=ExitCode.USAGE,
         )
     if size:
         request.bytes = parse_size(size)
@@ -162,6 +177,10 @@ def set_quota(
         request.soft_bytes = parse_size(soft_size)
     if soft_inodes:
         request.soft_inodes = parse_count(soft_inodes)
+    if trash_size:
+        request.trash_bytes = parse_size(trash_size)
+    if trash_inodes:
+        request.trash_inodes = parse_count(trash_inodes)
     if grace:
         request.grace_s = min(int(parse_duration(grace)), 2**32 - 1)
     _change(request, asked(target, admin_at), as_json)

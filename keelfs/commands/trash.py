@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import errno
 import os
 import time
@@ -15,8 +16,8 @@ from keelfs.admin_client import AdminClient, asked
 from keelfs.commands.connection import AdminOption, JsonOption
 from keelfs.console import counted, emit_json, emit_table, say, size_text
 from keelfs.exit_codes import ExitCode
-from keelfs.target import volume_path
-from keelfs.volume.trash_view import Outcome, Removed, TrashView, require_directory
+from keelfs.target import settings_for, volume_path
+from keelfs.volume.trash_view import Outcome, Removed, TrashView, WholeTrash
 
 EMPTY_TRASH = "find MOUNTPOINT/.trash -mindepth 3 -delete"
 _POLL_S = 0.2
@@ -98,9 +99,9 @@ def restore(
 ) -> None:
     """List removed files, or restore them."""
     url, base = volume_path(target)
-    with asked(str(url), admin_at, target) as client:
-        into = require_directory(client, url.volume, _place(url, to)) if to else 0
-        view = TrashView(client, url.volume)
+    with contextlib.ExitStack() as stack:
+        view = _view(stack, url, target, admin_at)
+        into = view.source.directory(_place(url, to)) if to else 0
         if what is None:
             _list(view, view.below(base), everything, as_json)
             return
@@ -113,6 +114,20 @@ def restore(
             wanted |= {item.ino: item for item in found}
         outcomes = view.restore(list(wanted.values()), into)
     _tell(outcomes, as_json)
+
+
+def _view(stack: contextlib.ExitStack, url: VolumeUrl, target: str, admin_at: str) -> TrashView:
+    """The whole trash for an administrator, and their own part for others."""
+    site = settings_for(target)
+    if site.token() is None:
+        try:
+            return TrashView(WholeTrash(stack.enter_context(asked(str(url), admin_at, target)), url.volume))
+        except ClientError as error:
+            if error.exit_code not in (ExitCode.DENIED, ExitCode.UNAVAILABLE) or admin_at:
+                raise
+    from keelfs.volume import own_trash  # slow to import
+
+    return TrashView(stack.enter_context(own_trash.opened(url, site.access(url.addresses))))
 
 
 def _place(url: VolumeUrl, to: str) -> bytes:

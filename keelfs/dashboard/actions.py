@@ -17,7 +17,7 @@ from keelfs.console import counted, size_text
 from keelfs.dashboard.visit import place_text, url
 from keelfs.exit_codes import ExitCode
 from keelfs.quantity import parse_count, parse_size
-from keelfs.volume.trash_view import Removed, TrashView
+from keelfs.volume.trash_view import Removed, TrashView, WholeTrash
 from metaserver.core.access.grant import Role
 from protos import admin_pb2
 
@@ -64,7 +64,7 @@ def _restore(client: AdminClient, query: Fields, _: Fields) -> str:
     volume = query.text("volume")
     if client.recent_trash(volume, b"", ()).inodes > RESTORE_INODES_MAX:
         raise ClientError(f"the trash holds more than {RESTORE_INODES_MAX:,} files; restore this one with `keelfs restore`")
-    view = TrashView(client, volume)
+    view = TrashView(WholeTrash(client, volume))
     inside: defaultdict[int, list[Removed]] = defaultdict(list)
     for item in view.items:
         inside[item.parent].append(item)

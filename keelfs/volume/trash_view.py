@@ -7,7 +7,7 @@ a whole. Nothing that exists is replaced.
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import TYPE_CHECKING, Final, NamedTuple, Protocol
 
 from fuseclient.cache.attr import Attr
 from fuseclient.errors import ClientError
@@ -46,13 +46,60 @@ class Outcome(NamedTuple):
     detail: str
 
 
-class TrashView:
-    """The contents of the trash when this object was created."""
+class Source(Protocol):
+    """A way to a volume's trash. Paths are from the volume's root, without a leading slash. Methods raise ClientError."""
+
+    #: Whether it can move entries into removed directories. If not, a tree is restored from its top down.
+    assembles: bool
+
+    def removed(self) -> Iterable[Removed]:
+        """Of entries with the same former place, the oldest comes first."""
+
+    def directory_path(self, ino: int) -> bytes | None:
+        """With a trailing slash, unless it is the root; None if the directory no longer exists."""
+
+    def directory(self, path: bytes) -> int: ...
+
+    def move(self, moves: Sequence[admin_pb2.Move]) -> Sequence[admin_pb2.Moved]: ...
+
+
+class WholeTrash:
+    """The Source of an administrator."""
+
+    assembles = True
 
     def __init__(self, client: AdminClient, volume: str) -> None:
         self._client = client
         self._volume = volume
-        self.items = [item for page in client.trash(volume) for item in _items(page)]
+
+    def removed(self) -> Iterable[Removed]:
+        return [item for page in self._client.trash(self._volume) for item in _items(page)]
+
+    def directory_path(self, ino: int) -> bytes | None:
+        try:
+            paths = self._client.inode_info(self._volume, ino=ino).paths
+        except ClientError as error:
+            if error.errno:
+                return None
+            raise
+        return paths[0].strip(b"/") + b"/" * (paths[0] != b"/") if paths else None
+
+    def directory(self, path: bytes) -> int:
+        fields = Attr(self._client.inode_info(self._volume, path=path).attr).fields
+        if fields.mode & _TYPE != _DIR:
+            raise ClientError(f"{path.decode(errors='replace')} is not a directory", exit_code=ExitCode.USAGE)
+        return fields.ino
+
+    def move(self, moves: Sequence[admin_pb2.Move]) -> Sequence[admin_pb2.Moved]:
+        return self._client.restore(self._volume, moves)
+
+
+class TrashView:
+    """The contents of the trash when this object was created."""
+
+    def __init__(self, source: Source) -> None:
+        self.source = source
+        self.items = list(source.removed())
         self._by_ino = {item.ino: item for item in self.items}
         #: directory -> its former path; None: it no longer exists
         self._paths: dict[int, bytes | None] = {}
@@ -70,20 +117,11 @@ class TrashView:
             self._paths[ino] = None  # names from a forged dump may form a cycle
             ino = item.parent
         if ino not in self._paths:
-            self._paths[ino] = self._living_path(ino)
+            self._paths[ino] = self.source.directory_path(ino)
         for item in reversed(way):
             above = self._paths[item.parent]
             self._paths[item.ino] = None if above is None else above + item.name + b"/"
         return self._paths[way[0].ino if way else ino]
-
-    def _living_path(self, ino: int) -> bytes | None:
-        try:
-            paths = self._client.inode_info(self._volume, ino=ino).paths
-        except ClientError as error:
-            if error.errno:
-                return None
-            raise
-        return paths[0].strip(b"/") + b"/" * (paths[0] != b"/") if paths else None
 
     def is_top(self, item: Removed) -> bool:
         """Whether this is the top of a removed tree: its former directory is not in the trash."""
@@ -111,13 +149,13 @@ class TrashView:
                 while (above := self._by_ino.get(item.parent)) is not None and above.ino not in chosen:
                     chosen[above.ino] = item = above
         moves = []
-        for item in sorted(chosen.values(), key=lambda one: -self._depth(one, chosen)):
+        for item in sorted(chosen.values(), key=lambda one: self._depth(one, chosen), reverse=self.source.assembles):
             parent = item.parent if item.parent in chosen or not to else to
             moves.append((item, admin_pb2.Move(directory=item.directory, entry=item.entry, parent=parent, name=item.name)))
         outcomes = []
         for start in range(0, len(moves), MOVES):
             part = moves[start : start + MOVES]
-            answers = self._client.restore(self._volume, [move for _, move in part])
+            answers = self.source.move([move for _, move in part])
             for (item, _), answer in zip(part, answers, strict=True):
                 outcomes.append(Outcome(self.path(item) or item.name, answer.errno, answer.detail))
         return outcomes
@@ -137,11 +175,3 @@ def _items(page: admin_pb2.TrashPage) -> Iterable[Removed]:
         yield Removed(
             page.hour, page.uid, page.directory, entry.entry, entry.ino, entry.parent, entry.name, fields.size, is_dir
         )
-
-
-def require_directory(client: AdminClient, volume: str, path: bytes) -> int:
-    """The inode of a directory, by its path. Raises ClientError."""
-    fields = Attr(client.inode_info(volume, path=path).attr).fields
-    if fields.mode & _TYPE != _DIR:
-        raise ClientError(f"{path.decode(errors='replace')} is not a directory", exit_code=ExitCode.USAGE)
-    return fields.ino

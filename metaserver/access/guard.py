@@ -15,15 +15,18 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from metaserver import wire
+from metaserver.access.own_trash import OwnTrash
 from metaserver.core import keys, reads
 from metaserver.core.access.grant import Mode, components
 from metaserver.core.context import gone
-from metaserver.core.entry import LOCK_FLOCK, LOCK_RECORD, SetAttrValid
+from metaserver.core.entry import LOCK_FLOCK, LOCK_RECORD, RENAME_NOREPLACE, SetAttrValid
 from metaserver.core.errors import FsError
 from metaserver.core.inode import inode_creation
 from metaserver.core.inode.inode_flags import APPEND, require_free
 from metaserver.core.inode.permission import EXEC, READ, WRITE
 from metaserver.core.lock.locks import F_UNLCK
+from metaserver.core.model import NAME_MAX
+from metaserver.core.tree import directory
 from metaserver.lease import footprint
 
 if TYPE_CHECKING:
@@ -213,6 +216,22 @@ def _link(guard: Guard, m: pb.Link) -> None:
         raise Forbidden(errno.EPERM, f"the grant's users neither own inode {m.ino} nor may they write it")
 
 
+def _rename(guard: Guard, m: pb.Rename) -> None:
+    """The source is inside, or is one of the grant's own entries of the trash."""
+    if guard.subtree.may_enter(m.parent):
+        return
+    is_plain = m.flags == RENAME_NOREPLACE and 0 < len(m.name) <= NAME_MAX
+    entry = directory.find(guard.txn, m.parent, m.name) if is_plain else None
+    inode = None if entry is None else footprint.find(guard.txn, entry.ino)
+    if inode is None or not OwnTrash(guard.txn, guard.subtree).contains(inode):
+        guard.require(m.parent, EXEC)
+
+
+def _list_removed(guard: Guard, m: pb.ListRemoved) -> None:
+    if guard.grant.squash:
+        m.cred.uid = guard.grant.users[0]
+
+
 def _setattr(guard: Guard, m: pb.SetAttr) -> None:
     if guard.grant.mode is Mode.APPEND_ONLY and m.valid not in (_NOW, _TOUCH):
         raise guard.wrong_mode()
@@ -292,6 +311,7 @@ RULES: Final[dict[str, Rule]] = {
     "readdir": Rule(_R, {"ino": (READ,)}, _readdir),
     "open": Rule(_R, more=_open),
     **dict.fromkeys(("read_slices", "file_urls", "read_block", "read_digests"), Rule(_R, {"ino": _CONTENTS})),
+    "list_removed": Rule(_R, more=_list_removed),
     "join_group": Rule(_R),
     "probe_store": Rule(_R, more=_probe_store),
     "getxattr": Rule(_R, {"ino": ()}, _getxattr),
@@ -309,7 +329,7 @@ RULES: Final[dict[str, Rule]] = {
     "slice_urls": Rule(_A),
     "note_reads": Rule(_A, more=_note_reads),
     **dict.fromkeys(("unlink", "rmdir"), Rule(_W, {"parent": _PARENT})),
-    "rename": Rule(_W, {"parent": _PARENT, "parent2": _PARENT}),
+    "rename": Rule(_W, {"parent2": _PARENT}, _rename),
     **dict.fromkeys(("setxattr", "removexattr", "set_flags"), Rule(_W, {"ino": ()})),
     "compact_chunk": Rule(_W, more=lambda guard, m: _rewrite(guard, m.ino)),
     "repack": Rule(_W, more=_repack),

@@ -157,7 +157,10 @@ class AdminService(ClusterAdmin, GrantAdmin, admin_pb2_grpc.AdminServicer):
         trash_admin.remover(request, call)  # a refused call must recall no leases
         volume = self._find(request.volume)
         async with leader_state.without_leases(volume.id, tops=call.tops(volume.name)):
-            return await trash_admin.remove_tree(self._txn, leader_state.writes, volume, request, call)
+            reply = await trash_admin.remove_tree(self._txn, leader_state.writes, volume, request, call)
+        if reply.kept and reply.directories and volume.id not in leader_state.reservations.owners_unlimited:
+            await trash_admin.free_owners(self._txn, leader_state.writes, volume.id, reply.ino)
+        return reply
 
     @streaming
     async def ListTrash(

@@ -18,7 +18,7 @@ from metaserver.core import entry as ops
 from metaserver.core import keys, reads
 from metaserver.core.errors import FsError
 from metaserver.core.model import Limits
-from metaserver.core.space import quotas
+from metaserver.core.space import budgets, quotas
 from metaserver.core.space.accounts import DEFAULT_ID
 from metaserver.core.space.usage import cost_of
 from metaserver.errors import AdminError
@@ -80,7 +80,7 @@ def changed_limits(held: KeptAccount, request: admin_pb2.SetQuotaRequest) -> Lim
     )
 
 
-def described(volume: Volume, one: Account, now_ns: int, path: bytes = b"") -> admin_pb2.Quota:
+def described(txn: ReadTxn, volume: Volume, one: Account, now_ns: int, path: bytes = b"") -> admin_pb2.Quota:
     """An account in the form of the admin protocol."""
     held, limits = one.held, one.held.limits
     told = admin_pb2.Quota(
@@ -95,6 +95,9 @@ def described(volume: Volume, one: Account, now_ns: int, path: bytes = b"") -> a
     )
     if limits is not None:
         told.limits.CopyFrom(admin_pb2.Limits(**limits._asdict()))
+        key = keys.owner(volume.id, _OWNERS[one.kind], one.number) if one.kind else keys.tree(one.number)
+        told.trash_bytes_used, told.trash_inodes_used = budgets.of_account(txn, key).kept
+        told.trash_bytes_max, told.trash_inodes_max = limits.budget
         if held.since_ns:
             told.since_ns = held.since_ns
             told.grace_left_s = limits.grace_s - (now_ns - held.since_ns) // _NS
@@ -108,7 +111,7 @@ async def with_paths(
     paths = await DirectoryPaths(txn, entries_max=entries_max).of(
         one.number for one in accounts if one.kind == ops.QUOTA_DIRECTORY
     )
-    return [described(volume, one, now_ns, b"" if one.kind else paths[one.number]) for one in accounts]
+    return [described(txn, volume, one, now_ns, b"" if one.kind else paths[one.number]) for one in accounts]
 
 
 async def limited(txn: ReadTxn, volume: Volume, *, everybody: bool = False) -> AsyncGenerator[list[Account], None]:

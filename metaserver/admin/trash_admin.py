@@ -14,15 +14,16 @@ from metaserver import wire
 from metaserver.core import entry as ops
 from metaserver.core import keys, reads
 from metaserver.core.errors import FsError
-from metaserver.core.inode.inode_flags import TRASH
+from metaserver.core.inode.inode_flags import TRASH, TRASHED
 from metaserver.core.model import NAME_MAX, Ino
 from metaserver.core.space import quotas
 from metaserver.core.tree import trash
 from metaserver.errors import AdminError
+from metaserver.lease.footprint import find
 from protos import admin_pb2
 
 if TYPE_CHECKING:
-    from collections.abc import AsyncGenerator
+    from collections.abc import AsyncGenerator, Iterator
 
     from metaserver.admin.gate import Call
     from metaserver.core.model import Volume
@@ -30,8 +31,10 @@ if TYPE_CHECKING:
     from metaserver.core.txn import ReadTxn
     from metaserver.leader.writes import Writes
 
-PAGE: Final = 1000
+PAGE: Final = 500
+_SPLIT_PAGE: Final = 50
 MOVES_MAX: Final = 1000
+_MOVES_STEP: Final = 100
 
 
 def remover(request: admin_pb2.RemoveTreeRequest, call: Call) -> ops.Cred:
@@ -67,11 +70,37 @@ async def remove_tree(
     )
 
 
+async def free_owners(txn: ReadTxn, writes: Writes, volume: int, top: int) -> None:
+    """Free the quotas of those who own the contents of a tree that has moved to the trash: each inode of a user or group with
+    limits becomes an entry of its own, deepest first. What is left after a change of leader stays charged to its owner."""
+    levels: list[tuple[int, int, ops.RemoveTree | None]] = [(top, 0, None)]  # directory, cookie, its own removal
+    steps: list[ops.RemoveTree] = []
+    while levels and (inode := find(txn, top)) is not None and inode.flags & TRASHED:
+        directory, after, own = levels.pop()
+        entries, after = _page(txn, directory, after, _SPLIT_PAGE) if after >= 0 else ([], -1)
+        if entries:
+            levels.append((directory, after, own))
+        elif own is not None:
+            steps.append(own)
+        for one in entries:
+            assert one.inode is not None
+            owners = ((keys.USER, one.inode.uid), (keys.GROUP, one.inode.gid))
+            is_limited = any(quotas.of_owner(txn, volume, *owner).limits is not None for owner in owners)
+            step = ops.RemoveTree(Ino(directory), one.name, False, ops.ROOT, split=True) if is_limited else None
+            if one.inode.is_dir:
+                levels.append((one.inode.ino, 0, step))
+            elif step is not None:
+                steps.append(step)
+        if len(steps) >= _SPLIT_PAGE or not levels:
+            await asyncio.gather(*map(writes.call, steps))
+            steps.clear()
+        await asyncio.sleep(0)
+
+
 async def pages(txn: ReadTxn, volume: Volume) -> AsyncGenerator[admin_pb2.TrashPage, None]:
     """Everything in the trash, oldest hour first. Files added or removed meanwhile may be missing."""
     kept = trash.of_volume(txn, volume.id)
-    hours = _entries(txn, kept.ino) if kept is not None else []
-    for hour in hours:
+    for hour in _entries(txn, kept.ino) if kept is not None else ():
         for owner in _entries(txn, hour.dentry.ino):
             after = 0
             while after >= 0:
@@ -83,18 +112,18 @@ async def pages(txn: ReadTxn, volume: Volume) -> AsyncGenerator[admin_pb2.TrashP
                 await asyncio.sleep(0)
 
 
-def _entries(txn: ReadTxn, directory: int) -> list[DirEntry]:
-    """Of a directory of the trash itself: there are as many as hours, or users."""
-    try:
-        return reads.readdir(txn, directory, 0, 1 << 20).entries
-    except FsError:
-        return []  # it has expired
+def _entries(txn: ReadTxn, directory: int) -> Iterator[DirEntry]:
+    """Of a directory of the trash itself. Each page is read at once, so the state may change between two entries."""
+    after = 0
+    while after >= 0:
+        entries, after = _page(txn, directory, after)
+        yield from entries
 
 
-def _page(txn: ReadTxn, directory: int, after: int) -> tuple[list[DirEntry], int]:
+def _page(txn: ReadTxn, directory: int, after: int, limit: int = PAGE) -> tuple[list[DirEntry], int]:
     """Entries, and where to go on; -1: that was all."""
     try:
-        page = reads.readdir(txn, directory, after, PAGE, attrs=True)
+        page = reads.readdir(txn, directory, after, limit, attrs=True)
     except FsError:
         return [], -1
     return page.entries, -1 if page.eof else page.entries[-1].cookie
@@ -115,12 +144,16 @@ async def restore(
     each."""
     if len(request.moves) > MOVES_MAX:
         raise AdminError(errno.E2BIG, "too-many", f"{len(request.moves)} moves at a time; the limit is {MOVES_MAX}")
-    outcomes = await asyncio.gather(*[_move(txn, writes, volume, move, by) for move in request.moves])
+    outcomes: list[ops.Result] = []
+    for start in range(0, len(request.moves), _MOVES_STEP):
+        outcomes += await asyncio.gather(
+            *[_move(txn, writes, volume, one, by) for one in request.moves[start : start + _MOVES_STEP]]
+        )
     return admin_pb2.RestoreReply(moved=[admin_pb2.Moved(errno=one.errno, detail=one.detail) for one in outcomes])
 
 
 async def _move(txn: ReadTxn, writes: Writes, volume: Volume, move: admin_pb2.Move, by: str) -> ops.Result:
-    """One rename. All of a request are submitted before the first is applied, so that they share an entry, in their order."""
+    """One rename. All of a step are submitted before the first is applied, so that they share an entry, in their order."""
     try:
         source, target = reads.getattr(txn, move.directory), reads.getattr(txn, move.parent)
     except FsError as gone:

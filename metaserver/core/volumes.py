@@ -141,7 +141,7 @@ _OWNERS: Final[dict[bytes, Callable[[ReadTxn, bytes, bytes], int]]] = {
     keys.ORPHAN: _inodes,
     keys.TREE: _inodes,
     keys.REMOVAL: _inodes,
-    keys.QUEUE: lambda txn, key, value: of_key(txn, keys.removal(codec.decode_counter(value))),
+    keys.QUEUE: lambda txn, key, value: of_key(txn, keys.budget(key[1:-8])),
     keys.BUDGET: lambda txn, key, value: budgets.decode_budget(value).volume,
     keys.LOCKS: _inodes,
     keys.INODE: lambda txn, key, value: codec.decode_inode(keys.number_at(key), value).volume,

@@ -146,5 +146,5 @@ class LimitSurvey:
             except (FsError, AdminError, CorruptState):
                 continue  # gone since, or damaged
             if one.held.since_ns:
-                told.append(quota_admin.described(volume, one, self._clock_ns(), path))
+                told.append(quota_admin.described(self._txn, volume, one, self._clock_ns(), path))
         return told

@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Final
 import structlog
 
 from metaserver import wire
+from metaserver.access.own_trash import OwnTrash
 from metaserver.core import reads
 from metaserver.core.context import gone
 from metaserver.core.data import digests
@@ -254,6 +255,13 @@ def _statfs(query: Queries, session: LiveSession, stream: Stream, r: meta_pb2.Re
     made.inodes_total, made.inodes_used = inodes
 
 
+def _list_removed(query: Queries, session: LiveSession, stream: Stream, r: meta_pb2.Request) -> None:
+    guard, m = stream.guard, r.list_removed
+    response = stream.frame.responses.add(id=r.id)
+    OwnTrash(query.txn, None if guard is None else guard.subtree).page(session.volume, m.after, m.cred.uid, response)
+    stream.account(response.ByteSize())
+
+
 def _claim_deletes(query: Queries, session: LiveSession, stream: Stream, r: meta_pb2.Request) -> None:
     by_service = is_presigned(reads.volume(query.txn, session.volume).settings_json)
     taken = [] if by_service else query.deletes.claim(session.id, session.volume, r.claim_deletes.limit)
@@ -346,6 +354,7 @@ QUERIES: Final[dict[str, Callable[[Queries, LiveSession, Stream, meta_pb2.Reques
     "getxattr": _getxattr,
     "listxattr": _listxattr,
     "statfs": _statfs,
+    "list_removed": _list_removed,
     "claim_deletes": _claim_deletes,
     "access": _access,
     "resolve": _resolve,

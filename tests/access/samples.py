@@ -130,6 +130,7 @@ def other_requests(there: Sample) -> dict[str, Any]:
         "ask for a lock": pb.LockWait(seq=1),
         "cancel a lock": pb.CancelLock(seq=1),
         "ask for a clone": pb.CloneProgress(seq=1),
+        "list the trash": pb.ListRemoved(),
         "return quota": pb.ReturnRoom(pool=1),
         "lease numbers": pb.LeaseIds(kind=1, count=1),
         "join a cache group": pb.JoinGroup(name="g", member=pb.GroupMember(key=bytes(32), host="::1", port=1)),

@@ -20,6 +20,7 @@ from metaserver.core.inode import acl, acl_store
 from metaserver.core.inode.inode_flags import TRASH
 from metaserver.core.lock import locks
 from metaserver.core.model import Extent, Limits, Settings, Usage
+from metaserver.core.space import budgets
 from tests.acl_text import to_bytes
 
 if TYPE_CHECKING:
@@ -233,6 +234,11 @@ DAMAGE = {
         )
     ],
     44: [lambda data: data.update({keys.quarantine(1): quarantine.encode(quarantine.Quarantine(1, 1, "test"))})],
+    48: [
+        put(keys.removal(3), budgets.encode_removal(budgets.Removal(budgets.Stage.KEPT, 1, 99, 3, budgets.NOTHING, ()))),
+        put(keys.budget(keys.tree(2)), budgets.encode_budget(budgets.Budget(1, budgets.NOTHING._replace(inodes=1)))),
+        put(keys.queued(keys.ledger(1), 99), codec.encode_counter(3)),
+    ],
 }
 
 

@@ -20,8 +20,10 @@ from metaserver.core import codec, invariants, keys, reads
 from metaserver.core import entry as e
 from metaserver.core.entry import ROOT, Cred, Item
 from metaserver.core.errors import FsError
+from metaserver.core.inode.inode_flags import KNOWN
 from metaserver.core.model import Ino, Inode, Limits
 from metaserver.core.repair.plan import plan
+from metaserver.core.space import budgets
 from metaserver.core.tree import trash
 
 NAMES = st.sampled_from([b"a", b"b", b"c"])
@@ -33,7 +35,7 @@ DAYS = 2
 
 def facts(inode: Inode) -> tuple[object, ...]:
     """What the trash leaves as it is."""
-    return (inode.mode, inode.uid, inode.gid, inode.size, inode.allocated, inode.mtime_ns, inode.btime_ns, inode.flags)
+    return (inode.mode, inode.uid, inode.gid, inode.size, inode.allocated, inode.mtime_ns, inode.btime_ns, inode.flags & KNOWN)
 
 
 class Trash(RuleBasedStateMachine):
@@ -134,6 +136,26 @@ class Trash(RuleBasedStateMachine):
         last_ns = self.world.now_ns - DAYS * DAY - 3600 * SECOND
         for hour in reads.readdir(self.world.txn, self.place(b".trash"), 0, 1000).entries:
             assert last_ns < 0 or hour.name > trash.hour_name(last_ns)
+
+    @rule(path=PATHS)
+    def limit(self, path: bytes) -> None:
+        if self.limited:
+            self.world.serve(e.SetQuota(self.world.volume, e.QUOTA_DIRECTORY, self.place(path), Limits(bytes=1 << 15)))
+
+    @rule(data=st.data(), length=st.integers(1, 9999))
+    def write_removed(self, data: st.DataObject, length: int) -> None:
+        """To a file in the trash, or in a tree there, or without a name."""
+        ino = Ino(data.draw(st.integers(self.world.root, self.world.root + 12)))
+        number, self.next_slice = self.next_slice, self.next_slice + 1
+        if not self.world.do(e.CommitSlices(ino, (e.NewSlice(0, 0, number, length, 0, length),), 0, False)).errno:
+            self.removed.pop(ino, None)
+
+    @rule(is_open=st.booleans())
+    def evict(self, is_open: bool) -> None:
+        oldest = tuple([Ino(ino) for _, ino in budgets.oldest(self.world.txn, keys.ledger(self.world.volume))][:2])
+        if oldest:
+            assert self.world.serve(e.Sweep(self.world.volume, 9, oldest * is_open, 1 << 62, victims=oldest)).count
+        self.removed = {ino: one for ino, one in self.removed.items() if ino not in oldest}
 
     @rule()
     def reap(self) -> None:

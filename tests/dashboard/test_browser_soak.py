@@ -14,7 +14,7 @@ import pytest
 from bench.sessions.reports import host_of
 from keelfs import own_certificates
 from keelfs.admin_client import asked
-from keelfs.volume.trash_view import require_directory
+from keelfs.volume.trash_view import WholeTrash
 from protos import meta_pb2 as pb
 from protos.activity_pb2 import MountsRequest
 from tests.cluster import VOLUME, Cluster, connect
@@ -41,7 +41,7 @@ async def each_file(url, request_of):
 
 def directory_of(url):
     with asked(url, "") as client:
-        return require_directory(client, VOLUME, b"flat")
+        return WholeTrash(client, VOLUME).directory(b"flat")
 
 
 def creation(parent, name):

@@ -130,7 +130,7 @@ async def test_a_summary_shows_the_largest_and_the_rest_as_one(tmp_path, monkeyp
         assert await refused(too_much) == (Code.INVALID_ARGUMENT, "too-much", errno.EINVAL)
 
 
-async def test_a_summary_of_the_root_shows_what_the_trash_holds(tmp_path):
+async def test_a_summary_of_the_root_leaves_out_the_trash(tmp_path):
     async with serving(tmp_path, volume=False) as harness, harness.admin_stub() as stub:
         await harness.make_volume(trash_days=1)
         peer = await harness.peer()
@@ -143,7 +143,7 @@ async def test_a_summary_of_the_root_shows_what_the_trash_holds(tmp_path):
 
         assert await names() == [(b"f", 8192)]
         await peer.change(unlink=meta_pb2.Unlink(parent=peer.root, name=b"f"))
-        assert await names() == [(b".trash", 8192)]
+        assert await names() == []
 
 
 async def test_statfs_is_that_of_the_tightest_limit(tmp_path):

@@ -167,7 +167,7 @@ def trash(place: Place) -> Check:
         (kept,) = (place.stage.cluster.home / "two" / ".trash").glob(f"*/0/*-{about.st_ino}-gone")
         assert kept.read_bytes() == b"removed" * 1000
         assert os.getxattr(kept, "user.small") == b"kept"
-        assert (kept.stat().st_mtime_ns, kept.stat().st_nlink) == (about.st_mtime_ns, 1)
+        assert (kept.stat().st_mtime_ns, kept.stat().st_nlink) == (about.st_mtime_ns, 0)
 
     return check
 

@@ -61,7 +61,7 @@ def differences(state: State) -> Differences:
     for key, value in chain(state.pairs(keys.BUDGET), state.pairs(keys.QUEUE)):
         if (right := counted.pop(key, None)) != value:
             wrong[key] = right
-    return Differences(wrong | counted, flagged)
+    return Differences({**wrong, **counted}, flagged)
 
 
 def _inode(state: State, ino: int) -> Inode | None:

@@ -132,6 +132,14 @@ def label_of(parent: int, ino: int, name: bytes) -> bytes:
     return (b"%d-%d-" % (parent, ino) + name)[:NAME_MAX]
 
 
+def label_at(txn: ReadTxn, inode: Inode, removal: budgets.Removal) -> bytes:
+    """The name that an entry of the trash has."""
+    entry = txn.get(keys.listing(inode.parent, removal.cookie))
+    if entry is None:
+        raise CorruptState(f"inode {inode.ino} is not where the record of its removal says")
+    return codec.decode_listing(entry)[2]
+
+
 def origin_of(label: bytes, full_name: bytes | None) -> tuple[int, bytes]:
     """The old directory and the old name of an inode in the trash. `full_name` is its attribute FULL_NAME."""
     parent, _, name = label.split(b"-", 2)
@@ -270,10 +278,7 @@ def evict(txn: WriteTxn, ctx: Context, work: tree_removal.TreeRemoval, volume: i
     if removal is None or removal.stage is not Stage.KEPT or removal.volume != volume:
         return ()
     inode = load_known(txn, ino)
-    entry = txn.get(keys.listing(inode.parent, removal.cookie))
-    if entry is None:
-        raise CorruptState(f"inode {ino} is not where the record of its removal says")
-    label = codec.decode_listing(entry)[2]
+    label = label_at(txn, inode, removal)
     directory.delete_entry(txn, inode.parent, label, removal.cookie)
     if inode.is_dir:
         directory.store(txn, tree_removal.detach(txn, ctx, inode))

@@ -149,7 +149,7 @@ class TreeRemoval:
         self._count(inode_removal.remove(self._txn, self._ctx, inode))
 
     def remove_file(self, inode: Inode, parent: int) -> None:
-        """Remove a file whose only entry, in `parent`, was deleted. If it takes more steps, its space counts as free already."""
+        """Remove a file whose only entry, in `parent`, was deleted. Its space is free, even if this takes more steps."""
         accounting = self._ctx.accounting
         if self._remove_file(inode, parent):
             accounting.add_files(parent, [inode], -1)

@@ -1,0 +1,83 @@
+"""The entries of the trash that a mount grant may list and restore: those removed from a directory that is inside the grant, or
+was until it was removed too. With a list of users, only theirs.
+"""
+
+from __future__ import annotations
+
+from itertools import islice
+from typing import TYPE_CHECKING, Final
+
+from metaserver import wire
+from metaserver.core import keys
+from metaserver.core.errors import CorruptState
+from metaserver.core.inode.inode_flags import TRASHED
+from metaserver.core.inode.permission import EXEC
+from metaserver.core.space import budgets
+from metaserver.core.tree import trash
+from metaserver.lease.footprint import find
+
+if TYPE_CHECKING:
+    from metaserver.access.subtree import Subtree
+    from metaserver.core.model import Inode
+    from metaserver.core.txn import ReadTxn
+    from protos import meta_pb2
+
+#: A page ends after this many entries and directories, whoever they belong to: about 10 ms.
+PAGE: Final = 500
+#: An entry whose way to the grant's directory is longer counts as outside.
+_WAY_MAX: Final = 2200
+
+
+class OwnTrash:
+    """Valid for one state. `subtree` None: the whole volume. `steps`: the directories read so far."""
+
+    def __init__(self, txn: ReadTxn, subtree: Subtree | None) -> None:
+        self._txn = txn
+        self._subtree = subtree
+        self._inside: dict[int, bool] = {}
+        self.steps = 0
+
+    def contains(self, inode: Inode) -> bool:
+        """Whether the inode is such an entry."""
+        subtree = self._subtree
+        if subtree is None or not inode.flags & TRASHED:
+            return bool(inode.flags & TRASHED)
+        return inode.volume == subtree.volume and subtree.owns(inode) and self._was_inside(subtree, self._former_parent(inode))
+
+    def _was_inside(self, subtree: Subtree, ino: int) -> bool:
+        way: list[int] = []
+        while (inside := self._inside.get(ino)) is None:
+            way.append(ino)
+            inode = find(self._txn, ino)
+            if inode is None or len(way) > _WAY_MAX or not subtree.permits(inode, EXEC):
+                self._inside[ino] = False
+            elif ino == subtree.top:
+                self._inside[ino] = True
+            else:
+                ino = self._former_parent(inode)
+        self.steps += len(way)
+        self._inside |= dict.fromkeys(way, inside)
+        return inside
+
+    def _former_parent(self, inode: Inode) -> int:
+        return trash.origin_of(self._label(inode), None)[0] if inode.flags & TRASHED else inode.parent
+
+    def _label(self, inode: Inode) -> bytes:
+        removal = budgets.find(self._txn, inode.ino)
+        if removal is None:
+            raise CorruptState(f"inode {inode.ino} is in the trash, and has no record of its removal")
+        return trash.label_at(self._txn, inode, removal)
+
+    def page(self, volume: int, after: int, uid: int, response: meta_pb2.Response) -> None:
+        """Answer a ListRemoved, with the entries of this owner; 0: of all."""
+        txn = self._txn
+        response.eof = True
+        for count, (turn, ino) in enumerate(islice(budgets.oldest(txn, keys.ledger(volume), after), PAGE), 1):
+            inode = find(txn, ino)
+            if inode is not None and uid in (0, inode.uid) and self.contains(inode):
+                label = self._label(inode)
+                parent, name = trash.origin_of(label, txn.get(keys.xattr(ino, trash.FULL_NAME)))
+                response.removed_entries.add(entry=label, parent=parent, name=name, attr=wire.encode_attr(inode))
+            if count + self.steps >= PAGE:
+                response.eof, response.first = False, turn
+                return
