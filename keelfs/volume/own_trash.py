@@ -87,7 +87,7 @@ class OwnTrash:
 
     def _subdirectories(self, ino: int) -> dict[int, bytes]:
         if ino not in self._names:
-            names, after, page = {}, 0, pb.Response()
+            names, after, page = dict[int, bytes](), 0, pb.Response()
             while not page.eof:
                 page = self._read(pb.Request(readdir=pb.ReadDir(ino=ino, after=after)))
                 names |= {one.ino: one.name for one in page.entries if one.type == _DIR}

@@ -251,7 +251,7 @@ def about_hot(hot: Sequence[Directory]) -> list[Hint]:
 
 
 def about_capacity(volume: str, ratio: float) -> Hint:
-    advice = "Delete files and empty the trash, or raise its capacity with `keelfs volume set`."
+    advice = "Delete files, or raise its capacity with `keelfs volume set`."
     return Hint(cause="volume-nearly-full", text=f"The volume {volume} is {ratio:.0%} full.", advice=advice, volume=volume)
 
 

@@ -113,7 +113,7 @@ def test_a_full_volume_empties_its_trash_and_refuses_no_write(cluster: Cluster) 
     capacity = (about.f_blocks - about.f_bfree) * about.f_frsize + 4 * MIB
     keelfs("volume", "set", cluster.url, "--capacity", capacity)
     for number in range(8):
-        assert os.statvfs(top).f_bavail * about.f_frsize == 4 * MIB
+        wait_for(lambda: os.statvfs(top).f_bavail * about.f_frsize == 4 * MIB, "df to leave out the trash")
         (top / f"full{number}").write_bytes(bytes(4 * MIB))
         (top / f"full{number}").unlink()
     wait_for(lambda: in_trash(top, "") == ["full7"], "all older files to be evicted")

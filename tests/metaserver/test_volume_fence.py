@@ -91,7 +91,6 @@ HARMLESS: dict[str, Callable[[There], list[Any]]] = {
     "finish_deletes": lambda t: [pb.FinishDeletes(slices=[t.doomed])],
     "note_reads": lambda t: [pb.NoteReads(inodes=[t.file], atime_ns=1 << 62)],
     "lock_wait": lambda t: [pb.LockWait(seq=1)],
-    "list_removed": lambda t: [pb.ListRemoved()],
     "clone_progress": lambda t: [pb.CloneProgress(seq=1)],
     "return_room": lambda t: [pb.ReturnRoom(pool=1, bytes=1, grants=1)],
     "confirm": lambda t: [pb.Confirm()],
@@ -99,7 +98,7 @@ HARMLESS: dict[str, Callable[[There], list[Any]]] = {
 }
 
 #: Operations that name only what the session itself was given.
-OWN = {"lease_ids", "cancel_lock", "slice_urls", "probe_store", "join_group"}
+OWN = {"lease_ids", "cancel_lock", "slice_urls", "probe_store", "join_group", "list_removed"}
 
 
 def test_the_tables_know_every_operation() -> None:
