@@ -31,6 +31,7 @@ from fuseclient.kernel import mount as kernel_mount
 from fuseclient.kernel.loop import KernelDriver
 from fuseclient.kernel.negotiation import WANTED, DriverOptions
 from fuseclient.kernel.protocol import InitFlag
+from fuseclient.kernel.watchdog import watchdog
 from fuseclient.lease.leasing_client import LeasingClient
 from fuseclient.objects.stores import is_local
 from fuseclient.passthrough.copies import Limits
@@ -183,8 +184,12 @@ async def _serve_parts(
         worker.journal.writes.encrypt_with(keyring.data_keys.values())
         await worker.recover(data, files, config.buffer_bytes // 2)
     await start_background(config, meta, parts, files, stack, read_only=options.read_only)
+    # Not later: once it is mounted, a look at the mountpoint would wait for this process.
+    watched = await asyncio.to_thread(os.path.realpath, config.mountpoint) if worker is None else None
 
     def announce() -> None:
+        if watched is not None:
+            stack.enter_context(watchdog(watched))
         event = "taken over" if worker is not None and worker.continues else "mounted"
         log.info(event, url=str(config.url), mountpoint=str(config.mountpoint), driver=config.driver)
         ready()

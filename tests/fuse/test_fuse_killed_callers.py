@@ -174,3 +174,29 @@ def test_df_answers_while_the_server_is_away(home: Path) -> None:
         assert str(cluster.mountpoint) in done.stdout
         assert os.statvfs(cluster.mountpoint) == before
         cluster.server.start()
+
+
+def test_sigkill_ends_a_mount_whose_notifier_waits_for_the_page_of_a_blocked_writer(home: Path) -> None:
+    """The write waits for room under a quota. When the mount's lease lapses, it makes the kernel drop the file's pages."""
+    script = "import os, sys; fd = os.open(sys.argv[1], os.O_WRONLY); print(flush=True); input(); os.write(fd, b'x')"
+    with Cluster(home) as cluster:
+        cluster.start()
+        cluster.keelfs("volume", "set", cluster.url, "--capacity", "1GiB")
+        file = cluster.mount("a", "-o", "dirsync") / "file"
+        file.touch()
+        mount = cluster.mounts["a"].pid
+        with subprocess.Popen([sys.executable, "-c", script, file], stdin=subprocess.PIPE, stdout=subprocess.PIPE) as writer:
+            assert writer.stdin is not None
+            assert writer.stdout is not None
+            writer.stdout.readline()
+            cluster.freeze("n1")
+            try:
+                os.write(writer.stdin.fileno(), b"\n")
+                tasks = Path(f"/proc/{mount}/task")
+                wait_for(lambda: any("folio" in (one / "wchan").read_text() for one in tasks.iterdir()), "the notifier to wait")
+                os.kill(mount, signal.SIGKILL)
+                assert writer.wait(DEADLINE_S) == 1
+                wait_for(lambda: len(list(tasks.glob("*"))) <= 1, "the mount's threads to end")
+            finally:
+                cluster.thaw("n1")
+                cluster.kill_mount("a")

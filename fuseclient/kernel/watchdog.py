@@ -1,0 +1,85 @@
+"""Aborts a mount's FUSE connection when its process is killed, so that the process can end.
+
+The kernel aborts a connection when its last descriptor is closed, and closes a process's descriptors when its last thread has
+ended. A thread that makes the kernel drop pages (notify.py) waits for those that a request holds, and no signal ends that wait.
+After SIGKILL nobody answers the request, so the process and the caller would stay forever.
+
+Only another process can help. A shell waits with the connection's `abort` file open, and the kernel signals it when the main
+thread has died. A mount with takeover has no watchdog: there the next worker answers the request.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import ctypes
+import logging
+import os
+import signal
+import subprocess
+from typing import TYPE_CHECKING, Final
+
+from fuseclient.kernel.mount import mounted_at
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+
+_CONNECTIONS: Final = "/sys/fs/fuse/connections"
+_SCRIPT: Final = "trap 'echo 1; exit' USR1; read _; echo 1"
+_PR_SET_PDEATHSIG: Final = 1
+_FSOPEN, _FSCONFIG, _FSMOUNT = 430, 431, 432  # system calls
+_FSCONFIG_CMD_CREATE: Final = 6
+_CLOEXEC: Final = 1
+
+log = logging.getLogger(__name__)
+
+
+@contextlib.contextmanager
+def watchdog(mountpoint: str) -> Iterator[None]:
+    """Abort the connection of the mount at this real path when the calling thread dies, or the block ends."""
+    try:
+        shell = _start(mountpoint)
+    except OSError as failure:
+        log.debug("no watchdog; after kill -9 this process may stay until `keelfs umount`: %s", failure)
+        yield
+    else:
+        with shell:
+            yield
+
+
+def _start(mountpoint: str) -> subprocess.Popen[bytes]:
+    at, prctl = mounted_at(mountpoint), ctypes.CDLL(None).prctl
+    if at is None:
+        raise FileNotFoundError(mountpoint)
+    abort = _open_control(f"{at.device.removeprefix('0:')}/abort")
+    try:
+        return subprocess.Popen(
+            ["/bin/sh", "-c", _SCRIPT],
+            stdin=subprocess.PIPE,
+            stdout=abort,
+            stderr=subprocess.DEVNULL,
+            cwd="/",
+            start_new_session=True,  # it must outlive a signal to the process group
+            preexec_fn=lambda: prctl(_PR_SET_PDEATHSIG, int(signal.SIGUSR1)),  # it takes no lock
+        )
+    finally:
+        os.close(abort)
+
+
+def _open_control(name: str) -> int:
+    """Open a file of the FUSE control file system. Containers seldom have it mounted, but root can use it without that."""
+    with contextlib.suppress(OSError):
+        return os.open(f"{_CONNECTIONS}/{name}", os.O_WRONLY)
+    with contextlib.ExitStack() as stack:
+        context = _system_call(_FSOPEN, b"fusectl", _CLOEXEC)
+        stack.callback(os.close, context)
+        _system_call(_FSCONFIG, context, _FSCONFIG_CMD_CREATE, None, None, 0)
+        top = _system_call(_FSMOUNT, context, _CLOEXEC, 0)
+        stack.callback(os.close, top)
+        return os.open(name, os.O_WRONLY, dir_fd=top)
+
+
+def _system_call(*arguments: int | bytes | None) -> int:
+    result: int = ctypes.CDLL(None, use_errno=True).syscall(*arguments)
+    if result < 0:
+        raise OSError(ctypes.get_errno(), "the FUSE control file system is not available")
+    return result
