@@ -23,6 +23,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
 from fuseclient.errors import ClientError
+from fuseclient.objects.directory_syncs import make_directory
 from fuseclient.tls import TlsFiles
 
 if TYPE_CHECKING:
@@ -128,7 +129,7 @@ def _home() -> Path:
 @contextlib.contextmanager
 def _locked() -> Iterator[None]:
     """Keep other processes of this user from changing certificates and notes. Raises OSError."""
-    _home().mkdir(mode=0o700, parents=True, exist_ok=True)
+    make_directory(_home())
     directory = os.open(_home(), os.O_RDONLY | os.O_DIRECTORY)
     try:
         fcntl.flock(directory, fcntl.LOCK_EX)

@@ -171,7 +171,7 @@ class Server:
 
     def _open_store(self) -> LayeredStore:
         directory = self.config.data_dir
-        directory.mkdir(mode=0o700, parents=True, exist_ok=True)
+        RealDisk().make_directory(os.fspath(directory))
         store = LayeredStore.open(directory / "state", map_bytes=self.config.map_bytes)
         try:
             machine.require_format(store)

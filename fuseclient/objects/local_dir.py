@@ -2,10 +2,8 @@
 
 Rules
  - An object is written to a temporary file in the same directory and then renamed, so it is complete when its name appears.
-   When `put` returns, it is durable. fsync is called after the rename, because on ext4 and xfs this one call commits the new
-   name together with the data (measured: 356 us against 449 us for fsync, rename, fsync of the directory). A crash between the
-   two may leave an incomplete object. That is harmless: objects are referenced only after `put` has returned, and the trailer
-   shows the damage. Parents of new directories are fsynced, too.
+   When `put` returns, it is durable on any POSIX file system: its data, its name, and the names of the directories above it.
+   Concurrent puts share the fsync of a directory.
  - No access leaves the root: keys are checked, and symbolic links on the path are refused.
  - "No such file" means that an object is missing only if the root is still the directory that was opened. If it is gone or has
    been replaced (an unmounted disk), all calls fail with a transient error, and nothing is created in its place.
@@ -26,11 +24,14 @@ import threading
 from operator import itemgetter
 from typing import TYPE_CHECKING, Final
 
+from fuseclient.objects.directory_syncs import DirectorySyncs, make_directory
 from fuseclient.objects.object_store import ObjectDenied, ObjectInfo, ObjectMissing, ObjectStoreError, ObjectStoreFull, probe
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator, Sequence
     from pathlib import Path
+
+    _Above = list[tuple[int, int]]  # inode and ctime of each directory above one
 
 _TEMP_PREFIX: Final = ".tmp-"
 _KEY: Final = re.compile(r"(?:(?!\.{1,2}(?:/|$))[A-Za-z0-9._=+@-]+/)*(?!\.{1,2}$)[A-Za-z0-9._=+@-]+", re.ASCII)
@@ -55,10 +56,11 @@ class LocalDir:
         self._root = os.fspath(root)
         with _errors(f"open the object directory {self._root}"):
             if create:
-                with contextlib.suppress(FileExistsError):  # a file; what follows says so
-                    os.makedirs(self._root, mode=0o700, exist_ok=True)
+                make_directory(self._root)
             self._identity = _identity(self._root)
-        self._known_dirs: set[str] = {""}
+        #: Directories without a symbolic link on their path, and the state in which that path was synced.
+        self._known_dirs: dict[str, _Above | None] = {"": []}
+        self._syncs = DirectorySyncs()
         self._dirs_lock = threading.Lock()
 
     @property
@@ -70,16 +72,16 @@ class LocalDir:
         parent = _parent(_checked(key))
         for attempt in range(3):
             try:
-                made = self._make_dirs(parent)
+                self._make_dirs(parent)
                 with _errors(f"write {key} in {self._root}"):
                     self._write(key, parent, buffers)
+                    self._sync_names(parent)
             except _Vanished as error:
                 # The directory was emptied and removed in between (delete does that), or the root is gone.
                 self._forget_dirs(parent)
                 if attempt == 2:
                     raise ObjectStoreError(f"cannot write {key}: its directory keeps disappearing", transient=True) from error
                 continue
-            self._sync_dirs(made)
             return
 
     def get(self, key: str, offset: int = 0, length: int | None = None) -> bytes:
@@ -145,24 +147,20 @@ class LocalDir:
 
     # directories
 
-    def _make_dirs(self, directory: str) -> Sequence[str]:
-        """Create `directory` and its missing parents below the root. Returns those created, outermost first. Raises
-        _Vanished if one of them was removed meanwhile."""
+    def _make_dirs(self, directory: str) -> None:
+        """Create `directory` and its missing parents below the root. Raises _Vanished if one of them was removed meanwhile."""
         if directory in self._known_dirs:
-            return []
+            return
         self._require_root()
-        made = []
         at = ""
         for part in directory.split("/"):
             at = f"{at}/{part}" if at else part
             with _errors(f"make a directory in {self._root}"):
                 try:
                     os.mkdir(f"{self._root}/{at}", 0o700)
-                    made.append(at)
                 except FileExistsError:
                     self._refuse_link(at)
         self._know(directory)
-        return made
 
     def _check_dirs(self, directory: str) -> bool:
         """Whether `directory` exists. Refuses symbolic links on the path."""
@@ -186,25 +184,27 @@ class LocalDir:
         if not stat.S_ISDIR(mode):
             raise ObjectDenied(f"{path} is not a directory of this store (a symbolic link or a file is in its place)")
 
-    def _know(self, directory: str) -> None:
+    def _know(self, directory: str, synced: _Above | None = None) -> None:
         with self._dirs_lock:
             if len(self._known_dirs) >= _KNOWN_DIRS_MAX:
-                self._known_dirs = {""}
-            self._known_dirs.add(directory)
+                self._known_dirs = {"": []}
+            self._known_dirs[directory] = synced
 
     def _forget_dirs(self, directory: str) -> None:
         with self._dirs_lock:
-            self._known_dirs.discard(directory)
+            self._known_dirs.pop(directory, None)
 
-    def _sync_dirs(self, made: Sequence[str]) -> None:
-        """Make the names of new directories durable by syncing their parents."""
-        with _errors(f"sync a directory in {self._root}"):
-            for directory in made:
-                fd = os.open(f"{self._root}/{_parent(directory)}", os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
-                try:
-                    os.fsync(fd)
-                finally:
-                    os.close(fd)
+    def _sync_names(self, directory: str) -> None:
+        """Make the names in `directory` durable, and its path. Another thread or process may have created a part of that and
+        not synced it yet. So the directories above are synced whenever one of them has changed."""
+        parts = directory.split("/") if directory else []
+        above = ["/".join([self._root, *parts[:depth]]) for depth in range(len(parts))]
+        state = [(found.st_ino, found.st_ctime_ns) for found in map(os.stat, above)]
+        self._syncs.sync("/".join([self._root, *parts]))
+        if self._known_dirs.get(directory) != state:
+            for path in reversed(above):
+                self._syncs.sync(path)
+            self._know(directory, state)
 
     def _remove_empty(self, directory: str) -> None:
         while directory:
@@ -244,12 +244,12 @@ class LocalDir:
         try:
             try:
                 write_all(fd, buffers)
+                os.fsync(fd)  # first: the object may replace a durable one
                 os.rename(temp, f"{self._root}/{key}")
             except BaseException:
                 with contextlib.suppress(OSError):
                     os.unlink(temp)
                 raise
-            os.fsync(fd)
         finally:
             os.close(fd)
 

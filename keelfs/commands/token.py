@@ -26,6 +26,7 @@ from metaserver.access import tokens
 from metaserver.access.policy import Denied, covering_grant
 from metaserver.core.access import grant as grants
 from metaserver.core.access.grant import Grant, Role
+from raft.log.disk import RealDisk
 from raft.peer.certificates import CertificateError, load_certificates, read_file
 from raft.peer.tls import TlsFiles, client_context, own_principal
 
@@ -177,7 +178,10 @@ def _replace(path: Path, text: str) -> None:
         with tempfile.TemporaryDirectory(dir=path.parent) as folder:
             draft = Path(folder, "token")
             draft.touch(0o600)
-            draft.write_text(text + "\n")
+            with draft.open("w") as file:
+                print(text, file=file, flush=True)
+                os.fsync(file.fileno())
             draft.replace(path)
+        RealDisk().sync_directory(os.fspath(path.parent))
     except OSError as error:
         raise ClientError(f"cannot write the token to {path}: {error.strerror}") from error

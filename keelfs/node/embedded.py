@@ -15,6 +15,7 @@ import subprocess
 from typing import TYPE_CHECKING, Final, Self
 
 from fuseclient.errors import ClientError
+from fuseclient.objects.directory_syncs import make_directory
 from fuseclient.volume_settings import VolumeSettings
 from fuseclient.volume_url import parse_address
 from keelfs.admin_client import admin
@@ -94,7 +95,7 @@ class Embedded:
     def start(self) -> None:
         """Start the server, create the volume if it is missing, and mount it. Raises ClientError."""
         try:
-            self.directory.mkdir(parents=True, exist_ok=True)
+            make_directory(self.directory, 0o777)
             self.mountpoint.mkdir(parents=True, exist_ok=True)
         except OSError as error:
             raise ClientError(f"cannot create {error.filename}: {error.strerror}") from error
@@ -109,7 +110,7 @@ class Embedded:
         if found is None:
             objects = self.directory / "objects"
             if not self.store:
-                objects.mkdir(mode=0o700, exist_ok=True)
+                make_directory(objects)
             store = self.store or f"file://{objects}"
             create_volume(client, VOLUME, {"store": store, "trash_days": TRASH_DAYS, **self._settings})
             return

@@ -20,6 +20,7 @@ from dataclasses import asdict, dataclass
 from typing import TYPE_CHECKING, Final
 
 from fuseclient.errors import ClientError
+from fuseclient.objects.directory_syncs import make_directory
 from fuseclient.tls import TlsFiles
 from fuseclient.volume_url import parse_address
 from keelfs.console import command
@@ -192,7 +193,7 @@ def locked(directory: Path) -> Iterator[None]:
     ClientError if another process keeps the lock."""
     path = directory / "up.lock"
     try:
-        directory.mkdir(mode=0o700, parents=True, exist_ok=True)
+        make_directory(directory)
         fd = os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
     except OSError as error:
         raise ClientError(f"cannot create {error.filename}: {error.strerror}") from error

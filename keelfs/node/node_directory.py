@@ -30,6 +30,7 @@ from metaserver.store.layered import LayeredStore
 from metaserver.store.lmdb_store import LmdbStore
 from raft.errors import LogCorrupt, Refused, ReplicationError
 from raft.local import LocalReplicator
+from raft.log import atomic_file
 from raft.log import identity as identities
 from raft.log.base import FILE_NAME as BASE_NAME
 from raft.log.disk import RealDisk
@@ -310,7 +311,7 @@ def _with_settings(directory: Path, made: NodeSettings) -> Iterator[None]:
         if before is None:
             node_settings.remove(directory)
         else:
-            path.write_bytes(before)
+            atomic_file.replace(RealDisk(), os.fspath(directory), path.name, before)
         raise
 
 

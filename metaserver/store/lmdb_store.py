@@ -383,7 +383,9 @@ def _incoming(data: Path) -> Path:
 
 def _make_directory(directory: Path) -> None:
     with translated(directory):
-        directory.mkdir(mode=0o700, exist_ok=True)
+        if not directory.is_dir():
+            directory.mkdir(mode=0o700, exist_ok=True)
+            data_file.sync(directory.parent)
 
 
 def _exists(path: Path) -> bool:

@@ -63,12 +63,13 @@ class RealDisk:
     def __init__(self) -> None:
         self._dsync = getattr(os, "RWF_DSYNC", 0)
 
-    def make_directory(self, path: str) -> None:
+    def make_directory(self, path: str, mode: int = 0o700) -> None:
         if os.path.isdir(path):
             return
         parent = os.path.dirname(os.path.abspath(path))
-        self.make_directory(parent)
-        os.mkdir(path, 0o700)
+        if not os.path.lexists(parent):
+            self.make_directory(parent, 0o777)
+        os.makedirs(path, mode, exist_ok=True)  # another process may be faster
         self.sync_directory(parent)
 
     def list(self, directory: str) -> list[str]:

@@ -400,7 +400,7 @@ def load_key(key_path: Path) -> ec.EllipticCurvePrivateKey:
 
 def _make_directory(directory: Path) -> None:
     try:
-        directory.mkdir(mode=0o700, parents=True, exist_ok=True)
+        RealDisk().make_directory(os.fspath(directory))
     except OSError as error:
         raise CertificateError(f"{directory}: {error.strerror}") from error
 
