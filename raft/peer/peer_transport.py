@@ -210,8 +210,7 @@ class PeerTransport:
         self._dialers.clear()
         for dialer in dialers:
             dialer.stop()
-        if self._server is not None:
-            self._server.close()
+        await self._stop_listening()
         for connection in list(self._all):
             connection.close("this node is shutting down")
         with contextlib.suppress(TimeoutError):
@@ -231,6 +230,20 @@ class PeerTransport:
         if self._closing or self._name not in membership:
             return set()
         return {member.name for member in membership.members} - {self._name}
+
+    async def _stop_listening(self) -> None:
+        """asyncio gives an accepted socket its transport one iteration later, and its protocol after another. If the server is
+        closed by then, nobody closes the socket."""
+        server, self._server = self._server, None
+        if server is None:
+            return
+        try:
+            for listening in server.sockets:
+                self._loop.remove_reader(listening.fileno())
+            await asyncio.sleep(0)
+            await asyncio.sleep(0)
+        finally:
+            server.close()
 
     def _accept(self) -> PeerConnection:
         return self._connection(None, self._contexts.server() if self._contexts is not None else None)

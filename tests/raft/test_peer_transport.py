@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import gc
 import random
+import select
 import socket
 import ssl
 import threading
@@ -433,3 +435,19 @@ def test_limits_are_what_the_documents_say() -> None:
     assert ConnectionLimits() == ConnectionLimits(64 << 20, 5.0, 1.0)
     check: Callable[..., Any] = type(QUICK)
     assert (check().strangers_max, check().ping_s, check().silence_s) == (64, 1.0, 3.0)
+
+
+@on_both_loops
+@pytest.mark.parametrize("iterations", range(5))
+async def test_a_connection_that_is_accepted_during_the_shutdown_is_closed(iterations: int) -> None:
+    node = await Node("n1").start()
+    gc.disable()  # the collector would close the socket
+    try:
+        with socket.create_connection(split_address(node.address)) as caller:
+            for _ in range(iterations):
+                await asyncio.sleep(0)
+            await node.close()
+            await until(lambda: select.select([caller], [], [], 0)[0], "the end of the connection")
+    finally:
+        gc.enable()
+    gc.collect()
