@@ -230,10 +230,11 @@ class Attributes:
         self._idle.told(ino)
         change = pb.Request(set_flags=pb.SetFlags(ino=ino, flags=flags, cred=cred_of(caller)))
         file = self._files.get(ino)
-        if file is None or not file.dirty:
-            return inode_flags_of(await self._send_change(change))
         # Data written before the change belongs to the file, even if the file becomes immutable.
-        return inode_flags_of(await self._after_commit(file, change))
+        attr = await (self._send_change(change) if file is None or not file.dirty else self._after_commit(file, change))
+        if self._known.kernel is not None:  # it does not know that this ioctl changes the ctime
+            self._known.kernel.invalidate_inode(ino, data=False)
+        return inode_flags_of(attr)
 
     def access(self, ino: int, mask: int, caller: Caller) -> Awaitable[None] | None:
         """The kernel decides by mode, owner and ACL (default_permissions)."""
@@ -246,12 +247,17 @@ class Attributes:
             raise FsError(errno.EOPNOTSUPP)
         if name.startswith(_VIRTUAL):
             return self._getxattr(ino, name, caller)
-        if name == _CAPABILITY and (file := self._files.get(ino)) is not None and file.killing:
-            raise FsError(errno.ENODATA)  # the commit of the written data will remove it
+        if name == _CAPABILITY and self._is_dirty(ino):
+            raise FsError(errno.ENODATA)
         attr = self._attrs.get(ino)
         if (attr is not None and lacks_xattrs(attr)) or self._known.xattrs.knows(ino, name):
             raise FsError(errno.ENODATA if name.startswith(_NAMESPACES) else errno.EOPNOTSUPP)
         return self._getxattr(ino, name, caller)
+
+    def _is_dirty(self, ino: int) -> bool:
+        """Whether the file has written data whose commit will remove its capabilities."""
+        file = self._files.get(ino)
+        return file is not None and file.dirty
 
     async def _getxattr(self, ino: int, name: bytes, caller: Caller) -> bytes:
         tick = self._attrs.tick
@@ -272,15 +278,18 @@ class Attributes:
         return b"" if attr is not None and lacks_xattrs(attr) else self._listxattr(ino, caller)
 
     async def _listxattr(self, ino: int, caller: Caller) -> bytes:
+        hidden = (b"", _CAPABILITY) if self._is_dirty(ino) else (b"",)
         response = await self._meta.read(pb.Request(listxattr=pb.ListXattr(ino=ino)))
-        names = bytes(response.data)
-        if _TRUSTED not in names or is_capable(caller, CAP_SYS_ADMIN):
-            return names
-        return b"".join(name + b"\0" for name in names.split(b"\0") if name and not name.startswith(_TRUSTED))
+        names = [name for name in response.data.split(b"\0") if name not in hidden]
+        if _TRUSTED in response.data and not is_capable(caller, CAP_SYS_ADMIN):
+            names = [name for name in names if not name.startswith(_TRUSTED)]
+        return b"".join(name + b"\0" for name in names)
 
     async def setxattr(self, ino: int, name: bytes, value: bytes, flags: int, caller: Caller, kill_sgid: bool = False) -> None:
         if name in _ACLS and not self._acl:
             raise FsError(errno.EOPNOTSUPP)  # an ACL that is not enforced must not be stored
+        if name == _CAPABILITY and self._is_dirty(ino):  # tar and cp set it before they close the file
+            await self._store_meanwhile(self._files[ino])
         cred = cred_of(caller)
         change = pb.SetXattr(ino=ino, name=name, value=value, flags=flags, cred=cred, clear_setgid=kill_sgid)
         await self._change_xattr(ino, pb.Request(setxattr=change))

@@ -12,7 +12,9 @@ import struct
 from functools import partial
 from typing import TYPE_CHECKING, Final, NamedTuple
 
+from fuseclient.cache.attr import inode_flags_of
 from fuseclient.kernel import protocol as p
+from fuseclient.operations import APPEND_FL, IMMUTABLE_FL, NODUMP_FL
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
@@ -32,6 +34,7 @@ _ATTR_BYTES: Final = p.OUT_HEADER_BYTES + p.ATTR_OUT_HEAD.size + p.FUSE_ATTR.siz
 _CREATE_BYTES: Final = _ENTRY_BYTES + p.OPEN_OUT.size
 _OPEN_BYTES: Final = p.OUT_HEADER_BYTES + p.OPEN_OUT.size
 _STATX_MASK: Final = p.STATX_BASIC_STATS | p.STATX_BTIME
+_STATX_FLAGS: Final = IMMUTABLE_FL | APPEND_FL | NODUMP_FL  # STATX_ATTR_* have the same values
 _ERRNO_MAX: Final = 511  # the kernel ignores replies with larger ones, and the request hangs
 
 
@@ -200,13 +203,13 @@ class Replies:
         return _HEADER(_ATTR_BYTES, 0, unique) + self._attr_head + raw[:88]
 
     def statx(self, unique: int, attr: Attr) -> bytes:
-        """The reply to STATX. The kernel uses only the basic attributes and btime (7.39 to 7.45), not the inode flags."""
+        """The reply to STATX. Linux 7.3 and older use only the basic attributes and btime, and drop the inode flags."""
         f = attr.fields
         btime, btime_nsec = divmod(f.btime_ns, 1_000_000_000)
         times = (f.atime_s, f.atime_nsec, btime, btime_nsec, f.ctime_s, f.ctime_nsec, f.mtime_s, f.mtime_nsec)
         device = (f.rdev >> 8 & 0xFFF, f.rdev & 0xFF | f.rdev >> 12 & 0xFFF00)
-        who = (f.nlink, f.uid, f.gid, f.mode & 0xFFFF)
-        packed = p.STATX.pack(_STATX_MASK, f.blksize, 0, *who, f.ino, f.size, f.blocks, 0, *times, *device, 0, 0)
+        who, flags = (f.nlink, f.uid, f.gid, f.mode & 0xFFFF), inode_flags_of(attr) & _STATX_FLAGS
+        packed = p.STATX.pack(_STATX_MASK, f.blksize, flags, *who, f.ino, f.size, f.blocks, _STATX_FLAGS, *times, *device, 0, 0)
         if is_set_id(attr):
             self.set_id.add(f.ino)
             return body(unique, bytes(p.STATX_OUT_HEAD.size) + packed)

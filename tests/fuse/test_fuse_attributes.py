@@ -97,8 +97,8 @@ def test_bytes_that_are_not_stored_yet_count(here: Path) -> None:
 
 
 def test_the_kernel_does_not_pass_inode_flags_on(here: Path) -> None:
-    """Linux 6.18 takes basic attributes and btime from FUSE and drops the rest. When this fails, a newer kernel takes more, and
-    the reply to STATX should tell it. lsattr shows the flags meanwhile."""
+    """The reply to STATX has the flags (tests/kernel/test_fuse_codec.py). Linux 7.3 takes basic attributes and btime from it,
+    and drops the rest. When this fails, a newer kernel takes more: correct docs/reference/filesystem.md."""
     file = here / "f"
     file.touch()
     set_flags(file, IMMUTABLE)

@@ -208,6 +208,13 @@ def test_chattr_and_lsattr_work(flagged: Callable[[str, int], Path], here: Path)
     assert get_flags(here / "inherits") == NODUMP
 
 
+def test_stat_shows_the_new_ctime_after_chattr(flagged: Callable[[str, int], Path]) -> None:
+    file = flagged("f", 0)
+    before_ns = file.stat().st_ctime_ns
+    set_flags(file, NODUMP)
+    assert file.stat().st_ctime_ns > before_ns
+
+
 def test_a_flag_that_is_not_kept_is_refused(flagged: Callable[[str, int], Path]) -> None:
     file = flagged("f", NODUMP)
     for flag in (0x1, 0x2, 0x4, 0x4000, 0x8000, 0x10000, 0x20000, 0x800000):  # s u c j t D T C of chattr(1)

@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 import pytest
 
+import keelfs
 from tests.cluster import Cluster
 from tests.fuse.file_calls import fallocate, name_file
 from tests.fuse.users import BOB, as_user
@@ -203,3 +204,28 @@ def test_a_changed_program_loses_its_capabilities(pair: Cluster, program: Path, 
     assert as_user(BOB, lambda: powers_of(program).capabilities)
     assert change_and_run(way, program, program) == [BOB.uid, BOB.gid, 0]
     assert "security.capability" not in os.listxattr(program)
+
+
+def by_the_python_api(pair: Cluster, path: Path) -> None:
+    with keelfs.Volume(pair.url) as volume, volume.open(path.relative_to(pair.home / "a"), "ab") as file:
+        file.write(b"x")
+
+
+@pytest.mark.parametrize("way", [*WAYS, "chown", "python"])
+def test_a_change_by_root_removes_capabilities_too(pair: Cluster, program: Path, way: str) -> None:
+    ways = {**WAYS, "chown": lambda path: os.chown(path, 0, 0), "python": lambda path: by_the_python_api(pair, path)}
+    program.chmod(0o777)
+    os.link(program, program.with_name("other-name"))
+    os.setxattr(program, "security.capability", CAPABILITIES)
+    ways[way](program)
+    assert os.listxattr(program) == os.listxattr(there(pair, program)) == []
+
+
+def test_capabilities_go_with_the_write_and_not_with_the_close(pair: Cluster, program: Path) -> None:
+    """tar and cp set them before they close the file."""
+    os.setxattr(program, "security.capability", CAPABILITIES)
+    with program.open("ab", buffering=0) as file:
+        file.write(b"x")
+        assert os.listxattr(program) == []
+        os.setxattr(file.fileno(), "security.capability", CAPABILITIES)
+    assert os.listxattr(there(pair, program)) == ["security.capability"]

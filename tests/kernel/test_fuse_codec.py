@@ -14,7 +14,7 @@ from fuseclient.cache.attr import Attr
 from fuseclient.kernel import codec, file_attributes, protocol, replies
 from fuseclient.kernel.codec import ProtocolError
 from fuseclient.kernel.protocol import InitFlag, Opcode
-from fuseclient.operations import DirItem, Opened, StatFs
+from fuseclient.operations import KNOWN_FL, DirItem, Opened, StatFs
 from protos.attr_layout import ATTR
 
 DECODERS = codec.decoders(InitFlag.SETXATTR_EXT)
@@ -219,6 +219,11 @@ def test_set_id_attributes_have_no_lifetime(mode: int) -> None:
         _, _, entry_s, attr_s, entry_nsec, attr_nsec = protocol.ENTRY_OUT_HEAD.unpack_from(entry)
         assert (entry_s, attr_s, entry_nsec, attr_nsec) == (1, 0, 0, 0)
     assert made.set_id == {10}
+
+
+def test_statx_tells_the_flags_that_it_has_bits_for() -> None:
+    reply = REPLIES.statx(7, Attr(ATTR.pack(*attr(10).fields._replace(inode_flags=KNOWN_FL))))
+    assert [struct.unpack_from("<Q", reply, 48 + at)[0] for at in (8, 56)] == [0x70, 0x70]
 
 
 def test_statx_tells_when_a_file_was_born() -> None:

@@ -34,8 +34,9 @@ def require_regular(inode: Inode, otherwise: int = errno.EINVAL) -> None:
 
 
 def prepare(txn: ReadTxn, ctx: Context, inode: Inode, *, size: int, more: int, kill_priv: bool, mtime_ns: int = 0) -> Contents:
-    """Prepare a change that allocates `more` bytes in addition. `mtime_ns` 0: the entry's time."""
-    fields: list[int] = [*(xattrs.without_capability(txn, inode) if kill_priv else inode)]
+    """Prepare a change that allocates `more` bytes in addition. `mtime_ns` 0: the entry's time. `kill_priv` clears the set-id
+    bits. File capabilities go with every change, also with root's."""
+    fields: list[int] = [*(xattrs.without_capability(txn, inode) if inode.xattr_bytes else inode)]
     if kill_priv:
         fields[AT.mode] = without_suid(inode.mode)
     fields[AT.size] = size
