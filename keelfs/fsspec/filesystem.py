@@ -6,9 +6,9 @@ import asyncio
 import contextlib
 import difflib
 import errno
-import glob
 import os
 import posixpath
+import re
 import shutil
 import stat
 from collections import Counter, defaultdict
@@ -26,6 +26,7 @@ from keelfs.api.files import RawFile, layered
 from keelfs.api.options import Options
 from keelfs.api.parallel import for_each
 from keelfs.api.runner import runner
+from keelfs.fsspec import patterns
 from keelfs.fsspec.files import DeferredWriter, Draft, Reader
 from keelfs.fsspec.volumes import volumes_for, with_urls
 
@@ -127,6 +128,16 @@ class KeelFileSystem(AsyncFileSystem):  # type: ignore[misc]  # fsspec has no ty
     async def _exists(self, path: str, **_: Any) -> bool:
         return bool(await self._type(path))
 
+    async def _lexists(self, path: str) -> bool:
+        try:
+            async with self._at(path) as (volume, inner):
+                await volume.lstat(inner)
+        except OSError as error:
+            if not isinstance(error, _MISSING) and error.errno != errno.ENAMETOOLONG:  # a pattern may be longer than a name
+                raise
+            return False
+        return True
+
     async def _isdir(self, path: str) -> bool:
         return await self._type(path) == "directory"
 
@@ -180,7 +191,43 @@ class KeelFileSystem(AsyncFileSystem):  # type: ignore[misc]  # fsspec has no ty
         chosen = {one["name"]: one for one in found if withdirs or one["type"] != "directory"}
         return dict(sorted(chosen.items())) if detail else sorted(chosen)
 
+    # patterns
+
+    @property
+    def _names(self) -> patterns.Names:
+        return patterns.Names(self._lexists, self._isdir, self._find, self._strip_protocol)
+
+    async def _is_pattern(self, path: str) -> bool:
+        return bool((await patterns.split(self._names, self._strip_protocol(path)))[1])
+
+    async def _glob(self, path: str, maxdepth: int | None = None, detail: bool = False, **options: Any) -> Any:
+        if maxdepth is not None and maxdepth < 1:
+            raise ValueError("maxdepth must be at least 1")
+        top, pattern = await patterns.split(self._names, self._strip_protocol(path))
+        if pattern:
+            slash, prefix = "/" * stringify_path(path).endswith("/"), re.split(r"[*?[]", pattern)[0]
+            found = await patterns.matches(self._names, top, pattern + slash, maxdepth, **options | {"prefix": prefix})
+        else:
+            found = {top: await self._info(top)} if await self._exists(top) else {}
+        return found if detail else list(found)
+
+    async def _expand_path(self, path: Any, recursive: bool = False, maxdepth: int | None = None, **_: Any) -> list[str]:
+        paths = [path] if isinstance(path, (str, os.PathLike)) else list(path)
+        return await patterns.expand(self._names, self._strip_protocol(paths), recursive, maxdepth)
+
     # reading
+
+    async def _get(
+        self,
+        rpath: Any,
+        lpath: Any,
+        recursive: bool = False,
+        callback: Callback = DEFAULT_CALLBACK,
+        maxdepth: int | None = None,
+        **options: Any,
+    ) -> Any:
+        paths = await patterns.pairs(self._names, rpath, patterns.LOCAL, lpath, recursive, maxdepth)
+        return await super()._get(*paths, recursive, callback, maxdepth, **options)
 
     async def _cat_file(self, path: str, start: int | None = None, end: int | None = None, **_: Any) -> bytes:
         async with self._at(path) as (volume, inner):
@@ -275,11 +322,15 @@ class KeelFileSystem(AsyncFileSystem):  # type: ignore[misc]  # fsspec has no ty
     async def _pipe(self, *arguments: Any, **options: Any) -> Any:
         return await super()._pipe(*arguments, **self._bound(options))
 
-    async def _put(self, *arguments: Any, **options: Any) -> Any:
-        return await super()._put(*arguments, **self._bound(options))
+    async def _put(self, lpath: Any, rpath: Any, recursive: bool = False, *more: Any, **options: Any) -> Any:
+        options = self._bound(options)
+        paths = await patterns.pairs(patterns.LOCAL, lpath, self._names, rpath, recursive, options.get("maxdepth"))
+        return await super()._put(*paths, recursive, *more, **options)
 
-    async def _copy(self, *arguments: Any, **options: Any) -> Any:
-        return await super()._copy(*arguments, **self._bound(options))
+    async def _copy(self, path1: Any, path2: Any, recursive: bool = False, *more: Any, **options: Any) -> Any:
+        options = self._bound(options)
+        paths = await patterns.pairs(self._names, path1, self._names, path2, recursive, options.get("maxdepth"))
+        return await super()._copy(*paths, recursive, *more, **options)
 
     @contextlib.asynccontextmanager
     async def _writing(self, path: str, mode: str, transaction: Transaction | None) -> AsyncIterator[AsyncFile]:
@@ -386,8 +437,8 @@ class KeelFileSystem(AsyncFileSystem):  # type: ignore[misc]  # fsspec has no ty
 
     def mv(self, path1: Any, path2: Any, recursive: bool = False, maxdepth: int | None = None, **_: Any) -> None:
         """One file or tree within a grant is renamed atomically. Anything else is copied and then removed."""
-        is_one = isinstance(path1, str) and isinstance(path2, str) and not glob.has_magic(path1) and not path1.endswith("/")
-        if is_one and maxdepth is None:
+        is_one = isinstance(path1, str) and isinstance(path2, str) and not path1.endswith("/")
+        if is_one and maxdepth is None and not runner().call(partial(self._is_pattern, path1)):
             into = path2.endswith("/") or self.isdir(path2)
             target = f"{path2}/{posixpath.basename(path1)}" if into and path1 != path2 else path2
             if runner().call(partial(self._rename, *self._strip_protocol([path1, target]))):

@@ -407,3 +407,51 @@ def test_a_crash_leaves_only_whole_files(keel, cluster, waits):
     wait_for(lambda: names(here) == ["old"] and (here / "old").read_bytes() == LARGE, "the rename")
     if waits:
         wait_for(lambda: len(blocks(cluster) - before) == 1, "the data of the unnamed file to be deleted", every_s=0.1)
+
+
+LITERAL_CALLS = {
+    "rm": lambda fs, top, local, name: fs.rm(f"{top}/{name}", recursive=True),
+    "rm of a file": lambda fs, top, local, name: fs.rm(f"{top}/{name}/{name}.pt"),
+    "rm of a list": lambda fs, top, local, name: fs.rm([f"{top}/{name}"], recursive=True, maxdepth=5),
+    "rm with a pattern below": lambda fs, top, local, name: fs.rm(f"{top}/{name}/*.pt"),
+    "mv": lambda fs, top, local, name: fs.mv(f"{top}/{name}", f"{top}/best", recursive=True),
+    "mv of contents": lambda fs, top, local, name: fs.mv(f"{top}/{name}/", f"{top}/best", recursive=True),
+    "mv of a list": lambda fs, top, local, name: fs.mv([f"{top}/{name}/{name}.pt"], f"{top}/best/"),
+    "cp": lambda fs, top, local, name: fs.cp(f"{top}/{name}", f"{top}/best", recursive=True),
+    "cp into": lambda fs, top, local, name: fs.cp(f"{top}/{name}", f"{top}/run1", recursive=True),
+    "cp of a file": lambda fs, top, local, name: fs.cp(f"{top}/{name}/{name}.pt", f"{top}/best"),
+    "get": lambda fs, top, local, name: fs.get(f"{top}/{name}", f"{local}/best", recursive=True),
+    "get into": lambda fs, top, local, name: fs.get(f"{top}/{name}", local / "run1", recursive=True),
+    "get of a file": lambda fs, top, local, name: fs.get(f"{top}/{name}/{name}.pt", f"{local}/best"),
+    "put": lambda fs, top, local, name: fs.put(f"{local}/{name}", f"{top}/best", recursive=True),
+    "put into": lambda fs, top, local, name: fs.put(f"{local}/{name}", f"{top}/run1/", recursive=True),
+    "put of a file": lambda fs, top, local, name: fs.put(f"{local}/{name}/{name}.pt", f"{top}/best"),
+    "put with a pattern below": lambda fs, top, local, name: fs.put(f"{local}/{name}/*", f"{top}/best/"),
+    "cat": lambda fs, top, local, name: fs.cat(f"{top}/{name}/{name}.pt"),
+    "glob": lambda fs, top, local, name: fs.glob(f"{top}/{name}") + fs.glob(f"{top}/{name}/**"),
+    "expand_path": lambda fs, top, local, name: fs.expand_path(f"{top}/{name[:2]}*", recursive=True),
+    "open_files": lambda fs, top, local, name: [one.path for one in fsspec.open_files([f"keel://{top}/{name}/{name}.pt"])],
+}
+
+
+@pytest.mark.parametrize("call", LITERAL_CALLS)
+def test_a_name_that_exists_is_never_a_pattern(keel, top, here, tmp_path, call):
+    """A call does to a name with brackets what it does to a plain one."""
+
+    def outcome(name, folder):
+        for side in (here / folder, tmp_path / folder):
+            for one in (name, "run1"):
+                (side / one).mkdir(parents=True)
+                (side / one / f"{one}.pt").write_text(one)
+        result = LITERAL_CALLS[call](keel, f"{top}/{folder}", tmp_path / folder, name)
+        told = result if call in ("cat", "glob", "expand_path", "open_files") else None
+        return repr((told, names(here / folder), names(tmp_path / folder))).replace(name, "NAME").replace(folder, "TOP")
+
+    assert outcome("run[1]", "brackets") == outcome("runZ", "letters")
+
+
+def test_a_name_that_does_not_exist_is_a_pattern(keel, top, here):
+    for name in ("run1", "run2", "run[3]"):
+        (here / name).touch()
+    assert keel.glob(f"{top}/run[12]") == [f"{top}/run1", f"{top}/run2"]
+    assert keel.glob(f"{top}/run[[]3]") == [f"{top}/run[3]"]
