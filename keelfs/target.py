@@ -2,12 +2,18 @@
 
 The kernel shows a mount's source in /proc/self/mountinfo. KeelFS mounts have their URL as source, so a path leads to its volume
 without any registry.
+
+No symbolic link that is stored in a volume is followed: a tenant could lead an administrator's command to another tenant's
+files. The servers follow none either. So a link that is swapped in after a check here makes the command fail.
 """
 
 from __future__ import annotations
 
+import contextlib
+import errno
 import os
 import re
+import stat
 from pathlib import Path
 from typing import NamedTuple
 
@@ -19,6 +25,8 @@ from keelfs.mounting.mounted import MountRecord
 from keelfs.settings import TOKEN_VARIABLE, Settings, settings
 
 FS_TYPE = "fuse.keelfs"
+IS_LINK = "is a symbolic link, and commands follow none in a volume; if you trust it, name its target"
+_LINKS_MAX = 40
 _USER = re.compile(r"\buser_id=(\d+)")
 _OCTAL = re.compile(r"\\([0-7]{3})")
 
@@ -79,7 +87,7 @@ def settings_for(target: str) -> Settings:
     site = settings()
     if target.startswith(SCHEME) or not is_path(target):
         return site
-    mount = mount_of(Path(target)) or mount_of(Path(os.path.realpath(target)))
+    mount = mount_of(located(target))
     if mount is None or ((own := site.tls_files(VolumeUrl.parse(mount.source).addresses)) is not None and own.cert):
         return site
     try:
@@ -100,15 +108,60 @@ def require_mount(path: str | Path, instead: str, target: object = "") -> Mount:
     return mount
 
 
+def located(text: str) -> Path:
+    """The absolute path, without the symbolic links that are outside KeelFS mounts. It accesses no mount."""
+    mountpoints = {one.mountpoint for one in keelfs_mounts()}
+    path, names, links = Path("/"), list(reversed(Path(text).absolute().parts)), 0
+    while names:
+        path = path.parent if (name := names.pop()) == os.pardir else path / name
+        if links < _LINKS_MAX and mountpoints.isdisjoint((path, *path.parents)) and os.path.islink(path):
+            path, names, links = path.parent, [*names, *reversed(path.readlink().parts)], links + 1
+    return path
+
+
+def lstat_on(mount: Mount, path: Path) -> os.stat_result:
+    """lstat of a located path. Raises OSError, and ClientError for a symbolic link on the way."""
+    at, fd = mount.mountpoint, os.open(mount.mountpoint, os.O_PATH)
+    try:
+        for name in path.relative_to(at).parts:
+            refuse_link(at, os.fstat(fd))
+            at, above, fd = at / name, fd, os.open(name, os.O_PATH | os.O_NOFOLLOW, dir_fd=fd)
+            os.close(above)
+        return os.fstat(fd)
+    finally:
+        os.close(fd)
+
+
+def refuse_link(path: Path, found: os.stat_result) -> None:
+    if stat.S_ISLNK(found.st_mode):
+        raise ClientError(f"{path} {IS_LINK}", errno=errno.ELOOP)
+
+
+def inode_at(text: str, instead: str, *, may_be_link: bool = False) -> tuple[VolumeUrl, int]:
+    """The URL of the mount that a path is on, and the path's inode. `instead`: see `require_mount`. Raises ClientError."""
+    try:
+        path = located(text)
+        mount = require_mount(path, instead, text)
+        found = lstat_on(mount, path)
+    except OSError as error:
+        raise ClientError(f"{text}: {error.strerror}", errno=error.errno or 0) from error
+    if not may_be_link:
+        refuse_link(path, found)
+    return VolumeUrl.parse(mount.source), found.st_ino
+
+
 def volume_path(target: str) -> tuple[VolumeUrl, bytes]:
-    """The volume, and a path below its root, that a URL or a path on a mount means; nothing need be there. Symbolic links are
-    followed up to the last name."""
+    """The volume, and a path below its root, that a URL or a path on a mount means; nothing need be there. The last name may
+    be a symbolic link, and means the link. Raises ClientError."""
     if target.startswith(SCHEME):
         url = VolumeUrl.parse(target)
         return url, url.subdir
     above, name = os.path.split(os.path.abspath(target))
-    path = Path(os.path.realpath(above), name)
+    path = located(above) / name
     mount = require_mount(path, "name a keel:// URL or a path on one", target)
+    if path != mount.mountpoint:
+        with contextlib.suppress(OSError):  # only for a better message than the server's
+            refuse_link(path.parent, lstat_on(mount, path.parent))
     return VolumeUrl.parse(mount.source), mount.in_volume(path)
 
 
@@ -126,18 +179,15 @@ def place_of(target: str, below: str = "") -> Place:
         url = VolumeUrl.parse(target)
         return Place(url.volume, b"/".join(part for part in (url.subdir, os.fsencode(below.strip("/"))) if part), 0)
     path = os.path.join(target, below.strip("/")) if below else target
-    mount = require_mount(path, "name one, or a keel:// URL")
-    try:
-        return Place(VolumeUrl.parse(mount.source).volume, b"", os.stat(path).st_ino)
-    except OSError as error:
-        raise ClientError(f"{path}: {error.strerror}") from error
+    url, ino = inode_at(path, "name one, or a keel:// URL")
+    return Place(url.volume, b"", ino)
 
 
 def volume_of(target: str) -> VolumeUrl:
     """The volume that a keel:// URL names, or that a path on a mount is of. Raises ClientError."""
     if target.startswith(SCHEME):
         return VolumeUrl.parse(target)
-    return VolumeUrl.parse(require_mount(target, "name a keel:// URL").source)
+    return VolumeUrl.parse(require_mount(located(target), "name a keel:// URL", target).source)
 
 
 def server_admin_addresses(server: str, override: str) -> tuple[str, ...]:
@@ -153,5 +203,5 @@ def _server_addresses(server: str) -> tuple[Address, ...]:
     if server.startswith(SCHEME):
         return tuple(parse_address(part) for part in server[len(SCHEME) :].partition("/")[0].split(","))
     if is_path(server):
-        return VolumeUrl.parse(require_mount(server, "name a keel:// URL or host:port").source).addresses
+        return VolumeUrl.parse(require_mount(located(server), "name a keel:// URL or host:port", server).source).addresses
     return tuple(parse_address(part) for part in (server or settings().listen).split(","))

@@ -22,7 +22,7 @@ from keelfs.console import command, counted, emit_fields, emit_json, err, fail, 
 from keelfs.exit_codes import ExitCode
 from keelfs.logs import configure_logs
 from keelfs.settings import settings
-from keelfs.target import settings_for, volume_of
+from keelfs.target import inode_at, settings_for
 
 if TYPE_CHECKING:
     from keelfs.volume.compaction import Report, Start
@@ -162,8 +162,4 @@ def _start(target: str) -> Start:
     if target.startswith(SCHEME):
         url = VolumeUrl.parse(target)
         return Start(url, 0, b"/" + url.subdir)
-    url = volume_of(target)
-    try:
-        return Start(url, os.lstat(target).st_ino, os.fsencode(Path(target)))
-    except OSError as error:
-        raise ClientError(f"{target}: {error.strerror}") from error
+    return Start(*inode_at(target, "name a keel:// URL"), os.fsencode(Path(target)))

@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 
 from fuseclient.cache.attr import Attr
+from fuseclient.data.slices import ZEROS
 from fuseclient.errors import ClientError
 from fuseclient.volume_url import VolumeUrl
 from keelfs.admin_client import asked
@@ -97,6 +98,9 @@ def _show(facts: dict[str, Any]) -> None:
     rows: list[tuple[object, ...]] = []
     for chunk in facts["chunks"]:
         for e in chunk["extents"]:
+            if e["slice"] == ZEROS:
+                rows.append((chunk["index"], e["pos"], size_text(e["len"]), "", "allocated, not written"))
+                continue
             first, *others = ["inline"] if e["inline"] else e["objects"] or [""]
             rows.append((chunk["index"], e["pos"], size_text(e["len"]), e["slice"], first))
             rows += [("", "", "", "", one) for one in others]

@@ -8,6 +8,7 @@ import os
 import stat
 import threading
 from dataclasses import dataclass, field
+from pathlib import Path
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from fuseclient.errors import ClientError
@@ -15,7 +16,7 @@ from fuseclient.volume_url import SCHEME
 from fuseclient.warmup import requests
 from fuseclient.warmup.requests import PIECE_BYTES, Action, Answer
 from keelfs.exit_codes import ExitCode
-from keelfs.target import keelfs_mounts
+from keelfs.target import keelfs_mounts, located
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator, Sequence
@@ -43,6 +44,7 @@ _STOPS: Final = {
     errno.ENOTCONN: "the mount has ended; mount the volume, and run the command again to continue",
 }
 _REASONS: Final = {
+    errno.ESTALE: "it was replaced meanwhile; run the command again",
     errno.EIO: "its data is damaged, missing or denied in the object store; see the mount's log",
     requests.NOT_IN_GROUP: (
         "no member of the group has a cache, or one cannot fetch the data or has no room; see `keelfs status` and their logs"
@@ -56,6 +58,7 @@ class File(NamedTuple):
     path: str
     size: int
     is_sparse: bool
+    identity: tuple[int, int]  # device and inode
 
 
 class _Piece(NamedTuple):
@@ -98,35 +101,89 @@ class Report:
 
 
 def find_files(paths: Iterable[str], report: Report) -> Iterator[File]:
-    """The regular files at and below these paths, each once. Links to files are followed if they lead to a KeelFS mount, as
-    in the Hugging Face cache. Links to directories are followed only in `paths`."""
+    """The regular files at and below these paths, each once. A symbolic link in a path is followed if it leads to something
+    below its own directory. One that is found is followed if it leads to a file below the path. See also `_leads_into`."""
     mountpoints = tuple(os.path.join(one.mountpoint, "") for one in keelfs_mounts())
-    is_ours: dict[int, bool] = {}  # by device
     seen: set[tuple[int, int]] = set()
     for top in paths:
-        waiting = [top]
+        try:
+            real, found = _named(top, mountpoints)
+        except OSError as error:
+            report.fail(top, _NOT_OURS if top.startswith(SCHEME) else error.strerror or str(error))
+            continue
+        waiting, device = [(top, found)], found.st_dev
         while waiting:
-            path = waiting.pop()
+            path, found = waiting.pop()
+            if (identity := (found.st_dev, found.st_ino)) in seen:
+                continue
+            seen.add(identity)
             try:
-                found = os.stat(path)
-                if found.st_dev not in is_ours:
-                    is_ours[found.st_dev] = os.path.join(os.path.realpath(path), "").startswith(mountpoints)
-                if not is_ours[found.st_dev] and path == top:
-                    report.fail(path, _NOT_OURS)
-                if not is_ours[found.st_dev] or (found.st_dev, found.st_ino) in seen:
-                    continue
-                seen.add((found.st_dev, found.st_ino))
-                if stat.S_ISDIR(found.st_mode):
-                    with os.scandir(path) as entries:
-                        waiting += reversed([one.path for one in entries if _is_wanted(one)])
+                if stat.S_ISDIR(found.st_mode) and (found.st_dev == device or _is_ours(os.path.realpath(path), mountpoints)):
+                    waiting += reversed(_entries(path, identity, real))
                 elif stat.S_ISREG(found.st_mode):
-                    yield File(path, found.st_size, found.st_blocks * 512 < found.st_size)
+                    yield File(path, found.st_size, found.st_blocks * 512 < found.st_size, identity)
             except OSError as error:
-                report.fail(path, _NOT_OURS if path.startswith(SCHEME) else error.strerror or str(error))
+                report.fail(path, error.strerror or str(error))
 
 
-def _is_wanted(entry: os.DirEntry[str]) -> bool:
-    return entry.is_file() or entry.is_dir(follow_symlinks=False)
+def _is_ours(real: str, mountpoints: tuple[str, ...]) -> bool:
+    return os.path.join(real, "").startswith(mountpoints)
+
+
+def _named(top: str, mountpoints: tuple[str, ...]) -> tuple[Path, os.stat_result]:
+    """The real path and the attributes of what the user has named. Raises OSError."""
+    path = located(top)
+    real, found = _followed(path)
+    if not _is_ours(str(real), mountpoints):
+        raise OSError(errno.EXDEV, _NOT_OURS)
+    if real != path:
+        link = next((one for one in (*reversed(path.parents), path) if one.is_symlink()), path)
+        if not _leads_into(link, real, link.parent):
+            raise OSError(errno.EXDEV, f"the symbolic link {link} leads out of its directory; if you trust it, name its target")
+    return real, found
+
+
+def _followed(path: str | Path, directory: int | None = None) -> tuple[Path, os.stat_result]:
+    """Where a path leads. Both results are of one inode, whatever is renamed meanwhile."""
+    fd = os.open(path, os.O_PATH, dir_fd=directory)
+    try:
+        return Path(os.readlink(f"/proc/self/fd/{fd}")), os.fstat(fd)
+    finally:
+        os.close(fd)
+
+
+def _leads_into(link: Path, target: Path, top: Path) -> bool:
+    """A snapshot in the Hugging Face cache consists of links to the blobs of its repository. These count, too."""
+    blobs = target.parent
+    return target.is_relative_to(top) or (blobs.name == "blobs" and link.is_relative_to(blobs.with_name("snapshots")))
+
+
+def _entries(path: str, identity: tuple[int, int], top: Path) -> list[tuple[str, os.stat_result]]:
+    found = []
+    with _opened(path, identity, os.O_RDONLY | os.O_DIRECTORY) as fd, os.scandir(fd) as entries:
+        real = Path(os.readlink(f"/proc/self/fd/{fd}"))
+        for entry in entries:
+            with contextlib.suppress(OSError) if entry.is_symlink() else contextlib.suppress(FileNotFoundError):
+                if not entry.is_symlink():
+                    found.append((os.path.join(path, entry.name), entry.stat(follow_symlinks=False)))
+                    continue
+                target, facts = _followed(entry.name, fd)
+                if stat.S_ISREG(facts.st_mode) and facts.st_dev == identity[0] and _leads_into(real / entry.name, target, top):
+                    found.append((os.path.join(path, entry.name), facts))
+    return found
+
+
+@contextlib.contextmanager
+def _opened(path: str, identity: tuple[int, int], flags: int = os.O_PATH) -> Iterator[int]:
+    """Raises OSError if the path no longer leads to what was found there."""
+    fd = os.open(path, flags)
+    try:
+        found = os.fstat(fd)
+        if (found.st_dev, found.st_ino) != identity:
+            raise OSError(errno.ESTALE, _REASONS[errno.ESTALE])
+        yield fd
+    finally:
+        os.close(fd)
 
 
 def run(files: Sequence[File], action: Action, jobs: int, report: Report, advance: Callable[[int], None]) -> None:
@@ -181,7 +238,8 @@ class _Run:
     def _ask(self, piece: _Piece) -> None:
         path = piece.file.path
         try:
-            answer = Answer.decode(os.getxattr(path, requests.name_of(self._action, piece.offset)))
+            with _opened(path, piece.file.identity) as fd:
+                answer = Answer.decode(os.getxattr(f"/proc/self/fd/{fd}", requests.name_of(self._action, piece.offset)))
         except OSError as error:
             code = error.errno or errno.EIO
             if code in _REFUSALS:
@@ -211,7 +269,11 @@ def _offsets(file: File) -> Iterator[int]:
     """Of the pieces that may hold data. A sparse file can have too many to ask for each."""
     offset = 0
     if file.is_sparse and file.size > PIECE_BYTES:
-        with contextlib.suppress(OSError), open(file.path, "rb", buffering=0) as opened:  # the request reports an error
+        with (
+            contextlib.suppress(OSError),  # the request reports an error
+            _opened(file.path, file.identity) as fd,
+            open(f"/proc/self/fd/{fd}", "rb", buffering=0) as opened,
+        ):
             while (data := _next_data(opened.fileno(), offset)) is not None:
                 offset = data - data % PIECE_BYTES
                 yield offset

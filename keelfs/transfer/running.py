@@ -20,7 +20,7 @@ from keelfs.api.client import Client, top_of_grant
 from keelfs.api.options import Config
 from keelfs.api.paths import Paths
 from keelfs.exit_codes import ExitCode
-from keelfs.target import settings_for, volume_path
+from keelfs.target import located, settings_for, volume_path
 from keelfs.transfer.exporting import Export
 from keelfs.transfer.importing import Import
 from keelfs.transfer.in_place import InPlace
@@ -60,7 +60,7 @@ def run(options: TransferOptions, report: Report) -> None:
 
 def _config(options: TransferOptions) -> Config:
     """Each byte is used once, so there is no cache."""
-    url, path = volume_path(options.path if options.path.startswith(SCHEME) else os.path.realpath(options.path))
+    url, path = volume_path(options.path if options.path.startswith(SCHEME) else os.fspath(located(options.path)))
     site = settings_for(options.path)
     return Config(
         url=replace(url, subdir=path),

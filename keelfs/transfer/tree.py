@@ -1,6 +1,6 @@
 """The directories and files of one transfer, on a client of the Python API.
 
-Below the top directory everything goes by inode, and no symbolic link is followed. So nothing outside is reached, whatever
+Everything goes by inode, and no symbolic link is followed. So nothing outside is reached, whatever
 other clients do meanwhile. All methods raise FsError. Changes of the file system must not be cancelled: see `completed`.
 """
 
@@ -9,6 +9,7 @@ from __future__ import annotations
 import contextlib
 import errno
 import os
+import stat
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from fuseclient.cache.attr import times_of
@@ -16,8 +17,8 @@ from fuseclient.errors import FsError
 from fuseclient.operations import FATTR_MTIME
 from fuseclient.tasks import result_of
 from keelfs.api.entries import NO_CHANGES, batches
-from keelfs.api.names import makedirs
 from keelfs.api.paths import is_directory, umask
+from keelfs.target import IS_LINK
 from keelfs.transfer.parallel import completed
 
 if TYPE_CHECKING:
@@ -38,6 +39,12 @@ def mtime_of(attr: Attr) -> int:
     return times_of(attr)[1]
 
 
+def _no_link(name: bytes, attr: Attr) -> Attr:
+    if stat.S_ISLNK(attr.fields.mode):
+        raise FsError(errno.ENOTDIR, f"{os.fsdecode(name)} {IS_LINK}")
+    return attr
+
+
 class Tree:
     def __init__(self, paths: Paths) -> None:
         self._paths = paths
@@ -46,19 +53,23 @@ class Tree:
         self._umask = umask()
 
     async def top(self, path: bytes) -> Attr:
-        """What the user has named. Only this path may have symbolic links."""
-        return await self._paths.find(path)
+        """What the user has named."""
+        attr = await self._paths.find(b"/")
+        for name in filter(None, path.split(b"/")):
+            if not is_directory(attr):
+                raise FsError(errno.ENOTDIR)
+            await self._paths.require(attr, os.X_OK)
+            if (found := await self.find(attr.ino, name)) is None:
+                raise FsError(errno.ENOENT)
+            attr = _no_link(name, found)
+        return attr
 
     async def top_directory(self, path: bytes, *, make: bool) -> int:
         """Like `directory`, for the path that the user has named."""
-        if make:
-            await makedirs(self._paths, path, 0o777, exist_ok=True)
-        try:
-            return (await self.top(path + b"/.")).ino
-        except FsError as error:
-            if make or error.errno != errno.ENOENT:
-                raise
-            return 0
+        ino = (await self._paths.find(b"/")).ino
+        for name in filter(None, path.split(b"/")):
+            ino = await self.directory(ino, name, make=make)
+        return ino
 
     async def find(self, parent: int, name: bytes) -> Attr | None:
         self._files.check_lease()
@@ -75,7 +86,7 @@ class Tree:
                     raise
         if found is None:
             return 0
-        if not is_directory(found):
+        if not is_directory(_no_link(name, found)):
             raise FsError(errno.ENOTDIR, os.fsdecode(name))
         await self._paths.require(found, os.X_OK)
         return found.ino

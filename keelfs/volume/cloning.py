@@ -12,7 +12,6 @@ import errno
 import os
 import socket
 from dataclasses import dataclass, replace
-from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
 from fuseclient.cache.attr import Attr
@@ -20,7 +19,7 @@ from fuseclient.errors import ClientError, FsError
 from fuseclient.session.meta_client import MetaClient, Timeouts
 from fuseclient.volume_url import SCHEME, VolumeUrl
 from keelfs.exit_codes import ExitCode
-from keelfs.target import require_mount
+from keelfs.target import inode_at
 from protos import meta_pb2 as pb
 
 if TYPE_CHECKING:
@@ -32,6 +31,7 @@ POLL_S: Final = 0.25
 #: How long a mount may not know the new name yet.
 _SEEN_S: Final = 5.0
 
+_INSTEAD: Final = "name a path on one or a keel:// URL"
 _ONE_GRANT: Final = "one grant that allows writing must cover both paths; copy it with cp"
 _NEXT: Final = {
     errno.EEXIST: "give the clone a new name",
@@ -61,8 +61,7 @@ def existing(text: str) -> Place:
     if text.startswith(SCHEME):
         url = VolumeUrl.parse(text)
         return Place(text, replace(url, subdir=b""), 0, _names(url))
-    path = _canonical(text)
-    return Place(text, _volume(text, path), _inode(text, path), ())
+    return Place(text, *inode_at(text, _INSTEAD, may_be_link=True), ())
 
 
 def to_be(text: str) -> Place:
@@ -72,8 +71,8 @@ def to_be(text: str) -> Place:
         if not url.subdir:
             raise ClientError(f"{text} is the root of a volume; add the name of the clone", exit_code=ExitCode.USAGE)
         return Place(text, replace(url, subdir=b""), 0, _names(url))
-    path = _canonical(text)
-    return Place(text, _volume(text, path.parent), _inode(text, path.parent), (os.fsencode(path.name),))
+    above, name = os.path.split(os.path.abspath(text))
+    return Place(text, *inode_at(above, _INSTEAD), (os.fsencode(name),))
 
 
 def require_one_volume(source: Place, target: Place) -> None:
@@ -155,21 +154,3 @@ async def _find(client: MetaClient, cred: pb.Cred, place: Place, names: tuple[by
 
 def _names(url: VolumeUrl) -> tuple[bytes, ...]:
     return tuple(part for part in url.subdir.split(b"/") if part)
-
-
-def _canonical(text: str) -> Path:
-    """The path without symbolic links, except in its last part."""
-    path = Path(os.path.abspath(text))
-    return Path(os.path.realpath(path.parent)) / path.name
-
-
-def _volume(text: str, path: Path) -> VolumeUrl:
-    mount = require_mount(path, "name a path on one or a keel:// URL", text)
-    return VolumeUrl.parse(mount.source)
-
-
-def _inode(text: str, path: Path) -> int:
-    try:
-        return os.lstat(path).st_ino
-    except OSError as error:
-        raise ClientError(f"{text}: {error.strerror}", errno=error.errno or 0) from error

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Final
 from metaserver import wire
 from metaserver.core import reads
 from metaserver.core.inode.permission import READ
-from metaserver.core.model import CHUNK_BYTES, ORIGIN_SHIFT
+from metaserver.core.model import CHUNK_BYTES, ORIGIN_SHIFT, ZEROS
 from metaserver.settings import block_bytes, has_sources
 from protos import admin_pb2
 
@@ -70,7 +70,7 @@ def _add_chunks(txn: ReadTxn, reply: admin_pb2.InodeInfoReply, inode: Inode, vol
                 return
             chunk = reply.chunks.add(index=index)
             for e in found:
-                objects = [] if e.inline else object_keys(*named(volume, e), size)
+                objects = [] if e.inline or e.slice == ZEROS else object_keys(*named(volume, e), size)
                 added = chunk.extents.add(
                     pos=e.pos, len=e.length, slice=e.slice, off=e.off, size=e.size, inline=e.inline, objects=objects
                 )

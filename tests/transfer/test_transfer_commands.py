@@ -17,6 +17,7 @@ import pytest
 from fuseclient.objects.block import REFERENCE_BYTES
 from tests.cluster import Cluster, keelfs
 from tests.integration.object_servers import CREDENTIALS
+from tests.keelfs.test_cli_kinds_of_files import KINDS
 from tests.transfer.lake import MIB, Lake
 from tests.waiting import DEADLINE_S, wait_for
 from tests.zygote import zygote
@@ -191,6 +192,29 @@ def test_no_key_leads_out_of_the_directory(site: Site, lake: Lake, top: Path) ->
     assert {one["name"].partition("/p/")[2] for one in report["failures"]} == bad
     good = {"in/both.txt": b"data", "in/both/good": b"data"}
     assert tree(top) == good | dict.fromkeys(("in", "outside", "in/link", "in/both", "in/folder"))
+
+
+@pytest.mark.usefixtures("only_moto")
+def test_a_tenants_link_in_the_given_path_is_not_followed(site: Site, lake: Lake, top: Path) -> None:
+    (top / "victim/data").mkdir(parents=True)
+    (top / "victim/data/secret").write_bytes(b"secret")
+    (top / "tenant").mkdir()
+    (top / "tenant/link").symlink_to("../victim")
+    lake.put("p/planted", b"data")
+    for path in (f"{top}/tenant/link", f"{top}/tenant/link/data", f"{site.cluster.url}/{top.name}/tenant/link/data"):
+        assert "symbolic link" in site.run("import", lake.url("p"), path, code=1)
+        assert "symbolic link" in site.run("export", path, lake.url("out"), code=1)
+    assert not list(top.rglob("planted"))
+
+
+@pytest.mark.usefixtures("only_moto")
+def test_export_copes_with_every_kind_of_file(site: Site, lake: Lake, top: Path) -> None:
+    top.mkdir()
+    for name in ("empty", "inline", "packed", "fifo", "socket", "device", "symlink", "dangling", "loop", "hard-link"):
+        KINDS[name](top / name)
+    with (top / "preallocated").open("wb") as file:
+        os.posix_fallocate(file.fileno(), 0, MIB)
+    assert files(site.run("export", top, lake.url("p"))) == {"copied": 5, "left_out": 6}
 
 
 def test_a_killed_import_leaves_no_half_file(site: Site, lake: Lake, gate: Gate, top: Path) -> None:
