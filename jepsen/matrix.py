@@ -61,6 +61,7 @@ _SHORT: Final = (
     ("names", "failed-disk"),
     ("coherence", "freeze"),
     ("crash-order", "kill-client"),
+    ("closed-files", "away"),
     ("models", "group"),
 )
 _EVERYTHING: Final = tuple((workload, nemesis) for nemesis in NEMESES for workload in WORKLOADS if suits(workload, nemesis))

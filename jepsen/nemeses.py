@@ -12,7 +12,7 @@ from importlib.util import find_spec
 from typing import TYPE_CHECKING, Final
 
 from jepsen import disk
-from jepsen.faults import clocks, disks, groups, members, mirrors, networks, nodes, stores
+from jepsen.faults import absences, clocks, disks, groups, members, mirrors, networks, nodes, stores
 
 if TYPE_CHECKING:
     from jepsen.faults.fault import Begin
@@ -27,7 +27,7 @@ class Equipment:
     volume of that group is encrypted.
 
     `session_ttl_s`: longer than any fault lasts with what mends it, also on a busy machine, so that nothing is lost but by a
-    defect. What a dead mount had locked is free only then.
+    defect. What a dead mount had locked is free only then. `expiry`: the faults are meant to outlast it.
     """
 
     disks: bool = False
@@ -38,6 +38,7 @@ class Equipment:
     group: bool = False
     key: bool = False
     session_ttl_s: int = 60
+    expiry: bool = False
 
     def why_not(self) -> str:
         """Why this machine cannot have it; "" when it can."""
@@ -134,6 +135,13 @@ _ALL: Final = (
     Nemesis("abort-client", "a client's connections end, and it makes no new ones", (networks.abort_client,), (0.2, 2.0)),
     Nemesis("cut-client", "a client reaches no node", (networks.cut_client,), (3.0, 8.0)),
     Nemesis("kill-client", "SIGKILL to a mount", (networks.kill_client,), spares_programs=False, needs=_DEATHS),
+    Nemesis(
+        "away",
+        "a mount is cut off or frozen for longer than its session lasts",
+        (absences.cut_mount_for_long, absences.freeze_mount_for_long),
+        (12.0, 16.0),
+        needs=Equipment(session_ttl_s=8, expiry=True),
+    ),
     Nemesis("power", "one node, a majority or all lose power: what was not synced is gone, or torn", _POWER, needs=_DISKS),
     Nemesis(
         "slow-disk",

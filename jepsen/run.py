@@ -31,7 +31,7 @@ from jepsen.history import FAIL, INVOKE, NEMESIS, OK, Event, read_events, write
 from jepsen.janitor import Janitor, clean
 from jepsen.nemeses import NEMESES
 from jepsen.programs import KEELFS, ProgramError
-from jepsen.workloads import CONSISTENCY, WITH_DATA, WITH_GROUP
+from jepsen.workloads import CONSISTENCY, WITH_ABSENCES, WITH_DATA, WITH_GROUP
 from keelfs import __version__
 from protos.lease_times import CLOCK_RATE_MAX
 
@@ -80,6 +80,8 @@ def why_not(plan: Plan) -> str:
         return "needs root: for mounts and network namespaces"
     if not os.path.exists("/dev/fuse"):
         return "needs /dev/fuse"
+    if not _is_promised(plan.workload, plan.nemesis):
+        return f"{plan.workload} promises nothing under {plan.nemesis}"
     if not suits(plan.workload, plan.nemesis):
         lack = "mirror" if needs.mirror else "cache group" if needs.group else "data in a store"
         return f"{plan.nemesis} does nothing to {plan.workload}, which has no {lack}"
@@ -88,11 +90,15 @@ def why_not(plan: Plan) -> str:
     return network.why_not() or needs.why_not() or (disk.why_not() if plan.workload in WITH_GROUP else "")
 
 
+def _is_promised(workload: str, nemesis: str) -> bool:
+    return NEMESES[nemesis].spares_programs if workload in WITH_ABSENCES else not NEMESES[nemesis].needs.expiry
+
+
 def suits(workload: str, nemesis: str) -> bool:
     """Whether the one can notice the other."""
     needs = NEMESES[nemesis].needs
     wanted = ((needs.store, WITH_DATA), (needs.mirror, CONSISTENCY), (needs.group, WITH_GROUP))
-    return all(workload in suitable for is_needed, suitable in wanted if is_needed)
+    return _is_promised(workload, nemesis) and all(workload in suitable for is_needed, suitable in wanted if is_needed)
 
 
 def hosts(plan: Plan) -> Hosts:

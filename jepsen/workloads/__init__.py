@@ -9,6 +9,7 @@ from jepsen.workloads.appends import AppendsWorkload
 from jepsen.workloads.bank import BankWorkload
 from jepsen.workloads.calls import CallsWorkload
 from jepsen.workloads.changes import ChangesWorkload
+from jepsen.workloads.closed_files import ClosedFilesWorkload
 from jepsen.workloads.coherence import CoherenceWorkload
 from jepsen.workloads.crash_order import CrashOrderWorkload
 from jepsen.workloads.locks import LocksWorkload
@@ -39,11 +40,14 @@ _ALL: Final[tuple[Workload, ...]] = (
     MirrorsWorkload(),
     CoherenceWorkload(),
     CrashOrderWorkload(),
+    ClosedFilesWorkload(),
     ModelsWorkload(),
 )
 WORKLOADS: Final = {workload.name: workload for workload in _ALL}
 #: Those that write more than names and attributes: what happens to the object store matters to them.
-WITH_DATA: Final = ("appends", "versions", "unlinked", "coherence", "crash-order", "models")
+WITH_DATA: Final = ("appends", "versions", "unlinked", "coherence", "crash-order", "closed-files", "models")
+#: Those whose promise holds beyond the end of a session, but only while the mount lives.
+WITH_ABSENCES: Final = ("closed-files",)
 #: Those whose mounts are in a cache group.
 WITH_GROUP: Final = ("models",)
 #: How many mounts a workload has, in turn, in runs of a matrix.

@@ -33,7 +33,12 @@ def test_matrices_and_defects_name_what_there_is() -> None:
 
 def test_a_fault_ends_before_a_session_does() -> None:
     """What a session loses when it expires would be taken for a defect."""
-    assert all(nemesis.lasts_s[1] * 4 <= nemesis.needs.session_ttl_s for nemesis in NEMESES.values())
+    for nemesis in NEMESES.values():
+        if nemesis.needs.expiry:
+            assert nemesis.lasts_s[0] > nemesis.needs.session_ttl_s
+            assert [workload for workload in WORKLOADS if suits(workload, nemesis.name)] == ["closed-files"]
+        else:
+            assert nemesis.lasts_s[1] * 4 <= nemesis.needs.session_ttl_s
 
 
 def test_the_workloads_are_described() -> None:

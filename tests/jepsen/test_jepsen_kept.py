@@ -1,0 +1,76 @@
+"""The checker of closed files, on constructed histories; and how the workload reads files and logs for it."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any
+
+import pytest
+
+from jepsen.checkers import kept
+from jepsen.checkers.verdict import Undecided
+from jepsen.history import FAIL, INFO, OK, Kind, Operation
+from jepsen.workloads import closed_files
+
+if TYPE_CHECKING:
+    from pathlib import Path
+
+LOST = "a closed file is in place, or was set aside and named"
+
+
+def did(client: int, op: str, key: str = "", value: Any = None, result: Any = None, kind: Kind = OK) -> Operation:
+    return Operation(client, 0, op, key, value, result, kind, 0.0, 1.0)
+
+
+def close(client: int, mark: str, kind: Kind = OK) -> Operation:
+    return did(client, kept.CLOSE, "d/f", mark, kind=kind)
+
+
+def look(mark: str | None, client: int = 0) -> Operation:
+    return did(client, kept.LOOK, result={"d/f": mark} if mark else {})
+
+
+def aside(client: int, mark: str, path: str = "d/f") -> Operation:
+    return did(client, kept.ASIDE, result=[[path, "/somewhere", mark]])
+
+
+CONFLICT = [close(0, "a"), did(1, kept.RIVAL, "d/f"), close(1, "b")]
+HISTORIES = {
+    "in place": ([close(0, "a"), look("a")], set()),
+    "overwritten by its author": ([close(0, "a"), close(0, "b"), look("b")], set()),
+    "set aside": ([*CONFLICT, look("b"), aside(0, "a")], set()),
+    "never acknowledged": ([close(0, "a", INFO), close(1, "b", FAIL), look(None)], set()),
+    "truncated by a write that failed": ([close(0, "a"), close(0, "b", INFO), look("0 other bytes")], set()),
+    "missing": ([close(0, "a"), look(None)], {LOST}),
+    "empty": ([close(0, "a"), look("0 other bytes")], {LOST}),
+    "an older version": ([close(0, "a"), close(0, "b"), look("a")], {LOST}),
+    "gone after a refused open": ([close(0, "a"), close(0, "b", FAIL), look(None)], {LOST}),
+    "only on its own mount": ([close(0, "a"), look("a"), look(None, 1)], {LOST}),
+    "dropped in a conflict": ([*CONFLICT, look("b")], {LOST}),
+    "the rival's is overwritten": ([*CONFLICT, look("a")], {LOST}),
+    "set aside with other contents": ([*CONFLICT, look("b"), aside(0, "3 other bytes")], {LOST}),
+    "named by another mount": ([*CONFLICT, look("b"), aside(1, "a")], {LOST}),
+    "named by another path": ([*CONFLICT, look("b"), aside(0, "a", "d/g")], {LOST}),
+    "not at the named place": ([*CONFLICT, look("b"), aside(0, kept.MISSING)], {LOST, "the log names the right place"}),
+    "set aside without a conflict": ([close(0, "a"), look(None), aside(0, "a")], {"only a conflict sets a file aside"}),
+}
+
+
+@pytest.mark.parametrize("name", HISTORIES)
+def test_the_checker_finds_exactly_the_broken_laws(name: str) -> None:
+    history, laws = HISTORIES[name]
+    assert {one.law for one in kept.check(history)} == laws
+
+
+def test_without_a_last_look_nothing_is_decided() -> None:
+    with pytest.raises(Undecided):
+        kept.check([close(0, "a")])
+
+
+def test_the_places_in_a_log_are_read(tmp_path: Path) -> None:
+    whole = closed_files._contents("0-1-2:100")  # noqa: SLF001
+    (tmp_path / "a b").write_bytes(whole)
+    (tmp_path / "short").write_bytes(whole[:50])
+    lines = [f"12:00 [warning] set aside /d/f as {tmp_path}/{name}: why: so\n" for name in ("a b", "short", "none")]
+    (tmp_path / "log").write_text("".join(lines))
+    found = closed_files._aside(tmp_path / "log")  # noqa: SLF001
+    assert [(path, mark) for path, _, mark in found] == [("d/f", one) for one in ("0-1-2:100", "50 other bytes", kept.MISSING)]
