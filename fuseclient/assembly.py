@@ -234,7 +234,14 @@ async def _data_path(
     group = await _join_group(config, meta, store, settings, cache, stack, place, worker)
     write_log = None if worker is None else worker.journal.writes.file
     data = StoreDataPath(
-        store, MetaSliceService(meta, room), settings, cache=cache, urls=store.urls, log=write_log, group=group
+        store,
+        MetaSliceService(meta, room),
+        settings,
+        cache=cache,
+        urls=store.urls,
+        log=write_log,
+        group=group,
+        now_ns=meta.time.now_ns,
     )
     if isinstance(meta, LeasingClient):
         meta.router.journal.use(Packer(data.pack_uploader, meta.slice_ids, LoopClock(), settings))

@@ -76,10 +76,10 @@ def forgets_answers() -> None:
 
     original = machine._apply_item
 
-    def apply(txn: Any, version: int, now_ns: int, accounting: Any, item: Any, fence: Any) -> Any:
+    def apply(txn: Any, version: int, times: Any, accounting: Any, item: Any, fence: Any) -> Any:
         if item.session and item.seq:
             txn.delete(keys.result(item.session, item.seq))
-        return original(txn, version, now_ns, accounting, item, fence)
+        return original(txn, version, times, accounting, item, fence)
 
     patch(machine, _apply_item=apply, find_result=lambda txn, session, seq: None)
 

@@ -316,6 +316,10 @@ class AdminClient:
                 return ""
             raise
 
+    def now_s(self) -> float:
+        """The node's time of day, in seconds since the epoch."""
+        return self.status(brief=True).time_ns / 1e9
+
     def report_mirror(self, cluster: str, source: str, index: int, now_ns: int, node: str) -> None:
         """Report that a mirror has everything up to `index` and needs the rest."""
         self._call(

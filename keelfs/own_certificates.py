@@ -78,7 +78,8 @@ def of_node(name: str) -> NodeTlsFiles:
 def _renew_expiring(path: Path) -> None:
     from raft.peer.certificates import describe, renew
 
-    if describe(path).not_after.timestamp() - time.time() < _RENEWED_BEFORE_S:
+    found = describe(path)  # one that begins in the future was made while the clock was ahead
+    if not found.not_before.timestamp() <= time.time() <= found.not_after.timestamp() - _RENEWED_BEFORE_S:
         renew(path)
 
 

@@ -50,6 +50,7 @@ from metaserver.core.errors import CorruptState
 from metaserver.leader.leader_state import ServerResources
 from metaserver.leader.leadership import Leadership
 from metaserver.mirror.mirror_service import MirrorService
+from metaserver.node_time import NodeTime
 from metaserver.port import dashboard_process, descriptors, health
 from metaserver.port.health import Health
 from metaserver.port.ports import Ports, Ready
@@ -129,6 +130,7 @@ class Server:
         self._role_change = asyncio.Event()
         self._ready = Ready("", "")
         self.store: Final = self._open_store()  # the applied state, for reading: only the log changes it
+        self._time = NodeTime(partial(machine.last_time, self.store))
         self._changelog = changelog = self._open_changelog()
         self._checkpointer = Checkpointer(self.store, on_durable=self._on_durable, on_failed=self._fatal, beside=changelog)
         self._applier = Applier(
@@ -140,7 +142,8 @@ class Server:
             on_applied=self._checkpointer.nudge,
         )
         self._replicator, self._cluster = make_replication(config, self._applier)
-        self.policy: Final = Policy(self.store, self._node_names, trust=Trust(config.tls))
+        trust = Trust(config.tls, self._time.earliest_s)
+        self.policy: Final = Policy(self.store, self._node_names, self._time.earliest_s, self._time.latest_s, trust=trust)
         self.resources = resources = self._resources()
         self._leadership = Leadership(resources, self._applier, self._cluster, self._role_change.set)
         self._verification: SelfVerification | None = None
@@ -150,7 +153,7 @@ class Server:
         self._health = Health()
         local = NodeState(config.data_dir, self._applier, self._cluster, lambda: self._replicator.identity)
         self.admin: Final = AdminService(resources, self._leadership, local)
-        self._history = UsageHistory(self.store, config.data_dir, resources.clock_ns)
+        self._history = UsageHistory(self.store, config.data_dir, self._time)
         activity = ActivityService(resources, self._leadership, self._history)
         self._feed = ChangelogService(resources, self._leadership, changelog)
         mirror = MirrorService(resources, self._leadership)
@@ -185,7 +188,13 @@ class Server:
         if not config.changelog_bytes:
             return None
         directory = str(config.data_dir / "changelog")
-        made = Changelog(RealDisk(), directory, bytes_max=config.changelog_bytes, keep_s=config.changelog_keep_s)
+        made = Changelog(
+            RealDisk(),
+            directory,
+            bytes_max=config.changelog_bytes,
+            keep_s=config.changelog_keep_s,
+            clock_ns=lambda: self._time.seen_ns,
+        )
         made.open(Point(store.index_applied, store.digest), reads.sessions(store))
         return made
 
@@ -199,6 +208,7 @@ class Server:
             clock=time.monotonic,
             on_fatal=self._fatal,
             policy=self.policy,
+            time=self._time,
             in_cluster=self._cluster is not None,
             is_shared=lambda index: self._cluster is None or self._cluster.shared_index() >= index,
             on_damage=lambda: self._verification.hurry() if self._verification is not None else None,
@@ -242,6 +252,7 @@ class Server:
             self._leadership.switch(True)
             await self._leadership.settled()
         self._start_task(self._watch_log, "log")
+        self._start_task(self._time.run, "time")
         self._start_task(self._watch_health, "health")
         if self._verification is not None and self.config.verify_interval_s:
             self._start_task(self._verification.run, "self-verification")

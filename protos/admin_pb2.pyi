@@ -755,6 +755,7 @@ class StatusReply(_message.Message):
     FORMAT_FIELD_NUMBER: _builtins.int
     FORMAT_NEWEST_FIELD_NUMBER: _builtins.int
     TIME_NS_FIELD_NUMBER: _builtins.int
+    CLOCK_JUMP_S_FIELD_NUMBER: _builtins.int
     CA_FIELD_NUMBER: _builtins.int
     CERTIFICATE_EXPIRES_S_FIELD_NUMBER: _builtins.int
     CERTIFICATE_EXPIRING_FIELD_NUMBER: _builtins.int
@@ -794,6 +795,8 @@ class StatusReply(_message.Message):
     """of its state, and the newest that its release supports"""
     time_ns: _builtins.int
     """the node's clock"""
+    clock_jump_s: _builtins.int
+    """its last jump within an hour, negative if back; 0 = none"""
     ca: _builtins.str
     """that issued this node's certificate; empty without TLS"""
     certificate_expires_s: _builtins.int
@@ -864,6 +867,7 @@ class StatusReply(_message.Message):
         format: _builtins.int = ...,
         format_newest: _builtins.int = ...,
         time_ns: _builtins.int = ...,
+        clock_jump_s: _builtins.int = ...,
         ca: _builtins.str = ...,
         certificate_expires_s: _builtins.int = ...,
         certificate_expiring: _builtins.bool = ...,
@@ -880,7 +884,7 @@ class StatusReply(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["backups", b"backups", "ca", b"ca", "cas_trusted", b"cas_trusted", "certificate_expires_s", b"certificate_expires_s", "certificate_expiring", b"certificate_expiring", "cluster_id", b"cluster_id", "directories_leased", b"directories_leased", "format", b"format", "format_newest", b"format_newest", "index_applied", b"index_applied", "index_checkpointed", b"index_checkpointed", "index_committed", b"index_committed", "index_last", b"index_last", "inodes", b"inodes", "inodes_shared", b"inodes_shared", "leader", b"leader", "leases_recalled", b"leases_recalled", "log_first", b"log_first", "mirrors_lapsed", b"mirrors_lapsed", "name", b"name", "node_id", b"node_id", "orphans", b"orphans", "quarantines", b"quarantines", "read_only", b"read_only", "read_only_reason", b"read_only_reason", "refusals", b"refusals", "role", b"role", "rss_bytes", b"rss_bytes", "sessions", b"sessions", "sessions_by_ca", b"sessions_by_ca", "slices_doomed", b"slices_doomed", "slowest_recall_client", b"slowest_recall_client", "slowest_recall_ms", b"slowest_recall_ms", "soft_exceeded", b"soft_exceeded", "store_bytes", b"store_bytes", "term", b"term", "time_ns", b"time_ns", "uptime_ms", b"uptime_ms", "version", b"version", "wal_bytes", b"wal_bytes"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["backups", b"backups", "ca", b"ca", "cas_trusted", b"cas_trusted", "certificate_expires_s", b"certificate_expires_s", "certificate_expiring", b"certificate_expiring", "clock_jump_s", b"clock_jump_s", "cluster_id", b"cluster_id", "directories_leased", b"directories_leased", "format", b"format", "format_newest", b"format_newest", "index_applied", b"index_applied", "index_checkpointed", b"index_checkpointed", "index_committed", b"index_committed", "index_last", b"index_last", "inodes", b"inodes", "inodes_shared", b"inodes_shared", "leader", b"leader", "leases_recalled", b"leases_recalled", "log_first", b"log_first", "mirrors_lapsed", b"mirrors_lapsed", "name", b"name", "node_id", b"node_id", "orphans", b"orphans", "quarantines", b"quarantines", "read_only", b"read_only", "read_only_reason", b"read_only_reason", "refusals", b"refusals", "role", b"role", "rss_bytes", b"rss_bytes", "sessions", b"sessions", "sessions_by_ca", b"sessions_by_ca", "slices_doomed", b"slices_doomed", "slowest_recall_client", b"slowest_recall_client", "slowest_recall_ms", b"slowest_recall_ms", "soft_exceeded", b"soft_exceeded", "store_bytes", b"store_bytes", "term", b"term", "time_ns", b"time_ns", "uptime_ms", b"uptime_ms", "version", b"version", "wal_bytes", b"wal_bytes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -48,7 +48,7 @@ class Header(_message.Message):
     index: _builtins.int
     """the log index that the dump is the state of"""
     now_ns: _builtins.int
-    """the time of that entry"""
+    """when the dump was made"""
     nodes_max: _builtins.int
     """there are no more than these"""
     release: _builtins.str

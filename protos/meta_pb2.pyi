@@ -337,11 +337,14 @@ class ServerFrame(_message.Message):
     INDEX_FIELD_NUMBER: _builtins.int
     END_FIELD_NUMBER: _builtins.int
     RENEWED_FIELD_NUMBER: _builtins.int
+    NOW_NS_FIELD_NUMBER: _builtins.int
     NOTICE_FIELD_NUMBER: _builtins.int
     index: _builtins.int
     """relayed streams: of the changelog; what the frame tells is part of the state there"""
     renewed: _builtins.bool
     """grants ClientFrame.renew"""
+    now_ns: _builtins.int
+    """the leader's time of day; 0 = not told"""
     notice: _builtins.int
     """numbers the frames with invalidations, for a client that acknowledges them"""
     @_builtins.property
@@ -365,11 +368,12 @@ class ServerFrame(_message.Message):
         index: _builtins.int = ...,
         end: Global___End | None = ...,
         renewed: _builtins.bool = ...,
+        now_ns: _builtins.int = ...,
         notice: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["attached", b"attached", "end", b"end"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["attached", b"attached", "end", b"end", "index", b"index", "notice", b"notice", "notifications", b"notifications", "renewed", b"renewed", "responses", b"responses"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["attached", b"attached", "end", b"end", "index", b"index", "notice", b"notice", "notifications", b"notifications", "now_ns", b"now_ns", "renewed", b"renewed", "responses", b"responses"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1789,7 +1793,7 @@ class CommitSlices(_message.Message):
     EXTENDS_FIELD_NUMBER: _builtins.int
     ino: _builtins.int
     mtime_ns: _builtins.int
-    """0 = when applied"""
+    """0, or in the future = when applied"""
     kill_priv: _builtins.bool
     """clear setuid, setgid (of group-executables) and security.capability"""
     pool: _builtins.int
@@ -2603,13 +2607,10 @@ class Lease(_message.Message):
     FORMAT_FIELD_NUMBER: _builtins.int
     KEYS_FIELD_NUMBER: _builtins.int
     VALUES_FIELD_NUMBER: _builtins.int
-    NOW_NS_FIELD_NUMBER: _builtins.int
     LIMIT_FIELD_NUMBER: _builtins.int
     ino: _builtins.int
     format: _builtins.int
     """of the records (docs/KEYSPACE.md); a client that has another one returns the lease"""
-    now_ns: _builtins.int
-    """the leader's time"""
     limit: _builtins.bytes
     """identifies the innermost quota that applies; empty: none does"""
     @_builtins.property
@@ -2625,12 +2626,11 @@ class Lease(_message.Message):
         format: _builtins.int = ...,
         keys: _abc.Iterable[_builtins.bytes] | None = ...,
         values: _abc.Iterable[_builtins.bytes] | None = ...,
-        now_ns: _builtins.int = ...,
         limit: _builtins.bytes = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["format", b"format", "ino", b"ino", "keys", b"keys", "limit", b"limit", "now_ns", b"now_ns", "values", b"values"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["format", b"format", "ino", b"ino", "keys", b"keys", "limit", b"limit", "values", b"values"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

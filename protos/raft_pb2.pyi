@@ -27,12 +27,15 @@ class LogEntry(_message.Message):
     ITEMS_FIELD_NUMBER: _builtins.int
     VOLUME_FIELD_NUMBER: _builtins.int
     SWITCHED_FIELD_NUMBER: _builtins.int
+    WALL_NS_FIELD_NUMBER: _builtins.int
     now_ns: _builtins.int
-    """stamped once, by the proposer"""
+    """the steady time; stamped once, by the proposer"""
     volume: _builtins.int
     """all items are of this volume; 0 = of none in particular; 2^32-1 = of one that they make"""
     switched: _builtins.bool
     """the entry before was of another volume, or is not known"""
+    wall_ns: _builtins.int
+    """the proposer's time of day, which files get; 0 = the same as now_ns"""
     @_builtins.property
     def items(self) -> _containers.RepeatedCompositeFieldContainer[Global___Item]: ...
     def __init__(
@@ -42,10 +45,11 @@ class LogEntry(_message.Message):
         items: _abc.Iterable[Global___Item] | None = ...,
         volume: _builtins.int = ...,
         switched: _builtins.bool = ...,
+        wall_ns: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["items", b"items", "now_ns", b"now_ns", "switched", b"switched", "volume", b"volume"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["items", b"items", "now_ns", b"now_ns", "switched", b"switched", "volume", b"volume", "wall_ns", b"wall_ns"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -935,18 +939,18 @@ class Sweep(_message.Message):
     VOLUME_ID_FIELD_NUMBER: _builtins.int
     LIMIT_FIELD_NUMBER: _builtins.int
     HELD_FIELD_NUMBER: _builtins.int
-    SINCE_NS_FIELD_NUMBER: _builtins.int
+    SINCE_FIELD_NUMBER: _builtins.int
     SPARE_ALL_FIELD_NUMBER: _builtins.int
     VICTIMS_FIELD_NUMBER: _builtins.int
     volume_id: _builtins.int
     limit: _builtins.int
-    since_ns: _builtins.int
+    since: _builtins.int
     """what was made since then stays, too"""
     spare_all: _builtins.bool
     """too many are open to name them"""
     @_builtins.property
     def held(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
-        """open somewhere, as the leader knew at `since_ns` of the log: they stay, without a name"""
+        """open somewhere, as the leader knew at the index `since`: they stay, without a name"""
 
     @_builtins.property
     def victims(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
@@ -958,13 +962,13 @@ class Sweep(_message.Message):
         volume_id: _builtins.int = ...,
         limit: _builtins.int = ...,
         held: _abc.Iterable[_builtins.int] | None = ...,
-        since_ns: _builtins.int = ...,
+        since: _builtins.int = ...,
         spare_all: _builtins.bool = ...,
         victims: _abc.Iterable[_builtins.int] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["held", b"held", "limit", b"limit", "since_ns", b"since_ns", "spare_all", b"spare_all", "victims", b"victims", "volume_id", b"volume_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["held", b"held", "limit", b"limit", "since", b"since", "spare_all", b"spare_all", "victims", b"victims", "volume_id", b"volume_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

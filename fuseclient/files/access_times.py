@@ -12,7 +12,6 @@ kernel has kept its pages. A program that opens such a file without reading it c
 from __future__ import annotations
 
 import asyncio
-import time
 from typing import TYPE_CHECKING, Final
 
 from fuseclient.cache.attr import NS, Attr, inode_flags_of, times_of, with_atime
@@ -51,13 +50,13 @@ class AccessTimes:
         if self._strict:
             return True
         atime, mtime, ctime = times_of(attr)
-        return atime <= mtime or atime <= ctime or time.time_ns() - atime >= _DAY_NS
+        return atime <= mtime or atime <= ctime or self._known.meta.time.now_ns() - atime >= _DAY_NS
 
     def note(self, ino: int) -> None:
         """Record that the inode was read."""
         attrs = self._known.attrs
         attr = attrs.get(ino)
-        self._last_ns = now_ns = time.time_ns()
+        self._last_ns = now_ns = self._known.meta.time.now_ns()
         if attr is not None:
             attrs.put(ino, with_atime(attr, now_ns), attrs.tick)
         self._read[ino] = None

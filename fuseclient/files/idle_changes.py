@@ -12,10 +12,9 @@ from __future__ import annotations
 
 import asyncio
 import errno
-import time
 from typing import TYPE_CHECKING, Final
 
-from fuseclient.cache.attr import Attr, inode_flags_of, lacks_xattrs, times_of, with_ctime
+from fuseclient.cache.attr import Attr, inode_flags_of, lacks_xattrs, with_ctime
 from fuseclient.errors import FsError
 from fuseclient.operations import FATTR_CTIME, FATTR_GID, FATTR_KILL_SUIDGID, FATTR_MODE, FATTR_UID, FIXED_FL
 from protos import meta_pb2 as pb
@@ -48,7 +47,7 @@ class IdleChanges:
             return None
         if not _is_idle(change, attr) or len(self._kept) + len(self._telling) >= self._untold_max:
             return None
-        ctime_ns = max(time.time_ns(), times_of(attr)[2])
+        ctime_ns = self._known.meta.time.now_ns()
         self._kept[ino] = pb.SetAttr(ino=ino, valid=FATTR_CTIME, ctime_ns=ctime_ns, cred=change.cred)
         if self._timer is None:
             self._timer = asyncio.get_running_loop().call_later(DELAY_S, self.tell)

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import asyncio
 from functools import partial
-from typing import TYPE_CHECKING, Final, Protocol
+from typing import TYPE_CHECKING, Protocol
 
 from fuseclient.cache.attr import Attr, version_of
 from fuseclient.errors import FsError
@@ -25,12 +25,10 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Iterable
 
     from fuseclient.session.id_ranges import IdRanges
+    from fuseclient.session.server_time import ServerTime
     from fuseclient.volume_settings import VolumeSettings
 
     _Answer = asyncio.Future[pb.Response]
-
-#: How far two estimates of the servers' time may differ before the clocks must have moved.
-DRIFT_NS: Final = 5_000_000_000
 
 _log = get_logger(__name__)
 
@@ -40,6 +38,7 @@ class Link(Sending, Protocol):
 
     inode_ids: IdRanges
     settings: VolumeSettings
+    time: ServerTime
     on_notification: Callable[[pb.Notification], None] | None
 
     def hold(self, ino: int) -> None: ...
@@ -60,18 +59,10 @@ class HeldDirectories:
         self.gate = 0
         self.may_spill = False  # whether the service takes the data of a pack that cannot be stored
         self._link = link
-        self._clock_ns = clock_ns
-        self._ahead_ns = 0  # of the servers' time of day, compared with `clock_ns`
-        self._last_ns = 0
         self._stream: object | None = object()  # stands for the current stream; leases and recalls end with it
         self._remote: dict[_Answer, list[int]] = {}  # changes that the service is deciding, and the inodes that they name
         self._touched: dict[int, set[int]] = {}  # by directory that is being acquired: what such changes have named meanwhile
         self._logged = 0  # the loss of the changes up to this one is in the log
-
-    def now_ns(self) -> int:
-        """The servers' time of day, or somewhat earlier. Never runs backwards."""
-        self._last_ns = max(self._last_ns, self._clock_ns() + self._ahead_ns)
-        return self._last_ns
 
     # --- taking ---
 
@@ -122,10 +113,6 @@ class HeldDirectories:
         self.may_spill = bool(settings.encryption) or settings.inline_bytes > 0
         self.state.load(lease, settings.inline_bytes or int(self.may_spill), acl=settings.acl)  # 0 would refuse spills
         self.hand_over(touched - self.state.directories.keys())
-        # The answer took some time, so this underestimates the servers' time. The best estimate counts.
-        ahead_ns = lease.now_ns - self._clock_ns()
-        if not 0 <= self._ahead_ns - ahead_ns <= DRIFT_NS:
-            self._ahead_ns = ahead_ns
         self.trim()
 
     # --- returning ---

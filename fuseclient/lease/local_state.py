@@ -262,4 +262,4 @@ class LocalState:
             self._contents_bytes -= size
 
     def _context(self, now_ns: int) -> Context:
-        return Context(self.version, now_ns, _ANY_SESSION, self._volume, 0, self._accounting, now_ns)
+        return Context(self.version, now_ns, _ANY_SESSION, self._volume, 0, self._accounting, now_ns, now_ns)

@@ -206,9 +206,7 @@ class Router:
         parts = packer.admit(request.commit_slices) if spills and packer is not None else None
         if spills and parts is None:
             raise errors.FsError(errno.EOPNOTSUPP, "no pack takes the data now")
-        now_ns = self.held.now_ns()
-        if kind == "setattr" and request.setattr.ctime_ns > now_ns:
-            request.setattr.ctime_ns = now_ns  # from this machine's clock; a later ctime would look like another mount's change
+        now_ns = self._link.time.now_ns()
         result = state.apply(accept(request, kind), now_ns)
         request.at_ns = now_ns
         for inode in (result.inode, result.other):
@@ -242,7 +240,7 @@ class Router:
         """Send a change that leaves the local state valid."""
         if kind == "note_reads" and self.state.inodes:
             reads = request.note_reads
-            self.state.apply(NoteReads(tuple(map(Ino, reads.inodes)), reads.atime_ns), self.held.now_ns())
+            self.state.apply(NoteReads(tuple(map(Ino, reads.inodes)), reads.atime_ns), self._link.time.now_ns())
         # A caller that waits for a lock needs the request's seq at once. It has waited for the journal itself.
         if kind in _INDEPENDENT or (kind == "set_lock" and request.set_lock.wait):
             answer = self._link.send(request, change=True)

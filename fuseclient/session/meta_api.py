@@ -17,6 +17,7 @@ if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Sequence
 
     from fuseclient.session.acknowledger import InEffect
+    from fuseclient.session.server_time import ServerTime
     from protos import meta_pb2 as pb
 
 #: `on_reset`: the session is over, and the server has released everything that it held open.
@@ -34,6 +35,7 @@ class MetaApi(Protocol):
     def root(self) -> int:
         """The root inode of the mount."""
 
+    time: ServerTime
     #: Whether there is a stream to the service now.
     connected: bool
     #: The session's lease period; 0 if the service has named none.

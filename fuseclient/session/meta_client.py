@@ -43,6 +43,7 @@ from fuseclient.session.id_ranges import INODES, SLICES, IdRanges
 from fuseclient.session.meta_api import DENIED, DORMANT, EXPIRED, RECONNECTED
 from fuseclient.session.meta_stream import StreamEnd, StreamEnded, explained, open_stream
 from fuseclient.session.redial import GROWTH, TICK_S, Backoff, Doubt, Pulse
+from fuseclient.session.server_time import ServerTime
 from fuseclient.session.session import NEVER, Limits, Session
 from fuseclient.session.terms import Terms
 from fuseclient.session.visibility import Visibility
@@ -132,6 +133,7 @@ class MetaClient:
         consistency: pb.Consistency.ValueType = pb.SESSION,
     ) -> None:
         self.url = url
+        self.time = ServerTime()
         self.on_notification: Callable[[pb.Notification], None] | None = None
         self.on_deletes_waiting: Callable[[], None] | None = None
         self.on_reset: Callable[[str], None] | None = None
@@ -509,6 +511,7 @@ class MetaClient:
         if now_s >= lease.lapses_s:  # the frame may be old, too; its requests are sent again
             self.check_lease()
             return
+        self.time.told(frame.now_ns)
         if frame.renewed:
             lease.renewed()
         notifications = frame.notifications

@@ -61,7 +61,7 @@ def run(client: AdminClient, now_s: float, *, names: frozenset[str] = frozenset(
             continue
         fields = json.loads(volume.settings_json)
         interval_s, last_s = fields.get("backup_interval_s", INTERVAL_DEFAULT_S), fields.get("backup_last_s", 0)
-        if due_only and (not interval_s or (last_s and now_s - last_s < interval_s)):
+        if due_only and (not interval_s or (last_s and _is_recent(last_s, now_s, interval_s))):
             continue
         try:
             done = _one(client, volume, now_s, interval_s if due_only else 0)
@@ -70,6 +70,11 @@ def run(client: AdminClient, now_s: float, *, names: frozenset[str] = frozenset(
         _note(client, fields, done, now_s)
         if done.made is not None or done.error:
             yield done
+
+
+def _is_recent(then_s: float, now_s: float, interval_s: float) -> bool:
+    """A time far in the future comes from a wrong clock, and must not delay the next backup."""
+    return abs(now_s - then_s) < interval_s
 
 
 def _require_admin(client: AdminClient) -> None:
@@ -105,12 +110,12 @@ def _one(client: AdminClient, volume: admin_pb2.Volume, now_s: float, interval_s
     with closing(open_store(settings.store_url)) as store:
         claim(client, volume, store)
         if interval_s:
-            newest_s = max([volume.created_ns / 1e9, *(one.created_s for one in backups.find(store, prefix))])
-            if now_s - newest_s < interval_s:
+            times_s = [volume.created_ns / 1e9, *(one.created_s for one in backups.find(store, prefix)[-1:])]
+            if any(_is_recent(then_s, now_s, interval_s) for then_s in times_s):
                 return Done(volume.name, None, 0, "")
         made = backups.save(store, prefix, client.dump(volume.name, b""), now_s)
         count = json.loads(volume.settings_json).get("backup_count", COUNT_DEFAULT)
-        pruned = backups.prune(store, prefix, max(count, 1), now_s)
+        pruned = backups.prune(store, prefix, max(count, 1))
         return Done(volume.name, made, len(pruned), "")
 
 

@@ -49,6 +49,7 @@ class Backup:
     bytes: int
     parts: int
     size: int
+    number: int = 0  # higher than those of the volume's earlier backups; their times may come from a wrong clock
 
     @property
     def start(self) -> str:
@@ -57,7 +58,7 @@ class Backup:
 
 def save(store: ObjectStore, prefix: str, pieces: Iterable[bytes], now_s: float) -> Backup:
     """Store a dump that comes in pieces, and verify it on the way. Raises ObjectStoreError, ClientError."""
-    spool = _Spool(pieces)
+    spool, number = _Spool(pieces), 1 + max([one.number for one in find(store, prefix)], default=0)
     header, end, start, parts, size = Header(), End(), "", 0, 0
     name = ""
     try:
@@ -75,7 +76,7 @@ def save(store: ObjectStore, prefix: str, pieces: Iterable[bytes], now_s: float)
         raise ClientError(f"the server sent an incomplete or damaged dump: {error}") from error
     size += _put(store, f"{start}{parts}", spool)
     made = Backup(
-        *(name, prefix, header.volume, header.index, now_s), end.files, end.directories, end.bytes, parts=parts + 1, size=size
+        *(name, prefix, header.volume, header.index, now_s), end.files, end.directories, end.bytes, parts + 1, size, number
     )
     store.put(f"{start}{_COMPLETE}", [json.dumps(asdict(made)).encode()])
     return made
@@ -90,7 +91,9 @@ def find(store: ObjectStore, prefix: str = "") -> list[Backup]:
             facts = _facts(store.get(key))
             if facts is not None and (facts.prefix, facts.name) == (match[1], match[2]):
                 found.append(facts)
-    return sorted(found, key=lambda one: (one.created_s, one.name))
+    found.sort(key=lambda one: (one.number, one.created_s, one.name))
+    last_s = {one.prefix: one.created_s for one in found}  # numbers compare only within a volume
+    return sorted(found, key=lambda one: (last_s[one.prefix], one.prefix))
 
 
 def _facts(raw: bytes) -> Backup | None:
@@ -107,7 +110,7 @@ def read(store: ObjectStore, backup: Backup) -> Iterator[bytes]:
         yield store.get(f"{backup.start}{number}")
 
 
-def prune(store: ObjectStore, prefix: str, keep: int, now_s: float) -> list[Backup]:
+def prune(store: ObjectStore, prefix: str, keep: int) -> list[Backup]:
     """Remove all but the newest `keep` backups of a volume, and abandoned ones; returns the removed ones. Raises
     ObjectStoreError.
     """
@@ -119,6 +122,7 @@ def prune(store: ObjectStore, prefix: str, keep: int, now_s: float) -> list[Back
     infos = list(store.list(f"{FOLDER}/{prefix}/"))
     complete = {info.key.rpartition("/")[0] for info in infos if info.key.endswith(f"/{_COMPLETE}")}
     parts = [info for info in infos if info.key.rpartition("/")[0] not in complete and _KEY.fullmatch(info.key) is not None]
+    now_s = max([info.modified_s for info in infos], default=0.0)  # by the store's own clock
     store.delete([info.key for info in parts if info.modified_s < now_s - ABANDONED_S])
     return old
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import time
 from contextlib import closing, contextmanager
 from dataclasses import asdict
 from typing import TYPE_CHECKING, Annotated, Any
@@ -72,7 +71,7 @@ def run(
             standing = client.mirror_status()  # the owner of the data makes the backups
             if client.status().role not in LEADING or standing.mirrors or standing.replaced_by:
                 return
-        for done in run_on_server(client, names) if on_server else run_round(client, time.time(), names=names, due_only=due):
+        for done in run_on_server(client, names) if on_server else run_round(client, client.now_s(), names=names, due_only=due):
             if done.made is None:
                 failed += 1
                 say(f"volume {done.volume} is not backed up: {done.error}")

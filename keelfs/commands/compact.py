@@ -6,7 +6,6 @@ import asyncio
 import dataclasses
 import errno
 import os
-import time
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any, Final
 
@@ -107,7 +106,7 @@ def _back_up(target: str, url: VolumeUrl, admin_at: str) -> str | None:
             if client.mirror_status().mirrors:
                 fail("no new backup was made, because this is a mirror; run 'keelfs backup run' at its source now")
                 return None
-            for done in backup_rounds.run(client, time.time(), names=frozenset({url.volume}), due_only=False):
+            for done in backup_rounds.run(client, client.now_s(), names=frozenset({url.volume}), due_only=False):
                 if done.made is not None:
                     say(f"made a new backup: {done.made.name}")
                     return done.made.name

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import time
 from contextlib import closing
 from typing import TYPE_CHECKING, Annotated, Any
 
@@ -66,7 +67,7 @@ def gc(
             prefix = VolumeSettings.parse(volume.settings_json).objects(volume.name).prefix
             if delete:
                 claim(client, volume, store)  # this cluster's metadata do not show which objects another owner needs
-            found = garbage.find(store, prefix, metadata, older_than_s)
+            found = garbage.find(store, prefix, metadata, older_than_s, lambda: min(time.time(), client.now_s()))
             if delete and found.leaked:
                 removed = _remove(store, prefix, found, metadata)
     facts = describe(volume.name, found, removed)

@@ -173,7 +173,7 @@ def _figures(server: Server, volume: Volume, *, is_backed_up: bool) -> dict[str,
         if settings.capacity_bytes:
             found["capacity"] = settings.capacity_bytes
         if is_backed_up:
-            backup = backup_state.of_volume(volume, server.resources.clock_ns() // 10**9)
+            backup = backup_state.of_volume(volume, server.resources.time.clock_ns() // 10**9)
             found |= {"late": backup.late, "failing": bool(backup.error)}
             if backup.last_s:
                 found["backup"] = backup.last_s

@@ -87,6 +87,12 @@ NODE: Final[Group[Server, Server]] = Group(
             lambda it: it.policy.refusals.total(),
         ),
         Metric(EXPIRY, "gauge", EXPIRY_MEANING, _own_expiry),
+        Metric(
+            "keelfs_clock_jump_seconds",
+            "gauge",
+            "The last jump of the node's clock within an hour, negative if back.",
+            lambda it: it.resources.time.jump_s(),
+        ),
     ),
 )
 

@@ -7,6 +7,7 @@ of an unhealthy cluster may disagree. Rules:
 - Learners are shown and do not count, as in the cluster. One that has caught up should be promoted.
 - An overdue backup of a volume's metadata is a problem of the cluster.
 - So is a node's certificate that expires within a week. A session's is only a warning.
+- So is a node's clock that differs from most others. One that has jumped within the last hour is only a warning.
 
 `look` asks the nodes; `judge` decides and is pure.
 """
@@ -14,6 +15,7 @@ of an unhealthy cluster may disagree. Rules:
 from __future__ import annotations
 
 import enum
+import time
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final, NamedTuple
@@ -21,7 +23,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 from fuseclient.errors import ClientError
 from keelfs.console import age_text
 from keelfs.exit_codes import ExitCode
-from keelfs.node import certificate_use
+from keelfs.node import certificate_use, clocks
 from protos import admin_pb2
 
 if TYPE_CHECKING:
@@ -97,6 +99,7 @@ class ClusterView:
     backups: tuple[VolumeBackup, ...] = ()
     cas: tuple[certificate_use.CaUse, ...] = ()
     warnings: tuple[str, ...] = ()
+    wrong_clocks: tuple[str, ...] = ()
 
     @property
     def voters(self) -> tuple[NodeView, ...]:
@@ -137,6 +140,7 @@ class _Answer(NamedTuple):
     members: admin_pb2.MembersReply | None
     why: str = ""
     is_denied: bool = False
+    at_s: float = 0.0  # when the status arrived, by this machine's clock
 
 
 def look(addresses: Sequence[str], connect: Callable[[str], AbstractContextManager[AdminClient]]) -> ClusterView:
@@ -162,7 +166,8 @@ def look(addresses: Sequence[str], connect: Callable[[str], AbstractContextManag
 def _ask(address: str, connect: Callable[[str], AbstractContextManager[AdminClient]]) -> _Answer:
     try:
         with connect(address) as node:
-            return _Answer(address, node.status(brief=True), node.members())
+            status, at_s = node.status(brief=True), time.time()
+            return _Answer(address, status, node.members(), at_s=at_s)
     except ClientError as error:
         return _Answer(address, None, None, str(error), error.exit_code == ExitCode.DENIED)
 
@@ -188,7 +193,15 @@ def _view(known: admin_pb2.MembersReply, answers: dict[str, _Answer]) -> Cluster
     backups = backups_of(asked) if asked is not None else ()
     ours = [one.status for one in answers.values() if one.status is not None and one.status.cluster_id == known.cluster_id]
     leader, cas, warnings = known.leader if leads else "", certificate_use.of_nodes(ours), certificate_use.warnings(ours)
-    return ClusterView(known.cluster_id, leader, known.term, tuple(nodes), tuple(damaged), backups, cas, warnings)
+    wrong = clocks.wrong(
+        {
+            one.status.name: one.status.time_ns / 1e9 - one.at_s
+            for one in answers.values()
+            if one.status is not None and one.status in ours
+        }
+    )
+    warnings += clocks.jumps(ours)
+    return ClusterView(known.cluster_id, leader, known.term, tuple(nodes), tuple(damaged), backups, cas, warnings, wrong)
 
 
 def backups_of(status: admin_pb2.StatusReply) -> tuple[VolumeBackup, ...]:
@@ -227,6 +240,7 @@ def judge(view: ClusterView, lag_max: int = LAG_MAX) -> Verdict:
     problems += [_unpromoted(node) for node in view.nodes if not node.voter and _has_caught_up(node, lag_max)]
     problems += [f"{problem}. {WHAT_TO_DO}" for one in view.backups if (problem := backup_trouble(one))]
     problems += [certificate_use.expiry_text(n.name, n.certificate_expires_s) for n in view.nodes if n.certificate_expiring]
+    problems += view.wrong_clocks
     level = Level.DOWN if down else Level.DEGRADED if problems else Level.OK
     return Verdict(level, tuple(problems), max(view.together - view.quorum, 0))
 

@@ -101,13 +101,13 @@ class _Claims:
             return False
         if inode.nlink:
             return await self._was_trashed_from_inside(inode)
-        return inode.ctime_ns >= self._session.opened_ns and _was_orphaned_inside(self._txn, self._subtree, inode)
+        return inode.version >= self._session.opened_index and _was_orphaned_inside(self._txn, self._subtree, inode)
 
     async def _was_trashed_from_inside(self, inode: Inode) -> bool:
         for _ in range(_LEVELS_MAX):
             parent = footprint.find(self._txn, inode.parent)
             if parent is not None and parent.flags & TRASH:
-                if inode.ctime_ns < self._session.opened_ns:
+                if inode.version < self._session.opened_index:
                     return False
                 await self._list(parent.ino)
                 parent = footprint.find(self._txn, self._origins.get(inode.ino, 0))

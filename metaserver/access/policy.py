@@ -8,6 +8,7 @@ The text of a refusal depends only on the caller and its own grants, never on vo
 
 from __future__ import annotations
 
+import contextlib
 import time
 from collections import Counter
 from dataclasses import replace
@@ -19,6 +20,7 @@ from metaserver.access.trust import Trust
 from metaserver.core.access import grant_table
 from metaserver.core.access.grant import NODE, Grant, Mode, Role, intersect
 from metaserver.errors import MetaserverError
+from protos.time_of_day import JUMP_NS
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Sequence
@@ -50,24 +52,35 @@ class DeniedToken(Denied):
 
 
 class Policy:
-    """For the life of a server. `own_nodes`: the names of this cluster's nodes. `clock`: seconds since the epoch."""
+    """For the life of a server. `own_nodes`: the names of this cluster's nodes. `clock`: seconds since the epoch.
+    `later_clock`: the same, but after a jump of the clock it has the later of the two times (node_time.py)."""
 
     def __init__(
         self,
         txn: ReadTxn,
         own_nodes: Callable[[], Collection[str]] = tuple,
         clock: Callable[[], float] = time.time,
+        later_clock: Callable[[], float] = lambda: 0.0,
         *,
         trust: Trust | None = None,
     ) -> None:
         self._txn = txn
         self.own_nodes: Final = own_nodes
         self.clock: Final = clock
+        self._later_clock = later_clock
         self.trust: Final = trust or Trust()
         self.refusals: Final[Counter[str]] = Counter()  # by name
         self.suspended: Final[set[Grant]] = set()  # this leader could not log their revocation
         self._window = 0
         self._logged: Counter[str] = Counter()  # in the window
+
+    def verified(self, verify: Callable[[str, frozenset[bytes], str, float], Caller], text: str, address: str) -> Caller:
+        """The caller that shows a token or a login. `verify` is from tokens.py. Raises Denied."""
+        now_s, later_s = self.clock(), self._later_clock()
+        if later_s - now_s > JUMP_NS / 1e9:
+            with contextlib.suppress(Denied):
+                return verify(text, self.trust.authorities(), address, later_s)
+        return verify(text, self.trust.authorities(), address, now_s)
 
     def grants_of_name(self, name: str) -> list[Grant]:
         """The grants of a name that have not expired."""

@@ -24,11 +24,12 @@ from raft.log import atomic_file
 from raft.log.disk import RealDisk
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator, Sequence
+    from collections.abc import Iterator, Sequence
     from pathlib import Path
 
     from metaserver.core.model import Settings, Volume
     from metaserver.core.txn import ReadTxn
+    from metaserver.node_time import NodeTime
 
 _log = structlog.get_logger(__name__)
 
@@ -63,12 +64,10 @@ def unpacked(packed: bytes) -> list[Sample]:
     return list(map(Sample._make, _SAMPLE.iter_unpack(packed)))
 
 
-def with_sample(packed: bytes, new: Sample, created_s: int = 0) -> bytes:
-    """Append to packed samples. Of a run of equal ones, only the first and the last are kept. `created_s`: of the volume."""
-    if packed and new.time_s < created_s:
-        return packed  # a machine that boots with a wrong date must not lose its history
+def with_sample(packed: bytes, new: Sample) -> bytes:
+    """Append to packed samples. Of a run of equal ones, only the first and the last are kept."""
     last = unpacked(packed[-2 * _SAMPLE.size :])
-    if last and last[-1].time_s >= new.time_s:  # the same second, or the clock was set back
+    if last and last[-1].time_s >= new.time_s:  # the same second, or a restart has lost some steady time
         packed = b"".join([_SAMPLE.pack(*one) for one in unpacked(packed) if one.time_s < new.time_s])
     elif len(last) == 2 and last[0][1:] == last[1][1:] == new[1:]:
         packed = packed[: -_SAMPLE.size]
@@ -130,12 +129,12 @@ def _sound_blocks(data: bytes) -> Iterator[tuple[_Key, bytes]]:
 
 
 class UsageHistory:
-    """Call `load`, run `run` as a task, and call `save` after it has ended. `clock_ns`: the time of day."""
+    """Call `load`, run `run` as a task, and call `save` after it has ended. Samples are kept in steady time."""
 
-    def __init__(self, txn: ReadTxn, directory: Path, clock_ns: Callable[[], int]) -> None:
+    def __init__(self, txn: ReadTxn, directory: Path, time: NodeTime) -> None:
         self._txn = txn
         self._directory = directory
-        self._clock_ns = clock_ns
+        self._time = time
         self._packed: dict[_Key, bytes] = {}
         self._saving: asyncio.Task[None] | None = None
         self._save_fails = False
@@ -169,13 +168,14 @@ class UsageHistory:
     def _note(self, volume: Volume) -> bytes:
         key = (volume.id, volume.created_ns)
         if (usage := usage_of(self._txn, volume)) is not None:
-            new = Sample(self._clock_ns() // 10**9, *usage)
-            self._packed[key] = with_sample(self._packed.get(key, b""), new, volume.created_ns // 10**9)
+            new = Sample(self._time.steady_ns() // 10**9, *usage)
+            self._packed[key] = with_sample(self._packed.get(key, b""), new)
         return self._packed.get(key, b"")
 
     def samples(self, volume: Volume) -> list[Sample]:
-        """Oldest first. The last one is taken now."""
-        return unpacked(self._note(volume))
+        """Oldest first. The last one is taken now. With times of day."""
+        shift_s = self._time.shift_s()
+        return [one._replace(time_s=one.time_s + shift_s) for one in unpacked(self._note(volume))]
 
     async def save(self) -> None:
         if self._saving is not None:

@@ -11,7 +11,6 @@ import asyncio
 import contextlib
 import errno
 import json
-import time
 import uuid
 from typing import TYPE_CHECKING, Final
 
@@ -262,13 +261,13 @@ class AdminService(ClusterAdmin, GrantAdmin, admin_pb2_grpc.AdminServicer):
             _require(await leader_state.writes.call(change, by=call.identity), volume.name)
         _log.info("quota changed", volume=volume.name, kind=found.kind, number=found.number, limits=limits)
         now = quota_admin.account(self._txn, volume, found.kind, found.number)
-        return (await self._quotas(volume, [now], leader_state.writes.now_ns, call))[0]
+        return (await self._quotas(volume, [now], call))[0]
 
     @answering
     async def GetQuota(self, request: admin_pb2.QuotaRequest, call: Call) -> admin_pb2.Quota:
         await self._reported(request.volume, call)
         volume, found = self._account(request, call, changes=False)
-        return (await self._quotas(volume, [found], time.time_ns(), call))[0]
+        return (await self._quotas(volume, [found], call))[0]
 
     @streaming
     async def ListQuotas(self, request: admin_pb2.ListQuotasRequest, call: Call) -> AsyncGenerator[admin_pb2.QuotaPage, None]:
@@ -278,12 +277,12 @@ class AdminService(ClusterAdmin, GrantAdmin, admin_pb2_grpc.AdminServicer):
         volume = self._find(request.volume)
         async for page in quota_admin.limited(self._txn, volume, everybody=request.all):
             if shown := page if call.tenant is None else call.tenant.accounts(volume.name, page):
-                yield admin_pb2.QuotaPage(quotas=await self._quotas(volume, shown, time.time_ns(), call))
+                yield admin_pb2.QuotaPage(quotas=await self._quotas(volume, shown, call))
 
-    async def _quotas(
-        self, volume: Volume, accounts: list[quota_admin.Account], now_ns: int, call: Call
-    ) -> list[admin_pb2.Quota]:
-        found = await quota_admin.with_paths(self._txn, volume, accounts, now_ns, call.entries_max)
+    async def _quotas(self, volume: Volume, accounts: list[quota_admin.Account], call: Call) -> list[admin_pb2.Quota]:
+        found = await quota_admin.with_paths(self._txn, volume, accounts, self._resources.time.steady_ns(), call.entries_max)
+        for quota in found:
+            quota.since_ns = self._resources.time.shown_ns(quota.since_ns)
         if call.tenant is not None:
             scopes = call.tenant.scopes(volume.name)
             for quota in found:

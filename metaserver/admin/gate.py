@@ -156,7 +156,7 @@ class Gate(AdminPortService, grpc.aio.ServerInterceptor):
             )
         from metaserver.access import tokens  # slow to import, and a server without TLS does not need it
 
-        visitor = tokens.verify_login(login, self._policy.trust.authorities(), address, self._policy.clock())
+        visitor = self._policy.verified(tokens.verify_login, login, address)
         return replace(visitor, dashboard=dashboard)
 
     def _count(self, caller: Caller, ending: contextlib.ExitStack) -> None:

@@ -105,7 +105,8 @@ async def reply(resources: ServerResources, leadership: Leadership, *, brief: bo
         version=version(),
         format=_format(store),
         format_newest=formats.NEWEST,
-        time_ns=resources.clock_ns(),
+        time_ns=resources.time.clock_ns(),
+        clock_jump_s=resources.time.jump_s(),
         cluster_id=identity.cluster_id,
         node_id=identity.node_id,
         name=resources.config.name,
@@ -131,7 +132,7 @@ async def reply(resources: ServerResources, leadership: Leadership, *, brief: bo
         **_certificate(standing.own if standing is not None else None),
         refusals=resources.policy.refusals,
     )
-    told.backups.extend(backup_state.of_volumes(store, int(resources.clock_ns() / 1e9)))
+    told.backups.extend(backup_state.of_volumes(store, told.time_ns // 10**9))
     if leader_state is not None:
         told.mirrors_lapsed.extend(leader_state.followed_by.lapsed)
         told.soft_exceeded.extend(leader_state.limit_survey.exceeded())

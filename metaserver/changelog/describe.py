@@ -104,7 +104,7 @@ class Describer:
         change = changelog_pb2.Change(
             index=record.index,
             item=at,
-            time_ns=record.now_ns,
+            time_ns=entry.wall_ns or record.now_ns,
             op=kind,
             volume=self._volume(volume),
             path=one.path,

@@ -68,7 +68,7 @@ class ChangelogService(AdminPortService, changelog_pb2_grpc.ChangelogServicer):
             bytes=log.size,
             bytes_max=log.bytes_max,
             keep_ms=int(log.keep_s * 1000),
-            first_ns=log.first_ns,
+            first_ns=self._resources.time.shown_ns(log.first_ns),
             now_ns=machine.last_time(self._txn),
             readers=self._readers,
         )

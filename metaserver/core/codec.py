@@ -436,14 +436,14 @@ def encode_session(session: Session) -> bytes:
     """The session without its number (the key) and acked_seq (which has its own key). The identity follows the client's name
     after a byte that UTF-8 does not use."""
     client = session.client.encode() + (b"\xff" + session.identity.encode() if session.identity else b"")
-    head = _SESSION.pack(VERSION, session.volume, session.root, session.opened_ns, len(session.secret), len(client))
+    head = _SESSION.pack(VERSION, session.volume, session.root, session.opened_index, len(session.secret), len(client))
     return head + session.secret + client
 
 
 def decode_session(number: int, value: bytes, acked_seq: int) -> Session:
-    (volume, root, opened_ns), (secret, names) = _with_tails(_SESSION, value, f"session {number}")
+    (volume, root, opened_index), (secret, names) = _with_tails(_SESSION, value, f"session {number}")
     client, _, identity = names.partition(b"\xff")
-    return Session(number, volume, Ino(root), secret, _text(client), opened_ns, acked_seq, _text(identity))
+    return Session(number, volume, Ino(root), secret, _text(client), opened_index, acked_seq, _text(identity))
 
 
 def encode_volume(volume: Volume) -> bytes:

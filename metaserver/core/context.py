@@ -25,8 +25,9 @@ if TYPE_CHECKING:
 
 class Context(NamedTuple):
     """`version` is the index of the log entry and becomes the version of everything the entry changes. `seq` is the item's.
-    `accounting` holds the accounts as changed by the entry so far. `now_ns` is for the times of inodes; a mount's journal may
-    set it back. Whatever expires must count from `entry_ns`."""
+    `accounting` holds the accounts as changed by the entry so far. `now_ns` is for the times of inodes: the entry's time of
+    day, `wall_ns`, unless a mount's journal sets it back. Both jump with a wrong clock. Whatever expires must count from
+    `entry_ns`, the steady time."""
 
     version: int
     now_ns: int
@@ -35,6 +36,7 @@ class Context(NamedTuple):
     seq: int
     accounting: UsageAccounting
     entry_ns: int
+    wall_ns: int
 
 
 def gone(ino: int) -> FsError:

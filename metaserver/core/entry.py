@@ -452,14 +452,14 @@ class RemoveTree:
 @_value
 class Sweep:
     """Remove what is left of removed trees, and the hours of the trash that have expired, about `limit` inodes at a time. Open
-    inodes stay as orphans: those in `held`, which is what the leader knew at `since_ns` of the log, and all inodes created
-    since. If there are too many to list, all inodes stay (`spare_all`). If there are `victims`, the step evicts these entries
+    inodes stay as orphans: those in `held`, which is what the leader knew at the log index `since`, and all inodes created
+    later. If there are too many to list, all inodes stay (`spare_all`). If there are `victims`, the step evicts these entries
     of the trash and does nothing else."""
 
     volume: int
     limit: int
     held: tuple[Ino, ...]
-    since_ns: int
+    since: int
     spare_all: bool = False
     victims: tuple[Ino, ...] = ()
 
@@ -743,14 +743,16 @@ class Item(NamedTuple):
 
 
 class Entry(NamedTuple):
-    """The content of one log index. The proposer sets `now_ns`, the time of every item. All items belong to `volume`, or to
-    none in particular (volumes.CLUSTER). `switched`: the previous entry was of another volume, or its volume is not known."""
+    """The content of one log index. The proposer sets `now_ns`, the steady time, and `wall_ns`, the time of day (0: the
+    same). All items belong to `volume`, or to none in particular (volumes.CLUSTER). `switched`: the previous entry was of
+    another volume, or its volume is not known."""
 
     index: int  # type: ignore[assignment]  # hides tuple.index, which is not needed here
     now_ns: int
     items: tuple[Item, ...]
     volume: int = 0
     switched: bool = False
+    wall_ns: int = 0
 
 
 #: Locks granted to waiting sessions: (session, seq) of the SetLock that asked for each.

@@ -128,7 +128,7 @@ NEXT_ORIGIN: Final = b"No"
 FIRST_NUMBER: Final = {NEXT_INO: 2, NEXT_SLICE: 1, NEXT_SESSION: 1, NEXT_VOLUME: 1, NEXT_ACL: 1, NEXT_ORIGIN: 1}
 
 FORMAT: Final = b"Mformat"
-TIME: Final = b"Mtime"  # of the last entry, ns
+TIME: Final = b"Mtime"  # the steady time of the last entry, ns
 MIRROR: Final = b"Mmirror"  # the source of this mirror, and its progress (mirror.py)
 EPOCH: Final = b"Mepoch"  # the cluster from which this one has taken over (succession.py)
 FENCE: Final = b"Mfence"  # the cluster that has taken over from this one

@@ -14,7 +14,8 @@ Rules
    back its writes before anything else happens. If the exception is one of DETERMINISTIC, `contain` then applies the entry
    again, refuses the items that fail, and puts their volume into quarantine (quarantine.py). Any other exception stops the
    process.
- - Time never runs backwards: it is part of the state, and an earlier timestamp is replaced by the last one.
+ - The steady time never runs backwards: it is part of the state, and an earlier timestamp is replaced by the last one. The
+   time of day is the entry's, whatever the previous entry had.
  - The store writes the applied index, in the same transaction.
 """
 
@@ -74,6 +75,7 @@ if TYPE_CHECKING:
     from metaserver.core.txn import ReadTxn, WriteTxn
 
     _ApplyOne = Callable[[WriteTxn, Entry, succession.Handover | None], list[Result]]
+    _Times = tuple[int, int]  # of an entry: the steady time, and the time of day
 
 
 class Operation(NamedTuple):
@@ -177,21 +179,21 @@ def _apply(txn: WriteTxn, entry: Entry, fence: succession.Handover | None, apply
         return apply_one(txn, entry, fence)
     if entry.volume and txn.get(keys.quarantine(entry.volume)) is not None:
         return _apply_apart(txn, entry, fence, quarantine.find(txn, entry.volume))
-    version, now_ns = entry.index, _tick(txn, entry)
-    accounting = UsageAccounting(txn, now_ns)
+    version, times = entry.index, _tick(txn, entry)
+    accounting = UsageAccounting(txn, times[0])
     if fence is None:
-        results = [_apply_item(txn, version, now_ns, accounting, item, None) for item in entry.items]
+        results = [_apply_item(txn, version, times, accounting, item, None) for item in entry.items]
     else:
-        results = [_apply_item(txn, version, now_ns, accounting, item, _refusal(item, fence)) for item in entry.items]
+        results = [_apply_item(txn, version, times, accounting, item, _refusal(item, fence)) for item in entry.items]
     accounting.close()
     return results
 
 
-def _tick(txn: WriteTxn, entry: Entry) -> int:
-    """Advance the state's time to that of the entry, and return it."""
+def _tick(txn: WriteTxn, entry: Entry) -> _Times:
+    """Advance the state's time to that of the entry."""
     now_ns = max(entry.now_ns, last_time(txn))
     txn.put(keys.TIME, codec.encode_counter(now_ns))
-    return now_ns
+    return now_ns, entry.wall_ns or now_ns
 
 
 def _apply_guarded(txn: WriteTxn, entry: Entry, fence: succession.Handover | None, *, unowned: bool) -> list[Result]:
@@ -212,17 +214,17 @@ def _apply_apart(
 ) -> list[Result]:
     """Apply each item separately, so that a failed one changes nothing. The first failure puts the volume into quarantine.
     `held` is the quarantine that the volume is already in, if any."""
-    now_ns, volume = _tick(txn, entry), entry.volume
+    times, volume = _tick(txn, entry), entry.volume
     results = []
     for item in entry.items:
         try:
-            results.append(_apply_alone(txn, entry.index, now_ns, item, _refusal(item, fence, volume, held)))
+            results.append(_apply_alone(txn, entry.index, times, item, _refusal(item, fence, volume, held)))
         except DETERMINISTIC as error:
             reason = quarantine.reason_of(item.op, error)
             if held is None and volume not in (volumes.CLUSTER, volumes.NEW):
-                held = quarantine.Quarantine(entry.index, now_ns, reason)
+                held = quarantine.Quarantine(entry.index, times[1], reason)
                 txn.put(keys.quarantine(volume), quarantine.encode(held))
-            results.append(_give_up(txn, entry.index, now_ns, item, reason))
+            results.append(_give_up(txn, entry.index, times, item, reason))
     return results
 
 
@@ -238,23 +240,23 @@ def _refusal(
     return None
 
 
-def _apply_alone(txn: WriteTxn, version: int, now_ns: int, item: Item, refusal: Result | None) -> Result:
+def _apply_alone(txn: WriteTxn, version: int, times: _Times, item: Item, refusal: Result | None) -> Result:
     """Apply a single item. If this raises, nothing has changed."""
     buffer = RecordingBuffer(txn)
-    accounting = UsageAccounting(buffer, now_ns)
-    result = _apply_item(buffer, version, now_ns, accounting, item, refusal)
+    accounting = UsageAccounting(buffer, times[0])
+    result = _apply_item(buffer, version, times, accounting, item, refusal)
     accounting.close()
     buffer.replay()
     return result
 
 
-def _give_up(txn: WriteTxn, version: int, now_ns: int, item: Item, reason: str) -> Result:
+def _give_up(txn: WriteTxn, version: int, times: _Times, item: Item, reason: str) -> Result:
     """The result of an item that has failed."""
     fallback = OPS[type(item.op)].fallback
     if fallback is not None:
         return fallback(
             txn,
-            Context(version, now_ns, item.session, volumes.CLUSTER, item.seq, UsageAccounting(txn, now_ns), now_ns),
+            Context(version, times[1], item.session, volumes.CLUSTER, item.seq, UsageAccounting(txn, times[0]), *times),
             item.op,
         )
     text = f"the operation failed on damaged metadata ({reason}); repair it with `keelfs fsck --repair`"
@@ -267,7 +269,7 @@ def volume_of(txn: ReadTxn, op: entry.Op) -> int:
 
 
 def last_time(txn: ReadTxn) -> int:
-    """The time of the last entry, in nanoseconds. 0 before the first entry, and if the value is damaged: the next entry
+    """The steady time of the last entry, in nanoseconds. 0 before the first entry, and if the value is damaged: the next entry
     rewrites it."""
     value = txn.get(keys.TIME)
     try:
@@ -289,11 +291,11 @@ def require_format(txn: ReadTxn) -> None:
 
 
 def _apply_item(
-    txn: WriteTxn, version: int, now_ns: int, accounting: UsageAccounting, item: Item, refusal: Result | None
+    txn: WriteTxn, version: int, times: _Times, accounting: UsageAccounting, item: Item, refusal: Result | None
 ) -> Result:
     """Apply an item, or return `refusal` if that is set. An item that was applied before gets its stored result in either
     case."""
-    session, seq = item.session, item.seq
+    session, seq, (entry_ns, now_ns) = item.session, item.seq, times
     volume = 0
     if session:
         value = txn.get(keys.session_acked(session))
@@ -311,7 +313,7 @@ def _apply_item(
         if 0 < seq <= acked:
             return Result(errno.EINVAL, f"seq {seq} was acknowledged (up to {acked}), its result is forgotten")
     if not seq:
-        return refusal or _run(txn, Context(version, now_ns, session, volume, 0, accounting, now_ns), item.op)
+        return refusal or _run(txn, Context(version, now_ns, session, volume, 0, accounting, *times), item.op)
     key = keys.result(session, seq)
     kept = txn.get(key)
     if kept is not None:
@@ -320,7 +322,7 @@ def _apply_item(
         return refusal
     # What the client's programs have seen stays true.
     at_ns = item.at_ns if item.at_ns and 0 <= now_ns - item.at_ns <= LATE_NS else now_ns
-    ctx = tuple.__new__(Context, (version, at_ns, session, volume, seq, accounting, now_ns))  # half the time of Context(...)
+    ctx = tuple.__new__(Context, (version, at_ns, session, volume, seq, accounting, entry_ns, now_ns))  # faster than Context()
     result = _run(txn, ctx, item.op)
     if session and item.at_ns and result.errno:
         _forget(txn, session, acked, FENCED_SEQ)

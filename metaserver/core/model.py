@@ -131,7 +131,7 @@ class Session(NamedTuple):
     root: Ino
     secret: bytes
     client: str
-    opened_ns: int
+    opened_index: int
     acked_seq: int
     identity: str = ""  # authenticated, unlike `client`; empty on a server without TLS
     dormant: int = 0  # 0: it is open; otherwise 1 + the number of its results

@@ -11,7 +11,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import time
 from dataclasses import dataclass, field
 from functools import partial
 from typing import TYPE_CHECKING, Final
@@ -23,6 +22,7 @@ from metaserver.activity.leader_activity import LeaderActivity
 from metaserver.activity.totals import Totals
 from metaserver.core import keys, machine, quarantine, reads, volumes
 from metaserver.core.cluster import formats, mirror, succession
+from metaserver.core.entry import Reap
 from metaserver.core.errors import CorruptState, FsError
 from metaserver.data import cache_groups
 from metaserver.data.deleter import Deleter
@@ -64,6 +64,7 @@ from metaserver.settings import is_synchronous
 from protos.latency import Durations
 from protos.lease_times import LEASE_S
 from protos.meta_pb2 import End
+from raft.errors import ReplicationError
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Sequence
@@ -72,13 +73,13 @@ if TYPE_CHECKING:
     from metaserver.config import ServerConfig
     from metaserver.core.entry import Fence
     from metaserver.core.reads import Doomed
+    from metaserver.node_time import NodeTime
     from metaserver.replica.replication import NodeReplicator
     from metaserver.session.sessions import LiveSession
     from metaserver.store.checkpointer import Checkpointer
     from metaserver.store.layered import LayeredStore
     from metaserver.store.view import View
     from raft.consensus.membership import Member
-    from raft.errors import ReplicationError
 
 _log = structlog.get_logger(__name__)
 
@@ -87,13 +88,15 @@ _MEMBERS_INTERVAL_S: Final = 1.0
 _SESSIONS_STEP: Final = 256
 _MIRRORS_INTERVAL_S: Final = 1.0
 _DAMAGED_S: Final = 10.0
+#: An idle cluster logs an entry this often. A restart loses the steady time since the last entry.
+_IDLE_ENTRY_S: Final = 600.0
 #: Logged and not answered yet; more operations wait and share the next entry.
 _ENTRIES_IN_PROGRESS: Final = 4
 
 
 @dataclass(frozen=True, slots=True)
 class ServerResources:
-    """Resources that outlive a leadership. `clock` returns monotonic seconds, `clock_ns` the time of day."""
+    """Resources that outlive a leadership. `clock` returns monotonic seconds."""
 
     config: ServerConfig
     store: LayeredStore
@@ -103,8 +106,8 @@ class ServerResources:
     clock: Callable[[], float]
     on_fatal: Callable[[BaseException], None]
     policy: Policy
+    time: NodeTime
     in_cluster: bool = False  # reads then need a barrier, and waits need a time limit
-    clock_ns: Callable[[], int] = time.time_ns
     is_shared: Callable[[int], bool] = lambda index: True  # whether a majority is known to have the same state at this index
     on_damage: Callable[[], None] = lambda: None  # called when a read finds damage, which may be on this node only
     addresses: Callable[[], Sequence[str]] = lambda: ()  # the client addresses of all nodes
@@ -127,8 +130,7 @@ class ServerResources:
 class LeaderState:
     """The leader's components, connected. Call `begin` once and `end` once; neither waits for anything."""
 
-    def __init__(self, resources: ServerResources, *, log_ns: int) -> None:
-        """`log_ns`: the latest timestamp known to be in the log."""
+    def __init__(self, resources: ServerResources) -> None:
         config, store = resources.config, resources.store
         self._resources = resources
         self._told_addresses, self._told_sessions = tuple(resources.addresses()), 0
@@ -139,7 +141,7 @@ class LeaderState:
             self.barrier = Barrier(resources.replicator.confirm, resources.on_fatal, wait_max_s=config.wait_max_s)
         self.mirrors = mirror.find(store)
         self.follower: Follower | None = None
-        self.copying = Copying(store, resources.replicator, resources.config, resources.clock_ns)
+        self.copying = Copying(store, resources.replicator, resources.config, resources.time.steady_ns)
         self.reports: Reports | None = None
         self.predecessor: Predecessor | None = None
         self.forwarded_sessions: ForwardedSessions | None = None
@@ -150,13 +152,12 @@ class LeaderState:
         elif (turn := succession.taken_over(store)) is not None and turn.own == resources.cluster_id():
             self.predecessor = Predecessor(resources, turn)
         self.writes = self._make_writes()
-        self.writes.not_before(max(log_ns, resources.clock_ns()))
         record_of = self.writes.session if isinstance(self.writes, MirrorWrites) else partial(reads.session, store)
         self.orphans = Orphans(self.writes, lambda ino: self.open_files.held(ino), self._orphan_of)
         self.open_files = OpenFiles(self.orphans.freed)
         self.permits = Permits(store, resources.policy, self.open_files)
         self.locks = LockCounts(store, resources.clock)
-        self.sweeper = Sweeper(store, self.writes, self.open_files, resources.clock_ns, room=resources.pressure.room_to_spare)
+        self.sweeper = Sweeper(store, self.writes, self.open_files, room=resources.pressure.room_to_spare)
         self.sessions = Sessions(
             self.writes,
             record_of,
@@ -183,12 +184,12 @@ class LeaderState:
         self.reservations = Reservations(
             store,
             resources.clock,
-            resources.clock_ns,
+            resources.time.steady_ns,
             ask=lambda session, pool: self.streams.want_room(session, pool),
             announce=lambda volume, limited: self.streams.announce_limits(volume, limited),
         )
         self.lessor = self._make_lessor()
-        self.limit_survey = LimitSurvey(store, resources.clock_ns, self.reservations)
+        self.limit_survey = LimitSurvey(store, resources.time.steady_ns, self.reservations)
         self.clones = Clones(store, resources.view, self.writes, self.deletes, resources.on_fatal)
         self._objects, self.groups = ObjectRequests(resources), cache_groups.CacheGroups(resources.clock)
         self.pages = listing_pages.ListingPages(store)
@@ -289,10 +290,11 @@ class LeaderState:
     def _make_writes(self) -> Writes:
         resources, config, store = self._resources, self._resources.config, self._resources.store
         if self.mirrors is not None:
-            return MirrorWrites(resources.replicator, resources.clock_ns, self.mirrors.source)
+            return MirrorWrites(resources.replicator, resources.time.steady_ns, self.mirrors.source)
         return Writes(
             resources.replicator,
-            resources.clock_ns,
+            resources.time.steady_ns,
+            wall_ns=resources.time.wall_ns,
             entries_in_progress=_ENTRIES_IN_PROGRESS,
             on_fatal=resources.on_fatal,
             kept_result=lambda session, seq: machine.find_result(store, session, seq),
@@ -304,7 +306,7 @@ class LeaderState:
         )
 
     def _make_lessor(self) -> Lessor:
-        store, clock_ns = self._resources.store, self._resources.clock_ns
+        store = self._resources.store
         return Lessor(
             store,
             self.leases,
@@ -313,7 +315,7 @@ class LeaderState:
             self.open_files,
             self.interest,
             self._may_lease,
-            lambda: max(self.writes.now_ns, clock_ns()),
+            self._resources.time.wall_ns,
             self._resources.clock,
         )
 
@@ -408,6 +410,7 @@ class LeaderState:
             self._start(self.orphans.run, "reaper")
             self._start(self.sweeper.run, "sweeper")
             self._start(Deleter(resources.store, self.deletes, self.writes, self._objects.objects).run, "deleter")
+            self._start(self._log_time, "steady time")
             self._start(self.clones.clear, "unfinished clones")
             self._start(lambda: self._every(_MIRRORS_INTERVAL_S, self.followed_by.look), "mirrors")
             if self.predecessor is not None:
@@ -495,6 +498,14 @@ class LeaderState:
         while True:
             await asyncio.sleep(interval_s)
             step()
+
+    async def _log_time(self) -> None:
+        while True:
+            index = self._resources.store.index_applied
+            await asyncio.sleep(_IDLE_ENTRY_S)
+            if self._resources.store.index_applied == index:
+                with contextlib.suppress(ReplicationError):
+                    await self.writes.call(Reap((), 1))
 
     async def _expire_sessions(self, interval_s: float) -> None:
         clock = self._resources.clock

@@ -54,6 +54,7 @@ class Leadership:
         """`cluster`: None on a single node."""
         self._resources = resources
         self._applier = applier
+        self._index_at_start = 0
         self.cluster: Final = cluster
         self._name = resources.config.name
         self._on_change = on_change
@@ -104,6 +105,7 @@ class Leadership:
     def open(self) -> None:
         """Allow serving: the state is recovered."""
         self.opened_s = self._resources.clock()
+        self._index_at_start = self._resources.replicator.status().index_last
         self._closed = None
 
     def switch(self, leading: bool) -> None:
@@ -173,7 +175,11 @@ class Leadership:
         self._past.clear()
 
     def _begin(self) -> None:
-        leader_state = LeaderState(self._resources, log_ns=self._applier.last_now_ns)
+        if (
+            self._applier.last_wall_ns and self._applier.index_applied > self._index_at_start
+        ):  # older ones may precede a downtime
+            self._resources.time.continue_from(self._applier.last_wall_ns)
+        leader_state = LeaderState(self._resources)
         leader_state.begin()
         self._applier.observers = leader_state.observers
         if leader_state.mirrors is not None:

@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Final
 import structlog
 
 from metaserver.core import entry as ops
-from metaserver.core import keys, machine, quarantine, reads
+from metaserver.core import keys, quarantine, reads
 from metaserver.core.errors import CorruptState
 from metaserver.core.model import Ino
 from metaserver.core.tree import trash, tree_removal
@@ -28,10 +28,10 @@ if TYPE_CHECKING:
 
     from metaserver.core.entry import Item, Result
     from metaserver.core.model import Inode
-    from metaserver.core.txn import ReadTxn
     from metaserver.leader.writes import Writes
     from metaserver.replica.observers import Handlers
     from metaserver.session.open_files import OpenFiles
+    from metaserver.store.layered import LayeredStore
 
 _log = structlog.get_logger(__name__)
 
@@ -48,10 +48,9 @@ _NEVER: Final = (1 << 63) - 1
 class Sweeper:
     def __init__(
         self,
-        txn: ReadTxn,
+        txn: LayeredStore,
         writes: Writes,
         open_files: OpenFiles,
-        clock_ns: Callable[[], int],
         interval_s: float = INTERVAL_S,
         room: Callable[[], Awaitable[None]] | None = None,
     ) -> None:
@@ -60,7 +59,6 @@ class Sweeper:
         self._txn = txn
         self._writes = writes
         self._open_files = open_files
-        self._clock_ns = clock_ns
         self._interval_s = interval_s
         self._room = room
         self._allowed = asyncio.Event()
@@ -157,15 +155,15 @@ class Sweeper:
 
     async def _sweep(self, volume: int) -> None:
         removed = 0
-        while trash.has_work(self._txn, volume, max(self._clock_ns(), machine.last_time(self._txn))):
+        while trash.has_work(self._txn, volume, self._writes.now_ns):
             self._volume = volume
             if self._room is not None:
                 await self._room()
-            held, since_ns = self._held(), machine.last_time(self._txn)
-            step = ops.Sweep(volume, STEP, held or (), since_ns, held is None)
+            held, since = self._held(), self._txn.index_applied
+            step = ops.Sweep(volume, STEP, held or (), since, held is None)
             result = await self._writes.call(step)
             if result.errno or not result.count:
-                break  # the volume is being destroyed, or this clock is ahead of the log's
+                break  # the volume is being destroyed
             removed += result.count
             self.removed += result.count
         if removed:

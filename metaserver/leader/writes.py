@@ -4,7 +4,7 @@ Rules
  - Operations that arrive in one turn of the event loop share an entry, up to its size limits. While the log is busy or has
    enough entries in progress, operations wait and form the next ones, so they all share the cost of a sync.
  - An entry has operations of one volume only, so that a mirror can replicate single volumes (core/volumes.py).
- - Entries are timestamped here, and time never runs backwards.
+ - Entries are timestamped here (node_time.py).
  - Operations enter the log in the order of `submit`. Background operations of the service (`call` with `can_wait`) go first in
    the next entry. If there is none within a moment, they get one of their own.
  - Results are returned by callbacks: at tens of thousands of operations a second, a task for each would cost more than the
@@ -90,6 +90,7 @@ class Writes:
         replicator: Replicator,
         clock_ns: Callable[[], int],
         *,
+        wall_ns: Callable[[], int] = lambda: 0,
         entry_items: int = 1024,
         entry_bytes: int = 4 << 20,
         entries_in_progress: int = 1,
@@ -103,12 +104,14 @@ class Writes:
         shared_s: float = 10.0,
         state_format: Callable[[], int] = lambda: 0,
     ) -> None:
-        """`on_fatal`: called with a bug in this module, after which nothing more is logged. `kept_result(session, seq)`: the
+        """`clock_ns`: the steady time. `wall_ns`: the time of day.
+        `on_fatal`: called with a bug in this module, after which nothing more is logged. `kept_result(session, seq)`: the
         result that the state keeps for an operation. `clock`: monotonic seconds. `volume_of`: the volume of one of the
         service's own operations (core/volumes.py). `is_shared`: whether a majority is known to have the same state at that
         index; refusals because of damage wait for this up to `shared_s`. `state_format`: see core/cluster/formats.py."""
         self._replicator = replicator
         self._clock_ns = clock_ns
+        self._wall_ns = wall_ns
         self._entry_items = entry_items
         self._entry_bytes = entry_bytes
         self._entries_in_progress = entries_in_progress
@@ -123,7 +126,6 @@ class Writes:
         self._state_format = state_format
         self._last_volume = -1  # of the newest entry; -1: not known
         self._switched = -1  # the number of the first entry after the last change of volume
-        self._now_ns = 0
         self._queue: deque[_Waiting] = deque()
         self._deferred: list[_Waiting] = []  # background operations
         self._in_progress: dict[int, list[_Waiting]] = {}  # submitted entries, by a number of their own, oldest first
@@ -146,8 +148,8 @@ class Writes:
 
     @property
     def now_ns(self) -> int:
-        """The timestamp of the newest entry; no entry in the log has a later one."""
-        return self._now_ns
+        """The steady time that the next entry would get."""
+        return self._clock_ns()
 
     @property
     def stalled_s(self) -> float:
@@ -163,10 +165,6 @@ class Writes:
     def _must_accept(self, item: Item) -> bool:
         """Whether the operation may have taken effect, or a mount has answered for it: leases are being recalled."""
         return (bool(item.at_ns) and self._clock() - self._short_since_s < RECALLED_S) or self.is_again(item.session, item.seq)
-
-    def not_before(self, now_ns: int) -> None:
-        """Never timestamp an entry earlier than `now_ns`, the latest time in the log."""
-        self._now_ns = max(self._now_ns, now_ns)
 
     # --- accepting operations ---
 
@@ -297,7 +295,6 @@ class Writes:
         entries = [(next(self._numbers), volume, part) for volume, part in _by_volume(batch).items()]
         self._in_progress.update({number: part for number, _, part in entries})
         try:
-            self._now_ns = max(self._now_ns, self._clock_ns())
             for number, volume, part in entries:
                 self._submit_entry(number, volume, part)
             self._replicator.flush()
@@ -319,8 +316,9 @@ class Writes:
         if volume != self._last_volume:
             self._last_volume, self._switched = volume, number
         switched = self._switched in self._in_progress  # as long as the entry that switched may still be refused
-        payload = log_format.encode_payload(self._now_ns, batch, volume, switched)
-        hint = Proposal(self._now_ns, tuple([waiting.item for waiting in batch]), volume, switched)
+        now_ns, wall_ns = self._clock_ns(), self._wall_ns()
+        payload = log_format.encode_payload(now_ns, batch, volume, switched, wall_ns)
+        hint = Proposal(now_ns, tuple([waiting.item for waiting in batch]), volume, switched, wall_ns)
         self._replicator.submit(payload, hint, partial(self._answer, number))
 
     # --- results ---

@@ -52,8 +52,8 @@ def _grant_allows(stream: Stream, inode: Inode) -> bool:
 
 @dataclass(frozen=True, slots=True)
 class Lessor:
-    """`may_grant`: whether a volume allows leases now. `clock_ns`: the time that the next log entry would get. `clock`:
-    monotonic seconds."""
+    """`may_grant`: whether a volume allows leases now. `clock_ns`: the time of day that the next log entry would get.
+    `clock`: monotonic seconds."""
 
     txn: ReadTxn
     table: LeaseTable
@@ -135,9 +135,7 @@ class Lessor:
         if (session := self.sessions.get(stream.session)) is not None:
             self.admission.growth.note_lease(session)
         limit = lease.scope[0] if lease.scope else b""
-        told = meta_pb2.Lease(
-            ino=ino, format=formats.of_state(self.txn), keys=found, values=found.values(), now_ns=self.clock_ns(), limit=limit
-        )
+        told = meta_pb2.Lease(ino=ino, format=formats.of_state(self.txn), keys=found, values=found.values(), limit=limit)
         response.lease.CopyFrom(told)
         stream.account(told.ByteSize())
 

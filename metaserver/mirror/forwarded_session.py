@@ -215,6 +215,7 @@ class ForwardedSession:
         stream = self._stream
         if stream is None or stream.ending is not None:
             return
+        stream.frame.now_ns = frame.now_ns
         for response in frame.responses:
             if response.id < _OWN_ID:
                 stream.in_flight -= 1

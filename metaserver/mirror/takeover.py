@@ -76,7 +76,7 @@ async def fence(resources: ServerResources, owner: Any) -> Result:
     ReplicationError."""
     op = ops.Fence(owner.epoch, owner.cluster, owner.source, owner.index, owner.digest, owner.clients)
     items = (ops.Item(0, 0, 0, op),)
-    now_ns = resources.clock_ns()
+    now_ns = resources.time.steady_ns()
     payload = log_format.encode_payload(now_ns, [(items[0], None, None)])
     result: Result = (await resources.replicator.propose(payload, Proposal(now_ns, items)))[0]
     if result.errno:

@@ -64,6 +64,7 @@ class Proposal(NamedTuple):
     items: tuple[Item, ...]
     volume: int = volumes.CLUSTER
     switched: bool = False
+    wall_ns: int = 0
 
 
 class StateCapture:
@@ -118,6 +119,7 @@ class Applier:
         self.observers: Observers | None = None
         self.on_marked: Callable[[int, bytes], None] = lambda index, payload: None
         self._on_applied = on_applied
+        self.last_wall_ns = 0  # the time of day of the last entry that this process has applied
         self._waived = waived
         self._changelog = changelog
         self._overloaded = overloaded
@@ -145,11 +147,6 @@ class Applier:
     def overloaded(self) -> bool:
         return self._overloaded()
 
-    @property
-    def last_now_ns(self) -> int:
-        """The timestamp of the last applied entry, from whichever leader; 0 before the first."""
-        return machine.last_time(self._store)
-
     def apply(self, index: int, term: int, payload: bytes, hint: object | None) -> Sequence[Result]:
         """Apply one committed entry, notify the observers, and return the results in the order of its items."""
         entry = Entry(index, *hint) if isinstance(hint, Proposal) else log_format.decode_entry(index, payload)
@@ -160,6 +157,7 @@ class Applier:
         except DETERMINISTIC:
             results = self._contain(entry)
         store.mark_applied(index)
+        self.last_wall_ns = entry.wall_ns
         if changelog is not None:
             changelog.append(index, term, machine.last_time(store), payload, entry.items, results, store.digest, counters)
         if self.observers is not None:

@@ -14,6 +14,7 @@ from __future__ import annotations
 
 import os
 import sys
+import time
 import uuid
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
@@ -40,6 +41,7 @@ def dump(state: Path, name: str, path: bytes, cluster_id: str) -> Iterator[bytes
         about = tree_dump.header(
             store, volume, root, path=path, index=store.index, cluster_id=cluster_id, dump=uuid.uuid4().hex
         )
+        about.now_ns = time.time_ns()
         yield from tree_dump.file_of(store, about, root)
     finally:
         store.close()

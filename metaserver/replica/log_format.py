@@ -305,7 +305,7 @@ def decode_entry(index: int, payload: bytes) -> ops.Entry:
     except DecodeError as error:
         raise CorruptState(f"log entry {index} is no LogEntry ({len(payload)} bytes)") from error
     items = tuple([_decode_item(item) for item in logged.items])
-    return ops.Entry(index, logged.now_ns, items, logged.volume, logged.switched)
+    return ops.Entry(index, logged.now_ns, items, logged.volume, logged.switched, logged.wall_ns)
 
 
 def encode_payload(
@@ -313,9 +313,10 @@ def encode_payload(
     items: Iterable[_Logged],
     volume: int = volumes.CLUSTER,
     switched: bool = False,
+    wall_ns: int = 0,
 ) -> bytes:
     """Encode one log entry. A client's item is stored as its encoded request."""
-    logged = raft_pb2.LogEntry(now_ns=now_ns, volume=volume, switched=switched)
+    logged = raft_pb2.LogEntry(now_ns=now_ns, volume=volume, switched=switched, wall_ns=wall_ns)
     add = logged.items.add
     for one in items:
         item, request = one[0], one[1]

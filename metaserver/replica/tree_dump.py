@@ -45,7 +45,7 @@ _INLINE_AT: Final = 1 + 20  # the highest bit of an extent's last field
 def header(txn: ReadTxn, volume: Volume, root: Inode, *, path: bytes, index: int, cluster_id: str, dump: str) -> Header:
     """The dump's header, which describes its contents. Raises FsError when the volume is gone."""
     made = Header(id=dump, volume=volume.name, settings_json=volume.settings_json, path=path, cluster_id=cluster_id)
-    made.index, made.now_ns = index, codec.decode_counter(txn.get(keys.TIME) or codec.encode_counter(0))
+    made.index = index
     made.nodes_max = reads.statfs(txn, volume.id).usage.inodes
     settings = json.loads(volume.settings_json or "{}")
     prefix, last = settings.get("prefix", volume.name), counter(txn, keys.NEXT_SLICE) - 1

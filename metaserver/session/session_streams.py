@@ -249,7 +249,7 @@ class SessionStreams:
             session, volume, permit, forwarded = await self._attachments.attach(frame, caller)
             if (refusal := self._closed) is not None:
                 return refusal
-            stream = Stream(volume=session.volume, session=session.id)
+            stream = Stream(volume=session.volume, session=session.id, wall_ns=self._resources.time.wall_ns)
             stream.forwarded = forwarded
             stream.guard = self._permits.guard(permit, session.id)
             stream.acknowledges = frame.attach.acknowledges and not frame.attach.relayed

@@ -81,7 +81,7 @@ class LiveSession:
         "id",
         "identity",
         "lease_s",
-        "opened_ns",
+        "opened_index",
         "permit",
         "reports",
         "root",
@@ -99,7 +99,7 @@ class LiveSession:
         self.secret = record.secret
         self.lease_s = lease_period.of_secret(record.secret)
         self.client = record.client
-        self.opened_ns = record.opened_ns
+        self.opened_index = record.opened_index
         self.identity = record.identity
         self.permit: Permit | None = None  # of its last stream at this leader
         self.acked_seq = record.acked_seq

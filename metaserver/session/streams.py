@@ -64,7 +64,8 @@ def broken(detail: str) -> Ending:
 class Stream:
     """The server's end of one stream. `slot` identifies it in the table of watches."""
 
-    def __init__(self, *, volume: int = 0, session: int = 0) -> None:
+    def __init__(self, *, volume: int = 0, session: int = 0, wall_ns: Callable[[], int] = lambda: 0) -> None:
+        self._wall_ns = wall_ns
         self.volume = volume
         self.session = session
         self.slot = 0
@@ -196,6 +197,8 @@ class Stream:
         frame = self.frame
         if not frame.responses and not frame.notifications and not frame.renewed and not frame.HasField("attached"):
             return
+        if self.forwarded is None:  # otherwise files get the source's time
+            frame.now_ns = self._wall_ns()
         if self.position is not None:
             frame.index = self.position()
         if self.timed:

@@ -200,6 +200,14 @@ groups:
           summary: "A certificate of cluster {{ $labels.cluster }} or of one of its mounts expires within a week."
           runbook: docs/runbook/certificate-expiring.md
 
+      - alert: KeelFSClockJumped
+        expr: abs(last_over_time(keelfs_clock_jump_seconds[2m])) > 60
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "The clock of {{ $labels.instance }} in cluster {{ $labels.cluster }} has jumped."
+          runbook: docs/runbook/clock-jumped.md
+
       # ---- Mirrors
 
       - alert: KeelFSMirrorHalted

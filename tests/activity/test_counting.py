@@ -141,11 +141,6 @@ def test_an_idle_volume_takes_two_samples_and_a_clock_may_go_back() -> None:
     assert history.unpacked(history.with_sample(packed, Sample(500, 8, 1))) == [(0, 7, 1), (500, 8, 1)]
 
 
-def test_a_boot_with_a_date_before_the_volume_erases_no_history() -> None:
-    packed = history.with_sample(b"", Sample(2000, 7, 1), created_s=1000)
-    assert history.with_sample(packed, Sample(5, 7, 1), created_s=1000) == packed
-
-
 @pytest.mark.parametrize(
     ("last", "capacity", "full_in_s"),
     [((200, 10), (1000, 0), 80), ((200, 20), (1000, 30), 10), ((200, 20), (0, 0), None), ((50, 10), (1000, 30), None)],

@@ -394,7 +394,7 @@ class Script:
     def do_sweep(self, limit: str = "100", held: str = "") -> str:
         """`sweep 10 7,8`: with inodes 7 and 8 open, `sweep 10 all` with perhaps any."""
         inodes = () if held in ("", "all") else tuple(int(one) for one in held.split(","))
-        op = e.Sweep(self.world.volume, int(limit), inodes, self.world.now_ns + 1, held == "all")
+        op = e.Sweep(self.world.volume, int(limit), inodes, 1 << 62, held == "all")
         result = self.world.serve(op)
         if result.errno:
             return errno.errorcode[result.errno]

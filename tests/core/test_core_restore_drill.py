@@ -88,7 +88,7 @@ def removed(world: World) -> None:
     assert not world.do(e.RmDir(world.resolve("before"), b"old", ROOT)).errno
     assert not world.do(e.RemoveTree(world.resolve("d"), b"tree", False, ROOT)).errno
     assert not world.do(e.RemoveTree(world.root, b"gone", True, ROOT)).errno
-    while world.serve(e.Sweep(world.volume, 100, (), world.now_ns + 1)).count:
+    while world.serve(e.Sweep(world.volume, 100, (), 1 << 62)).count:
         pass
 
 
@@ -121,7 +121,7 @@ def work_on(world: World, below: str, *, has_trash: bool) -> None:
         assert world.resolve(below + "new")
         assert not world.do(e.Unlink(parent, b"new", ROOT)).errno
     world.waited_ns += 4 * 86400 * SECOND
-    while world.serve(e.Sweep(world.volume, 100, (), world.now_ns + 1)).count:
+    while world.serve(e.Sweep(world.volume, 100, (), 1 << 62)).count:
         assert invariants.check(world.txn) == []
     assert in_trash(world) == []
     while world.serve(e.DestroyVolume(world.volume, 10)).count:

@@ -124,14 +124,14 @@ class Trash(RuleBasedStateMachine):
     @rule(hours=st.integers(1, 30), together=st.booleans())
     def wait(self, hours: int, together: bool) -> None:
         self.world.waited_ns += hours * 3600 * SECOND
-        sweep = e.Sweep(self.world.volume, 3, (), self.world.now_ns + 1)
+        sweep = e.Sweep(self.world.volume, 3, (), 1 << 62)
         self.world.apply(*[Item(0, 0, 0, sweep)] * (5 if together else 1))
 
     @rule()
     def sweep(self) -> None:
         """All that is due goes, and nothing else."""
         for _ in range(1000):
-            if not self.world.serve(e.Sweep(self.world.volume, 7, (), self.world.now_ns + 1)).count:
+            if not self.world.serve(e.Sweep(self.world.volume, 7, (), 1 << 62)).count:
                 break
         last_ns = self.world.now_ns - DAYS * DAY - 3600 * SECOND
         for hour in reads.readdir(self.world.txn, self.place(b".trash"), 0, 1000).entries:

@@ -19,15 +19,17 @@ from fuseclient.errors import FsError
 from fuseclient.lease.router import Router
 from fuseclient.session.id_ranges import INODES, SLICES, IdRanges
 from fuseclient.session.meta_api import EXPIRED
+from fuseclient.session.server_time import ServerTime
 from fuseclient.session.session import Limits, Session
 from metaserver import wire
 from metaserver.access.caller import Caller
 from metaserver.access.policy import Policy
 from metaserver.config import ServerConfig
 from metaserver.core import entry as ops
-from metaserver.core import keys, reads
+from metaserver.core import keys, machine, reads
 from metaserver.leader.leader_state import LeaderState, ServerResources
 from metaserver.leader.writes import Writes
+from metaserver.node_time import NodeTime
 from metaserver.replica.applier import Applier, Proposal
 from metaserver.session.streams import DETACHED
 from metaserver.store.memory_store import MemoryStore
@@ -53,13 +55,14 @@ class _Writes(Writes):
 
     def apply(self, *items: ops.Item) -> list[ops.Result]:
         state: Applier = self._replicator
-        self.not_before(time.time_ns())
-        return state.apply(state.index_applied + (not self.joins), 1, b"", Proposal(self.now_ns, items))
+        return state.apply(
+            state.index_applied + (not self.joins), 1, b"", Proposal(self.now_ns, items, wall_ns=self._wall_ns())
+        )
 
 
 class _Leader(LeaderState):
     def _make_writes(self) -> Writes:
-        return _Writes(self._resources.replicator, time.time_ns)
+        return _Writes(self._resources.replicator, time.time_ns, wall_ns=self._resources.time.wall_ns)
 
 
 def _fail(error: BaseException) -> None:
@@ -84,9 +87,16 @@ class LocalMeta:
         pressure = SimpleNamespace(overloaded=False, room_to_spare=None)
         self.leader = _Leader(
             ServerResources(
-                ServerConfig(Path()), self.store, self.store.view, state, pressure, time.monotonic, _fail, Policy(self.store)
-            ),
-            log_ns=0,
+                ServerConfig(Path()),
+                self.store,
+                self.store.view,
+                state,
+                pressure,
+                time.monotonic,
+                _fail,
+                Policy(self.store),
+                NodeTime(lambda: machine.last_time(self.store)),
+            )
         )
         state.observers = self.leader.observers
         self.writes: _Writes = self.leader.writes
@@ -106,7 +116,8 @@ class LocalMeta:
         self.settings = SimpleNamespace(
             inline_bytes=json.loads(settings_json).get("inline_bytes", 4096), acl=True, encryption=None
         )
-        self.router = Router(self, time.time_ns)
+        self.time = ServerTime()
+        self.router = Router(self)
         self._attach()
         self.other = self.apply(ops.OpenSession(self.volume, ROOT, b"other", "another mount")).first
 

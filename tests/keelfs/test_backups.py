@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import io
 import json
+import os
 from typing import TYPE_CHECKING, Any
 
 import pytest
@@ -62,16 +63,27 @@ def test_a_backup_is_the_dump_in_parts(store: LocalDir, monkeypatch: pytest.Monk
 
 
 @pytest.mark.parametrize("cut", [0, 5, 100, -1])
-def test_an_interrupted_backup_does_not_count_and_is_removed_after_a_day(store: LocalDir, cut: int) -> None:
+def test_an_interrupted_backup_does_not_count_and_is_removed_after_a_day(store: LocalDir, tmp_path: Path, cut: int) -> None:
     with pytest.raises(ClientError, match="incomplete or damaged"):
         backups.save(store, "v", pieces(dump()[:cut]), 0.0)
     store.put("_backups/v/20260101T000000Z_00000000/0", [b"half"])
-    written_s = next(iter(store.list("_backups/"))).modified_s
     assert backups.find(store) == []
-    assert backups.prune(store, "v", 1, written_s + HOUR) == []
-    assert len(list(store.list("_backups/"))) == 1
-    backups.prune(store, "v", 1, written_s + 25 * HOUR)
-    assert list(store.list("_backups/")) == []
+    made = backups.save(store, "v", pieces(dump()), 1e10)  # only the store's own clock tells an object's age
+    whole = {f"{made.start}0", f"{made.start}complete"}
+    assert backups.prune(store, "v", 1) == []
+    assert len(list(store.list("_backups/"))) == 3
+    (half,) = tmp_path.rglob("20260101T000000Z_00000000/0")
+    os.utime(half, (0, half.stat().st_mtime - 25 * HOUR))
+    backups.prune(store, "v", 1)
+    assert {info.key for info in store.list("_backups/")} == whole
+
+
+@pytest.mark.parametrize("wrong_s", [1.0, 1e10])
+def test_a_wrong_clock_does_not_change_which_backups_are_the_newest(store: LocalDir, wrong_s: float) -> None:
+    for now_s in (1e9, wrong_s, 1e9 + HOUR):
+        made = backups.save(store, "v", pieces(dump()), now_s)
+        backups.prune(store, "v", 1)
+        assert backups.find(store) == [made]
 
 
 class Cluster:

@@ -29,9 +29,7 @@ class Parts:
         self.bench = bench
         self.orphans = Orphans(bench.writes, lambda ino: self.holds.held(ino), lambda ino: not self.nlink(ino))
         self.holds = OpenFiles(self.orphans.freed)
-        self.sweeper = Sweeper(
-            bench.store, bench.writes, self.holds, lambda: int(bench.now_s * 1e9), interval_s=0.001, **options
-        )
+        self.sweeper = Sweeper(bench.store, bench.writes, self.holds, interval_s=0.001, **options)
         bench.state.observers = Observers(self.orphans, self.sweeper)
         self.orphans.end_grace()
         self.tasks = [asyncio.create_task(self.sweeper.run()), asyncio.create_task(self.orphans.run())]
@@ -102,7 +100,6 @@ async def test_open_files_stay_until_they_are_closed():
     async with running(allowed=False) as parts:
         top, files = await make_tree(parts, 3)
         parts.holds.add(7, files[1])
-        parts.bench.now_s += 1  # what is as new as the step may have been opened with it
         await remove(parts)
         assert not parts.steps, "nobody knows yet what is held"
         parts.sweeper.allow()

@@ -127,16 +127,15 @@ async def test_a_large_step_of_a_clone_has_an_entry_of_its_own():
     assert [seqs(hint) for _, hint, _ in log.proposed] == [[1]]
 
 
-async def test_time_never_runs_backwards():
+async def test_an_entry_has_the_steady_time_and_the_time_of_day():
     log = SlowLog()
-    writes = Writes(log, Clock(50, 200, 100))
-    writes.not_before(60)
+    writes = Writes(log, Clock(50, 60, 70), wall_ns=Clock(50, 200, 100))
     for number in (1, 2, 3):
         submit(writes, number)
         await turn()
         log.land()
         await turn()
-    assert [hint.now_ns for _, hint, _ in log.proposed] == [60, 200, 200]
+    assert [(hint.now_ns, hint.wall_ns) for _, hint, _ in log.proposed] == [(50, 50), (60, 200), (70, 100)]
 
 
 async def test_an_entry_is_bounded_in_items():

@@ -158,7 +158,7 @@ class _Batch:
             inode = self._earlier(node.link)
             above = self._above(node)
             if above.inode.flags & TRASH:
-                node = loaded_trash.fit(self._txn, self._load, above.inode, node, inode.ino)
+                node = loaded_trash.fit(self._txn, self._ctx, self._load, above.inode, node, inode.ino)
             parent = self._enter(above, node, inode.ino, inode.mode >> 12)
             if not directory.names_in(self._txn, inode, parent):
                 self._charges.add(None, usage.cost_of(inode), (parent,))
@@ -209,7 +209,7 @@ class _Batch:
         if number:
             above = self._above(node)
             if (node.flags | above.inode.flags) & TRASH:
-                node = loaded_trash.fit(txn, self._load, above.inode, node, ino)
+                node = loaded_trash.fit(txn, self._ctx, self._load, above.inode, node, ino)
             if above.inode.flags & (TRASH | IMMUTABLE) == TRASH:
                 self._removed[ino] = (node.name, above.cookie)
             parent = self._enter(above, node, ino, kind)

@@ -1,8 +1,9 @@
 """note_reads: update access times after reads. Result: count, the inodes whose access time changed.
 
 This needs no permission, and of the inode flags only noatime prevents it. Inodes that are gone or not in the session's volume
-are skipped. The access time only moves forward, at most to the entry's time. Nothing else changes, not even `version`: what
-other mounts have cached stays correct except for this one time, which is not worth an invalidation.
+are skipped. The access time only moves forward, at most to the entry's time; one in the future is replaced. Nothing else
+changes, not even `version`: what other mounts have cached stays correct except for this one time, which is not worth an
+invalidation.
 """
 
 from __future__ import annotations
@@ -30,7 +31,7 @@ def apply(txn: WriteTxn, ctx: Context, op: NoteReads) -> Result:
         inode = codec.decode_inode(ino, value)
         if inode.flags & NOATIME:
             continue
-        if inode.atime_ns < atime_ns and inode.volume == (ctx.volume or inode.volume):
+        if not atime_ns <= inode.atime_ns <= ctx.now_ns and inode.volume == (ctx.volume or inode.volume):
             directory.store(txn, inode._replace(atime_ns=atime_ns))
             moved += 1
     return Result(count=moved)

@@ -93,7 +93,7 @@ def _corrected(txn: ReadTxn, ctx: Context, one: Correction) -> bytes:
     used, files, dirs = held.bytes + one.bytes, held.files + one.files, held.dirs + one.dirs
     _require_whole(one.key, used, files, dirs)
     exceeds = usage.exceeds_soft(held.limits, used, files + dirs)
-    since = (held.since_ns or ctx.now_ns) if exceeds else 0
+    since = (held.since_ns or ctx.entry_ns) if exceeds else 0
     return codec.encode_account(held._replace(bytes=used, files=files, dirs=dirs, since_ns=since))
 
 

@@ -45,7 +45,7 @@ def open_session(txn: WriteTxn, ctx: Context, op: OpenSession) -> Result:
     if not root.is_dir or not root.nlink:
         raise FsError(errno.ENOTDIR, f"inode {op.root} is not a directory")
     number = inode_creation.counter(txn, keys.NEXT_SESSION)
-    session = Session(number, op.volume, root.ino, op.secret, client, ctx.now_ns, 0, op.identity)
+    session = Session(number, op.volume, root.ino, op.secret, client, ctx.version, 0, op.identity)
     txn.put(keys.NEXT_SESSION, codec.encode_counter(number + 1))
     txn.put(keys.session(number), codec.encode_session(session))
     txn.put(keys.session_acked(number), codec.encode_acked(0, op.volume))

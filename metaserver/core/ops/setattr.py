@@ -187,7 +187,7 @@ def _changed(ctx: Context, inode: Inode, op: SetAttr, valid: int, cut: Cut | Non
         fields[AT.atime_ns] = now if valid & _ATIME_NOW else op.atime_ns
     if valid & (_MTIME | _MTIME_NOW):
         fields[AT.mtime_ns] = now if valid & _MTIME_NOW else op.mtime_ns
-    fields[AT.ctime_ns] = op.ctime_ns if valid & _CTIME else now
+    fields[AT.ctime_ns] = min(max(op.ctime_ns, inode.ctime_ns), now) if valid & _CTIME else now
     fields[AT.version] = ctx.version
     return tuple.__new__(Inode, fields)
 

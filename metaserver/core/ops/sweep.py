@@ -31,7 +31,7 @@ def apply(txn: WriteTxn, ctx: Context, op: Sweep) -> Result:
         raise FsError(errno.ENOENT, f"volume {op.volume} does not exist, or is being loaded")
     if op.limit < 1:
         raise FsError(errno.EINVAL, "limit is at least 1")
-    spared = tree_removal.Spared(frozenset(op.held), op.since_ns, op.spare_all)
+    spared = tree_removal.Spared(frozenset(op.held), op.since, op.spare_all)
     work = tree_removal.TreeRemoval(txn, ctx, op.limit, spared)
     if op.victims:
         evicted = [trash.evict(txn, ctx, work, op.volume, ino) for ino in op.victims if work.left > 0]

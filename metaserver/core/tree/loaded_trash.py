@@ -19,6 +19,7 @@ from metaserver.core.tree import directory, trash
 
 if TYPE_CHECKING:
     from metaserver.core.codec import Load
+    from metaserver.core.context import Context
     from metaserver.core.entry import LoadedNode
     from metaserver.core.model import Inode
     from metaserver.core.space.accounts import UsageAccounting
@@ -29,7 +30,7 @@ REMOVED: Final = re.compile(rb"\d{1,20}-(\d+)-.+", re.DOTALL)
 _DIR: Final = 4
 
 
-def fit(txn: WriteTxn, progress: Load, parent: Inode, node: LoadedNode, ino: int) -> LoadedNode:
+def fit(txn: WriteTxn, ctx: Context, progress: Load, parent: Inode, node: LoadedNode, ino: int) -> LoadedNode:
     """The node with the name and flags that it gets in this volume. `parent` or `node` has the flag TRASH. EINVAL if the node
     cannot be in a trash."""
     is_dir = node.mode >> 12 == _DIR
@@ -44,7 +45,8 @@ def fit(txn: WriteTxn, progress: Load, parent: Inode, node: LoadedNode, ino: int
     is_hour = kept is not None and kept.ino == parent.ino
     if not is_dir or not (HOUR.fullmatch(node.name) if is_hour else node.name == b"%d" % node.uid):
         raise FsError(errno.EINVAL, f"the dump's trash has {node.name!r} of mode {node.mode:o} among its own directories")
-    return node._replace(flags=IMMUTABLE | TRASH if is_hour else TRASH)
+    # An hour's end is in the steady time of another cluster, so its days count anew.
+    return node._replace(flags=IMMUTABLE | TRASH, btime_ns=ctx.entry_ns) if is_hour else node._replace(flags=TRASH)
 
 
 def record(txn: WriteTxn, accounting: UsageAccounting, inode: Inode, label: bytes, cookie: int) -> None:

@@ -10,7 +10,8 @@ Rules
    controls who sees what. Users cannot change these directories; entries come into them only by removals (inode_flags.TRASH).
  - A removed file leaves all quotas, and counts in budgets instead (space/budgets.py). What does not fit there is deleted at
    once: a removal is never refused because of the trash.
- - An hour is deleted `days` days after its end, by the log's time.
+ - An hour has its name from the time of day, which may be wrong. It is deleted `days` days after its end by the steady time.
+   Its btime holds that end.
 """
 
 from __future__ import annotations
@@ -152,17 +153,20 @@ def _place(txn: WriteTxn, ctx: Context, inode: Inode, arrivals: list[tuple[Inode
     assert kept is not None
     place = load_known(txn, kept.ino)
     for name, uid, mode, flags in (
-        (hour_name(ctx.entry_ns), 0, 0o755, IMMUTABLE | TRASH),
+        (hour_name(ctx.wall_ns), 0, 0o755, IMMUTABLE | TRASH),
         (b"%d" % inode.uid, inode.uid, 0o700, TRASH),
     ):
         entry = directory.find(txn, place.ino, name)
         if entry is not None:
             place = load_known(txn, entry.ino)
-            continue
-        created = _prepare(txn, ctx, place, name, uid, mode, flags)
-        inode_creation.write(txn, ctx, created)
-        arrivals.append((created.parent, name))
-        place = created.inode
+        else:
+            created = _prepare(txn, ctx, place, name, uid, mode, flags)
+            inode_creation.write(txn, ctx, created)
+            arrivals.append((created.parent, name))
+            place = created.inode
+        if flags & IMMUTABLE and (entry is None or place.btime_ns < ctx.entry_ns):  # a clock may show an hour twice
+            place = place._replace(btime_ns=ctx.entry_ns + _HOUR_S * _NS - ctx.wall_ns % (_HOUR_S * _NS))
+            directory.store(txn, place)
     return place
 
 
@@ -228,16 +232,15 @@ def switch(txn: WriteTxn, ctx: Context, root: Inode, days: int) -> Arrivals:
 
 
 def due(txn: ReadTxn, volume: int, now_ns: int, limit: int) -> list[tuple[bytes, int, int]]:
-    """At most `limit` expired hours: name, cookie, inode."""
+    """At most `limit` hours that have expired at the steady time `now_ns`: name, cookie, inode."""
     kept = of_volume(txn, volume)
-    latest_ns = now_ns - ((kept.days if kept is not None else 0) * _DAY_S + _HOUR_S) * _NS
-    if kept is None or latest_ns < 0:
+    if kept is None:
         return []
-    last = hour_name(latest_ns)
+    latest_ns = now_ns - kept.days * _DAY_S * _NS
     found = []
     for key, value in islice(txn.scan(keys.listings(kept.ino)), limit):
         ino, _, name = codec.decode_listing(value)
-        if name > last:  # they are listed in order of creation, and time never runs backwards
+        if load_known(txn, ino).btime_ns > latest_ns:  # they are listed in order of creation
             break
         found.append((name, keys.number_at(key, 9), int(ino)))
     return found

@@ -38,14 +38,14 @@ _TRAIL_MAX: Final = 256
 
 
 class Spared(NamedTuple):
-    """Inodes that must stay as orphans: those in `inodes`, all if `every`, and those created at `since_ns` or later."""
+    """Inodes that must stay as orphans: those in `inodes`, all if `every`, and files created after the index `since`."""
 
     inodes: frozenset[int] = frozenset()
-    since_ns: int = 1 << 63
+    since: int = 1 << 63
     every: bool = False
 
     def has(self, inode: Inode) -> bool:
-        return self.every or inode.btime_ns >= self.since_ns or inode.ino in self.inodes
+        return self.every or inode.data_version > self.since or inode.ino in self.inodes
 
 
 def detach(txn: WriteTxn, ctx: Context, inode: Inode) -> Inode:
