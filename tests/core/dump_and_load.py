@@ -132,7 +132,8 @@ def _attributes(txn: ReadTxn, inode: Inode) -> tuple[Any, ...]:
         number = acl_change.number_of(inode, one)
         if number:
             attributes[one] = codec.decode_acl(txn.get(keys.acl(number)) or b"").value
-    times = (inode.atime_ns, inode.mtime_ns, inode.ctime_ns, inode.btime_ns)
+    is_hour = inode.flags == IMMUTABLE | TRASH  # its btime is its end, which a load sets anew
+    times = (inode.atime_ns, inode.mtime_ns, inode.ctime_ns, 0 if is_hour else inode.btime_ns)
     return inode.mode, inode.uid, inode.gid, inode.size, inode.rdev, inode.flags, listed, times, attributes
 
 
