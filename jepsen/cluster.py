@@ -67,6 +67,7 @@ class Hosts:
     mirror: str = ""
     subdir: str = ""  # each mount has a name of its own, with a grant for only this directory
     caches: tuple[str, ...] = ()  # with these, the mounts form a cache group
+    trash_days: int = 0
 
 
 T = TypeVar("T")
@@ -96,6 +97,7 @@ class Cluster:
         self.lab = lab
         self.spare = hosts.spare
         self._subdir = hosts.subdir
+        self._trash_days = hosts.trash_days
         self._module = tuple(module)
         self._session_ttl_s = equipment.session_ttl_s
         self._places = {name: self._place(name) for name in (*hosts.nodes, *filter(None, (hosts.spare,)))}
@@ -179,7 +181,8 @@ class Cluster:
             disk.make()
         found_cluster(self.plan, self.nodes, self.connect)
         with self.connect(self.plan.nodes[0].admin) as leader:
-            create_volume(leader, VOLUME, self._start_store() | ({"block_bytes": BLOCK_BYTES} if self.group else {}))
+            settings = self._start_store() | {"trash_days": self._trash_days}
+            create_volume(leader, VOLUME, settings | ({"block_bytes": BLOCK_BYTES} if self.group else {}))
         if self._subdir:
             self._grant_subdir()
         for other in (self.mirror, self.group):

@@ -104,6 +104,16 @@ def reaps_too_early() -> None:
     patch(Orphans, load=load)
 
 
+def trusts_the_clock() -> None:
+    """Things expire by the leader's clock, and the cluster's time never runs back."""
+    from metaserver.node_time import NodeTime
+
+    def now_ns(node: Any) -> int:
+        return int(max(node.clock_ns(), node._logged_ns()))
+
+    patch(NodeTime, steady_ns=now_ns, wall_ns=now_ns)
+
+
 def no_quotas() -> None:
     """Accounts are kept and never looked at."""
     from metaserver.core.space.accounts import UsageAccounting
@@ -312,6 +322,7 @@ _ALL: Final = (
     Defect("forgets-answers", SERVER, "renames", "deaf-client", forgets_answers),
     Defect("locks-for-all", SERVER, "locks", "none", locks_for_all),
     Defect("reaps-too-early", SERVER, "unlinked", "kill-leader", reaps_too_early),
+    Defect("trusts-the-clock", SERVER, "times", "clock-days", trusts_the_clock),
     Defect("no-quotas", SERVER, "bank", "none", no_quotas),
     Defect("numbers-again", SERVER, "numbers", "none", numbers_again),
     Defect("drops-writes", SERVER, "register", "none", drops_writes),

@@ -53,6 +53,7 @@ _SHORT: Final = (
     ("names", "power"),
     ("renames", "deaf-client"),
     ("bank", "clocks"),
+    ("times", "clock-days"),
     ("locks", "slow-disk"),
     ("numbers", "bit-flip"),
     ("unlinked", "kill-any"),

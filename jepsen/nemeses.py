@@ -172,6 +172,13 @@ _ALL: Final = (
         needs=Equipment(clocks=True),
     ),
     Nemesis(
+        "clock-days",
+        "the leader's clock jumps by days, ahead or back, or a node with such a clock is elected",
+        (clocks.set_leader_days_ahead, clocks.set_leader_days_back, clocks.elect_node_days_off),
+        (11.0, 13.0),  # the leader looks at the trash every 10 s
+        needs=Equipment(clocks=True),
+    ),
+    Nemesis(
         "members",
         "a node is replaced by an empty one, a fourth one joins, or takes the place of another one",
         (members.replace_node, members.add_node, members.swap_node),

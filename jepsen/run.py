@@ -31,7 +31,7 @@ from jepsen.history import FAIL, INVOKE, NEMESIS, OK, Event, read_events, write
 from jepsen.janitor import Janitor, clean
 from jepsen.nemeses import NEMESES
 from jepsen.programs import KEELFS, ProgramError
-from jepsen.workloads import CONSISTENCY, WITH_ABSENCES, WITH_DATA, WITH_GROUP
+from jepsen.workloads import CONSISTENCY, WITH_ABSENCES, WITH_DATA, WITH_GROUP, WITH_TRASH
 from keelfs import __version__
 from protos.lease_times import CLOCK_RATE_MAX
 
@@ -110,7 +110,8 @@ def hosts(plan: Plan) -> Hosts:
         consistency=consistency,
         spare=f"n{plan.nodes + 1}" if NEMESES[plan.nemesis].needs.spare else "",
         mirror="m1" if any(consistency) else "",
-        subdir=plan.subdir,
+        subdir="" if plan.workload in WITH_TRASH else plan.subdir,
+        trash_days=int(plan.workload in WITH_TRASH),
         caches=group.HOSTS if plan.workload in WITH_GROUP else (),
     )
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final
 
+from jepsen.faults import nodes
 from jepsen.faults.fault import Fault
 
 if TYPE_CHECKING:
@@ -12,6 +13,8 @@ if TYPE_CHECKING:
     from jepsen.cluster import Cluster
 
 _JUMPS_S: Final = (-20 * 3600.0, -3600.0, -30.0, -1.0, 1.0, 30.0, 3600.0, 20 * 3600.0)
+_DAY_S: Final = 86400.0
+_DAYS: Final = (2, 9, 90)
 _RATES: Final = (0.5, 0.8, 1.25, 2.0)
 _NEAR_S: Final = 0.5
 
@@ -19,6 +22,26 @@ _NEAR_S: Final = 0.5
 def jump_clocks(cluster: Cluster, leader: str, rng: random.Random) -> Fault:
     """The time of day of some nodes, each by another time."""
     jumps = {name: rng.choice(_JUMPS_S) for name in rng.sample(sorted(cluster.nodes), rng.randint(1, len(cluster.nodes)))}
+    return _jump(cluster, jumps)
+
+
+def set_leader_days_ahead(cluster: Cluster, leader: str, rng: random.Random) -> Fault:
+    return _jump(cluster, {leader: rng.choice(_DAYS) * _DAY_S})
+
+
+def set_leader_days_back(cluster: Cluster, leader: str, rng: random.Random) -> Fault:
+    return _jump(cluster, {leader: -rng.choice(_DAYS) * _DAY_S})
+
+
+def elect_node_days_off(cluster: Cluster, leader: str, rng: random.Random) -> Fault:
+    """One follower is days ahead and the others are days behind. Then the leader is killed, so one of them leads."""
+    followers = sorted(cluster.nodes.keys() - {leader})
+    ahead = rng.choice(followers)
+    fault = _jump(cluster, {name: rng.choice(_DAYS) * (_DAY_S if name == ahead else -_DAY_S) for name in followers})
+    return fault._replace(what=f"{fault.what}, {nodes.kill_leader(cluster, leader, rng).what}")
+
+
+def _jump(cluster: Cluster, jumps: dict[str, float]) -> Fault:
     before = {name: cluster.clocks[name].off_s for name in jumps}
     for name, jump_s in jumps.items():
         cluster.clocks[name].set(jump_s, 1.0)
@@ -27,7 +50,7 @@ def jump_clocks(cluster: Cluster, leader: str, rng: random.Random) -> Fault:
         seen = [name for name, jump_s in jumps.items() if abs(cluster.clocks[name].off_s - before[name] - jump_s) < _NEAR_S]
         return f"seen by {' '.join(seen)}" if seen else ""
 
-    return Fault(" ".join(f"{name} {jump_s:+g} s" for name, jump_s in jumps.items()), effect)
+    return Fault(" ".join(f"{name} {jump_s:+.0f} s" for name, jump_s in jumps.items()), effect)
 
 
 def drift_clocks(cluster: Cluster, leader: str, rng: random.Random) -> Fault:

@@ -19,6 +19,7 @@ from jepsen.workloads.names import NamesWorkload
 from jepsen.workloads.numbers import NumbersWorkload
 from jepsen.workloads.register import RegisterWorkload
 from jepsen.workloads.renames import RenamesWorkload
+from jepsen.workloads.times import TimesWorkload
 from jepsen.workloads.unlinked import UnlinkedWorkload
 from jepsen.workloads.versions import VersionsWorkload
 
@@ -42,6 +43,7 @@ _ALL: Final[tuple[Workload, ...]] = (
     CrashOrderWorkload(),
     ClosedFilesWorkload(),
     ModelsWorkload(),
+    TimesWorkload(),
 )
 WORKLOADS: Final = {workload.name: workload for workload in _ALL}
 #: Those that write more than names and attributes: what happens to the object store matters to them.
@@ -50,6 +52,8 @@ WITH_DATA: Final = ("appends", "versions", "unlinked", "coherence", "crash-order
 WITH_ABSENCES: Final = ("closed-files",)
 #: Those whose mounts are in a cache group.
 WITH_GROUP: Final = ("models",)
+#: Those whose volume has a trash. They mount all of it.
+WITH_TRASH: Final = ("times",)
 #: How many mounts a workload has, in turn, in runs of a matrix.
 MOUNTS: Final = {"coherence": (2, 3)}
 #: How each mount of a workload reads at the mirror, "" for one at the cluster itself, where not all are that.

@@ -201,11 +201,11 @@ groups:
           runbook: docs/runbook/certificate-expiring.md
 
       - alert: KeelFSClockJumped
-        expr: abs(last_over_time(keelfs_clock_jump_seconds[2m])) > 60
+        expr: max by (cluster) (abs(last_over_time(keelfs_clock_jump_seconds[2m]))) > 60
         for: 1m
         labels: {severity: warning}
         annotations:
-          summary: "The clock of {{ $labels.instance }} in cluster {{ $labels.cluster }} has jumped."
+          summary: "A node's clock in cluster {{ $labels.cluster }} has jumped."
           runbook: docs/runbook/clock-jumped.md
 
       # ---- Mirrors

@@ -252,6 +252,11 @@ STORIES: Final = {
     ),
     "certificate-of-a-mount": Story((Set(SESSION_EXPIRY, 6 * DAY_S),), (Fires("CertificateExpiring", 15),)),
     "certificates-last": Story((Set(EXPIRY, 8 * DAY_S),)),
+    "clock-jumps": Story(
+        (Set("keelfs_clock_jump_seconds", -90_000),),
+        (Fires("ClockJumped", 11, summary="A node's clock in cluster @ has jumped."),),
+    ),
+    "clock-is-adjusted": Story((Set("keelfs_clock_jump_seconds", 30),)),
     # Mirrors
     "mirror-behind": Story(
         (MIRROR_LAG,), (Fires("MirrorBehind", 21.5, summary="Mirror @ does not keep up with its source."),), scrape="mirror"
