@@ -46,9 +46,9 @@ OPEN_INODES_MAX: Final = HELD_MAX + (1 << 14)
 NAME_BYTES_MAX: Final = 4096  # beyond the file system's own limit, so that the core gives the right errno
 PATH_BYTES_MAX: Final = 4096
 SLICES_MAX: Final = 1024
-FINISHED_MAX: Final = 4096
-READS_MAX: Final = 4096
-PLACES_MAX: Final = 8192
+FINISHED_MAX: Final = 1024
+READS_MAX: Final = 1024
+PLACES_MAX: Final = 4096
 READDIR_DEFAULT: Final = 1024
 LEASE_MAX: Final = 1 << 20
 RETURNED_MAX: Final = 1024
@@ -293,7 +293,7 @@ def _note_reads(m: meta_pb2.NoteReads) -> ops.Op:
 
 
 def _compact_chunk(m: meta_pb2.CompactChunk) -> ops.Op:
-    return ops.CompactChunk(Ino(m.ino), m.chunk, m.slice, tuple(zip(m.pos, m.len, strict=False)), m.digest, m.digests)
+    return ops.CompactChunk(Ino(m.ino), m.chunk, m.slice, tuple(zip(m.pos, m.len, strict=False)), m.digest, m.digests, m.fills)
 
 
 def _repack(m: meta_pb2.Repack) -> ops.Op:

@@ -2226,11 +2226,14 @@ class CompactChunk(_message.Message):
     POS_FIELD_NUMBER: _builtins.int
     LEN_FIELD_NUMBER: _builtins.int
     DIGEST_FIELD_NUMBER: _builtins.int
+    FILLS_FIELD_NUMBER: _builtins.int
     DIGESTS_FIELD_NUMBER: _builtins.int
     ino: _builtins.int
     chunk: _builtins.int
     slice: _builtins.int
     digest: _builtins.bytes
+    fills: _builtins.bool
+    """places may have holes and zeros, which become data; counts as a write -> attr"""
     digests: _builtins.bytes
     """as in NewSlice"""
     @_builtins.property
@@ -2248,11 +2251,12 @@ class CompactChunk(_message.Message):
         pos: _abc.Iterable[_builtins.int] | None = ...,
         len: _abc.Iterable[_builtins.int] | None = ...,
         digest: _builtins.bytes = ...,
+        fills: _builtins.bool = ...,
         digests: _builtins.bytes = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["chunk", b"chunk", "digest", b"digest", "digests", b"digests", "ino", b"ino", "len", b"len", "pos", b"pos", "slice", b"slice"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["chunk", b"chunk", "digest", b"digest", "digests", b"digests", "fills", b"fills", "ino", b"ino", "len", b"len", "pos", b"pos", "slice", b"slice"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

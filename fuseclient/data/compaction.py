@@ -14,15 +14,21 @@ from __future__ import annotations
 import hashlib
 import struct
 from collections import Counter
+from itertools import groupby, pairwise
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from fuseclient.data.slices import ZEROS, Extent
 
 if TYPE_CHECKING:
-    from collections.abc import Container, Sequence
+    from collections.abc import Container, Iterable, Sequence
 
 #: Number of extents that one CompactChunk may replace or skip.
-EXTENTS_MAX: Final = 8192
+EXTENTS_MAX: Final = 4096
+#: With more extents or slices, a chunk may have no room for another commit (docs/OBJECTS.md).
+_CROWDED_EXTENTS: Final = 6000
+_CROWDED_SLICES: Final = 1000
+#: `relief` leaves longer extents where they are. A chunk has too few of them to be crowded.
+_SMALL_BYTES: Final = 128 << 10
 _RECORD: Final = struct.Struct(">IIQII")
 _INLINE: Final = 1 << 31
 #: Inline extents cost readers little: this many count as one extent.
@@ -59,6 +65,7 @@ class Plan(NamedTuple):
     seen: list[Extent]
     ended_slices: int
     freed_bytes: int
+    fills: bool = False  # the ranges may have holes and zeros, and the copy counts as a write
 
     @property
     def size(self) -> int:
@@ -83,6 +90,41 @@ def plan(
     return None
 
 
+def relief(extents: Sequence[Extent], extents_max: int) -> Plan | None:
+    """Plan room in a crowded chunk, whatever it costs: copy the small extents of its most crowded part. If that leaves too many
+    extents, the shortest holes between them are filled with zeros. None: the chunk is not crowded, or nothing can be done."""
+    is_long = len(extents) > _CROWDED_EXTENTS
+    if not is_long and len({one.slice for one in extents}) <= _CROWDED_SLICES:
+        return None
+    while extents and extents[-1].slice == ZEROS:  # they may lie beyond the end of the file
+        extents = extents[:-1]
+    parts = [extents[start : start + extents_max] for start in range(0, len(extents), extents_max)]
+    part = max(parts, key=lambda some: len({one if is_long else one.slice for one in some if _is_small(one)}), default=())
+    ranges = _ranges([one for one in part if _is_small(one) and (is_long or one.slice != ZEROS)], 0)
+    if is_long and len(ranges) > len(part) // 2:
+        holes = sorted(two.pos - one.pos - one.length for one, two in pairwise(part) if _is_small(one) and _is_small(two))
+        longest = holes[min(len(part) // 2, len(holes) - 1)] if holes else 0
+        ranges = [one for is_small, some in groupby(part, _is_small) if is_small for one in _ranges(some, longest)]
+    if not ranges:
+        return None
+    return Plan(ranges, [one for one in part if ranges[0].pos <= one.pos < sum(ranges[-1])], 0, 0, fills=True)
+
+
+def _is_small(one: Extent) -> bool:
+    return one.length < _SMALL_BYTES
+
+
+def _ranges(extents: Iterable[Extent], hole_bytes: int) -> list[Range]:
+    """The ranges that the extents cover, joined across holes of at most `hole_bytes`."""
+    ranges: list[Range] = []
+    for one in extents:
+        if ranges and one.pos - sum(ranges[-1]) <= hole_bytes:
+            ranges[-1] = Range(ranges[-1].pos, one.pos + one.length - ranges[-1].pos)
+        else:
+            ranges.append(Range(one.pos, one.length))
+    return ranges
+
+
 def is_mostly_used(live_bytes: int, size: int) -> bool:
     """Whether so much of a slice is in use that copying it is not worth the space."""
     return 4 * live_bytes >= 3 * size
@@ -100,14 +142,10 @@ def _part(
     moved = [one for one in part if not _stays(one, live, block_bytes)]
     if not moved:
         return None
-    ranges: list[Range] = []
+    ranges = _ranges(moved, 0)
     here: Counter[int] = Counter()
     for one in moved:
         here[one.slice] += one.length
-        if ranges and sum(ranges[-1]) == one.pos:
-            ranges[-1] = ranges[-1]._replace(length=ranges[-1].length + one.length)
-        else:
-            ranges.append(Range(one.pos, one.length))
     stored = [one for one in moved if not one.inline]
     ended = {one.slice: one for one in stored if one.slice not in stay and here[one.slice] == live[one.slice]}
     reads = len({one.slice if one.slice in packs else one for one in stored})

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 from fuseclient.data import compaction
 from fuseclient.data.memory import BlockRef
-from fuseclient.data.slices import CHUNK_BYTES
+from fuseclient.data.slices import CHUNK_BYTES, ZEROS, Extent
 from fuseclient.data.url_source import Place
 from fuseclient.errors import FsError, Refusal
 from fuseclient.log import get_logger
@@ -27,7 +27,7 @@ if TYPE_CHECKING:
     from fuseclient.data.block_source import BlockSource
     from fuseclient.data.compaction import Plan, Worth
     from fuseclient.data.settings import DataSettings
-    from fuseclient.data.slices import ChunkMap, Extent
+    from fuseclient.data.slices import ChunkMap
     from fuseclient.data.uploader import Uploader
     from fuseclient.session.slice_service import MetaSliceService
 
@@ -87,6 +87,24 @@ class Compactor:
                 if tries == _TRIES:
                     raise FsError(errno.EAGAIN, f"chunk {chunk} of inode {ino} keeps changing: {error}") from error
 
+    async def relieve(self, ino: int, chunk: int) -> bool:
+        """Make some room in a chunk that has reached its limits. False: it has not. Raises FsError."""
+        extents_max = compaction.EXTENTS_MAX
+        while True:
+            known = await self._service.read_with_owners(ino, chunk)
+            plan = compaction.relief(known.extents, extents_max)
+            if plan is None:
+                return False
+            try:
+                await self._carry_out(ino, chunk, plan, known)
+            except (Refusal, ObjectMissing) as error:
+                if isinstance(error, Refusal) and error.errno != errno.EAGAIN:
+                    raise
+                if extents_max > _EXTENTS_MIN:  # others change the chunk: a smaller part has a better chance
+                    extents_max //= 4
+                    continue
+            return True
+
     def estimate(self, known: ChunkMap, worth: Worth) -> tuple[Gain, ChunkMap]:
         """What `compact` would gain, and the map without the extents that it would copy."""
         plan = compaction.plan(known.extents, self._block_bytes, worth, max(len(known.extents), 1), known.owners)
@@ -114,7 +132,7 @@ class Compactor:
             plan.size,
             lambda number: self._copy(ino, chunk, number, plan, known),
             lambda number, digests: self._service.compact(
-                ino, chunk, number, plan.ranges, compaction.digest(plan.seen), digests
+                ino, chunk, number, plan.ranges, compaction.digest(plan.seen), digests, fills=plan.fills
             ),
         )
         _log.debug("a chunk was compacted", ino=ino, chunk=chunk, fewer=fewer, copied=plan.size)
@@ -143,9 +161,10 @@ class Compactor:
         """Upload the new slice, block by block. Returns its digests."""
         block = bytearray()
         digests: list[bytes] = []
-        for one in _copied_extents(plan):
+        for one in _with_holes(plan):
             for part in self._parts(one):
-                block += await self.read(part, known, Place(ino, chunk * CHUNK_BYTES + one.pos))
+                place = Place(ino, chunk * CHUNK_BYTES + one.pos)
+                block += bytes(part.length) if one.slice == ZEROS else await self.read(part, known, place)
                 if len(block) >= self._block_bytes:
                     digests.append(await self._put(number, len(digests), bytes(block[: self._block_bytes])))
                     del block[: self._block_bytes]
@@ -186,6 +205,17 @@ class Compactor:
 def _gain(plan: Plan, fewer: int) -> Gain:
     inline_bytes = sum(one.length for one in _copied_extents(plan) if one.inline)
     return Gain(fewer, plan.ended_slices - 1, plan.size, plan.freed_bytes, inline_bytes)
+
+
+def _with_holes(plan: Plan) -> Iterator[Extent]:
+    """The contents of the new slice: the extents to copy, and zeros for the holes within a range."""
+    starts = {one.pos for one in plan.ranges}
+    at = 0
+    for one in _copied_extents(plan):
+        if one.pos > at and one.pos not in starts:
+            yield Extent(at, one.pos - at, ZEROS, 0, 0, False)
+        yield one
+        at = one.pos + one.length
 
 
 def _copied_extents(plan: Plan) -> Iterator[Extent]:

@@ -90,6 +90,9 @@ class FileData(Protocol):
     def seek(self, offset: int, whence: int) -> int | Awaitable[int]:
         """SEEK_DATA and SEEK_HOLE, exact: allocated but unwritten space is a hole, as on ext4. Raises FsError(ENXIO)."""
 
+    def relieve(self, offset: int) -> Awaitable[bool]:
+        """After EFBIG: compact the chunk at `offset`, if it has too many extents. Returns whether to try again."""
+
     def forsake(self) -> None:
         """The session under which the dirty data was written has ended. Never commit this data, not even in a running flush,
         because others may have used the file since. It stays readable until `close`; every flush fails."""

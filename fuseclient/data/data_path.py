@@ -103,7 +103,7 @@ class StoreDataPath:
         self._compaction_source: BlockSource | None = None
         self.compacts = True  # in the background
         self._compaction = BackgroundCompaction(self.compactor, self._clock, lambda: self._budget.over, self._compacted)
-        self._hooks = FileHooks(self._dirtied, self._pressed, self._committed, self._closed, self._waits, log)
+        self._hooks = FileHooks(self._dirtied, self._pressed, self._committed, self._closed, self._waits, self._relieve, log)
         self._files: dict[int, StoredFile] = {}
         self._due_s: dict[StoredFile, float] = {}  # files that may be dirty -> when to flush them, oldest first
         self._flushing: dict[StoredFile, asyncio.Task[None]] = {}
@@ -232,6 +232,11 @@ class StoreDataPath:
             )
         uploader = Uploader(self._store, self._settings, self._cache, self._compaction_threads, self._clock, self._urls)
         return Compactor(self._service, self._compaction_source, uploader, self._settings, pace)
+
+    async def _relieve(self, ino: int, chunk: int) -> bool:
+        has_changed = await self.compactor().relieve(ino, chunk)
+        self._compacted(ino)
+        return has_changed
 
     def _compacted(self, ino: int) -> None:
         file = self._files.get(ino)

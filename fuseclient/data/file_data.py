@@ -42,13 +42,14 @@ _CHUNKS_MAX = FILE_SIZE_MAX // CHUNK_BYTES
 class FileHooks(NamedTuple):
     """Callbacks from a file to the data path. `committed` gets the new attributes, the committed slices, the number of bytes
     that they replaced, and whether appended data was moved to another offset than this mount had assumed.
-    `waits`: see Reader."""
+    `waits`: see Reader. `relieve`: see Compactor."""
 
     dirtied: Callable[[StoredFile], None]
     pressed: Callable[[], None]
     committed: Callable[[Attr, Sequence[NewSlice], int, bool], None]
     closed: Callable[[StoredFile], None]
     waits: Callable[[StoredFile, int, BlockRef], None]
+    relieve: Callable[[int, int], Awaitable[bool]]
     log: Callable[[int], WriteLog] | None = None
 
 
@@ -76,7 +77,7 @@ class StoredFile:
         self._primable = True
         self._resizing = False  # truncated here, but the metadata service was not informed yet
         self._maps = ChunkMaps(self.ino, fields.data_version, service, self._newer)
-        told = WriterHooks(lambda: hooks.dirtied(self), hooks.pressed, self._committed_now)
+        told = WriterHooks(lambda: hooks.dirtied(self), hooks.pressed, self._committed_now, self.relieve)
         log = None if hooks.log is None else hooks.log(self.ino)
         self._writer = Writer(self.ino, settings, service, uploader, budget, now_ns, told, log)
         self._settings = settings
@@ -223,6 +224,9 @@ class StoredFile:
         if not 0 <= offset < self.size:
             raise FsError(errno.ENXIO, "beyond the end of the file")
         return self._seek(offset, want_data=whence == os.SEEK_DATA)
+
+    def relieve(self, offset: int) -> Awaitable[bool]:
+        return self._hooks.relieve(self.ino, offset // CHUNK_BYTES)
 
     def forsake(self) -> None:
         self._writer.forsake()

@@ -10,6 +10,7 @@ Rules
    orders the commits. If the answer to such a commit is lost, it is not repeated, because the data could be appended twice.
  - Commits of one file are made one after the other, and the answer to each is always awaited. After success its extents are
    dropped in the same step as the chunk maps, so that a read finds every byte in one of the two.
+ - A commit that is too much work for the metadata service is split. If a chunk has reached its limits, it is compacted first.
  - Objects are deleted only if certainly no file refers to them: they were never part of a commit, or it was refused. If the
    answer was lost, they are left for `keelfs gc`.
  - Data that could not be uploaded or committed stays dirty and readable, and the next flush tries again. So a flush succeeds
@@ -45,6 +46,8 @@ if TYPE_CHECKING:
 
 _COMMIT_SLICES_MAX: Final = 1000
 _COMMIT_INLINE_MAX: Final = 64 << 10  # the metadata service accepts no more in one operation
+#: How often a commit is tried again after making room for it. Other mounts may take that room.
+RELIEFS_MAX: Final = 64
 
 _log = get_logger(__name__)
 
@@ -70,11 +73,12 @@ class WriteLog(Protocol):
 class WriterHooks(NamedTuple):
     """Callbacks of a writer. `dirtied`: the first byte became dirty. `pressed`: the buffer is full, and waiting alone will not
     empty it. `committed`: called in the step in which committed extents are dropped; the last argument tells whether appended
-    data was stored at another offset than this mount had assumed."""
+    data was stored at another offset than this mount had assumed. `relieve`: see FileData."""
 
     dirtied: Callable[[], None]
     pressed: Callable[[], None]
     committed: Callable[[Attr, Sequence[NewSlice], bool], None]
+    relieve: Callable[[int], Awaitable[bool]]
 
 
 class Writer:
@@ -296,18 +300,35 @@ class Writer:
     async def _store_batch(self, batch: Sequence[DirtyExtent], mark: int, *, append: bool) -> None:
         if append and any(extent.unsure for extent in batch):
             raise FsError(errno.EIO, "it is unknown whether the appended data was committed")
-        if self.log is not None:
-            self.log.commits(mark, batch[-1].chunk * CHUNK_BYTES + batch[-1].end if append else 0)
-        try:
-            await self._commit_batch(batch, append=append)
-        except Refusal as refusal:
-            if refusal.errno != errno.EOPNOTSUPP:
-                raise
+        for left in range(RELIEFS_MAX, -1, -1):
+            if self.log is not None:
+                self.log.commits(mark, batch[-1].chunk * CHUNK_BYTES + batch[-1].end if append else 0)
+            try:
+                return await self._commit_batch(batch, append=append)
+            except Refusal as refusal:
+                if refusal.errno in (errno.E2BIG, errno.EFBIG) and not append and batch[0].chunk != batch[-1].chunk:
+                    break
+                if not left or not await self._remedy(refusal.errno, batch, append=append):
+                    raise
+        chunks = list({extent.chunk: None for extent in batch})
+        early = set(chunks[: len(chunks) // 2])
+        await self._store_batch([extent for extent in batch if extent.chunk in early], 0, append=False)
+        return await self._store_batch([extent for extent in batch if extent.chunk not in early], mark, append=False)
+
+    async def _remedy(self, number: int, batch: Sequence[DirtyExtent], *, append: bool) -> bool:
+        """Remove the cause of a commit's refusal. False: there is no remedy."""
+        if number == errno.EOPNOTSUPP and any(extent.is_inline for extent in batch):
             # The data cannot be inline after all: the lease has ended, or the file is longer than this mount knew.
             self.dirty.put_in_objects(batch)
             self._submit()
             await self._durable(batch)
-            await self._commit_batch(batch, append=append)
+            return True
+        if number != errno.EFBIG:
+            return False
+        offset = batch[0].chunk * CHUNK_BYTES
+        if append:  # other mounts may have moved the end
+            offset = (await self._service.read(self._ino, batch[0].chunk, 1))[0].fields.size
+        return await self._hooks.relieve(offset)
 
     async def _commit_batch(self, batch: Sequence[DirtyExtent], *, append: bool = False) -> None:
         slices: list[NewSlice] = []

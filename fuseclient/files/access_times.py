@@ -27,7 +27,7 @@ NOATIME: Final = "noatime"
 
 #: Interval of the batches, and the largest number of inodes in one (the server accepts 4096).
 BATCH_S: Final = 1.0
-BATCH_MAX: Final = 4096
+BATCH_MAX: Final = 1024
 #: How long an unmount waits for the service to accept access times.
 CLOSE_S: Final = 5.0
 _DAY_NS: Final = 24 * 3600 * NS

@@ -28,6 +28,7 @@ from typing import TYPE_CHECKING, Final
 from fuseclient.cache.attr import Attr, data_version_of, inode_flags_of, is_named, lacks_xattrs, mode_of, size_of, version_of
 from fuseclient.cache.recent import Recent
 from fuseclient.data.slices import CHUNK_BYTES, ChunkMap, Extent
+from fuseclient.data.writer import RELIEFS_MAX
 from fuseclient.errors import FsError
 from fuseclient.files.namespace import cred_of
 from fuseclient.files.open_files import Handle, OpenFile, flags_of, only_appends
@@ -573,7 +574,7 @@ class FileIo:
         file = await self._current(ino, fh)
         async with file.exclusive:
             while True:
-                _, response = await self._change(file, pb.Request(fallocate=change))
+                _, response = await self._change_range(file, change.offset, pb.Request(fallocate=change))
                 if not 0 < response.count < change.length:
                     break
                 change.offset += response.count
@@ -590,12 +591,22 @@ class FileIo:
         killing = not keeps_set_id(caller)
         change = pb.CopyRange(ino=ino, offset=offset, ino2=ino2, offset2=offset2, length=length, kill_priv=killing)
         async with target.exclusive:
-            attr, response = await self._change(target, pb.Request(copy_range=change))
+            attr, response = await self._change_range(target, offset2, pb.Request(copy_range=change))
         if response.count:
             target.copied |= size_of(attr) > _SMALL_BYTES
             self._times.note_unasked_if_due(ino)
         await self.visible(ino2)
         return response.count
+
+    async def _change_range(self, file: OpenFile, offset: int, change: pb.Request) -> tuple[Attr, pb.Response]:
+        """Like `_change`. If the chunk at `offset` has too many extents, compact it and try again."""
+        for _ in range(RELIEFS_MAX):
+            try:
+                return await self._change(file, change)
+            except FsError as error:
+                if error.errno != errno.EFBIG or not await file.data.relieve(offset):
+                    raise
+        return await self._change(file, change)
 
     async def _change(self, file: OpenFile, change: pb.Request) -> tuple[Attr, pb.Response]:
         """Have the metadata service change a file's contents. The caller holds `file.exclusive`. Dirty data is stored first:

@@ -146,11 +146,19 @@ class MetaSliceService:
         return (await self._client.change(pb.Request(repack=op))).count
 
     async def compact(
-        self, ino: int, chunk: int, slice_id: int, ranges: Sequence[tuple[int, int]], digest: bytes, digests: bytes
+        self,
+        ino: int,
+        chunk: int,
+        slice_id: int,
+        ranges: Sequence[tuple[int, int]],
+        digest: bytes,
+        digests: bytes,
+        *,
+        fills: bool = False,
     ) -> int:
         """Replace ranges of a chunk with a new slice whose objects are durable; see meta.proto's CompactChunk. Returns by how
         many the extents decreased. Refusal with EAGAIN: the chunk has changed."""
-        op = pb.CompactChunk(ino=ino, chunk=chunk, slice=slice_id, digest=digest, digests=digests)
+        op = pb.CompactChunk(ino=ino, chunk=chunk, slice=slice_id, digest=digest, digests=digests, fills=fills)
         op.pos.extend([pos for pos, _ in ranges])
         op.len.extend([length for _, length in ranges])
         return (await self._client.change(pb.Request(compact_chunk=op))).count

@@ -200,7 +200,7 @@ class Rewriting(Compaction, abc.ABC):
         if not any(map(self._must_move, known.extents)):
             return known
         self._has_found = True
-        if len(known.extents) > COST_MAX and not self._dry_run:  # too many for a survey
+        if len(known.extents) > COST_MAX and not self._dry_run:  # it would need several packs
             self.report.add({ino}, await self._compactor.compact(ino, chunk, ASKED))
             return await self._service.read_with_owners(ino, chunk)
         return known

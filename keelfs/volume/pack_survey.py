@@ -12,11 +12,11 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final, NamedTuple
 
-from fuseclient.data.compaction import EXTENTS_MAX, is_mostly_used
+from fuseclient.data.compaction import is_mostly_used
 from fuseclient.data.slices import ZEROS
 from fuseclient.objects.garbage import SliceSet
 from fuseclient.objects.layout import ORIGIN_SHIFT
-from metaserver.core.ops.repack import CHUNKS_MAX
+from metaserver.core.ops.repack import CHUNKS_MAX, EXTENTS_MAX
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
@@ -27,6 +27,7 @@ if TYPE_CHECKING:
 #: Extents that may wait for a decision: some 100 MB.
 WAITING_MAX: Final = 200_000
 #: The cost of all chunks in one Repack. A chunk costs its number of extents, and at least so much that CHUNKS_MAX fit.
+#: A chunk with more extents goes alone.
 COST_MAX: Final = EXTENTS_MAX
 _COST_MIN: Final = COST_MAX // CHUNKS_MAX
 
@@ -60,9 +61,7 @@ class PackSurvey:
 
     def add(self, ino: int, chunk: int, known: ChunkMap) -> list[list[LiveRange]]:
         """Record a chunk, whose map has `owners`. Returns the live ranges of each slice that should be repacked now."""
-        if len(known.extents) > COST_MAX:
-            return []
-        owner = Owner(ino, chunk, max(len(known.extents), _COST_MIN))
+        owner = Owner(ino, chunk, min(max(len(known.extents), _COST_MIN), COST_MAX))
         held: dict[int, list[Extent]] = {}
         for one in filter(self._is_candidate, known.extents):
             held.setdefault(one.slice, []).append(one)

@@ -56,7 +56,8 @@ class Repacker:
             # Read everything first: a damaged pack stays as it is.
             parts = [b"" if self._dry_run else await self._compactor.read(one.extent, known) for one in live]
             for (extent, owners), data in zip(live, parts, strict=True):
-                if self._pack.gain.copied_bytes + extent.length > self._block_bytes or self._pack.cost_with(owners) > COST_MAX:
+                is_full = len(self._pack.sources) >= COST_MAX or self._pack.cost_with(owners) > COST_MAX
+                if is_full or self._pack.gain.copied_bytes + extent.length > self._block_bytes:
                     await self.flush()
                 pack = self._pack
                 pack.payload += data

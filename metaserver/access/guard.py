@@ -277,6 +277,14 @@ def _probe_store(guard: Guard, m: pb.ProbeStore) -> None:
     m.writing = m.writing and guard.grant.mode is not Mode.READ_ONLY
 
 
+def _compact_chunk(guard: Guard, m: pb.CompactChunk) -> None:
+    """Whoever may write must be able to make room in a chunk. With `fills`, the operation shows like any other write."""
+    if not m.fills:
+        _rewrite(guard, m.ino)
+    elif (inode := guard.require(m.ino, WRITE)) is not None and guard.excludes_root:
+        require_free(inode)
+
+
 def _repack(guard: Guard, m: pb.Repack) -> None:
     for ino in footprint.inodes("repack", m):
         _rewrite(guard, ino)
@@ -331,7 +339,7 @@ RULES: Final[dict[str, Rule]] = {
     **dict.fromkeys(("unlink", "rmdir"), Rule(_W, {"parent": _PARENT})),
     "rename": Rule(_W, {"parent2": _PARENT}, _rename),
     **dict.fromkeys(("setxattr", "removexattr", "set_flags"), Rule(_W, {"ino": ()})),
-    "compact_chunk": Rule(_W, more=lambda guard, m: _rewrite(guard, m.ino)),
+    "compact_chunk": Rule(_W, more=_compact_chunk),
     "repack": Rule(_W, more=_repack),
     **dict.fromkeys(("claim_deletes", "finish_deletes"), Rule(_W)),
 }

@@ -46,7 +46,7 @@ if TYPE_CHECKING:
 
 _log = structlog.get_logger(__name__)
 
-DESTROY_STEP: Final = 1000
+DESTROY_STEP: Final = 500
 RENEW_S: Final = 0.1  # a large repair has many steps; clients reconnect once, after the last one
 VIEW_LIFE_S: Final = 900.0
 

@@ -272,6 +272,7 @@ class CompactChunk:
     ranges: tuple[tuple[int, int], ...]  # position in the chunk and length, ascending
     digest: bytes
     digests: bytes = b""  # of the new slice
+    fills: bool = False  # the ranges may have holes and zeros
 
 
 class CopiedRange(NamedTuple):

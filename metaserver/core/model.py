@@ -39,8 +39,9 @@ ZEROS: Final = 2**64 - 1
 ORIGIN_SHIFT: Final = 48
 ORIGINS_MAX: Final = 2**16 - 2  # the last one is where ZEROS is
 TRASH_DAYS_MAX: Final = 36500
-#: Limit per chunk. With more, extents would be shorter than 256 bytes on average.
-EXTENTS_MAX: Final = 1 << 18
+#: Limits per chunk, so that one operation can handle a whole chunk. A mount that reaches them compacts the chunk.
+EXTENTS_MAX: Final = 8192
+CHUNK_SLICES_MAX: Final = 2048
 
 #: A limit of bytes without a limit of inodes allows this many inodes, and one more for each BYTES_PER_INODE.
 INODES_FREE: Final = 8192
@@ -69,7 +70,7 @@ class Inode(NamedTuple):
     volume: int  # id of the volume it belongs to
     parent: int  # the directory that holds its only entry; 0 when several do (see keys.LINK) or none does
     rdev: int  # devices only
-    allocated: int  # regular files: bytes that extents cover, shared ones and zeros included
+    allocated: int  # regular files: the sum of extents.allocated over the chunks
     next_cookie: int  # directories: the cookie that the next entry gets
     atime_ns: int
     mtime_ns: int

@@ -42,10 +42,8 @@ _new: Final = tuple.__new__
 _T = TypeVar("_T")
 
 
-#: Limit for the extents in an answer. A stream takes messages of 16 MiB; an extent is about as large there as in the store.
-_ANSWER_BYTES_MAX: Final = 4 << 20
-#: The same including inline data. It always leaves room for the inline data of one record (model.SPILL_CHUNK_MAX).
-_INLINE_ANSWER_MAX: Final = 8 << 20
+#: Limit for the extents and inline data of an answer with several chunks: some 2,700 extents.
+_ANSWER_BYTES_MAX: Final = 64 << 10
 
 
 class DirEntry(NamedTuple):
@@ -192,7 +190,7 @@ def read_slices(txn: ReadTxn, ino: int, first_chunk: int, chunks: int) -> Slices
         decoded = extents.decode(one.value)
         found.update(dict.fromkeys(range(one.first, one.last + 1), decoded))
         for extent in decoded:
-            if extent.inline and extent.slice not in inline and cost <= _INLINE_ANSWER_MAX:
+            if extent.inline and extent.slice not in inline:
                 inline[extent.slice] = data = _inline_bytes(txn, extent)
                 cost += len(data)
     if last + 1 < behind and not any(extent.slice != ZEROS for row in found.values() for extent in row):

@@ -26,7 +26,6 @@ import structlog
 
 from metaserver.core import entry as ops
 from metaserver.core import keys, machine
-from metaserver.core.data import extents
 from metaserver.core.entry import Result
 from metaserver.core.errors import CorruptState, FsError
 from metaserver.core.tree import clone_admission, clone_walk
@@ -51,7 +50,7 @@ _log = structlog.get_logger(__name__)
 CLONES_MAX: Final = 4
 #: Limits of one step, which blocks other operations for a few milliseconds.
 STEP_PIECES: Final = 32
-STEP_BYTES: Final = 512 << 10
+STEP_BYTES: Final = 256 << 10
 #: A step holds whole chunks, so it can be larger. It must fit into a log record, also with what mirrors add.
 STEP_BYTES_MAX: Final = 12 << 20
 VIEW_LIFE_S: Final = 3600.0
@@ -289,8 +288,7 @@ def _next_step(walk: Iterator[ClonePiece]) -> tuple[ClonePiece, ...]:
     size = 0
     for piece in islice(walk, STEP_PIECES):
         batch.append(piece)
-        size += clone_walk.logged_bytes([piece])
-        size += sum([extents.inline_bytes(value) for _, value in piece.chunks])  # the step may have to carry them
+        size += clone_walk.weight(piece)
         if size >= STEP_BYTES:
             break
     return tuple(batch)

@@ -9,6 +9,7 @@ import stat
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from metaserver.core import codec, keys
+from metaserver.core.data.extents import EXTENT_CHARGE
 from metaserver.core.model import NAME_MAX
 from metaserver.core.ops.repack import CHUNKS_MAX
 from metaserver.core.space.usage import bytes_of
@@ -121,7 +122,9 @@ def cost_bytes(txn: ReadTxn, kind: str, message: Any) -> int:
     if kind == "link":
         return cost + sum(map(bytes_of, named))
     if kind == "commit_slices":
-        cost += sum([piece.len for piece in message.slices])
+        cost += sum([piece.len + 2 * EXTENT_CHARGE for piece in message.slices])
+    elif kind == "compact_chunk" and message.fills:
+        cost += sum(message.len)
     elif kind == "setxattr":
         cost += len(message.value)
     elif kind == "fallocate":

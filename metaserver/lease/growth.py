@@ -40,6 +40,7 @@ STEP_BYTES: Final = 1 << 40
 
 _STATED_BYTES: Final[dict[str, Callable[[Any], int]]] = {
     "commit_slices": lambda m: sum([piece.len for piece in m.slices]),
+    "compact_chunk": lambda m: sum(m.len) if m.fills else 0,
     "setxattr": lambda m: len(m.value),
     "fallocate": lambda m: 0 if m.mode & ~(KEEP_SIZE | ZERO_RANGE) or m.length > FILE_SIZE_MAX else m.length,
     "copy_range": lambda m: min(m.length, copy_range.BYTES_MAX),  # a kernel ends the range at the end of the source

@@ -36,6 +36,12 @@ if TYPE_CHECKING:
 #: A batch is applied as one log entry, which blocks other operations for a few milliseconds.
 BATCH_NODES: Final = 256
 BATCH_BYTES: Final = 256 << 10
+#: Extents, attributes and ACLs count for more than their size, because loading them takes longer.
+_CHUNK_BYTES: Final = 512
+_RECORD_BYTES: Final = 128
+_ACL_FACTOR: Final = 16
+#: The digests of one chunk. Only small blocks and many large slices come to this; the rest is left out, to fit a frame.
+_DIGESTS_BYTES_MAX: Final = 2 << 20
 
 _DIR: Final = 4
 _ONE_EXTENT: Final = 1 + extents.RECORD_BYTES
@@ -252,13 +258,14 @@ class TreeWalk:
     def _add_attributes(self, node: Node, inode: Inode) -> None:
         for key, value in self._txn.scan(keys.xattrs(inode.ino)):
             node.xattrs.append(Xattr(name=key[9:], value=value))
-            self._size += len(key) + len(value)
+            self._size += _RECORD_BYTES + len(key) + len(value)
         for name, number in zip(acl.NAMES, (inode.acl, inode.default_acl), strict=True):
             if not number:
                 continue
             kept = self._txn.get(keys.acl(number))
             if kept is None:
                 raise CorruptState(f"ACL {number} is missing")
+            self._size += _ACL_FACTOR * len(kept)
             if name == acl.ACCESS:
                 node.acl = codec.decode_acl(kept).value
             else:
@@ -266,7 +273,8 @@ class TreeWalk:
 
     def _add_chunk(self, node: Node, index: int, value: bytes) -> None:
         chunk = Chunk(index=index, extents=value[1:])
-        self._size += len(value)
+        self._size += _CHUNK_BYTES + _RECORD_BYTES * extents.check(value)
+        digests_bytes = 0
         if self._shares or self._has_digests or len(value) != _ONE_EXTENT or value[_INLINE_AT] & 0x80:
             for held in extents.slices(value):
                 if self._shares and self._txn.get(keys.slice_refs(held.slice)) is not None:
@@ -280,7 +288,12 @@ class TreeWalk:
                         raise CorruptState(f"inline slice {held.slice} has no bytes")
                     node.inline.append(Inline(slice=held.slice, data=data))
                     self._size += len(data)
-                elif self._has_digests and (found := digests.of_slice(self._txn, held.slice)):
+                elif (
+                    self._has_digests
+                    and digests_bytes < _DIGESTS_BYTES_MAX
+                    and (found := digests.of_slice(self._txn, held.slice))
+                ):
                     chunk.digests.add(slice=held.slice, digests=found)
-                    self._size += len(found)
+                    digests_bytes += len(found)
+        self._size += digests_bytes
         node.chunks.append(chunk)

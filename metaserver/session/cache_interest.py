@@ -426,6 +426,7 @@ INVALIDATIONS: Final[dict[type[Op], _Touch]] = {
     ops.CommitSlices: _changed,
     ops.Fallocate: _changed,
     ops.CopyRange: _changed,
+    ops.CompactChunk: _changed,
     ops.TmpFile: _nothing,
     ops.SetXattr: _changed,
     ops.RemoveXattr: _changed,

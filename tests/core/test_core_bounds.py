@@ -4,15 +4,29 @@ from __future__ import annotations
 
 import errno
 
+import pytest
 from core_world import World
 from dump_and_load import check_reload
 from staged_clone import StagedClone
 
 from metaserver.core import entry as e
-from metaserver.core import invariants, reads
+from metaserver.core import invariants, keys, reads
+from metaserver.core.data import extents, ranges
 from metaserver.core.entry import ROOT, Item
-from metaserver.core.model import INODES_FREE, XATTR_VALUE_MAX, XATTRS_BYTES_MAX, XATTRS_MAX, Ino, Limits
+from metaserver.core.model import (
+    CHUNK_BYTES,
+    CHUNK_SLICES_MAX,
+    EXTENTS_MAX,
+    INODES_FREE,
+    XATTR_VALUE_MAX,
+    XATTRS_BYTES_MAX,
+    XATTRS_MAX,
+    Ino,
+    Limits,
+)
+from metaserver.core.ops.fallocate import KEEP_SIZE
 from metaserver.core.space import quotas
+from metaserver.core.tree import clone_walk
 
 MIB = 1 << 20
 
@@ -64,3 +78,98 @@ def test_a_limit_of_bytes_implies_one_of_inodes() -> None:
         items = [Item(world.session, 0, 0, e.Create(parent, b"%d" % n, 0o644, 0, True, ROOT)) for n in range(room + 1)]
         assert [one.errno for one in world.apply(*items)] == [0] * room + [refusal]
     assert invariants.check(world.txn) == []
+
+
+def scatter(world: World, ino: Ino, count: int, *, chunk: int = 0, start: int = 0, each: int = 1) -> int:
+    """Write `count` single bytes with holes between them, `each` from one slice. Returns the first errno."""
+    first = world.do(e.LeaseIds(e.LEASE_SLICES, count)).first
+    pieces = [e.NewSlice(chunk, 2 * (start + n), first + n // each, each, n % each, 1) for n in range(count)]
+    errors = [world.do(e.CommitSlices(ino, tuple(pieces[at : at + 1024]), 0, False)).errno for at in range(0, count, 1024)]
+    return max(errors)
+
+
+def truncate(ino: Ino, size: int) -> e.SetAttr:
+    return e.SetAttr(ino, e.SetAttrValid.SIZE, 0, 0, 0, size, 0, 0, 0, ROOT)
+
+
+def test_inline_data_that_a_truncation_leaves_whole_is_charged() -> None:
+    world = World('{"capacity_bytes": 1048576}')
+    first = world.do(e.LeaseIds(e.LEASE_SLICES, 20)).first
+    for n in range(20):
+        ino = create(world, b"%d" % n)
+        world.do(
+            e.CommitSlices(ino, (e.NewSlice(0, 0, first + n, MIB // 2, 0, MIB // 2, bytes(MIB // 2)),), 0, False, spills=True)
+        )
+        assert not world.do(truncate(ino, 1)).errno
+    assert 0 < sum(len(value) for _, value in world.txn.scan(keys.INLINE)) <= 4 * MIB
+    assert invariants.check(world.txn) == []
+
+
+def test_tiny_extents_are_charged() -> None:
+    world = World('{"capacity_bytes": 65536}')
+    ino = create(world, b"f")
+    assert scatter(world, ino, 1024) == 0
+    assert used(world) == 1024 * extents.EXTENT_CHARGE - 4096
+    assert scatter(world, ino, 1024, start=1024) == errno.ENOSPC
+    assert not StagedClone(world, create(world, b"g"), world.root, b"copy").run().errno
+    check_reload(world.txn)
+
+
+@pytest.mark.parametrize(("count", "each"), [(EXTENTS_MAX, 512), (CHUNK_SLICES_MAX, 1)])
+def test_a_chunk_has_a_limit_of_extents_and_of_slices(count: int, each: int) -> None:
+    world = World()
+    ino = create(world, b"f")
+    assert scatter(world, ino, count, each=each) == 0
+    assert scatter(world, ino, 1, start=count) == errno.EFBIG
+    assert world.do(e.CopyRange(ino, 0, ino, CHUNK_BYTES, CHUNK_BYTES)).count == 2 * ranges.STEP_EXTENTS
+
+
+def test_a_commit_takes_few_chunks_if_they_are_full() -> None:
+    world = World()
+    ino = create(world, b"f")
+    for chunk in range(2):
+        assert scatter(world, ino, CHUNK_SLICES_MAX, chunk=chunk) == 0
+    holes = tuple(e.NewSlice(chunk, 0, 0, 0, 0, CHUNK_BYTES) for chunk in range(1024))
+    assert [world.do(e.CommitSlices(ino, holes[:count], 0, False)).errno for count in (1024, 2, 1)] == [
+        errno.E2BIG,
+        errno.E2BIG,
+        0,
+    ]
+
+
+@pytest.mark.parametrize("how", ["reap", "sweep", "destroy"])
+def test_a_step_of_deletion_is_bounded_however_many_large_files_it_meets(how: str) -> None:
+    world = World()
+    top = world.inode_of(e.MkDir(world.root, b"d", 0o755, 0, ROOT)).ino
+    files = tuple(create(world, b"%d" % n, top) for n in range(6))
+    for ino in files:
+        assert scatter(world, ino, 700) == 0
+    if how == "sweep":
+        world.serve(e.RemoveTree(world.root, b"d", True, ROOT))
+    else:
+        world.apply(*[Item(world.session, 0, 0, e.Unlink(top, b"%d" % n, ROOT)) for n in range(6)])
+    step = {"reap": e.Reap(files, 256), "sweep": e.Sweep(world.volume, 400, (), 1 << 62), "destroy": e.DestroyVolume(1, 400)}[
+        how
+    ]
+    for steps in range(1, 4):
+        assert not world.serve(step).errno
+        assert len(list(world.txn.scan(keys.DOOMED))) == 1400 * steps
+    assert invariants.check(world.txn) == []
+
+
+def test_space_beyond_the_end_of_a_file_is_truncated_in_steps() -> None:
+    world = World()
+    ino = create(world, b"f")
+    for chunk in range(3 * ranges.STEP_RECORDS):
+        assert not world.do(e.Fallocate(ino, KEEP_SIZE, (1 + chunk) * CHUNK_BYTES, 1)).errno
+    assert [world.do(truncate(ino, 0)).count for _ in range(3)] == [1, 1, 0]
+    assert used(world) == 0
+
+
+def test_a_piece_of_a_clone_has_few_slices() -> None:
+    world = World()
+    ino = create(world, b"f")
+    for chunk in range(4):
+        assert scatter(world, ino, 500, chunk=chunk) == 0
+    pieces = clone_walk.pieces(world.txn, reads.getattr(world.txn, ino), ROOT)
+    assert [len(piece.chunks) for piece in pieces] == [1] * 4

@@ -116,7 +116,7 @@ def test_the_same_bytes_elsewhere_are_a_change() -> None:
 def test_one_op_is_bounded() -> None:
     file = File()
     for at in range(0, EXTENTS_MAX + 2, 1000):
-        part = [e.NewSlice(0, 100 + at + n, file.first + 100 + at + n, 1, 0, 1) for n in range(1000)]
+        part = [e.NewSlice(0, 100 + at + n, file.first + 100 + at, 1000, n, 1) for n in range(1000)]
         assert not file.world.do(e.CommitSlices(file.ino, tuple(part), 0, False)).errno
     assert file.compact((100, EXTENTS_MAX + 1)) == errno.E2BIG
     assert file.compact((100, EXTENTS_MAX)) == 0

@@ -34,7 +34,6 @@ def test_splice_is_painting_bytes(changes: list[tuple[str, int, int, int, bool]]
     sizes: dict[int, Held] = {}
     for number, (what, pos, length, off, inline) in enumerate(changes, start=1):
         before = {slice_id for slice_id, _ in painted.values()}
-        covered = len(painted)
         if what == "truncate":
             after = extents.truncate(value, pos)
             painted = {at: one for at, one in painted.items() if at < pos}
@@ -50,7 +49,7 @@ def test_splice_is_painting_bytes(changes: list[tuple[str, int, int, int, bool]]
         assert {one.pos + at: (one.slice, one.off + at) for one in decoded for at in range(one.length)} == painted
         assert all(one.pos + one.length <= other.pos for one, other in pairwise(decoded))
         assert all((one.slice, one.size, one.inline) == sizes[one.slice] for one in decoded)
-        assert after.allocated == len(painted) - covered
+        assert extents.allocated(0, value) == len(painted)
         gone = before - {slice_id for slice_id, _ in painted.values()}
         assert sorted(after.freed) == sorted(sizes[one] for one in gone)
         assert extents.encode(decoded) == value
@@ -62,7 +61,7 @@ def test_rewriting_one_page_does_not_grow_a_chunk() -> None:
     for number in range(2, 2000):
         done = extents.splice(value, Extent(8192, 4096, number, 0, 4096, False))
         value = done.value
-        assert done.allocated == 0
+        assert extents.allocated(0, value) == CHUNK_BYTES
         assert done.freed == ([Held(number - 1, 4096, False)] if number > 2 else [])
     assert len(value) == 1 + 3 * extents.RECORD_BYTES
 

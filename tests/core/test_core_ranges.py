@@ -22,6 +22,7 @@ from metaserver.core import codec, invariants, keys, machine, reads
 from metaserver.core import entry as e
 from metaserver.core.data import extents, ranges
 from metaserver.core.entry import ROOT
+from metaserver.core.inode import inode_removal
 from metaserver.core.model import CHUNK_BYTES, FILE_SIZE_MAX, ZEROS, Extent
 from metaserver.core.ops import compact_chunk
 from metaserver.core.ops.fallocate import COLLAPSE_RANGE, INSERT_RANGE, KEEP_SIZE, PUNCH_HOLE, ZERO_RANGE
@@ -317,12 +318,14 @@ def test_a_range_of_any_size_is_allocated_by_a_few_records(mode: int, size: int)
     made = world.do(e.Fallocate(ino, mode, 5, size))
     assert (made.errno, made.count) == (0, size)
     assert made.inode is not None
-    assert made.inode.allocated == size
+    tail = extents.EXTENT_CHARGE - 5 if size % CHUNK_BYTES == 0 else 0  # a last chunk of 5 bytes is charged for its record
+    assert made.inode.allocated == size + tail
     assert len(list(world.txn.scan(keys.chunks(ino)))) <= 5
     assert write(world, ino, size // 2 // 4096 * 4096, 4096, first + 1).errno == 0
     assert invariants.check(world.txn) == []
     punched = world.inode_of(e.Fallocate(ino, PUNCH_HOLE | KEEP_SIZE, size // 4, size // 2))
-    assert punched.allocated == size - size // 2
+    edge = extents.EXTENT_CHARGE - 5 if size % CHUNK_BYTES else 0  # a chunk keeps 5 bytes
+    assert punched.allocated == size - size // 2 + tail + edge
     cut = world.inode_of(e.SetAttr(ino, e.SetAttrValid.SIZE, 0, 0, 0, 3 * CHUNK_BYTES + 100, 0, 0, 0, ROOT))
     assert cut.allocated == 3 * CHUNK_BYTES + 95
     assert invariants.check(world.txn) == []
@@ -544,9 +547,11 @@ def test_one_operation_handles_a_limited_number_of_extents(monkeypatch: pytest.M
         assert world.do(e.CopyRange(ino, 0, sparse, size, size)).count == 40
     assert decoded.call_count == 1
     assert world.do(e.CopyRange(sparse, 0, ino, 0, size)).count == 40, "the target counts too"
-    assert world.do(e.Fallocate(ino, PUNCH_HOLE | KEEP_SIZE, 0, size)).count == CHUNK_BYTES + 20
+    assert world.do(e.Fallocate(ino, PUNCH_HOLE | KEEP_SIZE, 0, size)).count == CHUNK_BYTES, "a crowded chunk comes first"
+    assert world.do(e.Fallocate(ino, PUNCH_HOLE | KEEP_SIZE, CHUNK_BYTES, size)).count == 40
     assert ranges.shrink_to(world.txn, reads.getattr(world.txn, ino), 0) == 3 * CHUNK_BYTES
     for name in [codec.decode_listing(value)[2] for _, value in world.txn.scan(keys.listings(world.root))]:
         world.do(e.Unlink(world.root, name, ROOT))
+    monkeypatch.setattr(inode_removal, "STEP_WORK", 5)
     assert [world.serve(e.Reap((ino,), 64)).count for _ in range(3)] == [0, 0, 1]
     assert invariants.check(world.txn) == []

@@ -86,8 +86,16 @@ class LocalSlices(MetaSliceService):
         return attr
 
     async def compact(
-        self, ino: int, chunk: int, slice_id: int, ranges: Sequence[tuple[int, int]], digest: bytes, digests: bytes
+        self,
+        ino: int,
+        chunk: int,
+        slice_id: int,
+        ranges: Sequence[tuple[int, int]],
+        digest: bytes,
+        digests: bytes,
+        *,
+        fills: bool = False,
     ) -> int:
-        gain = await super().compact(ino, chunk, slice_id, ranges, digest, digests)
+        gain = await super().compact(ino, chunk, slice_id, ranges, digest, digests, fills=fills)
         self.committed.add(slice_id)
         return gain

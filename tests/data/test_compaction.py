@@ -16,10 +16,11 @@ from fuseclient.data.background_compaction import EXTENTS_CLOSED
 from fuseclient.data.compaction import ASKED, BY_ITSELF, Range, plan
 from fuseclient.data.data_path import StoreDataPath
 from fuseclient.data.settings import DataSettings
-from fuseclient.data.slices import ZEROS, Extent
+from fuseclient.data.slices import CHUNK_BYTES, ZEROS, Extent
 from fuseclient.errors import FsError
 from fuseclient.objects.block import SEGMENT_BYTES
 from fuseclient.objects.object_store import ObjectStoreError
+from metaserver.core.model import CHUNK_SLICES_MAX, EXTENTS_MAX
 from metaserver.core.model import Extent as StateExtent
 from metaserver.core.ops import compact_chunk
 from tests.contracts.memory_store import MemoryStore
@@ -36,7 +37,7 @@ def row(*fields: tuple[int, int, int, int]) -> list[Extent]:
 def test_neighbours_become_one_and_holes_stay() -> None:
     extents = row((0, 10, 1, 10), (10, 10, 2, 10), (30, 10, 3, 10))
     found = plan(extents, BLOCK, ASKED)
-    assert found == ([Range(0, 20), Range(30, 10)], extents, 3, 0)
+    assert found == ([Range(0, 20), Range(30, 10)], extents, 3, 0, False)
 
 
 def test_one_whole_slice_is_left_alone() -> None:
@@ -157,7 +158,7 @@ async def test_a_copy_whose_commit_had_no_clear_answer_stays() -> None:
     await world.write((0, 5000), (5000, 5000))
     done = world.service.compact
 
-    async def lost(*arguments: object) -> int:
+    async def lost(*arguments: object, **_: bool) -> int:
         await done(*arguments)  # type: ignore[arg-type]
         raise FsError(errno.EIO, "the session is over")
 
@@ -192,3 +193,31 @@ async def test_a_file_written_in_many_extents_is_compacted_after_close() -> None
     assert world.path.stats()["compacted_bytes"] >= len(world.content)
     await pump(world.path.close(), world.threads)
     await pump(reader.close(), world.threads)
+
+
+async def test_very_many_tiny_scattered_writes_are_all_stored() -> None:
+    world = World()
+    world.path.compacts = False
+    await world.write(*[(BLOCK + 3 * n, 1) for n in range(EXTENTS_MAX + 1000)], flush=False)
+    assert len(world.service.extents()) <= EXTENTS_MAX
+    world.forget_dead()
+    assert await world.read() == world.content
+    assert not world.service.open_numbers
+
+
+async def test_a_chunk_of_too_many_slices_is_compacted_and_keeps_its_holes() -> None:
+    world = World()
+    world.path.compacts = False
+    await world.write(*[(3 * n, 1) for n in range(CHUNK_SLICES_MAX + 10)], flush=False)  # each is an inline slice
+    assert len(world.service.extents()) == CHUNK_SLICES_MAX + 10
+    assert await world.read() == world.content
+
+
+async def test_writes_to_many_chunks_are_committed_in_parts() -> None:
+    world = World()
+    file = world.path.file(world.service.attr())
+    for chunk in range(1, 301):
+        file.write(chunk * CHUNK_BYTES, memoryview(b"x"), False)
+    await pump(file.flush(), world.threads)
+    assert [len(slices) for _, slices, _ in world.service.commits] == [75] * 4
+    assert not file.dirty

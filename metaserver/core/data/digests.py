@@ -6,10 +6,10 @@ may have none: then no group shares it. The servers do not interpret them (docs/
 
 from __future__ import annotations
 
+from functools import lru_cache
 from typing import TYPE_CHECKING, Final
 
 from metaserver.core import codec, keys
-from metaserver.core.context import load_volume
 from metaserver.core.data import extents
 from metaserver.core.errors import CorruptState
 from metaserver.core.model import BLOCK_BYTES, ZEROS
@@ -31,10 +31,14 @@ _ANSWER_BYTES_MAX: Final = 256 << 10
 def keep(txn: WriteTxn, volume: int, slice_id: int, size: int, digests: bytes) -> None:
     """Record the digests of a new slice of `size` bytes. They are ignored unless there is one for each block."""
     if digests and txn.get(keys.volume(volume)) is not None:  # a lease holder has no volume record, and needs no digests
-        settings = parse_object(load_volume(txn, volume, loading=True, destroyed=True).settings_json)
-        block_bytes = settings.get("block_bytes", BLOCK_BYTES)
+        block_bytes = _block_bytes(txn.get(keys.volume(volume)) or b"")
         if isinstance(block_bytes, int) and block_bytes > 0 and len(digests) == -(-size // block_bytes) * DIGEST_BYTES:
             txn.put(keys.digests(slice_id), _VERSION + digests)
+
+
+@lru_cache(64)  # one commit may bring a thousand slices
+def _block_bytes(volume: bytes) -> object:
+    return parse_object(codec.decode_volume(0, volume).settings_json).get("block_bytes", BLOCK_BYTES)
 
 
 def decode(value: bytes) -> bytes:

@@ -14,11 +14,14 @@ it, which have no records. So a few records allocate a range of any size. slices
 
 from __future__ import annotations
 
+import errno
 import struct
+from bisect import bisect_left
+from functools import partial
 from typing import TYPE_CHECKING, Final, NamedTuple
 
-from metaserver.core.errors import CorruptState
-from metaserver.core.model import CHUNK_BYTES, ZEROS, Extent
+from metaserver.core.errors import CorruptState, FsError
+from metaserver.core.model import CHUNK_BYTES, CHUNK_SLICES_MAX, EXTENTS_MAX, ZEROS, Extent
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator, Sequence
@@ -33,11 +36,20 @@ _POS: Final = struct.Struct(">I")
 _ID: Final = struct.Struct(">Q")
 _ID_AND_SIZE: Final = struct.Struct(">8xQ4xI")
 _ID_AT: Final = 8
+_LENGTH_AT: Final = 4
 _SIZE_AT: Final = 20
 _INLINE: Final = 1 << 31
 _NOT_INLINE: Final = bytes(range(128))  # as the first byte of a size
 #: Up to this many slices are searched for one by one.
 _FEW: Final = 8
+#: A chunk is charged for the state that it takes, if that is more than its data: this much for each extent, and a part of its
+#: inline slices, which stay whole when they are cut. The first chunk has an allowance, so that small files pay for data only.
+EXTENT_CHARGE: Final = 64
+_INLINE_PART: Final = 4
+_ALLOWANCE: Final = 4096
+#: The work of deleting or copying a chunk is counted in slices. The record itself is as much as this many.
+_RECORD_WORK: Final = 3
+_EXTENTS_PER_SLICE: Final = 16
 _new: Final = tuple.__new__
 
 
@@ -50,12 +62,10 @@ class Held(NamedTuple):
 
 
 class Spliced(NamedTuple):
-    """The result of a change: the new value (EMPTY if nothing is left), the slices it freed, and the change in allocated
-    bytes."""
+    """The result of a change: the new value (EMPTY if nothing is left), and the slices it freed."""
 
     value: bytes
     freed: list[Held]
-    allocated: int
 
 
 def check(value: bytes) -> int:
@@ -95,25 +105,48 @@ def run_before(value: bytes) -> int:
     return one.off if one.slice == ZEROS else 0
 
 
-def splice(value: bytes, extent: Extent) -> Spliced:
-    """Write `extent` over the chunk; slice 0 makes a hole of its range."""
-    return replace(value, extent.pos, extent.pos + extent.length, (extent,) if extent.slice else ())
+def splice(value: bytes, *written: Extent) -> Spliced:
+    """Write extents over the chunk, one after the other; slice 0 makes a hole of its range."""
+    if value == EMPTY and len(written) == 1 and written[0].slice:
+        return Spliced(EMPTY + _pack(written[0]), [])
+    check(value)
+    row = bytearray(value)
+    cut = [_put(row, one.pos, one.pos + one.length, (one,) if one.slice else ()) for one in written]
+    return _spliced(bytes(row), b"".join(cut))
 
 
 def replace(value: bytes, start: int, end: int, laid: Sequence[Extent]) -> Spliced:
     """Replace the contents of the range by `laid` (sorted, disjoint, within the range)."""
-    count = check(value)
+    check(value)
+    row = bytearray(value)
+    cut = _put(row, start, end, laid)
+    return _spliced(bytes(row), cut)
+
+
+def _spliced(value: bytes, cut: bytes) -> Spliced:
+    return Spliced(value, unheld(value, _held(cut)) if cut else [])
+
+
+def _put(row: bytearray, start: int, end: int, laid: Sequence[Extent]) -> bytes:
+    """Like `replace`, in place. Returns the records that were cut or removed."""
+    count = len(row) // RECORD_BYTES
     if laid and ZEROS in (laid[0].slice, laid[-1].slice):
-        start, end, laid = _joined(value, count, start, end, laid)
-    if not count:
-        return Spliced(encode(laid), [], sum([one.length for one in laid]))
-    low = _first_ending_after(value, count, start)
-    high = _first_from(value, count, end, low)
-    left, cut, right, covered = _cut(value, low, high, start, end)
-    middle = left + b"".join([_pack(one) for one in laid]) + right
-    new = value[: 1 + low * RECORD_BYTES] + middle + value[1 + high * RECORD_BYTES :]
-    freed = unheld(new, (Held(old.slice, old.size, old.inline) for old in cut if old.slice != ZEROS))
-    return Spliced(new, freed, sum([one.length for one in laid]) - covered)
+        start, end, laid = _joined(row, count, start, end, laid)
+    low = _first_ending_after(row, count, start)
+    high = low + 1 if low < count and _at(row, low).pos < end else low
+    if high < count and _at(row, high).pos < end:  # seldom, so most writes need one search
+        high = _first_from(row, count, end, high)
+    middle = [_pack(one) for one in laid]
+    if low < high:
+        first, last = _at(row, low), _at(row, high - 1)
+        if first.pos < start:
+            middle.insert(0, _pack(clip(first, 0, start)))
+        if last.pos + last.length > end:
+            middle.append(_pack(clip(last, end, CHUNK_BYTES)))
+    place = slice(1 + low * RECORD_BYTES, 1 + high * RECORD_BYTES)
+    cut = bytes(row[place])
+    row[place] = b"".join(middle)
+    return cut
 
 
 def fill(value: bytes, start: int, end: int) -> Spliced:
@@ -137,7 +170,12 @@ def zeros(pos: int, length: int) -> Extent:
 
 def within(value: bytes, start: int, end: int) -> list[Extent]:
     """The extents in a range, clipped to it."""
-    return [clip(_at(value, index), start, end) for index in indexes(value, start, end)]
+    found = indexes(value, start, end)
+    row = decode(EMPTY + value[1 + found.start * RECORD_BYTES : 1 + found.stop * RECORD_BYTES])
+    if row:
+        row[0] = clip(row[0], start, end)
+        row[-1] = clip(row[-1], start, end)
+    return row
 
 
 def indexes(value: bytes, start: int, end: int) -> range:
@@ -170,9 +208,10 @@ def used_ranges(value: bytes, slice_id: int) -> Iterator[tuple[int, int]]:
 
 def clip(one: Extent, start: int, end: int) -> Extent:
     """The part of an extent that is in the range. Its length is 0 or less if there is none."""
-    skip = max(start - one.pos, 0)
-    length = min(one.pos + one.length, end) - one.pos - skip
-    return one._replace(pos=one.pos + skip, length=length, off=one.off + skip if one.slice != ZEROS else 0)
+    pos, length, slice_id, off, size, inline = one
+    skip = max(start - pos, 0)
+    length = min(pos + length, end) - pos - skip
+    return _new(Extent, (pos + skip, length, slice_id, off + skip if slice_id != ZEROS else 0, size, inline))
 
 
 def append(row: list[Extent], one: Extent) -> None:
@@ -193,7 +232,34 @@ def truncate(value: bytes, length: int) -> Spliced:
 
 def slices(value: bytes) -> list[Held]:
     """Every slice of the chunk once, in the order of its first extent."""
-    return distinct(decode(value))
+    check(value)
+    return _held(value[1:])
+
+
+def _held(records: bytes) -> list[Held]:
+    found = dict.fromkeys(_ID_AND_SIZE.iter_unpack(records))
+    return [_new(Held, (number, size & ~_INLINE, size >= _INLINE)) for number, size in found if number != ZEROS]
+
+
+def numbers(value: bytes) -> set[int]:
+    """The numbers of the chunk's slices."""
+    check(value)
+    return dict(_ID_AND_SIZE.iter_unpack(value[1:])).keys() - {ZEROS}
+
+
+def work(value: bytes) -> int:
+    """What it takes to delete or copy a chunk, in slices."""
+    count = check(value)
+    return _RECORD_WORK + (count if count <= _FEW else len(numbers(value)) + count // _EXTENTS_PER_SLICE)
+
+
+def require_room(index: int, old: bytes, new: bytes) -> None:
+    """EFBIG if a chunk grows beyond its limits. A chunk from an older dump may be beyond them already."""
+    count = len(new) // RECORD_BYTES
+    if count > EXTENTS_MAX and len(new) > len(old):
+        raise FsError(errno.EFBIG, f"chunk {index} would have more than {EXTENTS_MAX} extents; compact the file")
+    if count > CHUNK_SLICES_MAX and CHUNK_SLICES_MAX < len(numbers(new)) > len(numbers(old)):
+        raise FsError(errno.EFBIG, f"chunk {index} would have more than {CHUNK_SLICES_MAX} slices; compact the file")
 
 
 def distinct(row: Iterable[Extent]) -> list[Held]:
@@ -211,34 +277,44 @@ def inline_bytes(value: bytes) -> int:
     return sum([size - _INLINE for size in sizes.values() if size >= _INLINE])
 
 
-def allocated(value: bytes) -> int:
-    """The allocated bytes of a record, in all chunks that it stands for."""
-    return sum([one.length for one in decode(value)]) + run_before(value) * CHUNK_BYTES
+def allocated(index: int, value: bytes) -> int:
+    """The bytes that are charged for the record of chunk `index`: those that its extents cover, in all chunks that it stands
+    for, or more if it takes much state (EXTENT_CHARGE). Removing extents never raises this."""
+    count = check(value)
+    if count == 1:
+        _, covered, slice_id, off, size, is_inline = _at(value, 0)
+        if slice_id == ZEROS:
+            covered += off * CHUNK_BYTES
+        inline = size if is_inline else 0
+    elif count:  # byte by byte, which needs no object for each extent
+        covered = sum([sum(value[1 + _LENGTH_AT + at :: RECORD_BYTES]) << 24 - 8 * at for at in range(4)])
+        inline = inline_bytes(value)
+    else:
+        return 0
+    return max(covered, count * EXTENT_CHARGE + inline // _INLINE_PART - (0 if index else _ALLOWANCE))
+
+
+def growth(index: int, old: bytes, new: bytes) -> int:
+    """By how much `allocated` changes."""
+    return allocated(index, new) - allocated(index, old)
 
 
 def _pack(extent: Extent) -> bytes:
-    size = extent.size | _INLINE if extent.inline else extent.size
-    return _RECORD.pack(extent.pos, extent.length, extent.slice, extent.off, size)
+    pos, length, slice_id, off, size, inline = extent
+    return _RECORD.pack(pos, length, slice_id, off, size | _INLINE if inline else size)
 
 
-def _at(value: bytes, index: int) -> Extent:
+def _at(value: bytes | bytearray, index: int) -> Extent:
     pos, length, slice_id, off, size = _RECORD.unpack_from(value, 1 + index * RECORD_BYTES)
-    return Extent(pos, length, slice_id, off, size & ~_INLINE, size >= _INLINE)
+    return _new(Extent, (pos, length, slice_id, off, size & ~_INLINE, size >= _INLINE))
 
 
-def _first_from(value: bytes, count: int, pos: int, low: int = 0) -> int:
+def _first_from(value: bytes | bytearray, count: int, pos: int, low: int = 0) -> int:
     """The index of the first extent that starts at or after `pos`."""
-    high = count
-    while low < high:
-        middle = (low + high) >> 1
-        if _POS.unpack_from(value, 1 + middle * RECORD_BYTES)[0] < pos:
-            low = middle + 1
-        else:
-            high = middle
-    return low
+    return bisect_left(range(1, count * RECORD_BYTES, RECORD_BYTES), (pos,), low, key=partial(_POS.unpack_from, value))
 
 
-def _first_ending_after(value: bytes, count: int, pos: int) -> int:
+def _first_ending_after(value: bytes | bytearray, count: int, pos: int) -> int:
     """The index of the first extent that ends after `pos`."""
     index = _first_from(value, count, pos)
     if index:
@@ -248,27 +324,7 @@ def _first_ending_after(value: bytes, count: int, pos: int) -> int:
     return index
 
 
-def _cut(value: bytes, low: int, high: int, start: int, end: int) -> tuple[bytes, list[Extent], bytes, int]:
-    """The remains of extents low..high before `start` and after `end`, the extents themselves, and the number of bytes cut
-    out."""
-    left = right = b""
-    touched = []
-    covered = 0
-    for index in range(low, high):
-        old = _at(value, index)
-        touched.append(old)
-        old_end = old.pos + old.length
-        covered += min(old_end, end) - max(old.pos, start)
-        if old.pos < start:
-            left = _pack(old._replace(length=start - old.pos))
-        if old_end > end:
-            skip = end - old.pos
-            off = old.off + skip if old.slice != ZEROS else 0
-            right = _pack(old._replace(pos=end, length=old_end - end, off=off))
-    return left, touched, right, covered
-
-
-def _joined(value: bytes, count: int, start: int, end: int, laid: Sequence[Extent]) -> tuple[int, int, Sequence[Extent]]:
+def _joined(value: bytearray, count: int, start: int, end: int, laid: Sequence[Extent]) -> tuple[int, int, Sequence[Extent]]:
     """The range and its new extents, extended by the zeros that adjoin it."""
     grown = list(laid)
     first, last = laid[0], laid[-1]
@@ -292,7 +348,7 @@ def unheld(value: bytes, slices: Iterable[Held]) -> list[Held]:
     """Those of `slices` that have no extent in the chunk, each once, in their order."""
     asked = list(dict.fromkeys(slices))
     if len(asked) > _FEW:
-        there = {one.slice for one in decode(value)}
+        there = numbers(value)
         return [one for one in asked if one.slice not in there]
     return [one for one in asked if not holds(value, one.slice)]
 

@@ -6,9 +6,9 @@ are cut, shifted and shared. Ranges are exact to the byte; only operations that 
 Copying, allocating, zeroing and punching accept ranges of any length, but do only as much at a time as `reach` says, at most
 STEP_RECORDS records and STEP_EXTENTS extents, so that other requests are not delayed. The caller continues from there.
 
-Limits of one operation, beyond which it is refused with EFBIG: CHUNKS_MAX chunks for a shift, EXTENTS_MAX extents in a record,
-and for a shift SHIFTED_EXTENTS_MAX extents in all. The inline bytes of a record are sent in one answer, so there are at most
-INLINE_CHUNK_MAX.
+A shift cannot be split. Beyond SHIFTED_CHUNKS_MAX chunks or SHIFTED_EXTENTS_MAX extents it is refused with EFBIG, like any
+change that takes a chunk beyond its limits (extents.require_room). The inline bytes of a record are sent in one answer, so
+there are at most INLINE_CHUNK_MAX.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from metaserver.core.data import extents
 from metaserver.core.data.extents import EMPTY, Held, Spliced
 from metaserver.core.data.slices import ChunkRun, chunk_runs, put_run, release, share
 from metaserver.core.errors import FsError
-from metaserver.core.model import CHUNK_BYTES, EXTENTS_MAX, FILE_SIZE_MAX, Extent
+from metaserver.core.model import CHUNK_BYTES, FILE_SIZE_MAX, Extent
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
@@ -31,10 +31,10 @@ if TYPE_CHECKING:
     from metaserver.core.txn import ReadTxn, WriteTxn
 
 UNIT: Final = 4096
-STEP_RECORDS: Final = 1024
-STEP_EXTENTS: Final = 1 << 14
-CHUNKS_MAX: Final = 1 << 14  # 1 TiB
-SHIFTED_EXTENTS_MAX: Final = 1 << 18
+STEP_RECORDS: Final = 128
+STEP_EXTENTS: Final = 1024
+SHIFTED_CHUNKS_MAX: Final = 256  # 16 GiB
+SHIFTED_EXTENTS_MAX: Final = 1024
 INLINE_CHUNK_MAX: Final = 1 << 20
 LAST_CHUNK: Final = FILE_SIZE_MAX // CHUNK_BYTES - 1
 
@@ -77,10 +77,13 @@ def write(txn: WriteTxn, ctx: Context, inode: Inode, changes: Sequence[Change]) 
 
 
 def reach(txn: ReadTxn, inode: Inode, offset: int, length: int) -> int:
-    """How many bytes of a range one operation may copy or replace: at least one."""
+    """How many bytes of a range one operation may copy or replace: at least one. A chunk with many extents is the first of its
+    operation, so that a client knows which chunk has reached its limits."""
     end, left = offset + length, STEP_EXTENTS
     runs = chunk_runs(txn, inode, offset // CHUNK_BYTES, (end - 1) // CHUNK_BYTES) if inode.allocated else ()
     for count, one in enumerate(runs, 1):
+        if extents.check(one.value) > STEP_EXTENTS and one.first * CHUNK_BYTES > offset:
+            return one.first * CHUNK_BYTES - offset
         found = extents.indexes(one.value, *_clip(one.first, offset, end))
         if len(found) > left:
             return one.first * CHUNK_BYTES + extents.position(one.value, found[left]) - offset
@@ -101,6 +104,18 @@ def shrink_to(txn: ReadTxn, inode: Inode, size: int) -> int:
     while not _has_many(txn, inode, last + 1 - 2 * count, last):  # this ends, because from `first` on there are many
         count *= 2
     return (last + 1 - count) * CHUNK_BYTES
+
+
+def many_beyond_end(txn: ReadTxn, inode: Inode) -> list[ChunkRun]:
+    """If more chunks are allocated beyond the end of a file than one operation may remove: as many as it may."""
+    taken: list[ChunkRun] = []
+    total = 0
+    for one in chunk_runs(txn, inode, max(inode.size - 1, 0) // CHUNK_BYTES + 1, LAST_CHUNK):
+        if len(taken) >= STEP_RECORDS or total >= STEP_EXTENTS:
+            return taken
+        taken.append(one)
+        total += extents.check(one.value)
+    return []
 
 
 def _has_many(txn: ReadTxn, inode: Inode, first: int, last: int) -> bool:
@@ -176,15 +191,14 @@ def _shift(txn: ReadTxn, inode: Inode, keep: int, start: int, by: int) -> list[C
                 _append(rows, base + stays.pos, stays)
             if moves.length > 0:
                 _append(rows, base + moves.pos + by, moves)
-    if len(rows) > CHUNKS_MAX or max(rows, default=0) > LAST_CHUNK:
-        raise FsError(errno.EFBIG, f"more than {CHUNKS_MAX} chunks would change, or the file would be too long")
+    if len(rows) > SHIFTED_CHUNKS_MAX or max(rows, default=0) > LAST_CHUNK:
+        raise FsError(errno.EFBIG, f"more than {SHIFTED_CHUNKS_MAX} chunks would change, or the file would be too long")
     changes = []
     for index, row in rows.items():
         old, new = records.get(index, EMPTY), extents.encode(row)
         if old != new:
             freed = extents.unheld(new, extents.slices(old))
-            allocated = sum(one.length for one in row) - extents.allocated(old)
-            change = _change(ChunkRange(index, index, old, 0, 0), Spliced(new, freed, allocated), extents.distinct(row))
+            change = _change(ChunkRange(index, index, old, 0, 0), Spliced(new, freed), extents.distinct(row))
             changes.append(_require_inline_room(change, errno.EFBIG))
     return changes
 
@@ -195,7 +209,9 @@ def _append(rows: dict[int, list[Extent]], offset: int, extent: Extent) -> None:
     while left.length:
         index, pos = divmod(offset, CHUNK_BYTES)
         take = min(left.length, CHUNK_BYTES - pos)
-        extents.append(rows.setdefault(index, []), left._replace(pos=pos, length=take))
+        extents.append(rows.setdefault(index, []), Extent(pos, take, *left[2:]))
+        if take == left.length:
+            return
         offset += take
         left = extents.clip(left, left.pos + take, left.pos + left.length)
 
@@ -205,8 +221,8 @@ def _records(txn: ReadTxn, inode: Inode, first: int) -> dict[int, bytes]:
     found: dict[int, bytes] = {}
     count = 0
     for one in chunk_runs(txn, inode, first, LAST_CHUNK) if inode.allocated else ():
-        if len(found) + one.last - one.first >= CHUNKS_MAX:
-            raise FsError(errno.EFBIG, f"more than {CHUNKS_MAX} chunks would change")
+        if len(found) + one.last - one.first >= SHIFTED_CHUNKS_MAX:
+            raise FsError(errno.EFBIG, f"more than {SHIFTED_CHUNKS_MAX} chunks would change")
         count += extents.check(one.value) * (one.last - one.first + 1)
         if count > SHIFTED_EXTENTS_MAX:
             raise FsError(errno.EFBIG, f"more than {SHIFTED_EXTENTS_MAX} extents would have to be moved; copy the file")
@@ -254,9 +270,8 @@ def _clip(index: int, offset: int, end: int) -> tuple[int, int]:
 def _change(before: ChunkRange, after: Spliced, slices: Sequence[Held] = ()) -> Change:
     """`slices`: those that the new contents refer to."""
     old = before.value
-    if len(after.value) > len(old) and extents.check(after.value) > EXTENTS_MAX:
-        raise FsError(errno.EFBIG, f"chunk {before.last} would have more than {EXTENTS_MAX} extents; copy the file")
-    allocated = after.allocated * (before.last - before.first + 1)
+    extents.require_room(before.last, old, after.value)
+    allocated = extents.growth(before.last, old, after.value) * (before.last - before.first + 1)
     return Change(before.first, before.last, after.value, extents.unheld(old, slices), after.freed, allocated)
 
 

@@ -19,8 +19,6 @@ from metaserver.core import codec, keys
 from metaserver.core.errors import CorruptState, FsError
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable
-
     from metaserver.core.txn import WriteTxn
 
 PAGE: Final = 256  # numbers
@@ -58,9 +56,10 @@ def added(page: bytes | None, session: int, use: Use) -> bytes:
     elif session_of(page) != session:
         raise CorruptState(f"slice {number} is leased to session {session}, but its page belongs to another one")
     if joins:
-        if not any((one, whole) == (number, size) and used <= start for one, whole, used in _packs(page)):
+        at = _find(page, number)
+        if at < 0 or (pack := _PACK.unpack_from(page, at))[1] != size or pack[2] > start:
             raise FsError(errno.EINVAL, f"slice {number} is not a pack of {size} bytes that is unused from byte {start} on")
-        page = _closed(page, {number})
+        page = page[:at] + page[at + _PACK.size :]
     else:
         at, bit = 9 + number % PAGE // 8, 1 << number % 8
         if page[at] & bit:
@@ -71,17 +70,15 @@ def added(page: bytes | None, session: int, use: Use) -> bytes:
 
 def close_packs(txn: WriteTxn, deleted: set[int]) -> None:
     """These slices leave the delete queue, which has prevented joins until now."""
-    last = 0
+    key = page = b""
     for number in sorted(deleted):
-        if number <= last:
-            continue
-        found = next(iter(txn.scan(keys.SLICE_USES, keys.slice_uses(number - 1))), None)
-        if found is None:
-            return
-        key, page = found
-        last = keys.number_at(key)
-        if (after := _closed(page, deleted)) != page:
-            txn.put(key, after)
+        if keys.slice_uses(number) > key:
+            key, page = next(iter(txn.scan(keys.SLICE_USES, keys.slice_uses(number - 1))), (b"", b""))
+            if not key:
+                return
+        if (at := _find(page, number)) >= 0:
+            page = page[:at] + page[at + _PACK.size :]
+            txn.put(key, page)
 
 
 def forget(txn: WriteTxn, first: int, last: int) -> None:
@@ -92,11 +89,10 @@ def forget(txn: WriteTxn, first: int, last: int) -> None:
         txn.delete(key)
 
 
-def _packs(page: bytes) -> Iterable[tuple[int, int, int]]:
-    return _PACK.iter_unpack(page[_HEAD.size :])
-
-
-def _closed(page: bytes, numbers: set[int]) -> bytes:
-    """The page without these packs. It may belong to another volume, so damage must not make this fail."""
-    packs = [page[at : at + _PACK.size] for at in range(_HEAD.size, len(page), _PACK.size)]
-    return page[: _HEAD.size] + b"".join([one for one in packs if int.from_bytes(one[:8], "big") not in numbers])
+def _find(page: bytes, number: int) -> int:
+    """Where an open pack is in the page, or -1. The page may belong to another volume, so damage must not make this fail."""
+    wanted = number.to_bytes(8, "big")
+    at = page.find(wanted, _HEAD.size)
+    while at >= 0 and (at - _HEAD.size) % _PACK.size:
+        at = page.find(wanted, at + 1)
+    return at

@@ -50,6 +50,14 @@ def prepare(txn: ReadTxn, ctx: Context, inode: Inode, *, size: int, more: int, k
     return tuple.__new__(Contents, (changed, inode))
 
 
+def recharge(txn: WriteTxn, ctx: Context, inode: Inode, more: int) -> None:
+    """Record that the same contents take less state now; `more` is 0 or negative. Times and versions stay."""
+    if more:
+        changed = inode._replace(allocated=inode.allocated + more)
+        ctx.accounting.change_inode(inode, changed)
+        directory.store(txn, changed)
+
+
 def write(txn: WriteTxn, ctx: Context, decided: Contents) -> None:
     inode, before = decided
     loses_capability = inode.xattr_bytes != before.xattr_bytes

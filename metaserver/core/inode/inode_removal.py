@@ -3,10 +3,10 @@ inodes that lost their last name in the same operation."""
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 from metaserver.core import keys
-from metaserver.core.data import extents, ranges
+from metaserver.core.data import extents
 from metaserver.core.data.slices import release
 from metaserver.core.inode import acl_store
 from metaserver.core.lock import lock_table
@@ -16,53 +16,48 @@ if TYPE_CHECKING:
     from metaserver.core.model import Inode
     from metaserver.core.txn import WriteTxn
 
+#: The work of one step, in slices (extents.work). Its last chunk, and the attributes and locks of its last inode, may add more.
+STEP_WORK: Final = 768
 
-def remove(txn: WriteTxn, ctx: Context, inode: Inode) -> int:
-    """Delete the inode and everything that belongs to it. Returns how many slices went to the delete queue."""
+
+class Removal(NamedTuple):
+    """What a step leaves of an inode, how many slices went to the delete queue, and its work, in slices."""
+
+    left: Inode | None
+    queued: int
+    work: int
+
+
+def remove(txn: WriteTxn, ctx: Context, inode: Inode) -> None:
+    """Delete the inode and everything that belongs to it, at once. The servers do this only with directories."""
     ctx.accounting.remove_inode(inode)
-    return _remove(txn, ctx, inode, list(txn.scan(keys.chunks(inode.ino))) if inode.allocated else [])
+    _drop(txn, ctx, inode, list(txn.scan(keys.chunks(inode.ino))) if inode.allocated else [])
+    _remove(txn, inode, locked=True)
 
 
-def _remove(txn: WriteTxn, ctx: Context, inode: Inode, chunks: list[tuple[bytes, bytes]], *, locked: bool = True) -> int:
-    queued = _drop(txn, ctx, inode, chunks)
-    if inode.xattr_bytes:
-        for key in [key for key, _ in txn.scan(keys.xattrs(inode.ino))]:
-            txn.delete(key)
-        acl_store.disuse_all(txn, inode)
-    if inode.is_symlink:
-        txn.delete(keys.symlink(inode.ino))
-    if locked and inode.is_reg:
-        lock_table.drop_inode(txn, inode.ino)
-    if not inode.nlink:
-        txn.delete(keys.orphan(inode.ino))
-    txn.delete(keys.inode(inode.ino))
-    return queued
-
-
-def shrink(txn: WriteTxn, ctx: Context, inode: Inode, chunk_limit: int, *, locked: bool = True) -> tuple[Inode | None, int]:
-    """Delete one step of the inode's chunks, and the inode if none is left. Returns the remaining inode or None, and how many
-    slices went to the delete queue. `locked` False: no file has locks. If the result is None, the caller updates the accounts,
-    which it can do for many inodes at once."""
-    taken, is_all = _step(txn, inode, chunk_limit) if inode.allocated else ([], True)
-    if is_all:
-        return None, _remove(txn, ctx, inode, taken, locked=locked)
+def shrink(txn: WriteTxn, ctx: Context, inode: Inode, chunk_limit: int, *, locked: bool = True) -> Removal:
+    """Delete one step of the inode's chunks, and the inode if the step has not ended. `locked` False: no file has locks. If
+    nothing is left, the caller updates the accounts, which it can do for many inodes at once."""
+    taken, work, is_all = _step(txn, inode, chunk_limit) if inode.allocated else ([], 0, True)
     queued = _drop(txn, ctx, inode, taken)
-    allocated = inode.allocated - sum(extents.allocated(value) for _, value in taken)
+    if is_all:
+        return Removal(None, queued, work + _remove(txn, inode, locked=locked))
+    allocated = inode.allocated - sum([extents.allocated(keys.short_at(key, 9), value) for key, value in taken])
     left = inode._replace(allocated=allocated, version=ctx.version, data_version=ctx.version)
     ctx.accounting.change_inode(inode, left)
-    return left, queued
+    return Removal(left, queued, work)
 
 
-def _step(txn: WriteTxn, inode: Inode, chunk_limit: int) -> tuple[list[tuple[bytes, bytes]], bool]:
-    """The first `chunk_limit` chunks, or fewer if they have many extents; and whether these are all."""
+def _step(txn: WriteTxn, inode: Inode, chunk_limit: int) -> tuple[list[tuple[bytes, bytes]], int, bool]:
+    """The first `chunk_limit` chunks, or fewer if they are much work; their work; and whether the inode can go too."""
     taken: list[tuple[bytes, bytes]] = []
-    count = 0
+    work = 0
     for key, value in txn.scan(keys.chunks(inode.ino)):
-        if len(taken) >= chunk_limit or count >= ranges.STEP_EXTENTS:
-            return taken, False
+        if len(taken) >= chunk_limit or work >= STEP_WORK:
+            return taken, work, False
         taken.append((key, value))
-        count += extents.check(value)
-    return taken, True
+        work += extents.work(value)
+    return taken, work, work < STEP_WORK
 
 
 def _drop(txn: WriteTxn, ctx: Context, inode: Inode, pairs: list[tuple[bytes, bytes]]) -> int:
@@ -71,3 +66,21 @@ def _drop(txn: WriteTxn, ctx: Context, inode: Inode, pairs: list[tuple[bytes, by
         queued += release(txn, ctx, inode.volume, extents.slices(value))
         txn.delete(key)
     return queued
+
+
+def _remove(txn: WriteTxn, inode: Inode, *, locked: bool) -> int:
+    """Delete an inode that has no chunks. Returns the work for its attributes and locks."""
+    work = 0
+    if inode.xattr_bytes:
+        for key in [key for key, _ in txn.scan(keys.xattrs(inode.ino))]:
+            txn.delete(key)
+            work += 1
+        acl_store.disuse_all(txn, inode)
+    if inode.is_symlink:
+        txn.delete(keys.symlink(inode.ino))
+    if locked and inode.is_reg:
+        work += lock_table.drop_inode(txn, inode.ino)
+    if not inode.nlink:
+        txn.delete(keys.orphan(inode.ino))
+    txn.delete(keys.inode(inode.ino))
+    return work

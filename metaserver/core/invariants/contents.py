@@ -77,7 +77,7 @@ def _chunks(state: State, held: Sorted) -> Iterator[Violation]:
         known = row < len(table) and table.number[row] == ino
         chunk = extents.decode(value)
         if known:
-            covered += extents.allocated(value)
+            covered += extents.allocated(index, value)
         if not known or table.mode[row] >> 12 != REGULAR or not chunk:
             yield Violation(11, f"chunk {index} of {ino} is empty or belongs to no regular file", ino=ino)
         else:
@@ -95,7 +95,7 @@ def _allocation(state: State, row: int, covered: int) -> Iterator[Violation]:
     allocated = state.inodes.allocated[row]
     if allocated != covered:
         ino = state.inodes.number[row]
-        yield Violation(10, f"inode {ino} has {allocated} bytes allocated, its extents cover {covered}", ino=ino)
+        yield Violation(10, f"inode {ino} has {allocated} bytes allocated, its extents take {covered}", ino=ino)
 
 
 def _within(ino: int, index: int, chunk: list[Extent], size: int) -> Iterator[Violation]:

@@ -95,10 +95,13 @@ def drop_session(txn: WriteTxn, session: int) -> Granted:
     return tuple(granted)
 
 
-def drop_inode(txn: WriteTxn, ino: int) -> None:
+def drop_inode(txn: WriteTxn, ino: int) -> int:
     """Drop the locks of an inode that is being removed. It is not open, so no requests wait, and its locks are about to be
-    released."""
+    released. Returns their number."""
+    dropped = 0
     for kind in (LOCK_RECORD, LOCK_FLOCK):
         locks = load(txn, ino, kind)
         if locks.held:
             store(txn, ino, kind, locks, NO_LOCKS)
+            dropped += len(locks.held) + len(locks.waiters)
+    return dropped

@@ -15,6 +15,9 @@ and their chunk becomes a further owner. EINVAL unless the pack has an owner, an
 
 With `spills`, a client that cannot reach the object store commits up to SPILL_MAX bytes inline (EINVAL in a volume without
 inline data, unless it is encrypted). No commit takes a chunk beyond SPILL_CHUNK_MAX inline bytes (EOPNOTSUPP).
+
+EFBIG if a chunk would exceed its limits: compact it. E2BIG if several chunks are more work together than about two full ones:
+commit them separately.
 """
 
 from __future__ import annotations
@@ -36,6 +39,7 @@ from metaserver.core.inode import contents
 from metaserver.core.inode.inode_flags import require_mutable
 from metaserver.core.model import (
     CHUNK_BYTES,
+    CHUNK_SLICES_MAX,
     EXTENTS_MAX,
     FILE_SIZE_MAX,
     INLINE_MAX,
@@ -54,6 +58,9 @@ if TYPE_CHECKING:
     from metaserver.core.txn import ReadTxn, WriteTxn
 
 _CHUNKS_MAX: Final = FILE_SIZE_MAX // CHUNK_BYTES
+#: A chunk is as much work as this many of its extents. The limit allows an append that crosses the end of a chunk.
+_CHUNK_WORK: Final = 128
+_WORK_MAX: Final = 2 * (EXTENTS_MAX + _CHUNK_WORK)
 
 
 class _Laid(NamedTuple):
@@ -83,10 +90,11 @@ def apply(txn: WriteTxn, ctx: Context, op: CommitSlices) -> Result:
     slices = _moved_to_end(op.slices, inode.size) if op.append else op.slices
     if op.extends and any(one.chunk * CHUNK_BYTES + one.pos < inode.size for one in slices):
         raise FsError(errno.EPERM, f"only appends are allowed, and inode {inode.ino} has {inode.size} bytes already")
-    laid = _lay(txn, inode, slices)
+    before = _chunks(txn, inode, slices)
+    laid = _lay(before, inode.size, slices)
     if laid.inline and inode.allocated:  # a first commit is within both limits
         _require_inline_room(laid, SPILL_CHUNK_MAX if op.spills or slices is op.slices else INLINE_CHUNK_MAX)
-    gained = _further_owners(txn, inode, slices) if joined or slices is not op.slices else ()
+    gained = _further_owners(before, slices) if joined or slices is not op.slices else ()
     decided = contents.prepare(
         txn, ctx, inode, size=laid.size, more=laid.allocated, kill_priv=op.kill_priv, mtime_ns=op.mtime_ns
     )
@@ -109,10 +117,11 @@ def _without_repeated(txn: ReadTxn, ctx: Context, inode: Inode, slices: tuple[Ne
     """A client that has given up waiting for a commit sends its slices again, perhaps with further ones. Leave out those that
     their chunks have already, and the holes before them."""
     leased = slice_leases.of_session(txn, ctx.session)
+    held = {index: extents.numbers(value) for index, value in _chunks(txn, inode, slices).items()}
     rest: list[NewSlice] = []
     for new in slices:
         is_own = not new.joins and slice_leases.range_of(leased, new.slice) is not None
-        if is_own and extents.holds(chunk_at(txn, inode, new.chunk), new.slice):
+        if is_own and new.slice in held[new.chunk]:
             rest = [one for one in rest if one.slice]
         else:
             rest.append(new)
@@ -185,12 +194,13 @@ def _moved_to_end(slices: tuple[NewSlice, ...], size: int) -> tuple[NewSlice, ..
     return tuple(moved)
 
 
-def _further_owners(txn: ReadTxn, inode: Inode, slices: Sequence[NewSlice]) -> list[Held]:
+def _further_owners(before: dict[int, bytes], slices: Sequence[NewSlice]) -> list[Held]:
     """Each slice once for every chunk that becomes an owner of it, except for the first owner of a new slice."""
     gained: list[Held] = []
     owned: set[int] = set()
+    held = {index: extents.numbers(value) for index, value in before.items()}
     for new in {(one.chunk, one.slice): one for one in slices if one.slice}.values():
-        is_further = not extents.holds(chunk_at(txn, inode, new.chunk), new.slice) if new.joins else new.slice in owned
+        is_further = new.slice not in held[new.chunk] if new.joins else new.slice in owned
         if is_further:
             gained.append(Held(new.slice, new.size, bool(new.data)))
         owned.add(new.slice)
@@ -204,26 +214,36 @@ def _require_inline_room(laid: _Laid, limit: int) -> None:
             raise FsError(errno.EOPNOTSUPP, f"chunk {index} would hold more than {limit} bytes in the metadata")
 
 
-def _lay(txn: ReadTxn, inode: Inode, slices: Sequence[NewSlice]) -> _Laid:
-    chunks: dict[int, bytes] = {}
-    freed: dict[int, list[Held]] = {}
-    inline: dict[int, bytes] = {}
-    allocated, size = 0, inode.size
+def _chunks(txn: ReadTxn, inode: Inode, slices: Sequence[NewSlice]) -> dict[int, bytes]:
+    """The extents of the chunks that the slices go to."""
+    found: dict[int, bytes] = {}
+    work = 0
     for new in slices:
-        value = chunks.get(new.chunk)
-        if value is None:
-            value = chunk_at(txn, inode, new.chunk)
-        extent = Extent(new.pos, new.length, new.slice, new.off, new.size, bool(new.data))
-        after = extents.splice(value, extent)
-        if len(after.value) > len(value) and extents.check(after.value) > EXTENTS_MAX:
-            raise FsError(errno.EFBIG, f"chunk {new.chunk} would have more than {EXTENTS_MAX} extents; copy the file")
-        chunks[new.chunk] = after.value
-        if after.freed:
-            freed.setdefault(new.chunk, []).extend(after.freed)
-        allocated += after.allocated
+        if new.chunk not in found:
+            value = found[new.chunk] = chunk_at(txn, inode, new.chunk)
+            work += _CHUNK_WORK + len(value) // extents.RECORD_BYTES
+            if work > _WORK_MAX and len(found) > 1:
+                raise FsError(errno.E2BIG, "too many chunks or extents for one commit; commit fewer chunks at a time")
+    return found
+
+
+def _lay(before: dict[int, bytes], size: int, slices: Sequence[NewSlice]) -> _Laid:
+    written: dict[int, list[Extent]] = {}
+    inline: dict[int, bytes] = {}
+    for new in slices:
+        written.setdefault(new.chunk, []).append(Extent(new.pos, new.length, new.slice, new.off, new.size, bool(new.data)))
         size = max(size, new.chunk * CHUNK_BYTES + new.pos + new.length)
         if new.data:
             inline[new.slice] = new.data
-    # A slice that was covered by a later one of this operation may have been written again after that.
-    ended = [one for chunk, found in freed.items() for one in extents.unheld(chunks[chunk], found)]
-    return _Laid(chunks, ended, inline, allocated, size)
+    chunks: dict[int, bytes] = {}
+    freed: list[Held] = []
+    allocated = 0
+    for index, old in before.items():
+        value, ended = extents.splice(old, *written[index])
+        extents.require_room(index, old, value)
+        chunks[index] = value
+        freed += ended
+        allocated += extents.growth(index, old, value)
+    if len(freed) > CHUNK_SLICES_MAX and len(chunks) > 1:
+        raise FsError(errno.E2BIG, f"the commit would free {len(freed)} slices; commit fewer chunks at a time")
+    return _Laid(chunks, freed, inline, allocated, size)

@@ -1,12 +1,15 @@
 """compact_chunk: replace many small extents of a chunk by ranges of one new slice. Result: count: the reduction in extents.
 
-The contents of the file do not change, and neither do size, times, version or usage. So readers are not notified: the extents
+The contents of the file do not change, and neither do size, times or version. So readers are not notified: the extents
 they know stay valid until the old objects are deleted, and then they ask again.
 
 The client read the extents of a range, copied the bytes, and identifies the extents by a digest. If the range has changed
 since, the operation is refused (EAGAIN) and changes nothing. Equal extents of immutable slices are equal bytes, whatever was
 written, cut, shared or compacted in between. Extents with data cover each replaced range without a gap, so holes stay holes.
 The same operation releases the old slices.
+
+With `fills`, holes and zeros within a range become data, because a chunk of tiny scattered pieces gets simpler in no other way.
+This counts as a write: it is charged, changes times and versions, clears privileges, and its result has the inode.
 """
 
 from __future__ import annotations
@@ -22,6 +25,7 @@ from metaserver.core.data.slices import chunk_at, put_chunk, release
 from metaserver.core.entry import Result
 from metaserver.core.errors import FsError
 from metaserver.core.inode import contents
+from metaserver.core.inode.inode_flags import require_mutable
 from metaserver.core.model import CHUNK_BYTES, ZEROS, Extent
 
 if TYPE_CHECKING:
@@ -30,7 +34,7 @@ if TYPE_CHECKING:
     from metaserver.core.txn import WriteTxn
 
 #: Extents that one operation may replace or skip: some 10 ms of the server's time.
-EXTENTS_MAX: Final = 1 << 13
+EXTENTS_MAX: Final = 1 << 12
 
 
 def apply(txn: WriteTxn, ctx: Context, op: CompactChunk) -> Result:
@@ -43,16 +47,26 @@ def apply(txn: WriteTxn, ctx: Context, op: CompactChunk) -> Result:
     old = extents.within(value, start, end)
     if digest(old) != op.digest:
         raise FsError(errno.EAGAIN, f"chunk {op.chunk} of inode {op.ino} has changed")
+    if op.fills and op.chunk * CHUNK_BYTES + end > inode.size:
+        raise FsError(errno.EINVAL, f"byte {end} of chunk {op.chunk} is beyond the end of the file")
     row = _laid(old, op)
     pages = slice_leases.prepare(txn, ctx.session, [Use(op.slice)])
     after = extents.replace(value, start, end, row)
-    if after.allocated or len(after.value) > len(value):
+    if len(after.value) > len(value):
         raise FsError(errno.EINVAL, f"chunk {op.chunk} of inode {op.ino} would have more extents than before")
+    extents.require_room(op.chunk, value, after.value)
+    more, written = extents.growth(op.chunk, value, after.value), None
+    if op.fills:
+        require_mutable(inode)
+        written = contents.prepare(txn, ctx, inode, size=inode.size, more=more, kill_priv=True)
+        contents.write(txn, ctx, written)
+    else:
+        contents.recharge(txn, ctx, inode, more)
     slice_leases.write(txn, pages)
     digests.keep(txn, inode.volume, op.slice, sum(length for _, length in op.ranges), op.digests)
     release(txn, ctx, inode.volume, after.freed)
     put_chunk(txn, inode, op.chunk, after.value)
-    return Result(count=(len(value) - len(after.value)) // extents.RECORD_BYTES)
+    return Result(inode=written and written.inode, count=(len(value) - len(after.value)) // extents.RECORD_BYTES)
 
 
 def digest(row: list[Extent]) -> bytes:
@@ -85,9 +99,9 @@ def _laid(old: list[Extent], op: CompactChunk) -> list[Extent]:
         at = pos
         while at < pos + length:
             one = old[index] if index < len(old) else None
-            if one is None or one.pos != at or one.slice == ZEROS or one.pos + one.length > pos + length:
+            if one is None or one.pos + one.length > pos + length or not (op.fills or (one.pos == at and one.slice != ZEROS)):
                 raise FsError(errno.EINVAL, f"{length} bytes at {pos} do not consist of whole extents")
-            at += one.length
+            at = one.pos + one.length
             index += 1
         row.append(Extent(pos, length, op.slice, off, size, False))
         off += length

@@ -24,7 +24,7 @@ if TYPE_CHECKING:
     from metaserver.core.entry import CopyRange
     from metaserver.core.txn import WriteTxn
 
-BYTES_MAX: Final = 1024 * CHUNK_BYTES
+BYTES_MAX: Final = ranges.STEP_RECORDS * CHUNK_BYTES
 
 
 def apply(txn: WriteTxn, ctx: Context, op: CopyRange) -> Result:

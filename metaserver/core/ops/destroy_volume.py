@@ -37,7 +37,8 @@ def apply(txn: WriteTxn, ctx: Context, op: DestroyVolume) -> Result:
     work = tree_removal.TreeRemoval(txn, ctx, op.limit)
     _empty(txn, volume, work)
     for inode in _orphans(txn, volume, work.left):
-        work.remove_inode(inode)
+        if work.left > 0:
+            work.remove_inode(inode)
     if not work.removed:
         return _finish(txn, ctx, volume)
     return Result(first=work.slices, count=work.removed)

@@ -147,13 +147,12 @@ class _Step:
 
     def _add_chunk(self, ino: int, index: int, value: bytes) -> int:
         """Add a chunk. Returns the number of allocated bytes."""
-        row = extents.decode(value)
-        gained = extents.distinct(row)
+        gained = extents.slices(value)
         for one in gained:
             if one.inline and one.slice not in self._inline and self._txn.get(keys.inline(one.slice)) is None:
                 raise FsError(errno.ENODATA, f"inline slice {one.slice} has ended")
         self._chunks.append(_Chunk(ino, index, value, gained))
-        return extents.allocated(value)  # not the row's bytes: a record may stand for a run of chunks
+        return extents.allocated(index, value)
 
     def _inode(self, ino: int) -> Inode:
         """The inode with the changes of this step."""

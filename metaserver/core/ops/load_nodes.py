@@ -328,24 +328,23 @@ class _Batch:
         inline = dict(node.inline)
         covered, last = 0, -1
         for chunk in node.chunks:
-            number, key = chunk.number, keys.chunk(ino, chunk.number)
-            if not last < number < _CHUNKS_MAX or (node.more and self._txn.get(key) is not None):
+            number = chunk.number
+            if not last < number < _CHUNKS_MAX:
                 raise FsError(errno.EINVAL, f"chunk {number} of a file is repeated, out of order or invalid")
             before, last = last, number
             row = self._extents(chunk, size - number * CHUNK_BYTES)
             value = extents.encode(row)
-            if run := extents.run_before(value):
-                if number - run <= before or (node.more and self._has_chunks(ino, number - run, number)):
-                    raise FsError(errno.EINVAL, f"chunk {number} of a file stands for {run} more that it does not have")
-                covered += run * CHUNK_BYTES
-            if len(row) == 1 and not row[0].inline and not chunk.again:  # most files
-                covered += row[0].length
-            else:
-                covered += sum([one.length for one in row])
-                self._own(chunk, row, inline)
+            first = number - extents.run_before(value)
+            if first <= before:
+                raise FsError(errno.EINVAL, f"chunk {number} of a file stands for {number - first} more that it does not have")
+            if before < 0 and node.more and self._has_chunks(ino, first):
+                raise FsError(errno.EINVAL, f"chunk {number} of a file is repeated, out of order or invalid")
+            covered += extents.allocated(number, value)
+            if len(row) > 1 or row[0].inline or chunk.again:  # not in most files
+                self._own(chunk, extents.slices(value), inline)
             if chunk.digests:
                 self._put_digests(chunk, row)
-            self._txn.put(key, value)
+            self._txn.put(keys.chunk(ino, number), value)
         if inline:
             raise FsError(errno.EINVAL, f"the dump has bytes of slice {next(iter(inline))}, which no extent wants")
         return covered
@@ -356,11 +355,10 @@ class _Batch:
             slice_id = self._slice(number)
             digests.keep(self._txn, self._volume, slice_id, sizes.get(slice_id, 0), given)
 
-    def _has_chunks(self, ino: int, first: int, last: int) -> bool:
-        """Whether an earlier record of the dump gave the file a chunk in this range."""
+    def _has_chunks(self, ino: int, first: int) -> bool:
+        """Whether an earlier record of the dump gave the file this chunk or a later one."""
         after = keys.chunk(ino, first - 1) if first else b""
-        key = next((key for key, _ in self._txn.scan(keys.chunks(ino), after)), None)
-        return key is not None and keys.short_at(key, 9) <= last
+        return next(self._txn.scan(keys.chunks(ino), after), None) is not None
 
     def _extents(self, chunk: LoadedChunk, room: int) -> list[Extent]:
         """The chunk's extents with the slice numbers of this cluster. EINVAL if they violate I11 of INVARIANTS.md. `room`:
@@ -388,12 +386,12 @@ class _Batch:
             raise FsError(errno.EINVAL, f"the dump does not say where slice {number} comes from")
         return origin << ORIGIN_SHIFT | number & _LOCAL
 
-    def _own(self, chunk: LoadedChunk, row: list[Extent], inline: dict[int, bytes]) -> None:
+    def _own(self, chunk: LoadedChunk, all_held: list[Held], inline: dict[int, bytes]) -> None:
         """Make the chunk an owner of its slices: the first one, or a further one."""
         again = {self._slice(number) for number in chunk.again}
         given = {self._slice(number): number for number in inline}
         shared: list[Held] = []
-        for held in extents.distinct(row):
+        for held in all_held:
             if held.slice in again:
                 shared.append(held)
             if not held.inline:

@@ -5,7 +5,7 @@ refers to the copy. Slices are immutable, so this is correct whatever happened t
 that are gone and extents that were overwritten are skipped. Files that shared bytes still share them. ENOENT if nothing is left
 to change; the client then removes the new objects.
 
-As with compact_chunk, contents, times, versions and usage stay the same, and readers are not notified.
+As with compact_chunk, contents, times and versions stay the same, and readers are not notified.
 """
 
 from __future__ import annotations
@@ -21,19 +21,20 @@ from metaserver.core.data.slice_uses import Use
 from metaserver.core.data.slices import chunk_at, put_chunk, release, share
 from metaserver.core.entry import Result
 from metaserver.core.errors import FsError
-from metaserver.core.model import CHUNK_BYTES, ZEROS
+from metaserver.core.inode import contents
+from metaserver.core.model import CHUNK_BYTES, ZEROS, Extent
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
 
     from metaserver.core.context import Context
     from metaserver.core.entry import CopiedRange, Repack
-    from metaserver.core.model import Extent, Inode
+    from metaserver.core.model import Inode
     from metaserver.core.txn import ReadTxn, WriteTxn
 
-#: Limits of one operation, which blocks others for some tens of milliseconds: its chunks, and the extents in all of them.
-CHUNKS_MAX: Final = 1 << 10
-EXTENTS_MAX: Final = 1 << 14
+#: Limits of one operation, which blocks others for some 20 ms: its chunks; its copies, and the extents of several chunks.
+CHUNKS_MAX: Final = 256
+EXTENTS_MAX: Final = 2048
 
 
 def apply(txn: WriteTxn, ctx: Context, op: Repack) -> Result:
@@ -41,19 +42,22 @@ def apply(txn: WriteTxn, ctx: Context, op: Repack) -> Result:
     for one in copies:
         if one.slice in (op.slice, ZEROS) or not one.to < one.to + one.length <= op.size <= CHUNK_BYTES:
             raise FsError(errno.EINVAL, f"slice {op.slice} of {op.size} bytes cannot hold {one}")
+    copied = {one.slice for one in copies}
     changes = []
     for inode, index, old in _chunks(txn, ctx, op):
-        row = extents.decode(old)
-        new = extents.encode([_moved(one, copies, op) for one in row])
+        new = extents.encode([_moved(one, copies, op) if one.slice in copied else one for one in extents.decode(old)])
         if new != old:
-            changes.append((inode, index, new, extents.unheld(new, extents.distinct(row))))
+            extents.require_room(index, old, new)
+            changes.append((inode, index, old, new))
     if not changes:
         raise FsError(errno.ENOENT, "none of the files uses the copied data any more")
     slice_leases.write(txn, slice_leases.prepare(txn, ctx.session, [Use(op.slice)]))
     digests.keep(txn, changes[0][0].volume, op.slice, op.size, op.digests)
     share(txn, [Held(op.slice, op.size, False)] * (len(changes) - 1))
-    for inode, index, new, freed in changes:
-        release(txn, ctx, inode.volume, freed)
+    for inode, index, old, new in changes:
+        release(txn, ctx, inode.volume, extents.unheld(new, extents.slices(old)))
+        if more := extents.growth(index, old, new):  # only less: inline slices have gone
+            contents.recharge(txn, ctx, load_for(txn, ctx, inode.ino), more)
         put_chunk(txn, inode, index, new)
     return Result(count=len(changes))
 
@@ -68,7 +72,7 @@ def _chunks(txn: ReadTxn, ctx: Context, op: Repack) -> Iterator[tuple[Inode, int
             continue
         value = chunk_at(txn, inode, index)
         count += extents.check(value)
-        if count > EXTENTS_MAX:
+        if count > EXTENTS_MAX and len(op.chunks) > 1:
             raise FsError(errno.E2BIG, f"the chunks have more than {EXTENTS_MAX} extents")
         if extents.holds(value, op.slice):
             raise FsError(errno.EINVAL, f"slice {op.slice} is in use")
@@ -77,10 +81,11 @@ def _chunks(txn: ReadTxn, ctx: Context, op: Repack) -> Iterator[tuple[Inode, int
 
 def _moved(one: Extent, copies: Sequence[CopiedRange], op: Repack) -> Extent:
     """The extent in the new slice if one of the sorted `copies` has all its bytes; otherwise the extent itself."""
-    after = bisect_right(copies, (one.slice, one.off), key=lambda copy: (copy.slice, copy.off))
+    pos, length, number, off, _, _ = one
+    after = bisect_right(copies, (number, off + 1))
     if not after:
         return one
-    copy = copies[after - 1]
-    if copy.slice != one.slice or one.off + one.length > copy.off + copy.length:
+    source, start, copied, to = copies[after - 1]
+    if source != number or off + length > start + copied:
         return one
-    return one._replace(slice=op.slice, off=copy.to + one.off - copy.off, size=op.size, inline=False)
+    return tuple.__new__(Extent, (pos, length, op.slice, to + off - start, op.size, False))

@@ -20,7 +20,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 from metaserver.core import keys
 from metaserver.core.context import load_for
 from metaserver.core.data import extents
-from metaserver.core.data.ranges import LAST_CHUNK, shrink_to
+from metaserver.core.data.ranges import LAST_CHUNK, many_beyond_end, shrink_to
 from metaserver.core.data.slices import ChunkRun, chunk_runs, put_run, release
 from metaserver.core.entry import Result, SetAttrValid
 from metaserver.core.errors import FsError
@@ -85,12 +85,11 @@ def apply(txn: WriteTxn, ctx: Context, op: SetAttr) -> Result:
         _require_owner_rights(txn, inode, op, valid)
     if valid & _MODE and inode.is_symlink:
         raise FsError(errno.EOPNOTSUPP, "a symbolic link has no mode of its own")
-    unfinished = False
-    if valid & _SIZE and op.size < inode.size:
-        size = shrink_to(txn, inode, op.size)
-        if size > op.size:
-            op, unfinished = replace(op, size=size), True
-    cut = cut_to(txn, inode, op.size) if valid & _SIZE else None
+    cut, unfinished = None, False
+    if valid & _SIZE:
+        size, cut, unfinished = _step(txn, inode, op.size)
+        if unfinished:
+            op = replace(op, size=size)
     bare = xattrs.without_capability(txn, inode) if _loses_privilege(inode, valid) else inode
     changed = _changed(ctx, bare, op, valid, cut)
     if valid & _OWNERSHIP:
@@ -192,10 +191,18 @@ def _changed(ctx: Context, inode: Inode, op: SetAttr, valid: int, cut: Cut | Non
     return tuple.__new__(Inode, fields)
 
 
-def cut_to(txn: ReadTxn, inode: Inode, size: int) -> Cut:
-    """The chunks to cut when a file gets `size` bytes; none if it grows. Allocation beyond the end is removed as well."""
-    if size > inode.size or not inode.allocated:
-        return Cut([], [], 0)
+def _step(txn: ReadTxn, inode: Inode, wanted: int) -> tuple[int, Cut, bool]:
+    """One step of a truncation: the size after it, what it cuts, and whether another one must follow."""
+    if wanted > inode.size or not inode.allocated:
+        return wanted, Cut([], [], 0), False
+    if beyond := many_beyond_end(txn, inode):
+        return inode.size, _cut(beyond, 0, 0), True
+    size = shrink_to(txn, inode, wanted)
+    return size, _cut_to(txn, inode, size), size > wanted
+
+
+def _cut_to(txn: ReadTxn, inode: Inode, size: int) -> Cut:
+    """The chunks to cut when a file shrinks to `size` bytes. Allocation beyond the end is removed as well."""
     first, keep = divmod(size, CHUNK_BYTES)
     last = max(inode.size - 1, 0) // CHUNK_BYTES
     cut = _cut(chunk_runs(txn, inode, first, last), first, keep)
@@ -214,15 +221,15 @@ def _cut(found: Iterable[ChunkRun], first: int, keep: int) -> Cut:
         whole = one
         if keep and one.first == first:
             after = extents.truncate(one.value, keep)
-            if after.allocated:
+            if after.value != one.value:
                 chunks.append(ChunkRun(first, first, after.value))
                 freed += after.freed
-                allocated += after.allocated
+                allocated += extents.growth(first, one.value, after.value)
             whole = one._replace(first=first + 1)
         if whole.first <= whole.last:
             chunks.append(whole._replace(value=extents.EMPTY))
             freed += extents.slices(one.value)
-            allocated -= extents.allocated(one.value) * (whole.last - whole.first + 1)
+            allocated -= extents.allocated(whole.last, one.value) * (whole.last - whole.first + 1)
     return Cut(chunks, freed, allocated)
 
 

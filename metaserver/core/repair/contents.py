@@ -52,7 +52,7 @@ def repair(planned: PlannedChanges, state: State, notes: Notes) -> None:
             notes.lost(f"a part of inode {ino}, chunk {index}: {len(before) - len(chunk)} extents were invalid")
         if chunk != before:
             planned.put(key, extents.encode(chunk)) if chunk else planned.delete(key)
-        covered[ino] += sum([one.length for one in chunk]) + run * CHUNK_BYTES
+        covered[ino] += extents.allocated(index, extents.encode(chunk))
         owners.update({one.slice for one in chunk} - {ZEROS})
         ends = [index * CHUNK_BYTES + one.pos + one.length for one in chunk if one.slice != ZEROS]
         if ends and ends[-1] > state.inodes.size[row]:

@@ -71,7 +71,7 @@ def exact(pieces: Iterable[ClonePiece]) -> Cost:
             attributes = len(piece.target) + sum(
                 [len(name) + len(value) for name, value in zip(acl.NAMES, (piece.acl, piece.default_acl), strict=True) if value]
             )
-        allocated += sum([extents.allocated(value) for _, value in piece.chunks])
+        allocated += sum([extents.allocated(index, value) for index, value in piece.chunks])
         attributes += sum([len(name) + len(value) for name, value in piece.xattrs])
     return Cost(size + charged(allocated, attributes), files, dirs)
 

@@ -33,6 +33,8 @@ if TYPE_CHECKING:
 
 #: An inode whose attributes, extents and inline data are larger is split into several pieces.
 PIECE_BYTES: Final = 256 << 10
+#: An attribute, and each unit of extents.work, counts as this many bytes more, so that a piece is little work too.
+_WORK_BYTES: Final = 1024
 
 _INODE_BYTES: Final = 256
 _FIELD_BYTES: Final = 20
@@ -89,6 +91,15 @@ def logged_bytes(of: Iterable[ClonePiece], inline: Iterable[tuple[int, bytes]] =
     return size
 
 
+def weight(piece: ClonePiece) -> int:
+    """The bytes that a piece may take in the log, with its inline data, and more for the work of applying it."""
+    return logged_bytes([piece]) + _WORK_BYTES * len(piece.xattrs) + sum([_weight(value) for _, value in piece.chunks])
+
+
+def _weight(chunk: bytes) -> int:
+    return extents.inline_bytes(chunk) + _WORK_BYTES * extents.work(chunk)
+
+
 def inline_bytes(txn: ReadTxn, of: Iterable[ClonePiece]) -> tuple[tuple[int, bytes], ...]:
     """The data of all inline slices that these pieces refer to."""
     found: dict[int, bytes] = {}
@@ -141,10 +152,10 @@ def _inode(txn: ReadTxn, inode: Inode, cred: Cred, piece: ClonePiece) -> Iterato
     for key, value in _contents(txn, inode):
         if key[:1] == keys.CHUNK:
             chunks.append((keys.short_at(key, 9), value))
-            size += extents.inline_bytes(value)
+            size += _weight(value)
         elif cred.uid == 0 or not key[9:].startswith(_ROOTS_OWN):
             attributes.append((key[9:], value))
-        size += len(value)
+            size += _WORK_BYTES + len(value)
         if size > PIECE_BYTES:
             yield piece._replace(xattrs=tuple(attributes), chunks=tuple(chunks))
             piece, size = ClonePiece(piece.number), 0

@@ -31,8 +31,10 @@ if TYPE_CHECKING:
 _DIR: Final = 4
 #: Files with more chunks are left to Reap, which deletes them in steps.
 CHUNKS_MAX: Final = 64
-#: This many slices are as much work as one inode.
-_SLICES: Final = 4
+#: This much of the work of inode_removal.py is as much as one inode.
+_WORK_PER_INODE: Final = 3
+#: The work of a file's first chunk is part of that of its inode.
+_ONE_CHUNK: Final = 4
 #: Progress is recorded for this many levels; deeper ones are scanned from the start again.
 _TRAIL_MAX: Final = 256
 
@@ -145,8 +147,13 @@ class TreeRemoval:
         return [(level.inode.ino, level.after) for level in levels[:_TRAIL_MAX] if level.after]
 
     def remove_inode(self, inode: Inode) -> None:
-        """Remove an inode that has no entry."""
-        self._count(inode_removal.remove(self._txn, self._ctx, inode))
+        """Remove an inode that has no entry, or one step of it if it is a large file."""
+        left, slices, work = inode_removal.shrink(self._txn, self._ctx, inode, CHUNKS_MAX, locked=self._locked)
+        if left is None:
+            self._ctx.accounting.remove_inode(inode)
+        else:
+            directory.store(self._txn, left)
+        self._count(slices, work)
 
     def remove_file(self, inode: Inode, parent: int) -> None:
         """Remove a file whose only entry, in `parent`, was deleted. Its space is free, even if this takes more steps."""
@@ -156,10 +163,10 @@ class TreeRemoval:
         elif not self._spared.has(inode):
             accounting.abandon(accounting.release(self.survivors[inode.ino][0]), parent, Stage.LEAVING)
 
-    def _count(self, slices: int) -> None:
+    def _count(self, slices: int, work: int = 0) -> None:
         self.slices += slices
         self.removed += 1
-        self.left -= 1 + slices // _SLICES
+        self.left -= 1 + max(work - _ONE_CHUNK, 0) // _WORK_PER_INODE
 
     def _settle(self, level: _Level) -> None:
         """Store a directory's inode after it lost subdirectories."""
@@ -202,18 +209,18 @@ class TreeRemoval:
         """Remove a file after one of its entries was deleted. True if the inode was deleted; the caller then updates the
         accounts."""
         txn, ctx = self._txn, self._ctx
-        slices = 0
+        slices = work = 0
         if inode.nlink == 1 and not self._spared.has(inode):
-            left, slices = inode_removal.shrink(txn, ctx, inode, CHUNKS_MAX, locked=self._locked)
+            left, slices, work = inode_removal.shrink(txn, ctx, inode, CHUNKS_MAX, locked=self._locked)
             if left is None:
-                self._count(slices)
+                self._count(slices, work)
                 self.survivors.pop(inode.ino, None)  # it was added for its other name, removed in this step
                 return True
             inode = left
         inode = directory.lose_name(txn, ctx, inode, parent)
         directory.store(txn, inode)
         self.survivors[inode.ino] = inode, parent
-        self._count(slices)
+        self._count(slices, work)
         return False
 
     def _remove_directory(self, above: _Level, level: _Level) -> None:
