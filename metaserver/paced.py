@@ -7,14 +7,14 @@ import time
 from typing import TYPE_CHECKING, Final, TypeVar
 
 if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Callable, Sequence
+    from collections.abc import AsyncIterator, Callable, Iterable
 
 _T = TypeVar("_T")
 
 STEP_S: Final = 0.002
 
 
-async def paced(items: Sequence[_T], clock: Callable[[], float] = time.monotonic) -> AsyncIterator[_T]:
+async def paced(items: Iterable[_T], clock: Callable[[], float] = time.monotonic) -> AsyncIterator[_T]:
     """Yield the items, and pause after each STEP_S of the caller's work. The state may change between two items."""
     ends_s = clock() + STEP_S
     for item in items:

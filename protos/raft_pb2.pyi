@@ -76,6 +76,7 @@ class Item(_message.Message):
     FINISH_LOAD_FIELD_NUMBER: _builtins.int
     GROW_CLONE_FIELD_NUMBER: _builtins.int
     DROP_CLONE_FIELD_NUMBER: _builtins.int
+    RECHARGE_FIELD_NUMBER: _builtins.int
     REPAIR_FIELD_NUMBER: _builtins.int
     MIRROR_RECORD_FIELD_NUMBER: _builtins.int
     END_MIRROR_FIELD_NUMBER: _builtins.int
@@ -124,6 +125,8 @@ class Item(_message.Message):
     @_builtins.property
     def drop_clone(self) -> Global___DropClone: ...
     @_builtins.property
+    def recharge(self) -> Global___Recharge: ...
+    @_builtins.property
     def repair(self) -> Global___Repair: ...
     @_builtins.property
     def mirror_record(self) -> Global___MirrorRecord: ...
@@ -169,6 +172,7 @@ class Item(_message.Message):
         finish_load: Global___FinishLoad | None = ...,
         grow_clone: Global___GrowClone | None = ...,
         drop_clone: Global___DropClone | None = ...,
+        recharge: Global___Recharge | None = ...,
         repair: Global___Repair | None = ...,
         mirror_record: Global___MirrorRecord | None = ...,
         end_mirror: Global___EndMirror | None = ...,
@@ -183,11 +187,11 @@ class Item(_message.Message):
         revoke_grant: Global___RevokeGrant | None = ...,
         raise_format: Global___RaiseFormat | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["add_grant", b"add_grant", "begin_load", b"begin_load", "client", b"client", "close_session", b"close_session", "create_volume", b"create_volume", "destroy_volume", b"destroy_volume", "drop_clone", b"drop_clone", "end_mirror", b"end_mirror", "fence", b"fence", "finish_load", b"finish_load", "forget_mirror", b"forget_mirror", "grow_clone", b"grow_clone", "load_nodes", b"load_nodes", "mirror_record", b"mirror_record", "mirror_store", b"mirror_store", "note_mirror", b"note_mirror", "op", b"op", "open_session", b"open_session", "raise_format", b"raise_format", "reap", b"reap", "remove_tree", b"remove_tree", "repair", b"repair", "revoke_grant", b"revoke_grant", "set_quota", b"set_quota", "set_volume", b"set_volume", "sweep", b"sweep", "turn_mirror", b"turn_mirror"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["add_grant", b"add_grant", "begin_load", b"begin_load", "client", b"client", "close_session", b"close_session", "create_volume", b"create_volume", "destroy_volume", b"destroy_volume", "drop_clone", b"drop_clone", "end_mirror", b"end_mirror", "fence", b"fence", "finish_load", b"finish_load", "forget_mirror", b"forget_mirror", "grow_clone", b"grow_clone", "load_nodes", b"load_nodes", "mirror_record", b"mirror_record", "mirror_store", b"mirror_store", "note_mirror", b"note_mirror", "op", b"op", "open_session", b"open_session", "raise_format", b"raise_format", "reap", b"reap", "recharge", b"recharge", "remove_tree", b"remove_tree", "repair", b"repair", "revoke_grant", b"revoke_grant", "set_quota", b"set_quota", "set_volume", b"set_volume", "sweep", b"sweep", "turn_mirror", b"turn_mirror"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["acked_seq", b"acked_seq", "add_grant", b"add_grant", "begin_load", b"begin_load", "client", b"client", "close_session", b"close_session", "create_volume", b"create_volume", "destroy_volume", b"destroy_volume", "drop_clone", b"drop_clone", "end_mirror", b"end_mirror", "fence", b"fence", "finish_load", b"finish_load", "forget_mirror", b"forget_mirror", "grow_clone", b"grow_clone", "identity", b"identity", "load_nodes", b"load_nodes", "mirror_record", b"mirror_record", "mirror_store", b"mirror_store", "note_mirror", b"note_mirror", "op", b"op", "open_session", b"open_session", "raise_format", b"raise_format", "reap", b"reap", "remove_tree", b"remove_tree", "repair", b"repair", "revoke_grant", b"revoke_grant", "seq", b"seq", "session", b"session", "set_quota", b"set_quota", "set_volume", b"set_volume", "sweep", b"sweep", "turn_mirror", b"turn_mirror"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["acked_seq", b"acked_seq", "add_grant", b"add_grant", "begin_load", b"begin_load", "client", b"client", "close_session", b"close_session", "create_volume", b"create_volume", "destroy_volume", b"destroy_volume", "drop_clone", b"drop_clone", "end_mirror", b"end_mirror", "fence", b"fence", "finish_load", b"finish_load", "forget_mirror", b"forget_mirror", "grow_clone", b"grow_clone", "identity", b"identity", "load_nodes", b"load_nodes", "mirror_record", b"mirror_record", "mirror_store", b"mirror_store", "note_mirror", b"note_mirror", "op", b"op", "open_session", b"open_session", "raise_format", b"raise_format", "reap", b"reap", "recharge", b"recharge", "remove_tree", b"remove_tree", "repair", b"repair", "revoke_grant", b"revoke_grant", "seq", b"seq", "session", b"session", "set_quota", b"set_quota", "set_volume", b"set_volume", "sweep", b"sweep", "turn_mirror", b"turn_mirror"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_op: _TypeAlias = _typing.Literal["client", "open_session", "close_session", "create_volume", "destroy_volume", "reap", "set_volume", "set_quota", "begin_load", "load_nodes", "finish_load", "grow_clone", "drop_clone", "repair", "mirror_record", "end_mirror", "note_mirror", "forget_mirror", "fence", "turn_mirror", "mirror_store", "remove_tree", "sweep", "add_grant", "revoke_grant", "raise_format"]  # noqa: Y015
+    _WhichOneofReturnType_op: _TypeAlias = _typing.Literal["client", "open_session", "close_session", "create_volume", "destroy_volume", "reap", "set_volume", "set_quota", "begin_load", "load_nodes", "finish_load", "grow_clone", "drop_clone", "recharge", "repair", "mirror_record", "end_mirror", "note_mirror", "forget_mirror", "fence", "turn_mirror", "mirror_store", "remove_tree", "sweep", "add_grant", "revoke_grant", "raise_format"]  # noqa: Y015
     _WhichOneofArgType_op: _TypeAlias = _typing.Literal["op", b"op"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_op) -> _WhichOneofReturnType_op | None: ...
 
@@ -1132,6 +1136,25 @@ class CloneChunk(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___CloneChunk: _TypeAlias = CloneChunk  # noqa: Y015
+
+@_typing.final
+class Recharge(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    INO_FIELD_NUMBER: _builtins.int
+    ino: _builtins.int
+    def __init__(
+        self,
+        *,
+        ino: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["ino", b"ino"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___Recharge: _TypeAlias = Recharge  # noqa: Y015
 
 @_typing.final
 class DropClone(_message.Message):

@@ -19,7 +19,7 @@ from fuseclient.lease.local_store import LocalStore
 from metaserver.core import codec, entry, keys
 from metaserver.core.context import Context, load_known
 from metaserver.core.inode import acl_store, inode_removal
-from metaserver.core.model import Ino, Settings
+from metaserver.core.model import LEASED_LEVELS, Settings
 from metaserver.core.ops import (
     commit_slices,
     copy_range,
@@ -40,7 +40,7 @@ from metaserver.core.tree import directory
 from protos.attr_layout import VERSION_SHIFT
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Mapping, Sequence
+    from collections.abc import Callable, Mapping, Sequence
 
     from metaserver.core.entry import Op, Result
     from metaserver.core.model import Inode
@@ -78,34 +78,43 @@ _APPLY: Final[dict[type, Callable[[WriteTxn, Context, Any], Result]]] = {
 }
 
 
+def _alone(directory: int) -> list[int]:
+    return [directory]
+
+
 class _Unlimited(UsageAccounting):
     """Accepts everything and counts nothing. The leader keeps room below quotas (metaserver/lease/room.py)."""
 
-    def __init__(self, settings: Settings) -> None:
+    def __init__(self, settings: Settings, above: Callable[[int], list[int]]) -> None:
         self._settings = settings
+        self._above = above
 
     def settings(self, volume: int) -> Settings:
         return self._settings
 
     def above(self, directory: int) -> list[int]:
-        return [directory]
+        return self._above(directory)
 
     def cost_with_contents(self, inode: Inode) -> Cost:
         return _NOTHING
 
     def require_new_inode(self, inode: Inode, parent: int) -> None: ...
 
-    def require_new_inodes(self, volume: int, costs: Mapping[tuple[int, int], Cost]) -> None: ...
+    def require_new_inodes(self, volume: int, costs: Mapping[tuple[int, int], Cost], names: int) -> None: ...
 
     def require_change(self, old: Inode, new: Inode) -> None: ...
 
-    def require_directories(self, places: Iterable[tuple[int, Cost]], *, orphans: bool = True) -> None: ...
+    def require_further_name(self, volume: int) -> None: ...
+
+    def require_directories(self, places: Sequence[tuple[int, Cost]], *, orphans: bool = True) -> None: ...
+
+    def require_height(self, ino: int, levels: int) -> None: ...
 
     def add_inode(self, inode: Inode, parent: int = 0) -> None: ...
 
     def remove_inode(self, inode: Inode) -> None: ...
 
-    def add_files(self, parent: int, files: Sequence[Inode], sign: int = 1) -> None: ...
+    def add_names(self, volume: int, count: int) -> None: ...
 
     def change_inode(self, old: Inode, new: Inode) -> None: ...
 
@@ -117,7 +126,7 @@ class _Unlimited(UsageAccounting):
     def release(self, inode: Inode) -> Inode:
         return inode
 
-    def open_tree(self, ino: int, parent: int) -> None: ...
+    def open_trees(self, opened: Sequence[tuple[int, int]]) -> None: ...
 
     def move_tree(self, ino: int, parent: int) -> None: ...
 
@@ -126,16 +135,18 @@ class _Unlimited(UsageAccounting):
 
 class LocalState:
     """`directories`: the leased ones, least recently changed first, each with the innermost limit that applies (Lease.limit).
-    `inodes`: everything that is here. `version`: of the last change."""
+    `levels`: how many levels the mount may add below each; the service has room for them. `inodes`: everything that is here.
+    `version`: of the last change."""
 
     def __init__(self) -> None:
         self.store = LocalStore()
         self.directories: dict[int, bytes] = {}
+        self.levels: dict[int, int] = {}
         self.inodes: set[int] = set()
         self.version = 0
         self.has_limits = False  # False: no directory is under a limit
         self._volume = 0
-        self._accounting = _Unlimited(Settings(0, 0, 0))
+        self._accounting = _Unlimited(Settings(0, 0, 0), _alone)
         self._contents: deque[tuple[int, int]] = deque()  # inline slices and their sizes, oldest first
         self._contents_bytes = 0
 
@@ -153,11 +164,11 @@ class LocalState:
         """Whether the bytes of an inline slice are here. If so, some file still uses the slice."""
         return self.store.get(keys.inline(number)) is not None
 
-    def top(self, ino: int) -> Inode:
-        """The highest directory that a leased one reaches through leased parents."""
-        found = self.inode(ino)
-        while found.parent in self.directories:
-            found = self.inode(found.parent)
+    def above(self, ino: int) -> list[int]:
+        """A leased directory and those that it reaches through leased parents, upwards."""
+        found = [ino]
+        while (ino := self.inode(ino).parent) in self.directories:
+            found.append(ino)
         return found
 
     def advance(self, version: int) -> None:
@@ -179,9 +190,10 @@ class LocalState:
                 store.put(key, value)
         settings = Settings(0, 0, inline_bytes, acl)
         self._volume = self.inode(lease.ino).volume
-        self._accounting = _Unlimited(settings)
+        self._accounting = _Unlimited(settings, _alone)
         store.put(keys.ledger(self._volume), codec.encode_ledger_of(0, 0, settings))
         self.directories[lease.ino] = lease.limit
+        self.levels[lease.ino] = LEASED_LEVELS
         self.has_limits |= bool(lease.limit)
 
     def _load_inode(self, inode: Inode, records: Mapping[bytes, bytes]) -> None:
@@ -199,6 +211,7 @@ class LocalState:
         """Forget a file, or a directory with its entries and files. Returns the inodes that are gone."""
         store, dropped = self.store, [ino]
         if self.directories.pop(ino, None) is not None:
+            del self.levels[ino]
             for key, value in store.scan(keys.listings(ino)):
                 child, _, name = codec.decode_listing(value)
                 directory.delete_entry(store, ino, name, keys.number_at(key, 9))
@@ -218,6 +231,7 @@ class LocalState:
         """Forget everything."""
         self.store = LocalStore()
         self.directories.clear()
+        self.levels.clear()
         self.inodes.clear()
         self._contents.clear()
         self._contents_bytes = 0
@@ -237,19 +251,20 @@ class LocalState:
             limit = self.directories[result.parent.ino] = self.directories.pop(result.parent.ino)
             if type(op) is entry.MkDir:
                 self.directories[result.inode.ino] = limit
+                self.levels[result.inode.ino] = self.levels[result.parent.ino] - 1
         elif type(op) is entry.CommitSlices:
             self._count_contents(op)
         return result
 
     def _move(self, op: entry.Rename, now_ns: int) -> Result:
-        """Before the core moves a directory, it walks up to the root to rule out a cycle. Both parents have the same `top`
-        then, so nothing above it matters, and a placeholder serves as the root."""
-        top = self.top(op.parent)
-        directory.store(self.store, top._replace(ino=Ino(top.parent), parent=0))
-        try:
-            return rename.apply(self.store, self._context(now_ns), op)
-        finally:
-            self.store.delete(keys.inode(top.parent))
+        """Before the core moves a directory, it looks at those above to rule out a cycle. Both parents have the same leased
+        top then, so nothing above that matters."""
+        accounting = _Unlimited(self._accounting.settings(self._volume), self.above)
+        result = rename.apply(self.store, self._context(now_ns)._replace(accounting=accounting), op)
+        for moved in (result.inode, result.other):
+            if moved is not None and moved.ino in self.levels and moved.parent:
+                self.levels[moved.ino] = min(self.levels[moved.ino], self.levels[moved.parent] - 1)
+        return result
 
     def _count_contents(self, op: entry.CommitSlices) -> None:
         for piece in op.slices:

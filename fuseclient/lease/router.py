@@ -131,7 +131,7 @@ class Router:
             waiting = self._acquire(footprint.parents(kind, message) + subdirectories, named) if may_acquire else []
             if waiting:
                 return asyncio.ensure_future(self._after_acquiring(waiting, request))
-        elif (cost_bytes := self._local_cost(kind, message, named, bool(subdirectories))) is not None:
+        elif (cost_bytes := self._local_cost(kind, message, named, subdirectories)) is not None:
             answer = self._change_here(request, kind, cost_bytes)
             if answer is not None:
                 return answer
@@ -153,10 +153,14 @@ class Router:
         # A new lease may show that the change needs a subdirectory as well.
         return await self.change(request, may_acquire=len(self.state.directories) > held)
 
-    def _local_cost(self, kind: str, message: Any, named: list[int], moves_directory: bool) -> int | None:
+    def _local_cost(self, kind: str, message: Any, named: list[int], subdirectories: list[int]) -> int | None:
         """What a change of local inodes takes of the journal's window. None: the service has to decide the change."""
         state = self.state
-        if kind in footprint.REMOTE or (kind == "rename" and not self._is_plain_rename(message, moves_directory)):
+        if kind in footprint.REMOTE or (kind == "rename" and not self._is_plain_rename(message, subdirectories)):
+            return None
+        if kind == "mkdir" and state.levels.get(message.parent, 1) < 1:
+            return None
+        if kind == "link" and state.inode(message.ino).nlink >= footprint.NAMES_MAX:
             return None
         cost_bytes = len(message.value) if kind == "setxattr" else 0  # bounds the journal's memory
         if state.has_limits and any(map(self._is_limited, named)):
@@ -168,15 +172,23 @@ class Router:
         places = (ino,) if ino in state.directories else directory.parents_of(state.store, state.inode(ino))
         return any(state.directories[place] for place in places)
 
-    def _is_plain_rename(self, rename: pb.Rename, moves_directory: bool) -> bool:
-        """The service numbers whiteouts, and checks a directory's move for other limits and for cycles beyond the leases."""
+    def _is_plain_rename(self, rename: pb.Rename, subdirectories: list[int]) -> bool:
+        """The service numbers whiteouts, and checks a directory's move for other limits, for cycles beyond the leases, and for
+        the depth of a tree that moves down."""
         if rename.flags & RENAME_WHITEOUT:
             return False
-        if not moves_directory or rename.parent == rename.parent2:
+        if not subdirectories or rename.parent == rename.parent2:
             return True
         state = self.state
-        same_limits = state.directories.get(rename.parent) == state.directories.get(rename.parent2)
-        return same_limits and state.top(rename.parent).ino == state.top(rename.parent2).ino
+        limit = state.directories.get(rename.parent)
+        if limit is None or limit != state.directories.get(rename.parent2):
+            return False
+        source, target = state.above(rename.parent), state.above(rename.parent2)
+        for moved in map(state.inode, subdirectories):
+            here, there = (source, target) if moved.parent == rename.parent else (target, source)
+            if len(there) > len(here) and (moved.nlink > 2 or state.levels[there[0]] < 1):
+                return False
+        return source[-1] == target[-1]
 
     def _change_here(self, request: pb.Request, kind: str, cost_bytes: int) -> _Answer | None:
         """None: the state machine has failed."""

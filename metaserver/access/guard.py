@@ -27,6 +27,7 @@ from metaserver.core.inode.permission import EXEC, READ, WRITE
 from metaserver.core.lock.locks import F_UNLCK
 from metaserver.core.model import NAME_MAX
 from metaserver.core.tree import directory
+from metaserver.core.tree.ancestors import REACH
 from metaserver.lease import footprint
 
 if TYPE_CHECKING:
@@ -269,8 +270,9 @@ def _set_lock(guard: Guard, m: pb.SetLock) -> None:
 
 
 def _note_reads(guard: Guard, m: pb.NoteReads) -> None:
-    found = footprint.find_all(guard.txn, m.inodes[: wire.READS_MAX])
-    m.inodes[:] = [one.ino for one in found if guard.may_read(one)]
+    """Files that take too long to check keep their old atime."""
+    found, limit = footprint.find_all(guard.txn, m.inodes[: wire.READS_MAX]), guard.subtree.work + REACH
+    m.inodes[:] = [one.ino for one in found if guard.subtree.work <= limit and guard.may_read(one)]
 
 
 def _probe_store(guard: Guard, m: pb.ProbeStore) -> None:
@@ -286,7 +288,10 @@ def _compact_chunk(guard: Guard, m: pb.CompactChunk) -> None:
 
 
 def _repack(guard: Guard, m: pb.Repack) -> None:
+    limit = guard.subtree.work + REACH
     for ino in footprint.inodes("repack", m):
+        if guard.subtree.work > limit:
+            raise FsError(errno.EAGAIN, "the files are in too many directories to check at once; try again")
         _rewrite(guard, ino)
 
 

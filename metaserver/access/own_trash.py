@@ -12,6 +12,7 @@ from metaserver.core import keys
 from metaserver.core.errors import CorruptState
 from metaserver.core.inode.inode_flags import TRASHED
 from metaserver.core.inode.permission import EXEC
+from metaserver.core.model import DEPTH_MAX
 from metaserver.core.space import budgets
 from metaserver.core.tree import trash
 from metaserver.lease.footprint import find
@@ -25,7 +26,7 @@ if TYPE_CHECKING:
 #: A page ends after this many entries and directories, whoever they belong to: about 10 ms.
 PAGE: Final = 500
 #: An entry whose way to the grant's directory is longer counts as outside.
-_WAY_MAX: Final = 2200
+_WAY_MAX: Final = DEPTH_MAX + 1
 
 
 class OwnTrash:

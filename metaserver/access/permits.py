@@ -133,7 +133,7 @@ class Permits:
 
     @property
     def handlers(self) -> Handlers:
-        changing = (ops.Rename, ops.RmDir, ops.RemoveTree, ops.SetAttr, ops.SetXattr, ops.RemoveXattr)
+        changing = (ops.Rename, ops.RmDir, ops.RemoveTree, ops.Clone, ops.SetAttr, ops.SetXattr, ops.RemoveXattr)
         return {**dict.fromkeys(changing, self._on_changed), ops.SetVolume: self._on_volume_set}
 
     def _on_changed(self, _: ops.Item, result: ops.Result) -> None:

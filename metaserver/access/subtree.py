@@ -1,27 +1,34 @@
 """The part of a volume that a mount grant shows, and the permissions that its users have there.
 
 Inode numbers are easy to guess. So an inode counts as inside only if the grant's users could reach it by name: it is below the
-grant's directory, and they may search every directory on the way (invariant A2).
+grant's directory, and they may search every directory on the way (invariant A2). Of a file with thousands of names, only some
+are tried: those in directories that the grant's users have entered recently, then as many as one walk reaches.
 """
 
 from __future__ import annotations
 
+from itertools import chain
 from typing import TYPE_CHECKING, Final
 
+from metaserver.core import keys
 from metaserver.core.entry import Cred
 from metaserver.core.errors import CorruptState
 from metaserver.core.inode.permission import EXEC, allowed
-from metaserver.core.tree import directory
+from metaserver.core.tree import ancestors, directory
 from metaserver.lease.footprint import find
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Callable, Iterator
 
     from metaserver.core.access.grant import Grant
     from metaserver.core.model import Inode
     from metaserver.core.txn import ReadTxn
 
-_REMEMBERED_MAX: Final = 2048
+#: More than one walk reads.
+_REMEMBERED_MAX: Final = 4096
+_RECENT_MAX: Final = 1024
+#: A file with more names is first looked for in the directories that the grant's users have entered recently.
+_NAMES_FEW: Final = 16
 
 
 class Subtree:
@@ -37,37 +44,64 @@ class Subtree:
         self.is_whole: Final = not grant.path and not self._users
         self._generation = generation
         self._remembered_at = generation()
-        self._remembered: set[int] = set()  # directories for which `may_enter` is true
+        self._remembered: dict[int, bool] = {}  # the answers of `may_enter`
+        self._recent: dict[int, None] = {}  # directories for which it was true, oldest first; they outlast a generation
+        #: Counts the directories and names that were tried, so that a request with many inodes can limit its work.
+        self.work = 0
 
     def contains(self, inode: Inode) -> bool:
         """Whether the grant's users can reach the inode by one of its names."""
         if inode.volume != self.volume:
             return False
-        return self.is_whole or inode.ino == self.top or any(map(self.may_enter, directory.parents_of(self._txn, inode)))
+        if self.is_whole or inode.ino == self.top:
+            return True
+        if inode.parent:
+            return self.may_enter(inode.parent)
+        limit = self.work + ancestors.REACH
+        for parent in chain(self._recent_parents(inode), directory.parents_of(self._txn, inode)):
+            if self.work > limit:
+                break
+            self.work += 1
+            if self.may_enter(parent):
+                return True
+        return False
+
+    def _recent_parents(self, inode: Inode) -> Iterator[int]:
+        for ino in reversed([*self._recent]) if inode.nlink > _NAMES_FEW else ():
+            self.work += 1
+            if self._txn.get(keys.link(inode.ino, ino)) is not None:
+                yield ino
 
     def may_enter(self, ino: int) -> bool:
         """Whether this is a directory inside, in which the grant's users can look up names."""
-        remembered = self._remembered
+        remembered, recent = self._remembered, self._recent
         if (generation := self._generation()) != self._remembered_at or len(remembered) >= _REMEMBERED_MAX:
             self._remembered_at = generation
             remembered.clear()
-        if ino not in remembered and self._leads_to_top(ino):
-            remembered.add(ino)
-        return ino in remembered
+        if not (remembered[ino] if ino in remembered else self._leads_to_top(ino)):
+            return False
+        recent[ino] = recent.pop(ino, None)
+        if len(recent) > _RECENT_MAX:
+            del recent[next(iter(recent))]
+        return True
 
     def _leads_to_top(self, ino: int) -> bool:
-        passed = set()
-        while ino not in self._remembered:
+        """Walk up, and remember the answer for each directory on the way."""
+        passed: list[int] = []
+        while (leads := self._remembered.get(ino)) is None:
             inode = find(self._txn, ino)
-            if inode is None or not inode.is_dir or not self.permits(inode, EXEC):
-                return False
-            if ino == self.top:
+            leads = inode is not None and inode.is_dir and self.permits(inode, EXEC)
+            if inode is None:  # not remembered: it may be created soon
                 break
-            if ino in passed:
+            passed.append(ino)
+            if not leads or ino == self.top:
+                break
+            if len(passed) not in ancestors.LEVELS:
                 raise CorruptState(f"directory {ino} is its own ancestor")
-            passed.add(ino)
             ino = inode.parent
-        return True
+        self.work += len(passed)
+        self._remembered.update(dict.fromkeys(passed, leads))
+        return leads
 
     def permits(self, inode: Inode, mask: int) -> bool:
         """Whether one of the grant's users has these permissions. As in NFS, an owner has all: it could change the mode, and

@@ -369,7 +369,7 @@ class AdminService(ClusterAdmin, GrantAdmin, admin_pb2_grpc.AdminServicer):
         await self._reported(request.volume, call)
         leader_state = self._reign() if request.at_leader else self._leadership.leader_state
         inode, scope = self._seen(request, call)
-        return inode_info.described(self._txn, inode, leader_state, scope)
+        return await inode_info.described(self._txn, inode, leader_state, scope)
 
     def _seen(self, request: admin_pb2.InodeInfoRequest | admin_pb2.SummaryRequest, call: Call) -> tuple[Inode, Scope | None]:
         """The inode that a request names and, for a tenant, the grant that shows it."""

@@ -9,6 +9,8 @@ from metaserver import wire
 from metaserver.core import reads
 from metaserver.core.inode.permission import READ
 from metaserver.core.model import CHUNK_BYTES, ORIGIN_SHIFT, ZEROS
+from metaserver.core.tree import inode_paths
+from metaserver.paced import paced
 from metaserver.settings import block_bytes, has_sources
 from protos import admin_pb2
 
@@ -22,13 +24,14 @@ CHUNKS_SHOWN_MAX: Final = 4096
 EXTENTS_SHOWN_MAX: Final = 20_000
 MOUNTS_SHOWN_MAX: Final = 10
 PATHS_SHOWN_MAX: Final = 16
+PATHS_BYTES_MAX: Final = 1 << 20
 
 
-def described(txn: ReadTxn, inode: Inode, leader_state: LeaderState | None, scope: Scope | None) -> admin_pb2.InodeInfoReply:
+async def described(
+    txn: ReadTxn, inode: Inode, leader_state: LeaderState | None, scope: Scope | None
+) -> admin_pb2.InodeInfoReply:
     """With `scope`, only what that mount grant may see."""
-    reply = admin_pb2.InodeInfoReply(
-        attr=wire.encode_attr(inode), paths=_paths(txn, inode.ino, scope), xattr_names=reads.listxattr(txn, inode.ino)
-    )
+    reply = admin_pb2.InodeInfoReply(attr=wire.encode_attr(inode), xattr_names=reads.listxattr(txn, inode.ino))
     if inode.is_symlink:
         reply.symlink = reads.readlink(txn, inode.ino)
     elif inode.is_reg and (scope is None or scope.subtree.permits(inode, READ)):
@@ -36,12 +39,13 @@ def described(txn: ReadTxn, inode: Inode, leader_state: LeaderState | None, scop
         _add_chunks(txn, reply, inode, volume)
         if has_sources(volume.settings_json):
             reply.settings_json = volume.settings_json
+    reply.paths.extend(await _paths(txn, inode.ino, scope))  # last, because the state may change meanwhile
     if leader_state is None:
         return reply
     reply.open_by = leader_state.open_files.count_of_inode(inode.ino)
     if (held := leader_state.leases.holder(inode)) is not None:
         reply.leased_to = held.client if scope is None else "a mount"
-        reply.leased_directory = next(iter(_paths(txn, held.directory, scope)), b"")
+        reply.leased_directory = next(iter(await _paths(txn, held.directory, scope)), b"")
     else:
         sessions = list(filter(None, map(leader_state.sessions.get, leader_state.interest.holders(inode))))
         reply.shared_by = len(sessions)
@@ -50,8 +54,14 @@ def described(txn: ReadTxn, inode: Inode, leader_state: LeaderState | None, scop
     return reply
 
 
-def _paths(txn: ReadTxn, ino: int, scope: Scope | None) -> list[bytes]:
-    return [path for path in reads.paths(txn, ino, PATHS_SHOWN_MAX) if scope is None or scope.lists(path)]
+async def _paths(txn: ReadTxn, ino: int, scope: Scope | None) -> list[bytes]:
+    found: list[bytes] = []
+    async for path in paced(inode_paths.search(txn, ino, PATHS_SHOWN_MAX)):
+        if path is not None and (scope is None or scope.lists(path)):
+            found.append(path)
+            if sum(map(len, found)) > PATHS_BYTES_MAX:
+                break
+    return found
 
 
 def _add_chunks(txn: ReadTxn, reply: admin_pb2.InodeInfoReply, inode: Inode, volume: Volume) -> None:

@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 from metaserver.core import reads
 from metaserver.core.errors import FsError
+from metaserver.core.tree import ancestors, directory
 
 if TYPE_CHECKING:
     from metaserver.changelog.former import Formers
@@ -24,7 +25,8 @@ if TYPE_CHECKING:
 KEPT_MAX: Final = 100_000
 SEARCH_MAX: Final = 100_000
 _PAGE: Final = 500
-_DEPTH_MAX: Final = 4096
+#: A longer path counts as unknown. With two for each change of an entry, they still fit into a message.
+PATH_BYTES_MAX: Final = 16 << 10
 
 
 class Trail(NamedTuple):
@@ -52,6 +54,7 @@ class Paths:
         self._txn = txn
         self._formers = formers
         self._names: dict[int, _Name] = {}
+        self._work = 0  # levels and entries since the last pause
 
     def learn(self, ino: int, parent: int, name: bytes, index: int) -> None:
         """Cache the inode's name as of the record `index`. For a directory that has moved since, `Formers` has the name."""
@@ -79,13 +82,17 @@ class Paths:
         names: list[bytes] = []
         through = [ino]
         one, known = ino, True
-        for _ in range(_DEPTH_MAX):
+        for _ in ancestors.LEVELS:
+            self._work += 1
+            if self._work >= _PAGE:
+                self._work = 0
+                await asyncio.sleep(0)
             found = await self._name(one, index)
             if found is None:
                 return NOWHERE
             if not found.parent:
                 path = b"/" + b"/".join(reversed(names)) if known else b""
-                return Trail(path, tuple(reversed(through)))
+                return Trail(path if len(path) <= PATH_BYTES_MAX else b"", tuple(reversed(through)))
             known = known and bool(found.name)
             names.append(found.name)
             through.append(found.parent)
@@ -105,10 +112,9 @@ class Paths:
             inode = reads.getattr(self._txn, ino)
         except FsError:
             return None
-        parents = reads.link_parents(self._txn, inode)
-        if not parents:
+        parent = next(iter(directory.parents_of(self._txn, inode)), 0)
+        if not parent:
             return _Name(0, b"", 0) if inode.is_dir and inode.nlink else None
-        parent = min(parents)
         name = await self._search(parent, ino, everything=inode.is_dir)
         place = formers.place(ino, index)  # it may have moved during the search
         return _Name(parent, name, 0) if place is None else _Name(place.parent, place.name, place.index)
@@ -120,6 +126,7 @@ class Paths:
             while (everything or seen < SEARCH_MAX) and self._entries_left > 0:
                 page = reads.readdir(self._txn, parent, after, _PAGE)
                 self._entries_left -= len(page.entries)
+                self._work += len(page.entries)
                 for one in page.entries:
                     self._keep(one.dentry.ino, _Name(parent, one.name, self._formers.moved(one.dentry.ino)))
                     if one.dentry.ino == ino:

@@ -67,12 +67,14 @@ _ACL: Final = struct.Struct(">BIQ")
 _PAIR: Final = struct.Struct(">QQ")
 _LOCK_WAIT: Final = struct.Struct(">BQBQ")
 _CLONE: Final = struct.Struct(">BIQQQ")
-_ACCOUNT: Final = struct.Struct(">BQQQQ")
+_NAMES: Final = struct.Struct(">BIQ")
+_BACKLOG: Final = struct.Struct(">BQ?")
+_ACCOUNT: Final = struct.Struct(">BQQQQI")
 _ACCOUNT_BYTES: Final = _ACCOUNT.size
 _account_pack: Final = _ACCOUNT.pack
 _account_unpack: Final = _ACCOUNT.unpack
 #: With limits: the fields of Limits, since when a soft one is exceeded, whether they are the default ones.
-_ACCOUNT_LIMITED: Final = struct.Struct(">BQQQQQQQQIQQqB")
+_ACCOUNT_LIMITED: Final = struct.Struct(">BQQQQIQQQQIQQqB")
 
 
 class Doomed(NamedTuple):
@@ -125,6 +127,14 @@ class KeptAccount(NamedTuple):
     limits: Limits | None
     since_ns: int  # since when a soft limit is exceeded; 0 = none is
     inherited: bool  # the limits are the volume's default ones
+    height: int = 0  # of a directory: an upper bound of the levels of directories below it
+
+
+class Names(NamedTuple):
+    """The names of a file in one directory, and the bytes that the directory is charged for the file."""
+
+    number: int
+    bytes: int
 
 
 class Load(NamedTuple):
@@ -292,6 +302,24 @@ def decode_count(value: bytes) -> int:
     return _unpack(_COUNT, value, "count")[0]
 
 
+def encode_names(number: int, charged: int) -> bytes:
+    return _NAMES.pack(VERSION, number, charged)
+
+
+def decode_names(value: bytes) -> Names:
+    return _new(Names, _unpack(_NAMES, value, "names in a directory"))
+
+
+def encode_backlog(after: int, *, again: bool) -> bytes:
+    return _BACKLOG.pack(VERSION, after, again)
+
+
+def decode_backlog(value: bytes) -> tuple[int, bool]:
+    """The last directory that this round has charged, and whether the file has changed during the round."""
+    after, again = _unpack(_BACKLOG, value, "backlog")
+    return after, bool(again)
+
+
 def encode_acked(seq: int, volume: int, dormant: int = 0, journaled: int = 0) -> bytes:
     return _ACKED.pack(VERSION, seq, volume, dormant, journaled)
 
@@ -401,24 +429,24 @@ def decode_clone(value: bytes) -> KeptClone:
     return KeptClone._make(_unpack(_CLONE, value, "copy without a place"))
 
 
-def encode_usage(parent: int, used: int, files: int, dirs: int) -> bytes:
+def encode_usage(parent: int, used: int, files: int, dirs: int, height: int) -> bytes:
     """An account without limits."""
-    return _account_pack(VERSION, parent, used, files, dirs)
+    return _account_pack(VERSION, parent, used, files, dirs, height)
 
 
 def encode_account(account: KeptAccount) -> bytes:
-    parent, used, files, dirs, limits, since_ns, inherited = account
+    parent, used, files, dirs, limits, since_ns, inherited, height = account
     if limits is None:
-        return encode_usage(parent, used, files, dirs)
-    return _ACCOUNT_LIMITED.pack(VERSION, parent, used, files, dirs, *limits, since_ns, inherited)
+        return encode_usage(parent, used, files, dirs, height)
+    return _ACCOUNT_LIMITED.pack(VERSION, parent, used, files, dirs, height, *limits, since_ns, inherited)
 
 
 def decode_account(value: bytes) -> KeptAccount:
     if len(value) == _ACCOUNT_BYTES and value[0] == VERSION:
-        _, parent, used, files, dirs = _account_unpack(value)
-        return _new(KeptAccount, (parent, used, files, dirs, None, 0, False))
-    parent, used, files, dirs, *limits, since_ns, inherited = _unpack(_ACCOUNT_LIMITED, value, "account")
-    return KeptAccount(parent, used, files, dirs, Limits(*limits), since_ns, bool(inherited))
+        _, parent, used, files, dirs, height = _account_unpack(value)
+        return _new(KeptAccount, (parent, used, files, dirs, None, 0, False, height))
+    parent, used, files, dirs, height, *limits, since_ns, inherited = _unpack(_ACCOUNT_LIMITED, value, "account")
+    return KeptAccount(parent, used, files, dirs, Limits(*limits), since_ns, bool(inherited), height)
 
 
 # --- records with text ------------------------------------------------------------------------------------------------

@@ -671,6 +671,13 @@ class GrowClone:
 
 
 @_value
+class Recharge:
+    """Charge the next directories that hold names of a file for its current size."""
+
+    ino: Ino
+
+
+@_value
 class DropClone:
     """Discard a copy that did not get a name."""
 
@@ -705,6 +712,7 @@ Op = (
     | Clone
     | GrowClone
     | DropClone
+    | Recharge
     | OpenSession
     | CloseSession
     | CreateVolume

@@ -30,6 +30,7 @@ INLINE: Final = b"B"
 XATTR: Final = b"X"
 SYMLINK: Final = b"Y"
 LINK: Final = b"P"
+BACKLOG: Final = b"p"
 ORPHAN: Final = b"O"
 DOOMED: Final = b"D"
 SLICE_REFS: Final = b"K"
@@ -71,7 +72,8 @@ TABLE: Final = (
     Kind(INLINE, "bytes of an inline slice", "slice u64", "the bytes"),
     Kind(XATTR, "extended attribute", "ino u64, name 1..255", "the bytes"),
     Kind(SYMLINK, "target of a symbolic link", "ino u64", "the bytes"),
-    Kind(LINK, "names of a file in a directory", "ino u64, parent u64", "count u32; only while nlink > 1"),
+    Kind(LINK, "names of a file in a directory", "ino u64, parent u64", "count u32, bytes charged u64; only while nlink > 1"),
+    Kind(BACKLOG, "file with directories to recharge", "ino u64", "last directory done u64, whether a round follows u8"),
     Kind(ORPHAN, "orphan", "ino u64", "version u8, where it was; nlink is 0"),
     Kind(DOOMED, "delete queue", "slice u64", "size, volume, time queued"),
     Kind(SLICE_REFS, "further owners of a slice", "slice u64", "how many, u64; absent = one owner"),
@@ -100,7 +102,7 @@ TABLE: Final = (
     Kind(LOCKS, "locks of an inode", "ino u64, kind u8", "who holds which ranges, who waits in which order"),
     Kind(LOCKED_BY, "inode that a session locks", "session u64, ino u64, kind u8", "version u8"),
     Kind(LOCK_WAIT, "wait for a lock", "session u64, seq u64", "ino u64, kind u8, owner u64"),
-    Kind(TREE, "account of a directory", "ino u64", "parent u64; bytes, files, directories below it; limits"),
+    Kind(TREE, "account of a directory", "ino u64", "parent u64; bytes, files, directories, levels below it; limits"),
     Kind(OWNER, "account of a user or group", "volume u32, `u` or `g`, id u32", "as of a directory, parent 0"),
     Kind(LIMITED, "directory with limits", "volume u32, ino u64", "version u8"),
     Kind(LOAD, "load of a dump", "volume u32", "dump, first ino, numbers kept, next node and batch, origins"),
@@ -161,6 +163,7 @@ xattrs: Final = partial(_ONE, XATTR)
 symlink: Final = partial(_ONE, SYMLINK)
 link: Final = partial(_TWO, LINK)
 links: Final = partial(_ONE, LINK)
+backlog: Final = partial(_ONE, BACKLOG)
 orphan: Final = partial(_ONE, ORPHAN)
 doomed: Final = partial(_ONE, DOOMED)
 slice_refs: Final = partial(_ONE, SLICE_REFS)

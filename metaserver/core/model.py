@@ -19,7 +19,14 @@ XATTR_LIST_MAX: Final = 64 << 10
 #: The attributes of one inode: their number without the ACLs, and all names and values with the ACLs.
 XATTRS_MAX: Final = 1024
 XATTRS_BYTES_MAX: Final = 1 << 20
+#: nlink of a directory.
 LINK_MAX: Final = 2**31 - 1
+#: nlink of any other inode, as on ext4.
+NAMES_MAX: Final = 65_000
+#: Levels of directories below a volume's root. A path of PATH_MAX bytes has at most 2,048.
+DEPTH_MAX: Final = 2304
+#: Levels that a mount may add below a leased directory on its own. A rename leaves room for them (ops/rename.py).
+LEASED_LEVELS: Final = 64
 FILE_SIZE_MAX: Final = 2**57
 DURABILITIES: Final = ("async", "dirsync", "sync")  # the mount options that a volume can impose
 BLOCK_BYTES: Final = 4 << 20  # unless the volume's settings give another size

@@ -22,8 +22,8 @@ from metaserver.core.inode.permission import EXEC, READ, WRITE, allowed, require
 from metaserver.core.lock import lock_table
 from metaserver.core.model import CHUNK_BYTES, NAME_MAX, ZEROS, Dentry, Extent, Ino, Inode, Session, Settings, Usage, Volume
 from metaserver.core.space import quotas, usage
-from metaserver.core.tree import directory, trash
-from metaserver.core.tree.directory import find_existing, link_counts
+from metaserver.core.tree import directory, inode_paths, trash
+from metaserver.core.tree.directory import find_existing
 from metaserver.core.tree.naming import DOTS, MAKE, require_name, require_volume_name
 
 if TYPE_CHECKING:
@@ -37,7 +37,6 @@ _ACCMODE: Final = (READ, WRITE, READ | WRITE, READ | WRITE)
 _O_TRUNC: Final = 0o1000
 _O_APPEND: Final = 0o2000
 _EXEC: Final = 0o40
-_DEPTH_MAX: Final = 1 << 20
 _new: Final = tuple.__new__
 _T = TypeVar("_T")
 
@@ -286,58 +285,9 @@ def resolve(txn: ReadTxn, start: int, path: bytes) -> Inode:
     return inode
 
 
-def link_parents(txn: ReadTxn, inode: Inode) -> dict[int, int]:
-    """The directories that hold entries of this inode, with the number of entries in each. Empty for roots and orphans."""
-    if inode.parent:
-        return {inode.parent: 1}
-    return link_counts(txn, inode.ino) if inode.nlink > 1 and not inode.is_dir else {}
-
-
 def paths(txn: ReadTxn, ino: int, limit: int = 16) -> list[bytes]:
     """At most `limit` paths of the inode from its volume's root, each starting with "/". Empty if the inode was removed."""
-    inode = load(txn, ino)
-    if not inode.nlink:
-        return []
-    if inode.is_dir:
-        path = _directory_path(txn, inode)
-        return [] if path is None else [path or b"/"]
-    found: list[bytes] = []
-    for parent in sorted(link_parents(txn, inode)):
-        base = _directory_path(txn, load_known(txn, parent))
-        if base is None:
-            continue
-        found += [base + b"/" + name for name in _names_of(txn, parent, ino, limit - len(found))]
-        if len(found) >= limit:
-            break
-    return found
-
-
-def _directory_path(txn: ReadTxn, directory: Inode) -> bytes | None:
-    """The path of a directory from the root, whose own path is empty. None in a tree that is being removed."""
-    parts: list[bytes] = []
-    one = directory
-    while one.parent:
-        names = _names_of(txn, one.parent, one.ino, 1)
-        if not names or len(parts) > _DEPTH_MAX:
-            raise CorruptState(f"directory {one.ino} has no name in its parent {one.parent}")
-        parts.append(names[0])
-        one = load_known(txn, one.parent)
-    if txn.get(keys.detached(one.volume, one.ino)) is not None:
-        return None
-    return b"".join(b"/" + part for part in reversed(parts))
-
-
-def _names_of(txn: ReadTxn, parent: int, ino: int, limit: int) -> list[bytes]:
-    """At most `limit` names of an inode in a directory. Scans the whole directory, so it is only for administrators'
-    queries."""
-    found = []
-    for _, value in txn.scan(keys.listings(parent)):
-        number, _, name = codec.decode_listing(value)
-        if number == ino:
-            found.append(name)
-            if len(found) == limit:
-                break
-    return found
+    return list(filter(None, inode_paths.search(txn, ino, limit)))
 
 
 def statfs(txn: ReadTxn, volume: int) -> StatFs:

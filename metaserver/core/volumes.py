@@ -54,7 +54,7 @@ def named(txn: ReadTxn, op: ops.CreateVolume | ops.BeginLoad) -> int:
     return NEW if value is None else codec.decode_count(value)
 
 
-def of_ino(txn: ReadTxn, op: ops.RemoveXattr) -> int:
+def of_ino(txn: ReadTxn, op: ops.RemoveXattr | ops.Recharge) -> int:
     return _of_inode(txn, op.ino)
 
 
@@ -138,6 +138,7 @@ _OWNERS: Final[dict[bytes, Callable[[ReadTxn, bytes, bytes], int]]] = {
     keys.XATTR: _inodes,
     keys.SYMLINK: _inodes,
     keys.LINK: _inodes,
+    keys.BACKLOG: _inodes,
     keys.ORPHAN: _inodes,
     keys.TREE: _inodes,
     keys.REMOVAL: _inodes,

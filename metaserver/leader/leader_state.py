@@ -27,7 +27,7 @@ from metaserver.core.errors import CorruptState, FsError
 from metaserver.data import cache_groups
 from metaserver.data.deleter import Deleter
 from metaserver.data.object_requests import ObjectRequests
-from metaserver.leader import space
+from metaserver.leader import recharger, space
 from metaserver.leader.clones import Clones
 from metaserver.leader.limit_survey import LimitSurvey
 from metaserver.leader.orphans import Orphans
@@ -303,6 +303,7 @@ class LeaderState:
             is_shared=resources.is_shared,
             shared_s=config.wait_max_s,
             state_format=partial(formats.of_state, store),
+            txn=store,
         )
 
     def _make_lessor(self) -> Lessor:
@@ -409,6 +410,7 @@ class LeaderState:
             self.leases.load([one for one in sessions if not one.dormant])
             self._start(self.orphans.run, "reaper")
             self._start(self.sweeper.run, "sweeper")
+            self._start(lambda: recharger.run(resources.store, self.writes, self.leases), "recharger")
             self._start(Deleter(resources.store, self.deletes, self.writes, self._objects.objects).run, "deleter")
             self._start(self._log_time, "steady time")
             self._start(self.clones.clear, "unfinished clones")

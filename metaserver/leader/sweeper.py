@@ -85,7 +85,7 @@ class Sweeper:
         """Whether the inode is being removed, and can no longer be opened."""
         if inode.ino in self._victims:
             return True
-        return self._volume == inode.volume and tree_removal.contains(self._txn, inode.ino)
+        return self._volume == inode.volume and bool(tree_removal.among(self._txn, inode.volume, (inode.ino,)))
 
     async def run(self) -> None:
         """Sweep until cancelled."""
@@ -173,4 +173,5 @@ class Sweeper:
         """The open inodes in trees that are being removed; None if too many files are open to check."""
         if len(self._open_files) > HELD_MAX:
             return None
-        return tuple([Ino(ino) for ino in self._open_files.inodes() if tree_removal.contains(self._txn, ino)])
+        held = tree_removal.among(self._txn, self._volume, self._open_files.inodes())
+        return None if held is None else tuple(map(Ino, held))

@@ -3,6 +3,7 @@
 Rules
  - Operations that arrive in one turn of the event loop share an entry, up to its size limits. While the log is busy or has
    enough entries in progress, operations wait and form the next ones, so they all share the cost of a sync.
+ - The entries in progress take about WALKS_S together for walks up the tree, plus their last operation (limits/walks.py).
  - An entry has operations of one volume only, so that a mirror can replicate single volumes (core/volumes.py).
  - Entries are timestamped here (node_time.py).
  - Operations enter the log in the order of `submit`. Background operations of the service (`call` with `can_wait`) go first in
@@ -33,6 +34,7 @@ from metaserver.core import machine, volumes
 from metaserver.core.entry import Item, Result
 from metaserver.core.errors import CorruptState
 from metaserver.core.tree import clone_walk
+from metaserver.limits.walks import Walks
 from metaserver.replica import log_format
 from metaserver.replica.applier import Proposal
 from raft.answers import settle
@@ -41,6 +43,7 @@ from raft.errors import NotLeader, Refused, ReplicationError, Stopped
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
+    from metaserver.core.txn import ReadTxn
     from raft.api import Replicator
 
     #: Receives an operation's result, or the error because of which there is none. It may still take effect.
@@ -50,6 +53,8 @@ if TYPE_CHECKING:
 DEFER_S: Final = 0.02
 #: For how long changes that mounts have made under leases are accepted when space is short: a lease, and some time.
 RECALLED_S: Final = 10.0
+WALKS_S: Final = 0.01
+_LONG_WALKS_S: Final = 0.001
 _SHARED_LOOK_S: Final = 0.02
 
 
@@ -103,12 +108,14 @@ class Writes:
         is_shared: Callable[[int], bool] = lambda index: True,
         shared_s: float = 10.0,
         state_format: Callable[[], int] = lambda: 0,
+        txn: ReadTxn | None = None,
     ) -> None:
         """`clock_ns`: the steady time. `wall_ns`: the time of day.
         `on_fatal`: called with a bug in this module, after which nothing more is logged. `kept_result(session, seq)`: the
         result that the state keeps for an operation. `clock`: monotonic seconds. `volume_of`: the volume of one of the
         service's own operations (core/volumes.py). `is_shared`: whether a majority is known to have the same state at that
-        index; refusals because of damage wait for this up to `shared_s`. `state_format`: see core/cluster/formats.py."""
+        index; refusals because of damage wait for this up to `shared_s`. `state_format`: see core/cluster/formats.py. `txn`:
+        the state, to estimate walks."""
         self._replicator = replicator
         self._clock_ns = clock_ns
         self._wall_ns = wall_ns
@@ -124,6 +131,9 @@ class Writes:
         self._is_shared = is_shared
         self._shared_s = shared_s
         self._state_format = state_format
+        self._txn = txn
+        self._walks: dict[int, Walks] = {}  # of each batch in progress, by the number of its last entry
+        self.long_walks: set[int] = set()  # volumes that may have had some; only there is each change worth an estimate
         self._last_volume = -1  # of the newest entry; -1: not known
         self._switched = -1  # the number of the first entry after the last change of volume
         self._queue: deque[_Waiting] = deque()
@@ -287,13 +297,19 @@ class Writes:
         """Submit the next operations, one entry for each volume, and have them synced together."""
         if self._ended or self._replicator.busy or len(self._in_progress) >= self._entries_in_progress:
             return
-        batch = self._gather()
+        self._walks = {number: walks for number, walks in self._walks.items() if number in self._in_progress}
+        walks = None if self._txn is None else Walks(self._txn, self._walks.values())
+        batch = self._gather(walks)
         if not batch:
             return
         if not self._in_progress:
             self._progress_s = self._clock()
         entries = [(next(self._numbers), volume, part) for volume, part in _by_volume(batch).items()]
         self._in_progress.update({number: part for number, _, part in entries})
+        if walks is not None:
+            self._walks[entries[-1][0]] = walks
+            if walks.seconds > _LONG_WALKS_S:
+                self.long_walks.update([volume for _, volume, _ in entries])
         try:
             for number, volume, part in entries:
                 self._submit_entry(number, volume, part)
@@ -301,15 +317,18 @@ class Writes:
         except Exception as error:
             self._break(error)
 
-    def _gather(self) -> list[_Waiting]:
-        """Take the next operations: at least one, then as many as the limits of an entry allow."""
+    def _gather(self, walks: Walks | None) -> list[_Waiting]:
+        """Take the next operations: as many as the limits of an entry allow, and at least one if none is in progress."""
         queue, size = self._queue, 0
         taken, self._deferred = self._deferred, []
-        while queue and len(taken) < self._entry_items:
+        left_s = WALKS_S - sum([one.seconds for one in self._walks.values()])
+        while queue and len(taken) < self._entry_items and (walks is None or walks.seconds < left_s):
             size += _size(queue[0])
             if taken and size > self._entry_bytes:
                 break
             taken.append(queue.popleft())
+            if walks is not None:
+                walks.add(taken[-1].item.op)
         return taken
 
     def _submit_entry(self, number: int, volume: int, batch: list[_Waiting]) -> None:

@@ -179,7 +179,8 @@ class Admission:
     def _charge_under_limits(self, volume: int, kind: str, message: Any) -> _Charge:
         txn, scope_of = self._txn, partial(self._table.room.scope, volume)
         parents = footprint.parents(kind, message)
-        scope = scope_of(parents or [ino for one in self._inodes(kind, message) for ino in directory.parents_of(txn, one)])
+        named = () if parents else self._inodes(kind, message)[::-1]  # the target of a copy first
+        scope = scope_of(parents or (ino for one in named for ino in directory.parents_of(txn, one)))
         if not scope:
             return _FREE
         moves_directory = kind == "rename" and any(one.type == DIRECTORY for one in footprint.entries(txn, kind, message))

@@ -11,6 +11,7 @@ import contextlib
 import errno
 from dataclasses import dataclass, field
 from functools import partial
+from itertools import islice
 from typing import TYPE_CHECKING, Final
 
 from metaserver import wire
@@ -19,7 +20,8 @@ from metaserver.core import keys, reads
 from metaserver.core.cluster import formats
 from metaserver.core.errors import CorruptState, FsError
 from metaserver.core.inode.inode_flags import TRASH
-from metaserver.lease import records
+from metaserver.core.space import quotas
+from metaserver.lease import footprint, records
 from metaserver.lease.table import EVERYTHING, Lease
 from protos import meta_pb2
 
@@ -124,6 +126,8 @@ class Lessor:
         if self.admission.is_changing(directory.ino, directory.parent) or self.txn.get(keys.tree(directory.ino)) is None:
             return None
         if directory.ctime_ns > self.clock_ns():
+            return None
+        if next(islice(quotas.above(self.txn, directory.ino), footprint.DEPTH_MAX + 1, None), None) is not None:
             return None
         if directory.flags & TRASH or reads.is_removed(self.txn, directory._replace(parent=directory.ino)):
             return None

@@ -50,18 +50,14 @@ class LeaseRoom:
         self._changes: Counter[bytes] = Counter()
 
     def scope(self, volume: int, directories: Iterable[int]) -> Scope:
-        """The limited accounts of these directories, those above them, and the volume. Ignores removed directories."""
+        """The limited accounts of these directories, those above them, and the volume. Ignores removed directories,
+        and those that one walk does not reach: no single change charges them."""
         txn = self._txn
-        found = [
-            keys.tree(number)
-            for ino in directories
-            if txn.get(keys.tree(ino)) is not None
-            for number, account in quotas.above(txn, ino)
-            if account.limits is not None
-        ]
+        living = (ino for ino in directories if txn.get(keys.tree(ino)) is not None)
+        found = [keys.tree(number) for number, _ in quotas.limits_above(txn, living)]
         if txn.get(keys.ledger(volume)) is not None and quotas.room_of_volume(txn, volume) != (None, None):
             found.append(keys.ledger(volume))
-        return tuple(dict.fromkeys(found))
+        return tuple(found)
 
     def count_lease(self, session: int, scope: Scope, by: int) -> None:
         """A lease begins (1) or ends (-1)."""

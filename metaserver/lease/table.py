@@ -18,6 +18,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 import structlog
 
 from metaserver.core.tree import directory
+from metaserver.lease import footprint
 from metaserver.lease.region import Region
 from metaserver.lease.room import LeaseRoom, adjust
 from metaserver.session.streams import Ending
@@ -158,6 +159,8 @@ class LeaseTable:
 
     def covering(self, inode: Inode) -> list[int]:
         """The leased directories that may cover an inode."""
+        if inode.nlink > footprint.NAMES_MAX and not inode.is_dir:
+            return []
         places = (inode.ino,) if inode.is_dir else directory.parents_of(self._txn, inode)
         return [ino for ino in places if ino in self._leases]
 

@@ -237,6 +237,7 @@ SERVICE_OPS: Final = {  # by the name of the item's field
     "repair": _Own(ops.Repair, decode_repair, fill_repair),
     "grow_clone": _Own(ops.GrowClone, _grow_clone, _write_grow_clone),
     "drop_clone": _same(ops.DropClone),
+    "recharge": _same(ops.Recharge),
     "mirror_record": _Own(ops.MirrorRecord, _mirror_record, _write_mirror_record),
     "end_mirror": _same(ops.EndMirror),
     "mirror_store": _same(ops.MirrorStore),

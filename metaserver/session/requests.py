@@ -29,6 +29,7 @@ from metaserver.core.entry import (
 )
 from metaserver.core.errors import CorruptState, FsError
 from metaserver.core.lock.locks import F_UNLCK
+from metaserver.limits.walks import seconds_of
 from metaserver.limits.weights import EXTRA, UNIT_BYTES, UNIT_S
 from metaserver.mirror.forwarded_session import SourceAway
 from metaserver.session.cache_interest import changes_data
@@ -216,6 +217,8 @@ class Requests:
             self._admission.begin(stream, request, kind)
         share, extra = stream.lane.share, EXTRA.get(type(op))
         weight = 1 + len(raw) // UNIT_BYTES + (extra(op) if extra else 0)
+        if session.volume in self._writes.long_walks and type(op) is not Clone:
+            weight += int(seconds_of(self._txn, op) / UNIT_S)
         if len(raw) > wire.VERBATIM_BYTES_MAX:
             raw = wire.without_padding(request, kind)
         share.writes += weight

@@ -115,7 +115,7 @@ DAMAGE = {
     4: [change(2, nlink=9)],
     5: [drop(keys.listing(3, 3)), drop(keys.dentry(3, b"f")), put(keys.listing(3, 3), codec.encode_listing(4, 8, b"x"))],
     6: [change(3, parent=4), change(3, parent=3), change(2, parent=3)],
-    7: [change(4, parent=3), drop(keys.link(4, 2)), put(keys.link(5, 2), codec.encode_count(1)), change(5, parent=3)],
+    7: [change(4, parent=3), drop(keys.link(4, 2)), put(keys.link(5, 2), codec.encode_names(1, 0)), change(5, parent=3)],
     8: [drop(keys.orphan(6)), put(keys.orphan(5), b"\x01"), put(keys.orphan(99), b"\x01"), change(6, parent=2)],
     9: [change(3, next_cookie=3)],
     10: [change(4, allocated=14), drop(keys.chunk(4, 0))],

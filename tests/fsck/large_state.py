@@ -87,7 +87,7 @@ def _count(few: dict[bytes, bytes], world: World, files: int, directories: int) 
     ledger = codec.decode_ledger(few[keys.ledger(world.volume)])
     usage = Usage(4096 * files, files + directories + 1)
     few[keys.ledger(world.volume)] = codec.encode_ledger(Ledger(usage, ledger.settings))
-    few[keys.tree(world.root)] = codec.encode_account(KeptAccount(0, 4096 * files, files, directories, None, 0, False))
+    few[keys.tree(world.root)] = codec.encode_account(KeptAccount(0, 4096 * files, files, directories, None, 0, False, 1))
     for kind in (keys.USER, keys.GROUP):
         held = KeptAccount(0, 4096 * files, files, directories + 1, None, 0, False)
         few[keys.owner(world.volume, kind, 0)] = codec.encode_account(held)

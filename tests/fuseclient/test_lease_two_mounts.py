@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import errno
 import os
 import random
 import time
@@ -20,6 +21,7 @@ from fuseclient.lease import demand, local_state
 from fuseclient.operations import FATTR_CTIME, FATTR_MODE, LockRange
 from fuseclient.session.meta_api import RECONNECTED
 from metaserver.core import reads
+from metaserver.core.inode import inode_creation
 from metaserver.lease import footprint, room
 from metaserver.session.streams import MOVED
 from protos import meta_pb2 as pb
@@ -289,3 +291,20 @@ async def test_random_changes_are_seen_at_once_while_leases_come_and_go(tmp_path
         workers = 1 + seed % 4
         await asyncio.gather(*[change_and_look(both, random.Random(f"{seed} {n}"), n, 400 // workers) for n in range(workers)])
         assert both.harness.server.leader_state.leases.recalled > 10
+
+
+async def test_a_holder_makes_no_change_that_the_service_could_refuse_for_its_depth(
+    both: Scene, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """With a limit of 12 levels, leases down to level 3, and 4 levels below a lease."""
+    monkeypatch.setattr(inode_creation, "DEPTH_MAX", 12)
+    monkeypatch.setattr(footprint, "DEPTH_MAX", 3)
+    monkeypatch.setattr(local_state, "LEASED_LEVELS", 4)
+    paths = ["/".join(["deep"] * levels) for levels in range(1, 14)]
+    for path in paths[:-1]:
+        await both.one.mkdir(path)
+    with pytest.raises(FsError) as refusal:
+        await both.one.mkdir(paths[-1])
+    assert refusal.value.errno == errno.ENAMETOOLONG
+    assert [await both.one.holds(path) for path in (paths[2], paths[6])] == [True, False]
+    assert await both.two.find(paths[-2])

@@ -19,7 +19,17 @@ from metaserver.replica.applier import Applier
 from protos import meta_pb2, raft_pb2
 from tests.raft.faulty_disk import FaultyDisk
 
-HOUSEKEEPING = {"lease_ids", "finish_deletes", "note_reads", "reap", "set_lock", "cancel_lock", "note_mirror", "repack"}
+HOUSEKEEPING = {
+    "lease_ids",
+    "finish_deletes",
+    "note_reads",
+    "reap",
+    "recharge",
+    "set_lock",
+    "cancel_lock",
+    "note_mirror",
+    "repack",
+}
 NAMES = st.sampled_from([b"a", b"b", b"c"])
 
 

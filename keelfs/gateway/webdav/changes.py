@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import errno
 from typing import TYPE_CHECKING, Final
 
@@ -55,7 +56,8 @@ async def remove(tree: Tree, names: Names, attr: Attr, condition: Condition = al
         await tree.remove(parent, names[-1], condition)
         return
     for name, member in await members(tree, attr):
-        await remove(tree, (*names, name), member)
+        # A task has its own stack, and a tree can be deeper than Python's recursion limit allows.
+        await asyncio.create_task(remove(tree, (*names, name), member))
     await tree.remove_directory(parent, names[-1])
 
 
@@ -79,7 +81,7 @@ async def copy(tree: Tree, attr: Attr, target: Names, condition: Condition, *, d
     if is_directory(attr):
         await _copy_properties(tree, attr, await tree.make_directory(parent, target[-1]))
         for name, member in await members(tree, attr) if deep else ():
-            await copy(tree, member, (*target, name), condition, deep=True)
+            await asyncio.create_task(copy(tree, member, (*target, name), condition, deep=True))  # as in `remove`
         return
     with await tree.open(attr) as source, await tree.unnamed(parent) as file:
         await file.append_from(source, 0, source.size)

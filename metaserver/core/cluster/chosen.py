@@ -1,7 +1,8 @@
 """Selects the data that a mirror's own store gets: that of all files, of some volumes, or of the files below some directories.
 
 A choice is a tuple of strings: VOLUME, or VOLUME/INODE for a directory, which stays chosen if it is renamed or moved. An empty
-choice means everything. A file is below a directory if any of its names is. A file without a name is below none.
+choice means everything. A file is below a directory if any of its names is. A file without a name is below none. One with
+names in more directories than one walk reaches is always copied.
 """
 
 from __future__ import annotations
@@ -9,7 +10,8 @@ from __future__ import annotations
 import enum
 from typing import TYPE_CHECKING
 
-from metaserver.core import codec, keys, reads
+from metaserver.core import codec, keys
+from metaserver.core.tree import ancestors, directory
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -57,7 +59,10 @@ class Chosen:
             part = self._parts[inode.volume] = self._part(inode.volume)
         if part is not Part.SOME:
             return part is Part.ALL
-        return any(self.has_directory(parent) for parent in reads.link_parents(self._txn, inode))
+        if inode.nlink > ancestors.REACH and not inode.is_dir:
+            return True
+        limit = len(self._below) + ancestors.REACH
+        return any(len(self._below) > limit or self.has_directory(one) for one in directory.parents_of(self._txn, inode))
 
     def _part(self, volume: int) -> Part:
         value = self._txn.get(keys.volume(volume))

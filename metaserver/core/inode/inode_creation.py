@@ -15,7 +15,7 @@ from metaserver.core.errors import FsError
 from metaserver.core.inode import acl, acl_store, xattrs
 from metaserver.core.inode.inode_flags import inherited
 from metaserver.core.inode.permission import S_ISGID, keeps_setgid
-from metaserver.core.model import DIRECTORY_SIZE, FIRST_COOKIE, LINK_MAX, Inode
+from metaserver.core.model import DEPTH_MAX, DIRECTORY_SIZE, FIRST_COOKIE, LINK_MAX, Inode
 from metaserver.core.tree import directory, orphan_mark
 
 if TYPE_CHECKING:
@@ -81,6 +81,8 @@ def prepare(
     is_dir = mode & _TYPE == _DIR
     if is_dir and parent.nlink >= LINK_MAX:
         raise FsError(errno.EMLINK, f"directory {parent.ino} has {parent.nlink} links")
+    if is_dir and len(ctx.accounting.above(parent.ino)) > DEPTH_MAX:
+        raise FsError(errno.ENAMETOOLONG, f"a volume has at most {DEPTH_MAX} levels of directories")
     ino, lease = wanted or counter(txn, keys.NEXT_INO), None
     if wanted:
         lease = take_leased(txn, ctx.session, wanted)
@@ -170,7 +172,7 @@ def write(txn: WriteTxn, ctx: Context, created: NewInode) -> Result:
         accounting.abandon(inode, parent.ino)
     accounting.add_inode(inode, parent.ino if name else 0)
     if inode.is_dir:
-        accounting.open_tree(ino, parent.ino)
+        accounting.open_trees(((ino, parent.ino),))
     return Result(0, "", inode, parent, None, None, False, cookie)
 
 

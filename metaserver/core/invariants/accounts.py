@@ -25,6 +25,7 @@ def check(state: State) -> Iterator[Violation]:
     limited: set[bytes] = set()
     yield from _trees(state, limited)
     yield from _owners(state)
+    yield from _links(state)
     kept = {key for key, _ in state.pairs(keys.LIMITED)}
     for key in sorted(limited ^ kept):
         there = "has limits and is not listed" if key in limited else "is listed and has no limits"
@@ -39,6 +40,7 @@ class Sums(NamedTuple):
     bytes: array[int]
     files: array[int]
     dirs: array[int]
+    height: array[int]  # the true one
 
     def of(self, row: int) -> usage.Cost:
         return usage.Cost(self.bytes[row], self.files[row], self.dirs[row])
@@ -48,7 +50,7 @@ def below(state: State) -> Sums:
     """Recount all directories. Those that are their own ancestors have only a partial sum."""
     table = state.inodes
     rows = len(table)
-    sums = Sums(array("Q", bytes(8 * rows)), array("Q", bytes(8 * rows)), array("Q", bytes(8 * rows)))
+    sums = Sums(*[array(kind, [0]) * rows for kind in "QQQI"])
     inside = array("I", bytes(4 * rows))  # unfinished subdirectories of each
     above = array("q", [NOWHERE]) * rows
     _count_entries(state, sums)
@@ -61,8 +63,9 @@ def below(state: State) -> Sums:
         row = ready.pop()
         parent = above[row]
         if parent != NOWHERE:
-            for column in sums:
+            for column in (sums.bytes, sums.files, sums.dirs):
                 column[parent] += column[row]
+            sums.height[parent] = max(sums.height[parent], sums.height[row] + 1)
             inside[parent] -= 1
             if not inside[parent]:
                 ready.append(parent)
@@ -80,7 +83,7 @@ def account_parent(state: State, row: int) -> int:
 
 
 def _count_entries(state: State, sums: Sums) -> None:
-    """Add the cost of each directory's entries. A file with several names in a directory counts once."""
+    """Add the cost of each directory's entries. The bytes of a file with several names in a directory count once."""
     table = state.inodes
     directory, above = -1, NOWHERE
     seen: set[int] = set()
@@ -96,12 +99,53 @@ def _count_entries(state: State, sums: Sums) -> None:
             sums.dirs[above] += 1
             sums.bytes[above] += table.charged[row]
             continue
-        if table.nlink[row] > 1:
-            if row in seen:
-                continue
-            seen.add(row)
         sums.files[above] += 1
-        sums.bytes[above] += table.charged[row]
+        if table.nlink[row] < 2:
+            sums.bytes[above] += table.charged[row]
+        elif row not in seen:
+            seen.add(row)
+            sums.bytes[above] += due(state, row, parent)
+
+
+def due(state: State, row: int, parent: int) -> int:
+    """The bytes that a directory must be charged for a file with several names: as recorded, while the file has a backlog."""
+    ino = state.inodes.number[row]
+    value = state.get(keys.link(ino, parent)) if state.count[keys.BACKLOG] and state.get(keys.backlog(ino)) else None
+    return state.inodes.charged[row] if value is None else codec.decode_names(value).bytes
+
+
+def mischarged(state: State) -> Iterator[tuple[bytes, int]]:
+    """The link keys that record other bytes than are due, each with those that are."""
+    for key, value in state.pairs(keys.LINK):
+        row = state.inodes.find(keys.number_at(key))
+        if row != NOWHERE and (size := due(state, row, keys.number_at(key, 9))) != codec.decode_names(value).bytes:
+            yield key, size
+
+
+def stray_backlogs(state: State) -> Iterator[bytes]:
+    """The backlogs that belong to no file with several names."""
+    table = state.inodes
+    for key, _ in state.pairs(keys.BACKLOG):
+        row = table.find(keys.number_at(key))
+        if row == NOWHERE or table.nlink[row] < 2 or table.type(row) == DIRECTORY:
+            yield key
+
+
+def _links(state: State) -> Iterator[Violation]:
+    for key, size in mischarged(state):
+        ino = keys.number_at(key)
+        yield Violation(27, f"directory {keys.number_at(key, 9)} is not charged the {size} bytes of inode {ino}", ino=ino)
+    for ino in map(keys.number_at, stray_backlogs(state)):
+        yield Violation(27, f"inode {ino} has a backlog, and is no file with several names", ino=ino)
+
+
+def low_heights(state: State) -> Iterator[int]:
+    """The directories whose height is not greater than that of a subdirectory."""
+    for _, value in state.pairs(keys.TREE):
+        held = codec.decode_account(value)
+        above = state.get(keys.tree(held.parent))
+        if above is not None and codec.decode_account(above).height <= held.height:
+            yield held.parent
 
 
 def _trees(state: State, limited: set[bytes]) -> Iterator[Violation]:
@@ -120,7 +164,11 @@ def _trees(state: State, limited: set[bytes]) -> Iterator[Violation]:
         counted = sums.of(row)
         if (held.parent, held.bytes, held.files, held.dirs) != (account_parent(state, row), *counted):
             yield Violation(27, f"directory {ino} in {table.parent[row]} holds {counted}, its account says {held}", ino=ino)
+        if held.height > counted.dirs:
+            yield Violation(27, f"directory {ino} has {counted.dirs} directories on {held.height} levels below it", ino=ino)
         yield from _grace(f"directory {ino}", held)
+    for ino in dict.fromkeys(low_heights(state)):
+        yield Violation(27, f"directory {ino} has more levels below it than its account says", ino=ino)
     living = [row for row, mode in enumerate(table.mode) if mode >> 12 == DIRECTORY and table.nlink[row]]
     if found != len(living):
         for ino in (table.number[row] for row in living):

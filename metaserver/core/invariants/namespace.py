@@ -150,14 +150,12 @@ def _links(state: State, names: _Names) -> Iterator[Violation]:
         while held is not None and held[0] < key:
             yield _stray(held[0])
             held = next(kept, None)
-        counted = codec.encode_count(sum(1 for _ in group))
-        found = None
+        counted, there = sum(1 for _ in group), 0
         if held is not None and held[0] == key:
-            found, held = held[1], next(kept, None)
-        if found != counted:
-            there = 0 if found is None else codec.decode_count(found)
+            there, held = codec.decode_names(held[1]).number, next(kept, None)
+        if there != counted:
             ino, parent = keys.number_at(key), keys.number_at(key, 9)
-            yield Violation(7, f"inode {ino} has {codec.decode_count(counted)} names in {parent}, {there} are kept", ino=ino)
+            yield Violation(7, f"inode {ino} has {counted} names in {parent}, {there} are kept", ino=ino)
     while held is not None:
         yield _stray(held[0])
         held = next(kept, None)

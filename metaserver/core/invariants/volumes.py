@@ -6,7 +6,7 @@ from collections import Counter
 from typing import TYPE_CHECKING
 
 from metaserver.core import codec, keys, quarantine
-from metaserver.core.invariants.inode_table import NOWHERE
+from metaserver.core.invariants.inode_table import DIRECTORY, NOWHERE
 from metaserver.core.invariants.state import Violation
 from metaserver.core.model import Usage
 
@@ -26,7 +26,7 @@ def check(state: State) -> Iterator[Violation]:
 
 
 def _ledgers(state: State) -> Iterator[Violation]:
-    counted = Counter(state.inodes.volume)
+    counted = volume_inodes(state)
     charged = volume_bytes(state)
     ledgers = {keys.short_at(key, 1): codec.decode_ledger(value) for key, value in state.pairs(keys.LEDGER)}
     for number in sorted(ledgers.keys() | counted.keys() | state.volumes.keys()):
@@ -34,6 +34,16 @@ def _ledgers(state: State) -> Iterator[Violation]:
         recount = Usage(charged[number], counted[number])
         if held is None or held.usage != recount or number not in state.volumes:
             yield Violation(14, f"volume {number} holds {held} by its ledger, {recount} by a recount", volume=number)
+
+
+def volume_inodes(state: State) -> Counter[int]:
+    """The inodes of each volume, and the further names of its files."""
+    table = state.inodes
+    counted = Counter(table.volume)
+    for volume, mode, nlink in zip(table.volume, table.mode, table.nlink, strict=True):
+        if nlink > 1 and mode >> 12 != DIRECTORY:
+            counted[volume] += nlink - 1
+    return counted
 
 
 def volume_bytes(state: State) -> Counter[int]:

@@ -1,7 +1,8 @@
 """clone: give a completed copy its name. Result: inode (the copy's top), parent, first: the entry's cookie, count: inodes.
 
 grow_clone made the copy for the same session and seq, from the state at one index. It was invisible until now and appears as a
-whole. If the operation is refused, the copy stays without a name and is dropped. EDQUOT if it exceeds the directories' limits.
+whole. If the operation is refused, the copy stays without a name and is dropped. EDQUOT if it exceeds the directories' limits,
+ENAMETOOLONG if it would be too deep.
 """
 
 from __future__ import annotations
@@ -13,7 +14,7 @@ from metaserver.core import codec, keys
 from metaserver.core.context import load
 from metaserver.core.entry import Result
 from metaserver.core.errors import FsError
-from metaserver.core.model import LINK_MAX
+from metaserver.core.model import DEPTH_MAX, LINK_MAX
 from metaserver.core.tree import directory
 from metaserver.core.tree.naming import MAKE
 
@@ -37,6 +38,8 @@ def apply(txn: WriteTxn, ctx: Context, op: Clone) -> Result:
     if top.is_dir and parent.nlink >= LINK_MAX:
         raise FsError(errno.EMLINK, f"directory {parent.ino} has {parent.nlink} links")
     ctx.accounting.require_directories(((parent.ino, ctx.accounting.cost_with_contents(top)),))
+    if top.is_dir:
+        ctx.accounting.require_height(top.ino, DEPTH_MAX - len(ctx.accounting.above(parent.ino)))
     txn.delete(key)
     cookie = parent.next_cookie
     directory.put_entry(txn, parent.ino, op.name, top.ino, top.mode >> 12, cookie)

@@ -61,7 +61,7 @@ def apply(txn: WriteTxn, ctx: Context, op: CreateVolume) -> Result:
     txn.put(keys.volume(number), codec.encode_volume(volume))
     txn.put(keys.volume_name(op.name), codec.encode_count(number))
     ctx.accounting.open_volume(number, settings)
-    ctx.accounting.open_tree(ino, 0)
+    ctx.accounting.open_trees(((ino, 0),))
     ctx.accounting.add_inode(root)
     directory.store(txn, root)
     trash.switch(txn, ctx, root, settings.trash_days)

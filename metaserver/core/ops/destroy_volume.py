@@ -10,6 +10,7 @@ Result: count = names and inodes removed by this step; 0 = the volume is gone. f
 from __future__ import annotations
 
 import errno
+from itertools import islice
 from typing import TYPE_CHECKING
 
 from metaserver.core import codec, keys
@@ -58,7 +59,7 @@ def _fence(txn: WriteTxn, ctx: Context, volume: Volume) -> None:
 
 def _empty(txn: WriteTxn, volume: Volume, work: tree_removal.TreeRemoval) -> None:
     """Remove the contents of the volume's root, recording the progress as for removed trees, and of the removed trees."""
-    trails = dict(tree_removal.of_volume(txn, volume.id))
+    trails = dict(islice(tree_removal.of_volume(txn, volume.id), work.left + 1))  # the root has the lowest number
     trail = work.clear(load_known(txn, volume.root), trails.pop(volume.root, {}))
     txn.put(keys.detached(volume.id, volume.root), codec.encode_ranges(trail or []))
     for ino, known in trails.items():

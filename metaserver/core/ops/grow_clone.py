@@ -44,7 +44,7 @@ def apply(txn: WriteTxn, ctx: Context, op: GrowClone) -> Result:
     step = _Step(txn, ctx, clone, dict(op.inline))
     for piece in op.pieces:
         step.add(piece)
-    ctx.accounting.require_new_inodes(clone.volume, step.costs())
+    ctx.accounting.require_new_inodes(clone.volume, step.costs(), step.further_names)
     if value is None:
         txn.put(keys.NEXT_INO, codec.encode_counter(clone.first + clone.numbers))
     step.write(txn)
@@ -164,6 +164,11 @@ class _Step:
             found = self._before[ino] = self._after[ino] = codec.decode_inode(ino, value)
         return found
 
+    @property
+    def further_names(self) -> int:
+        """How many names the step gives to files that have one."""
+        return sum([entry.further for entry in self._entries])
+
     def costs(self) -> dict[tuple[int, int], Cost]:
         """The cost of the step by uid and gid."""
         found: dict[tuple[int, int], Cost] = {}
@@ -176,20 +181,22 @@ class _Step:
 
     def write(self, txn: WriteTxn) -> None:
         accounting, after = self._ctx.accounting, self._after
+        new = [inode for ino, inode in after.items() if self._before[ino] is None]
+        accounting.open_trees([(inode.ino, inode.parent) for inode in new if inode.is_dir])
+        places = [(inode.parent, cost_of(inode)) for inode in new]
         for ino, inode in after.items():
             before = self._before[ino]
-            if before is not None:
+            if before is None:
+                accounting.add_inode(inode)
+            else:
                 accounting.change_inode(before, inode)
-                continue
-            accounting.add_inode(inode)
-            if inode.is_dir:
-                accounting.open_tree(ino, inode.parent)
-            if inode.parent:
-                accounting.add_to_directory(inode.parent, cost_of(inode))
         for parent, name, ino, kind, cookie, further in self._entries:
             directory.put_entry(txn, parent, name, ino, kind, cookie)
             if further:
-                after[ino] = directory.gain_name(txn, self._ctx, after[ino], parent)
+                places.append((parent, directory.cost_to_gain(txn, self._ctx, after[ino], parent)))
+                after[ino] = directory.add_name(txn, self._ctx, after[ino], parent)
+        accounting.add_names(self._clone.volume, self.further_names)
+        accounting.add_to_directories(places)
         for ino, access, default in self._lists:
             own, inherited = [acl_store.use(txn, after[ino].volume, value) if value else 0 for value in (access, default)]
             after[ino] = after[ino]._replace(acl=own, default_acl=inherited)

@@ -15,8 +15,7 @@ from metaserver.core.context import load_for
 from metaserver.core.entry import Result
 from metaserver.core.errors import FsError
 from metaserver.core.inode.inode_flags import TRASHED, require_free
-from metaserver.core.model import LINK_MAX
-from metaserver.core.space.usage import cost_of
+from metaserver.core.model import NAMES_MAX
 from metaserver.core.tree import directory, orphan_mark
 from metaserver.core.tree.naming import MAKE, require_name
 
@@ -43,10 +42,12 @@ def apply(txn: WriteTxn, ctx: Context, op: Link) -> Result:
         raise FsError(errno.ENOENT, f"inode {op.ino} has no name any more")
     if inode.parent and txn.get(keys.trash(inode.volume)) is not None and _is_removed(txn, ctx, inode):
         raise FsError(errno.ENOENT, f"inode {op.ino} was removed; restore it from the trash")
-    if inode.nlink >= LINK_MAX:
-        raise FsError(errno.EMLINK, f"inode {op.ino} has {inode.nlink} names")
-    if not directory.names_in(txn, inode, op.parent):
-        ctx.accounting.require_directories(((op.parent, cost_of(inode)),), orphans=bool(inode.nlink))
+    if inode.nlink >= NAMES_MAX:
+        raise FsError(errno.EMLINK, f"inode {op.ino} has {inode.nlink} names, which is the limit")
+    if inode.nlink:
+        ctx.accounting.require_further_name(inode.volume)
+    cost = directory.cost_to_gain(txn, ctx, inode, op.parent)
+    ctx.accounting.require_directories(((op.parent, cost),), orphans=bool(inode.nlink))
     cookie = parent.next_cookie
     parent = directory.touched(parent, ctx, next_cookie=cookie + 1)
     inode = directory.gain_name(txn, ctx, inode, op.parent)

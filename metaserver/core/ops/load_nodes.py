@@ -19,6 +19,7 @@ from metaserver.core.inode import acl, acl_store, xattrs
 from metaserver.core.inode.inode_flags import IMMUTABLE, TRASH, TRASHED, UNOWNED
 from metaserver.core.model import (
     CHUNK_BYTES,
+    DEPTH_MAX,
     DIRECTORY_SIZE,
     FILE_SIZE_MAX,
     FIRST_COOKIE,
@@ -57,6 +58,7 @@ _DEVICES: Final = (2, 6)
 _TYPES: Final = frozenset({1, *_DEVICES, _DIR, _REG, _LNK, 12})
 _LOCAL: Final = (1 << ORIGIN_SHIFT) - 1
 _CHUNKS_MAX: Final = FILE_SIZE_MAX // CHUNK_BYTES
+_DEPTH_MAX: Final = DEPTH_MAX + 16  # the trash has levels of its own
 _new: Final = tuple.__new__
 
 
@@ -118,12 +120,10 @@ class _Charges:
     def apply(self, accounting: UsageAccounting) -> None:
         if self.root is not None:
             accounting.change_inode(*self.root)
-        for ino, parent in self.opened:
-            accounting.open_tree(ino, parent)
+        accounting.open_trees(self.opened)
         for owner, (size, files, dirs) in self._owners.values():
             accounting.charge(owner, Cost(size, files, dirs))
-        for place, (size, files, dirs) in self._places.items():
-            accounting.add_to_directory(place, Cost(size, files, dirs))
+        accounting.add_to_directories([(place, Cost(*cost)) for place, cost in self._places.items()])
         for inode, limits in self.limits:
             accounting.limit_tree(inode, limits)
 
@@ -141,6 +141,8 @@ class _Batch:
         self._directories: dict[int, _Directory] = {}
         self._charges = _Charges()
         self._removed: dict[int, tuple[bytes, int]] = {}  # entries of the trash: the name and cookie of new ones
+        self._names = 0  # further names of files
+        self._depths = {0: -1}  # by inode; 0 is above the root
 
     def add(self, node: LoadedNode) -> None:
         """Add a new node, another name of a node, or more chunks of one."""
@@ -148,10 +150,12 @@ class _Batch:
             node = node._replace(flags=node.flags & ~TRASHED)
         if node.more:
             inode = self._earlier(node.more, _REG)
+            if inode.nlink > 1:
+                raise FsError(errno.EINVAL, f"the dump has chunks of node {node.more} after its second name")
             allocated = inode.allocated + self._put_chunks(inode.ino, inode.size, node)
             grown = inode._replace(allocated=allocated)
             more = Cost(usage.bytes_of(grown) - usage.bytes_of(inode))
-            self._charges.add(inode, more, directory.parents_of(self._txn, inode))
+            self._charges.add(inode, more, (inode.parent,))
             directory.store(self._txn, grown)
             self._note_change(inode)
         elif node.link:
@@ -160,8 +164,8 @@ class _Batch:
             if above.inode.flags & TRASH:
                 node = loaded_trash.fit(self._txn, self._ctx, self._load, above.inode, node, inode.ino)
             parent = self._enter(above, node, inode.ino, inode.mode >> 12)
-            if not directory.names_in(self._txn, inode, parent):
-                self._charges.add(None, usage.cost_of(inode), (parent,))
+            self._charges.add(None, directory.cost_to_gain(self._txn, self._ctx, inode, parent), (parent,))
+            self._names += 1
             named = directory.add_name(self._txn, self._ctx, inode, parent)
             directory.store(self._txn, named._replace(ctime_ns=inode.ctime_ns))
             self._note_change(inode)
@@ -190,9 +194,10 @@ class _Batch:
 
     def charge(self, txn: WriteTxn, accounting: UsageAccounting) -> None:
         """Charge the accounts. This cannot be undone, so nothing may be refused after it."""
+        for one in self._directories.values():
+            self._charges.add(None, accounting.charge_files(one.files), (one.inode.ino,))
         self._charges.apply(accounting)
-        for number, one in self._directories.items():
-            accounting.add_files(self._load.first_ino + number, one.files)
+        accounting.add_names(self._volume, self._names)
         for ino, (label, cookie) in self._removed.items():
             loaded_trash.record(txn, accounting, load(txn, ino), label, cookie)
 
@@ -236,6 +241,9 @@ class _Batch:
         directory.store(txn, inode)
 
     def _add_directory(self, node: LoadedNode, number: int, ino: int, parent: int) -> None:
+        self._depths[ino] = self._depth(parent) + 1
+        if self._depths[ino] > _DEPTH_MAX:
+            raise FsError(errno.ENAMETOOLONG, f"the dump has more than the {DEPTH_MAX} levels of directories that are allowed")
         inode = self._made(node, ino, parent, DIRECTORY_SIZE, is_dir=True)
         if number:
             self._charges.add(inode, usage.cost_of(inode), (parent,))
@@ -247,6 +255,16 @@ class _Batch:
             require_sound(node.limits)
             self._charges.limits.append((inode, node.limits))
         self._directories[number] = _Directory(inode)  # stored at the end
+
+    def _depth(self, ino: int) -> int:
+        """How many levels a directory is below the root."""
+        passed: list[int] = []
+        while ino not in self._depths and len(passed) <= _DEPTH_MAX:
+            passed.append(ino)
+            ino = load(self._txn, ino).parent
+        above = self._depths.get(ino, 0)
+        self._depths.update({one: above + level for level, one in enumerate(reversed(passed), 1)})
+        return above + len(passed)
 
     def _made(
         self, node: LoadedNode, ino: int, parent: int, size: int, *, rdev: int = 0, allocated: int = 0, is_dir: bool = False

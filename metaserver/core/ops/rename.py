@@ -4,7 +4,7 @@ directory), other, first (the new cookie, if the entry comes from another direct
 Errors have the order of renameat2(2) in Linux: EINVAL for flags, both directories, EXDEV, EBUSY for "." and "..", ENOENT for
 the source, EEXIST or ENOENT by the flags, EINVAL for a move into the own subtree, ENOTEMPTY onto an ancestor. If both names are
 the same file, nothing happens. Then come permissions, types, EMLINK and ENOTEMPTY, and last EDQUOT if a directory has no room
-for what is moved to it.
+for what is moved to it and ENAMETOOLONG if a tree would be too deep.
 
 An entry that stays in its directory keeps its cookie, so a listing in progress sees it once. An entry from another directory
 gets a new cookie. An exchange leaves the cookies with the names.
@@ -20,11 +20,11 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 from metaserver.core.context import load_known
 from metaserver.core.entry import RENAME_EXCHANGE, RENAME_NOREPLACE, RENAME_WHITEOUT, Result
-from metaserver.core.errors import CorruptState, FsError
+from metaserver.core.errors import FsError
 from metaserver.core.inode import inode_creation
 from metaserver.core.inode.inode_flags import TRASHED
 from metaserver.core.inode.permission import WRITE, require, require_removal
-from metaserver.core.model import LINK_MAX
+from metaserver.core.model import DEPTH_MAX, LEASED_LEVELS, LINK_MAX
 from metaserver.core.space.usage import Cost
 from metaserver.core.tree import directory, trash
 from metaserver.core.tree.naming import MAKE, RENAME, refuse_dots, require_name
@@ -35,7 +35,6 @@ if TYPE_CHECKING:
     from metaserver.core.model import Dentry, Inode
     from metaserver.core.txn import ReadTxn, WriteTxn
 
-_DEPTH_MAX: Final = 1 << 20
 _DIR: Final = 4
 _CHARACTER_DEVICE: Final = 0o020000
 _FLAGS: Final = (0, RENAME_NOREPLACE, RENAME_EXCHANGE, RENAME_WHITEOUT, RENAME_NOREPLACE | RENAME_WHITEOUT)
@@ -65,9 +64,12 @@ def apply(txn: WriteTxn, ctx: Context, op: Rename) -> Result:
     _require_fit(txn, move, exchange)
     if source is not target:
         _require_quota(txn, ctx, move, exchange)
-    if exchange:
-        return _exchange(txn, ctx, op, move)
-    return _replace(txn, ctx, op, move, _whiteout(txn, ctx, op, source) if op.flags & RENAME_WHITEOUT else None)
+    whiteout = _whiteout(txn, ctx, op, source) if op.flags & RENAME_WHITEOUT else None
+    if source is not target:
+        _require_depth(txn, ctx, inode, source, target)
+        if exchange and victim is not None:
+            _require_depth(txn, ctx, victim, target, source)
+    return _exchange(txn, ctx, op, move) if exchange else _replace(txn, ctx, op, move, whiteout)
 
 
 def _whiteout(txn: ReadTxn, ctx: Context, op: Rename, source: Inode) -> inode_creation.NewInode:
@@ -90,26 +92,14 @@ def _find(txn: ReadTxn, ctx: Context, op: Rename) -> _Move:
         raise FsError(errno.EEXIST, f"the new name exists in directory {op.parent2}")
     if there is None and op.flags == RENAME_EXCHANGE:
         raise FsError(errno.ENOENT, f"the new name does not exist in directory {op.parent2}")
-    if source is not target:
-        if entry.type == _DIR and _is_within(txn, target, entry.ino):
+    if source is not target and target.nlink:
+        if entry.type == _DIR and entry.ino in ctx.accounting.above(target.ino):
             raise FsError(errno.EINVAL, f"directory {target.ino} is inside directory {entry.ino}")
-        if there is not None and there.type == _DIR and _is_within(txn, source, there.ino):
+        if there is not None and there.type == _DIR and there.ino in ctx.accounting.above(source.ino):
             number = errno.EINVAL if op.flags == RENAME_EXCHANGE else errno.ENOTEMPTY
             raise FsError(number, f"directory {source.ino} is inside directory {there.ino}")
     victim = None if there is None else load_known(txn, there.ino)
     return tuple.__new__(_Move, (source, target, entry, load_known(txn, entry.ino), there, victim))
-
-
-def _is_within(txn: ReadTxn, start: Inode, ancestor: int) -> bool:
-    """Whether the directory `start` is `ancestor` or below it."""
-    one = start
-    for _ in range(_DEPTH_MAX):
-        if one.ino == ancestor:
-            return True
-        if not one.parent:
-            return False
-        one = load_known(txn, one.parent)
-    raise CorruptState(f"directory {start.ino} is its own ancestor")
 
 
 def _require_permission(txn: ReadTxn, ctx: Context, move: _Move, exchange: bool, op: Rename) -> None:
@@ -152,23 +142,29 @@ def _require_quota(txn: ReadTxn, ctx: Context, move: _Move, exchange: bool) -> N
     places = _carried(txn, ctx, inode, source, target)
     if victim is not None and exchange:
         places += _carried(txn, ctx, victim, target, source)
-    elif victim is not None and directory.names_in(txn, victim, target.ino) == 1:
-        places.append((target.ino, Cost().plus(ctx.accounting.cost_with_contents(victim), -1)))
+    elif victim is not None:
+        places.append((target.ino, Cost().plus(directory.cost_to_lose(txn, ctx, victim, target.ino), -1)))
     ctx.accounting.require_directories(places)
     if inode.flags & TRASHED:
         ctx.accounting.require_release(inode)
 
 
 def _carried(txn: ReadTxn, ctx: Context, inode: Inode, source: Inode, target: Inode) -> list[tuple[int, Cost]]:
-    """The cost that a moved name takes from one directory and adds to the other. A directory that holds another name of the
-    inode does not change."""
-    weight = ctx.accounting.cost_with_contents(inode)
-    places: list[tuple[int, Cost]] = []
-    if directory.names_in(txn, inode, source.ino) == 1:
-        places.append((source.ino, Cost().plus(weight, -1)))
-    if not directory.names_in(txn, inode, target.ino):
-        places.append((target.ino, weight))
-    return places
+    """The cost that a moved name takes from one directory and adds to the other."""
+    lost = Cost().plus(directory.cost_to_lose(txn, ctx, inode, source.ino), -1)
+    return [(source.ino, lost), (target.ino, directory.cost_to_gain(txn, ctx, inode, target.ino))]
+
+
+def _require_depth(txn: ReadTxn, ctx: Context, inode: Inode, source: Inode, target: Inode) -> None:
+    """Check a directory that moves down, or leaves the trash, whose own levels had no limit. Another mount may hold a
+    subdirectory and have made LEASED_LEVELS more below it. These cannot be refused any more, so they need room."""
+    if not inode.is_dir:
+        return
+    above, depth = ctx.accounting.above(source.ino), len(ctx.accounting.above(target.ino))
+    is_removed = directory.is_removed(txn, inode.volume, above)
+    if is_removed or depth > len(above):
+        spare = 0 if is_removed or inode.nlink == 2 else LEASED_LEVELS
+        ctx.accounting.require_height(inode.ino, DEPTH_MAX - spare - depth)
 
 
 def _replace(txn: WriteTxn, ctx: Context, op: Rename, move: _Move, whiteout: inode_creation.NewInode | None) -> Result:

@@ -20,6 +20,10 @@ _EMPTY: Final = KeptAccount(0, 0, 0, 0, None, 0, False)
 
 def recount(planned: PlannedChanges, state: State, notes: Notes) -> None:
     _recount_trees(planned, state)
+    for key, size in list(accounts.mischarged(state)):
+        planned.put(key, codec.encode_names(codec.decode_names(state.get(key) or b"").number, size))
+    for key in list(accounts.stray_backlogs(state)):
+        planned.delete(key)
     counted = accounts.owners(state)
     for key, value in state.pairs(keys.OWNER):
         held = _with(codec.decode_account(value), 0, counted.pop(key, usage.Cost()), planned)
@@ -34,6 +38,7 @@ def recount(planned: PlannedChanges, state: State, notes: Notes) -> None:
 def _recount_trees(planned: PlannedChanges, state: State) -> None:
     table, limited = state.inodes, set()
     sums = accounts.below(state)
+    heights = _heights(state, sums)
     for key, _ in state.pairs(keys.TREE):
         if not table.is_living_directory(table.find(keys.number_at(key))):
             planned.delete(key)
@@ -42,9 +47,8 @@ def _recount_trees(planned: PlannedChanges, state: State) -> None:
             continue
         value = state.get(keys.tree(ino))
         held = _EMPTY if value is None else codec.decode_account(value)
-        planned.put(
-            keys.tree(ino), codec.encode_account(_with(held, accounts.account_parent(state, row), sums.of(row), planned))
-        )
+        right = _with(held, accounts.account_parent(state, row), sums.of(row), planned)._replace(height=heights[row])
+        planned.put(keys.tree(ino), codec.encode_account(right))
         if held.limits is not None:
             limited.add(keys.limited(table.volume[row], ino))
     for key, _ in state.pairs(keys.LIMITED):
@@ -52,6 +56,18 @@ def _recount_trees(planned: PlannedChanges, state: State) -> None:
             planned.delete(key)
     for key in limited:
         planned.put(key, codec.MARK)
+
+
+def _heights(state: State, sums: accounts.Sums) -> dict[int, int]:
+    """The height of each directory, by row. It changes no more than necessary: the state may be in use meanwhile."""
+    table, heights = state.inodes, dict[int, int]()
+    for row in sorted(filter(table.is_living_directory, range(len(table))), key=sums.height.__getitem__):
+        value = state.get(keys.tree(table.number[row]))
+        kept = 0 if value is None else codec.decode_account(value).height
+        heights[row] = max(heights.get(row, 0), min(kept, sums.dirs[row]))
+        above = table.find(accounts.account_parent(state, row))
+        heights[above] = max(heights.get(above, 0), heights[row] + 1)
+    return heights
 
 
 def _with(held: KeptAccount, parent: int, cost: usage.Cost, planned: PlannedChanges) -> KeptAccount:

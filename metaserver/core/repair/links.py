@@ -70,7 +70,9 @@ def _repair_links(planned: PlannedChanges, state: State, links: Sorted, names: a
         if names[state.inodes.find(ino)] > 1:
             key = keys.link(ino, parent)
             wanted.add(key)
-            planned.put(key, codec.encode_count(sum(1 for _ in group)))
+            value = state.get(key)
+            charged = state.inodes.charged[state.inodes.find(ino)] if value is None else codec.decode_names(value).bytes
+            planned.put(key, codec.encode_names(sum(1 for _ in group), charged))
     for key, _ in state.pairs(keys.LINK):
         if key not in wanted:
             planned.delete(key)

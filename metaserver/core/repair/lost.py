@@ -8,13 +8,13 @@ deleted.
 from __future__ import annotations
 
 from array import array
-from collections import Counter
 from typing import TYPE_CHECKING, Final
 
 from metaserver.core import codec, keys
 from metaserver.core.data import extents
 from metaserver.core.inode.inode_creation import counter, new_inode
 from metaserver.core.invariants.inode_table import DIRECTORY, NOWHERE, REGULAR, SYMLINK
+from metaserver.core.invariants.volumes import volume_inodes
 from metaserver.core.model import CHUNK_BYTES, DIRECTORY_SIZE, FIRST_COOKIE, ZEROS, Inode
 from metaserver.core.repair.entries import is_removed
 from metaserver.core.tree import directory
@@ -84,7 +84,7 @@ def _lacking(state: State) -> int:
     """The only volume with fewer inodes than were charged to it; 0 if that is ambiguous."""
     if len(state.volumes) == 1:
         return next(iter(state.volumes))
-    counted = Counter(state.inodes.volume)
+    counted = volume_inodes(state)
     short = []
     for number in state.volumes:
         value = state.get(keys.ledger(number))

@@ -55,7 +55,7 @@ def _correction(change: Change) -> Correction | None:
             return Correction(key, after.usage.bytes - before.usage.bytes, after.usage.inodes - before.usage.inodes, 0)
         if key[:1] in (keys.TREE, keys.OWNER):
             was, now = codec.decode_account(old), codec.decode_account(new)
-            if (was.parent, was.limits, was.inherited) != (now.parent, now.limits, now.inherited):
+            if (was.parent, was.height, was.limits, was.inherited) != (now.parent, now.height, now.limits, now.inherited):
                 return None
             return Correction(key, now.bytes - was.bytes, now.files - was.files, now.dirs - was.dirs)
     except CorruptState:

@@ -3,7 +3,6 @@ violation is left, quarantines end (I44)."""
 
 from __future__ import annotations
 
-from collections import Counter
 from typing import TYPE_CHECKING
 
 from metaserver.core import codec, keys
@@ -12,7 +11,7 @@ from metaserver.core.data import extents
 from metaserver.core.errors import FsError
 from metaserver.core.inode.inode_creation import counter
 from metaserver.core.invariants.inode_table import DIRECTORY, NOWHERE
-from metaserver.core.invariants.volumes import volume_bytes
+from metaserver.core.invariants.volumes import volume_bytes, volume_inodes
 from metaserver.core.model import ZEROS, Settings, Usage
 from metaserver.core.ops.create_volume import parse_settings
 from metaserver.core.repair.lost import blank
@@ -49,7 +48,7 @@ def recount(planned: PlannedChanges, state: State, notes: Notes) -> None:
             if (inode := planned.inode(table.number[row])) is not None:
                 planned.store(inode._replace(volume=min(state.volumes)))
         return  # the next round counts them
-    counted = Counter(state.inodes.volume)
+    counted = volume_inodes(state)
     charged = volume_bytes(state)
     for key, _ in state.pairs(keys.LEDGER):
         if keys.short_at(key, 1) not in state.volumes:

@@ -6,8 +6,13 @@ What is charged
    size. The target of a symbolic link counts with them.
  - Every inode that exists, even without a name, is charged to its volume, owner and group. The trash's own directories and
    its entries are charged to no owner or group. The account of `.trash` has no parent. budgets.py bounds what was removed.
- - A directory is charged for everything below it, but not for itself: each file counts once in every directory that holds a
-   name of it. So a tree's usage is the sum of what its directories hold, and moving a tree of any size moves its usage too.
+ - Each further name of a file counts as one more inode of the volume.
+ - A directory is charged for everything below it, but not for itself: each name as an inode, and a file's bytes once in every
+   directory that holds a name of it. So a tree's usage is the sum of what its directories hold, and moving a tree of any size
+   moves its usage too.
+ - A change of a file checks and charges only as many of its directories as one walk reaches (ancestors.py). If there are more,
+   the file gets a backlog (keys.BACKLOG), and Recharge charges the rest in steps, without checking their limits.
+ - A directory's `height` is greater than that of each subdirectory, and at most the number of directories below it.
 
 Rules
  - There is one UsageAccounting per log entry. Until its `close`, accounts are read and changed only through it.
@@ -24,6 +29,8 @@ Rules
 from __future__ import annotations
 
 import errno
+import stat
+from itertools import islice
 from typing import TYPE_CHECKING, Final, TypeVar
 
 from metaserver.core import codec, keys
@@ -33,12 +40,13 @@ from metaserver.core.model import Usage
 from metaserver.core.space import budgets
 from metaserver.core.space.budgets import Removal, Stage
 from metaserver.core.space.usage import Cost, bytes_of, cost_of, exceeds_soft
-from metaserver.core.tree.directory import parents_of
+from metaserver.core.tree import ancestors
+from metaserver.core.tree.directory import links_of, parents_of
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Mapping, Sequence
+    from collections.abc import Iterable, Iterator, Mapping, Sequence
 
-    from metaserver.core.codec import KeptAccount, Ledger
+    from metaserver.core.codec import KeptAccount, Ledger, Names
     from metaserver.core.model import Inode, Limits, Settings
     from metaserver.core.txn import WriteTxn
 
@@ -49,6 +57,9 @@ _T = TypeVar("_T")
 _NS: Final = 1_000_000_000
 _PATHS_MAX: Final = 64  # per entry; each is as long as its directory is deep
 _ENTRY_LEVELS: Final = 4  # .trash, hour, owner, entry
+#: A search for the true height reads at most this many entries; a directory counts as several.
+_SEARCH_ENTRIES: Final = 4096
+_SEARCH_DIRECTORY: Final = 8
 _new: Final = tuple.__new__
 _WHAT: Final = {keys.USER: "user", keys.GROUP: "group", keys.TREE: "directory"}
 
@@ -56,10 +67,10 @@ _WHAT: Final = {keys.USER: "user", keys.GROUP: "group", keys.TREE: "directory"}
 class _Account:
     """An account of a directory, user or group while an entry is applied."""
 
-    __slots__ = ("bytes", "changed", "dirs", "files", "inherited", "limits", "parent", "since_ns")
+    __slots__ = ("bytes", "changed", "dirs", "files", "height", "inherited", "limits", "parent", "since_ns")
 
     def __init__(self, kept: KeptAccount, changed: bool = False) -> None:
-        self.parent, self.bytes, self.files, self.dirs, self.limits, self.since_ns, self.inherited = kept
+        self.parent, self.bytes, self.files, self.dirs, self.limits, self.since_ns, self.inherited, self.height = kept
         self.changed = changed
 
     @property
@@ -72,7 +83,8 @@ class _Account:
         limits, since = self.limits, 0
         if limits is not None and exceeds_soft(limits, self.bytes, self.files + self.dirs):
             since = self.since_ns or now_ns
-        return _new(codec.KeptAccount, (self.parent, self.bytes, self.files, self.dirs, limits, since, self.inherited))
+        fields = (self.parent, self.bytes, self.files, self.dirs, limits, since, self.inherited, self.height)
+        return _new(codec.KeptAccount, fields)
 
 
 def _add(accounts: Iterable[_Account], cost: Cost, sign: int) -> None:
@@ -83,12 +95,25 @@ def _add(accounts: Iterable[_Account], cost: Cost, sign: int) -> None:
         one.dirs += dirs
         if one.bytes < 0 or one.files < 0 or one.dirs < 0:
             raise CorruptState(f"an account would hold {one.bytes} bytes, {one.files} files, {one.dirs} directories")
+        if dirs < 0 and one.height > one.dirs:
+            one.height = one.dirs
         one.changed = True
 
 
 #: The maximum for any account, limited or not: even the largest files can be allocated at no cost, and their sum must fit 64
 #: bits.
 BYTES_MAX: Final = (1 << 63) - 1
+
+
+def _require_countable(root: _Account, more: Cost) -> None:
+    if more.bytes > 0 and root.bytes + more.bytes > BYTES_MAX:
+        raise FsError(errno.ENOSPC, f"a volume's directories hold at most {BYTES_MAX} bytes; a file counts in each that has it")
+
+
+def _missing(links: Mapping[int, Names], size: int) -> list[tuple[int, Cost]]:
+    """What each of these directories has not been charged yet for a file of `size` bytes."""
+    return [(parent, _new(Cost, (size - names.bytes, 0, 0))) for parent, names in links.items() if names.bytes != size]
+
 
 #: By key: the value that was written last, and its decoded form. Only accounts without limits, since limits involve times.
 _RECENT: Final[dict[bytes, tuple[bytes, _Account]]] = {}
@@ -129,7 +154,7 @@ class UsageAccounting:
         self._now_ns = now_ns
         self._volumes: dict[int, _Volume] = {}
         self._trees: dict[int, _Account] = {}
-        self._paths: dict[int, dict[int, _Account]] = {}  # see `_path`; cleared when a directory moves or goes
+        self._paths: dict[int, dict[int, _Account]] = {}  # see `_path`; cleared when a directory moves
         self._owners: dict[bytes, _Account] = {}
         self._charged: dict[tuple[int, int, int], tuple[_Volume, _Account, _Account]] = {}
 
@@ -151,16 +176,16 @@ class UsageAccounting:
         if parent:
             self.require_directories(((parent, cost),))
 
-    def require_new_inodes(self, volume: int, costs: Mapping[tuple[int, int], Cost]) -> None:
+    def require_new_inodes(self, volume: int, costs: Mapping[tuple[int, int], Cost], names: int) -> None:
         """Check for room for several new inodes, with their cost by uid and gid: in the volume, and for these owners.
-        `require_directories` checks the directories."""
+        `names`: further names of files. `require_directories` checks the directories."""
         total = Cost()
         owners: dict[tuple[bytes, int], Cost] = {}
         for (uid, gid), cost in costs.items():
             total = total.plus(cost)
             for who in ((keys.USER, uid), (keys.GROUP, gid)):
                 owners[who] = owners.get(who, Cost()).plus(cost)
-        self._require_volume(volume, total.bytes, total.files + total.dirs)
+        self._require_volume(volume, total.bytes, total.files + total.dirs + names)
         for (prefix, number), cost in owners.items():
             self._require(self._owner(volume, prefix, number), cost, prefix, number)
 
@@ -180,7 +205,14 @@ class UsageAccounting:
             self._require(group, cost, keys.GROUP, new.gid)
         if more > 0:
             self._require_volume(new.volume, more, 0)
-            self.require_directories([(parent, cost) for parent in parents_of(self._txn, old)])
+            if old.parent:
+                self.require_directories(((old.parent, cost),))
+            elif old.nlink > 1 and not old.is_dir:
+                self.require_directories(_missing(self._within_reach(old.ino, 0)[0], bytes_of(new)))
+
+    def require_further_name(self, volume: int) -> None:
+        """Check for room in the volume for another name of a file."""
+        self._require_volume(volume, 0, 1)
 
     def _require_owners(self, old: Inode, new: Inode, more: Cost) -> None:
         """A new owner or group needs room for the whole inode, one that stays for `more`."""
@@ -190,27 +222,45 @@ class UsageAccounting:
             elif more.bytes > 0:
                 self._require(self._owner(new.volume, prefix, after), more, prefix, after)
 
-    def require_directories(self, places: Iterable[tuple[int, Cost]], *, orphans: bool = True) -> None:
+    def require_directories(self, places: Sequence[tuple[int, Cost]], *, orphans: bool = True) -> None:
         """Check for room in these directories and all above them, for the sum of what is added and removed below each.
         `orphans`: whether those that exceed a directory's budget count."""
-        sums: dict[int, Cost] = {}
-        more_bytes = held_bytes = 0
-        for place, cost in places:
+        if len(places) == 1:  # nearly always
+            place, cost = places[0]
             for number, account in self._path(place).items():
-                if account.limits is not None:
-                    sums[number] = sums.get(number, Cost()).plus(cost)
-                held_bytes = account.bytes
-            more_bytes += cost.bytes
-        if more_bytes > 0 and held_bytes + more_bytes > BYTES_MAX:  # of the root, which no other directory exceeds
-            raise FsError(
-                errno.ENOSPC, f"a volume's directories hold at most {BYTES_MAX} bytes; a file counts in each with its name"
-            )
-        for number, cost in sums.items():
-            account = self._tree(number)
-            if orphans and account.limits is not None and (value := self._txn.get(keys.budget(keys.tree(number)))):
-                size, inodes = budgets.overhang(budgets.decode_budget(value), account.limits)
-                cost = cost.plus(Cost(size if cost.bytes > 0 else 0, inodes if cost.files + cost.dirs > 0 else 0))
-            self._require(account, cost, keys.TREE, number)
+                if account.limits is not None or not account.parent:
+                    self._require_directory(number, account, cost, orphans)
+        else:
+            for number, cost in self._sums(places).items():
+                self._require_directory(number, self._trees[number], cost, orphans)
+
+    def _require_directory(self, number: int, account: _Account, more: Cost, orphans: bool) -> None:
+        if not account.parent:  # no other directory holds more
+            _require_countable(account, more)
+        if orphans and account.limits is not None and (value := self._txn.get(keys.budget(keys.tree(number)))):
+            size, inodes = budgets.overhang(budgets.decode_budget(value), account.limits)
+            more = more.plus(Cost(size if more.bytes > 0 else 0, inodes if more.files + more.dirs > 0 else 0))
+        self._require(account, more, keys.TREE, number)
+
+    def require_height(self, ino: int, levels: int) -> None:
+        """ENAMETOOLONG unless a directory has at most `levels` levels of directories below it. A height stays too large after
+        a deep subdirectory has left, so this searches a few directories and lowers their heights. Call it after all other
+        checks."""
+        pending, searched, left = [(ino, levels)], [], _SEARCH_ENTRIES
+        while pending:
+            number, allowed = pending.pop()
+            if self._tree(number).height <= allowed:
+                continue
+            left -= _SEARCH_DIRECTORY
+            entries = [codec.decode_listing(value) for _, value in islice(self._txn.scan(keys.listings(number)), max(left, 0))]
+            left -= len(entries)
+            if allowed < 0 or left <= 0:
+                raise FsError(errno.ENAMETOOLONG, f"the tree at directory {ino} would be too deep there; choose a higher place")
+            below = [child for child, kind, _ in entries if stat.S_ISDIR(kind << 12)]
+            searched.append((self._tree(number), below))
+            pending += [(child, allowed - 1) for child in below]
+        for account, below in reversed(searched):
+            account.height, account.changed = max([self._tree(child).height + 1 for child in below], default=0), True
 
     def _require(self, account: _Account, more: Cost, prefix: bytes, number: int) -> None:
         limits = account.limits
@@ -262,9 +312,16 @@ class UsageAccounting:
         if inode.flags & TRASHED or not inode.parent:
             budgets.drop(self._txn, inode.ino)
 
-    def add_files(self, parent: int, files: Sequence[Inode], sign: int = 1) -> None:
-        """Charge files that were created in `parent` with their only names (-1: credit deleted ones). Each account is updated
-        once, since there may be many files."""
+    def add_names(self, volume: int, count: int) -> None:
+        """Charge a volume for further names of files; a negative count credits it."""
+        held = self._volume(volume)
+        held.inodes, held.changed = held.inodes + count, True
+        if held.inodes < 0:
+            raise CorruptState(f"volume {volume} would hold {held.inodes} inodes")
+
+    def charge_files(self, files: Sequence[Inode], sign: int = 1) -> Cost:
+        """Charge new files to their volume and owners (-1: credit deleted ones), and return their cost for the caller to add to
+        a directory. Each account is updated once, since there may be many files."""
         owners: dict[tuple[int, int, int], list[Inode]] = {}
         for inode in files:
             owners.setdefault((inode.uid, inode.gid, inode.flags & UNOWNED), []).append(inode)
@@ -275,8 +332,7 @@ class UsageAccounting:
             cost = Cost(sum([bytes_of(inode) for inode in same]), len(same), 0)
             self._charge(same[0], cost, sign)
             total = total.plus(cost)
-        if files:
-            self.add_to_directory(parent, total, sign)
+        return total
 
     def change_inode(self, old: Inode, new: Inode) -> None:
         """Account for a change of an inode's owners, allocation or attributes, also in the directories that hold its names."""
@@ -289,10 +345,50 @@ class UsageAccounting:
         cost = _new(Cost, (more, 0, 0))
         if old.uid == new.uid and old.gid == new.gid:
             self._charge(new, cost, 1)
-        for parent in parents_of(self._txn, old):
-            self.add_to_directory(parent, cost)
+        if old.parent:
+            self.add_to_directory(old.parent, cost)
+        elif old.nlink > 1 and not old.is_dir:
+            self._change_links(new)
         if old.flags & TRASHED or not old.parent:
             self.reweigh(new)
+
+    def _change_links(self, inode: Inode) -> None:
+        """Charge the first directories of a file with several names, and leave the others to `recharge`."""
+        links, last = self._within_reach(inode.ino, 0)
+        self._charge_links(inode, links)
+        key = keys.backlog(inode.ino)
+        if (value := self._txn.get(key)) is not None:  # the round goes on, or frequent changes would keep it from ending
+            self._txn.put(key, codec.encode_backlog(codec.decode_backlog(value)[0], again=True))
+        elif last:
+            self._txn.put(key, codec.encode_backlog(last, again=False))
+
+    def recharge(self, inode: Inode, after: int) -> int:
+        """Charge the next directories of a file, from the one behind `after`. Returns the last of them; 0 if none follows.
+        ENOSPC beyond BYTES_MAX."""
+        links, last = self._within_reach(inode.ino, after)
+        for number, cost in self._sums(_missing(links, bytes_of(inode))).items():
+            _require_countable(self._trees[number], cost)
+        self._charge_links(inode, links)
+        return last
+
+    def _within_reach(self, ino: int, after: int) -> tuple[dict[int, Names], int]:
+        """As many directories of a file as one walk reaches, from the one behind `after`; and the last, if more follow."""
+        known: dict[int, Names] = {}
+
+        def starts() -> Iterator[int]:
+            for parent, names in links_of(self._txn, ino, after):
+                known[parent] = names
+                yield parent
+
+        links = {parent: known[parent] for parent, _ in ancestors.climb(starts(), self._parent_of)}
+        return links, max(links) if len(known) > len(links) else 0
+
+    def _charge_links(self, inode: Inode, links: Mapping[int, Names]) -> None:
+        size = bytes_of(inode)
+        missing = _missing(links, size)
+        self.add_to_directories(missing)
+        for parent, _ in missing:
+            self._txn.put(keys.link(inode.ino, parent), codec.encode_names(links[parent].number, size))
 
     def _charge(self, inode: Inode, cost: Cost, sign: int) -> None:
         volume, user, group = self._accounts_of(inode)
@@ -402,12 +498,14 @@ class UsageAccounting:
         """Check that a file may grow, if it was removed."""
         if inode.flags & TRASHED or not inode.nlink:
             removals = [budgets.find(self._txn, inode.ino)]
-        elif self._trash(inode.volume):
-            removals = [
-                self._removal_above(inode.volume, self._path(one), detached=False) for one in parents_of(self._txn, inode)
-            ]
-        else:
+        elif not self._trash(inode.volume):
             return
+        elif inode.parent:
+            removals = [self._removal_above(inode.volume, self._path(inode.parent), detached=False)]
+        else:  # an entry of the trash is near the top of the first chain that leads to it
+            chains = [chain[-_ENTRY_LEVELS:] for _, chain in ancestors.climb(parents_of(self._txn, inode), self._parent_of)]
+            found = [budgets.find(self._txn, ino) for chain in chains for ino in chain]
+            removals = [one for one in found if one is not None and one.stage is Stage.KEPT]
         for key in {key for removal in removals if removal is not None for key in removal.accounts}:
             account, budget = self._by_key(key), budgets.of_account(self._txn, key)
             if account is not None and (limits := account.limits) is not None and limits.quota.bytes:
@@ -448,6 +546,30 @@ class UsageAccounting:
         """Add a cost to a directory and all above it (-1: subtract it)."""
         _add(self._path(directory).values(), cost, sign)
 
+    def add_to_directories(self, places: Iterable[tuple[int, Cost]]) -> None:
+        """Add costs to many directories. Each directory above them is updated once."""
+        for number, cost in self._sums(places).items():
+            _add((self._trees[number],), cost, 1)
+
+    def _sums(self, places: Iterable[tuple[int, Cost]]) -> dict[int, Cost]:
+        """What these costs add to each directory, and to each one above them."""
+        pending: dict[int, Cost] = {}
+        for place, cost in places:
+            pending[place] = pending[place].plus(cost) if place in pending else cost
+        sums: dict[int, Cost] = {}
+        # A chain ends below a directory of an earlier one.
+        for start, chain in reversed([*ancestors.climb(pending, self._parent_of, ancestors.UNLIMITED)]):
+            if chain:
+                cost = sums[start] = pending.pop(start)
+                for number in chain[1:]:
+                    cost = sums[number] = cost.plus(pending.pop(number)) if number in pending else cost
+                top = self._trees[chain[-1]].parent
+                pending[top] = pending[top].plus(cost) if top in pending else cost
+        return sums
+
+    def _parent_of(self, directory: int) -> int:
+        return (self._trees.get(directory) or self._tree(directory)).parent
+
     def above(self, directory: int) -> list[int]:
         """The directory and all above it."""
         return [*self._path(directory)]
@@ -471,23 +593,35 @@ class UsageAccounting:
         """Whether this is a directory that has an account."""
         return ino in self._trees or self._txn.get(keys.tree(ino)) is not None
 
-    def open_tree(self, ino: int, parent: int) -> None:
-        """Create the account of a new directory."""
-        self._trees[ino] = _Account(codec.KeptAccount(parent, 0, 0, 0, None, 0, False), changed=True)
+    def open_trees(self, opened: Sequence[tuple[int, int]]) -> None:
+        """Create the accounts of new directories. `opened`: each with its parent, from the top down."""
+        for ino, parent in opened:
+            self._trees[ino] = _Account(codec.KeptAccount(parent, 0, 0, 0, None, 0, False), changed=True)
+        for ino, _ in reversed(opened):
+            self._raise_heights(self._trees[ino])
 
     def move_tree(self, ino: int, parent: int) -> None:
-        """Move a directory's account to another parent; `place` updates the usage."""
+        """Move a directory's account to another parent, after the caller has moved its usage."""
         account = self._tree(ino)
         self._paths.clear()
         account.parent = parent
         account.changed = True
+        self._raise_heights(account)
+
+    def _raise_heights(self, account: _Account) -> None:
+        """Make every directory above this one higher than its subdirectory."""
+        for _ in ancestors.LEVELS:
+            if not account.parent or (above := self._tree(account.parent)).height > account.height:
+                return
+            above.height, above.changed, account = account.height + 1, True, above
+        raise CorruptState(f"directory {account.parent} is its own ancestor")
 
     def close_tree(self, inode: Inode) -> None:
         """Delete the account and limits of a removed directory."""
         if self._tree(inode.ino).limits is not None:
             self._txn.delete(keys.limited(inode.volume, inode.ino))
         del self._trees[inode.ino]
-        self._paths.clear()
+        self._paths.pop(inode.ino, None)  # it is empty, so no other path has it
         self._txn.delete(keys.tree(inode.ino))
 
     # --- volumes and limits -------------------------------------------------------------------------------------------
@@ -561,7 +695,7 @@ class UsageAccounting:
 
     def _write(self, key: bytes, account: _Account) -> None:
         if account.limits is None:
-            value = codec.encode_usage(account.parent, account.bytes, account.files, account.dirs)
+            value = codec.encode_usage(account.parent, account.bytes, account.files, account.dirs, account.height)
             account.changed = False
             _RECENT[key] = value, account
         else:

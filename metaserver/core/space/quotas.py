@@ -13,6 +13,7 @@ from metaserver.core.model import Usage
 from metaserver.core.space import budgets
 from metaserver.core.space.accounts import DEFAULT_ID
 from metaserver.core.space.usage import ledger
+from metaserver.core.tree import ancestors
 from metaserver.core.tree.directory import parents_of
 
 if TYPE_CHECKING:
@@ -23,7 +24,6 @@ if TYPE_CHECKING:
     from metaserver.core.txn import ReadTxn
 
 _NS: Final = 1_000_000_000
-_LEVELS: Final = range(1 << 20)
 NOTHING: Final = codec.KeptAccount(0, 0, 0, 0, None, 0, False)
 
 
@@ -82,13 +82,29 @@ def limited_directories(txn: ReadTxn, volume: int, after: int = 0) -> Iterator[t
 def above(txn: ReadTxn, directory: int) -> Iterator[tuple[int, KeptAccount]]:
     """The directory and all above it, up to the root."""
     number = directory
-    for _ in _LEVELS:
+    for _ in ancestors.LEVELS:
         if not number:
             return
         account = of_directory(txn, number)
         yield number, account
         number = account.parent
     raise CorruptState(f"directory {directory} is its own ancestor")
+
+
+def limits_above(txn: ReadTxn, directories: Iterable[int]) -> list[tuple[int, KeptAccount]]:
+    """The accounts with limits of these directories and those above them, each once, as far as one walk reaches
+    (ancestors.py). Those of the first directory come first, upwards."""
+    found = []
+
+    def parent_of(number: int) -> int:
+        account = of_directory(txn, number)
+        if account.limits is not None:
+            found.append((number, account))
+        return account.parent
+
+    for _ in ancestors.climb(directories, parent_of):
+        pass
+    return found
 
 
 def room(account: KeptAccount, now_ns: int) -> Headroom:
@@ -137,12 +153,11 @@ def gauges(txn: ReadTxn, inode: Inode) -> tuple[Gauge, Gauge]:
     the one that leaves least. User and group limits do not count, because df does not ask for a particular user."""
     (used, inodes), settings = in_use(txn, inode.volume)
     size, count = Gauge(settings.capacity_bytes, used), Gauge(settings.inodes_max, inodes)
-    for parent in _places(txn, inode):
-        for number, held in above(txn, parent):
-            account = with_orphans(txn, number, held)
-            if account.limits is not None:
-                size = _tighter(size, Gauge(account.limits.bytes, account.bytes))
-                count = _tighter(count, Gauge(account.limits.inodes_max, account.files + account.dirs))
+    for number, held in limits_above(txn, _places(txn, inode)):
+        account = with_orphans(txn, number, held)
+        if account.limits is not None:
+            size = _tighter(size, Gauge(account.limits.bytes, account.bytes))
+            count = _tighter(count, Gauge(account.limits.inodes_max, account.files + account.dirs))
     return size, count
 
 
@@ -160,9 +175,8 @@ def byte_limits(txn: ReadTxn, inode: Inode, now_ns: int) -> dict[bytes, int]:
     found: dict[bytes, int | None] = {keys.ledger(inode.volume): room_of_volume(txn, inode.volume).bytes}
     for kind, number in () if inode.flags & UNOWNED else ((keys.USER, inode.uid), (keys.GROUP, inode.gid)):
         found[keys.owner(inode.volume, kind, number)] = room(of_owner(txn, inode.volume, kind, number), now_ns).bytes
-    for parent in parents_of(txn, inode):
-        for number, account in above(txn, parent):
-            found[keys.tree(number)] = room(with_orphans(txn, number, account), now_ns).bytes
+    for number, account in limits_above(txn, parents_of(txn, inode)):
+        found[keys.tree(number)] = room(with_orphans(txn, number, account), now_ns).bytes
     return {key: left for key, left in found.items() if left is not None}
 
 

@@ -71,6 +71,8 @@ def exact(pieces: Iterable[ClonePiece]) -> Cost:
             attributes = len(piece.target) + sum(
                 [len(name) + len(value) for name, value in zip(acl.NAMES, (piece.acl, piece.default_acl), strict=True) if value]
             )
+        elif piece.name:
+            files += 1
         allocated += sum([extents.allocated(index, value) for index, value in piece.chunks])
         attributes += sum([len(name) + len(value) for name, value in piece.xattrs])
     return Cost(size + charged(allocated, attributes), files, dirs)

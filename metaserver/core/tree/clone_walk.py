@@ -25,7 +25,7 @@ from metaserver.core.inode.inode_flags import PRIVILEGED, UNOWNED
 from metaserver.core.inode.permission import EXEC, READ, S_ISGID, S_ISUID, allowed, in_group
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator
+    from collections.abc import Iterable, Iterator, Sequence
 
     from metaserver.core.entry import Cred
     from metaserver.core.model import Inode
@@ -38,6 +38,7 @@ _WORK_BYTES: Final = 1024
 
 _INODE_BYTES: Final = 256
 _FIELD_BYTES: Final = 20
+_SHOWN_BYTES: Final = 4096  # of a path in an error
 _DIR: Final = 0o4
 _DEVICES: Final = (0o2, 0o6)
 _ROOTS_OWN: Final = (xattrs.SECURITY, xattrs.TRUSTED)
@@ -53,7 +54,7 @@ class _Level(NamedTuple):
 
 def pieces(txn: ReadTxn, top: Inode, cred: Cred) -> Iterator[ClonePiece]:
     """All pieces of the copy, the top first. Raises FsError if `cred` may not read something, even if it does not enforce."""
-    _require_readable(txn, top, cred, [])
+    _require_readable(txn, top, cred, (), b"")
     yield from _inode(txn, top, cred, ClonePiece(0))
     if not top.is_dir:
         return
@@ -69,7 +70,7 @@ def pieces(txn: ReadTxn, top: Inode, cred: Cred) -> Iterator[ClonePiece]:
                 yield ClonePiece(number, level.number, name)
                 continue
             inode = load_known(txn, ino)
-            _require_readable(txn, inode, cred, [*[one.name for one in trail[1:]], name])
+            _require_readable(txn, inode, cred, trail, name)
             yield from _inode(txn, inode, cred, ClonePiece(used, level.number, name))
             used += 1
             if kind == _DIR:
@@ -114,15 +115,19 @@ def inline_bytes(txn: ReadTxn, of: Iterable[ClonePiece]) -> tuple[tuple[int, byt
     return tuple(found.items())
 
 
-def _require_readable(txn: ReadTxn, inode: Inode, cred: Cred, path: list[bytes]) -> None:
+def _require_readable(txn: ReadTxn, inode: Inode, cred: Cred, trail: Sequence[_Level], name: bytes) -> None:
     if cred.uid == 0:
         return
-    shown = b"/".join(path).decode("utf-8", "backslashreplace") or "it"
     if inode.mode >> 12 in _DEVICES:
-        raise FsError(errno.EPERM, f"{shown} is a device node, which only root can copy")
+        raise FsError(errno.EPERM, f"{_shown(trail, name)} is a device node, which only root can copy")
     mask = READ | EXEC if inode.is_dir else READ if inode.is_reg else 0
     if mask and not allowed(txn, inode, mask, cred):
-        raise FsError(errno.EACCES, f"{shown} cannot be read by user {cred.uid}")
+        raise FsError(errno.EACCES, f"{_shown(trail, name)} cannot be read by user {cred.uid}")
+
+
+def _shown(trail: Sequence[_Level], name: bytes) -> str:
+    path = b"/".join([*[one.name for one in trail[1:]], name])
+    return path[-_SHOWN_BYTES:].decode("utf-8", "backslashreplace") or "it"
 
 
 def _owned(inode: Inode, cred: Cred) -> Inode:

@@ -4,26 +4,28 @@ An entry has two keys: by name for lookups, by cookie for listings. A file with 
 A file with several has a count per directory instead (keys.LINK), and parent 0.
 
 Functions that write return the changed inodes without storing them, so that the operation stores each inode once. They also
-update the accounts of directories: a file counts once in each directory that holds a name of it.
+update the accounts: each name counts as an inode, and a file's bytes count once in each directory that holds a name of it.
 """
 
 from __future__ import annotations
 
 import errno
+from itertools import islice
 from typing import TYPE_CHECKING
 
 from metaserver.core import codec, keys
+from metaserver.core.codec import Names
 from metaserver.core.context import load_for
 from metaserver.core.errors import CorruptState, FsError
 from metaserver.core.inode import inode_flags
 from metaserver.core.inode.permission import EXEC, WRITE, require
 from metaserver.core.model import AT, Inode
-from metaserver.core.space.usage import cost_of
-from metaserver.core.tree import orphan_mark
+from metaserver.core.space.usage import Cost, bytes_of, cost_of
+from metaserver.core.tree import ancestors, orphan_mark
 from metaserver.core.tree.naming import require_name
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Sequence
+    from collections.abc import Callable, Iterable, Iterator, Sequence
 
     from metaserver.core.context import Context
     from metaserver.core.entry import Cred
@@ -129,9 +131,10 @@ def _named(ctx: Context, inode: Inode, nlink: int, parent: int) -> Inode:
 
 def gain_name(txn: WriteTxn, ctx: Context, inode: Inode, parent: int) -> Inode:
     """Add a name in `parent` to a non-directory, with its link keys and accounting. Returns the changed inode."""
-    if not names_in(txn, inode, parent):
-        ctx.accounting.add_to_directory(parent, cost_of(inode))
-    if not inode.nlink:
+    ctx.accounting.add_to_directory(parent, cost_to_gain(txn, ctx, inode, parent))
+    if inode.nlink:
+        ctx.accounting.add_names(inode.volume, 1)
+    else:
         ctx.accounting.release(inode)
     return add_name(txn, ctx, inode, parent)
 
@@ -142,8 +145,8 @@ def add_name(txn: WriteTxn, ctx: Context, inode: Inode, parent: int) -> Inode:
         txn.delete(keys.orphan(inode.ino))
         return _named(ctx, inode, 1, parent)
     if inode.nlink == 1:
-        _count_link(txn, inode.ino, inode.parent, 1)
-    _count_link(txn, inode.ino, parent, 1)
+        _count_link(txn, inode, inode.parent, 1)
+    _count_link(txn, inode, parent, 1)
     return _named(ctx, inode, inode.nlink + 1, 0)
 
 
@@ -153,16 +156,15 @@ def lose_name(txn: WriteTxn, ctx: Context, inode: Inode, parent: int) -> Inode:
     nlink = inode.nlink - 1
     if nlink < 0:
         raise CorruptState(f"inode {inode.ino} loses more names than it has")
-    if names_in(txn, inode, parent) == 1:
-        ctx.accounting.add_to_directory(parent, cost_of(inode), -1)
+    ctx.accounting.add_to_directory(parent, cost_to_lose(txn, ctx, inode, parent), -1)
     own_parent = 0
     if nlink == 0:
         inode = ctx.accounting.abandon(inode, parent)
         txn.put(keys.orphan(inode.ino), orphan_mark.encode(ctx.accounting.above(parent)))
-    elif nlink == 1:
-        own_parent = _last_parent(txn, inode.ino, parent)
     else:
-        _count_link(txn, inode.ino, parent, -1)
+        ctx.accounting.add_names(inode.volume, -1)
+        _count_link(txn, inode, parent, -1)
+        own_parent = _last_parent(txn, ctx, inode) if nlink == 1 else 0
     return _named(ctx, inode, nlink, own_parent)
 
 
@@ -180,63 +182,77 @@ def move_name(txn: WriteTxn, ctx: Context, inode: Inode, source: int, target: in
     """Move one of an inode's names from one directory to another, or within one. Returns the changed inode."""
     if source == target:
         return _named(ctx, inode, inode.nlink, inode.parent)
-    accounting, weight = ctx.accounting, ctx.accounting.cost_with_contents(inode)
+    accounting = ctx.accounting
     if inode.flags & inode_flags.TRASHED:
         inode = accounting.release(inode)
-    if names_in(txn, inode, source) == 1:
-        accounting.add_to_directory(source, weight, -1)
-    if not names_in(txn, inode, target):
-        accounting.add_to_directory(target, weight)
+    accounting.add_to_directory(source, cost_to_lose(txn, ctx, inode, source), -1)
+    accounting.add_to_directory(target, cost_to_gain(txn, ctx, inode, target))
     if inode.is_dir:
         accounting.move_tree(inode.ino, target)
     parent = target
-    if inode.nlink > 1 and not inode.is_dir:
-        _count_link(txn, inode.ino, source, -1)
-        _count_link(txn, inode.ino, target, 1)
+    if _has_links(inode):
+        _count_link(txn, inode, source, -1)
+        _count_link(txn, inode, target, 1)
         parent = 0
     return _named(ctx, inode, inode.nlink, parent)
 
 
-def names_in(txn: ReadTxn, inode: Inode, parent: int) -> int:
-    """The number of names that the inode has in a directory."""
-    if inode.nlink < 2 or inode.is_dir:
-        return int(inode.parent == parent)
-    value = txn.get(keys.link(inode.ino, parent))
-    return 0 if value is None else codec.decode_count(value)
+def cost_to_gain(txn: ReadTxn, ctx: Context, inode: Inode, parent: int) -> Cost:
+    """What a directory is charged for a new name of the inode."""
+    has_name = txn.get(keys.link(inode.ino, parent)) is not None if _has_links(inode) else inode.parent == parent
+    return Cost(0, 1) if has_name else ctx.accounting.cost_with_contents(inode)
 
 
-def parents_of(txn: ReadTxn, inode: Inode) -> Iterable[int]:
-    """Every directory that holds a name of the inode, each once."""
+def cost_to_lose(txn: ReadTxn, ctx: Context, inode: Inode, parent: int) -> Cost:
+    """What a directory is credited when it loses a name of the inode."""
+    if not _has_links(inode):
+        return ctx.accounting.cost_with_contents(inode)
+    names = _names_in(txn, inode, parent)
+    return Cost(names.bytes if names.number == 1 else 0, 1)
+
+
+def parents_of(txn: ReadTxn, inode: Inode, after: int = 0) -> Iterable[int]:
+    """The directories that hold a name of the inode, each once, in order. Of a file with several names: those behind `after`,
+    read as they are asked for, and no more than a walk can reach (ancestors.py)."""
     if inode.parent:
         return (inode.parent,)
-    return link_counts(txn, inode.ino) if inode.nlink > 1 and not inode.is_dir else ()
+    return (parent for parent, _ in islice(links_of(txn, inode.ino, after), ancestors.REACH)) if _has_links(inode) else ()
 
 
-def link_counts(txn: ReadTxn, ino: int) -> dict[int, int]:
-    """The directories that hold names of a file with several names, with the number of names in each."""
-    return {keys.number_at(key, 9): codec.decode_count(value) for key, value in txn.scan(keys.links(ino))}
+def links_of(txn: ReadTxn, ino: int, after: int = 0) -> Iterator[tuple[int, Names]]:
+    """All directories behind `after` that hold names of a file with several names, in order."""
+    for key, value in txn.scan(keys.links(ino), keys.link(ino, after)):
+        yield keys.number_at(key, 9), codec.decode_names(value)
 
 
-def _count_link(txn: WriteTxn, ino: int, parent: int, change: int) -> None:
-    key = keys.link(ino, parent)
-    value = txn.get(key)
-    count = change + (codec.decode_count(value) if value is not None else 0)
-    if count > 0:
-        txn.put(key, codec.encode_count(count))
-    elif count == 0 and value is not None:
+def _has_links(inode: Inode) -> bool:
+    return inode.nlink > 1 and not inode.is_dir
+
+
+def _names_in(txn: ReadTxn, inode: Inode, parent: int) -> Names:
+    """Without a record: no names, and the bytes that the first one costs."""
+    value = txn.get(keys.link(inode.ino, parent))
+    return Names(0, bytes_of(inode)) if value is None else codec.decode_names(value)
+
+
+def _count_link(txn: WriteTxn, inode: Inode, parent: int, change: int) -> None:
+    key, (count, charged) = keys.link(inode.ino, parent), _names_in(txn, inode, parent)
+    if count + change > 0:
+        txn.put(key, codec.encode_names(count + change, charged))
+    elif count:
         txn.delete(key)
     else:
-        raise CorruptState(f"inode {ino} has no name in directory {parent}")
+        raise CorruptState(f"inode {inode.ino} has no name in directory {parent}")
 
 
-def _last_parent(txn: WriteTxn, ino: int, lost: int) -> int:
-    """The directory of the one remaining name after one in `lost` was removed. Deletes the link keys, which a single name does
-    not need."""
-    counts = link_counts(txn, ino)
-    counts[lost] = counts.get(lost, 0) - 1
-    left = [parent for parent, count in counts.items() if count > 0]
-    if len(left) != 1 or counts[left[0]] != 1 or counts[lost] < 0:
-        raise CorruptState(f"inode {ino} has 2 names but is counted in {counts}")
-    for parent in counts:
-        txn.delete(keys.link(ino, parent))
-    return left[0]
+def _last_parent(txn: WriteTxn, ctx: Context, inode: Inode) -> int:
+    """The directory of the one remaining name. Charges it in full, and deletes the keys that a single name does not need."""
+    left = list(islice(links_of(txn, inode.ino), 2))
+    if [names.number for _, names in left] != [1]:
+        raise CorruptState(f"inode {inode.ino} has one name left but is counted in {left}")
+    parent, names = left[0]
+    txn.delete(keys.link(inode.ino, parent))
+    if txn.get(keys.backlog(inode.ino)) is not None:
+        txn.delete(keys.backlog(inode.ino))
+        ctx.accounting.add_to_directory(parent, Cost(bytes_of(inode) - names.bytes))
+    return parent

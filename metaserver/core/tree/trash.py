@@ -289,7 +289,7 @@ def evict(txn: WriteTxn, ctx: Context, work: tree_removal.TreeRemoval, volume: i
     else:
         work.remove_file(inode, inode.parent)
         if ino in work.survivors and ctx.accounting.has_tree(origin := origin_of(label, None)[0]):
-            txn.put(keys.orphan(ino), orphan_mark.encode(ctx.accounting.above(origin)))  # for a tenant that has it open
+            txn.put(keys.orphan(ino), orphan_mark.encode(work.above(origin)))  # for a tenant that has it open
     place = directory.touched(load_known(txn, inode.parent), ctx, subdirs=-int(inode.is_dir))
     directory.store(txn, place)
     if place.next_cookie != removal.cookie + 1 or not directory.is_empty(txn, place.ino):

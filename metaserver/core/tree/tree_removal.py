@@ -2,11 +2,12 @@
 
 A detached tree is a directory without a name, whose parent is 0, with everything in it. keys.TRASH lists it, so that a new
 leader continues the work. The value records the progress: pairs of a directory and the cookie up to which it is empty. This
-only avoids scanning deleted entries again; the work ends when a scan from the start finds nothing.
+only avoids scanning deleted entries again; the work ends when a scan from the start finds nothing. A directory that is deep in
+the tree becomes a detached tree of its own, so that no step has to walk far.
 
 Inodes are deleted directly here, without becoming orphans first, which would double the work. So the leader says which inodes
-are open (`spared`); these stay as orphans. It cannot know who has opened inodes that were created after it checked, so those
-stay too.
+are open (`spared`); these stay as orphans. It cannot know who has opened inodes that were created or had another name when it
+checked, so those stay too.
 """
 
 from __future__ import annotations
@@ -19,10 +20,10 @@ from metaserver.core.context import load_known
 from metaserver.core.inode import inode_removal
 from metaserver.core.space.budgets import Stage
 from metaserver.core.space.usage import cost_of
-from metaserver.core.tree import directory
+from metaserver.core.tree import ancestors, directory
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator
+    from collections.abc import Iterable, Iterator
 
     from metaserver.core.context import Context
     from metaserver.core.model import Inode
@@ -35,19 +36,23 @@ CHUNKS_MAX: Final = 64
 _WORK_PER_INODE: Final = 3
 #: The work of a file's first chunk is part of that of its inode.
 _ONE_CHUNK: Final = 4
-#: Progress is recorded for this many levels; deeper ones are scanned from the start again.
-_TRAIL_MAX: Final = 256
+#: A subdirectory below this many levels is detached.
+_LEVELS_MAX: Final = 24
+#: Entries that are read at a time, on each level.
+_PAGE: Final = 128
+#: Walking up this many levels is as much work as one inode.
+_LEVELS_PER_INODE: Final = 4
 
 
 class Spared(NamedTuple):
-    """Inodes that must stay as orphans: those in `inodes`, all if `every`, and files created after the index `since`."""
+    """Inodes that must stay as orphans: those in `inodes`, all if `every`, and files changed after the index `since`."""
 
     inodes: frozenset[int] = frozenset()
     since: int = 1 << 63
     every: bool = False
 
     def has(self, inode: Inode) -> bool:
-        return self.every or inode.data_version > self.since or inode.ino in self.inodes
+        return self.every or inode.version > self.since or inode.ino in self.inodes
 
 
 def detach(txn: WriteTxn, ctx: Context, inode: Inode) -> Inode:
@@ -67,23 +72,30 @@ def of_volume(txn: ReadTxn, volume: int) -> Iterator[tuple[int, dict[int, int]]]
         yield keys.number_at(key, 5), dict(codec.decode_ranges(value))
 
 
-def contains(txn: ReadTxn, ino: int) -> bool:
-    """Whether any name of an inode is in a detached tree."""
-    value = txn.get(keys.inode(ino))
-    inode = None if value is None else codec.decode_inode(ino, value)
-    if inode is None or not inode.nlink:
-        return False
-    return any(_is_below(txn, inode.volume, parent) for parent in directory.parents_of(txn, inode) or (ino,))
+def among(txn: ReadTxn, volume: int, inodes: Iterable[int]) -> list[int] | None:
+    """Those of the inodes whose only name is in a detached tree of the volume. None if they are in more directories than one
+    walk reaches."""
+    places: dict[int, list[int]] = {}
+    for ino in inodes:
+        value = txn.get(keys.inode(ino))
+        inode = None if value is None else codec.decode_inode(ino, value)
+        if inode is not None and inode.volume == volume and inode.nlink and (inode.parent or inode.is_dir):
+            places.setdefault(inode.parent or ino, []).append(ino)
+    parents: dict[int, int] = {}
+    is_inside: dict[int, bool] = {}
 
-
-def _is_below(txn: ReadTxn, volume: int, parent: int) -> bool:
-    number = parent
-    while True:
+    def parent_of(number: int) -> int:
         value = txn.get(keys.tree(number))
-        above = 0 if value is None else codec.decode_account(value).parent
-        if not above:
-            return txn.get(keys.detached(volume, number)) is not None
-        number = above
+        return parents.setdefault(number, 0 if value is None else codec.decode_account(value).parent)
+
+    for _, chain in ancestors.climb(places, parent_of):
+        if chain:
+            above = parents[chain[-1]]
+            found = is_inside[above] if above else txn.get(keys.detached(volume, chain[-1])) is not None
+            is_inside.update(dict.fromkeys(chain, found))
+    if not places.keys() <= is_inside.keys():
+        return None
+    return [ino for place, named in places.items() if is_inside[place] for ino in named]
 
 
 class _Level:
@@ -131,8 +143,10 @@ class TreeRemoval:
         while self.left > 0:
             level = levels[-1]
             below = self._remove_files(level, trail)
-            if below is not None:
+            if below is not None and len(levels) < _LEVELS_MAX:
                 levels.append(below)
+            elif below is not None:
+                self._split_off(level, below)
             elif self.left <= 0:
                 break
             elif level.skipped:  # entries added in the meantime may come before `after`
@@ -144,7 +158,7 @@ class TreeRemoval:
                 self._remove_directory(levels[-2], levels.pop())
         for level in levels:
             self._settle(level)
-        return [(level.inode.ino, level.after) for level in levels[:_TRAIL_MAX] if level.after]
+        return [(level.inode.ino, level.after) for level in levels if level.after]
 
     def remove_inode(self, inode: Inode) -> None:
         """Remove an inode that has no entry, or one step of it if it is a large file."""
@@ -159,9 +173,15 @@ class TreeRemoval:
         """Remove a file whose only entry, in `parent`, was deleted. Its space is free, even if this takes more steps."""
         accounting = self._ctx.accounting
         if self._remove_file(inode, parent):
-            accounting.add_files(parent, [inode], -1)
+            accounting.add_to_directory(parent, accounting.charge_files([inode], -1), -1)
         elif not self._spared.has(inode):
             accounting.abandon(accounting.release(self.survivors[inode.ino][0]), parent, Stage.LEAVING)
+
+    def above(self, ino: int) -> list[int]:
+        """A directory outside the tree, and all above it. The walk counts as work."""
+        found = self._ctx.accounting.above(ino)
+        self.left -= len(found) // _LEVELS_PER_INODE
+        return found
 
     def _count(self, slices: int, work: int = 0) -> None:
         self.slices += slices
@@ -195,14 +215,16 @@ class TreeRemoval:
             level.after = cookie
             if self._remove_file(inode, parent):
                 gone.append(inode)
-        self._ctx.accounting.add_files(parent, gone, -1)
+        if gone:
+            accounting = self._ctx.accounting
+            accounting.add_to_directory(parent, accounting.charge_files(gone, -1), -1)
         return below
 
     def _turn_page(self, level: _Level) -> tuple[bytes, bytes] | None:
         """Read the next page of a directory. Nothing else changes the directory within an operation, so a page stays valid."""
         parent = level.inode.ino
         found = self._txn.scan(keys.listings(parent), keys.listing(parent, level.after))
-        level.page = iter(list(islice(found, self.left)))
+        level.page = iter(list(islice(found, min(self.left, _PAGE))))
         return next(level.page, None)
 
     def _remove_file(self, inode: Inode, parent: int) -> bool:
@@ -217,20 +239,31 @@ class TreeRemoval:
                 self.survivors.pop(inode.ino, None)  # it was added for its other name, removed in this step
                 return True
             inode = left
+        had_backlog = inode.nlink == 2 and txn.get(keys.backlog(inode.ino)) is not None
         inode = directory.lose_name(txn, ctx, inode, parent)
         directory.store(txn, inode)
         self.survivors[inode.ino] = inode, parent
+        if had_backlog and inode.parent:  # the directory of its last name has been charged
+            self.above(inode.parent)
         self._count(slices, work)
         return False
 
     def _remove_directory(self, above: _Level, level: _Level) -> None:
         """Remove an empty directory and its entry."""
-        accounting, parent = self._ctx.accounting, above.inode.ino
-        directory.delete_entry(self._txn, parent, level.name, level.cookie)
+        self._remove_entry(above, level)
+        self._ctx.accounting.add_to_directory(above.inode.ino, cost_of(level.inode), -1)
+        self.remove_empty_directory(level.inode)
+
+    def _split_off(self, above: _Level, level: _Level) -> None:
+        """Make a subdirectory a detached tree, for a later step."""
+        self._remove_entry(above, level)
+        directory.store(self._txn, detach(self._txn, self._ctx, level.inode))
+        self._count(0)
+
+    def _remove_entry(self, above: _Level, level: _Level) -> None:
+        directory.delete_entry(self._txn, above.inode.ino, level.name, level.cookie)
         above.after = level.cookie
         above.subdirs += 1
-        accounting.add_to_directory(parent, cost_of(level.inode), -1)
-        self.remove_empty_directory(level.inode)
 
     def remove_empty_directory(self, inode: Inode) -> None:
         """Remove an empty directory that has no entry, or whose entry the caller removes."""

@@ -1,0 +1,62 @@
+"""Charges the remaining directories of files that have names in very many, after a change of their size (core/ops/recharge.py).
+
+The backlogs are in the state, so a new leader continues them. The files take turns, one step each.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from typing import TYPE_CHECKING, Final
+
+import structlog
+
+from metaserver.core import codec, keys
+from metaserver.core import entry as ops
+from metaserver.core.context import load_known
+from metaserver.core.errors import CorruptState
+from metaserver.core.model import Ino
+from metaserver.core.space.usage import bytes_of
+from metaserver.core.tree import directory
+from metaserver.lease.table import EVERYTHING
+from raft.errors import ReplicationError
+
+if TYPE_CHECKING:
+    from metaserver.core.txn import ReadTxn
+    from metaserver.leader.writes import Writes
+    from metaserver.lease.table import LeaseTable
+
+_log = structlog.get_logger(__name__)
+
+#: Between two steps, so that they take less than a third of the leader's time.
+PAUSE_S: Final = 0.05
+#: After a round through all files in which no step succeeded.
+IDLE_S: Final = 1.0
+
+
+async def run(txn: ReadTxn, writes: Writes, leases: LeaseTable) -> None:
+    """Work off backlogs until cancelled."""
+    while True:
+        key, pause_s = b"", IDLE_S
+        while (pair := next(txn.scan(keys.BACKLOG, key), None)) is not None:
+            key, value = pair
+            try:
+                if await _step(txn, writes, leases, Ino(keys.number_at(key)), codec.decode_backlog(value)[0]):
+                    pause_s = 0.0
+            except (CorruptState, ReplicationError) as error:
+                _log.warning("charging the directories of a file is delayed", reason=str(error))
+            await asyncio.sleep(PAUSE_S)
+        await asyncio.sleep(pause_s)
+
+
+async def _step(txn: ReadTxn, writes: Writes, leases: LeaseTable, ino: Ino, after: int) -> bool:
+    """Log one step, after recalling the holders whose room it may take (invariant L3). Returns whether it succeeded."""
+    inode, room = load_known(txn, ino), leases.room
+    scope = room.scope(inode.volume, directory.parents_of(txn, inode, after))
+    cost_bytes = bytes_of(inode) * inode.nlink
+    displaced = room.displaced(scope, cost_bytes)
+    room.count_change(scope, cost_bytes, 1)
+    try:
+        await leases.answered([(session, EVERYTHING) for session in displaced])
+        return not (await writes.call(ops.Recharge(ino))).errno
+    finally:
+        room.count_change(scope, cost_bytes, -1)

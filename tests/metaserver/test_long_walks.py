@@ -1,0 +1,105 @@
+"""What the leader does about deep trees and files with names in many directories."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import Counter
+
+import pytest
+from instant_log import Bench
+
+from metaserver.access.subtree import Subtree
+from metaserver.core import entry as ops
+from metaserver.core import keys, reads
+from metaserver.core.access.grant import Grant, Role
+from metaserver.core.space import quotas
+from metaserver.core.tree import ancestors, tree_removal
+from metaserver.leader import recharger, writes
+from metaserver.lease.room import LeaseRoom
+from metaserver.lease.table import LeaseTable
+from metaserver.limits.walks import Walks, seconds_of
+from tests.waiting import until
+
+ROOT = ops.ROOT
+
+
+class Scene(Bench):
+    def __init__(self):
+        super().__init__()
+        self.writes = writes.Writes(self.log, lambda: int(self.now_s * 1e9), defer_s=0, txn=self.store)
+
+    async def do(self, *operations):
+        results = await asyncio.gather(*[self.change(self.session, op) for op in operations])
+        assert not any(result.errno for result in results)
+        return [result.inode.ino for result in results]
+
+    async def chain(self, parent, levels):
+        for _ in range(levels):
+            [parent] = await self.do(ops.MkDir(parent, b"d", 0o755, 0, ROOT))
+        return parent
+
+    async def spread(self, count):
+        root = self.volume.root
+        places = await self.do(*[ops.MkDir(root, b"%d" % number, 0o755, 0, ROOT) for number in range(count)])
+        [file] = await self.do(ops.Create(places[0], b"f", 0o644, 0, True, ROOT))
+        await self.do(*[ops.Link(file, place, b"f", ROOT) for place in places[1:]])
+        return file, places
+
+
+@pytest.fixture
+async def scene():
+    made = Scene()
+    await made.make_volume()
+    made.session = await made.open_session()
+    return made
+
+
+def creates(parent, count):
+    return [ops.Create(parent, b"f%d" % number, 0o644, 0, True, ROOT) for number in range(count)]
+
+
+def largest_entry(scene, made):
+    return max(Counter([reads.getattr(scene.store, ino).version for ino in made]).values())
+
+
+async def test_many_changes_in_a_deep_directory_do_not_share_one_entry(scene):
+    root = scene.volume.root
+    bottom = await scene.chain(root, 400)
+    [high] = await scene.do(ops.MkDir(root, b"high", 0o755, 0, ROOT))
+    assert largest_entry(scene, await scene.do(*creates(root, 300))) == 300
+    made = await scene.do(ops.Rename(root, b"high", bottom, b"high", 0, ROOT), *creates(high, 300))
+    assert largest_entry(scene, made) < 60, "the state did not show yet how deep they are"
+    assert scene.writes.long_walks
+    assert seconds_of(scene.store, creates(high, 1)[0]) > 100 * seconds_of(scene.store, creates(root, 1)[0])
+
+
+async def test_names_that_are_not_applied_yet_count_for_a_change_of_the_file(scene):
+    file, places = await scene.spread(1)
+    earlier = Walks(scene.store)
+    for number in range(1000):
+        earlier.add(ops.Link(file, places[0], b"%d" % number, ROOT))
+    walks = Walks(scene.store, [earlier])
+    walks.add(ops.Fallocate(file, 0, 0, 1))
+    assert walks.seconds > writes.WALKS_S
+
+
+async def test_a_file_in_thousands_of_directories(scene, monkeypatch):
+    file, places = await scene.spread(ancestors.REACH + 100)
+    store, volume = scene.store, scene.volume
+    await scene.do(ops.Fallocate(file, 0, 0, 1))
+    assert store.get(keys.backlog(file)) is not None
+    assert LeaseRoom(store).scope(volume.id, places) == ()
+    assert tree_removal.among(store, volume.id, [file]) == []
+
+    subtree = Subtree(store, Grant("team", Role.MOUNT, "vol", b"x"), reads.getattr(store, places[-1]))
+    inode = reads.getattr(store, file)
+    assert not subtree.contains(inode)
+    assert subtree.work <= ancestors.REACH + 2
+    assert subtree.may_enter(places[-1]), "as for a lookup"
+    assert subtree.contains(inode)
+
+    monkeypatch.setattr(recharger, "PAUSE_S", 0)
+    task = asyncio.create_task(recharger.run(store, scene.writes, LeaseTable(store, None, scene.clock)))
+    await until(lambda: store.get(keys.backlog(file)) is None)
+    task.cancel()
+    assert quotas.of_directory(store, volume.root).bytes == 4096 * len(places)
