@@ -38,7 +38,7 @@ if TYPE_CHECKING:
 
     from fuseclient.data.data_api import DataPath
     from fuseclient.files.quota_reservation import QuotaReservation
-    from fuseclient.operations import Caller, KernelCache, Opened
+    from fuseclient.operations import Caller, KernelCache
     from fuseclient.passthrough.copies import Copies
     from fuseclient.session.meta_api import MetaApi
     from fuseclient.session.terms import Terms
@@ -158,19 +158,17 @@ class FileSystem:
         self.opendir = listings.opendir
         self.readdir = listings.readdir
         self.releasedir = listings.releasedir
-        if options.strong:
-            self._trust_nothing(names, attributes, listings)
+        known.always_asks = self._is_strong = options.strong
+        self._is_uncached = False
+        self._follow_right_to_cache()
 
-    def _trust_nothing(self, names: Namespace, attributes: Attributes, listings: Listings) -> None:
-        dirs = self.known.dirs
-
-        def opendir(ino: int, caller: Caller) -> Opened:
-            dirs.drop(ino)
-            return listings.opendir(ino, caller)
-
-        self.lookup = lambda parent, name, caller: names.ask_server(dirs.at(parent), name, caller)
-        self.getattr = lambda ino, fh: attributes.ask_server(ino)
-        self.opendir = opendir
+    def _follow_right_to_cache(self) -> None:
+        known = self.known
+        if known.meta.uncached != self._is_uncached:
+            self._is_uncached = known.meta.uncached
+            known.always_asks = self._is_strong or self._is_uncached
+            if known.kernel is not None:
+                known.kernel.allow_caching(not self._is_uncached)
 
     def set_sync(self, sync: bool) -> None:
         """Choose whether every change is durable when its call returns, as with O_SYNC. Applies to open files too."""
@@ -183,6 +181,8 @@ class FileSystem:
 
     def attach_kernel(self, cache: KernelCache) -> None:
         self.known.kernel = cache
+        if self._is_uncached:
+            cache.allow_caching(False)
 
     def looks_again(self, pid: int) -> None:
         self.known.again.expect(pid)
@@ -260,4 +260,5 @@ class FileSystem:
             self.locks.stream_lost()
             self.known.late_holds.report()
         if reason == RECONNECTED:
+            self._follow_right_to_cache()
             self.known.reconnected()

@@ -127,6 +127,9 @@ class KernelCache(Protocol):
         """Every name is looked up again when it is used next, which also renews the attributes. Kernels before protocol 7.44
         use what they have cached until it expires: then this returns False."""
 
+    def allow_caching(self, allowed: bool) -> None:
+        """Whether the kernel may keep the names and attributes of later answers."""
+
     def cleared(self, inodes: Sequence[int]) -> Awaitable[None] | None:
         """Wait until the kernel shows no outdated name, and no outdated page of these inodes. None: it shows none."""
 

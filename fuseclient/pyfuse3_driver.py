@@ -150,6 +150,8 @@ class Adapter(pyfuse3.Operations):
         made.generation = f.data_version if stat.S_ISDIR(f.mode) else 0  # see kernel/replies.py
         made.entry_timeout = self._operations.entry_ttl_s
         made.attr_timeout = 0 if is_set_id(attr) else self._operations.attr_ttl_s
+        if not self.notifications.may_cache:
+            made.entry_timeout = made.attr_timeout = 0
         return made
 
     def _entry(self, attr: Attr) -> Any:
@@ -175,7 +177,7 @@ class Adapter(pyfuse3.Operations):
         if attr is not None:
             await self.notifications.dropped(attr.ino)
             return self._entry(attr)
-        if not self._operations.negative_ttl_s:
+        if not (self._operations.negative_ttl_s and self.notifications.may_cache):
             raise pyfuse3.FUSEError(errno.ENOENT)
         absent = pyfuse3.EntryAttributes()
         absent.st_ino = 0
@@ -369,6 +371,7 @@ class Notifications:
 
     def __init__(self, adapter: Adapter) -> None:
         self._adapter = adapter
+        self.may_cache = True
         self._pages = ThreadPoolExecutor(1, thread_name_prefix="fuse-pages")
         self._names = ThreadPoolExecutor(1, thread_name_prefix="fuse-names")
         self._dropping: dict[int, Future[None]] = {}  # inode -> the latest order to drop its pages
@@ -386,6 +389,9 @@ class Notifications:
     def invalidate_entry(self, parent: int, name: bytes) -> None:
         if parent in self._adapter.nodes:
             self._names.submit(self._send, pyfuse3.invalidate_entry, self._adapter.nodeid(parent), name)
+
+    def allow_caching(self, allowed: bool) -> None:
+        self.may_cache = allowed
 
     def look_up_again(self) -> bool:
         """libfuse has no call for it: names and attributes expire."""

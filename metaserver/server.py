@@ -49,6 +49,7 @@ from metaserver.core import machine, reads
 from metaserver.core.errors import CorruptState
 from metaserver.leader.leader_state import ServerResources
 from metaserver.leader.leadership import Leadership
+from metaserver.limits.watchdog import WATCHDOG
 from metaserver.mirror.mirror_service import MirrorService
 from metaserver.node_time import NodeTime
 from metaserver.port import dashboard_process, descriptors, health
@@ -140,6 +141,7 @@ class Server:
             changelog=changelog,
             waived=waivers.load(config.data_dir),
             on_applied=self._checkpointer.nudge,
+            may_pause=True,
         )
         self._replicator, self._cluster = make_replication(config, self._applier)
         trust = Trust(config.tls, self._time.earliest_s)
@@ -254,6 +256,7 @@ class Server:
         self._start_task(self._watch_log, "log")
         self._start_task(self._time.run, "time")
         self._start_task(self._watch_health, "health")
+        self._start_task(partial(self.resources.stalls.run, self.config, self._members), "stalls")
         if self._verification is not None and self.config.verify_interval_s:
             self._start_task(self._verification.run, "self-verification")
         if self.config.dashboard_command:
@@ -434,7 +437,8 @@ def serve(config: ServerConfig, ready: Callable[[Ready], None] | None = None, me
     """Run a server in this process, which must do nothing else. Raises ServerError."""
     sys.setswitchinterval(SWITCH_INTERVAL_S)
     gc.set_threshold(20_000, 20, 50)
-    return uvloop.run(run_server(config, ready, metrics))
+    with WATCHDOG.watching():
+        return uvloop.run(run_server(config, ready, metrics))
 
 
 def _announce(ready_fd: int | None, addresses: Ready) -> None:

@@ -752,6 +752,7 @@ class StatusReply(_message.Message):
     LOG_FIRST_FIELD_NUMBER: _builtins.int
     SOFT_EXCEEDED_FIELD_NUMBER: _builtins.int
     QUARANTINES_FIELD_NUMBER: _builtins.int
+    STALLS_FIELD_NUMBER: _builtins.int
     FORMAT_FIELD_NUMBER: _builtins.int
     FORMAT_NEWEST_FIELD_NUMBER: _builtins.int
     TIME_NS_FIELD_NUMBER: _builtins.int
@@ -820,6 +821,10 @@ class StatusReply(_message.Message):
     @_builtins.property
     def quarantines(self) -> _containers.RepeatedCompositeFieldContainer[Global___Quarantine]: ...
     @_builtins.property
+    def stalls(self) -> _containers.RepeatedCompositeFieldContainer[Global___RecentStall]:
+        """of the last hour, as far as this node has heard"""
+
+    @_builtins.property
     def cas_trusted(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
     @_builtins.property
     def sessions_by_ca(self) -> _containers.ScalarMap[_builtins.str, _builtins.int]:
@@ -864,6 +869,7 @@ class StatusReply(_message.Message):
         log_first: _builtins.int = ...,
         soft_exceeded: _abc.Iterable[Global___Quota] | None = ...,
         quarantines: _abc.Iterable[Global___Quarantine] | None = ...,
+        stalls: _abc.Iterable[Global___RecentStall] | None = ...,
         format: _builtins.int = ...,
         format_newest: _builtins.int = ...,
         time_ns: _builtins.int = ...,
@@ -884,7 +890,7 @@ class StatusReply(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["backups", b"backups", "ca", b"ca", "cas_trusted", b"cas_trusted", "certificate_expires_s", b"certificate_expires_s", "certificate_expiring", b"certificate_expiring", "clock_jump_s", b"clock_jump_s", "cluster_id", b"cluster_id", "directories_leased", b"directories_leased", "format", b"format", "format_newest", b"format_newest", "index_applied", b"index_applied", "index_checkpointed", b"index_checkpointed", "index_committed", b"index_committed", "index_last", b"index_last", "inodes", b"inodes", "inodes_shared", b"inodes_shared", "leader", b"leader", "leases_recalled", b"leases_recalled", "log_first", b"log_first", "mirrors_lapsed", b"mirrors_lapsed", "name", b"name", "node_id", b"node_id", "orphans", b"orphans", "quarantines", b"quarantines", "read_only", b"read_only", "read_only_reason", b"read_only_reason", "refusals", b"refusals", "role", b"role", "rss_bytes", b"rss_bytes", "sessions", b"sessions", "sessions_by_ca", b"sessions_by_ca", "slices_doomed", b"slices_doomed", "slowest_recall_client", b"slowest_recall_client", "slowest_recall_ms", b"slowest_recall_ms", "soft_exceeded", b"soft_exceeded", "store_bytes", b"store_bytes", "term", b"term", "time_ns", b"time_ns", "uptime_ms", b"uptime_ms", "version", b"version", "wal_bytes", b"wal_bytes"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["backups", b"backups", "ca", b"ca", "cas_trusted", b"cas_trusted", "certificate_expires_s", b"certificate_expires_s", "certificate_expiring", b"certificate_expiring", "clock_jump_s", b"clock_jump_s", "cluster_id", b"cluster_id", "directories_leased", b"directories_leased", "format", b"format", "format_newest", b"format_newest", "index_applied", b"index_applied", "index_checkpointed", b"index_checkpointed", "index_committed", b"index_committed", "index_last", b"index_last", "inodes", b"inodes", "inodes_shared", b"inodes_shared", "leader", b"leader", "leases_recalled", b"leases_recalled", "log_first", b"log_first", "mirrors_lapsed", b"mirrors_lapsed", "name", b"name", "node_id", b"node_id", "orphans", b"orphans", "quarantines", b"quarantines", "read_only", b"read_only", "read_only_reason", b"read_only_reason", "refusals", b"refusals", "role", b"role", "rss_bytes", b"rss_bytes", "sessions", b"sessions", "sessions_by_ca", b"sessions_by_ca", "slices_doomed", b"slices_doomed", "slowest_recall_client", b"slowest_recall_client", "slowest_recall_ms", b"slowest_recall_ms", "soft_exceeded", b"soft_exceeded", "stalls", b"stalls", "store_bytes", b"store_bytes", "term", b"term", "time_ns", b"time_ns", "uptime_ms", b"uptime_ms", "version", b"version", "wal_bytes", b"wal_bytes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1443,6 +1449,91 @@ class ExtentInfo(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___ExtentInfo: _TypeAlias = ExtentInfo  # noqa: Y015
+
+@_typing.final
+class Stall(_message.Message):
+    """a request that has kept a leader's event loop busy"""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    IDENTITY_FIELD_NUMBER: _builtins.int
+    PLACE_FIELD_NUMBER: _builtins.int
+    ADDRESS_FIELD_NUMBER: _builtins.int
+    CLIENT_FIELD_NUMBER: _builtins.int
+    SESSION_FIELD_NUMBER: _builtins.int
+    REQUEST_FIELD_NUMBER: _builtins.int
+    OPERATION_FIELD_NUMBER: _builtins.int
+    NODE_FIELD_NUMBER: _builtins.int
+    SECONDS_FIELD_NUMBER: _builtins.int
+    identity: _builtins.str
+    place: _builtins.bytes
+    """of its token: VOLUME/PATH"""
+    address: _builtins.str
+    client: _builtins.str
+    session: _builtins.int
+    request: _builtins.int
+    """its id if it was interrupted; 0: it was in the log, and has taken effect"""
+    operation: _builtins.str
+    node: _builtins.str
+    seconds: _builtins.float
+    def __init__(
+        self,
+        *,
+        identity: _builtins.str = ...,
+        place: _builtins.bytes = ...,
+        address: _builtins.str = ...,
+        client: _builtins.str = ...,
+        session: _builtins.int = ...,
+        request: _builtins.int = ...,
+        operation: _builtins.str = ...,
+        node: _builtins.str = ...,
+        seconds: _builtins.float = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "client", b"client", "identity", b"identity", "node", b"node", "operation", b"operation", "place", b"place", "request", b"request", "seconds", b"seconds", "session", b"session"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___Stall: _TypeAlias = Stall  # noqa: Y015
+
+@_typing.final
+class RecentStall(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    STALL_FIELD_NUMBER: _builtins.int
+    AGE_S_FIELD_NUMBER: _builtins.int
+    age_s: _builtins.int
+    @_builtins.property
+    def stall(self) -> Global___Stall: ...
+    def __init__(
+        self,
+        *,
+        stall: Global___Stall | None = ...,
+        age_s: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["stall", b"stall"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["age_s", b"age_s", "stall", b"stall"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___RecentStall: _TypeAlias = RecentStall  # noqa: Y015
+
+@_typing.final
+class NoteStallReply(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    def __init__(
+        self,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___NoteStallReply: _TypeAlias = NoteStallReply  # noqa: Y015
 
 @_typing.final
 class CheckpointRequest(_message.Message):

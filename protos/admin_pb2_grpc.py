@@ -115,6 +115,11 @@ class AdminStub:
                 request_serializer=protos_dot_admin__pb2.CheckpointRequest.SerializeToString,
                 response_deserializer=protos_dot_admin__pb2.CheckpointReply.FromString,
                 _registered_method=True)
+        self.NoteStall = channel.unary_unary(
+                '/keelfs.admin.v1.Admin/NoteStall',
+                request_serializer=protos_dot_admin__pb2.Stall.SerializeToString,
+                response_deserializer=protos_dot_admin__pb2.NoteStallReply.FromString,
+                _registered_method=True)
         self.SlicesInUse = channel.unary_stream(
                 '/keelfs.admin.v1.Admin/SlicesInUse',
                 request_serializer=protos_dot_admin__pb2.SlicesInUseRequest.SerializeToString,
@@ -313,6 +318,13 @@ class AdminServicer:
 
     def Checkpoint(self, request, context):
         """Missing associated documentation comment in .proto file."""
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def NoteStall(self, request, context):
+        """from a node to the others
+        """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
@@ -535,6 +547,11 @@ def add_AdminServicer_to_server(servicer, server):
                     servicer.Checkpoint,
                     request_deserializer=protos_dot_admin__pb2.CheckpointRequest.FromString,
                     response_serializer=protos_dot_admin__pb2.CheckpointReply.SerializeToString,
+            ),
+            'NoteStall': grpc.unary_unary_rpc_method_handler(
+                    servicer.NoteStall,
+                    request_deserializer=protos_dot_admin__pb2.Stall.FromString,
+                    response_serializer=protos_dot_admin__pb2.NoteStallReply.SerializeToString,
             ),
             'SlicesInUse': grpc.unary_stream_rpc_method_handler(
                     servicer.SlicesInUse,
@@ -1069,6 +1086,33 @@ class Admin:
             '/keelfs.admin.v1.Admin/Checkpoint',
             protos_dot_admin__pb2.CheckpointRequest.SerializeToString,
             protos_dot_admin__pb2.CheckpointReply.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def NoteStall(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/keelfs.admin.v1.Admin/NoteStall',
+            protos_dot_admin__pb2.Stall.SerializeToString,
+            protos_dot_admin__pb2.NoteStallReply.FromString,
             options,
             channel_credentials,
             insecure,

@@ -49,6 +49,8 @@ class AdminStub:
     ListQuotas: _grpc.UnaryStreamMultiCallable[_admin_pb2.ListQuotasRequest, _admin_pb2.QuotaPage]
     Summary: _grpc.UnaryUnaryMultiCallable[_admin_pb2.SummaryRequest, _admin_pb2.SummaryReply]
     Checkpoint: _grpc.UnaryUnaryMultiCallable[_admin_pb2.CheckpointRequest, _admin_pb2.CheckpointReply]
+    NoteStall: _grpc.UnaryUnaryMultiCallable[_admin_pb2.Stall, _admin_pb2.NoteStallReply]
+    """from a node to the others"""
     SlicesInUse: _grpc.UnaryStreamMultiCallable[_admin_pb2.SlicesInUseRequest, _admin_pb2.SlicesInUsePiece]
     """of all volumes, as of one moment after the call"""
     AddGrant: _grpc.UnaryUnaryMultiCallable[_admin_pb2.AddGrantRequest, _admin_pb2.AddGrantReply]
@@ -108,6 +110,8 @@ class AdminAsyncStub(AdminStub):
     ListQuotas: _aio.UnaryStreamMultiCallable[_admin_pb2.ListQuotasRequest, _admin_pb2.QuotaPage]  # type: ignore[assignment]
     Summary: _aio.UnaryUnaryMultiCallable[_admin_pb2.SummaryRequest, _admin_pb2.SummaryReply]  # type: ignore[assignment]
     Checkpoint: _aio.UnaryUnaryMultiCallable[_admin_pb2.CheckpointRequest, _admin_pb2.CheckpointReply]  # type: ignore[assignment]
+    NoteStall: _aio.UnaryUnaryMultiCallable[_admin_pb2.Stall, _admin_pb2.NoteStallReply]  # type: ignore[assignment]
+    """from a node to the others"""
     SlicesInUse: _aio.UnaryStreamMultiCallable[_admin_pb2.SlicesInUseRequest, _admin_pb2.SlicesInUsePiece]  # type: ignore[assignment]
     """of all volumes, as of one moment after the call"""
     AddGrant: _aio.UnaryUnaryMultiCallable[_admin_pb2.AddGrantRequest, _admin_pb2.AddGrantReply]  # type: ignore[assignment]
@@ -260,6 +264,14 @@ class AdminServicer(metaclass=_abc_1.ABCMeta):
         request: _admin_pb2.CheckpointRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_admin_pb2.CheckpointReply, _abc.Awaitable[_admin_pb2.CheckpointReply]]: ...
+
+    @_abc_1.abstractmethod
+    def NoteStall(
+        self,
+        request: _admin_pb2.Stall,
+        context: _ServicerContext,
+    ) -> _typing.Union[_admin_pb2.NoteStallReply, _abc.Awaitable[_admin_pb2.NoteStallReply]]:
+        """from a node to the others"""
 
     @_abc_1.abstractmethod
     def SlicesInUse(

@@ -48,6 +48,10 @@ class Deframer:
         """Of a frame that has not fully arrived."""
         return len(self._held)
 
+    def discard(self) -> None:
+        """Free the unfinished frame. The stream cannot be followed any further."""
+        self._held.clear()
+
     def feed(self, data: bytes) -> list[bytes]:
         """The messages that are whole now. Raises NotOurs, FrameTooLong."""
         held = self._held

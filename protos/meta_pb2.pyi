@@ -263,6 +263,7 @@ class Attached(_message.Message):
     LIMITED_FIELD_NUMBER: _builtins.int
     SESSIONS_FIELD_NUMBER: _builtins.int
     RENEWS_FIELD_NUMBER: _builtins.int
+    UNCACHED_FIELD_NUMBER: _builtins.int
     LEASE_S_FIELD_NUMBER: _builtins.int
     CERTIFICATE_EXPIRES_S_FIELD_NUMBER: _builtins.int
     CLUSTER_FIELD_NUMBER: _builtins.int
@@ -286,6 +287,8 @@ class Attached(_message.Message):
     """how many the leader has, about: a new leader needs time to take them all back"""
     renews: _builtins.bool
     """this stream has a lease, and ClientFrame.renew is answered"""
+    uncached: _builtins.bool
+    """the client has lost the right to cache: no change waits for it, so it must ask every time"""
     lease_s: _builtins.int
     """the session's lease period; 0 = 5 s"""
     certificate_expires_s: _builtins.int
@@ -314,6 +317,7 @@ class Attached(_message.Message):
         limited: _builtins.bool = ...,
         sessions: _builtins.int = ...,
         renews: _builtins.bool = ...,
+        uncached: _builtins.bool = ...,
         lease_s: _builtins.int = ...,
         certificate_expires_s: _builtins.int = ...,
         cluster: _builtins.str = ...,
@@ -321,7 +325,7 @@ class Attached(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["addresses", b"addresses", "cached_opens", b"cached_opens", "certificate_expires_s", b"certificate_expires_s", "cluster", b"cluster", "grant_json", b"grant_json", "lease_s", b"lease_s", "limited", b"limited", "protocol", b"protocol", "renews", b"renews", "resumed", b"resumed", "root", b"root", "secret", b"secret", "session", b"session", "sessions", b"sessions", "settings_json", b"settings_json", "ttl_ms", b"ttl_ms", "volume_id", b"volume_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["addresses", b"addresses", "cached_opens", b"cached_opens", "certificate_expires_s", b"certificate_expires_s", "cluster", b"cluster", "grant_json", b"grant_json", "lease_s", b"lease_s", "limited", b"limited", "protocol", b"protocol", "renews", b"renews", "resumed", b"resumed", "root", b"root", "secret", b"secret", "session", b"session", "sessions", b"sessions", "settings_json", b"settings_json", "ttl_ms", b"ttl_ms", "uncached", b"uncached", "volume_id", b"volume_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -415,6 +419,7 @@ class End(_message.Message):
     DETAIL_FIELD_NUMBER: _builtins.int
     ERRNO_FIELD_NUMBER: _builtins.int
     LEADER_FIELD_NUMBER: _builtins.int
+    REQUEST_FIELD_NUMBER: _builtins.int
     code: Global___End.Code.ValueType
     reason: _builtins.str
     detail: _builtins.str
@@ -423,6 +428,8 @@ class End(_message.Message):
     """errno(3), where one fits"""
     leader: _builtins.str
     """with "not-leader": the address to go to, host:port; empty when it is not known"""
+    request: _builtins.int
+    """with "stalled": the id of the request that fails with EIO, and must not be sent again"""
     def __init__(
         self,
         *,
@@ -431,10 +438,11 @@ class End(_message.Message):
         detail: _builtins.str = ...,
         errno: _builtins.int = ...,
         leader: _builtins.str = ...,
+        request: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["code", b"code", "detail", b"detail", "errno", b"errno", "leader", b"leader", "reason", b"reason"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["code", b"code", "detail", b"detail", "errno", b"errno", "leader", b"leader", "reason", b"reason", "request", b"request"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -12,7 +12,7 @@ loop too, one at a time, in index order, each index exactly once per process. On
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, Protocol
+from typing import TYPE_CHECKING, Any, Final, Protocol
 
 if TYPE_CHECKING:
     import asyncio
@@ -21,6 +21,9 @@ if TYPE_CHECKING:
 
     from raft.answers import Done
     from raft.consensus.membership import Member, Membership
+
+#: See StateMachine.apply.
+UNFINISHED: Final = object()
 
 
 class Capture(Protocol):
@@ -54,6 +57,8 @@ class StateMachine(Protocol):
 
         `hint` is the object passed to `propose` on this node (the decoded payload); None on replay and on other nodes. An
         exception is fail-stop: the replicator stops, and every later call raises Stopped.
+
+        UNFINISHED: the state is unchanged so far. The replicator lets the event loop run, and calls again with the same entry.
         """
 
     def skip(self, index: int) -> None:

@@ -34,7 +34,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, Final, TypeVar, TypeVarTuple
 
 from raft.answers import settle
-from raft.api import PeerProgress, ReplicatorStatus
+from raft.api import UNFINISHED, PeerProgress, ReplicatorStatus
 from raft.consensus.node import RaftNode
 from raft.consensus.timing import Flow, Timing
 from raft.consensus.upstream import LEADER
@@ -607,6 +607,9 @@ class ClusterReplicator:
         except Exception as error:
             log.exception("applying entry %d failed; the node stops", entry.index)
             self._failed(Stopped(f"applying entry {entry.index} failed: {error!r}"))
+            return
+        if result is UNFINISHED:
+            self._events.appendleft(partial(self._apply, entry, token))
             return
         self._applied.append((entry.index, self._state.digest))
         if token is not None:

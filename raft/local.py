@@ -22,7 +22,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from raft.answers import settle
-from raft.api import ReplicatorStatus
+from raft.api import UNFINISHED, ReplicatorStatus
 from raft.errors import LogCorrupt, Refused, ReplicationError, Stopped
 from raft.log.disk import Disk, RealDisk
 from raft.log.identity import Identity, load_or_create
@@ -117,7 +117,7 @@ class LocalReplicator:
     async def stop(self) -> None:
         if self._stopped is None:
             self._stopped = "the server is shutting down"
-        if self._queue or self._syncing:
+        if self._queue or self._syncing or self._durable:
             self._drained = self._loop.create_future()
             await self._drained
         self._close()
@@ -163,7 +163,8 @@ class LocalReplicator:
     def _replay_entry(self, entry: Entry) -> None:
         """Replay one entry. The log of a former cluster node also has entries that are not for the state machine."""
         if entry.kind == DATA:
-            self._state.apply(entry.index, entry.term, entry.payload, None)
+            while self._state.apply(entry.index, entry.term, entry.payload, None) is UNFINISHED:
+                pass
         elif entry.kind == MARKER:
             self._state.mark(entry.index, entry.payload)
         else:
@@ -299,8 +300,16 @@ class LocalReplicator:
             self._apply()
         if self._queue:
             self._flush_soon()
-        elif not self._syncing and self._drained is not None and not self._drained.done():
+        self._tell_drained()
+
+    def _tell_drained(self) -> None:
+        if self._drained is not None and not (self._queue or self._syncing or self._durable or self._drained.done()):
             self._drained.set_result(None)
+
+    def _go_on_applying(self) -> None:
+        self._applying = False
+        self._apply()
+        self._tell_drained()
 
     def _apply(self) -> None:
         """Apply what is durable. A callback may submit more, and its sync may end, within this call: the order stays."""
@@ -312,6 +321,9 @@ class LocalReplicator:
             index, (payload, hint, done) = durable[0]
             try:
                 result = apply(index, TERM, payload, hint)
+                if result is UNFINISHED:
+                    self._loop.call_soon(self._go_on_applying)
+                    return
                 durable.popleft()
                 done(result)
             except Exception as error:

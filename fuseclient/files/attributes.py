@@ -77,7 +77,7 @@ class Attributes:
 
     def getattr(self, ino: int, fh: int | None) -> Attr | Awaitable[Attr]:
         attr = self._attrs.get(ino)
-        if attr is None:
+        if attr is None or self._known.always_asks:
             asked = self.ask_server(ino)
             return self._unless_cut_off(asked, lambda: self._known.root_attr) if ino == self._known.root else asked
         file = self._files.get(ino)
@@ -250,7 +250,8 @@ class Attributes:
         if name == _CAPABILITY and self._is_dirty(ino):
             raise FsError(errno.ENODATA)
         attr = self._attrs.get(ino)
-        if (attr is not None and lacks_xattrs(attr)) or self._known.xattrs.knows(ino, name):
+        is_absent = (attr is not None and lacks_xattrs(attr)) or self._known.xattrs.knows(ino, name)
+        if is_absent and not self._known.always_asks:
             raise FsError(errno.ENODATA if name.startswith(_NAMESPACES) else errno.EOPNOTSUPP)
         return self._getxattr(ino, name, caller)
 

@@ -67,7 +67,9 @@ class Listings:
 
     def opendir(self, ino: int, caller: Caller) -> Opened:
         fh = self._handles.open_dir(ino)
-        if not self._dir_cache_s:
+        if self._known.always_asks:
+            self._dirs.drop(ino)
+        if not self._dir_cache_s or self._known.always_asks:
             return Opened(fh)
         # The kernel caches the listing read through this handle, and answers from it while it is recent enough.
         kept, now = self._known.kept_listings, self._clock()

@@ -57,7 +57,7 @@ class Namespace:
     # lookup
 
     def lookup(self, parent: int, name: bytes, caller: Caller) -> Attr | Awaitable[Attr | None] | None:
-        if self._again.pids and self._again.expected(caller.pid):
+        if (self._again.pids and self._again.expected(caller.pid)) or self._known.always_asks:
             return self.ask_server(self._dirs.at(parent), name, caller)
         directory = self._dirs.get(parent)
         if directory is not None:

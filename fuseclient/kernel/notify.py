@@ -160,6 +160,7 @@ class KernelNotifier:
         self.names = Names(self._write)
         self.invalidated: Overtakes[int] = Overtakes()  # includes inodes that the kernel is about to learn of
         self.blockers: Callable[[int], Blockers] = lambda ino: Blockers()  # set by the driver
+        self.on_caching: Callable[[bool], None] = lambda allowed: None  # set by the port
         self._counting = threading.Lock()  # several threads update the counters
         self.sent = 0  # messages written by the threads
         self.unknown = 0
@@ -208,6 +209,9 @@ class KernelNotifier:
                 if len(names.queued) > self._entries_max:
                     self._overflow(names.queued)
             names.notify()
+
+    def allow_caching(self, allowed: bool) -> None:
+        self.on_caching(allowed)
 
     def look_up_again(self) -> bool:
         """See KernelCache. Needs no lock in the kernel, so it is in effect on return."""

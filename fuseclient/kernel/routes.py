@@ -59,6 +59,8 @@ class Port:
             attr_ttl_s=operations.attr_ttl_s,
             negative_ttl_s=operations.negative_ttl_s,
         )
+        choices = {True: self.replies, False: self.doubtful().replies}
+        self.notifier.on_caching = lambda allowed: setattr(self, "replies", choices[allowed])
 
     def doubtful(self) -> Port:
         """The same port for an answer that was delayed: it may be out of date, so the kernel must not cache it."""

@@ -44,6 +44,8 @@ class MetaApi(Protocol):
     limited: bool
     #: Whether the service keeps a removed file for this session until its Open has had time to arrive (open_cache.py).
     cached_opens: bool
+    #: Whether the client has lost the right to cache, since the last attach. No change of another mount waits for it then.
+    uncached: bool
     #: Called on the event loop for every notification, but not for those that a reset has overtaken.
     on_notification: Callable[[pb.Notification], None] | None
     #: Called on the event loop when notifications may have been missed. Reasons: EXPIRED when the session is over,

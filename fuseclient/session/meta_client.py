@@ -80,6 +80,7 @@ _EXIT: Final = {
     StreamEnd.NO_DIRECTORY: 10,
     StreamEnd.LOST: 11,
     StreamEnd.FULL: 11,
+    StreamEnd.STALLED: 11,
     StreamEnd.DENIED: 12,
     StreamEnd.NO_GRANT: 12,
 }
@@ -89,6 +90,7 @@ _WHAT_NEXT: Final = {
     StreamEnd.NO_DIRECTORY: "Check the path, or create the directory on a mount of its parent.",
     StreamEnd.NO_GRANT: "",
     StreamEnd.FULL: "",
+    StreamEnd.STALLED: "",
     StreamEnd.LOST: "Is the server running (`keelfs status {url}`), and are the addresses right?",
     StreamEnd.DENIED: "Check the credentials: --tls-cert and --tls-ca must belong to this cluster, and to its current CA.",
     StreamEnd.INCOMPATIBLE: "Use the same release of keelfs on both sides, and the server's client port in the URL.",
@@ -142,7 +144,7 @@ class MetaClient:
         self.holds_follow: Callable[[Sequence[pb.Notification]], bool] = lambda notifications: False
         self.root = self.volume_id = 0
         self.ttl_s = 0.0
-        self.limited = self.cached_opens = False
+        self.limited = self.cached_opens = self.uncached = False
         self.certificate_expires_s = 0  # as in Attached
         self.reconnects = 0
         self.connected = False
@@ -631,6 +633,10 @@ class MetaClient:
                 if why := self._denial(failed):
                     self._denied(why)
                     await self._clock.sleep(self._denied_backoff.next())
+                elif failed.verdict is not None and failed.end is StreamEnd.STALLED:
+                    self._session.give_up(failed.verdict.request, FsError(errno.EIO, str(failed.verdict)))
+                    self._complain(failed)
+                    await self._clock.sleep(DENIED_WAITS_S[0])
                 elif failed.verdict is not None and session:  # whatever the reason, the session is over
                     (self._expire if self._session.is_dormant else self._doze)(str(failed.verdict))
                 elif failed.verdict is not None and failed.verdict.end is not StreamEnd.SESSION_OVER:
@@ -711,6 +717,7 @@ class MetaClient:
 
     def _stream_ended(self, ended: StreamEnded) -> None:
         self._lease = CacheLease()
+        self._session.give_up(ended.request, FsError(errno.EIO, str(ended)))
         if ended.end is StreamEnd.SESSION_OVER:
             self._doze(str(ended))
             return
@@ -748,7 +755,7 @@ class MetaClient:
         self._session.secret = attached.secret
         self.root = attached.root
         self.volume_id = attached.volume_id
-        self.limited, self.cached_opens = attached.limited, attached.cached_opens
+        self.limited, self.cached_opens, self.uncached = attached.limited, attached.cached_opens, attached.uncached
         self.certificate_expires_s = attached.certificate_expires_s
         self.ttl_s = max(attached.ttl_ms, 1) / 1000
         self._due = False

@@ -41,6 +41,7 @@ class StreamEnd(enum.Enum):
     DENIED = "denied"
     NO_GRANT = "no grant"  # or no valid token; the server's text says what to do
     FULL = "full"  # a limit of sessions is reached; try again later
+    STALLED = "stalled"  # a request of this client has stalled the leader; try again later, without that request
     INCOMPATIBLE = "incompatible"  # the two sides do not speak the same protocol
 
 
@@ -54,6 +55,7 @@ _BY_REASON: Final = {
     "not-a-directory": StreamEnd.NO_DIRECTORY,
     "denied": StreamEnd.NO_GRANT,
     "too-many-sessions": StreamEnd.FULL,
+    "stalled": StreamEnd.STALLED,
     "wrong-secret": StreamEnd.DENIED,
     "protocol": StreamEnd.INCOMPATIBLE,
 }
@@ -82,6 +84,7 @@ class StreamEnded(ClientError):
         hint: Address | None = None,
         pending: bool = False,
         reset: bool = False,
+        request: int = 0,
     ) -> None:
         super().__init__(text)
         self.end = end
@@ -89,6 +92,7 @@ class StreamEnded(ClientError):
         self.hint = hint
         self.pending = pending
         self.reset = reset
+        self.request = request  # as in End
 
 
 async def open_stream(
@@ -167,7 +171,7 @@ def _told(end: pb.End) -> StreamEnded:
             hint = parse_address(end.leader)
         except ClientError:
             detail = f"{detail} (it names {end.leader[:80]!r} as the leader, which is not an address)"
-    return StreamEnded(what, f"{detail} ({end.reason})" if end.reason else detail, verdict=True, hint=hint)
+    return StreamEnded(what, f"{detail} ({end.reason})" if end.reason else detail, verdict=True, hint=hint, request=end.request)
 
 
 def _tls_failure(error: ssl.SSLError) -> StreamEnded:

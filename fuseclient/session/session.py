@@ -317,16 +317,21 @@ class Session:
             del self._pending[pending.id]
         self._waiting = deque(self._pending.values())
 
+    def give_up(self, id: int, error: FsError) -> None:
+        """Fail a request between two streams, if it is unanswered. It is not sent again."""
+        if (pending := self._pending.pop(id, None)) is None:
+            return
+        if pending.seq:
+            self._settle(pending.seq)
+        if not pending.future.done():
+            pending.future.set_exception(FsError(error.errno, error.detail))
+
     def expire(self, error: FsError) -> None:
         """The session has expired: nothing is held, and requests about locks fail. The next attach wakes the session."""
         self.is_dormant = True
         self._held.clear()
         for one in [one for one in self._pending.values() if _request_of(one).WhichOneof("op") in OF_LOCKS]:
-            del self._pending[one.id]
-            if one.seq:
-                self._settle(one.seq)
-            if not one.future.done():
-                one.future.set_exception(FsError(error.errno, error.detail))
+            self.give_up(one.id, error)
 
     def end(self, error: FsError, *, go_on: bool = False) -> None:
         """The session is over: unanswered requests fail, nothing is held, and the next attach begins a new session. `go_on`:

@@ -8,6 +8,7 @@ of an unhealthy cluster may disagree. Rules:
 - An overdue backup of a volume's metadata is a problem of the cluster.
 - So is a node's certificate that expires within a week. A session's is only a warning.
 - So is a node's clock that differs from most others. One that has jumped within the last hour is only a warning.
+- A request that has stalled a leader is a warning too: a tenant must not be able to hold up an upgrade.
 
 `look` asks the nodes; `judge` decides and is pure.
 """
@@ -200,8 +201,25 @@ def _view(known: admin_pb2.MembersReply, answers: dict[str, _Answer]) -> Cluster
             if one.status is not None and one.status in ours
         }
     )
-    warnings += clocks.jumps(ours)
+    warnings += clocks.jumps(ours) + stall_warnings(ours)
     return ClusterView(known.cluster_id, leader, known.term, tuple(nodes), tuple(damaged), backups, cas, warnings, wrong)
+
+
+def stall_warnings(statuses: Iterable[admin_pb2.StatusReply]) -> tuple[str, ...]:
+    """One for each client whose requests have stalled a leader, about its last one."""
+    recent = sorted((one for status in statuses for one in status.stalls), key=lambda one: -one.age_s)
+    last = {(one.stall.identity, one.stall.place, one.stall.address): one for one in recent}
+    return tuple(map(_stall_text, last.values()))
+
+
+def _stall_text(recent: admin_pb2.RecentStall) -> str:
+    stall = recent.stall
+    place = f" with a token for {stall.place.decode(errors='replace')!r}" if stall.place else ""
+    return (
+        f"a {stall.operation} request of {stall.identity or 'a client'}{place} stalled the leader {stall.node} for "
+        f"{stall.seconds:.1f} s, {age_text(recent.age_s)} ago (session {stall.session}, {stall.client!r} at {stall.address}); "
+        "the client is refused for a while, longer each time. Report this as a bug; `keelfs grant revoke` stops the client"
+    )
 
 
 def backups_of(status: admin_pb2.StatusReply) -> tuple[VolumeBackup, ...]:

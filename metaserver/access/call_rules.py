@@ -77,6 +77,8 @@ def _may_take_over(grant: Grant, _: object) -> None:
 def _hide_in_status(reply: admin_pb2.StatusReply) -> None:
     for quota in reply.soft_exceeded:
         quota.path = b""
+    for recent in reply.stalls:
+        recent.stall.place = recent.stall.place.partition(b"/")[0]
     for quarantine in reply.quarantines:
         quarantine.reason = _HIDDEN
 
@@ -100,7 +102,7 @@ _OPERATOR, _MIRROR, _MOUNT = (Role.OPERATOR,), (Role.MIRROR,), (Role.MOUNT,)
 RULES: Final[dict[str, Rule]] = {
     **_rows("Admin", "CreateVolume DestroyVolume Restore Repair AddGrant RevokeGrant Finalize", Rule(logged=True)),
     **_rows("Admin", "Dump BeginLoad FinishLoad AddMember PromoteMember RemoveMember TransferLeadership", Rule(logged=True)),
-    **_rows("Admin", "ListTrash RecentTrash SlicesInUse LoadNodes", Rule()),
+    **_rows("Admin", "ListTrash RecentTrash SlicesInUse LoadNodes NoteStall", Rule()),
     "Admin.ListGrants": Rule(exempt=lambda name, request: bool(request.name == name)),
     "Admin.OwnGrants": Rule(_MIRROR + _OPERATOR + _MOUNT),
     "Admin.Status": Rule(_OPERATOR, hide=_hide_in_status),

@@ -47,6 +47,7 @@ if TYPE_CHECKING:
 _log = structlog.get_logger(__name__)
 
 DESTROY_STEP: Final = 500
+_STALL_BYTES_MAX: Final = 16 << 10
 RENEW_S: Final = 0.1  # a large repair has many steps; clients reconnect once, after the last one
 VIEW_LIFE_S: Final = 900.0
 
@@ -317,6 +318,14 @@ class AdminService(ClusterAdmin, GrantAdmin, admin_pb2_grpc.AdminServicer):
     @answering
     async def Checkpoint(self, request: admin_pb2.CheckpointRequest, context: object) -> admin_pb2.CheckpointReply:
         return admin_pb2.CheckpointReply(index=await self._resources.pressure.checkpoint_now())
+
+    @answering
+    async def NoteStall(self, request: admin_pb2.Stall, context: object) -> admin_pb2.NoteStallReply:
+        if request.ByteSize() > _STALL_BYTES_MAX:
+            raise AdminError(errno.EINVAL, "invalid", f"a stall is described in at most {_STALL_BYTES_MAX} bytes")
+        if self._resources.stalls.note(request, is_own=False) and (leader_state := self._leadership.leader_state) is not None:
+            leader_state.streams.refuse_stalled(request)
+        return admin_pb2.NoteStallReply()
 
     @streaming
     async def SlicesInUse(

@@ -159,8 +159,12 @@ class Gate(AdminPortService, grpc.aio.ServerInterceptor):
         visitor = self._policy.verified(tokens.verify_login, login, address)
         return replace(visitor, dashboard=dashboard)
 
+    def is_trusted(self, caller: Caller) -> bool:
+        """Whether the caller is an administrator or a mirror, which may have many and large calls."""
+        return any(one.role in (Role.ADMIN, Role.MIRROR) for one in self._policy.grants(caller))
+
     def _count(self, caller: Caller, ending: contextlib.ExitStack) -> None:
-        if any(one.role in (Role.ADMIN, Role.MIRROR) for one in self._policy.grants(caller)):
+        if self.is_trusted(caller):
             return
         if self._running[caller.name] >= CALLS_PER_NAME_MAX:
             message = f"{caller.name} has {CALLS_PER_NAME_MAX} calls under way at this node, which is the limit; try again"

@@ -131,6 +131,7 @@ async def reply(resources: ServerResources, leadership: Leadership, *, brief: bo
         cas_trusted=standing.ca_names if standing is not None else (),
         **_certificate(standing.own if standing is not None else None),
         refusals=resources.policy.refusals,
+        stalls=resources.stalls.listed(),
     )
     told.backups.extend(backup_state.of_volumes(store, told.time_ns // 10**9))
     if leader_state is not None:

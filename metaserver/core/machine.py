@@ -70,7 +70,7 @@ from metaserver.core.space.accounts import UsageAccounting
 from metaserver.core.write_buffer import RecordingBuffer
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Callable, Iterable, Iterator
 
     from metaserver.core.entry import Entry, Item
     from metaserver.core.txn import ReadTxn, WriteTxn
@@ -162,6 +162,11 @@ def apply(txn: WriteTxn, entry: Entry) -> list[Result]:
     return _apply(txn, entry, succession.fence(txn))
 
 
+def steps(txn: WriteTxn, entry: Entry) -> Iterable[Result]:
+    """Like `apply`, but an ordinary entry is applied item by item as its results are taken. Take them all."""
+    return _steps(txn, entry, succession.fence(txn))
+
+
 def contain(txn: WriteTxn, entry: Entry, *, unowned: bool = False) -> list[Result]:
     """Apply an entry on which `apply` has raised one of DETERMINISTIC, after its writes were rolled back. Operations that fail
     are refused with EIO, and their volume goes into quarantine. If the damage belongs to no volume, this raises the same
@@ -172,6 +177,12 @@ def contain(txn: WriteTxn, entry: Entry, *, unowned: bool = False) -> list[Resul
 def _apply(txn: WriteTxn, entry: Entry, fence: succession.Handover | None, apply_one: _ApplyOne | None = None) -> list[Result]:
     """Like `apply`, for callers that already know whether another cluster has taken over. `apply_one` applies an ordinary
     entry, or each record of a mirror's entry; None means without containment."""
+    return list(_steps(txn, entry, fence, apply_one))
+
+
+def _steps(
+    txn: WriteTxn, entry: Entry, fence: succession.Handover | None, apply_one: _ApplyOne | None = None
+) -> Iterable[Result]:
     if entry.items and type(entry.items[0].op) is MirrorRecord:
         records = [item.op for item in entry.items if type(item.op) is MirrorRecord]
         if len(records) == len(entry.items):
@@ -181,14 +192,15 @@ def _apply(txn: WriteTxn, entry: Entry, fence: succession.Handover | None, apply
         return apply_one(txn, entry, fence)
     if entry.volume and txn.get(keys.quarantine(entry.volume)) is not None:
         return _apply_apart(txn, entry, fence, quarantine.find(txn, entry.volume))
+    return _apply_items(txn, entry, fence)
+
+
+def _apply_items(txn: WriteTxn, entry: Entry, fence: succession.Handover | None) -> Iterator[Result]:
     version, times = entry.index, _tick(txn, entry)
     accounting = UsageAccounting(txn, times[0])
-    if fence is None:
-        results = [_apply_item(txn, version, times, accounting, item, None) for item in entry.items]
-    else:
-        results = [_apply_item(txn, version, times, accounting, item, _refusal(item, fence)) for item in entry.items]
+    for item in entry.items:
+        yield _apply_item(txn, version, times, accounting, item, None if fence is None else _refusal(item, fence))
     accounting.close()
-    return results
 
 
 def _tick(txn: WriteTxn, entry: Entry) -> _Times:

@@ -73,7 +73,7 @@ class ObjectRequests:
     async def _answer(self, stream: Stream, request: pb.Request, damaged: Callable[[str, CorruptState], FsError]) -> None:
         kind = request.WhichOneof("op") or ""
         try:
-            await stream.lane.share.turn()
+            await stream.lane.share.turn(stream.lane.owner)
             stream.lane.share.charge(_REQUEST_S)
             response = await ANSWERS[kind](self, stream, getattr(request, kind))
             if stream.ending is None:  # the grant may have been revoked meanwhile

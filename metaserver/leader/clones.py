@@ -17,6 +17,7 @@ Rules
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import errno
 from functools import partial
 from itertools import islice
@@ -35,7 +36,7 @@ from raft.answers import settle
 from raft.errors import NotLeader, ReplicationError, Stopped
 
 if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable, Iterator
+    from collections.abc import Awaitable, Callable, Iterator, Sequence
 
     from metaserver.core.entry import ClonePiece, Item
     from metaserver.core.tree.clone_admission import Admitted
@@ -71,7 +72,7 @@ class Progress(NamedTuple):
 class _Clone:
     """One clone request and its waiting callers."""
 
-    def __init__(self, item: Item, request: bytes, volume: int, done: Done, turns: asyncio.Semaphore) -> None:
+    def __init__(self, item: Item, request: bytes, volume: int, done: Done, turns: Sequence[asyncio.Semaphore]) -> None:
         self.turns = turns
         self.item = item
         self.request = request
@@ -118,8 +119,8 @@ class Clones:
         self._turns = asyncio.Semaphore(CLONES_MAX)
         self._cleared = asyncio.Event()
 
-    def submit(self, item: Item, request: bytes, volume: int, done: Done, turns: asyncio.Semaphore) -> None:
-        """Carry out a client's Clone. `done` is called as described in Writes.submit. `turns`: those of its identity."""
+    def submit(self, item: Item, request: bytes, volume: int, done: Done, turns: Sequence[asyncio.Semaphore]) -> None:
+        """Carry out a client's Clone. `done` is called as described in Writes.submit. `turns`: those of its budgets."""
         before = self._under_way.get((item.session, item.seq))
         if before is not None and not before.answered:
             before.waiting.append(done)
@@ -176,7 +177,9 @@ class Clones:
 
     async def _run(self, clone: _Clone) -> None:
         await self._cleared.wait()
-        async with clone.turns, self._turns:
+        async with contextlib.AsyncExitStack() as taken:
+            for turns in (*clone.turns, self._turns):
+                await taken.enter_async_context(turns)
             kept = machine.find_result(self._txn, *clone.key)
             if kept is not None:
                 clone.answer(kept)

@@ -37,6 +37,7 @@ from metaserver.lease.admission import Admission
 from metaserver.lease.lessor import Lessor
 from metaserver.lease.table import LeaseTable
 from metaserver.limits.budgets import Budgets
+from metaserver.limits.stalls import Stalls
 from metaserver.mirror import new_source
 from metaserver.mirror.follower import Follower
 from metaserver.mirror.forwarded_sessions import ForwardedSessions
@@ -117,6 +118,7 @@ class ServerResources:
     position: Callable[[], int] = lambda: 0  # the same index, requested for a waiting mirror
     syncs: Callable[[], Durations] = Durations  # of the log, since the start
     totals: Totals = field(default_factory=Totals)
+    stalls: Stalls = field(default_factory=Stalls)
 
     def admins(self) -> str:
         """The nodes' admin addresses for other clusters, comma-separated."""
@@ -166,7 +168,7 @@ class LeaderState:
             sessions_max=config.sessions_max,
             is_needed=self._is_needed,
         )
-        self.acknowledgements = Acknowledgements(resources.clock, self._too_slow)
+        self.acknowledgements = Acknowledgements(resources.clock, self._too_slow, lambda *delay: self.budgets.delayed(*delay))
         self.leases = LeaseTable(store, self.sessions, resources.clock)
         self.interest = CacheInterest(config.watches_per_stream, self.acknowledgements, self.open_files, self.leases.covers)
         self.budgets = Budgets(resources.clock, self.sessions, self.open_files, self.locks, self.interest)
@@ -341,6 +343,7 @@ class LeaderState:
             self.permits,
             self.sessions,
             self.budgets,
+            self._resources.stalls,
             self.open_files,
             self.lessor.admission,
             self.barrier,
@@ -387,6 +390,7 @@ class LeaderState:
             self.reservations,
             self.interest,
             each_entry=each_entry,
+            on_costly=self.streams.on_costly,
         )
 
     # --- lifecycle ---

@@ -116,6 +116,7 @@ class Lessor:
         session, volume, table = stream.session, stream.volume, self.table
         if (
             not stream.leases
+            or stream.is_uncached
             or not directory.is_dir
             or not _grant_allows(stream, directory)
             or table.count(session) >= HELD_MAX

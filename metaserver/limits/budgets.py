@@ -1,8 +1,8 @@
-"""What all sessions of one identity may have together. Tokens count towards their grant's name.
+"""What all sessions of one identity may have together, and the parts of its tokens (owners.py).
 
-Memory is summed up once a second instead of with each request, so an identity can exceed those limits by a second's worth.
-Administrators have a share of the time like others, but no limits on their sums. Their tokens and their mounts at mirrors
-together have an ordinary budget.
+Open files, locks and watches are summed up once a second instead of with each request, so an identity can exceed those limits
+by a second's worth. Administrators have a share of the time like others, but no limits on these sums. Their tokens and their
+mounts at mirrors together have an ordinary budget.
 """
 
 from __future__ import annotations
@@ -12,27 +12,31 @@ import errno
 import math
 from collections import deque
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Final, TypeVar
+from typing import TYPE_CHECKING, Final
+
+import structlog
 
 from metaserver.core.errors import FsError
+from metaserver.limits.conduct import CHANGES_FIRST, DELAY_MAX_S, Conduct
+from metaserver.limits.owners import CERTIFICATE, Owner, excess, largest, leaves_reserve, owner_of, reserves
 from metaserver.limits.turns import ALONE, SHARED, UNLIMITED, Share
 from metaserver.session import open_files
-from metaserver.session.streams import OVERWATCHED, SLOW
+from metaserver.session.streams import CACHES_AGAIN, OVERWATCHED, UNCACHED
 from protos.lease_times import LEASE_S
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Iterator
+    from collections.abc import Callable, Hashable, Mapping, Sequence
 
     from metaserver.access.caller import Caller
+    from metaserver.core.entry import Item
     from metaserver.session.cache_interest import CacheInterest
     from metaserver.session.lock_counts import LockCounts
     from metaserver.session.open_files import OpenFiles
     from metaserver.session.sessions import Sessions
     from metaserver.session.streams import Stream
 
-_T = TypeVar("_T")
+_log = structlog.get_logger(__name__)
 
-UNSENT_BYTES_MAX: Final = 256 << 20
 WATCHES_MAX: Final = 1 << 23
 OPEN_MAX: Final = 1 << 20
 LOCKS_MAX: Final = 1 << 18
@@ -41,6 +45,9 @@ OPEN_FENCED: Final = 2 * OPEN_MAX
 #: At this rate, one identity needs eight years to use up the slice numbers.
 NUMBERS_PER_S: Final = 1 << 20
 NUMBERS_CREDIT_S: Final = 64.0
+#: For an identity, for the tokens of one directory, and for one token.
+_NUMBERS_PARTS: Final = (1.0, 1 / 2, 1 / 4)
+CLONES_MAX: Final = (3, 2, 2)  # the leader runs four at a time
 SURVEY_S: Final = 1.0
 _SESSIONS_PER_SURVEY: Final = 4096  # with more, surveys are less frequent
 _RECOUNT_S: Final = 10.0  # counting locks is slow
@@ -48,19 +55,39 @@ _RECOUNT_S: Final = 10.0  # counting locks is slow
 
 @dataclass(slots=True, eq=False)
 class Budget:
+    """Of an identity, of its tokens for one directory, or of one token. `above`: those that include it, the widest first."""
+
     share: Share
+    above: tuple[Budget, ...] = ()
+    owner: Owner = CERTIFICATE
     is_admin: bool = False
     streams: set[Stream] = field(default_factory=set)  # including those that ended less than a lease period ago
     attaching: int = 0
     numbers_until_s: float = -math.inf
     locks_counted_s: float = -math.inf
+    clones: asyncio.Semaphore = field(init=False)
+
+    def __post_init__(self) -> None:
+        self.clones = asyncio.Semaphore(CLONES_MAX[len(self.above)])
+
+    @property
+    def levels(self) -> tuple[Budget, ...]:
+        """The identity's budget first, and this one last."""
+        return (*self.above, self)
+
+    def has_room(self, used: Callable[[Budget], int], most: int) -> bool:
+        """Whether one more fits into the identity's limit, and leaves its other tokens their reserve."""
+        identity, *parts = self.levels
+        free = most - used(identity)
+        return free > 0 and all(map(leaves_reserve, map(used, reversed(parts)), (free, free), reserves(most)))
 
     def take_numbers(self, count: int) -> FsError | None:
         """Count leased inode or slice numbers. Above the rate, returns the refusal instead."""
         now_s = self.share.clock()
-        if self.numbers_until_s > now_s and not self.is_admin:
-            return FsError(errno.EAGAIN, f"this identity leases more than {NUMBERS_PER_S} numbers a second; try again later")
-        self.numbers_until_s = max(self.numbers_until_s, now_s - NUMBERS_CREDIT_S) + count / NUMBERS_PER_S
+        if not self.is_admin and any(one.numbers_until_s > now_s for one in self.levels):
+            return FsError(errno.EAGAIN, "this identity or token leases too many numbers a second; try again later")
+        for one, part in zip(self.levels, _NUMBERS_PARTS, strict=False):
+            one.numbers_until_s = max(one.numbers_until_s, now_s - NUMBERS_CREDIT_S) + count / (NUMBERS_PER_S * part)
         return None
 
 
@@ -74,12 +101,30 @@ class Budgets:
     locks: LockCounts
     interest: CacheInterest
     _by_name: dict[str, Budget] = field(default_factory=dict)
-    _connected: set[Budget] = field(default_factory=set)
+    _parts: dict[tuple[Budget, Owner], Budget] = field(default_factory=dict)  # a directory's has no label
+    _conducts: dict[Hashable, Conduct] = field(default_factory=dict)
+    _connected: set[Budget] = field(default_factory=set)  # of identities
+    _places: set[Budget] = field(default_factory=set)  # with streams: those of directories, and of certificates
     _ended: deque[tuple[float, Stream]] = field(default_factory=deque)
 
     def of(self, caller: Caller) -> Budget:
+        """The narrowest budget. Keep it only while it counts a stream or an attach."""
+        budget = self._of_identity(caller)
+        owner = owner_of(caller)
+        for part in (Owner(owner.place), owner) if owner != CERTIFICATE else ():
+            if (budget, part) not in self._parts:
+                self._parts[budget, part] = Budget(budget.share, budget.levels, part)
+            budget = self._parts[budget, part]
+        return budget
+
+    def _of_identity(self, caller: Caller) -> Budget:
         own = self._named(caller.name, caller)
         return self._named(f"{caller.name}/", caller) if own.is_admin and caller.limit is not None else own
+
+    def conduct_of(self, caller: Caller, session: int) -> Conduct:
+        client = session if caller.insecure else (caller.name, owner_of(caller), caller.address)
+        first_max = math.inf if caller.insecure else CHANGES_FIRST
+        return self._conducts.setdefault(client, Conduct(changes_max=first_max, first_max=first_max))
 
     def set_admin(self, caller: Caller, is_admin: bool) -> None:
         """Note whether the caller's name has the role admin."""
@@ -91,9 +136,12 @@ class Budgets:
         return self._by_name[name]
 
     def join(self, budget: Budget, stream: Stream) -> None:
-        budget.streams.add(stream)
-        if budget not in self._connected:
-            self._connected.add(budget)
+        stream.lane.conduct.streams += 1
+        for one in budget.levels:
+            one.streams.add(stream)
+        if (place := budget.levels[:2][-1]) not in self._places:
+            self._places.add(place)
+            self._connected.add(budget.levels[0])
             self._set_allowances()
 
     def leave(self, stream: Stream) -> None:
@@ -101,17 +149,60 @@ class Budgets:
         self._ended.append((self.clock() + LEASE_S, stream))
 
     def _forget_ended(self) -> None:
-        while self._ended and self._ended[0][0] <= self.clock():
+        now_s = self.clock()
+        while self._ended and self._ended[0][0] <= now_s:
             _, stream = self._ended.popleft()
-            stream.budget.streams.discard(stream)
-            if not stream.budget.streams:
-                self._connected.discard(stream.budget)
+            stream.lane.conduct.streams -= 1
+            for one in stream.budget.levels:
+                one.streams.discard(stream)
+                if not one.streams:
+                    self._connected.discard(one)
+                    self._places.discard(one)
+        for key, part in tuple(self._parts.items()):
+            if not part.streams and not part.attaching and part.numbers_until_s < now_s - NUMBERS_CREDIT_S:
+                del self._parts[key]
+        for client in [client for client, conduct in self._conducts.items() if not conduct.review(now_s)]:
+            del self._conducts[client]
         self._set_allowances()
 
     def _set_allowances(self) -> None:
         for one in self._connected:
             if one.share.allowance is not UNLIMITED:
-                one.share.allowance = ALONE if len(self._connected) == 1 else SHARED
+                one.share.allowance = ALONE if len(self._places) == 1 else SHARED
+
+    # --- conduct ---
+
+    def delayed(self, streams: list[Stream], seconds: float) -> None:
+        """Changes of others have waited so long for these streams. A client that loses the right to cache must attach again:
+        with these streams, and if it goes on with others, with all."""
+        by_client: dict[Conduct, list[Stream]] = {}
+        for stream in streams:
+            by_client.setdefault(stream.lane.conduct, []).append(stream)
+        for conduct, own in by_client.items():
+            session, now_s = self.sessions.get(own[0].session), self.clock()
+            could_cache = conduct.uncached_until_s <= now_s
+            delay_s = conduct.delayed(seconds * LEASE_S / (session.lease_s if session is not None else LEASE_S), now_s)
+            if delay_s <= DELAY_MAX_S:
+                continue
+            if could_cache:
+                who = {"identity": session.identity, "client": session.client} if session is not None else {}
+                _log.warning("a client acknowledges too slowly, and may not cache for a while", session=own[0].session, **who)
+            for stream in own if delay_s <= 2 * DELAY_MAX_S else own[0].budget.streams:
+                if stream.acknowledges and stream.lane.conduct is conduct:
+                    stream.end(UNCACHED)
+
+    def applied(self, items: Sequence[Item], costs: Mapping[int, float]) -> None:
+        """Changes of an entry were costly: their CPU seconds, by position."""
+        clients: dict[Conduct, tuple[int, float]] = {}
+        for at, seconds in costs.items():
+            if (session := self.sessions.get(items[at].session)) is not None and session.permit is not None:
+                conduct = self.conduct_of(session.permit.caller, session.id)
+                count, before_s = clients.get(conduct, (0, 0.0))
+                clients[conduct] = count + 1, before_s + seconds
+        for conduct, (count, seconds) in clients.items():
+            conduct.applied(count, seconds, self.clock())
+
+    # --- sums ---
 
     async def run(self, fence: Callable[[int, str], None]) -> None:
         while True:
@@ -121,44 +212,51 @@ class Budgets:
     async def survey(self, fence: Callable[[int, str], None]) -> None:
         """Enforce the limits on sums. `fence(session, why)` closes a session."""
         self._forget_ended()
-        sessions: dict[Budget, list[int]] = {}
+        sessions: dict[Budget, dict[int, Caller]] = {}
         for session in self.sessions:
             if session.permit is not None:
-                sessions.setdefault(self.of(session.permit.caller), []).append(session.id)
+                sessions.setdefault(self._of_identity(session.permit.caller), {})[session.id] = session.permit.caller
+            stream = session.stream
+            if stream is not None and stream.is_uncached and stream.lane.conduct.uncached_until_s <= self.clock():
+                stream.end(CACHES_AGAIN)
         for budget in self._connected:
             if not budget.is_admin:
-                self._limit_streams([one for one in budget.streams if one.ending is None])
-        for budget, numbers in sessions.items():
+                self._limit_watches([one for one in budget.streams if one.ending is None])
+        for budget, callers in sessions.items():
             if not budget.is_admin:
-                count = self.open_files.count_of_session
-                self.open_files.restrict(numbers, sum(map(count, numbers)) >= OPEN_MAX)
-                for number in _largest(numbers, count, OPEN_FENCED):
-                    if count(number) > open_files.RESTRICTED_MAX:  # thousands of modest mounts are not an attack
-                        fence(number, f"the sessions of its identity have more than {OPEN_FENCED} files open")
-                await self._limit_locks(budget, numbers)
+                self._limit_open_files(callers, fence)
+                await self._limit_locks(budget, callers)
 
-    def _limit_streams(self, streams: list[Stream]) -> None:
-        for stream in _largest(streams, lambda one: one.backlog_bytes, UNSENT_BYTES_MAX):
-            stream.drop_unsent()
-            stream.end(SLOW)
-        for stream in _largest(streams, self.interest.count, WATCHES_MAX):
-            stream.end(OVERWATCHED)
+    def _limit_watches(self, streams: list[Stream]) -> None:
+        count = self.interest.count
+        if sum(map(count, streams)) > WATCHES_MAX:
+            for own, part in excess([(one.lane.owner, one) for one in streams], count, WATCHES_MAX):
+                for stream in largest(own, count, part):
+                    stream.end(OVERWATCHED)
 
-    async def _limit_locks(self, budget: Budget, sessions: list[int]) -> None:
-        if sum(map(self.locks.estimate, sessions)) < LOCKS_MAX:
-            self.locks.restrict(sessions, False)
+    def _limit_open_files(self, callers: dict[int, Caller], fence: Callable[[int, str], None]) -> None:
+        count = self.open_files.count_of_session
+        self.open_files.restrict(callers, False)
+        for own, _ in _excess(callers, count, OPEN_MAX):
+            self.open_files.restrict(own, True)
+        for own, part in _excess(callers, count, OPEN_FENCED):
+            for number in largest(own, count, part):
+                if count(number) > open_files.RESTRICTED_MAX:  # thousands of modest mounts are not an attack
+                    fence(number, f"the sessions of its identity have more than {OPEN_FENCED} files open")
+
+    async def _limit_locks(self, budget: Budget, callers: dict[int, Caller]) -> None:
+        if sum(map(self.locks.estimate, callers)) < LOCKS_MAX:
+            self.locks.restrict(callers, False)
         elif self.clock() >= budget.locks_counted_s + _RECOUNT_S:
             budget.locks_counted_s = self.clock()
-            counts = [self.locks.recount(one) async for one in budget.share.paced(sessions)]
-            self.locks.restrict(sessions, sum(counts) >= LOCKS_MAX)
+            counts = {one: self.locks.recount(one) async for one in budget.share.paced(callers)}
+            self.locks.restrict(callers, False)
+            for own, _ in _excess(callers, counts.__getitem__, LOCKS_MAX):
+                self.locks.restrict(own, True)
 
 
-def _largest(holders: Iterable[_T], size: Callable[[_T], int], limit: int) -> Iterator[_T]:
-    """The largest holders, until the others together are within the limit."""
-    sizes = {one: size(one) for one in holders}
-    total = sum(sizes.values())
-    for largest in sorted(sizes, key=sizes.__getitem__, reverse=True) if total > limit else ():
-        yield largest
-        total -= sizes[largest]
-        if total <= limit:
-            return
+def _excess(callers: dict[int, Caller], size: Callable[[int], int], limit: int) -> list[tuple[list[int], float]]:
+    """`excess`, for sessions."""
+    if sum(map(size, callers)) < limit:
+        return []
+    return list(excess([(owner_of(caller), number) for number, caller in callers.items()], size, limit))

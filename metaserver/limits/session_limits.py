@@ -1,4 +1,4 @@
-"""How many sessions a caller may have: by its name and by its grant."""
+"""How many sessions a caller may have: by its name and by its grant, and as one of their tokens."""
 
 from __future__ import annotations
 
@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 from metaserver.access.policy import covering_grant
 from metaserver.core.access.grant import ALL_VOLUMES
+from metaserver.limits.owners import CERTIFICATE, owner_of, reserves
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -26,12 +27,21 @@ class Occupant(NamedTuple):
     permit: Permit | None
 
 
+class Part(NamedTuple):
+    """The sessions of a token or a directory, which must leave `reserve` of a limit to others."""
+
+    reserve: int
+    counts: Callable[[Occupant], bool]
+    holder: str
+
+
 class SessionLimit(NamedTuple):
     """At most `most` of the sessions for which `counts` is true. `holder`: whose limit it is, for messages."""
 
     most: int
     counts: Callable[[Occupant], bool]
     holder: str
+    parts: tuple[Part, ...] = ()  # the narrowest first
 
 
 def of_name(policy: Policy, name: str, sessions_max: int) -> int:
@@ -56,5 +66,19 @@ def of_permit(policy: Policy, permit: Permit, name_max: int) -> list[SessionLimi
         is_in_volume = grant.volume == ALL_VOLUMES or one.volume == permit.subtree.volume
         return is_in_volume and has_name(one) and (one.permit is None or applies(one.permit))
 
-    limits = (SessionLimit(grant.sessions, has_grant, caller.name), SessionLimit(name_max, has_name, caller.name))
-    return [one for one in limits if one.most]
+    limits = ((grant.sessions, has_grant), (name_max, has_name))
+    return [SessionLimit(most, counts, caller.name, _parts(permit, most)) for most, counts in limits if most]
+
+
+def _parts(permit: Permit, most: int) -> tuple[Part, ...]:
+    owner, (of_token, of_place) = owner_of(permit.caller), reserves(most)
+    if owner == CERTIFICATE:
+        return ()
+
+    def has_token(one: Occupant) -> bool:
+        return one.permit is not None and owner_of(one.permit.caller) == owner
+
+    def has_place(one: Occupant) -> bool:
+        return one.permit is not None and owner_of(one.permit.caller).place == owner.place
+
+    return Part(of_token, has_token, "this token"), Part(of_place, has_place, "the directory of this token")

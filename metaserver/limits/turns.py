@@ -2,28 +2,33 @@
 
 Each identity has a share, and each of its streams has a lane in that share. Work runs at once until the share has used a turn.
 Then it waits in its lane. Every iteration of the event loop pays off a part of each share's debt. An iteration without work
-takes microseconds, so an identity loses time only to others that have work.
+takes microseconds, so an identity loses time only to others that have work. Within a share, tokens take turns (owners.py).
 
     a lane waits because                        a round is scheduled by
     its share has used its turn                 the round before
     its share has too many changes in the log   the result of one of them
+    its client has too many costly ones there   the same (conduct.py)
     its stream has too many answers pending     the stream, when it has sent some (`on_relief`)
 
 A new frame runs between `begin` and `finish`, or else goes to `put_off`. Work that reaches the end of the turn gives its rest
 to `interrupt`. A request that has waited for a lease or a read barrier comes back through `resume`.
 
 Nothing is refused or reordered here. Renewals and acknowledgements never enter a lane.
+
+A lane also counts the memory of its connection, with every change. Above MEMORY_MAX, the share ends streams at once.
 """
 
 from __future__ import annotations
 
 import asyncio
 import math
-from collections import OrderedDict, deque
+from collections import deque
 from itertools import chain
 from typing import TYPE_CHECKING, Final, NamedTuple, TypeVar
 
-from metaserver.session.streams import BACKLOG_PAUSE_BYTES
+from metaserver.limits.conduct import Conduct
+from metaserver.limits.owners import CERTIFICATE, FairQueue, Owner, excess
+from metaserver.session.streams import BACKLOG_PAUSE_BYTES, OVERFULL
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Callable, Iterable
@@ -51,12 +56,14 @@ ROUNDS: Final = 4
 BURST: Final = 3
 #: Memory for requests that wait. A mount never sends as much as LANE_BYTES_MAX.
 LANE_BYTES_MAX: Final = 40 << 20
-SHARE_BYTES_MAX: Final = 256 << 20
-#: What each lane may still have while its share is above SHARE_BYTES_MAX.
-LANE_BYTES_MIN: Final = 256 << 10
+SHARE_BYTES_MAX: Final = 64 << 20
+#: What each lane may still have while its share is above SHARE_BYTES_MAX. So much does not count towards MEMORY_MAX.
+LANE_BYTES_MIN: Final = 32 << 10
+#: Requests that wait, unfinished frames and unsent answers of one share. The allocator needs up to a third more.
+MEMORY_MAX: Final = 160 << 20
+_STUCK_S: Final = 2.0  # for so long, a lane has been above LANE_BYTES_MIN
 RECALLED_WRITES: Final = 1024
 IN_FLIGHT_MIN: Final = 256
-CLONES_MAX: Final = 3  # one less than the leader runs at a time
 
 
 class Share:
@@ -69,14 +76,17 @@ class Share:
         self.intake_s = 0.0  # spent on receiving frames since its last turn
         self.writes = 0
         self.held_bytes = 0
+        self.held_by: Final[dict[Owner, int]] = {}
+        self.memory_bytes = 0
+        self.large: Final[dict[Lane, float]] = {}  # the lanes that count in `memory_bytes`, and since when
         self.is_due = False  # a round is scheduled, and new work waits for it
         # Lanes with work, the next one first. There may be thousands, so no turn goes through all of them.
-        self.lanes: Final[OrderedDict[Lane, None]] = OrderedDict()
-        self.writers: Final[OrderedDict[Lane, None]] = OrderedDict()  # were next, but found no room in the write queue
-        self.recalled: Final[OrderedDict[Lane, None]] = OrderedDict()  # are in one of the other two as well
+        self.lanes: Final[FairQueue[Lane]] = FairQueue()
+        self.writers: Final[FairQueue[Lane]] = FairQueue()  # were next, but found no room in the write queue
+        self.recalled: Final[FairQueue[Lane]] = FairQueue()  # are in one of the other two as well
         self.served: Final = asyncio.Event()  # never stays set
-        self.clones: Final = asyncio.Semaphore(CLONES_MAX)
-        self._tasks: deque[asyncio.Future[None]] = deque()
+        self._tasks: FairQueue[tuple[Owner, asyncio.Future[None]]] = FairQueue()
+        self._hurried: Owner | None = None  # whose recalled lane had the last turn
 
     @property
     def waiting(self) -> bool:
@@ -85,7 +95,18 @@ class Share:
 
     def forget(self, lane: Lane) -> None:
         for queue in (self.lanes, self.writers, self.recalled):
-            queue.pop(lane, None)
+            queue.discard(lane.owner, lane)
+
+    def shed(self) -> None:
+        """End streams of the tokens with the most memory, until a quarter is free. Those that are stuck go first, then the
+        newest, so that a crowd of honest mounts makes progress."""
+        stuck_s, large = self.clock() - _STUCK_S, self.large
+        for lanes, part in excess([(one.owner, one) for one in large], lambda one: one.memory_bytes, MEMORY_MAX * 3 // 4):
+            over = sum(one.memory_bytes for one in lanes) - part
+            for lane in sorted(lanes, key=lambda one: (large[one] > stuck_s, -large[one])):
+                if over > 0:
+                    over -= lane.memory_bytes
+                    lane.evict()
 
     def charge(self, seconds: float) -> None:
         self.debt_s += seconds
@@ -98,11 +119,12 @@ class Share:
             self.is_due = True
             asyncio.get_running_loop().call_soon(self._round)
 
-    async def turn(self) -> None:
+    async def turn(self, owner: Owner = CERTIFICATE) -> None:
         """Wait until a task may work for this identity. It must charge its time."""
         if self.is_due:
-            self._tasks.append(asyncio.get_running_loop().create_future())
-            await self._tasks[-1]
+            future = asyncio.get_running_loop().create_future()
+            self._tasks.add(owner, (owner, future))
+            await future
 
     async def paced(self, items: Iterable[_T]) -> AsyncIterator[_T]:
         """Yield the items in this identity's turns, and charge the caller's work on them."""
@@ -127,8 +149,11 @@ class Share:
     def _serve(self) -> None:
         """One turn."""
         self.intake_s = 0.0
-        if self._tasks and not (task := self._tasks.popleft()).done():
-            task.set_result(None)
+        if self._tasks:
+            owner, task = first = next(iter(self._tasks))
+            self._tasks.discard(owner, first)
+            if not task.done():
+                task.set_result(None)
         while self.debt_s < self.allowance.turn_s and (lane := self._next_lane()) is not None:
             self.forget(lane)
             lane.serve()
@@ -136,17 +161,21 @@ class Share:
         self.served.clear()
 
     def _next_lane(self) -> Lane | None:
-        """A mount that must answer a recall goes first."""
-        found, blocked = None, []
-        for lane in chain(self.recalled, self.writers if self.writes < self.allowance.writes else (), self.lanes):
+        """A mount that must answer a recall goes first, but other tokens get every second turn."""
+        found, blocked, hurried = None, [], self._hurried
+        queues = [self.recalled, self.writers if self.writes < self.allowance.writes else (), self.lanes]
+        if hurried is not None and (self.lanes.has_other(hurried) or self.writers.has_other(hurried)):
+            queues.append(queues.pop(0))
+        for lane in chain(*queues):
             if lane.is_ready:
                 found = lane
                 break
             if lane.lacks_write_room:
                 blocked.append(lane)
         for lane in blocked:
-            self.lanes.pop(lane, None)
-            self.writers[lane] = None
+            self.lanes.discard(lane.owner, lane)
+            self.writers.add(lane.owner, lane)
+        self._hurried = found.owner if found is not None and found.stream.recalls else None
         return found
 
 
@@ -160,7 +189,22 @@ class Lane:
     """The work of one stream. Work that runs must watch `ends_s`, and hand its rest to `interrupt`. `on_error` gets its
     exceptions."""
 
-    def __init__(self, share: Share, stream: Stream, in_flight_max: int, on_error: Callable[[Exception], None]) -> None:
+    def __init__(
+        self,
+        share: Share,
+        stream: Stream,
+        in_flight_max: int,
+        on_error: Callable[[Exception], None],
+        owner: Owner = CERTIFICATE,
+        conduct: Conduct | None = None,
+    ) -> None:
+        self.owner: Final = owner
+        self.conduct: Final = conduct or Conduct()
+        self.on_evicted: Callable[[], None] = lambda: None  # the connection must free its buffers
+        self.memory_bytes = 0  # what counts in its share's
+        self._buffered_bytes = 0
+        self._is_evicted = False
+        self._running_bytes = 0
         self.share: Final = share
         self.stream: Final = stream
         self.ends_s = 0.0
@@ -172,11 +216,12 @@ class Lane:
         self._running: deque[_Job] | None = None  # the queue to which the running work belongs
         stream.on_relief, stream.on_backlog = self._look, self._end_turn
 
-    def begin(self, now_s: float) -> bool:
+    def begin(self, now_s: float, size: int = 0) -> bool:
         """Whether a new frame may be handled at once. If so, call `finish` afterwards; otherwise `put_off`."""
         share = self.share
-        if share.is_due or self._frames or self._resumed or share.held_bytes > SHARE_BYTES_MAX:
+        if share.is_due or self._frames or self._resumed or (share.held_bytes > SHARE_BYTES_MAX and self._is_crowded):
             return False
+        self._running_bytes = size
         self._running, self.ends_s = self._frames, now_s + BURST * share.allowance.turn_s
         return True
 
@@ -196,14 +241,15 @@ class Lane:
 
     def put_off(self, work: Callable[[], None], size: int = 0) -> None:
         """Run `work` after all earlier frames."""
-        self.hold(size)
         self._frames.append(_Job(work, size))
+        self.hold(size)
         self._wait()
 
     def interrupt(self, rest: Callable[[], None], *, writes: bool = False) -> None:
         """The running work continues with `rest` in a later turn. `writes`: it needs room in the write queue."""
         assert self._running is not None
-        self._running.appendleft(_Job(rest, 0, writes))
+        self._running.appendleft(_Job(rest, self._running_bytes, writes))
+        self.hold(self._running_bytes)
         self._wait()
 
     def resume(self, work: Callable[[], None], size: int = 0) -> None:
@@ -220,15 +266,52 @@ class Lane:
 
     def hold(self, size: int) -> None:
         """Count the memory of requests that wait."""
+        share = self.share
         self.held_bytes += size
-        self.share.held_bytes += size
+        share.held_bytes += size
+        if held := share.held_by.pop(self.owner, 0) + size:
+            share.held_by[self.owner] = held
+        self.buffer(self._buffered_bytes)
+
+    def buffer(self, size: int) -> None:
+        """The connection has so many bytes now that it has not handed over, or not sent. This may end streams."""
+        self._buffered_bytes, share = size, self.share
+        counted = 0 if self._is_evicted else max(self.held_bytes + size - LANE_BYTES_MIN, 0)
+        if not (grown := counted - self.memory_bytes):
+            return
+        if not counted:
+            del share.large[self]
+        elif not self.memory_bytes:
+            share.large[self] = share.clock()
+        self.memory_bytes = counted
+        share.memory_bytes += grown
+        if grown > 0 and share.memory_bytes > MEMORY_MAX:
+            share.shed()
+
+    def evict(self) -> None:
+        """End the stream, and free its memory now."""
+        self._is_evicted = True
+        self.hold(-sum(job.size for job in chain(self._frames, self._resumed)))
+        self._frames.clear()
+        self._resumed.clear()
+        self.share.forget(self)
+        self.share.wake()  # for `room`
+        self.stream.drop_unsent()
+        self.stream.end(OVERFULL)
+        self.on_evicted()
+
+    @property
+    def _is_crowded(self) -> bool:
+        """Whether too many requests of the share wait, and this token has at least an average part of them."""
+        share = self.share
+        return SHARE_BYTES_MAX < share.held_bytes <= share.held_by.get(self.owner, 0) * len(share.held_by)
 
     @property
     def is_full(self) -> bool:
         """Whether the connection should wait before it reads another frame."""
         share = self.share
-        limit = LANE_BYTES_MAX if share.held_bytes <= SHARE_BYTES_MAX else LANE_BYTES_MIN
-        return self.held_bytes > limit or share.intake_s > share.allowance.turn_s
+        is_over = self.held_bytes > LANE_BYTES_MIN and (self.held_bytes > LANE_BYTES_MAX or self._is_crowded)
+        return is_over or share.intake_s > share.allowance.turn_s
 
     async def room(self) -> None:
         while self.is_full and self.stream.ending is None:
@@ -246,7 +329,12 @@ class Lane:
     def may_write(self) -> bool:
         """Whether the share has room for another change. A recalled mount gets more, because it must not miss its deadline."""
         share = self.share
-        return share.writes < share.allowance.writes or (self.stream.recalls > 0 and share.writes < RECALLED_WRITES)
+        if self.conduct.changes >= self.conduct.changes_max:
+            self.conduct.is_waiting = True
+            return False
+        if share.writes < share.allowance.writes:
+            return True
+        return self.stream.recalls > 0 and share.writes < RECALLED_WRITES and not share.writers.has_other(self.owner)
 
     @property
     def lacks_write_room(self) -> bool:
@@ -255,12 +343,12 @@ class Lane:
 
     @property
     def is_ready(self) -> bool:
-        queue, share, stream = self._resumed or self._frames, self.share, self.stream
+        queue, stream = self._resumed or self._frames, self.stream
         if not queue or stream.ending is not None:
             return bool(queue)
         if self.lacks_write_room or self._is_backed_up:
             return False
-        in_flight_max = self._in_flight_max if share.held_bytes <= SHARE_BYTES_MAX else IN_FLIGHT_MIN
+        in_flight_max = IN_FLIGHT_MIN if self._is_crowded else self._in_flight_max
         return queue is self._resumed or stream.in_flight < in_flight_max
 
     def serve(self) -> None:
@@ -279,9 +367,9 @@ class Lane:
         return self.stream.backlog_bytes >= BACKLOG_PAUSE_BYTES
 
     def _wait(self) -> None:
-        self.share.lanes[self] = None
+        self.share.lanes.add(self.owner, self)
         if self.stream.recalls:
-            self.share.recalled[self] = None
+            self.share.recalled.add(self.owner, self)
         self.share.wake()
 
     def _run(self, queue: deque[_Job], work: Callable[[], None], size: int) -> None:
@@ -291,7 +379,7 @@ class Lane:
             self.hold(-size)
         if self.stream.ending is not None:
             return  # the client asks again on another stream
-        began_s = self.share.clock()
+        began_s, self._running_bytes = self.share.clock(), size
         self._running, self.ends_s = queue, began_s + self.share.allowance.turn_s
         try:
             work()

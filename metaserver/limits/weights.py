@@ -1,7 +1,6 @@
 """Estimates what a change costs the leader, in units of a create.
 
-An entry has changes of many identities, and timing each one would slow them all. A change weighs 1, plus its size, plus its row
-here.
+The real cost is known only when the change is applied (conduct.py). Until then it weighs 1, plus its size, plus its row here.
 """
 
 from __future__ import annotations

@@ -44,7 +44,10 @@ if TYPE_CHECKING:
 _log = structlog.get_logger(__name__)
 
 CALLS_MAX: Final = 4096  # under way at a time
-_WRITE_HIGH_BYTES: Final = 1 << 20
+#: Of one name's requests that have not fully arrived. Each counts as 64 KiB and its data, so it cannot take all calls either.
+UNFINISHED_BYTES_MAX: Final = 16 << 20
+TRUSTED_BYTES_MAX: Final = 192 << 20  # the same for administrators and mirrors
+_WRITE_HIGH_BYTES: Final = 128 << 10
 _BROWSER_HIGH_BYTES: Final = 64 << 10  # browsers need no certificate
 _ABSTRACT: Final = "unix-abstract:"  # how gRPC writes an abstract address of unix(7)
 _LOOK_S: Final = 0.5
@@ -74,7 +77,10 @@ class AdminPort:
         tls: Callable[[], ssl.SSLContext] | None = None,
         connections: dict[str, Connection] | None = None,
         dashboard: bool = False,
+        is_trusted: Callable[[Caller], bool] = lambda caller: True,
     ) -> None:
+        self._is_trusted = is_trusted
+        self._unfinished: dict[str, int] = {}  # bytes, by name
         self.has_dashboard: Final = dashboard
         self.connections: Final = {} if connections is None else connections
         self._make = make
@@ -114,6 +120,12 @@ class AdminPort:
             if not accepts(shown.certificate):
                 self.refused(shown.address, "its certificate has expired, or its CA is no longer trusted")
                 close()
+
+    def hold(self, caller: Caller, more: int) -> bool:
+        """Count more or fewer bytes of unfinished requests. False if the caller's name has grown beyond its limit."""
+        if held := self._unfinished.pop(caller.name, 0) + more:
+            self._unfinished[caller.name] = held
+        return more <= 0 or held <= UNFINISHED_BYTES_MAX or (held <= TRUSTED_BYTES_MAX and self._is_trusted(caller))
 
     def counts(self) -> tuple[int, int, int]:
         return self._listener.counts()
@@ -206,6 +218,7 @@ class _Client(_Side):
         self._caller = Caller("")
         self._is_browser = False
         self._heads = RequestHeads()
+        self._counted_bytes = 0
         self._server = _Server(self)
         self._loop = asyncio.get_running_loop()
         self._reaching: asyncio.Task[None] | None = None
@@ -284,6 +297,11 @@ class _Client(_Side):
             else:
                 self.abort()
             return
+        more, self._counted_bytes = self._heads.unfinished_bytes - self._counted_bytes, self._heads.unfinished_bytes
+        if not self._port.hold(self._caller, more):
+            self._port.refused(self._opening.peer, "its identity has too many bytes of unfinished requests")
+            self.abort()
+            return
         if self._heads.begun and self._timer is not None:
             self._stop_timer()
             self._opening.settled()
@@ -305,6 +323,7 @@ class _Client(_Side):
         self._transport = None
         self._stop_timer()
         self._port.connections.pop(_ABSTRACT + self._name, None)
+        self._port.hold(self._caller, -self._counted_bytes)
         self._opening.gone()
         self._server.abort()  # closing would wait forever if the other process does not read
 

@@ -5,7 +5,8 @@
 
 Rules
  - Reading pauses while the session streams are busy (`room`), and writing while the client does not read. All buffers are
-   bounded.
+   bounded, and counted: by the port before the attach, and by the stream's lane afterwards (limits/turns.py).
+ - The transport gets answers in small pieces. TLS never shrinks its buffers, and they could not be freed or counted.
  - A connection stays with the SessionStreams that accepted it, even if this node loses the leadership.
  - A connection is an opening (listener.py) until its session is attached: it has limited time to send its first frame, and
    limited memory.
@@ -44,11 +45,15 @@ if TYPE_CHECKING:
 
 _log = structlog.get_logger(__name__)
 
-_WRITE_HIGH_BYTES: Final = 1 << 20
+_WRITE_HIGH_BYTES: Final = 64 << 10
+_PIECE_BYTES: Final = 64 << 10
+_ATTACH_BYTES: Final = 32 << 10  # of whole frames, which an opening may always have
+_TLS_READ_BYTES: Final = 256 << 10  # up to which each of the two receive buffers of TLS grows
+_FRAME_BYTES: Final = 40  # memory of a held frame beyond its length
 REDIRECTS_PER_S: Final = 64
 #: The reasons that are counted. A client that is sent to the leader, or must open a new session, is not refused.
 _REFUSED: Final = (
-    *("tls", "too-many-connections", "too-many-sessions", "denied", "wrong-secret"),
+    *("tls", "too-many-connections", "too-many-sessions", "stalled", "denied", "wrong-secret"),
     *("protocol", "bad-frame", "no-volume", "no-subdir", "not-a-directory"),
 )
 
@@ -117,6 +122,8 @@ class _Connection(asyncio.Protocol):
         self._session: LiveSession | None = None
         self._stream: Stream | None = None
         self._held: deque[bytes] = deque()  # frames that wait until there is room
+        self._held_bytes = 0  # at most; with the first frame until it is answered
+        self._unsent: deque[memoryview] = deque()  # pieces of frames
         self._waiting: asyncio.Task[None] | None = None  # for the session, or for room
         self._flush_due = False
         self._blocked = False  # the client does not read
@@ -134,7 +141,7 @@ class _Connection(asyncio.Protocol):
         self._timer = self._loop.call_later(self._opening.limits.opening_s, self._too_slow)
 
     def data_received(self, data: bytes) -> None:
-        if self._ended:
+        if self._ended or (self._stream is not None and self._stream.ending is not None):
             return
         if self._http2 is not None:
             self._talk_http2(data)
@@ -148,10 +155,12 @@ class _Connection(asyncio.Protocol):
             self._refuse(Ending(End.RESOURCE_EXHAUSTED, "bad-frame", str(error)))
             return
         self._held += frames
-        if self._stream is None or self._waiting is not None:
+        if self._stream is None:
             self._hold()
-        else:
+        elif self._waiting is None:
             self._take_held()
+        else:
+            self._count_held()
 
     def pause_writing(self) -> None:
         self._blocked = True
@@ -170,6 +179,7 @@ class _Connection(asyncio.Protocol):
         if self._timer is not None:
             self._timer.cancel()
         self._opening.gone()
+        self._free()
         if self._waiting is not None and self._session is not None:
             self._waiting.cancel()  # an attach continues: its session may be in the log already and must become known
         self._leave()
@@ -181,9 +191,42 @@ class _Connection(asyncio.Protocol):
         if self._waiting is None and self._held:
             if self._timer is not None:
                 self._timer.cancel()
-            self._wait(self._attach(self._held.popleft()))
-        elif not self._opening.hold(self._deframer.held_bytes):
+            if self._has_room():
+                self._wait(self._attach(self._held[0]))
+        else:
+            self._has_room()
+
+    def _has_room(self) -> bool:
+        """Count the memory of an opening, and end it if the port has too much."""
+        self._count_held()
+        if not self._opening.hold(max(self._held_bytes - _ATTACH_BYTES, 0) + self._deframer.held_bytes):
             self._end(Ending(End.RESOURCE_EXHAUSTED, "starting", "too many clients are connecting; try again"))
+        return not self._ended
+
+    def _count_held(self) -> None:
+        self._held_bytes = sum(map(len, self._held)) + _FRAME_BYTES * len(self._held) if self._held else 0
+        self._count()
+
+    def _count(self) -> None:
+        """Tell the lane what the connection holds. That may end it."""
+        if (stream := self._stream) is not None:
+            unsent = _PIECE_BYTES * len(self._unsent) + stream.backlog_bytes + _WRITE_HIGH_BYTES if self._blocked else 0
+            received = self._held_bytes + self._deframer.held_bytes
+            stream.lane.buffer(received + 2 * min(received, _TLS_READ_BYTES) + unsent)
+
+    def _evicted(self) -> None:
+        """The stream has ended to free memory. A client in the middle of a frame cannot be told why."""
+        self._refusals.note("a client was disconnected", "memory", peer=self._opening.peer)
+        if self._blocked or self._unsent:
+            self._ended = True
+            self.abort()
+        self._transport.pause_reading()
+        self._free()
+
+    def _free(self) -> None:
+        self._deframer.discard()
+        self._held.clear()
+        self._unsent.clear()
 
     def _wait(self, body: Coroutine[None, None, None]) -> None:
         self._transport.pause_reading()
@@ -205,7 +248,8 @@ class _Connection(asyncio.Protocol):
         if self._ended:
             self._leave()
             return
-        self._stream.wake = self._wake
+        self._held.popleft()
+        self._stream.wake, self._stream.lane.on_evicted = self._wake, self._evicted
         self._transport.write(MAGIC)
         self._flush()
         self._take_held()
@@ -229,16 +273,15 @@ class _Connection(asyncio.Protocol):
             streams.take(session, stream, frame)
             if streams.busy(stream):
                 self._wait(self._until_room(streams, stream))
-                return
-        self._transport.resume_reading()
+                break
+        else:
+            self._transport.resume_reading()
+        self._count_held()
 
     # sending
 
     def _wake(self) -> None:
-        if self._blocked:
-            if self._stream is not None and self._stream.ending is not None:
-                self._linger()
-        elif not self._flush_due:
+        if not self._flush_due:
             self._flush_due = True
             self._loop.call_soon(self._flush)
 
@@ -246,13 +289,28 @@ class _Connection(asyncio.Protocol):
         """Send the frames that the stream has queued, and close the connection when the stream ends."""
         self._flush_due = False
         stream = self._stream
-        if self._ended or self._blocked or stream is None:
+        if self._ended or stream is None:
             return
-        for raw in stream.gather():
-            self._transport.write(framed(raw))
-        stream.relieve()
+        if not self._blocked and (not self._unsent or self._send_pieces()):
+            for raw in map(framed, stream.gather()):
+                if len(raw) <= _PIECE_BYTES and not self._blocked:
+                    self._transport.write(raw)
+                else:
+                    self._unsent += [memoryview(raw)[at : at + _PIECE_BYTES] for at in range(0, len(raw), _PIECE_BYTES)]
+                    self._send_pieces()
+            stream.relieve()
+            if stream.ending is not None and not self._unsent:
+                self._end(stream.ending)
+        if self._blocked or stream.lane.memory_bytes:
+            self._count()
         if stream.ending is not None:
-            self._end(stream.ending)
+            self._linger()
+
+    def _send_pieces(self) -> bool:
+        """Returns whether the transport has taken all."""
+        while self._unsent and not self._blocked:
+            self._transport.write(self._unsent.popleft())
+        return not self._unsent
 
     def _refuse(self, ending: Ending) -> None:
         """Send the answers that are ready, then end the connection."""
@@ -275,6 +333,7 @@ class _Connection(asyncio.Protocol):
             detail=wire.printable(ending.detail),
             errno=ending.errno,
             leader=ending.leader,
+            request=ending.request,
         )
         greeting = b"" if self._stream is not None else MAGIC
         self._close(greeting + framed(meta_pb2.ServerFrame(end=end).SerializeToString()))
@@ -308,6 +367,7 @@ class _Connection(asyncio.Protocol):
     def _close(self, last: bytes) -> None:
         self._ended = True
         self._opening.hold(0)
+        self._free()
         self._leave()
         if last:
             self._transport.write(last)
@@ -327,7 +387,9 @@ class _Connection(asyncio.Protocol):
         streams, session, stream, self._stream = self._streams, self._session, self._stream, None
         if streams is None or session is None or stream is None:
             return
-        stream.wake = lambda: None
+        stream.wake = stream.lane.on_evicted = lambda: None
+        stream.drop_unsent()
+        stream.lane.buffer(0)
         stream.end(GONE)  # wakes tasks that wait for room in it
         streams.leave(session, stream)
 

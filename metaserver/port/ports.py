@@ -98,6 +98,7 @@ class Ports:
             tls=tls,
             connections=self._gate.connections,
             dashboard=bool(config.dashboard_command),
+            is_trusted=self._gate.is_trusted,
         )
         listen = await _listen(self._clients, "listen", config.listen)
         return Ready(listen, await _listen(self._grpc, "admin", config.admin))

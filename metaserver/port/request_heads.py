@@ -3,6 +3,8 @@
 A path that is not UTF-8 stops the whole server of grpc.aio. The headers of a gRPC request are printable ASCII, except for the
 values of binary metadata, whose names end in `-bin`. Anything else does not come from a gRPC library, and the connection is
 closed.
+
+gRPC buffers a request before the gate sees it. So the bytes of requests that the client has not finished are counted here.
 """
 
 from __future__ import annotations
@@ -19,7 +21,10 @@ SETTINGS: Final = b"\0\0\0\4\0\0\0\0\0"  # an empty frame, which a server sends 
 HEAD_BYTES_MAX: Final = 64 << 10  # gRPC takes 16 KiB
 
 # RFC 9113, section 6
+_DATA: Final = 0
 _HEADERS: Final = 1
+_RST_STREAM: Final = 3
+_END_STREAM: Final = 0x1
 _CONTINUATION: Final = 9
 _END_HEADERS: Final = 0x4
 _PADDED: Final = 0x8
@@ -45,12 +50,16 @@ class RequestHeads:
         self._held = b""  # the beginning of a frame, or of a head that takes several
         self._ahead = 0  # bytes to come that belong to a frame without a head
         self._greeted = False
+        self.unfinished_bytes = 0
+        self._unfinished: dict[bytes, int] = {}  # by stream
+        self._arriving = 0  # of a request whose last frame has begun
 
     def passable(self, data: bytes) -> bytes:
         """Process received data, and return the part that may be forwarded. Raises BadHead."""
-        if len(data) <= self._ahead:
+        if len(data) < self._ahead:
             self._ahead -= len(data)
             return data
+        self.unfinished_bytes, self._arriving = self.unfinished_bytes - self._arriving, 0
         data, at = self._held + data, self._ahead
         if not self._greeted:
             if not PREFACE.startswith(data[: len(PREFACE)]):
@@ -60,12 +69,26 @@ class RequestHeads:
                 return b""
             self._greeted, at = True, len(PREFACE)
         while (end := self._end(data, at)) is not None:
+            self._count(data[at : at + _FRAME_HEADER], end - at, is_whole=end <= len(data))
             at = end
         self._ahead = max(at - len(data), 0)
         self._held = data[at:]
         if len(self._held) > HEAD_BYTES_MAX:
             raise BadHead(f"the head of a request is longer than {HEAD_BYTES_MAX} bytes")
         return data[:at]
+
+    def _count(self, header: bytes, size: int, *, is_whole: bool) -> None:
+        kind, stream = header[3], bytes([header[5] & 0x7F]) + header[6:]
+        if kind in (_DATA, _HEADERS):
+            size = HEAD_BYTES_MAX if kind == _HEADERS else size
+            self._unfinished[stream] = self._unfinished.get(stream, 0) + size
+            self.unfinished_bytes += size
+        if kind == _RST_STREAM or (kind in (_DATA, _HEADERS) and header[4] & _END_STREAM):
+            finished = self._unfinished.pop(stream, 0)
+            if is_whole:
+                self.unfinished_bytes -= finished
+            else:
+                self._arriving = finished
 
     def _end(self, data: bytes, at: int) -> int | None:
         """Where the frame that begins at `at` ends, or the head, with all its frames; None: it cannot be judged yet."""

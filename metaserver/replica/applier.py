@@ -18,7 +18,7 @@ import errno
 import threading
 import traceback
 from contextlib import nullcontext, suppress
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 import structlog
 
@@ -28,19 +28,21 @@ from metaserver.core.entry import Entry, Item, Result
 from metaserver.core.errors import DETERMINISTIC, CorruptState
 from metaserver.errors import MetaserverError
 from metaserver.replica import log_format
+from metaserver.replica.stepwise import Application
 from metaserver.store import state_stream
 from metaserver.store.api import check_applied, check_digest
 from metaserver.store.errors import StoreClosed, StoreDenied, StoreError, StoreFull
 from metaserver.store.marks import Marks, StateDigest
 from metaserver.store.memory_store import MemoryStore
+from raft.api import UNFINISHED
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Iterator, Sequence
     from contextlib import AbstractAsyncContextManager
 
     from metaserver.changelog.log import Changelog
-    from metaserver.core.txn import WriteTxn
     from metaserver.replica.observers import Observers
+    from metaserver.replica.stepwise import Steps
     from metaserver.store.api import Incoming, Store
     from metaserver.store.view import View
 
@@ -104,7 +106,7 @@ class Applier:
     def __init__(
         self,
         store: Store,
-        apply: Callable[[WriteTxn, Entry], Sequence[Result]] = machine.apply,
+        apply: Steps = machine.steps,
         *,
         paused: Callable[[], AbstractAsyncContextManager[None]] = nullcontext,
         capture_life_s: float = CAPTURE_LIFE_S,
@@ -112,10 +114,14 @@ class Applier:
         changelog: Changelog | None = None,
         waived: Collection[int] = (),
         on_applied: Callable[[], None] = lambda: None,
+        may_pause: bool = False,
     ) -> None:
         """`paused`: a context manager that holds back checkpoints; it and `overloaded` belong to the Checkpointer. `changelog`:
         gets a record of every entry. `waived`: indexes of entries whose failing operations are refused (waivers.py).
-        `on_applied` is called after each entry, and `on_marked` after each marker, on every node."""
+        `on_applied` is called after each entry, and `on_marked` after each marker, on every node. `may_pause`: a costly
+        entry takes several calls of `apply` (stepwise.py)."""
+        self._may_pause = may_pause
+        self._unfinished: Application | None = None
         self.observers: Observers | None = None
         self.on_marked: Callable[[int, bytes], None] = lambda index, payload: None
         self._on_applied = on_applied
@@ -147,13 +153,23 @@ class Applier:
     def overloaded(self) -> bool:
         return self._overloaded()
 
-    def apply(self, index: int, term: int, payload: bytes, hint: object | None) -> Sequence[Result]:
-        """Apply one committed entry, notify the observers, and return the results in the order of its items."""
-        entry = Entry(index, *hint) if isinstance(hint, Proposal) else log_format.decode_entry(index, payload)
+    def apply(self, index: int, term: int, payload: bytes, hint: object | None) -> Any:
+        """Apply one committed entry, notify the observers, and return the results in the order of its items; or
+        UNFINISHED."""
         store, changelog = self._store, self._changelog
+        work, self._unfinished = self._unfinished, None
+        if work is None or work.entry.index != index:
+            entry = Entry(index, *hint) if isinstance(hint, Proposal) else log_format.decode_entry(index, payload)
+            work = Application(store, self._apply, entry)
+        entry = work.entry
         counters = volumes.counters(store) if entry.switched and changelog is not None else ()
         try:
-            results = self._apply(store, entry)
+            if not work.advance(may_pause=self._may_pause):
+                self._unfinished = work
+                if self.observers is not None:
+                    self.observers.on_costly(entry.items, work.costs)
+                return UNFINISHED
+            results: Sequence[Result] = work.results
         except DETERMINISTIC:
             results = self._contain(entry)
         store.mark_applied(index)
@@ -162,6 +178,9 @@ class Applier:
             changelog.append(index, term, machine.last_time(store), payload, entry.items, results, store.digest, counters)
         if self.observers is not None:
             self.observers.notify(entry.items, results)
+            work.add_rest()
+            if work.costs:
+                self.observers.on_costly(entry.items, work.costs)
         self._on_applied()
         return results
 

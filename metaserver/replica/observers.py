@@ -35,7 +35,14 @@ class Observers:
     """The observers of one leadership. They handle each operation in the given order; `each_entry` follows. At a mirror, the
     operations are those of the source's entries."""
 
-    def __init__(self, *observers: Observer, each_entry: Sequence[EntryObserver] = ()) -> None:
+    def __init__(
+        self,
+        *observers: Observer,
+        each_entry: Sequence[EntryObserver] = (),
+        on_costly: Callable[[Sequence[Item], Mapping[int, float]], None] = lambda items, costs: None,
+    ) -> None:
+        """`on_costly` gets an entry's items, and the CPU seconds of the costly ones by position."""
+        self.on_costly = on_costly
         self._handlers: dict[type[Op], tuple[Handler, ...]] = {}
         self._each_entry = each_entry
         for observer in observers:

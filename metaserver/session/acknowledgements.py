@@ -6,6 +6,7 @@ with `acknowledges` reports when they are in effect, in its own caches and in it
 - It waits at most until the lease ends that the stream had at that moment. By then the client has dropped its caches, or has
   got a renewal, and the invalidations before it. The stream of a client that has not acknowledged by then ends.
 - A change of contents is answered at once. Its author waits with a request of its own (AwaitHeard).
+- A client that often keeps changes waiting for more than SLOW_S loses the right to cache (limits/conduct.py).
 - A lease outlasts its stream, because the client may not have noticed the end.
 """
 
@@ -24,6 +25,7 @@ if TYPE_CHECKING:
     from metaserver.session.streams import Stream
 
 _LOOK_S: Final = LEASE_S / 8
+SLOW_S: Final = 0.5
 
 
 @dataclass(eq=False, slots=True)
@@ -33,6 +35,7 @@ class _Change:
 
     key: tuple[int, int]
     missing: int
+    since_s: float
     answers: list[Callable[[], None]] = field(default_factory=list)
     holds_s: float = 0.0  # how long the Opens may take that were announced with the acknowledgements
 
@@ -40,8 +43,16 @@ class _Change:
 class Acknowledgements:
     """The changes of one leadership that wait for acknowledgements."""
 
-    def __init__(self, clock: Callable[[], float], too_slow: Callable[[Stream], None]) -> None:
-        """`clock`: monotonic seconds. `too_slow` ends the stream of a client that does not acknowledge."""
+    def __init__(
+        self,
+        clock: Callable[[], float],
+        too_slow: Callable[[Stream], None],
+        delayed: Callable[[list[Stream], float], None] = lambda streams, seconds: None,
+    ) -> None:
+        """`clock`: monotonic seconds. `too_slow` ends the stream of a client that does not acknowledge. `delayed` is told for
+        how many more seconds slow streams have kept changes waiting."""
+        self._delayed = delayed
+        self._looked_s = clock()
         self._clock = clock
         self._too_slow = too_slow
         self._changes: dict[tuple[int, int], _Change] = {}
@@ -58,7 +69,7 @@ class Acknowledgements:
         waiting = [one for one in streams if one.acknowledges and one.session != session and one.lease_ends_s > now_s]
         if not waiting or not seq:
             return
-        change = self._changes[session, seq] = _Change((session, seq), len(waiting))
+        change = self._changes[session, seq] = _Change((session, seq), len(waiting), now_s)
         for stream in waiting:
             self._waiting.setdefault(stream, deque()).append((stream.next_notice, stream.lease_ends_s, change))
 
@@ -107,6 +118,9 @@ class Acknowledgements:
     def look(self) -> float:
         """End the streams of clients that have not acknowledged in time. Returns the seconds until the next call is due."""
         now_s = self._clock()
+        passed_s, self._looked_s = now_s - self._looked_s, now_s
+        if passed_s <= _LOOK_S + SLOW_S:  # otherwise the leader itself was late
+            self._delayed([one for one, waiting in self._waiting.items() if waiting[0][2].since_s < now_s - SLOW_S], passed_s)
         for stream in [stream for stream, waiting in self._waiting.items() if waiting[0][1] <= now_s]:
             self._too_slow(stream)
             waiting = self._waiting[stream]

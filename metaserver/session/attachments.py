@@ -34,6 +34,7 @@ if TYPE_CHECKING:
     from metaserver.core.txn import ReadTxn
     from metaserver.lease.admission import Admission
     from metaserver.limits.budgets import Budgets
+    from metaserver.limits.stalls import Stalls
     from metaserver.mirror.forwarded_session import ForwardedSession
     from metaserver.mirror.forwarded_sessions import ForwardedSessions
     from metaserver.session.open_files import OpenFiles
@@ -46,7 +47,7 @@ ATTACHING_MAX: Final = 512  # of one identity. With this many openings, the port
 ATTACH_S: Final = 0.002  # the leader's time for a TLS handshake and an attach, about
 _GATHER_S: Final = 0.1  # in the rush after a failover, the attaches of so long share one round of messages between the nodes
 _UNSEALS: Final = {"compression": 1, "encryption": 2}  # what a volume with this setting needs of `Attach.unseals`
-_TOO_OFTEN: Final = Ending(End.UNAVAILABLE, "failed", "this identity connects too often; try again in a few seconds")
+_TOO_OFTEN: Final = Ending(End.UNAVAILABLE, "failed", "this identity or token connects too often; try again in a few seconds")
 
 
 class Attachment(NamedTuple):
@@ -66,6 +67,7 @@ class Attachments:
     permits: Permits
     sessions: Sessions
     budgets: Budgets
+    stalls: Stalls
     open_files: OpenFiles
     admission: Admission
     barrier: Barrier | None
@@ -102,18 +104,25 @@ class Attachments:
         """Attach within the limits of the caller's identity, and in its turn."""
         policy = self.permits.policy
         grant = policy.mount_grant(caller, attach.volume, attach.subdir)
+        if refusal := self.stalls.refusal(caller, attach.session, is_open=bool(attach.session) and not attach.wakes):
+            raise AttachRefused(refusal)
         self.budgets.set_admin(caller, any(one.role is Role.ADMIN for one in policy.grants(caller)))
         budget = self.budgets.of(caller)
         most = 0 if budget.is_admin else session_limits.of_name(policy, caller.name, self.sessions.sessions_max)
-        if most and budget.attaching >= min(ATTACHING_MAX, 2 * most + SPARE_STREAMS - len(budget.streams)):
+        if most and not (
+            budget.has_room(lambda one: one.attaching, ATTACHING_MAX)
+            and budget.has_room(lambda one: one.attaching + len(one.streams), 2 * most + SPARE_STREAMS)
+        ):
             raise AttachRefused(_TOO_OFTEN)
-        budget.attaching += 1
+        for one in budget.levels:
+            one.attaching += 1
         try:
-            await budget.share.turn()
+            await budget.share.turn(budget.owner)
             budget.share.charge(ATTACH_S)
             return await self._attach(attach, caller, grant, most)
         finally:
-            budget.attaching -= 1
+            for one in budget.levels:
+                one.attaching -= 1
 
     async def _attach(self, attach: meta_pb2.Attach, caller: Caller, grant: Grant, sessions_max: int) -> Attachment:
         volume = self._volume(attach.volume)

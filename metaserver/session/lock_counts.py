@@ -63,9 +63,9 @@ class LockCounts:
         return self.estimate(session)
 
     def restrict(self, sessions: Iterable[int], restricted: bool) -> None:
-        """Note whether the identity of these sessions is at its limit."""
+        """Note whether these sessions have their token's part of their identity's limit."""
         if restricted:
-            self._restricted.update(self._asked.keys() & sessions)
+            self._restricted.update(filter(self._asked.__contains__, sessions))
         else:
             self._restricted.difference_update(sessions)
 

@@ -86,9 +86,9 @@ class OpenFiles:
         return len(self._by_session.get(session, ())) >= limit
 
     def restrict(self, sessions: Iterable[int], restricted: bool) -> None:
-        """Note whether the identity of these sessions is at its limit."""
+        """Note whether these sessions have their token's part of their identity's limit."""
         if restricted:
-            self._restricted.update(self._by_session.keys() & sessions)
+            self._restricted.update(filter(self._by_session.__contains__, sessions))
         else:
             self._restricted.difference_update(sessions)
 

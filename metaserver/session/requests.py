@@ -13,7 +13,7 @@ from __future__ import annotations
 import errno
 import os
 from functools import partial
-from typing import TYPE_CHECKING, Final, Protocol
+from typing import TYPE_CHECKING, Final, Protocol, TypeVarTuple
 
 from metaserver import wire
 from metaserver.access.guard import Forbidden
@@ -30,6 +30,7 @@ from metaserver.core.entry import (
 from metaserver.core.errors import CorruptState, FsError
 from metaserver.core.lock.locks import F_UNLCK
 from metaserver.limits.walks import seconds_of
+from metaserver.limits.watchdog import WATCHDOG, Stalled
 from metaserver.limits.weights import EXTRA, UNIT_BYTES, UNIT_S
 from metaserver.mirror.forwarded_session import SourceAway
 from metaserver.session.cache_interest import changes_data
@@ -39,6 +40,8 @@ from metaserver.session.queries import QUERIES
 from metaserver.session.streams import UNACKNOWLEDGED, Ending, Stream
 
 if TYPE_CHECKING:
+    from collections.abc import Callable
+
     from metaserver.access.policy import Policy
     from metaserver.access.subtree import Subtree
     from metaserver.leader.writes import Done, Writes
@@ -53,6 +56,8 @@ if TYPE_CHECKING:
     #: The reads of one frame, each with the name of its operation.
     Reads = list[tuple[meta_pb2.Request, str]]
 
+
+Ts = TypeVarTuple("Ts")
 
 #: How far a seq may be ahead of the acknowledged one. The state keeps the results in between.
 RESULTS_MAX: Final = 1 << 18
@@ -74,6 +79,7 @@ class Owner(Protocol):
     """The part of SessionStreams that ends sessions and streams."""
 
     def fence(self, number: int, why: str) -> None: ...
+    def stalled(self, session: LiveSession, operation: str, seconds: float, request: int) -> None: ...
     def ending_of(self, error: ReplicationError) -> Ending: ...
 
 
@@ -106,22 +112,37 @@ class Requests:
 
     def carry_out(self, session: LiveSession, stream: Stream, requests: list[wire.Received], *, reported: bool = False) -> None:
         """Call this within a turn of the stream's lane. `reported`: see Admission.defers."""
+        self._watched(self._carry_out, session, stream, requests, reported)
+
+    def _watched(self, work: Callable[[LiveSession, *Ts], None], session: LiveSession, *arguments: *Ts) -> None:
+        """Run work that names each of its requests to the watchdog."""
+        try:
+            try:
+                work(session, *arguments)
+            finally:
+                WATCHDOG.request = None
+        except Stalled as stall:
+            WATCHDOG.request = None  # it may have interrupted the line above
+            self._owner.stalled(session, stall.request.WhichOneof("op") or "", stall.seconds, stall.request.id)
+
+    def _carry_out(self, session: LiveSession, stream: Stream, requests: list[wire.Received], reported: bool) -> None:
         changes, queries, forwarded = wire.CHANGES, self._queries, stream.forwarded
         barrier = forwarded if forwarded is not None and forwarded.strong else self._barrier
         waiting: Reads = []
         may_wait = self._admission.concerns(stream)
         lane, clock, pending = stream.lane, stream.lane.share.clock, iter(requests)
-        share = lane.share
+        share, conduct, waiting_bytes = lane.share, lane.conduct, 0
         for request, sent in pending:
             if stream.ending is not None:
                 return  # the client asks again on another stream
             kind = request.WhichOneof("op") or ""
             is_change = kind in changes
-            if clock() > lane.ends_s or (is_change and share.writes >= share.allowance.writes and not lane.may_write):
+            is_tight = is_change and (share.writes >= share.allowance.writes or conduct.changes >= conduct.changes_max)
+            if clock() > lane.ends_s or (is_tight and not lane.may_write):
                 rest = partial(self.carry_out, session, stream, [(request, sent), *pending], reported=reported)
                 lane.interrupt(rest, writes=is_change)
                 break
-            raw = sent
+            raw, WATCHDOG.request = sent, request
             if stream.guard is not None and kind:
                 if self._is_refused(session, stream, request, kind):
                     continue
@@ -141,11 +162,14 @@ class Requests:
                 queries.answer(session, stream, request, kind)
             else:
                 waiting.append((request, kind))
+                waiting_bytes += len(sent)
         if stream.backlog_bytes:  # changes are answered later
             stream.wake()
         if waiting and barrier is not None:
             stream.in_flight += len(waiting)
-            barrier.wait(lambda error: lane.resume(partial(self._answer_reads, session, stream, waiting, error)))
+            lane.hold(waiting_bytes)
+            answer = partial(self._answer_reads, session, stream, waiting)
+            barrier.wait(lambda error: lane.resume(partial(answer, error), waiting_bytes))
 
     def _defers(self, session: LiveSession, stream: Stream, received: wire.Received, kind: str, reported: bool) -> bool:
         """Put off a request if a lease is in its way. `reported`: see Admission.defers."""
@@ -222,6 +246,7 @@ class Requests:
         if len(raw) > wire.VERBATIM_BYTES_MAX:
             raw = wire.without_padding(request, kind)
         share.writes += weight
+        stream.lane.conduct.changes += weight > 0
         share.debt_s += weight * UNIT_S
         done = partial(self._answer_change, stream, request.id, item, weight)
         if type(op) is CommitSlices and (room := request.commit_slices.room):
@@ -229,7 +254,7 @@ class Requests:
             done = partial(self._answer_commit, item, done)
         stream.in_flight += 1
         if type(op) is Clone:
-            self._queries.clones.submit(item, raw, session.volume, done, share.clones)
+            self._queries.clones.submit(item, raw, session.volume, done, [one.clones for one in stream.budget.levels[::-1]])
         else:
             self._writes.submit(item, raw, done, session.volume)
 
@@ -256,6 +281,9 @@ class Requests:
 
     def _answer_reads(self, session: LiveSession, stream: Stream, waiting: Reads, error: ReplicationError | None) -> None:
         """Answer reads once the state is known to be current, or fail them with `error`."""
+        self._watched(self._read, session, stream, waiting, error)
+
+    def _read(self, session: LiveSession, stream: Stream, waiting: Reads, error: ReplicationError | None) -> None:
         if error is not None and not isinstance(error, SourceAway):
             stream.end(self._owner.ending_of(error))
             return
@@ -265,6 +293,7 @@ class Requests:
             if clock() > lane.ends_s:
                 lane.interrupt(partial(self._answer_reads, session, stream, [(request, kind), *pending], error))
                 break
+            WATCHDOG.request = request
             stream.in_flight -= 1
             if stream.guard is not None and self._is_refused(session, stream, request, kind):
                 continue  # the state has changed while the read waited
@@ -288,6 +317,8 @@ class Requests:
         change of contents waits for that by itself."""
         share = stream.lane.share
         share.writes -= weight
+        if weight:
+            stream.lane.conduct.answered()
         if share.waiting:
             share.wake()
         if stream.guard is not None:

@@ -38,6 +38,8 @@ from metaserver.core.entry import (
 )
 from metaserver.core.errors import CorruptState, FsError
 from metaserver.core.model import FENCED_SEQ
+from metaserver.limits import stalls
+from metaserver.limits.owners import owner_of
 from metaserver.limits.turns import Lane
 from metaserver.paced import paced
 from metaserver.session.read_barrier import NoQuorum
@@ -47,13 +49,13 @@ from metaserver.session.sessions import AttachRefused
 from metaserver.session.streams import DETACHED, FAILED, FENCED, GONE, MOVED, STOPPING, Ending, Stream, broken
 from metaserver.settings import with_sealing_of
 from metaserver.store.errors import StoreFull
-from protos import meta_pb2
+from protos import admin_pb2, meta_pb2
 from protos.lease_times import CACHED_S
 from protos.meta_pb2 import End, Notification
 from raft.errors import NotLeader, OutcomeUnknown, ReplicationError, Stopped
 
 if TYPE_CHECKING:
-    from collections.abc import Coroutine, MutableSequence
+    from collections.abc import Coroutine, Mapping, MutableSequence, Sequence
 
     from metaserver.access.caller import Caller
     from metaserver.activity.leader_activity import LeaderActivity
@@ -75,7 +77,7 @@ REVIEWS_PER_TURN: Final = 1024  # take some 30 ms
 #: thousands of idle mounts would use up their identity's share.
 _FREE_FRAME_S: Final = 0.6
 _FREE_FRAMES: Final = 4
-_ENCODED_BYTES: Final = 32  # memory of a request within a frame that waits, beyond its bytes on the wire
+_ENCODED_BYTES: Final = 32  # memory of a request within a frame that waits, beyond its bytes, encoded and decoded
 
 
 def _damaged(damage: CorruptState) -> Ending:
@@ -252,8 +254,13 @@ class SessionStreams:
             stream = Stream(volume=session.volume, session=session.id, wall_ns=self._resources.time.wall_ns)
             stream.forwarded = forwarded
             stream.guard = self._permits.guard(permit, session.id)
-            stream.acknowledges = frame.attach.acknowledges and not frame.attach.relayed
-            stream.leases = frame.attach.leases and stream.acknowledges and forwarded is None
+            stream.budget, conduct = self._budgets.of(permit.caller), self._budgets.conduct_of(permit.caller, session.id)
+            fail = partial(self._fail, stream)
+            stream.lane = Lane(stream.budget.share, stream, self._in_flight_max, fail, stream.budget.owner, conduct)
+            wants_cache = frame.attach.acknowledges and not frame.attach.relayed
+            stream.is_uncached = wants_cache and conduct.uncached_until_s > self._clock()
+            stream.acknowledges = wants_cache and not stream.is_uncached
+            stream.leases = frame.attach.leases and wants_cache and forwarded is None
             # A mirror's changes wait for no mount. With a list of users, only the server can check an open.
             stream.cached_opens = stream.acknowledges and not permit.grant.users and mirror.find(self._txn) is None
             if frame.attach.relayed:
@@ -287,12 +294,11 @@ class SessionStreams:
             has_work = frame.requests or frame.released or frame.opened or frame.returned or stream.forwarded is not None
             if not has_work and stream.free_until_s <= began_s and len(raw) <= REPORT_BYTES_MAX:
                 stream.free_until_s = max(stream.free_until_s, began_s - _FREE_FRAMES * _FREE_FRAME_S) + _FREE_FRAME_S
-            elif lane.begin(began_s):
+            elif lane.begin(began_s, size := 2 * len(raw) + WAITING_BYTES + _ENCODED_BYTES * len(frame.requests)):
                 self._handle(session, stream, frame, began_s)
                 lane.finish(began_s)
             else:
                 if has_work:
-                    size = len(raw) + WAITING_BYTES + _ENCODED_BYTES * len(frame.requests)
                     lane.put_off(partial(self._handle, session, stream, frame, began_s), size)
                 lane.received(began_s)
             if frame.detach:
@@ -372,6 +378,32 @@ class SessionStreams:
             session.stream.end(FENCED._replace(detail=f"{FENCED.detail}: {wire.printable(why)}"))
         self._start(self._close_fenced(session))
 
+    def on_costly(self, items: Sequence[Item], costs: Mapping[int, float]) -> None:
+        """See Observers. A change that has stalled the nodes has taken effect, so its client may ask for its result again."""
+        self._budgets.applied(items, costs)
+        for at, seconds in costs.items():
+            if seconds >= stalls.APPLIED_S and (session := self._sessions.get(items[at].session)) is not None:
+                self.stalled(session, type(items[at].op).__name__.lower(), seconds, 0)
+
+    def stalled(self, session: LiveSession, operation: str, seconds: float, request: int) -> None:
+        """A request of the session has stalled this node. `request`: its id, if it was interrupted."""
+        stall = admin_pb2.Stall(session=session.id, identity=session.identity, client=session.client, operation=operation)
+        stall.node, stall.seconds, stall.request = self._resources.config.name, seconds, request
+        if session.permit is not None:
+            stall.place, stall.address = owner_of(session.permit.caller).place, session.permit.caller.address
+        self._resources.stalls.note(stall, is_own=True)
+        self.refuse_stalled(stall)
+
+    def refuse_stalled(self, stall: admin_pb2.Stall) -> None:
+        """End the streams that are refused after a stall of any node, and let its session expire."""
+        for session in self.all_sessions():
+            if session.identity != stall.identity or session.stream is None or session.permit is None:
+                continue
+            if ending := self._resources.stalls.refusal(session.permit.caller, session.id, is_open=True):
+                session.stream.end(ending)
+        if (guilty := self._sessions.get(stall.session)) is not None:
+            self._start(self._close_fenced(guilty))
+
     async def _close_fenced(self, session: LiveSession) -> None:
         with contextlib.suppress(ReplicationError):  # then it expires
             await self._sessions.close(session, expired=True)
@@ -412,7 +444,7 @@ class SessionStreams:
             attached.settings_json = with_sealing_of(forwarded.settings_json, attached.settings_json)
         attached.ttl_ms = int((self._sessions.ttl_s if forwarded is None else forwarded.ttl_s) * 1000)
         attached.resumed = resumed
-        attached.renews = stream.acknowledges
+        attached.renews, attached.uncached = stream.acknowledges, stream.is_uncached
         attached.cached_opens = stream.cached_opens
         attached.lease_s = int(session.lease_s)
         stream.lease_ends_s = self._resources.clock() + session.lease_s
@@ -425,8 +457,6 @@ class SessionStreams:
         attached.limited = self._reservations.limited(volume.id) if forwarded is None else forwarded.limited
         self._reservations.drop_session(session.id)
         stream.cut()
-        stream.budget = self._budgets.of(permit.caller)
-        stream.lane = Lane(stream.budget.share, stream, self._in_flight_max, partial(self._fail, stream))
         self._budgets.join(stream.budget, stream)
         self._streams.add(stream)
         self._interest.join(stream)
@@ -454,7 +484,7 @@ class SessionStreams:
             if self._sessions.is_rush and not frame.detach:
                 session.reports.skip(frame.report, session.heard_s)
             else:
-                self._activity.take_report(session, frame.report, len(stream.budget.streams), is_last=frame.detach)
+                self._activity.take_report(session, frame.report, len(stream.budget.levels[0].streams), is_last=frame.detach)
 
     def _handle(self, session: LiveSession, stream: Stream, frame: meta_pb2.ClientFrame, arrived_s: float) -> None:
         """Handle the rest of a frame: released and opened inodes, returned leases, requests. Raises FrameError."""

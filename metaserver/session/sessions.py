@@ -29,6 +29,7 @@ from metaserver.activity.mount_reports import MountReports
 from metaserver.core import entry as ops
 from metaserver.core.model import FENCED_SEQ
 from metaserver.errors import MetaserverError
+from metaserver.limits.owners import leaves_reserve
 from metaserver.limits.session_limits import Occupant
 from metaserver.session import lease_period
 from metaserver.session.dormant import DormantSessions
@@ -268,22 +269,33 @@ class Sessions:
 
     def _in_the_way(self, limits: Sequence[SessionLimit], replaces: bool) -> LiveSession | None:
         """An abandoned session that must be closed before one more fits. Raises AttachRefused if a limit has none."""
-        for most, counts, holder in limits:
-            if len(self._live) + len(self._admitted) < most:
+        for most, counts, holder, parts in limits:
+            if len(self._live) + len(self._admitted) < most - (parts[0].reserve if parts else 0):
                 continue  # counting takes milliseconds with thousands of sessions
-            own = [one for one in self if not one.closing and counts(Occupant(one.identity, one.volume, one.permit))]
-            if len(own) + sum(map(counts, self._admitted.values())) < most:
-                continue
-            if replaces and (abandoned := [one for one in own if one.stream is None and self._is_idle(one)]):
-                return min(abandoned, key=lambda one: (self._is_needed(one), one.heard_s))
-            wait_s = max((one.idle_s for one in own), default=IDLE_S)
-            detail = (
-                f"{holder} has reached its limit of {most} sessions, and each mount, clone and compact takes one; "
-                f"end one, wait {wait_s:g} s if one has crashed, "
-                "or ask an administrator to repeat the grant's `keelfs grant add` with a higher --sessions"
-            )
-            raise AttachRefused(Ending(End.RESOURCE_EXHAUSTED, "too-many-sessions", detail))
+            every = [(one, Occupant(one.identity, one.volume, one.permit)) for one in self if not one.closing]
+            counted = [pair for pair in (*every, *((None, one) for one in self._admitted.values())) if counts(pair[1])]
+            free = most - len(counted)
+            for part in parts:
+                own = [session for session, occupant in counted if part.counts(occupant)] if free <= part.reserve else []
+                if part.reserve and not leaves_reserve(len(own), free, part.reserve):
+                    why = f"{part.holder} has {len(own)} of the {most} sessions of {holder}, whose other tokens need the rest"
+                    return self._replaceable(own, why, replaces)
+            if free <= 0:
+                own = [session for session, _ in counted]
+                return self._replaceable(own, f"{holder} has reached its limit of {most} sessions", replaces)
         return None
+
+    def _replaceable(self, own: list[LiveSession | None], why: str, replaces: bool) -> LiveSession:
+        """An abandoned one of these sessions; None stands for one that is being opened. Raises AttachRefused."""
+        opened = [one for one in own if one is not None]
+        if replaces and (abandoned := [one for one in opened if one.stream is None and self._is_idle(one)]):
+            return min(abandoned, key=lambda one: (self._is_needed(one), one.heard_s))
+        wait_s = max((one.idle_s for one in opened), default=IDLE_S)
+        detail = (
+            f"{why}, and each mount, clone and compact takes one; end one, wait {wait_s:g} s if one has crashed, "
+            "or ask an administrator to repeat the grant's `keelfs grant add` with a higher --sessions"
+        )
+        raise AttachRefused(Ending(End.RESOURCE_EXHAUSTED, "too-many-sessions", detail))
 
     async def _make_room(self, replaces: bool) -> None:
         """Close abandoned sessions while there are too many. Raises AttachRefused when none can be closed."""

@@ -39,6 +39,7 @@ class Ending(NamedTuple):
     detail: str
     errno: int = 0
     leader: str = ""
+    request: int = 0  # the id of one that must not be sent again
 
 
 DETACHED: Final = Ending(End.OK, "", "")
@@ -53,6 +54,9 @@ MOVED: Final = Ending(End.UNAVAILABLE, "store-changed", "the volume's settings h
 UNHEARD: Final = Ending(End.UNAVAILABLE, "failed", "the client does not acknowledge invalidations")
 OVERWATCHED: Final = Ending(End.UNAVAILABLE, "failed", "the client has cached too many directories; resume the session")
 UNACKNOWLEDGED: Final = Ending(End.UNAVAILABLE, "failed", "the client does not acknowledge its results; resume the session")
+OVERFULL: Final = Ending(End.UNAVAILABLE, "failed", "the connections of this identity or token hold too much memory")
+UNCACHED: Final = Ending(End.UNAVAILABLE, "failed", "the client acknowledges too slowly, and may not cache for a while")
+CACHES_AGAIN: Final = Ending(End.UNAVAILABLE, "failed", "the client may cache again; resume the session")
 SLOW: Final = Ending(End.UNAVAILABLE, "failed", "the client does not read its messages")
 
 
@@ -85,6 +89,7 @@ class Stream:
         self._extra_bytes = 0  # bytes in `frame` beyond the typical size of its answers
         self.lease_ends_s = 0.0  # by the leader's clock: until then, programs may see what the client has cached
         self.acknowledges = False  # the client reports when invalidations are in effect
+        self.is_uncached = False  # the client has lost the right to cache, so no change waits for it
         self.cached_opens = False  # the client may open a file before it sends Open
         self.leases = False  # the client may hold directories exclusively
         self.collected_until_s = 0.0  # until then, its share of time for granting leases is used up (lease/lessor.py)

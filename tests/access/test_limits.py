@@ -21,7 +21,7 @@ from metaserver.limits.turns import SHARED, Lane, Share
 from metaserver.port.listener import PortLimits
 from metaserver.session import attachments, lease_period, lock_counts, open_files, sessions
 from metaserver.session.requests import RESULTS_MAX
-from metaserver.session.streams import BACKLOG_PAUSE_BYTES, OVERWATCHED, SLOW, UNACKNOWLEDGED, Stream
+from metaserver.session.streams import BACKLOG_PAUSE_BYTES, OVERFULL, OVERWATCHED, SLOW, UNACKNOWLEDGED, Stream
 from protos import meta_pb2 as pb
 from protos.client_stream import Disconnected
 from tests.access.granted import secured
@@ -111,6 +111,7 @@ async def test_a_frame_fills_neither_the_write_queue_nor_the_memory(site: Site) 
     share = live(site, flooder).stream.lane.share
     assert share.allowance == SHARED
     share.allowance = SHARED._replace(turn_s=1000)
+    live(site, flooder).stream.lane.conduct.changes_max = 1000  # as after its slow start
     await until(lambda: not share.is_due)
     journal = [pb.Request(seq=at, at_ns=1, mkdir=pb.MkDir(parent=flooder.root, name=b"%d" % at)) for at in range(1, 301)]
     assert deliver(site, flooder, journal).in_flight == SHARED.writes
@@ -226,10 +227,9 @@ async def test_the_largest_stream_of_an_identity_ends(site: Site, monkeypatch: p
     await watching.change(mkdir=pb.MkDir(parent=watching.root, name=b"d"))
     await modest.lookup(b"none")
     monkeypatch.setattr(budgets, "WATCHES_MAX", 2)
-    monkeypatch.setattr(budgets, "UNSENT_BYTES_MAX", 1000)
-    live(site, deaf).stream.account(2000)
+    live(site, deaf).stream.lane.buffer(2 * turns.MEMORY_MAX)
     await survey(site)
-    assert [(await one.ending())[2] for one in (watching, deaf)] == [OVERWATCHED.detail, SLOW.detail]
+    assert [(await one.ending())[2] for one in (watching, deaf)] == [OVERWATCHED.detail, OVERFULL.detail]
     assert not (await modest.lookup(b"d")).errno
 
 

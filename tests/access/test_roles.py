@@ -38,6 +38,7 @@ EXPECTED = {
     "Admin.Summary": ("mount", OWN),
     "Admin.RemoveTree": ("mount", OWN),
     "Admin.Checkpoint": ("operator", {}),
+    "Admin.NoteStall": ("", {}),
     "Admin.SlicesInUse": ("", {}),
     "Admin.AddGrant": ("", {"grant_json": '{"name": "eve", "role": "admin"}'}),
     "Admin.ListGrants": ("", {}),

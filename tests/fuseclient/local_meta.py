@@ -102,7 +102,7 @@ class LocalMeta:
         self.writes: _Writes = self.leader.writes
         self.volume = self.writes.apply(ops.Item(0, 0, 0, ops.CreateVolume("vol", settings_json, 0, 0, 0o755)))[0].first
         self.root = ROOT
-        self.connected = True
+        self.connected, self.uncached = True, False
         self.on_notification: Callable[[pb.Notification], None] | None = None
         self.on_reset: Callable[[str], None] | None = None
         self.sent: list[pb.Request] = []

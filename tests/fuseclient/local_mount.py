@@ -61,6 +61,9 @@ class Kernel:
     def invalidate_entry(self, parent: int, name: bytes) -> None:
         self.entries.append((parent, name))
 
+    def allow_caching(self, allowed: bool) -> None:
+        self.may_cache = allowed
+
     def look_up_again(self) -> bool:
         self.epochs += 1
         return True

@@ -242,3 +242,22 @@ async def test_an_own_change_shows_although_many_invalidations_overtook_its_answ
     meta.deliver()
     await making
     assert (await answer(fs.getattr(ROOT, None))).fields.nlink == before + 1
+
+
+async def test_a_mount_without_the_right_to_cache_always_asks(fs: FileSystem, meta: LocalMeta) -> None:
+    kernel = Kernel()
+    fs.attach_kernel(kernel)
+    meta.uncached = True
+    meta.reset("reconnected")
+    ino = await make(fs, ROOT, b"a")
+    assert await lookup(fs, ROOT, b"b") is None
+    chmod(meta, ino, 0o600, told=False)
+    meta.foreign(create=pb.Create(parent=ROOT, name=b"b", mode=0o600), told=False)
+    assert (await answer(fs.getattr(ino, None))).fields.mode & 0o777 == 0o600
+    assert await lookup(fs, ROOT, b"b") is not None
+    assert not kernel.may_cache
+    meta.uncached = False
+    meta.reset("reconnected")
+    await lookup(fs, ROOT, b"b")
+    assert at_once(fs.lookup(ROOT, b"b", USER)) is not None
+    assert kernel.may_cache

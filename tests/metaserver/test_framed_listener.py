@@ -14,6 +14,7 @@ import grpc
 import grpc.aio
 import pytest
 
+from metaserver.limits.turns import SHARED, Lane, Share
 from metaserver.port.client_port import FramedListener
 from metaserver.port.listener import PortLimits
 from metaserver.session.streams import DETACHED, STARTING, Ending, Stream
@@ -51,6 +52,7 @@ class FakeService:
             return self.refusal
         assert pb.ClientFrame.FromString(raw).HasField("attach")
         stream = Stream()
+        stream.lane = Lane(Share(float, SHARED), stream, 1, pytest.fail)
         stream.frame.attached.session = len(self.streams) + 1
         stream.cut()
         self.streams.append(stream)

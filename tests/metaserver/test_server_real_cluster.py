@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import ssl
 from typing import TYPE_CHECKING
@@ -13,6 +14,7 @@ from stream_peer import Harness, Peer, channel, ino_of, serving
 from keelfs.node.embedded import free_ports
 from metaserver.config import ServerConfig, ServerError
 from metaserver.core.access import grant_table
+from metaserver.limits.watchdog import WATCHDOG
 from metaserver.server import Server
 from protos import admin_pb2, admin_pb2_grpc, meta_pb2
 from protos.client_stream import Disconnected
@@ -23,6 +25,7 @@ from raft.offline.founding import found_cluster, join_cluster
 from raft.peer.certificates import make_ca, make_client, make_node
 from raft.peer.tls import TlsFiles
 from tests.access.admin_calls import line
+from tests.access.test_conduct import make_endless
 from tests.waiting import until
 
 if TYPE_CHECKING:
@@ -185,3 +188,20 @@ async def test_a_removed_node_loses_the_grant_that_it_had_for_mirrors(tmp_path):
         await call.ok("Admin.RemoveMember", name="n2", force=True)
         await call.ok("Mirror.Report", cluster="far", source="127.0.0.1:1")
         assert not grant_table.of_name(first.server.store, "node:n2")
+
+
+async def test_a_request_that_has_stalled_a_leader_is_not_carried_to_the_next_one(tmp_path, monkeypatch):
+    tried = make_endless(monkeypatch)
+    async with grown(tmp_path) as nodes:
+        peer = await nodes[0].harness.peer()
+        monkeypatch.setattr(nodes[0].server.leader_state.streams, "_close_fenced", lambda _: asyncio.sleep(0))  # as if deposed
+        with WATCHDOG.watching():
+            await peer.send_requests(meta_pb2.Request(id=7, readlink=meta_pb2.ReadLink(ino=peer.root)))
+            await peer.ending()
+        await until(lambda: all(node.server.resources.stalls.listed() for node in nodes), "every node knows")
+        await nodes[0].stop()
+        await until(lambda: any(node.leads for node in nodes), "another leader")
+        leader = next(node for node in nodes if node.leads)
+        with pytest.raises(Disconnected, match="has stalled the leader") as refused:
+            await leader.harness.peer(session=peer.attached.session, secret=peer.attached.secret)
+        assert (refused.value.end.request, len(tried)) == (7, 1)

@@ -1,0 +1,82 @@
+"""Applies one entry, in several steps of the event loop if its operations turn out to be costly, and measures them.
+
+Nobody may see half an entry. So the writes of the first step are taken back, and the entry starts again in a buffer, which
+reaches the store in the last step. The state and its digest do not depend on where a node has paused.
+"""
+
+from __future__ import annotations
+
+from time import perf_counter
+from typing import TYPE_CHECKING, Final
+
+from metaserver.core.write_buffer import RecordingBuffer
+from metaserver.limits.watchdog import WATCHDOG
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterable, Iterator
+
+    from metaserver.core.entry import Entry, Result
+    from metaserver.core.txn import WriteTxn
+    from metaserver.store.api import Store
+
+    Steps = Callable[[WriteTxn, Entry], Iterable[Result]]
+
+STEP_S: Final = 0.02
+#: Operations that take less are not measured. They are bounded by the size of an entry.
+ORDINARY_S: Final = 150e-6
+
+
+class Application:
+    """Call `advance` until it returns True. `costs`: the CPU seconds of the last step's costly operations, by position."""
+
+    __slots__ = ("_apply", "_began_cpu_s", "_began_s", "_buffer", "_steps", "_store", "costs", "entry", "results")
+
+    def __init__(self, store: Store, apply: Steps, entry: Entry) -> None:
+        self.entry: Final = entry
+        self.results: list[Result] = []
+        self.costs: dict[int, float] = {}
+        self._store, self._apply = store, apply
+        self._buffer: RecordingBuffer | None = None
+        self._steps: Iterator[Result] | None = None
+
+    def advance(self, *, may_pause: bool) -> bool:
+        """One step. Returns whether the store has the whole entry. Raises what the core raises."""
+        last_s = self._began_s = perf_counter()
+        cpu_s = self._began_cpu_s = WATCHDOG.cpu_s()
+        results, costs, spent_s, largest_s = self.results, self.costs, 0.0, 0.0
+        costs.clear()
+        if self._steps is None:
+            self._steps = iter(self._apply(self._buffer or self._store, self.entry))
+        for result in self._steps:
+            results.append(result)
+            took_s = (now_s := perf_counter()) - last_s
+            last_s = now_s
+            if took_s > ORDINARY_S:
+                before_s, cpu_s = cpu_s, WATCHDOG.cpu_s()
+                costs[len(results) - 1] = cost_s = min(took_s, cpu_s - before_s)
+                spent_s, largest_s = spent_s + cost_s, max(largest_s, cost_s)
+                if may_pause and self._pauses(spent_s, largest_s):
+                    return False
+        if self._buffer is not None:
+            self._buffer.replay()
+        return True
+
+    def _pauses(self, spent_s: float, largest_s: float) -> bool:
+        """Starting again repeats work, so one costly operation is no reason for it."""
+        if self._buffer is not None:
+            return spent_s > STEP_S
+        if spent_s - largest_s <= STEP_S or len(self.results) >= len(self.entry.items):
+            return False
+        self._store.take_back()
+        self._buffer, self._steps, self.results = RecordingBuffer(self._store), None, []
+        return True
+
+    def add_rest(self) -> None:
+        """Divide the rest of the last step between all operations, if it was long: accounts, changelog and observers."""
+        count, costs = len(self.entry.items), self.costs
+        if count and perf_counter() - self._began_s > ORDINARY_S * count + STEP_S / 4:
+            rest_s = (WATCHDOG.cpu_s() - self._began_cpu_s - sum(costs.values())) / count
+            if count > 1:
+                rest_s = min(rest_s, STEP_S)  # enough for pacing; nobody may be refused for what another has caused
+            if rest_s > ORDINARY_S:
+                costs.update({at: costs.get(at, 0.0) + rest_s for at in range(count)})
