@@ -26,6 +26,7 @@ import itertools
 import logging
 import math
 import os
+import shutil
 import random
 import time
 from collections import deque
@@ -304,7 +305,7 @@ class ClusterReplicator:
     def trim(self, index: int) -> None:
         if self._stopped is None:
             durable = min(index, self._state.index_durable)
-            self._input(lambda: self._node.trim(durable))
+            self._input(lambda: self._node.trim(durable, _free_bytes(self._directory)))
 
     @property
     def counters(self) -> SyncCounters:
@@ -700,6 +701,14 @@ class ClusterReplicator:
 
     def broken(self, error: ReplicationError) -> None:
         self._failed(error)
+
+
+def _free_bytes(directory: str) -> float:
+    """Infinite if it is not known."""
+    try:
+        return shutil.disk_usage(directory).free
+    except OSError:
+        return math.inf
 
 
 def _durable(journal: Journal) -> HelloState:

@@ -15,10 +15,13 @@ commit index by itself: only a state that a leader vouched for can be installed,
 from __future__ import annotations
 
 import contextlib
+import logging
+import math
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, Protocol, TypeVarTuple
 
 from raft.consensus import membership as members
 from raft.consensus.agreement import Agreement
+from raft.consensus.catch_up import CatchUp
 from raft.consensus.elections import NEVER
 from raft.consensus.messages import (
     Append,
@@ -56,14 +59,13 @@ if TYPE_CHECKING:
     from raft.consensus.progress import Progress
     from raft.log.journal import Journal
 
+log = logging.getLogger(__name__)
 Ts = TypeVarTuple("Ts")
 
 EAGAIN: Final = 11
 EBUSY: Final = 16
 #: No cluster has that many elections while a node is away: a sender of such a term is broken, and terms would run out.
 TERM_LEAP_MAX: Final = 1 << 32
-
-_OFFER_HOLDS_S: Final = 60.0  # how long the log is kept for a follower that has stopped pulling its snapshot
 
 
 class SnapshotPort(Protocol):
@@ -207,14 +209,28 @@ class RaftNode(Replication):
         self._handed_total -= self._handed_bytes.pop(index, 0)
         self.agreement.record(index, digest)
 
-    def trim(self, index: int) -> None:
-        """The state is durable up to `index`: remove the log before it, except what followers will soon need."""
-        now = self._clock()
-        for peer in self.peers.values():
-            if peer.offered is not None and now - peer.offered[1] < _OFFER_HOLDS_S:
-                index = min(index, peer.offered[0])
-        if index > self.journal.base_index:
-            self._guard(self.journal.trim, min(index, self.handed_index))
+    def trim(self, index: int, free_bytes: float = math.inf) -> None:
+        """The state is durable up to `index`: remove the log before it, except what followers need after a snapshot. For them,
+        the log takes at most as much space as is still free on its disk."""
+        point = min([index, *(self._kept_after(name, peer, index, free_bytes) for name, peer in self.peers.items())])
+        if point > self.journal.base_index:
+            self._guard(self.journal.trim, min(point, self.handed_index))
+
+    def _kept_after(self, name: str, peer: Progress, index: int, free_bytes: float) -> int:
+        """How far the log may be trimmed for this follower's sake. Ends its catching up when it is done, or given up."""
+        catch_up, size = peer.catch_up, self.journal.size_bytes
+        if catch_up is None:
+            return index
+        if peer.match >= index:
+            log.info("%s has caught up after its snapshot", name)
+        elif self._clock() - catch_up.progress_at > self.timing.stalled_s:
+            log.warning("the log is no longer kept for %s: it has made no progress for %g s", name, self.timing.stalled_s)
+        elif size > min(self.flow.catch_up_bytes, free_bytes):
+            log.warning("the log is no longer kept for %s: it has %d MiB, above its limit or the free space", name, size >> 20)
+        else:
+            return catch_up.index
+        peer.catch_up, peer.given_up = None, peer.match < index
+        return index
 
     def tick(self) -> float:
         """Do what is due by the clock; returns the seconds until the next call."""
@@ -570,14 +586,21 @@ class RaftNode(Replication):
     # -- snapshots: the leader's side ----------------------------------------------------------------------------------------
 
     def _offer_snapshot(self, name: str, peer: Progress, now: float) -> None:
-        if now < self._offer_at.get(name, now):
+        if now < self._offer_at.get(name, now) or now - peer.heard_at > self.timing.stalled_s:
             return
         self._offer_at[name] = now + self.timing.heartbeat_s
         newest = self._snapshots.newest()
         if newest is None or newest.index < self.journal.base_index:
+            if peer.given_up:
+                log.warning("a snapshot for %s was in vain, and another one is made; check its disk and its network", name)
+                peer.given_up = False
+            if peer.catch_up is None or not peer.catch_up.is_waiting:
+                peer.catch_up = CatchUp(self.journal.base_index, peer.heard_at, is_waiting=True)
             self._snapshots.want()
             return
-        if peer.offered is not None and peer.offered[0] == newest.index and now - peer.offered[1] < self.timing.election_min_s:
+        if peer.offered is None or peer.offered[0] != newest.index:
+            peer.catch_up = CatchUp(newest.index, now)
+        elif now - peer.offered[1] < self.timing.election_min_s:
             return  # it is pulling: a second offer would start a second stream of pieces
         peer.offered = (newest.index, now)
         self.send(name, SnapshotOffer(self.term, newest.index, newest.term, newest.size, newest.checksum))
@@ -595,9 +618,11 @@ class RaftNode(Replication):
         if message.offset >= newest.size:
             self.agreement.forget(sender)
             peer.acknowledged(newest.index)
+            peer.catch_up = CatchUp(peer.match, now)
             return
         peer.offered = (newest.index, now)
         data = self._snapshots.read(newest, message.offset, self.flow.snapshot_piece_bytes)
+        peer.catch_up = CatchUp(newest.index, now, is_waiting=message.offset + len(data) >= newest.size)
         self.send(sender, SnapshotPiece(self.term, newest.index, newest.term, message.offset, data))
 
     # -- snapshots: the follower's side --------------------------------------------------------------------------------------

@@ -16,6 +16,7 @@ from collections import deque
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
+    from raft.consensus.catch_up import CatchUp
     from raft.consensus.timing import Flow
 
 NEVER = float("-inf")
@@ -26,7 +27,9 @@ class Progress:
 
     __slots__ = (
         "applied",
+        "catch_up",
         "commit_told",
+        "given_up",
         "heard_at",
         "held_until",
         "inflight",
@@ -54,6 +57,8 @@ class Progress:
         self.inflight: deque[tuple[int, int]] = deque()  # (last index, bytes) of unanswered messages with entries
         self.inflight_bytes = 0
         self.offered: tuple[int, float] | None = None  # the snapshot offered to it, and when it last requested a piece
+        self.catch_up: CatchUp | None = None  # from the start of its snapshot until it has caught up
+        self.given_up = False  # the log was released before it had caught up
         self.probed = 0  # the first entry of the unanswered probe, 0 = none was sent
         self.held_until = NEVER  # send no entries before then: it could not take them (a full disk)
 

@@ -270,6 +270,8 @@ class Replication(Elections):
                 self.batching.overtake(sender, self.peers)
         elif message.match < peer.next - 1:
             peer.refused(message.match, self._clock() + self.timing.heartbeat_s)
+        if peer.catch_up is not None:
+            peer.catch_up.answered(peer.match, peer.heard_at)
         self._compare(sender, message)
 
     def _advance_commit(self) -> None:

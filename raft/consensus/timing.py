@@ -45,6 +45,8 @@ class Timing:
     batch_s: float = 0.025
     #: When the quorum has not answered for this long, all followers are asked.
     late_s: float = 0.004
+    #: The log is no longer kept for a follower that makes no progress for this long (catch_up.py).
+    stalled_s: float = 60.0
 
     def __post_init__(self) -> None:
         if not 0 < self.heartbeat_s * 3 <= self.election_min_s < self.election_max_s:
@@ -66,3 +68,5 @@ class Flow:
     #: Leadership is transferred to a node whose state lacks at most this many entries: it serves nobody before it has them.
     transfer_lag: int = 16
     snapshot_piece_bytes: int = 1 << 20
+    #: The log grows to at most this size for followers that catch up (catch_up.py).
+    catch_up_bytes: int = 16 << 30

@@ -188,7 +188,9 @@ class Snapshots:
 
     async def _make(self) -> None:
         try:
-            self._replace(*await self._write(self._directory))
+            meta, path = await self._write(self._directory)
+            self._replace(meta, path)
+            log.info("a snapshot of entry %d was made for a follower: %d bytes", meta.index, meta.size)
         except (OSError, ValueError, ReplicationError) as error:
             log.warning("no snapshot for a follower that needs one: %s", error)
         finally:

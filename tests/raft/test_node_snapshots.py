@@ -3,6 +3,9 @@
 from __future__ import annotations
 
 import errno
+import logging
+import math
+from typing import TYPE_CHECKING
 
 import pytest
 from faulty_disk import Fault
@@ -12,6 +15,9 @@ from node_harness import TIMING, Lab, item, seats
 from raft.consensus.messages import Append, AppendReply, SnapshotMeta, SnapshotOffer, SnapshotPiece, SnapshotPull
 from raft.consensus.timing import Flow
 from raft.consensus.upstream import FOLLOWER
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
 
 CONTENT = bytes(range(250))
 META = SnapshotMeta(100, 3, len(CONTENT), b"checksum")
@@ -105,23 +111,101 @@ def test_after_the_snapshot_the_log_goes_on() -> None:
     assert [entry.index for entry in lab.last(Append, "n3").entries] == [101, 102, 103]
 
 
-def test_the_log_is_kept_for_who_is_being_given_a_snapshot() -> None:
-    lab = Lab(3, options=OPTIONS, base=(100, 3), applied=100)
-    term = lab.elect()
-    lab.ack("n2")
-    for number in range(60):
-        lab.node.propose(b"x" * 30, number)
-        lab.flush()
-    lab.ack("n2")
-    lab.apply_all()
-    lab.receive("n3", AppendReply(term, False, 5, 0))
-    lab.snapshots.meta = SnapshotMeta(110, term, 10, b"c")
-    lab.pass_time(0.2)
-    lab.node.trim(150)
-    assert lab.journal.base_index <= 110
-    lab.now += 100
-    lab.node.trim(150)
-    assert lab.journal.base_index > 110
+class Joining:
+    """n3 needs a snapshot, while n1 and n2 commit an entry every few seconds and trim their logs at once."""
+
+    def __init__(self, flow: Flow | None = None) -> None:
+        self.lab = lab = Lab(3, options=OPTIONS, base=(100, 3), applied=100, flow=flow or Flow(snapshot_piece_bytes=10))
+        self.term = lab.elect()
+        lab.ack("n2")
+        lab.receive("n3", AppendReply(self.term, False, 5, 0))
+        self.free_bytes = math.inf
+        self.write(2, self.answer)
+        assert lab.snapshots.wanted
+        self.index = lab.node.handed_index  # the snapshot's
+
+    def write(self, steps: int, n3: Callable[[], object]) -> None:
+        """Each step takes 5 s."""
+        lab = self.lab
+        for _ in range(steps):
+            lab.now += 5
+            n3()
+            lab.node.propose(b"x" * 300, object())
+            lab.flush()
+            lab.ack("n2")
+            lab.apply_all()
+            lab.node.trim(lab.node.handed_index, self.free_bytes)
+
+    def answer(self) -> None:
+        self.lab.ack("n3", match=0)
+
+    def made(self) -> None:
+        self.lab.snapshots.meta = SnapshotMeta(self.index, self.term, len(CONTENT), b"c")
+        self.lab.snapshots.content, self.lab.snapshots.wanted = CONTENT, 0
+
+    def pull(self, offset: int) -> None:
+        self.lab.receive("n3", SnapshotPull(self.term, self.index, self.term, offset))
+
+    @property
+    def is_kept(self) -> bool:
+        return self.lab.journal.base_index <= self.index
+
+
+def test_a_new_node_catches_up_with_one_snapshot_however_long_each_phase_takes(caplog: pytest.LogCaptureFixture) -> None:
+    scene = Joining()
+    lab, offsets = scene.lab, iter(range(0, len(CONTENT), 10))
+    scene.write(30, scene.answer)  # the snapshot is made
+    scene.made()
+    scene.write(25, lambda: scene.pull(next(offsets)))
+    scene.write(30, scene.answer)  # it is installed
+    assert scene.is_kept
+    scene.pull(len(CONTENT))
+    peer = lab.node.peers["n3"]
+    while peer.catch_up is not None:
+        scene.write(1, lambda: lab.ack("n3", match=min(peer.match + 3, lab.journal.last_index)))
+        assert lab.journal.base_index <= peer.match
+        if peer.match >= lab.journal.last_index - 1:
+            lab.ack("n3")
+            lab.node.trim(lab.node.handed_index)
+    scene.write(30, lambda: None)
+    assert lab.journal.base_index > peer.match  # it is a follower like any other now
+    assert not [one for one in caplog.records if one.levelno >= logging.WARNING]
+
+
+@pytest.mark.parametrize("phase", ["made", "pulled", "installed", "continued"])
+def test_the_log_is_not_kept_for_a_node_that_has_stalled(phase: str, caplog: pytest.LogCaptureFixture) -> None:
+    scene = Joining()
+    if phase != "made":
+        scene.made()
+        scene.write(1, lambda: scene.pull({"pulled": 0, "installed": 240, "continued": 250}[phase]))
+    n3 = scene.answer if phase in ("pulled", "continued") else lambda: None  # there, answers alone are no progress
+    scene.write(11, n3)
+    assert scene.is_kept
+    scene.write(4, n3)
+    assert not scene.is_kept
+    assert "the log is no longer kept for n3: it has made no progress for 60 s" in caplog.text
+    scene.write(3, lambda: scene.lab.receive("n3", AppendReply(scene.term, False, 5, 0)))
+    assert caplog.text.count("a snapshot for n3 was in vain") == 1
+
+
+def test_no_snapshot_is_made_for_a_node_that_is_silent() -> None:
+    scene = Joining()
+    scene.write(15, lambda: None)
+    scene.lab.snapshots.wanted = 0
+    scene.write(15, lambda: None)
+    assert not scene.lab.snapshots.wanted
+
+
+@pytest.mark.parametrize("limit", ["size", "disk"])
+def test_a_node_that_never_ends_its_installation_does_not_fill_the_disk(limit: str, caplog: pytest.LogCaptureFixture) -> None:
+    scene = Joining(Flow(catch_up_bytes=10_000) if limit == "size" else Flow())
+    scene.free_bytes = 10_000 if limit == "disk" else math.inf
+    scene.made()
+    scene.pull(0)
+    for _ in range(100):
+        scene.write(1, scene.answer)
+        assert scene.lab.journal.size_bytes <= 10_000
+    assert "above its limit or the free space" in caplog.text
 
 
 # -- the follower ----------------------------------------------------------------------------------------------------------

@@ -1,0 +1,32 @@
+"""The part of the log that a leader keeps for a follower that needs a snapshot.
+
+A snapshot is useless unless the log still continues it when the follower has installed it. So the leader keeps the log from the
+moment at which it begins the snapshot until the follower has caught up, however long that takes. It gives up when the follower
+makes no progress for `Timing.stalled_s`, or when the log gets too large.
+
+    phase                       progress is
+    the snapshot is made        any answer of the follower
+    it is pulled                a request for a piece
+    it is installed             any answer: the follower reports nothing else until it is done
+    the log is sent after it    an acknowledgement of new entries
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+
+@dataclass(slots=True)
+class CatchUp:
+    """Entries after `index` are kept. `is_waiting`: the snapshot is being made or installed."""
+
+    index: int
+    progress_at: float
+    is_waiting: bool = False
+
+    def answered(self, match: int, now: float) -> None:
+        """The follower has answered, and its log is known to be equal up to `match`."""
+        if match > self.index:
+            self.index, self.progress_at, self.is_waiting = match, now, False
+        elif self.is_waiting:
+            self.progress_at = now
