@@ -18,6 +18,7 @@ from fuseclient.clock import LoopClock
 from fuseclient.data.block_cache import BlockCache
 from fuseclient.data.data_path import StoreDataPath
 from fuseclient.data.delete_worker import DeleteWorker
+from fuseclient.data.owner_watch import watch_owner
 from fuseclient.data.settings import DataSettings
 from fuseclient.data.url_source import UrlSource
 from fuseclient.errors import ClientError
@@ -33,6 +34,7 @@ from fuseclient.objects.volume_store import VolumeStore
 from fuseclient.session.certificate_watch import CertificateWatch
 from fuseclient.session.slice_service import MetaSliceService
 from fuseclient.squash import Squash
+from fuseclient.tasks import cancel_all
 from fuseclient.tls import Access
 from fuseclient.volume_settings import Durability
 from fuseclient.warmup.serving import warming
@@ -142,9 +144,11 @@ async def start_background(
     *,
     read_only: bool,
 ) -> None:
-    """Start to prefetch, and to delete the objects that are no longer needed."""
+    """Start to prefetch, to watch who owns the store, and to delete the objects that are no longer needed."""
     await files.learn_root()
     await stack.enter_async_context(warming(files, parts.data, wants_cache=bool(config.cache_bytes), learns=config.prefetch))
+    if not read_only:
+        stack.push_async_callback(cancel_all, [asyncio.create_task(watch_owner(meta, parts.store, config.url.volume))])
     if not read_only and meta.terms.read_write:
         stack.push_async_callback(_start_deletes(config, meta, parts.store).close)
 

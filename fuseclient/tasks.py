@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import asyncio
+import threading
 from collections.abc import Awaitable
+from concurrent.futures import Future
 from typing import TYPE_CHECKING, Any, TypeVar
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable
+    from collections.abc import Callable, Iterable
 
 T = TypeVar("T")
 
@@ -23,3 +25,21 @@ async def cancel_all(tasks: Iterable[asyncio.Task[Any] | None]) -> None:
 async def result_of(found: T | Awaitable[T]) -> T:
     """For calls that return their result at once if they need not wait."""
     return await found if isinstance(found, Awaitable) else found
+
+
+def in_daemon_thread(function: Callable[[], T]) -> asyncio.Future[T]:
+    """Like asyncio.to_thread, but the interpreter does not wait for the thread at exit."""
+    outcome: Future[T] = Future()
+    outcome.set_running_or_notify_cancel()
+
+    def run() -> None:
+        try:
+            outcome.set_result(function())
+        except Exception as error:
+            outcome.set_exception(error)
+
+    try:
+        threading.Thread(target=run, name="keelfs-call", daemon=True).start()
+    except RuntimeError:  # early releases of Python 3.12 start no thread at exit
+        run()
+    return asyncio.wrap_future(outcome)

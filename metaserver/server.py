@@ -246,6 +246,8 @@ class Server:
         await self._replicator.start()
         self._recovered = True
         self._check_seat()
+        if self._replicator.status().index_last:
+            self.resources.restart.found_state((self.resources.clock_ns() - machine.last_time(self.store)) / 1e9)
         if self.config.statistics:
             self._history.load()
             self._start_task(self._history.run, "usage history")

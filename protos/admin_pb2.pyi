@@ -190,6 +190,7 @@ class Volume(_message.Message):
     DESTROYED_FIELD_NUMBER: _builtins.int
     LOADING_FIELD_NUMBER: _builtins.int
     QUARANTINE_FIELD_NUMBER: _builtins.int
+    NEXT_SLICE_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     id: _builtins.int
     root: _builtins.int
@@ -200,6 +201,8 @@ class Volume(_message.Message):
     slices_doomed: _builtins.int
     destroyed: _builtins.bool
     loading: _builtins.bool
+    next_slice: _builtins.int
+    """of the cluster; 0 if the counter is damaged"""
     @_builtins.property
     def quarantine(self) -> Global___Quarantine:
         """absent: it takes changes"""
@@ -218,10 +221,11 @@ class Volume(_message.Message):
         destroyed: _builtins.bool = ...,
         loading: _builtins.bool = ...,
         quarantine: Global___Quarantine | None = ...,
+        next_slice: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["quarantine", b"quarantine"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["bytes_used", b"bytes_used", "created_ns", b"created_ns", "destroyed", b"destroyed", "id", b"id", "inodes_used", b"inodes_used", "loading", b"loading", "name", b"name", "quarantine", b"quarantine", "root", b"root", "settings_json", b"settings_json", "slices_doomed", b"slices_doomed"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["bytes_used", b"bytes_used", "created_ns", b"created_ns", "destroyed", b"destroyed", "id", b"id", "inodes_used", b"inodes_used", "loading", b"loading", "name", b"name", "next_slice", b"next_slice", "quarantine", b"quarantine", "root", b"root", "settings_json", b"settings_json", "slices_doomed", b"slices_doomed"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -753,6 +757,7 @@ class StatusReply(_message.Message):
     SOFT_EXCEEDED_FIELD_NUMBER: _builtins.int
     QUARANTINES_FIELD_NUMBER: _builtins.int
     STALLS_FIELD_NUMBER: _builtins.int
+    STORES_LOST_FIELD_NUMBER: _builtins.int
     FORMAT_FIELD_NUMBER: _builtins.int
     FORMAT_NEWEST_FIELD_NUMBER: _builtins.int
     TIME_NS_FIELD_NUMBER: _builtins.int
@@ -825,6 +830,10 @@ class StatusReply(_message.Message):
         """of the last hour, as far as this node has heard"""
 
     @_builtins.property
+    def stores_lost(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """for each volume whose store was taken over: why it accepts no writes"""
+
+    @_builtins.property
     def cas_trusted(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
     @_builtins.property
     def sessions_by_ca(self) -> _containers.ScalarMap[_builtins.str, _builtins.int]:
@@ -870,6 +879,7 @@ class StatusReply(_message.Message):
         soft_exceeded: _abc.Iterable[Global___Quota] | None = ...,
         quarantines: _abc.Iterable[Global___Quarantine] | None = ...,
         stalls: _abc.Iterable[Global___RecentStall] | None = ...,
+        stores_lost: _abc.Iterable[_builtins.str] | None = ...,
         format: _builtins.int = ...,
         format_newest: _builtins.int = ...,
         time_ns: _builtins.int = ...,
@@ -890,7 +900,7 @@ class StatusReply(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["backups", b"backups", "ca", b"ca", "cas_trusted", b"cas_trusted", "certificate_expires_s", b"certificate_expires_s", "certificate_expiring", b"certificate_expiring", "clock_jump_s", b"clock_jump_s", "cluster_id", b"cluster_id", "directories_leased", b"directories_leased", "format", b"format", "format_newest", b"format_newest", "index_applied", b"index_applied", "index_checkpointed", b"index_checkpointed", "index_committed", b"index_committed", "index_last", b"index_last", "inodes", b"inodes", "inodes_shared", b"inodes_shared", "leader", b"leader", "leases_recalled", b"leases_recalled", "log_first", b"log_first", "mirrors_lapsed", b"mirrors_lapsed", "name", b"name", "node_id", b"node_id", "orphans", b"orphans", "quarantines", b"quarantines", "read_only", b"read_only", "read_only_reason", b"read_only_reason", "refusals", b"refusals", "role", b"role", "rss_bytes", b"rss_bytes", "sessions", b"sessions", "sessions_by_ca", b"sessions_by_ca", "slices_doomed", b"slices_doomed", "slowest_recall_client", b"slowest_recall_client", "slowest_recall_ms", b"slowest_recall_ms", "soft_exceeded", b"soft_exceeded", "stalls", b"stalls", "store_bytes", b"store_bytes", "term", b"term", "time_ns", b"time_ns", "uptime_ms", b"uptime_ms", "version", b"version", "wal_bytes", b"wal_bytes"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["backups", b"backups", "ca", b"ca", "cas_trusted", b"cas_trusted", "certificate_expires_s", b"certificate_expires_s", "certificate_expiring", b"certificate_expiring", "clock_jump_s", b"clock_jump_s", "cluster_id", b"cluster_id", "directories_leased", b"directories_leased", "format", b"format", "format_newest", b"format_newest", "index_applied", b"index_applied", "index_checkpointed", b"index_checkpointed", "index_committed", b"index_committed", "index_last", b"index_last", "inodes", b"inodes", "inodes_shared", b"inodes_shared", "leader", b"leader", "leases_recalled", b"leases_recalled", "log_first", b"log_first", "mirrors_lapsed", b"mirrors_lapsed", "name", b"name", "node_id", b"node_id", "orphans", b"orphans", "quarantines", b"quarantines", "read_only", b"read_only", "read_only_reason", b"read_only_reason", "refusals", b"refusals", "role", b"role", "rss_bytes", b"rss_bytes", "sessions", b"sessions", "sessions_by_ca", b"sessions_by_ca", "slices_doomed", b"slices_doomed", "slowest_recall_client", b"slowest_recall_client", "slowest_recall_ms", b"slowest_recall_ms", "soft_exceeded", b"soft_exceeded", "stalls", b"stalls", "store_bytes", b"store_bytes", "stores_lost", b"stores_lost", "term", b"term", "time_ns", b"time_ns", "uptime_ms", b"uptime_ms", "version", b"version", "wal_bytes", b"wal_bytes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

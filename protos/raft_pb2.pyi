@@ -90,6 +90,7 @@ class Item(_message.Message):
     ADD_GRANT_FIELD_NUMBER: _builtins.int
     REVOKE_GRANT_FIELD_NUMBER: _builtins.int
     RAISE_FORMAT_FIELD_NUMBER: _builtins.int
+    SKIP_NUMBERS_FIELD_NUMBER: _builtins.int
     session: _builtins.int
     """0 = the service itself"""
     seq: _builtins.int
@@ -152,6 +153,8 @@ class Item(_message.Message):
     def revoke_grant(self) -> Global___RevokeGrant: ...
     @_builtins.property
     def raise_format(self) -> Global___RaiseFormat: ...
+    @_builtins.property
+    def skip_numbers(self) -> Global___SkipNumbers: ...
     def __init__(
         self,
         *,
@@ -186,12 +189,13 @@ class Item(_message.Message):
         add_grant: Global___AddGrant | None = ...,
         revoke_grant: Global___RevokeGrant | None = ...,
         raise_format: Global___RaiseFormat | None = ...,
+        skip_numbers: Global___SkipNumbers | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["add_grant", b"add_grant", "begin_load", b"begin_load", "client", b"client", "close_session", b"close_session", "create_volume", b"create_volume", "destroy_volume", b"destroy_volume", "drop_clone", b"drop_clone", "end_mirror", b"end_mirror", "fence", b"fence", "finish_load", b"finish_load", "forget_mirror", b"forget_mirror", "grow_clone", b"grow_clone", "load_nodes", b"load_nodes", "mirror_record", b"mirror_record", "mirror_store", b"mirror_store", "note_mirror", b"note_mirror", "op", b"op", "open_session", b"open_session", "raise_format", b"raise_format", "reap", b"reap", "recharge", b"recharge", "remove_tree", b"remove_tree", "repair", b"repair", "revoke_grant", b"revoke_grant", "set_quota", b"set_quota", "set_volume", b"set_volume", "sweep", b"sweep", "turn_mirror", b"turn_mirror"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["add_grant", b"add_grant", "begin_load", b"begin_load", "client", b"client", "close_session", b"close_session", "create_volume", b"create_volume", "destroy_volume", b"destroy_volume", "drop_clone", b"drop_clone", "end_mirror", b"end_mirror", "fence", b"fence", "finish_load", b"finish_load", "forget_mirror", b"forget_mirror", "grow_clone", b"grow_clone", "load_nodes", b"load_nodes", "mirror_record", b"mirror_record", "mirror_store", b"mirror_store", "note_mirror", b"note_mirror", "op", b"op", "open_session", b"open_session", "raise_format", b"raise_format", "reap", b"reap", "recharge", b"recharge", "remove_tree", b"remove_tree", "repair", b"repair", "revoke_grant", b"revoke_grant", "set_quota", b"set_quota", "set_volume", b"set_volume", "skip_numbers", b"skip_numbers", "sweep", b"sweep", "turn_mirror", b"turn_mirror"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["acked_seq", b"acked_seq", "add_grant", b"add_grant", "begin_load", b"begin_load", "client", b"client", "close_session", b"close_session", "create_volume", b"create_volume", "destroy_volume", b"destroy_volume", "drop_clone", b"drop_clone", "end_mirror", b"end_mirror", "fence", b"fence", "finish_load", b"finish_load", "forget_mirror", b"forget_mirror", "grow_clone", b"grow_clone", "identity", b"identity", "load_nodes", b"load_nodes", "mirror_record", b"mirror_record", "mirror_store", b"mirror_store", "note_mirror", b"note_mirror", "op", b"op", "open_session", b"open_session", "raise_format", b"raise_format", "reap", b"reap", "recharge", b"recharge", "remove_tree", b"remove_tree", "repair", b"repair", "revoke_grant", b"revoke_grant", "seq", b"seq", "session", b"session", "set_quota", b"set_quota", "set_volume", b"set_volume", "sweep", b"sweep", "turn_mirror", b"turn_mirror"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["acked_seq", b"acked_seq", "add_grant", b"add_grant", "begin_load", b"begin_load", "client", b"client", "close_session", b"close_session", "create_volume", b"create_volume", "destroy_volume", b"destroy_volume", "drop_clone", b"drop_clone", "end_mirror", b"end_mirror", "fence", b"fence", "finish_load", b"finish_load", "forget_mirror", b"forget_mirror", "grow_clone", b"grow_clone", "identity", b"identity", "load_nodes", b"load_nodes", "mirror_record", b"mirror_record", "mirror_store", b"mirror_store", "note_mirror", b"note_mirror", "op", b"op", "open_session", b"open_session", "raise_format", b"raise_format", "reap", b"reap", "recharge", b"recharge", "remove_tree", b"remove_tree", "repair", b"repair", "revoke_grant", b"revoke_grant", "seq", b"seq", "session", b"session", "set_quota", b"set_quota", "set_volume", b"set_volume", "skip_numbers", b"skip_numbers", "sweep", b"sweep", "turn_mirror", b"turn_mirror"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_op: _TypeAlias = _typing.Literal["client", "open_session", "close_session", "create_volume", "destroy_volume", "reap", "set_volume", "set_quota", "begin_load", "load_nodes", "finish_load", "grow_clone", "drop_clone", "recharge", "repair", "mirror_record", "end_mirror", "note_mirror", "forget_mirror", "fence", "turn_mirror", "mirror_store", "remove_tree", "sweep", "add_grant", "revoke_grant", "raise_format"]  # noqa: Y015
+    _WhichOneofReturnType_op: _TypeAlias = _typing.Literal["client", "open_session", "close_session", "create_volume", "destroy_volume", "reap", "set_volume", "set_quota", "begin_load", "load_nodes", "finish_load", "grow_clone", "drop_clone", "recharge", "repair", "mirror_record", "end_mirror", "note_mirror", "forget_mirror", "fence", "turn_mirror", "mirror_store", "remove_tree", "sweep", "add_grant", "revoke_grant", "raise_format", "skip_numbers"]  # noqa: Y015
     _WhichOneofArgType_op: _TypeAlias = _typing.Literal["op", b"op"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_op) -> _WhichOneofReturnType_op | None: ...
 
@@ -249,6 +253,28 @@ class RaiseFormat(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___RaiseFormat: _TypeAlias = RaiseFormat  # noqa: Y015
+
+@_typing.final
+class SkipNumbers(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    DISTANCE_FIELD_NUMBER: _builtins.int
+    IS_FORK_FIELD_NUMBER: _builtins.int
+    distance: _builtins.int
+    is_fork: _builtins.bool
+    def __init__(
+        self,
+        *,
+        distance: _builtins.int = ...,
+        is_fork: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["distance", b"distance", "is_fork", b"is_fork"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___SkipNumbers: _TypeAlias = SkipNumbers  # noqa: Y015
 
 @_typing.final
 class AddGrant(_message.Message):
@@ -704,6 +730,7 @@ class EndMirror(_message.Message):
     STORE_FIELD_NUMBER: _builtins.int
     WHOLE_FIELD_NUMBER: _builtins.int
     ONLY_FIELD_NUMBER: _builtins.int
+    SPREAD_FIELD_NUMBER: _builtins.int
     cluster: _builtins.str
     """its own id"""
     source: _builtins.str
@@ -715,6 +742,8 @@ class EndMirror(_message.Message):
     """where its volumes have their data from now on; empty: where they had it"""
     whole: _builtins.bool
     """nothing is missing there"""
+    spread: _builtins.int
+    """numbers to skip beyond the minimum; random"""
     @_builtins.property
     def only(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """what of them, as in MirrorStore"""
@@ -729,10 +758,11 @@ class EndMirror(_message.Message):
         store: _builtins.str = ...,
         whole: _builtins.bool = ...,
         only: _abc.Iterable[_builtins.str] | None = ...,
+        spread: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["cluster", b"cluster", "digest", b"digest", "index", b"index", "only", b"only", "source", b"source", "store", b"store", "whole", b"whole"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cluster", b"cluster", "digest", b"digest", "index", b"index", "only", b"only", "source", b"source", "spread", b"spread", "store", b"store", "whole", b"whole"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -26,8 +26,8 @@ import itertools
 import logging
 import math
 import os
-import shutil
 import random
+import shutil
 import time
 from collections import deque
 from dataclasses import dataclass, field

@@ -124,6 +124,10 @@ class ObjectNames:
     uuid: str = ""
     compressed: bool = False  # the name of an object may not tell its length
 
+    def owned(self) -> list[str]:
+        """The prefixes whose objects are the volume's own."""
+        return list(dict.fromkeys([self.prefix, *(one.prefix for one in self.origins.values() if one.owned)]))
+
     def place(self, slice_id: int) -> tuple[Origin, int]:
         """The origin of a slice, with its prefix, and the slice's number there. Raises ValueError for an unknown origin."""
         number = slice_id >> ORIGIN_SHIFT

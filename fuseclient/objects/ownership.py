@@ -1,6 +1,6 @@
 """Records which volume owns the objects below a prefix. The record is an object in the store, beside the notes of sharing.py:
 
-    <prefix>/shared/owner       JSON: the cluster, the volume's uuid, since when, and the addresses of the cluster's nodes
+    <prefix>/shared/owner       JSON: the cluster, the volume's uuid, since when, its nodes' addresses, its next slice number
 
 Different URLs may lead to the same place, and one URL to different places: through links, bind mounts, and the many spellings
 of an S3 endpoint. So URLs are never compared. The record is found wherever the objects are; `same_place` tests two stores by
@@ -9,7 +9,7 @@ writing to one.
 Rules
  - Only the cluster that the record names deletes objects, and only for that volume (`deletable_above`). It reads the record
    before each batch, so an owner that was replaced stops even if it has not been told.
- - A writable mount requires ownership, too: a restored copy of a cluster allocates the same slice numbers as the original.
+ - A writable mount requires ownership, too. The leader and the mounts keep reading the record (metaserver/data/store_watch.py).
  - keelfs/volume/store_owner.py decides who becomes the owner.
 
 Without a record, the objects belong to the volume with that prefix. A mirror's own store has the object `keelfs-mirror`
@@ -24,7 +24,9 @@ from dataclasses import asdict, dataclass
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from fuseclient.objects import sharing
+from fuseclient.objects.layout import ORIGIN_SHIFT
 from fuseclient.objects.object_store import ObjectMissing, ObjectStoreError
+from protos.meta_pb2 import StoreOwner
 
 if TYPE_CHECKING:
     from fuseclient.objects.object_store import ObjectStore
@@ -42,7 +44,8 @@ class Holder(NamedTuple):
 @dataclass(frozen=True, slots=True)
 class Owner:
     """The record. `name`: of the volume, for messages; `admins`: the cluster's admin addresses, comma-separated; `host`: the
-    machine that wrote the record, because a loopback address is valid only there."""
+    machine that wrote the record, because a loopback address is valid only there; `next_slice`: the cluster's counter
+    at that time."""
 
     cluster: str
     volume: str
@@ -50,6 +53,7 @@ class Owner:
     admins: str = ""
     host: str = ""
     since_s: int = 0
+    next_slice: int = 0
 
     def is_held_by(self, holder: Holder) -> bool:
         return self.volume == holder.volume and (not holder.cluster or self.cluster == holder.cluster)
@@ -81,8 +85,9 @@ def read(store: ObjectStore, prefix: str) -> Owner | None:
     try:
         found = json.loads(raw)
         cluster, volume, name, admins, host = (str(found[field]) for field in ("cluster", "volume", "name", "admins", "host"))
-        return Owner(cluster, volume, name, admins, host, int(found["since_s"]))
-    except (ValueError, KeyError, TypeError, RecursionError) as error:
+        next_slice = min(max(int(found.get("next_slice", 0)), 0), 1 << ORIGIN_SHIFT)
+        return Owner(cluster, volume, name, admins, host, int(found["since_s"]), next_slice)
+    except (ValueError, KeyError, TypeError, OverflowError, RecursionError) as error:
         message = f"{record_key(prefix)} in {store.url} cannot be read, so the owner of the objects is unknown: {error}"
         raise ObjectStoreError(message, transient=False) from error
 
@@ -97,6 +102,17 @@ def require(store: ObjectStore, prefix: str, holder: Holder) -> None:
     owner = read(store, prefix)
     if owner is not None and not owner.is_held_by(holder):
         raise NotOwner(prefix, owner)
+
+
+def owners(store: ObjectStore, prefixes: list[str], holder: Holder) -> list[StoreOwner | None]:
+    """The records that exist below the prefixes; None for each that names the holder. Raises ObjectStoreError."""
+    found = filter(None, (read(store, prefix) for prefix in prefixes))
+    return [None if one.is_held_by(holder) else _told(one) for one in found]
+
+
+def _told(owner: Owner) -> StoreOwner:
+    cluster, name = (text.encode("ascii", "replace").decode() for text in (owner.cluster or "?", owner.name))
+    return StoreOwner(cluster=cluster, name=name, next_slice=owner.next_slice)
 
 
 def deletable_above(store: ObjectStore, prefix: str, holder: Holder) -> int:

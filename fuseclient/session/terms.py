@@ -38,6 +38,7 @@ ADDING: Final = frozenset(
     (
         *("create", "mkdir", "mknod", "symlink", "tmpfile", "link", "clone", "setattr"),
         *("commit_slices", "reserve_room", "fallocate", "copy_range", "lease_ids", "note_reads", "slice_urls"),
+        "report_owner",
     )
 )
 _NOW: Final = FATTR_ATIME_NOW | FATTR_MTIME_NOW

@@ -22,10 +22,9 @@ import sys
 import threading
 import time
 import weakref
-from concurrent.futures import Future
 from typing import TYPE_CHECKING, Any, Concatenate, Final, Generic, ParamSpec, Protocol, TypeVar, cast
 
-from fuseclient import eager
+from fuseclient import eager, tasks
 from fuseclient.log import get_logger, log_as_library
 
 if TYPE_CHECKING:
@@ -71,20 +70,7 @@ def may_wait() -> bool:
 
 def in_daemon_thread(function: Callable[[], T]) -> asyncio.Future[T]:
     """Like asyncio.to_thread, but the interpreter does not wait for the thread at exit."""
-    outcome: Future[T] = Future()
-    outcome.set_running_or_notify_cancel()
-
-    def run() -> None:
-        try:
-            outcome.set_result(_as_own_thread(function))
-        except Exception as error:
-            outcome.set_exception(error)
-
-    try:
-        threading.Thread(target=run, name="keelfs-call", daemon=True).start()
-    except RuntimeError:  # early releases of Python 3.12 start no thread at exit
-        run()
-    return asyncio.wrap_future(outcome)
+    return tasks.in_daemon_thread(lambda: _as_own_thread(function))
 
 
 class _Call(Generic[T]):

@@ -91,6 +91,6 @@ def _begin(client: AdminClient, frame: Frame, name: str, store: str, take_over: 
         for origin in settings.origins.values():
             if not origin.owned:
                 sharing.declare(opened, origin.prefix, settings.uuid, origin.last)
-        made = admin_pb2.Volume(name=name, settings_json=begun.settings_json)
+        made = next(one for one in client.volumes() if one.name == name and not one.destroyed)
         store_owner.claim(client, made, opened, store_owner.Effort.FORCED)  # `require_unused` has checked them
     return begun

@@ -32,6 +32,7 @@ def describe(reply: admin_pb2.StatusReply) -> dict[str, Any]:
     facts = {field.name: getattr(reply, field.name) for field in reply.DESCRIPTOR.fields if field.name not in lists}
     facts["refusals"] = dict(reply.refusals)
     facts["mirrors_lapsed"] = list(reply.mirrors_lapsed)
+    facts["stores_lost"] = list(reply.stores_lost)
     facts["cas_trusted"] = list(reply.cas_trusted)
     facts["soft_exceeded"] = [quota.describe(one) for one in reply.soft_exceeded]
     for name in ("sessions", "quarantines", "backups"):
@@ -91,6 +92,7 @@ def status(server: ServerArgument = "", admin_at: AdminOption = "", as_json: Jso
             ("role", f"{reply.role} (term {reply.term})"),
             *((("leader", reply.leader or "none"),) if members else ()),
             ("state", f"read-only: {reply.read_only_reason}" if reply.read_only else "writable"),
+            *(("store taken over", why) for why in reply.stores_lost),
             *((("certificate", _certificate_text(reply)),) if reply.ca else ()),
             ("up", f"{reply.uptime_ms / 1000:.0f} s"),
             ("log index", f"{reply.index_applied} applied, {reply.index_checkpointed} checkpointed"),

@@ -64,6 +64,8 @@ def _show(volume: admin_pb2.Volume, as_json: bool) -> None:
         return
     damage = facts.pop("quarantine")
     facts["state"] = "writable" if damage is None else f"damaged and read-only ({damage}); see: keelfs fsck --repair"
+    if owner := facts["settings"].pop("store_lost", ""):
+        facts["state"] = f"read-only, because its store belongs to {owner}; see: keelfs volume claim"
     sizes = {"bytes_used", "capacity_bytes", "block_bytes", "inline_bytes"}
     flat = {**{k: v for k, v in facts.items() if k != "settings"}, **facts["settings"]}
     flat = {"created" if k == "created_ns" else k: time_text(v) if k == "created_ns" else v for k, v in flat.items()}

@@ -44,8 +44,10 @@ def is_value(text: str) -> bool:
 
 
 def derived_etag(attr: Attr) -> str:
-    """It looks like that of a multipart upload, so that no client takes it for the MD5 of the contents."""
-    return hashlib.sha256(f"{attr.ino} {data_version_of(attr)}".encode()).hexdigest()[:32] + "-1"
+    """It looks like that of a multipart upload, so that no client takes it for the MD5 of the contents. A restored cluster
+    uses versions again, so it includes the modification time."""
+    marks = f"{attr.ino} {data_version_of(attr)} {attr.fields.mtime_s} {attr.fields.mtime_nsec}"
+    return hashlib.sha256(marks.encode()).hexdigest()[:32] + "-1"
 
 
 def decode(value: bytes, attr: Attr) -> Record:

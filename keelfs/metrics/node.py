@@ -24,7 +24,8 @@ def _own_expiry(server: Server) -> int | None:
 
 def _is_read_only(server: Server) -> bool:
     is_short = server.leader_state is not None and server.leader_state.writes.space_short is not None
-    return is_short or succession.fence(server.store) is not None
+    has_lost_store = server.leader_state is not None and server.leader_state.stores.has_lost
+    return is_short or has_lost_store or succession.fence(server.store) is not None
 
 
 def _indexes(server: Server) -> dict[str, int]:

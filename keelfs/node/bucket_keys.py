@@ -1,4 +1,4 @@
-"""A server's access to object stores, for volumes with presigned URLs. Implements metaserver/data/buckets.py.
+"""A server's access to object stores, for presigned URLs and ownership records. Implements metaserver/data/buckets.py.
 
 URLs are signed on the event loop, with a copy of the keys. Everything that can block runs in threads. Each store has its own,
 so a store that hangs delays no other.
@@ -13,7 +13,7 @@ import math
 import time
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
-from functools import cache, cached_property, lru_cache
+from functools import cache, cached_property, lru_cache, partial
 from typing import TYPE_CHECKING, Final, Generic, TypeVar
 
 from fuseclient.clock import LoopClock
@@ -28,7 +28,8 @@ from fuseclient.objects import ownership
 from fuseclient.objects.block import object_bytes, object_bytes_max
 from fuseclient.objects.object_store import ObjectMissing, ObjectStoreError
 from fuseclient.objects.signing import put_headers
-from fuseclient.objects.stores import is_local, open_volume
+from fuseclient.objects.stores import is_local, open_store, open_volume
+from fuseclient.tasks import in_daemon_thread
 from fuseclient.volume_settings import VolumeSettings
 from metaserver.core.errors import FsError
 from protos import meta_pb2 as pb
@@ -47,6 +48,7 @@ _T = TypeVar("_T")
 _FRESH_S: Final = 60.0
 _FAILED_S: Final = 1.0
 _READ_THREADS: Final = 8
+_LOOKS_MAX: Final = 4
 _MEMORY_BYTES: Final = 32 << 20  # for blocks that the server reads for the mounts of one volume
 _ABSENT: Final = "probe-absent"
 
@@ -92,6 +94,23 @@ class _Bucket:
         self.signer = _Cached(self._signer, ThreadPoolExecutor(1, thread_name_prefix="keys"))
         self.limits = _Cached(self._require_limits, self.threads)
         self._opened: S3Store | None = None
+        self._looking = asyncio.Semaphore(_LOOKS_MAX)
+        self._keyless_until_s = 0.0
+
+    async def owners(self, prefixes: list[str], holder: ownership.Holder) -> list[pb.StoreOwner | None]:
+        """In a daemon thread: a store that hangs must not keep the server from stopping."""
+        async with self._looking:
+            return await in_daemon_thread(partial(self._owners, prefixes, holder))
+
+    def _owners(self, prefixes: list[str], holder: ownership.Holder) -> list[pb.StoreOwner | None]:
+        if is_local(self._url):
+            with contextlib.closing(open_store(self._url, create=False)) as store:
+                return ownership.owners(store, prefixes, holder)
+        if self._opened is None:  # the search for keys is slow, and many servers have none
+            if time.monotonic() < self._keyless_until_s:
+                return []
+            self._keyless_until_s = time.monotonic() + _FRESH_S
+        return ownership.owners(self.store(), prefixes, holder)
 
     def store(self) -> S3Store:
         from fuseclient.objects.s3 import Bucket, S3Store  # here: importing boto3 takes a third of a second
@@ -164,6 +183,10 @@ class _Volume:
             # As in a pack: the whole block is fetched only if it is read often.
             part = Extent(0, length, block.slice, start, block.size, False)
             return b"".join(await self._source.read(BlockRef(*block), start, length, part, whole=True))
+
+    async def owners(self) -> list[pb.StoreOwner | None]:
+        with _errors():
+            return await self._primary.owners(self._names.owned(), self._holder)
 
     async def delete(self, doomed: Sequence[tuple[int, int]]) -> list[int]:
         def run() -> list[int]:

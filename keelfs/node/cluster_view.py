@@ -101,6 +101,7 @@ class ClusterView:
     cas: tuple[certificate_use.CaUse, ...] = ()
     warnings: tuple[str, ...] = ()
     wrong_clocks: tuple[str, ...] = ()
+    stores_lost: tuple[str, ...] = ()  # why these volumes accept no writes
 
     @property
     def voters(self) -> tuple[NodeView, ...]:
@@ -202,7 +203,8 @@ def _view(known: admin_pb2.MembersReply, answers: dict[str, _Answer]) -> Cluster
         }
     )
     warnings += clocks.jumps(ours) + stall_warnings(ours)
-    return ClusterView(known.cluster_id, leader, known.term, tuple(nodes), tuple(damaged), backups, cas, warnings, wrong)
+    lost = tuple(asked.stores_lost) if asked is not None else ()
+    return ClusterView(known.cluster_id, leader, known.term, tuple(nodes), tuple(damaged), backups, cas, warnings, wrong, lost)
 
 
 def stall_warnings(statuses: Iterable[admin_pb2.StatusReply]) -> tuple[str, ...]:
@@ -255,6 +257,7 @@ def judge(view: ClusterView, lag_max: int = LAG_MAX) -> Verdict:
     for node in view.voters:
         problems += _problems(node, view, lag_max)
     problems += [f"volume {name!r} is damaged and read-only; repair it with: keelfs fsck --repair" for name in view.damaged]
+    problems += view.stores_lost
     problems += [_unpromoted(node) for node in view.nodes if not node.voter and _has_caught_up(node, lag_max)]
     problems += [f"{problem}. {WHAT_TO_DO}" for one in view.backups if (problem := backup_trouble(one))]
     problems += [certificate_use.expiry_text(n.name, n.certificate_expires_s) for n in view.nodes if n.certificate_expiring]

@@ -22,8 +22,11 @@ from keelfs.console import command
 from keelfs.exit_codes import ExitCode
 from keelfs.node import node_settings
 from metaserver.config import ServerConfig, ServerError
+from metaserver.core import machine
 from metaserver.core.cluster import mirror
-from metaserver.replica import waivers
+from metaserver.core.entry import Item, SkipNumbers
+from metaserver.leader import distances
+from metaserver.replica import log_format, waivers
 from metaserver.replica.applier import Applier
 from metaserver.store.errors import StoreBusy, StoreError, StoreMissing
 from metaserver.store.layered import LayeredStore
@@ -196,6 +199,8 @@ def restore(
         asyncio.run(_install(directory, reader, advance, prepare))
         with _with_settings(directory, made):
             _found(directory, made, header.index, header.term)
+        if mirrored(directory) is None:
+            go_alone(directory)
         (directory / UNFINISHED_NAME).unlink()
         disk.sync_directory(path)
         return header
@@ -251,7 +256,16 @@ def survivor_of(directory: Path) -> Survivor:
 def go_alone(directory: Path) -> tuple[Survivor, Survivor]:
     """Turn a surviving node into a new cluster. Returns its old and new identity. Raises ClientError."""
     with explained(directory):
-        return survivor.make_alone(RealDisk(), os.fspath(directory), state_index(directory))
+        return survivor.make_alone(RealDisk(), os.fspath(directory), state_index(directory), first=_fork_entry(directory))
+
+
+def _fork_entry(directory: Path) -> bytes:
+    """The entry that skips the numbers which the old cluster may have used. A mirror has none: its source assigns them."""
+    with _state(directory) as store:
+        if store is not None and mirror.find(store) is not None:
+            return b""
+        now_ns = 0 if store is None else machine.last_time(store)
+    return log_format.encode_payload(now_ns, [(Item(0, 0, 0, SkipNumbers(distances.of_fork(), is_fork=True)), None)])
 
 
 def waive(directory: Path, index: int) -> None:

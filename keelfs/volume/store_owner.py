@@ -25,9 +25,12 @@ from fuseclient.objects import ownership
 from fuseclient.objects.object_store import ObjectStoreError, store_errors
 from fuseclient.objects.ownership import Holder, NotOwner, Owner
 from fuseclient.objects.stores import open_store
-from fuseclient.volume_settings import DataAccess, VolumeSettings
+from fuseclient.volume_settings import VolumeSettings
 from keelfs.admin_client import admin
 from keelfs.exit_codes import ExitCode
+from metaserver.core.cluster.forks import APART
+from metaserver.leader import distances
+from metaserver.settings import store_lost
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterable
@@ -76,22 +79,22 @@ def claim(client: AdminClient, volume: admin_pb2.Volume, store: ObjectStore, eff
     if client.mirror_status().mirrors:
         raise ClientError("this cluster is a mirror, and its source owns the objects; run the command there")
     owner = _record(client, volume)
-    for prefix in owned_prefixes(volume):
-        found = ownership.read(store, prefix)
-        if found is None or not found.is_held_by(Holder(owner.cluster, owner.volume)):
-            if found is not None:
-                _require_gone(found, prefix, store, effort)
-                if found.volume == owner.volume:
-                    _skip_used_slices(client, volume)
+    records = {prefix: ownership.read(store, prefix) for prefix in owned_prefixes(volume)}
+    holder = Holder(owner.cluster, owner.volume)
+    foreign = {prefix: found for prefix, found in records.items() if found is not None and not found.is_held_by(holder)}
+    for prefix, former in foreign.items():
+        _require_gone(former, prefix, store, effort)
+    if used := [former.next_slice for former in foreign.values() if former.volume == owner.volume]:
+        # A fork of this state has written here. The counter moves first, so that nothing is written below the new record.
+        raised = client.set_volume(volume.name, json.dumps({"slices_from": max(used) + distances.of_fork()}))
+        owner = replace(owner, next_slice=raised.next_slice)
+    for prefix, found in records.items():
+        if found is None or prefix in foreign:
             ownership.write(store, prefix, owner)
-        elif found.admins != owner.admins:  # nodes were added or removed
+        elif found.admins != owner.admins or owner.next_slice > found.next_slice + APART // 4:
             ownership.write(store, prefix, replace(owner, since_s=found.since_s))
-
-
-def _skip_used_slices(client: AdminClient, volume: admin_pb2.Volume) -> None:
-    """The former owner may have written slices that this cluster does not know (metaserver/core/ops/set_volume.py)."""
-    if VolumeSettings.parse(volume.settings_json).data_access is DataAccess.PRESIGNED:
-        client.set_volume(volume.name, json.dumps({"data_access": DataAccess.PRESIGNED}))
+    if store_lost((client.volume(volume.name) if used else volume).settings_json):
+        client.set_volume(volume.name, json.dumps({"store_lost": ""}))
 
 
 def claim_at(client: AdminClient, volume: admin_pb2.Volume, effort: Effort = Effort.BY_ITSELF) -> None:
@@ -141,13 +144,13 @@ def _record(client: AdminClient, volume: admin_pb2.Volume) -> Owner:
         admins=",".join(member.admin for member in members.members),
         host=socket.gethostname(),
         since_s=int(time.time()),
+        next_slice=volume.next_slice,
     )
 
 
 def owned_prefixes(volume: admin_pb2.Volume) -> list[str]:
     """The prefixes whose objects are the volume's own."""
-    objects = VolumeSettings.parse(volume.settings_json).objects(volume.name)
-    return list(dict.fromkeys([objects.prefix, *(one.prefix for one in objects.origins.values() if one.owned)]))
+    return VolumeSettings.parse(volume.settings_json).objects(volume.name).owned()
 
 
 def _uses(volume: admin_pb2.Volume, prefixes: Collection[str]) -> bool:

@@ -339,6 +339,7 @@ RULES: Final[dict[str, Rule]] = {
     "fallocate": Rule(_A, {"ino": (WRITE,)}, _only_read_write),
     "copy_range": Rule(_A, {"ino": (READ,), "ino2": (WRITE,)}, _copy_range),
     "lease_ids": Rule(_A),
+    "report_owner": Rule(_A),
     "slice_urls": Rule(_A),
     "note_reads": Rule(_A, more=_note_reads),
     **dict.fromkeys(("unlink", "rmdir"), Rule(_W, {"parent": _PARENT})),

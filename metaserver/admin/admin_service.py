@@ -218,6 +218,7 @@ class AdminService(ClusterAdmin, GrantAdmin, admin_pb2_grpc.AdminServicer):
             slices_doomed=0 if brief else status.doomed_count(self._txn, volume.id),
             destroyed=volume.destroyed,
             loading=volume.loading,
+            next_slice=status.next_slice(self._txn),
             quarantine=None if held is None else status.told_quarantine(volume.name, held),
         )
 

@@ -39,7 +39,7 @@ DUMP_LIFE_S: Final = 3600.0
 NODES_MAX: Final = 1024  # of a batch
 
 #: Settings that are a volume's own and not its dump's.
-_OWN: Final = ("uuid", "prefix", "origins", "far_store", "backup_last_s", "backup_error")
+_OWN: Final = ("uuid", "prefix", "origins", "far_store", "store_lost", "backup_last_s", "backup_error")
 
 
 class Dumps:

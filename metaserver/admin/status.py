@@ -11,11 +11,14 @@ from collections import Counter
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
-from metaserver.core import quarantine, reads
+from metaserver.core import keys, quarantine, reads
 from metaserver.core.cluster import formats, succession
 from metaserver.core.errors import CorruptState, FsError
+from metaserver.core.inode import inode_creation
+from metaserver.data.store_watch import lost_text
 from metaserver.paced import paced
 from metaserver.replica import backup_state
+from metaserver.settings import store_lost
 from protos import admin_pb2, certificate_expiry
 
 if TYPE_CHECKING:
@@ -86,6 +89,14 @@ def _format(txn: ReadTxn) -> int:
         return 0
 
 
+def next_slice(txn: ReadTxn) -> int:
+    """0 if the counter is damaged."""
+    try:
+        return inode_creation.counter(txn, keys.NEXT_SLICE)
+    except CorruptState:
+        return 0
+
+
 def orphan_count(txn: ReadTxn) -> int:
     """Inodes without a name."""
     return sum(1 for _ in itertools.islice(reads.orphans(txn), _COUNT_MAX))
@@ -134,7 +145,9 @@ async def reply(resources: ServerResources, leadership: Leadership, *, brief: bo
         stalls=resources.stalls.listed(),
     )
     told.backups.extend(backup_state.of_volumes(store, told.time_ns // 10**9))
+    told.stores_lost.extend(lost_text(one.name, owner) for one in volumes if (owner := store_lost(one.settings_json)))
     if leader_state is not None:
+        told.stores_lost.extend(leader_state.stores.unconfirmed_reports())
         told.mirrors_lapsed.extend(leader_state.followed_by.lapsed)
         told.soft_exceeded.extend(leader_state.limit_survey.exceeded())
         _add_leases(told, leader_state.leases)

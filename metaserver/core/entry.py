@@ -357,6 +357,14 @@ class RevokeGrant:
 
 
 @_value
+class SkipNumbers:
+    """Skip slice numbers; at a fork of the state, inode and session numbers too (cluster/forks.py)."""
+
+    distance: int
+    is_fork: bool = False
+
+
+@_value
 class RaiseFormat:
     format: int
 
@@ -490,7 +498,7 @@ class EndMirror:
     nodes (empty: those in the state), `index` and `digest` are those of the last record that it has.
 
     `store`, if set, holds the data of the volumes `only` (empty = all) from now on. Unless it is `whole`, data that is missing
-    there is read from the previous store."""
+    there is read from the previous store. `spread`: how many numbers are skipped beyond the minimum."""
 
     cluster: str = ""
     source: str = ""
@@ -499,6 +507,7 @@ class EndMirror:
     store: str = ""
     whole: bool = False
     only: tuple[str, ...] = ()
+    spread: int = 0
 
 
 @_value
@@ -736,6 +745,7 @@ Op = (
     | AddGrant
     | RevokeGrant
     | RaiseFormat
+    | SkipNumbers
 )
 
 

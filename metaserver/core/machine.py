@@ -28,7 +28,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from metaserver.core import codec, entry, keys, quarantine, volumes
 from metaserver.core.access import grant_table
-from metaserver.core.cluster import claims, formats, mirror, succession
+from metaserver.core.cluster import claims, forks, formats, mirror, succession
 from metaserver.core.context import Context
 from metaserver.core.entry import MirrorRecord, Result
 from metaserver.core.errors import DETERMINISTIC, CorruptState, FsError
@@ -147,6 +147,7 @@ OPS: Final[dict[type, Operation]] = {
     entry.MirrorStore: Operation(lambda txn, _, op: mirror.keep(txn, op)),
     entry.AddGrant: Operation(grant_table.add, when_replaced=True),
     entry.RevokeGrant: Operation(grant_table.revoke, when_replaced=True),
+    entry.SkipNumbers: Operation(forks.skip, in_quarantine=True, when_replaced=True),
     entry.RaiseFormat: Operation(lambda txn, _, op: formats.raise_to(txn, op)),
 }
 

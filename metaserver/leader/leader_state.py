@@ -27,8 +27,10 @@ from metaserver.core.errors import CorruptState, FsError
 from metaserver.data import cache_groups
 from metaserver.data.deleter import Deleter
 from metaserver.data.object_requests import ObjectRequests
+from metaserver.data.store_watch import StoreWatch
 from metaserver.leader import recharger, space
 from metaserver.leader.clones import Clones
+from metaserver.leader.distances import Restart
 from metaserver.leader.limit_survey import LimitSurvey
 from metaserver.leader.orphans import Orphans
 from metaserver.leader.sweeper import Sweeper
@@ -119,6 +121,7 @@ class ServerResources:
     syncs: Callable[[], Durations] = Durations  # of the log, since the start
     totals: Totals = field(default_factory=Totals)
     stalls: Stalls = field(default_factory=Stalls)
+    restart: Restart = field(default_factory=Restart)
 
     def admins(self) -> str:
         """The nodes' admin addresses for other clusters, comma-separated."""
@@ -153,6 +156,7 @@ class LeaderState:
             self.forwarded_sessions = self._make_forwarded_sessions(self.mirrors, self.follower, self.reports)
         elif (turn := succession.taken_over(store)) is not None and turn.own == resources.cluster_id():
             self.predecessor = Predecessor(resources, turn)
+        self.stores = StoreWatch(resources)
         self.writes = self._make_writes()
         record_of = self.writes.session if isinstance(self.writes, MirrorWrites) else partial(reads.session, store)
         self.orphans = Orphans(self.writes, lambda ino: self.open_files.held(ino), self._orphan_of)
@@ -237,11 +241,11 @@ class LeaderState:
         except (FsError, CorruptState):
             return True
 
-    def _may_lease(self, volume: int) -> bool:
+    def _may_lease(self, volume: int, session: int = 0) -> bool:
         """Whether every change in the volume will be accepted, so that a mount may answer for it."""
         if not self.owns_data or self._is_synchronous(volume) or self._resources.store.get(keys.quarantine(volume)):
             return False
-        if self.lessor.admission.growth.is_vast(volume):
+        if self.lessor.admission.growth.is_vast(volume) or self.stores.why_barred(volume, session):
             return False
         return self.writes.space_short is None and volume in self.reservations.owners_unlimited
 
@@ -277,6 +281,7 @@ class LeaderState:
     def _forget_session(self, session: LiveSession) -> None:
         for table in (self.open_files, self.locks, self.reservations, self.lessor.admission, self.leases, self.groups):
             table.drop_session(session.id)
+        self.stores.drop_session(session.id)
 
     def _make_forwarded_sessions(self, mirrors: mirror.Mirror, follower: Follower, reports: Reports) -> ForwardedSessions:
         """Mounts' changes go to the source itself. If records come through another mirror, contact with that mirror says
@@ -304,6 +309,8 @@ class LeaderState:
             volume_of=partial(machine.volume_of, store),
             is_shared=resources.is_shared,
             shared_s=config.wait_max_s,
+            refusal=self.stores.refusal,
+            restart=resources.restart,
             state_format=partial(formats.of_state, store),
             txn=store,
         )
@@ -336,6 +343,7 @@ class LeaderState:
             self._objects,
             self.groups,
             self.pages,
+            self.stores,
             self._resources.on_damage,
         )
         attachments = Attachments(
@@ -381,6 +389,7 @@ class LeaderState:
             each_entry.append(self.activity.directories.observe)
         return Observers(
             self.permits,
+            self.stores,
             self.sessions,
             self.streams,  # before orphans: an inode that is held open must not be reaped
             self.lessor,  # the same
@@ -412,6 +421,9 @@ class LeaderState:
             sessions = list(reads.sessions(resources.store))
             self.sessions.load(sessions)
             self.leases.load([one for one in sessions if not one.dormant])
+            self.stores.load()
+            if (buckets := resources.config.buckets) is not None and self.owns_data:
+                self._start(lambda: self.stores.run(buckets, self.sessions, self.writes), "store watch")
             self._start(self.orphans.run, "reaper")
             self._start(self.sweeper.run, "sweeper")
             self._start(lambda: recharger.run(resources.store, self.writes, self.leases), "recharger")
@@ -537,7 +549,8 @@ class LeaderState:
         return volumes.CLUSTER if inode.nlink or quarantine.find(store, inode.volume) is not None else inode.volume
 
     def _to_delete(self, after: int) -> Iterator[Doomed]:
-        """The delete queue without the slices of quarantined volumes, which a repair may still need."""
+        """The delete queue without the slices of quarantined volumes, which a repair may still need, and of volumes whose
+        store was taken over."""
         store = self._resources.store
         held = {volume for volume, _ in quarantine.all_quarantines(store)}
-        return (one for one in reads.doomed(store, after) if one.volume not in held)
+        return (one for one in reads.doomed(store, after) if one.volume not in held and not self.stores.why_barred(one.volume))

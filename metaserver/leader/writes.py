@@ -34,6 +34,7 @@ from metaserver.core import machine, volumes
 from metaserver.core.entry import Item, Result
 from metaserver.core.errors import CorruptState
 from metaserver.core.tree import clone_walk
+from metaserver.leader.distances import Restart
 from metaserver.limits.walks import Walks
 from metaserver.replica import log_format
 from metaserver.replica.applier import Proposal
@@ -107,6 +108,8 @@ class Writes:
         volume_of: Callable[[ops.Op], int] = lambda op: volumes.CLUSTER,
         is_shared: Callable[[int], bool] = lambda index: True,
         shared_s: float = 10.0,
+        refusal: Callable[[Item, int], str] = lambda item, volume: "",
+        restart: Restart | None = None,
         state_format: Callable[[], int] = lambda: 0,
         txn: ReadTxn | None = None,
     ) -> None:
@@ -115,7 +118,7 @@ class Writes:
         result that the state keeps for an operation. `clock`: monotonic seconds. `volume_of`: the volume of one of the
         service's own operations (core/volumes.py). `is_shared`: whether a majority is known to have the same state at that
         index; refusals because of damage wait for this up to `shared_s`. `state_format`: see core/cluster/formats.py. `txn`:
-        the state, to estimate walks."""
+        the state, to estimate walks. `refusal`: why an operation on a volume gets EROFS, if it does."""
         self._replicator = replicator
         self._clock_ns = clock_ns
         self._wall_ns = wall_ns
@@ -130,6 +133,8 @@ class Writes:
         self._volume_of = volume_of
         self._is_shared = is_shared
         self._shared_s = shared_s
+        self._refusal_of = refusal
+        self._restart = restart or Restart()
         self._state_format = state_format
         self._txn = txn
         self._walks: dict[int, Walks] = {}  # of each batch in progress, by the number of its last entry
@@ -192,6 +197,11 @@ class Writes:
         if self.space_short is not None and operation.needs_space and not self._must_accept(item):
             done(Result(errno=errno.ENOSPC, detail=self.space_short))
             return
+        if (why := self._refusal_of(item, volume)) and not self.is_again(item.session, item.seq):
+            done(Result(errno.EROFS, why))
+            return
+        if type(item.op) is ops.LeaseIds and item.op.kind == ops.LEASE_SLICES:
+            self._restart.skip(lambda skip, answered: self.submit(skip, None, answered, volume))
         self._queue.append(tuple.__new__(_Waiting, (item, request, done, volume)))  # half the time of _Waiting(...)
         self._schedule()
 

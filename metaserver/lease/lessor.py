@@ -54,8 +54,8 @@ def _grant_allows(stream: Stream, inode: Inode) -> bool:
 
 @dataclass(frozen=True, slots=True)
 class Lessor:
-    """`may_grant`: whether a volume allows leases now. `clock_ns`: the time of day that the next log entry would get.
-    `clock`: monotonic seconds."""
+    """`may_grant`: whether a volume allows a session leases now. `clock_ns`: the time of day that the next log entry would
+    get. `clock`: monotonic seconds."""
 
     txn: ReadTxn
     table: LeaseTable
@@ -63,7 +63,7 @@ class Lessor:
     sessions: Sessions
     open_files: OpenFiles
     interest: CacheInterest
-    may_grant: Callable[[int], bool]
+    may_grant: Callable[[int, int], bool]
     clock_ns: Callable[[], int]
     clock: Callable[[], float]
     _removed: list[int] = field(default_factory=list)  # directories that the current entry has removed
@@ -122,7 +122,7 @@ class Lessor:
             or table.count(session) >= HELD_MAX
         ):
             return None
-        if not table.is_available(session, volume, directory.ino) or not self.may_grant(volume):
+        if not table.is_available(session, volume, directory.ino) or not self.may_grant(volume, session):
             return None
         if self.admission.is_changing(directory.ino, directory.parent) or self.txn.get(keys.tree(directory.ino)) is None:
             return None

@@ -16,6 +16,7 @@ from metaserver.core import machine, reads
 from metaserver.core.access.grant import Mode
 from metaserver.core.cluster import chosen, claims, mirror, succession
 from metaserver.errors import AdminError
+from metaserver.leader import distances
 from metaserver.mirror import new_source, node_grants, takeover
 from metaserver.mirror.mirror_store import require_data
 from metaserver.mirror.other_cluster import CallFailed, OtherCluster
@@ -120,7 +121,7 @@ class MirrorService(AdminPortService, changelog_pb2_grpc.MirrorServicer):
                 raise AdminError(errno.EINVAL, "no-mirror", "another command has just promoted this cluster")
             if not request.force:
                 require_data(at)
-            end = ops.EndMirror(self._resources.cluster_id(), at.source, at.index, at.digest)
+            end = ops.EndMirror(self._resources.cluster_id(), at.source, at.index, at.digest, spread=distances.spread())
             result = await leader_state.writes.call(mirror.moving_in(at, end), by=call.identity)
         if result.errno:
             raise AdminError(result.errno, "refused", result.detail)
@@ -139,7 +140,7 @@ class MirrorService(AdminPortService, changelog_pb2_grpc.MirrorServicer):
         if not force:
             text = f"{succession.text(fence)}. If that cluster never took over, or no longer exists, use --force"
             raise AdminError(errno.EBUSY, "replaced", text)
-        result = await leader_state.writes.call(ops.EndMirror(self._resources.cluster_id()))
+        result = await leader_state.writes.call(ops.EndMirror(self._resources.cluster_id(), spread=distances.spread()))
         if result.errno:
             raise AdminError(result.errno, "refused", result.detail)
         _log.warning("this cluster owns its data again", instead_of=fence.cluster, epoch=result.first)

@@ -247,6 +247,7 @@ SERVICE_OPS: Final = {  # by the name of the item's field
     "fence": _same(ops.Fence),
     "add_grant": _same(ops.AddGrant),
     "revoke_grant": _same(ops.RevokeGrant),
+    "skip_numbers": _same(ops.SkipNumbers),
     "raise_format": _same(ops.RaiseFormat)._replace(read=_raise_format),
 }
 _FIELDS: Final = {row.kind: name for name, row in SERVICE_OPS.items()}

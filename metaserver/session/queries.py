@@ -24,6 +24,7 @@ from metaserver.core.lock.locks import F_UNLCK
 from metaserver.core.ops.lock import requested
 from metaserver.core.space import quotas
 from metaserver.data import object_requests
+from metaserver.lease.table import EVERYTHING
 from metaserver.session.listing_pages import PageKey
 from metaserver.session.open_files import too_many_open
 from metaserver.settings import is_presigned
@@ -35,6 +36,7 @@ if TYPE_CHECKING:
     from metaserver.core.model import Inode
     from metaserver.core.txn import ReadTxn
     from metaserver.data.cache_groups import CacheGroups
+    from metaserver.data.store_watch import StoreWatch
     from metaserver.leader.clones import Clones
     from metaserver.leader.orphans import Orphans
     from metaserver.leader.sweeper import Sweeper
@@ -69,6 +71,7 @@ class Queries:
     objects: object_requests.ObjectRequests
     groups: CacheGroups
     pages: ListingPages
+    stores: StoreWatch
     on_damage: Callable[[], None]
 
     def answer(self, session: LiveSession, stream: Stream, request: meta_pb2.Request, kind: str) -> None:
@@ -339,6 +342,13 @@ def _join_group(query: Queries, session: LiveSession, stream: Stream, r: meta_pb
         stream.frame.responses.add(id=r.id)
 
 
+def _report_owner(query: Queries, session: LiveSession, stream: Stream, r: meta_pb2.Request) -> None:
+    query.stores.report(session, r.report_owner)
+    if query.stores.why_barred(session.volume, session.id) and query.lessor.table.count(session.id):
+        query.lessor.table.wait([(session.id, EVERYTHING)])
+    stream.frame.responses.add(id=r.id)
+
+
 def _object_request(query: Queries, session: LiveSession, stream: Stream, r: meta_pb2.Request) -> None:
     query.objects.begin(stream, r, partial(query.damaged, session))
 
@@ -366,5 +376,6 @@ QUERIES: Final[dict[str, Callable[[Queries, LiveSession, Stream, meta_pb2.Reques
     "acquire_lease": _acquire_lease,
     "clone_progress": _clone_progress,
     "join_group": _join_group,
+    "report_owner": _report_owner,
     **dict.fromkeys(object_requests.ANSWERS, _object_request),
 }

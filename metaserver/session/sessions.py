@@ -78,6 +78,7 @@ class LiveSession:
         "closing",
         "fenced",
         "has_leased",
+        "has_reported_store",
         "heard_s",
         "id",
         "identity",
@@ -110,6 +111,7 @@ class LiveSession:
         self.used = awaited  # its client has sent, or may have sent, a frame after attaching
         self.changed_subtree = False  # it was resumed under a grant for another directory
         self.closing = False
+        self.has_reported_store = False  # only the first report is logged (data/store_watch.py)
         self.fenced = record.acked_seq == FENCED_SEQ  # a change of its journal is lost, so it cannot be resumed
         self.stream: Stream | None = None
         self.reports = MountReports(heard_s)

@@ -26,7 +26,7 @@ from raft.errors import Refused
 from raft.log import identity as identities
 from raft.log.atomic_file import replace as replace_file
 from raft.log.journal import Journal
-from raft.log.record import MEMBERSHIP, Entry
+from raft.log.record import DATA, MEMBERSHIP, Entry
 from raft.offline import quarantine
 
 if TYPE_CHECKING:
@@ -64,9 +64,10 @@ def look(disk: Disk, directory: str, state_index: int) -> Survivor:
 
 
 def make_alone(
-    disk: Disk, directory: str, state_index: int, new_uuid: Callable[[], uuid.UUID] = uuid.uuid4
+    disk: Disk, directory: str, state_index: int, new_uuid: Callable[[], uuid.UUID] = uuid.uuid4, *, first: bytes = b""
 ) -> tuple[Survivor, Survivor]:
-    """Make it a cluster of one; returns its data before and after. Errors as for `look`, and Refused(ENOSPC)."""
+    """Make it a cluster of one; returns its data before and after. `first`: an entry that the new cluster applies before it
+    serves. Errors as for `look`, and Refused(ENOSPC)."""
     was = look(disk, directory, state_index)
     fresh = replace(was.identity, cluster_id=str(new_uuid()))
     replace_file(disk, directory, identities.FILE_NAME, json.dumps(asdict(fresh), indent=1).encode() + b"\n")
@@ -76,6 +77,8 @@ def make_alone(
         assert own is not None
         term = journal.term + 1
         journal.save_vote(term, was.name)
+        if first:
+            journal.append([Entry(journal.last_index + 1, term, first, DATA)])
         index = journal.last_index + 1
         journal.append([Entry(index, term, members.encode(members.initial(own)), MEMBERSHIP)])
         journal.sync()

@@ -134,6 +134,7 @@ def other_requests(there: Sample) -> dict[str, Any]:
         "return quota": pb.ReturnRoom(pool=1),
         "lease numbers": pb.LeaseIds(kind=1, count=1),
         "join a cache group": pb.JoinGroup(name="g", member=pb.GroupMember(key=bytes(32), host="::1", port=1)),
+        "report the store's owner": pb.StoreOwner(),
         "probe the store": pb.ProbeStore(writing=True),
         "get URLs to upload": pb.SliceUrls(slice=1, size=1),
         "note reads": pb.NoteReads(inodes=[there.file], atime_ns=1 << 62),

@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 
 from metaserver.core import codec, invariants, keys, machine, reads
 from metaserver.core import entry as e
-from metaserver.core.cluster import mirror
+from metaserver.core.cluster import forks, mirror
 from metaserver.core.entry import ROOT, Entry, Item, MirrorRecord
 from metaserver.core.model import Ino
 from metaserver.store.memory_store import MemoryStore
@@ -156,7 +156,7 @@ def test_a_promoted_mirror_is_a_sound_cluster_with_numbers_of_its_own() -> None:
     assert copy.take(e.EndMirror())[0].count == 0
     made = copy.take(e.Create(2, b"own", 0o644, 0, False, ROOT))[0].inode  # type: ignore[arg-type]
     assert made is not None
-    assert made.ino > mirror.APART
+    assert made.ino > forks.APART
     assert list(invariants.check(copy.store)) == []
 
 

@@ -13,7 +13,7 @@ from test_core_mirror import NUMBERS, Copy, Source, change
 
 from metaserver.core import entry as e
 from metaserver.core import invariants, keys, machine
-from metaserver.core.cluster import mirror, succession
+from metaserver.core.cluster import forks, succession
 from metaserver.core.entry import ROOT, Entry, Item, MirrorRecord
 
 FENCE = e.Fence(1, "new", "there:1", 7, b"d" * 16)
@@ -89,7 +89,7 @@ def test_what_was_replaced_can_be_taken_back() -> None:
     world = fenced()
     assert world.serve(e.EndMirror("own")) == e.Result(first=2, count=1)
     made = world.inode_of(e.Create(world.root, b"g", 0o644, 0, False, ROOT))
-    assert made.ino > 2 * mirror.APART
+    assert made.ino > 3 * forks.APART
     turn = succession.taken_over(world.txn)
     assert turn is not None
     assert (turn.epoch, turn.cluster, turn.source) == (2, "new", "there:1")

@@ -13,7 +13,7 @@ from fuseclient.objects import ownership
 from fuseclient.objects.stores import open_store
 from jepsen.programs import ProgramError
 from keelfs.volume.moving import move
-from metaserver.core.ops.set_volume import SLICES_SKIPPED
+from metaserver.core.cluster.forks import APART
 from tests.access.strict_s3 import StrictBucket, strict_s3
 from tests.cluster import VOLUME, Cluster, keelfs
 from tests.integration.object_servers import CREDENTIALS
@@ -105,7 +105,7 @@ def test_moves_dumps_and_a_restored_cluster(home: Path, s3: StrictBucket) -> Non
             cluster.mount("refused")
         keelfs("volume", "claim", cluster.url, "--force")
         write(cluster.mount("claimed") / "c")
-        assert any(f"/chunks/{SLICES_SKIPPED // 10**6}/" in key for key in blocks(second))
+        assert any(int(key.rpartition("/")[2].split("_")[0]) >= APART for key in blocks(second))
         for command in ("compact", "gc", "fsck"):
             keelfs(command, cluster.url)
 

@@ -18,7 +18,7 @@ from stream_peer import ino_of, serving
 
 from metaserver.core import entry as ops
 from metaserver.core import keys, machine, quarantine, reads
-from metaserver.core.cluster import mirror
+from metaserver.core.cluster import forks, mirror
 from metaserver.core.errors import CorruptState
 from metaserver.core.repair.planned_changes import digest
 from metaserver.mirror import follower, takeover
@@ -144,7 +144,7 @@ async def test_promotion(tmp_path):
         assert f"keel://{copy.listen}" in refused.detail
         assert not (await stub.Status(changelog_pb2.MirrorStatusRequest())).mirrors
         mine = await copy.peer()
-        assert ino_of(await mine.create(b"mine")) > mirror.APART
+        assert ino_of(await mine.create(b"mine")) > forks.APART
         assert not (await mine.lookup(b"theirs")).errno
         with pytest.raises(grpc.aio.AioRpcError, match="is not a mirror"):
             await stub.Promote(changelog_pb2.PromoteRequest())

@@ -12,7 +12,7 @@ from mirrored import copied, equal, mirror_stub, promote
 from stream_peer import channel, ino_of, serving
 
 from metaserver.core import machine
-from metaserver.core.cluster import mirror
+from metaserver.core.cluster import forks, mirror
 from metaserver.mirror import follower
 from protos import changelog_pb2, changelog_pb2_grpc, meta_pb2
 from tests.integration.tcp_proxy import Proxy
@@ -142,7 +142,7 @@ async def test_the_middle_mirror_takes_over_and_the_last_one_follows_it(tmp_path
         back = await last.peer(session=here.attached.session, secret=here.attached.secret)
         assert back.attached.resumed
         back.seq = here.seq
-        assert ino_of(await back.create(b"again")) > mirror.APART
+        assert ino_of(await back.create(b"again")) > forks.APART
         assert not (await (await middle.peer()).lookup(b"again")).errno
 
 

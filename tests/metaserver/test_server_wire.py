@@ -131,6 +131,7 @@ SERVICE_OPS = st.one_of(
     st.builds(ops.GrowClone, U64, U64, U32, U64, U64, st.lists(PIECE, max_size=3).map(tuple), PAIRS),
     st.builds(ops.DropClone, U64, U64),
     st.builds(ops.Recharge, U64),
+    st.just(ops.SkipNumbers(1 << 40, is_fork=True)),
     st.just(ops.RaiseFormat(7)),
     st.builds(ops.AddGrant, st.text(max_size=20)),
     st.builds(ops.RevokeGrant, st.text(max_size=20), st.text(max_size=9), st.text(max_size=9), NAME),

@@ -98,7 +98,7 @@ HARMLESS: dict[str, Callable[[There], list[Any]]] = {
 }
 
 #: Operations that name only what the session itself was given.
-OWN = {"lease_ids", "cancel_lock", "slice_urls", "probe_store", "join_group", "list_removed"}
+OWN = {"lease_ids", "cancel_lock", "slice_urls", "probe_store", "join_group", "report_owner", "list_removed"}
 
 
 def test_the_tables_know_every_operation() -> None:

@@ -30,12 +30,11 @@ from functools import lru_cache
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from metaserver.core import codec, keys
-from metaserver.core.cluster import chosen, succession
+from metaserver.core.cluster import chosen, forks, succession
 from metaserver.core.cluster.chain import DIGEST_BYTES, fold
 from metaserver.core.cluster.chosen import Part
 from metaserver.core.entry import EndMirror, Fence, MirrorRecord, MirrorStore, Result, TurnMirror
 from metaserver.core.errors import CorruptState, FsError
-from metaserver.core.inode import inode_creation
 from metaserver.core.volumes import CLUSTER, set_counters
 from metaserver.core.write_buffer import RecordingBuffer
 
@@ -49,8 +48,6 @@ if TYPE_CHECKING:
 
 VERSION: Final = 1
 
-#: The distance between the numbers of a promoted cluster and those that its source may still assign.
-APART: Final = 1 << 40
 #: Operations that read or write the mirror's key or the ownership of the data.
 _OF_OWNERS: Final = (EndMirror, TurnMirror, MirrorStore, MirrorRecord)
 
@@ -249,7 +246,7 @@ def end(txn: WriteTxn, ctx: Context, op: EndMirror) -> Result:
     successor never completed the takeover. Its new numbers are beyond the successor's too."""
     at, fence = find(txn), succession.fence(txn)
     if at is None:
-        return _take_back(txn, ctx, fence, op.cluster) if fence is not None else Result()
+        return _take_back(txn, ctx, fence, op) if fence is not None else Result()
     if op.index and (op.index, op.digest) != (at.index, at.digest):
         raise FsError(errno.ESTALE, f"the mirror is at source index {at.index}, not {op.index}; try again")
     epoch = succession.epoch(txn) + 1
@@ -260,23 +257,18 @@ def end(txn: WriteTxn, ctx: Context, op: EndMirror) -> Result:
     txn.put(keys.EPOCH, succession.encode(turn))
     if txn.get(keys.mirrored_by(op.cluster)) is not None:
         txn.delete(keys.mirrored_by(op.cluster))
-    _raise_counters(txn, APART)
+    forks.raise_counters(txn, forks.APART + op.spread)
     if op.store:  # from the operation, not from the mirror's key, which differs between mirrors
         _move_in(txn, op)
     return Result(first=epoch, count=1)
 
 
-def _take_back(txn: WriteTxn, ctx: Context, fence: succession.Handover, own: str) -> Result:
-    turn = succession.Handover(fence.epoch + 1, fence.cluster, fence.source, 0, "", ctx.version, own=own)
+def _take_back(txn: WriteTxn, ctx: Context, fence: succession.Handover, op: EndMirror) -> Result:
+    turn = succession.Handover(fence.epoch + 1, fence.cluster, fence.source, 0, "", ctx.version, own=op.cluster)
     txn.delete(keys.FENCE)
     txn.put(keys.EPOCH, succession.encode(turn))
-    _raise_counters(txn, 2 * APART)
+    forks.raise_counters(txn, 3 * forks.APART + op.spread)
     return Result(first=fence.epoch + 1, count=1)
-
-
-def _raise_counters(txn: WriteTxn, apart: int) -> None:
-    for counter in (keys.NEXT_INO, keys.NEXT_SLICE, keys.NEXT_SESSION):
-        txn.put(counter, codec.encode_counter(inode_creation.counter(txn, counter) + apart))
 
 
 def turn(txn: WriteTxn, op: TurnMirror, apply: Callable[[WriteTxn, Entry], list[Result]]) -> Result:

@@ -78,17 +78,17 @@ def close_session(txn: WriteTxn, _ctx: Context, op: CloseSession) -> Result:
 
 def close(txn: WriteTxn, number: int) -> Granted:
     granted = lock_table.drop_session(txn, number)
-    _forget(txn, number)
+    forget(txn, number)
     return granted
 
 
 def abandon(txn: WriteTxn, _ctx: Context, op: CloseSession) -> Result:
     """Close the session if the locks are damaged: they stay, and a repair removes them (I25)."""
-    _forget(txn, op.session)
+    forget(txn, op.session)
     return Result(count=1)
 
 
-def _forget(txn: WriteTxn, number: int) -> None:
+def forget(txn: WriteTxn, number: int) -> None:
     for key in [key for key, _ in txn.scan(keys.results(number))]:
         txn.delete(key)
     txn.delete(keys.lease(number))

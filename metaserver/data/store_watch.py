@@ -1,0 +1,156 @@
+"""Notices that another cluster or volume has taken over a volume's objects, and refuses changes of the volume from then on.
+
+Rules
+ - The leader reads the ownership records of each volume that has a session. A foreign record goes into the volume's settings
+   (`store_lost`), so the next leader knows it too. A claim removes the setting, and so does a record that names the volume.
+ - A store that does not answer, or has no record, changes nothing.
+ - The servers may lack the store's keys, so mounts read the record too. A mount's report bars only its own session.
+ - Changes that a mount has made under a lease are accepted, because its programs have seen them succeed. Leases are recalled.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import json
+from typing import TYPE_CHECKING, Final
+
+import structlog
+
+from metaserver.core import entry as ops
+from metaserver.core import keys, machine, reads
+from metaserver.core.cluster import succession
+from metaserver.core.errors import CorruptState, FsError
+from metaserver.core.inode import inode_creation
+from metaserver.settings import store_lost
+from raft.errors import ReplicationError
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+
+    from metaserver.core.entry import Item, Result
+    from metaserver.core.model import Volume
+    from metaserver.data.buckets import Buckets
+    from metaserver.leader.leader_state import ServerResources
+    from metaserver.leader.writes import Writes
+    from metaserver.replica.observers import Handlers
+    from metaserver.session.sessions import LiveSession, Sessions
+    from protos import meta_pb2 as pb
+
+INTERVAL_S: Final = 5.0
+_ID_MAX: Final = 64
+#: Allowed besides what a replaced cluster allows: what claims, moves or destroys the volume.
+_ALLOWED: Final = (ops.SetVolume, ops.DestroyVolume, ops.FinishDeletes)
+
+_log = structlog.get_logger(__name__)
+
+
+def lost_text(volume: str, owner: str) -> str:
+    return (
+        f"volume {volume!r} accepts no writes: its store belongs to {owner}. Mount that one, or take the store back with "
+        "`keelfs volume claim`"
+    )
+
+
+class StoreWatch:
+    """For one leadership."""
+
+    def __init__(self, resources: ServerResources) -> None:
+        self._resources = resources
+        self._txn = resources.store
+        self._lost: dict[int, str] = {}  # why, by volume
+        self._reported: dict[int, tuple[int, str]] = {}  # the volume and why, by session
+        self._confirmed: set[int] = set()  # volumes whose own record the last look has found
+
+    @property
+    def handlers(self) -> Handlers:
+        return {ops.SetVolume: self._on_volume_set}
+
+    @property
+    def has_lost(self) -> bool:
+        return bool(self._lost)
+
+    def why_barred(self, volume: int, session: int = 0) -> str:
+        """Empty if the session may change the volume."""
+        return self._lost.get(volume) or (self._reported[session][1] if session in self._reported else "")
+
+    def refusal(self, item: Item, volume: int) -> str:
+        """Why the operation must not be logged; empty if it may."""
+        if not (self._lost or self._reported) or item.at_ns:
+            return ""
+        is_allowed = machine.OPS[type(item.op)].when_replaced or isinstance(item.op, _ALLOWED)
+        return "" if is_allowed else self.why_barred(volume, item.session)
+
+    def unconfirmed_reports(self) -> Iterator[str]:
+        """One report for each volume about which the leader knows nothing itself."""
+        by_volume = dict(self._reported.values())
+        return (why for volume, why in by_volume.items() if volume not in self._lost and volume not in self._confirmed)
+
+    def report(self, session: LiveSession, record: pb.StoreOwner) -> None:
+        """A mount has found this foreign record; an empty one withdraws its report."""
+        owner = self._stranger(record) if record.cluster else ""
+        if not owner:
+            self.drop_session(session.id)
+            return
+        text = lost_text(reads.volume(self._txn, session.volume).name, owner)
+        why = f"reported by session {session.id}, whose writes are refused: {text}"
+        if not session.has_reported_store:
+            _log.error("a mount reports that its store was taken over", identity=session.identity, why=why)
+        session.has_reported_store = True
+        self._reported[session.id] = session.volume, why
+
+    def drop_session(self, session: int) -> None:
+        self._reported.pop(session, None)
+
+    def load(self) -> None:
+        with contextlib.suppress(CorruptState):
+            for volume in reads.volumes(self._txn):
+                self._follow(volume)
+
+    async def run(self, buckets: Buckets, sessions: Sessions, writes: Writes) -> None:
+        """Each volume has its own task, so that it does not wait for another volume's store."""
+        looking: dict[int, asyncio.Task[None]] = {}
+        async with asyncio.TaskGroup() as group:
+            while True:
+                await asyncio.sleep(INTERVAL_S)
+                looking = {number: task for number, task in looking.items() if not task.done()}
+                for number in {*self._lost, *(one.volume for one in sessions)} - looking.keys():
+                    looking[number] = group.create_task(self._look(buckets, writes, number))
+                    await asyncio.sleep(0)
+
+    async def _look(self, buckets: Buckets, writes: Writes, number: int) -> None:
+        """Look again after each change, because a claim may have crossed it."""
+        try:
+            while (volume := reads.volume(self._txn, number)).is_live:
+                found = await buckets.of_volume(volume.name, volume.settings_json, self._resources.cluster_id()).owners()
+                (self._confirmed.add if found else self._confirmed.discard)(number)
+                owner = next(filter(None, (self._stranger(one) for one in found if one is not None)), "")
+                if not found or owner == store_lost(reads.volume(self._txn, number).settings_json):
+                    return
+                if (await writes.call(ops.SetVolume(number, json.dumps({"store_lost": owner})))).errno:
+                    return
+        except (FsError, CorruptState, ReplicationError):
+            self._confirmed.discard(number)
+            if self._txn.get(keys.volume(number)) is None:
+                self._lost.pop(number, None)
+
+    def _stranger(self, record: pb.StoreOwner) -> str:
+        """The owner in a foreign record, for messages. Empty if it is the source from which this cluster has taken over, and
+        the record is from before that: `keelfs mirror promote` has not claimed the objects yet."""
+        turn = succession.taken_over(self._txn)
+        is_former = turn is not None and (turn.cluster, turn.own) == (record.cluster, self._resources.cluster_id())
+        if is_former and record.next_slice < inode_creation.counter(self._txn, keys.NEXT_SLICE):
+            return ""
+        return f"volume {record.name[:_ID_MAX]!r} of cluster {record.cluster[:_ID_MAX]!r}"
+
+    def _on_volume_set(self, item: Item, _: Result) -> None:
+        assert isinstance(item.op, ops.SetVolume)
+        with contextlib.suppress(FsError, CorruptState):
+            self._follow(reads.volume(self._txn, item.op.volume))
+
+    def _follow(self, volume: Volume) -> None:
+        if owner := store_lost(volume.settings_json):
+            self._lost[volume.id] = lost_text(volume.name, owner)
+            _log.error("a volume's store was taken over", why=self._lost[volume.id])
+        elif self._lost.pop(volume.id, None):
+            _log.info("a volume owns its store again, and accepts writes", volume=volume.name)

@@ -1,0 +1,53 @@
+"""How many numbers a cluster skips when its state may have gone back (core/cluster/forks.py)."""
+
+from __future__ import annotations
+
+import secrets
+from typing import TYPE_CHECKING, Final
+
+from metaserver.core.cluster.forks import APART
+from metaserver.core.entry import Item, Result, SkipNumbers
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from raft.errors import ReplicationError
+
+#: A start skips between this many slice numbers and twice as many.
+RESTART: Final = 1 << 30
+#: It also skips this many for each second of the state's age, up to AGE_MAX. No cluster writes that many slices for long.
+PER_SECOND: Final = 1 << 15
+AGE_MAX: Final = 1 << 36
+
+
+def spread() -> int:
+    """The random part of a fork's distance."""
+    return secrets.randbelow(APART)
+
+
+def of_fork() -> int:
+    return APART + spread()
+
+
+class Restart:
+    """A server cannot tell its data directory from an old copy of it. So a server that starts with a state skips slice numbers
+    before it leases the first ones."""
+
+    def __init__(self) -> None:
+        self._distance = 0
+        self._is_under_way = False
+
+    def found_state(self, age_s: float) -> None:
+        """`age_s`: the time since the state's last entry, by a clock that may be wrong."""
+        self._distance = RESTART + secrets.randbelow(RESTART) + min(max(int(age_s * PER_SECOND), 0), AGE_MAX)
+
+    def skip(self, submit: Callable[[Item, Callable[[Result | ReplicationError], None]], None]) -> None:
+        """Submit the operation, unless that was done."""
+        if self._distance and not self._is_under_way:
+            self._is_under_way = True
+            submit(Item(0, 0, 0, SkipNumbers(self._distance)), self._answered)
+
+    def _answered(self, outcome: Result | ReplicationError) -> None:
+        self._is_under_way = False
+        if isinstance(outcome, Result) and not outcome.errno:
+            self._distance = 0
