@@ -726,9 +726,8 @@ class MetaClient:
 
     def _resume(self, found: Found) -> None:
         attached = found.attached
-        is_same = (
-            attached.volume_id == self.volume_id and VolumeSettings.parse(attached.settings_json).uuid == self.settings.uuid
-        )
+        uuid = VolumeSettings.parse(attached.settings_json).uuid
+        is_same = (attached.volume_id, uuid) == (self.volume_id, self.settings.uuid)
         if not is_same or attached.root != self.root:  # a new cluster at this address uses the same numbers again
             what = "directory" if is_same and self.url.subdir else "volume"
             raise ClientError(f"{self.url} is now another {what} than the mounted one. Unmount it, and mount it again.")

@@ -151,8 +151,11 @@ def forget(directory: Path) -> None:
 
 def begin_restore(directory: Path) -> str:
     """Prepare an empty directory for `restore`, and return the ID of the new cluster. Raises ClientError."""
-    _require_no_node(directory)
     marker = directory / UNFINISHED_NAME
+    if os.path.exists(marker):  # an earlier attempt may have ended after it made the directory a node's
+        with explained(directory):
+            (directory / BASE_NAME).unlink(missing_ok=True)
+    _require_no_node(directory)
     disk = RealDisk()
     path = os.fspath(directory)
     with explained(directory):

@@ -120,7 +120,7 @@ def test_a_snapshot_is_restored_into_a_new_cluster(tmp_path: Path, snapshot: Pat
     assert sum(read) > 1000
     assert state_of(tmp_path / "d") == (7, PAIRS)
     journal = journal_of(tmp_path / "d")
-    assert (journal.last_index, journal.last_term) == (7, 3)
+    assert (journal.last_index, journal.last_term) == (9, 4)  # skipped numbers, and the members
     assert journal.membership.voters == {"n1"}
     journal.close()
     identity = load_identity(RealDisk(), str(tmp_path / "d"))
@@ -217,14 +217,14 @@ def test_a_survivor_goes_on_alone_under_another_cluster_id(tmp_path: Path) -> No
     survivor(tmp_path, 9)
     was, now = node_directory.go_alone(tmp_path)
     assert (was.last_term, was.last_index) == (5, 9)
-    assert (now.last_term, now.last_index) == (6, 10)
+    assert (now.last_term, now.last_index) == (6, 11)
     assert now.membership.voters == {"n2"}
     assert was.identity.cluster_id != now.identity.cluster_id
     assert was.identity.node_id == now.identity.node_id
     journal = journal_of(tmp_path)
     assert (journal.term, journal.voted_for) == (6, "n2")
     assert [entry.payload for entry in journal.entries(2, 1 << 20, 9)] == [b"x"] * 8
-    assert journal.membership == Membership(now.membership.members, 10)
+    assert journal.membership == Membership(now.membership.members, 11)
     journal.close()
 
 
@@ -247,7 +247,7 @@ def test_a_crash_in_between_leaves_what_the_same_again_completes(
     assert node_directory.survivor_of(tmp_path).membership.voters == {"n1", "n2", "n3"}  # it elects nobody
     _, now = node_directory.go_alone(tmp_path)
     assert now.membership.voters == {"n2"}
-    assert (now.last_index, now.name) == (10, "n2")
+    assert (now.last_index, now.name) == (11, "n2")
 
 
 def test_a_state_that_a_majority_found_wrong_survives_nothing(tmp_path: Path) -> None:

@@ -31,7 +31,7 @@ class Cluster:
     def __init__(self, name: str, store: str, uuid: str = "u1", error: ClientError | None = None, **standing: Any) -> None:
         self.name, self.error, self.standing = name, error, standing
         settings = json.dumps({"store": store, "uuid": uuid})
-        self.volume = admin_pb2.Volume(name="docs", settings_json=settings)
+        self.docs = admin_pb2.Volume(name="docs", settings_json=settings)
 
     def members(self) -> admin_pb2.MembersReply:
         if self.error is not None:
@@ -42,7 +42,13 @@ class Cluster:
         return changelog_pb2.MirrorStatusReply(**self.standing)
 
     def volumes(self) -> list[admin_pb2.Volume]:
-        return [self.volume]
+        return [self.docs]
+
+    def volume(self, name: str) -> admin_pb2.Volume:
+        return self.docs
+
+    def set_volume(self, name: str, changes_json: str) -> admin_pb2.Volume:
+        return self.docs
 
 
 def taken(monkeypatch: pytest.MonkeyPatch, tmp_path: Path, other: Cluster, effort: Effort, **record: str) -> str:
@@ -59,7 +65,7 @@ def taken(monkeypatch: pytest.MonkeyPatch, tmp_path: Path, other: Cluster, effor
     ownership.write(store, "docs", Owner(**fields))  # type: ignore[arg-type]  # texts all of them
     new = Cluster("new", url)
     with suppress(ClientError):
-        claim(new, new.volume, store, effort)  # type: ignore[arg-type]  # has what it takes
+        claim(new, new.docs, store, effort)  # type: ignore[arg-type]  # has what it takes
     owner = ownership.read(store, "docs")
     assert owner is not None
     return owner.cluster

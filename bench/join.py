@@ -1,0 +1,216 @@
+"""`python -m bench.join`: a node joins a large cluster under steady writes. It must need only one snapshot.
+
+The state is written directly: empty files in one directory. One node serves it, while a client overwrites extended attributes
+at a fixed rate. The run ends when the second node is a voter and has applied what was committed. Exit code 1: a miss.
+"""
+
+from __future__ import annotations
+
+import argparse
+import asyncio
+import datetime
+import heapq
+import os
+import shutil
+import socket
+import subprocess
+import sys
+import time
+from contextlib import ExitStack, closing, suppress
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, Final
+
+import uvloop
+
+from bench.__main__ import HERE, keep
+from bench.programs import BenchError
+from fuseclient.errors import ClientError
+from fuseclient.session.meta_client import MetaClient
+from fuseclient.volume_url import VolumeUrl
+from keelfs.admin_client import AdminClient
+from keelfs.node import joining, node_directory
+from keelfs.node.node_settings import NodeSettings
+from metaserver import settings
+from metaserver.core import codec, keys, machine, reads
+from metaserver.core import entry as ops
+from metaserver.core.space.accounts import UsageAccounting
+from metaserver.core.tree import directory
+from metaserver.replica.applier import Applier
+from metaserver.store import state_stream
+from metaserver.store.layered import LayeredStore
+from metaserver.store.memory_store import MemoryStore
+from protos import meta_pb2 as pb
+from raft.offline.founding import STATE_NAME
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator, Sequence
+
+VOLUME: Final = "big"
+VALUE_BYTES: Final = 8 << 10
+WRITERS: Final = 64
+#: The achieved rate may be this much of the wanted one.
+RATE_MIN: Final = 0.95
+_MADE: Final = "was made for a follower"  # raft/snapshot/snapshots.py
+_BATCH: Final = 10_000
+
+
+def pairs(files: int, store: str) -> Iterator[tuple[bytes, bytes]]:
+    """A state with this many files, in key order. The core creates the first file, and the others are copies of it."""
+    small, cred = MemoryStore(), ops.Cred(0, 0)
+
+    def apply(op: ops.Op) -> ops.Result:
+        [result] = machine.apply(small, ops.Entry(1, time.time_ns(), (ops.Item(0, 0, 0, op),)))
+        if result.errno:
+            raise BenchError(f"the state cannot be built: {result.detail}")
+        return result
+
+    volume = apply(ops.CreateVolume(VOLUME, settings.fill(f'{{"store": "{store}", "backup_interval_s": 0}}', "1"), 0, 0, 0o755))
+    root = reads.volume(small, volume.first).root
+    made = apply(ops.MkNod(parent=root, name=_name(0), mode=0o100644, umask=0, rdev=0, cred=cred))
+    first, parent = made.inode, made.parent
+    assert first is not None
+    assert parent is not None
+    accounting, kind, copies = UsageAccounting(small, first.ctime_ns), first.mode >> 12, range(1, files)
+    for at in copies[::_BATCH]:
+        accounting.add_files(root, [first] * min(_BATCH, files - at))
+    accounting.close()
+    directory.store(small, parent._replace(next_cookie=parent.next_cookie + len(copies)))
+    small.put(keys.NEXT_INO, codec.encode_counter(first.ino + files))
+    small.mark_applied(1)
+    inode, ino, cookie = codec.encode_inode(first), first.ino, made.first
+    return heapq.merge(
+        small.snapshot_scan(),
+        ((keys.dentry(root, _name(n)), codec.encode_dentry(ino + n, kind, cookie + n)) for n in copies),
+        ((keys.inode(ino + n), inode) for n in copies),
+        ((keys.listing(root, cookie + n), codec.encode_listing(ino + n, kind, _name(n))) for n in copies),
+    )
+
+
+def _name(number: int) -> bytes:
+    return b"file-%09d" % number
+
+
+async def _write_state(data: Path, files: int, store: str) -> None:
+    with closing(LayeredStore.open(data / STATE_NAME)) as state:
+        await Applier(state).install(1, state.digest, state_stream.encode(pairs(files, store)))
+
+
+def _node(name: str) -> NodeSettings:
+    with ExitStack() as stack:
+        ports = [stack.enter_context(socket.create_server(("127.0.0.1", 0))).getsockname()[1] for _ in range(3)]
+    listen, admin, peer = (f"127.0.0.1:{port}" for port in ports)
+    return NodeSettings(name, listen, admin, peer)
+
+
+def _start(stack: ExitStack, home: Path, node: NodeSettings) -> AdminClient:
+    """Start a node's server, and wait until it answers."""
+    command = [sys.executable, "-m", "keelfs", "server", "--data", str(home / node.name)]
+    with open(home / f"{node.name}.log", "ab") as log:
+        process = stack.enter_context(subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=log, stderr=log))
+    stack.callback(process.kill)
+    client = stack.enter_context(closing(AdminClient(node.admin)))
+    while process.poll() is None:
+        with suppress(ClientError):
+            client.status(brief=True)
+            return client
+        time.sleep(0.2)
+    raise BenchError(f"node {node.name} did not start: {(home / f'{node.name}.log').read_text()[-500:]}")
+
+
+class Load:
+    """Overwrites attributes on a schedule. `logged`: the bytes of the acknowledged values; the log has a little more."""
+
+    def __init__(self, client: MetaClient, bytes_per_s: float) -> None:
+        self.logged = 0
+        self._client = client
+        self._step_s = VALUE_BYTES / bytes_per_s
+        self._next_s = time.monotonic()
+
+    async def write(self, number: int) -> None:
+        found = await self._client.read(pb.Request(lookup=pb.Lookup(parent=self._client.root, name=_name(number))))
+        ino = int.from_bytes(found.attr[:8], "little")
+        while True:
+            self._next_s += self._step_s
+            await asyncio.sleep(self._next_s - time.monotonic())
+            change = pb.SetXattr(ino=ino, name=b"user.load", value=os.urandom(VALUE_BYTES))
+            await self._client.change(pb.Request(setxattr=change))
+            self.logged += VALUE_BYTES
+
+
+def _join(stack: ExitStack, home: Path, leader: AdminClient, timeout_s: float) -> bool:
+    """Whether the new node has caught up in time."""
+    node, until_s = _node("n2"), time.monotonic() + timeout_s
+    joining.add(leader, home / node.name, node)
+    joined = _start(stack, home, node)
+    try:
+        joining.promote(leader, node.name, timeout_s)
+    except ClientError as error:
+        print(f"bench: {error}", file=sys.stderr)
+        return False
+    committed = leader.status(brief=True).index_committed
+    while time.monotonic() < until_s:
+        if joined.status(brief=True).index_applied >= committed:
+            return True
+        time.sleep(0.2)
+    return False
+
+
+async def _under_load(stack: ExitStack, home: Path, first: NodeSettings, options: argparse.Namespace) -> dict[str, Any]:
+    leader = _start(stack, home, first)
+    client = await MetaClient.connect(VolumeUrl.parse(f"keel://{first.listen}/{VOLUME}"), "join benchmark")
+    load, began_s = Load(client, options.rate * 1e6), time.monotonic()
+    writers = [asyncio.create_task(load.write(number)) for number in range(WRITERS)]
+    has_joined = await asyncio.to_thread(_join, stack, home, leader, options.timeout)
+    seconds, files = time.monotonic() - began_s, leader.status(brief=True).inodes - 1
+    for writer in writers:
+        if writer.done():
+            raise BenchError(f"a write failed: {writer.exception()}")
+        writer.cancel()
+    await client.close()
+    snapshots, rate = (home / f"{first.name}.log").read_text().count(_MADE), load.logged / seconds / 1e6
+    is_met = has_joined and snapshots == 1 and rate >= RATE_MIN * options.rate
+    return {
+        "files": files,
+        "log_mb_per_s": rate,
+        "snapshots": snapshots,
+        "seconds": seconds,
+        "joined": has_joined,
+        "met": is_met,
+    }
+
+
+def measure(options: argparse.Namespace) -> dict[str, Any]:
+    """The row of one run. The nodes' logs stay in the home directory. Raises BenchError, ClientError."""
+    home, first, began_s = options.home.resolve() / "join", _node("n1"), time.monotonic()
+    shutil.rmtree(home, ignore_errors=True)
+    with ExitStack() as stack:
+        for name in ("n1", "n2"):
+            stack.callback(shutil.rmtree, home / name, ignore_errors=True)
+        (home / first.name).mkdir(parents=True)
+        uvloop.run(_write_state(home / first.name, options.files, f"file://{home}/objects"))
+        node_directory.found(home / first.name, first)
+        built_s = time.monotonic() - began_s
+        return {"part": "join", **uvloop.run(_under_load(stack, home, first, options)), "build_seconds": built_s}
+
+
+def main(argv: Sequence[str] | None = None) -> int:
+    parser = argparse.ArgumentParser(prog="python -m bench.join", description=__doc__)
+    parser.add_argument("--files", type=int, default=5_000_000, help=f"at least {WRITERS}")
+    parser.add_argument("--rate", type=float, default=3.0, help="of the log, in MB/s")
+    parser.add_argument("--timeout", type=float, default=360.0, help="seconds that the node has to catch up")
+    parser.add_argument("--home", type=Path, default=HERE / "peers-state", help="where the nodes live")
+    parser.add_argument("--results", type=Path, default=HERE / "results", help="where the row is recorded")
+    options = parser.parse_args(argv)
+    try:
+        row = measure(options)
+    except (BenchError, ClientError) as error:
+        print(f"bench: {error}", file=sys.stderr)
+        return 1
+    options.results.mkdir(parents=True, exist_ok=True)
+    with open(options.results / f"{datetime.datetime.now(datetime.UTC):%Y%m%dT%H%M%S}.jsonl", "a") as out:
+        keep(out, row)
+    return 0 if row["met"] else 1
+
+
+if __name__ == "__main__":
+    sys.exit(main())
