@@ -423,6 +423,8 @@ class RaftNode(Replication):
             lag = self.journal.last_index - (peer.match if peer else 0)
             if lag > self.flow.promote_lag:
                 raise Refused(EBUSY, f"node {name!r} lacks {lag} entries; wait until it has caught up")
+            if peer is not None and peer.match < self.journal.base_index:  # however short the log is, the state may be large
+                raise Refused(EBUSY, f"node {name!r} has not installed its snapshot yet; wait until it has caught up")
         if not force:
             horizon = self._clock() - self.timing.election_max_s
             heard = {name for name, peer in self.peers.items() if peer.heard_at > horizon and self.is_connected(name)}

@@ -12,6 +12,7 @@ from faulty_disk import Fault
 from journal_harness import OPTIONS
 from node_harness import TIMING, Lab, item, seats
 
+from raft.consensus import membership
 from raft.consensus.messages import Append, AppendReply, SnapshotMeta, SnapshotOffer, SnapshotPiece, SnapshotPull
 from raft.consensus.timing import Flow
 from raft.consensus.upstream import FOLLOWER
@@ -109,6 +110,14 @@ def test_after_the_snapshot_the_log_goes_on() -> None:
     lab.receive("n3", SnapshotPull(lab.node.term, 100, 3, 250))
     assert lab.node.peers["n3"].match == 100
     assert [entry.index for entry in lab.last(Append, "n3").entries] == [101, 102, 103]
+
+
+def test_a_learner_gets_no_vote_before_it_has_its_snapshot() -> None:
+    """Nothing would be committed meanwhile."""
+    lab = Lab(3, voters="n1", learners="n2", base=(100, 3), applied=100)
+    lab.elect()
+    lab.node.change(lambda members: membership.promote(members, "n2"), "early")
+    assert "has not installed its snapshot" in str(lab.told.results["early"])
 
 
 class Joining:

@@ -71,7 +71,7 @@ async def original(home: Path, **config: Any) -> AsyncIterator[Harness]:
 
 
 async def save(site: Harness, file: Path) -> None:
-    await ask(site, lambda client: snapshot_download.save(client, file))
+    await ask(site, lambda client: snapshot_download.download(client.save_snapshot(), file))
 
 
 @asynccontextmanager
