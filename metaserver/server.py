@@ -247,7 +247,8 @@ class Server:
         self._recovered = True
         self._check_seat()
         if self._replicator.status().index_last:
-            self.resources.restart.found_state((self.resources.clock_ns() - machine.last_time(self.store)) / 1e9)
+            last_ns = machine.last_time(self.store)  # 0 if no entry is applied yet
+            self.resources.restart.found_state((self.resources.clock_ns() - last_ns) / 1e9 if last_ns else 0.0)
         if self.config.statistics:
             self._history.load()
             self._start_task(self._history.run, "usage history")
