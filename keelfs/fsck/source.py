@@ -23,7 +23,8 @@ from keelfs.node.snapshot_download import download
 from keelfs.node.state_comparison import compare
 from metaserver.core import keys, machine, quarantine
 from metaserver.core.data import extents
-from metaserver.core.entry import KeyChange, Repair
+from metaserver.core.entry import Repair
+from metaserver.core.model import KeyChange
 from metaserver.core.repair.planned_changes import digest
 from metaserver.leader.writes import Writes
 from metaserver.replica import log_format, waivers

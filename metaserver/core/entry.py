@@ -14,7 +14,7 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Final, NamedTuple, TypeVar, dataclass_transform
 
 if TYPE_CHECKING:
-    from metaserver.core.model import Ino, Inode, Limits
+    from metaserver.core.model import Correction, Ino, Inode, KeyChange, Limits
 
 _T = TypeVar("_T")
 
@@ -419,24 +419,6 @@ class SetQuota:
     kind: int  # QUOTA_*
     number: int  # inode, uid or gid; accounts.DEFAULT_ID for the limits of new users or groups
     limits: Limits | None
-
-
-class KeyChange(NamedTuple):
-    """Write `value` to a key, or delete the key if it is None. `expected` is the digest of the present value, empty if the key
-    does not exist (repair/draft.py)."""
-
-    key: bytes
-    expected: bytes
-    value: bytes | None
-
-
-class Correction(NamedTuple):
-    """What to add to an account or a ledger that is too low (negative: too high)."""
-
-    key: bytes
-    bytes: int
-    files: int
-    dirs: int
 
 
 @_value

@@ -215,3 +215,21 @@ class Settings(NamedTuple):
     @property
     def capacity(self) -> Usage:
         return Usage(self.capacity_bytes, self.inodes_max)
+
+
+class KeyChange(NamedTuple):
+    """Write `value` to a key, or delete the key if it is None. `expected` is the digest of the present value, empty if the key
+    does not exist (repair/draft.py)."""
+
+    key: bytes
+    expected: bytes
+    value: bytes | None
+
+
+class Correction(NamedTuple):
+    """What to add to an account or a ledger that is too low (negative: too high)."""
+
+    key: bytes
+    bytes: int
+    files: int
+    dirs: int

@@ -180,8 +180,7 @@ class LeaderState:
             store, self.writes, resources.clock, resources.last_record, retention_s=config.mirror_retention_s
         )
         self.deletes = Deletes(
-            # A mirror deletes nothing, because the source owns the objects. Neither does a source that was taken over.
-            lambda after: self._to_delete(after) if self.owns_data else iter(()),
+            self._to_delete,
             resources.clock,
             lambda: machine.last_time(store),
             delay_s=config.delete_delay_s,
@@ -550,7 +549,9 @@ class LeaderState:
 
     def _to_delete(self, after: int) -> Iterator[Doomed]:
         """The delete queue without the slices of quarantined volumes, which a repair may still need, and of volumes whose
-        store was taken over."""
+        store was taken over. A mirror deletes nothing, because its source owns the objects. Neither does a fenced source."""
+        if not self.owns_data:
+            return iter(())
         store = self._resources.store
         held = {volume for volume, _ in quarantine.all_quarantines(store)}
         return (one for one in reads.doomed(store, after) if one.volume not in held and not self.stores.why_barred(one.volume))

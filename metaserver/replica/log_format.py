@@ -17,7 +17,7 @@ from metaserver.core import codec, volumes
 from metaserver.core import entry as ops
 from metaserver.core.cluster import formats
 from metaserver.core.errors import CorruptState
-from metaserver.core.model import Ino, Limits
+from metaserver.core.model import Correction, Ino, KeyChange, Limits
 from protos import dump_pb2, meta_pb2, raft_pb2, wide_times
 
 if TYPE_CHECKING:
@@ -129,8 +129,8 @@ def _clone_piece(m: raft_pb2.ClonePiece) -> ops.ClonePiece:
 
 
 def decode_repair(m: raft_pb2.Repair) -> ops.Repair:
-    changes = tuple([ops.KeyChange(c.key, c.expected, None if c.remove else c.value) for c in m.changes])
-    return ops.Repair(changes, tuple([ops.Correction(c.key, c.bytes, c.files, c.dirs) for c in m.corrections]))
+    changes = tuple([KeyChange(c.key, c.expected, None if c.remove else c.value) for c in m.changes])
+    return ops.Repair(changes, tuple([Correction(c.key, c.bytes, c.files, c.dirs) for c in m.corrections]))
 
 
 # --- and writing: `m` is the item's field for the op, already there (a field whose values are all zero is written too) ---

@@ -15,6 +15,7 @@ from metaserver.core import codec, invariants, keys, machine, reads
 from metaserver.core import entry as e
 from metaserver.core.entry import ROOT
 from metaserver.core.errors import FsError
+from metaserver.core.model import Correction, KeyChange
 from metaserver.core.ops.repair import CHANGES_MAX, require_sane
 from metaserver.core.repair.plan import plan
 from metaserver.core.repair.planned_changes import PlannedChanges, digest
@@ -101,20 +102,20 @@ def test_slice_numbers_are_leased_once_again(leases: dict[int, list[tuple[int, i
 
 def test_a_correction_below_nothing_is_refused() -> None:
     one = world()
-    op = e.Repair((), (e.Correction(keys.ledger(one.volume), 0, -1000, 0),))
+    op = e.Repair((), (Correction(keys.ledger(one.volume), 0, -1000, 0),))
     assert one.serve(op).errno == errno.ESTALE
 
 
 def test_a_counter_is_never_lowered() -> None:
     one = world()
     held = one.txn.data[keys.NEXT_INO]
-    one.serve(e.Repair((e.KeyChange(keys.NEXT_INO, digest(held), codec.encode_counter(2)),)))
+    one.serve(e.Repair((KeyChange(keys.NEXT_INO, digest(held), codec.encode_counter(2)),)))
     assert one.txn.data[keys.NEXT_INO] == held
-    one.serve(e.Repair((e.KeyChange(keys.NEXT_INO, b"", codec.encode_counter(99)),)))
+    one.serve(e.Repair((KeyChange(keys.NEXT_INO, b"", codec.encode_counter(99)),)))
     assert one.txn.data[keys.NEXT_INO] == codec.encode_counter(99)
 
 
-CHANGE = e.KeyChange(keys.orphan(5), b"", codec.MARK)
+CHANGE = KeyChange(keys.orphan(5), b"", codec.MARK)
 FOOLISH = {
     "nothing": e.Repair(()),
     "too much": e.Repair(tuple(CHANGE._replace(key=keys.orphan(n)) for n in range(CHANGES_MAX + 1))),
@@ -122,9 +123,9 @@ FOOLISH = {
     "the store's own key": e.Repair((CHANGE._replace(key=b"\0keelfs"),)),
     "an unknown key": e.Repair((CHANGE._replace(key=b"?"),)),
     "a value that nobody can read": e.Repair((CHANGE._replace(value=b"junk"),)),
-    "another format": e.Repair((e.KeyChange(keys.FORMAT, b"", codec.encode_counter(99)),)),
+    "another format": e.Repair((KeyChange(keys.FORMAT, b"", codec.encode_counter(99)),)),
     "a short digest": e.Repair((CHANGE._replace(expected=b"x"),)),
-    "a correction of an inode": e.Repair((), (e.Correction(keys.inode(3), 1, 1, 1),)),
+    "a correction of an inode": e.Repair((), (Correction(keys.inode(3), 1, 1, 1),)),
 }
 
 
@@ -136,7 +137,7 @@ def test_invalid_operations_do_not_enter_the_log(name: str) -> None:
 
 
 def test_the_log_keeps_a_repair_as_it_is() -> None:
-    op = e.Repair((CHANGE, e.KeyChange(b"x", b"d" * 16, None)), (e.Correction(b"U", -1, 2, -3),))
+    op = e.Repair((CHANGE, KeyChange(b"x", b"d" * 16, None)), (Correction(b"U", -1, 2, -3),))
     item = raft_pb2.Item()
     log_format.encode_service_op(item, op)
     assert log_format.decode_repair(raft_pb2.Item.FromString(item.SerializeToString()).repair) == op

@@ -18,7 +18,7 @@ from metaserver.core import invariants, keys, machine, reads, volumes
 from metaserver.core.cluster import mirror
 from metaserver.core.entry import ROOT, Cred, Entry, Item, MirrorRecord
 from metaserver.core.errors import FsError
-from metaserver.core.model import Ino, Limits, Volume
+from metaserver.core.model import Ino, KeyChange, Limits, Volume
 from metaserver.store.memory_store import MemoryStore
 from tests import acl_text
 
@@ -227,8 +227,8 @@ def test_whose_an_operation_is() -> None:
         e.CloseSession(source.sessions[2], False): 2,
         e.CloseSession(99, False): volumes.CLUSTER,
         e.NoteMirror("m", "h:1", 1, 1): volumes.CLUSTER,
-        e.Repair((e.KeyChange(keys.inode(source.volume(2).root), b"", b""),)): 2,
-        e.Repair(tuple(e.KeyChange(keys.ledger(number), b"", b"") for number in (1, 2))): volumes.CLUSTER,
+        e.Repair((KeyChange(keys.inode(source.volume(2).root), b"", b""),)): 2,
+        e.Repair(tuple(KeyChange(keys.ledger(number), b"", b"") for number in (1, 2))): volumes.CLUSTER,
     }
     assert {op: machine.volume_of(source.store, op) for op in told} == told
 

@@ -15,7 +15,8 @@ from keelfs.node import cluster_view
 from keelfs.node.cluster_view import Level
 from metaserver.config import EXIT_CORRUPT
 from metaserver.core.codec import encode_counter
-from metaserver.core.entry import KeyChange, Repair
+from metaserver.core.entry import Repair
+from metaserver.core.model import KeyChange
 from metaserver.replica import log_format
 from protos import raft_pb2
 from tests.cluster import Cluster, Process

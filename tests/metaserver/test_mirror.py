@@ -20,6 +20,7 @@ from metaserver.core import entry as ops
 from metaserver.core import keys, machine, quarantine, reads
 from metaserver.core.cluster import forks, mirror
 from metaserver.core.errors import CorruptState
+from metaserver.core.model import KeyChange
 from metaserver.core.repair.planned_changes import digest
 from metaserver.mirror import follower, takeover
 from metaserver.mirror.other_cluster import OtherCluster
@@ -89,7 +90,7 @@ async def test_mirrors_copy_a_quarantine_and_its_repair(tmp_path, monkeypatch):
             assert [volume for volume, _ in quarantine.all_quarantines(copy.server.store)] == [1]
             message = raft_pb2.Repair()
             value = source.server.store.get(keys.quarantine(1))
-            log_format.fill_repair(message, ops.Repair((ops.KeyChange(keys.quarantine(1), digest(value), None),)))
+            log_format.fill_repair(message, ops.Repair((KeyChange(keys.quarantine(1), digest(value), None),)))
             before = source.server.leader_state
             async with source.admin_stub() as stub:
                 await stub.Repair(message)

@@ -12,7 +12,8 @@ import pytest
 from metaserver.admin import admin_service as admin_module
 from metaserver.admin.admin_service import AdminService
 from metaserver.core import codec, keys
-from metaserver.core.entry import KeyChange, Repair, Result
+from metaserver.core.entry import Repair, Result
+from metaserver.core.model import KeyChange
 from metaserver.replica import log_format
 from protos import raft_pb2
 

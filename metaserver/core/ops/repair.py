@@ -22,7 +22,8 @@ from metaserver.core.space import usage
 
 if TYPE_CHECKING:
     from metaserver.core.context import Context
-    from metaserver.core.entry import Correction, KeyChange, Repair
+    from metaserver.core.entry import Repair
+    from metaserver.core.model import Correction, KeyChange
     from metaserver.core.txn import ReadTxn, WriteTxn
 
 CHANGES_MAX: Final = 1 << 16

@@ -8,8 +8,9 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Final
 
 from metaserver.core import codec, keys
-from metaserver.core.entry import Correction, KeyChange, Repair
+from metaserver.core.entry import Repair
 from metaserver.core.errors import CorruptState
+from metaserver.core.model import Correction, KeyChange
 from metaserver.core.repair.planned_changes import digest
 
 if TYPE_CHECKING:

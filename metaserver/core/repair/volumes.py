@@ -6,13 +6,14 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from metaserver.core import codec, keys
+from metaserver.core.cluster.forks import APART
 from metaserver.core.codec import Ledger
 from metaserver.core.data import extents
 from metaserver.core.errors import FsError
 from metaserver.core.inode.inode_creation import counter
 from metaserver.core.invariants.inode_table import DIRECTORY, NOWHERE
 from metaserver.core.invariants.volumes import volume_bytes, volume_inodes
-from metaserver.core.model import ZEROS, Settings, Usage
+from metaserver.core.model import ORIGIN_SHIFT, Settings, Usage
 from metaserver.core.ops.create_volume import parse_settings
 from metaserver.core.repair.lost import blank
 
@@ -76,22 +77,23 @@ def _settings(volume: Volume) -> Settings:
 
 
 def raise_counters(planned: PlannedChanges, state: State, notes: Notes) -> None:
-    """Raise the counters above every number in use."""
+    """Raise the counters above every number in use. Caches may still have deleted slices with higher numbers, so these are
+    skipped too. Slices from a dump have an origin, and do not count."""
     slices = [keys.number_at(key) for key, _ in state.pairs(keys.DOOMED)]
     for _, value in state.pairs(keys.CHUNK):
-        slices.append(max((one.slice for one in extents.decode(value) if one.slice != ZEROS), default=0))
+        slices.append(max((one.slice for one in extents.decode(value) if not one.slice >> ORIGIN_SHIFT), default=0))
     slices += [last for _, value in state.pairs(keys.SLICE_LEASE) for _, last in codec.decode_ranges(value)]
     leased = [last for _, value in state.pairs(keys.LEASE) for _, last in codec.decode_ranges(value)]
     highest = {
         keys.NEXT_INO: max([*state.inodes.number[-1:], *leased], default=0),
-        keys.NEXT_SLICE: max(slices, default=0),
+        keys.NEXT_SLICE: max((one for one in slices if not one >> ORIGIN_SHIFT), default=0),
         keys.NEXT_SESSION: max(state.sessions, default=0),
         keys.NEXT_VOLUME: max(state.volumes, default=0),
         keys.NEXT_ACL: max([keys.number_at(key) for key, _ in state.pairs(keys.ACL)], default=0),
     }
     for key, number in highest.items():
         if number >= counter(planned, key):
-            planned.put(key, codec.encode_counter(number + 1))
+            planned.put(key, codec.encode_counter(number + 1 + (APART if key == keys.NEXT_SLICE else 0)))
     for key, _ in state.pairs(keys.COUNTER):
         if key not in keys.FIRST_NUMBER:
             planned.delete(key)
