@@ -41,6 +41,7 @@ from metaserver.activity.activity_service import ActivityService
 from metaserver.activity.history import UsageHistory
 from metaserver.admin.admin_service import AdminService
 from metaserver.admin.gate import Gate
+from metaserver.admin.status import next_slice
 from metaserver.changelog.block import Point
 from metaserver.changelog.feed import ChangelogService
 from metaserver.changelog.log import Changelog
@@ -247,8 +248,7 @@ class Server:
         self._recovered = True
         self._check_seat()
         if self._replicator.status().index_last:
-            last_ns = machine.last_time(self.store)  # 0 if no entry is applied yet
-            self.resources.restart.found_state((self.resources.clock_ns() - last_ns) / 1e9 if last_ns else 0.0)
+            self.resources.restart.found_state(next_slice(self.store))
         if self.config.statistics:
             self._history.load()
             self._start_task(self._history.run, "usage history")

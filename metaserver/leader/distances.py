@@ -13,11 +13,10 @@ if TYPE_CHECKING:
 
     from raft.errors import ReplicationError
 
-#: A start skips between this many slice numbers and twice as many.
-RESTART: Final = 1 << 30
-#: It also skips this many for each second of the state's age, up to AGE_MAX. No cluster writes that many slices for long.
-PER_SECOND: Final = 1 << 15
-AGE_MAX: Final = 1 << 36
+#: A start skips at least this many slice numbers.
+RESTART: Final = 1 << 26
+#: It adds a random part of the numbers below _HORIZON, at most a 2,048th: a server that crashes in a loop must not use up all.
+_HORIZON: Final = 1 << 46
 
 
 def spread() -> int:
@@ -37,9 +36,8 @@ class Restart:
         self._distance = 0
         self._is_under_way = False
 
-    def found_state(self, age_s: float) -> None:
-        """`age_s`: the time since the state's last entry, by a clock that may be wrong."""
-        self._distance = RESTART + secrets.randbelow(RESTART) + min(max(int(age_s * PER_SECOND), 0), AGE_MAX)
+    def found_state(self, next_slice: int) -> None:
+        self._distance = RESTART + secrets.randbelow(max((_HORIZON - next_slice) // 2048, RESTART))
 
     def skip(self, submit: Callable[[Item, Callable[[Result | ReplicationError], None]], None]) -> None:
         """Submit the operation, unless that was done."""

@@ -13,6 +13,7 @@ from test_core_invariants import world as damaged_world
 
 from metaserver.core import codec, invariants, keys, machine, reads
 from metaserver.core import entry as e
+from metaserver.core.cluster.forks import APART
 from metaserver.core.entry import ROOT
 from metaserver.core.errors import FsError
 from metaserver.core.model import Correction, KeyChange
@@ -104,6 +105,16 @@ def test_a_correction_below_nothing_is_refused() -> None:
     one = world()
     op = e.Repair((), (Correction(keys.ledger(one.volume), 0, -1000, 0),))
     assert one.serve(op).errno == errno.ESTALE
+
+
+def test_a_lost_counter_does_not_give_the_numbers_of_deleted_slices_again() -> None:
+    one = world()
+    one.open_session()
+    one.do(e.LeaseIds(e.LEASE_SLICES, 20))
+    one.txn.delete(keys.NEXT_SLICE)
+    for op in repairs(one):
+        assert not one.serve(op).errno
+    assert one.do(e.LeaseIds(e.LEASE_SLICES, 1)).first > APART
 
 
 def test_a_counter_is_never_lowered() -> None:

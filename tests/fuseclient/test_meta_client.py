@@ -416,6 +416,19 @@ async def test_another_volume_of_that_name_is_not_the_one_that_was_mounted(servi
         await client.read(getattr_of())
 
 
+async def test_a_new_clusters_volume_with_the_same_numbers_is_another_volume(
+    service: FakeMeta, client: MetaClient, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The mount's caches would give the old volume's bytes for the new one's slices."""
+    service.answer = silent
+    future = client.change(mkdir())
+    await until(lambda: service.live.requests)
+    monkeypatch.setattr("fake_meta_service.SETTINGS", '{"store": "file:///objects", "uuid": "new"}')
+    service.live.end()
+    with pytest.raises(FsError, match="another volume than the mounted one"):
+        await future
+
+
 async def test_a_session_taken_over_by_another_process_is_let_go(service: FakeMeta, client: MetaClient) -> None:
     service.live.end(pb.End.ABORTED, "replaced")
     await until(lambda: not client.connected)
