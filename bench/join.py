@@ -10,6 +10,7 @@ import argparse
 import asyncio
 import datetime
 import heapq
+import logging
 import os
 import shutil
 import socket
@@ -20,6 +21,7 @@ from contextlib import ExitStack, closing, suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
+import structlog
 import uvloop
 
 from bench.__main__ import HERE, keep
@@ -34,6 +36,7 @@ from metaserver import settings
 from metaserver.core import codec, keys, machine, reads
 from metaserver.core import entry as ops
 from metaserver.core.space.accounts import UsageAccounting
+from metaserver.core.space.usage import Cost
 from metaserver.core.tree import directory
 from metaserver.replica.applier import Applier
 from metaserver.store import state_stream
@@ -51,7 +54,6 @@ WRITERS: Final = 64
 #: The achieved rate may be this much of the wanted one.
 RATE_MIN: Final = 0.95
 _MADE: Final = "was made for a follower"  # raft/snapshot/snapshots.py
-_BATCH: Final = 10_000
 
 
 def pairs(files: int, store: str) -> Iterator[tuple[bytes, bytes]]:
@@ -71,8 +73,8 @@ def pairs(files: int, store: str) -> Iterator[tuple[bytes, bytes]]:
     assert first is not None
     assert parent is not None
     accounting, kind, copies = UsageAccounting(small, first.ctime_ns), first.mode >> 12, range(1, files)
-    for at in copies[::_BATCH]:
-        accounting.add_files(root, [first] * min(_BATCH, files - at))
+    accounting.charge(first, Cost(files=len(copies)))
+    accounting.add_to_directory(root, Cost(files=len(copies)))
     accounting.close()
     directory.store(small, parent._replace(next_cookie=parent.next_cookie + len(copies)))
     small.put(keys.NEXT_INO, codec.encode_counter(first.ino + files))
@@ -201,6 +203,7 @@ def main(argv: Sequence[str] | None = None) -> int:
     parser.add_argument("--home", type=Path, default=HERE / "peers-state", help="where the nodes live")
     parser.add_argument("--results", type=Path, default=HERE / "results", help="where the row is recorded")
     options = parser.parse_args(argv)
+    structlog.configure(wrapper_class=structlog.make_filtering_bound_logger(logging.WARNING))
     try:
         row = measure(options)
     except (BenchError, ClientError) as error:
