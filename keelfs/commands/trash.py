@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import errno
+import json
 import os
 import time
 from typing import Annotated, Any
@@ -121,10 +122,14 @@ def _view(stack: contextlib.ExitStack, url: VolumeUrl, target: str, admin_at: st
     site = settings_for(target)
     if site.token() is None:
         try:
-            return TrashView(WholeTrash(stack.enter_context(asked(str(url), admin_at, target)), url.volume))
+            client = stack.enter_context(asked(str(url), admin_at, target))
+            roles = {json.loads(one)["role"] for one in client.own_grants()}
         except ClientError as error:
-            if error.exit_code not in (ExitCode.DENIED, ExitCode.UNAVAILABLE) or admin_at:
+            if error.exit_code != ExitCode.UNAVAILABLE or admin_at:
                 raise
+        else:
+            if "admin" in roles or "mount" not in roles:
+                return TrashView(WholeTrash(client, url.volume))
     from keelfs.volume import own_trash  # slow to import
 
     return TrashView(stack.enter_context(own_trash.opened(url, site.access(url.addresses))))

@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import errno
 import os
 import socket
+from dataclasses import replace
 from typing import TYPE_CHECKING, Final
 
 from fuseclient.cache.attr import NS, Attr
@@ -32,15 +34,26 @@ _DIR: Final = 0o4
 @contextlib.contextmanager
 def opened(url: VolumeUrl, access: Access) -> Iterator[OwnTrash]:
     """What was removed below the directory of the URL. Raises ClientError."""
-    name = f"{socket.gethostname()}: keelfs restore (process {os.getpid()})"
     with asyncio.Runner() as runner:
-        client = runner.run(MetaClient.connect(url, name, access=access, timeouts=Timeouts(full_s=0.0, close_s=1.0)))
+        client, top = runner.run(_connect(url, access))
         try:
-            yield OwnTrash(runner, client, url.subdir)
+            yield OwnTrash(runner, client, top)
         except FsError as error:
             raise ClientError(f"cannot read the trash of {url}: {error}", errno=error.errno) from error
         finally:
             runner.run(client.close())
+
+
+async def _connect(url: VolumeUrl, access: Access) -> tuple[MetaClient, bytes]:
+    """Attach at the deepest directory of the URL that still exists. Returns its path too."""
+    name = f"{socket.gethostname()}: keelfs restore (process {os.getpid()})"
+    while True:
+        try:
+            return await MetaClient.connect(url, name, access=access, timeouts=Timeouts(full_s=0.0, close_s=1.0)), url.subdir
+        except ClientError as error:
+            if error.errno not in (errno.ENOENT, errno.ENOTDIR) or not url.subdir:
+                raise
+            url = replace(url, subdir=url.subdir.rpartition(b"/")[0])
 
 
 class OwnTrash:

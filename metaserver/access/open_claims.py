@@ -17,6 +17,7 @@ from metaserver.core.entry import Create, Op
 from metaserver.core.errors import CorruptState
 from metaserver.core.inode.inode_flags import TRASH
 from metaserver.core.inode.permission import EXEC
+from metaserver.core.space import budgets
 from metaserver.core.tree import directory, orphan_mark, trash
 from metaserver.lease import footprint
 from metaserver.lease.records import DIRECTORY
@@ -69,8 +70,9 @@ def may_reopen(txn: ReadTxn, session: LiveSession, op: Op, ino: int) -> bool:
 
 def _was_orphaned_inside(txn: ReadTxn, subtree: Subtree, inode: Inode) -> bool:
     above = orphan_mark.decode(txn.get(keys.orphan(inode.ino)) or b"").above
-    if subtree.top not in above:
-        return False
+    if subtree.top not in above:  # it may have been evicted from the trash with its directory
+        removal = budgets.find(txn, inode.ino)
+        return removal is not None and keys.tree(subtree.top) in removal.accounts and subtree.owns(inode)
     inside = footprint.find_all(txn, list(above[: above.index(subtree.top) + 1]))
     return all(subtree.permits(one, EXEC) for one in inside)
 

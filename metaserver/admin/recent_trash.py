@@ -96,7 +96,8 @@ def _backwards(txn: ReadTxn, directory: int, last: int | None) -> Iterator[_Entr
     """The state can be scanned only forwards, so this reads one range of cookies at a time."""
     inode = find(txn, directory)
     end = 0 if inode is None else inode.next_cookie if last is None else min(inode.next_cookie, last + 1)
-    for top in range(end, FIRST_COOKIE, -_STEP):
+    first = next((keys.number_at(key, 9) for key, _ in txn.scan(keys.listings(directory))), end)  # older ones were evicted
+    for top in range(end, first, -_STEP):
         found = []
         for key, value in txn.scan(keys.listings(directory), keys.listing(directory, max(top - _STEP, FIRST_COOKIE) - 1)):
             if (cookie := keys.number_at(key, 9)) >= top:

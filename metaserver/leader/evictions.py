@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import math
-from itertools import islice
+from itertools import chain, islice
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from metaserver.core import entry as ops
@@ -28,7 +28,9 @@ if TYPE_CHECKING:
 
 #: Per step, which then takes about 10 ms.
 VICTIMS_MAX: Final = 100
+_LATER_S: Final = 0.02
 _PAGE: Final = 200
+_CURSORS_MAX: Final = 10_000
 _REMOVING: Final = (ops.Unlink, ops.RmDir, ops.Rename, ops.RemoveTree)
 _GROWING: Final = (
     *(ops.Create, ops.MkDir, ops.MkNod, ops.SymLink, ops.TmpFile, ops.Clone),
@@ -51,6 +53,7 @@ class Evictions:
         self._accounts: dict[bytes, int] = {}  # of directories, users and groups -> their volume
         self._volumes: set[int] = set()
         self._bounded: set[int] = set()  # volumes that have a capacity, and had something in the trash
+        self._later: dict[bytes, int] = {}
         self._evicted: dict[bytes, int] = {}  # account -> up to which turn: a scan would have to pass all these deleted keys
 
     @property
@@ -91,7 +94,8 @@ class Evictions:
 
     async def _survey(self) -> None:
         """Find the accounts that have something in the trash."""
-        self._evicted.clear()
+        if len(self._evicted) > _CURSORS_MAX:
+            self._evicted.clear()
         after = b""
         while page := list(islice(self._txn.scan(keys.BUDGET, after), _PAGE)):
             after = page[-1][0]
@@ -117,6 +121,16 @@ class Evictions:
         self._volumes.add(volume)
         self._wanted.set()
 
+    def later(self, account: bytes, volume: int) -> None:
+        """Look at the account again in a moment."""
+        if not self._later:
+            asyncio.get_running_loop().call_later(_LATER_S, self._resume)
+        self._later[account] = volume
+
+    def _resume(self) -> None:
+        while self._later:
+            self.again(*self._later.popitem())
+
     def victims(self, account: bytes, volume: int) -> list[Victim]:
         """The next entries to evict for an account. Raises CorruptState."""
         excess, found = self._excess(account, volume), list[Victim]()
@@ -141,7 +155,8 @@ class Evictions:
                 self._bounded.add(volume)
             else:
                 self._bounded.discard(volume)
-            busy = [key for key, its in islice(self._accounts.items(), _PAGE) if its == volume]  # these evict their own excess
+            waiting = islice(chain(self._accounts.items(), self._later.items()), _PAGE)
+            busy = {key for key, its in waiting if its == volume and key != account}  # these evict their own excess
             for leaving in (budget.other, *[self._excess(key, volume) for key in busy]):
                 used = budgets.plus(used, leaving, -1)
             return budgets.excess(used, settings.capacity)

@@ -18,6 +18,7 @@ from metaserver.admin import quota_admin
 from metaserver.core import reads
 from metaserver.core.entry import QUOTA_DIRECTORY
 from metaserver.core.errors import CorruptState, FsError
+from metaserver.core.space import quotas
 from metaserver.errors import AdminError
 from metaserver.paced import paced
 
@@ -50,10 +51,10 @@ def _ratio(*gauges: tuple[int, int]) -> float | None:
 
 
 def capacity_ratio(txn: ReadTxn, volume: int) -> float | None:
-    """The share of its capacity that a volume uses, 0 to 1. None if it has none, is gone, or is damaged."""
+    """The share of its capacity that a volume uses without its trash, 0 to 1. None if it has none, is gone, or is damaged."""
     try:
-        usage, settings = reads.statfs(txn, volume)
-    except (FsError, CorruptState):
+        usage, settings = quotas.in_use(txn, volume)
+    except CorruptState:
         return None
     return _ratio((usage.bytes, settings.capacity_bytes), (usage.inodes, settings.inodes_max))
 

@@ -41,7 +41,6 @@ STEP: Final = 500
 HELD_MAX: Final = 5000
 INTERVAL_S: Final = 10.0
 _ACCOUNTS_STEP: Final = 200
-_PRESUMED_S: Final = 0.02
 _NEVER: Final = (1 << 63) - 1
 
 
@@ -118,8 +117,8 @@ class Sweeper:
         # A file that was just removed is presumed to be open for a moment. As an orphan it would count against the limits.
         certain = list(takewhile(lambda one: open_files.count_of_inode(one.ino) or not open_files.held(one.ino), victims))
         if not certain:
-            await asyncio.sleep(_PRESUMED_S)
-            return True
+            self._evictions.later(account, volume)
+            return False
         self._victims = tuple([one.ino for one in certain])
         held = tuple(filter(open_files.held, self._victims))
         try:

@@ -136,7 +136,7 @@ class Growth:
         self._steps_bytes[session.volume] += size
 
     def _require_quota(self, subtree: Subtree, kind: str, message: Any, size: int) -> None:
-        """No directory is charged for a removed file, so bound each by the quota of the grant's directory. `size` may be all
+        """Bound a removed file by the quota of the grant's directory before it takes room from leases. `size` may be all
         overwrites, hence the factor 2. An allocation is checked for every file, because its removal may be on the way."""
         txn = self._txn
         inode = footprint.find(txn, footprint.inodes(kind, message)[-1])

@@ -11,10 +11,12 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 
+from raft.peer.certificates import make_client
 from tests.cluster import Cluster, keelfs
 from tests.fuse.file_calls import name_file
 from tests.fuse.test_fuse_grants import Team, error_of
 from tests.fuse.users import ALICE
+from tests.keelfs.test_cli_grant import authority_in
 from tests.waiting import wait_for
 
 if TYPE_CHECKING:
@@ -91,19 +93,23 @@ def test_removing_a_tree_frees_the_quotas_of_its_owners(cluster: Cluster) -> Non
     assert (top / "tree/sub/hers").stat().st_nlink == 1
 
 
-def test_a_tenant_lists_and_restores_its_own_files_only(cluster: Cluster) -> None:
-    team = Team(cluster, "tenant")
+@pytest.mark.parametrize("name", ["token", "certificate"])
+def test_a_tenant_lists_and_restores_its_own_files_only(cluster: Cluster, name: str) -> None:
+    team = Team(cluster, name)
     top = team.mount()
     (cluster.mountpoint / "secret").write_text("of others")
     (cluster.mountpoint / "secret").unlink()
     (top / "a/b/c").mkdir(parents=True)
     (top / "a/b/c/f").write_text("mine")
     shutil.rmtree(top / "a/b")
-    os.sync()
-    env = {name: value for name, value in os.environ.items() if name not in ("KEELFS_TLS_CERT", "KEELFS_TLS_KEY")}
+    env = {key: value for key, value in os.environ.items() if key not in ("KEELFS_TLS_CERT", "KEELFS_TLS_KEY")}
+    if name == "certificate":
+        certs = authority_in(cluster.home / "certs-of-tenant")
+        make_client(certs, name)
+        env |= {"KEELFS_TLS_CERT": f"{certs}/{name}.crt", "KEELFS_TLS_KEY": f"{certs}/{name}.key"}
     listed = json.loads(keelfs("restore", top, "--json", env=env).stdout)
-    assert {one["path"] for one in listed} == {"tenant/a/b", "tenant/a/b/c", "tenant/a/b/c/f"}
-    keelfs("restore", top, "a/b", env=env)
+    assert {one["path"] for one in listed} == {f"{name}/a/b", f"{name}/a/b/c", f"{name}/a/b/c/f"}
+    keelfs("restore", f"{team.url}/a/b" if name == "certificate" else top / "a/b", ".", env=env)
     assert (top / "a/b/c/f").read_text() == "mine"
 
 

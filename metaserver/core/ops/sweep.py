@@ -17,12 +17,13 @@ from metaserver.core import codec, keys
 from metaserver.core.context import load_known
 from metaserver.core.entry import Result
 from metaserver.core.errors import FsError
+from metaserver.core.space import budgets
 from metaserver.core.tree import trash, tree_removal
 
 if TYPE_CHECKING:
     from metaserver.core.context import Context
     from metaserver.core.entry import Sweep
-    from metaserver.core.txn import WriteTxn
+    from metaserver.core.txn import ReadTxn, WriteTxn
 
 
 def apply(txn: WriteTxn, ctx: Context, op: Sweep) -> Result:
@@ -40,9 +41,16 @@ def apply(txn: WriteTxn, ctx: Context, op: Sweep) -> Result:
     gone = trash.expire(txn, ctx, op.volume, op.limit)
     if gone:  # the leader has not yet checked which files are open there
         return Result(count=len(gone), arrivals=gone)
-    for ino, trail in list(islice(tree_removal.of_volume(txn, op.volume), op.limit)):
+    trees = list(islice(tree_removal.of_volume(txn, op.volume), op.limit))
+    # The smallest first: behind a tree of millions, a tenant's trees of a few huge files would pile up.
+    for ino, trail in sorted(trees, key=lambda tree: _inodes(txn, tree[0])):
         if work.left <= 0:
             break
         work.remove_tree(load_known(txn, ino), trail)
     ctx.accounting.reweigh_trees()  # later operations of this entry must not count the freed room twice
     return Result(first=work.slices, count=work.removed, survivors=tuple(work.survivors.values()))
+
+
+def _inodes(txn: ReadTxn, top: int) -> int:
+    removal = budgets.find(txn, top)
+    return 0 if removal is None else removal.weight.inodes
