@@ -281,7 +281,7 @@ def _tops(stream: Stream) -> tuple[int, ...]:
 
 
 def _sums_up(stream: Stream, kind: str, message: Any) -> bool:
-    """Clones, the trash, accounts of trees, and strong reads at a mirror depend on directories that the request does not name."""
+    """Clones, the trash, accounts of trees, and strong reads at a mirror depend on directories that they do not name."""
     if kind == "getxattr":
         return bool(message.name.startswith(b"keel."))
     return kind in ("clone", "list_removed") or (kind == "confirm" and stream.position is not None)

@@ -106,6 +106,7 @@ def test_a_tenant_lists_and_restores_its_own_files_only(cluster: Cluster, name: 
     if name == "certificate":
         certs = authority_in(cluster.home / "certs-of-tenant")
         make_client(certs, name)
+        env["KEELFS_TLS_CA"] = f"{certs}/ca.crt"
         env |= {"KEELFS_TLS_CERT": f"{certs}/{name}.crt", "KEELFS_TLS_KEY": f"{certs}/{name}.key"}
     listed = json.loads(keelfs("restore", top, "--json", env=env).stdout)
     assert {one["path"] for one in listed} == {f"{name}/a/b", f"{name}/a/b/c", f"{name}/a/b/c/f"}
