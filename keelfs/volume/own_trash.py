@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import errno
 import os
 import socket
 from dataclasses import replace
@@ -51,7 +50,7 @@ async def _connect(url: VolumeUrl, access: Access) -> tuple[MetaClient, bytes]:
         try:
             return await MetaClient.connect(url, name, access=access, timeouts=Timeouts(full_s=0.0, close_s=1.0)), url.subdir
         except ClientError as error:
-            if error.errno not in (errno.ENOENT, errno.ENOTDIR) or not url.subdir:
+            if error.exit_code != ExitCode.NO_VOLUME or not url.subdir:
                 raise
             url = replace(url, subdir=url.subdir.rpartition(b"/")[0])
 

@@ -11,7 +11,7 @@ A removed inode has left its quotas. Its *removal* record names the accounts tha
 Rules
  - The leader evicts the oldest entries of a budget that is exceeded, and of a volume that is above its capacity.
  - A removal is permanent if it is larger than a budget, or the leader is behind by a whole quota.
- - Orphans may use the free part of a directory's budget, and at least half its quota. Beyond that they count as its usage.
+ - Orphans may use the free part of a directory's budget, and at least a quarter of its quota. The rest counts as its usage.
 """
 
 from __future__ import annotations
@@ -166,7 +166,7 @@ def overhang(budget: Budget, limits: Limits, more_bytes: int = 0) -> Usage:
     """How much of a directory's orphans counts as its usage, if they grow by `more_bytes`."""
     orphans = plus(budget.other, Usage(more_bytes, 0))
     rows = zip(orphans, budget.kept, limits.budget, limits.quota, strict=True)
-    return Usage(*[max(held - max(allowed - kept, (quota + 1) // 2), 0) if quota else 0 for held, kept, allowed, quota in rows])
+    return Usage(*[max(held - max(allowed - kept, (quota + 3) // 4), 0) if quota else 0 for held, kept, allowed, quota in rows])
 
 
 def in_use(txn: ReadTxn, volume: int, held: Usage, capacity: Usage, trash: Usage) -> Usage:
