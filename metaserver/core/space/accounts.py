@@ -36,7 +36,7 @@ from typing import TYPE_CHECKING, Final, TypeVar
 from metaserver.core import codec, keys
 from metaserver.core.errors import CorruptState, FsError
 from metaserver.core.inode.inode_flags import TRASH, TRASHED, UNOWNED
-from metaserver.core.model import Usage
+from metaserver.core.model import AT, Inode, Usage
 from metaserver.core.space import budgets
 from metaserver.core.space.budgets import Removal, Stage
 from metaserver.core.space.usage import Cost, bytes_of, cost_of, exceeds_soft
@@ -47,7 +47,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator, Mapping, Sequence
 
     from metaserver.core.codec import KeptAccount, Ledger, Names
-    from metaserver.core.model import Inode, Limits, Settings
+    from metaserver.core.model import Limits, Settings
     from metaserver.core.txn import WriteTxn
 
 #: The id under which a volume stores the limits of new users and new groups: (uid_t) -1 is not a valid user.
@@ -423,6 +423,8 @@ class UsageAccounting:
     def limited_owners(self, inode: Inode) -> tuple[bytes, ...]:
         """The keys of the inode's owner and group, if they have limits."""
         _, user, group = self._accounts_of(inode)
+        if user.limits is None and group.limits is None:
+            return ()
         rows = ((user, keys.USER, inode.uid), (group, keys.GROUP, inode.gid))
         return tuple([keys.owner(inode.volume, kind, number) for one, kind, number in rows if one.limits is not None])
 
@@ -435,7 +437,9 @@ class UsageAccounting:
         """The inode has become an entry of the trash. Returns it changed."""
         budgets.add(self._txn, inode.ino, Removal(Stage.KEPT, inode.volume, 0, cookie, self._weight(inode), accounts))
         _add(self._accounts_of(inode)[1:], cost_of(inode), -1)
-        return inode._replace(flags=inode.flags | TRASHED)
+        fields: list[int] = [*inode]
+        fields[AT.flags] |= TRASHED
+        return _new(Inode, fields)
 
     def require_release(self, inode: Inode) -> None:
         """Check that the owner and the group have room for an entry of the trash."""

@@ -34,6 +34,7 @@ if TYPE_CHECKING:
 DIRECTORIES_MAX: Final = 8
 NOTHING: Final = Usage(0, 0)
 
+_new: Final = tuple.__new__
 _REMOVAL: Final = struct.Struct(">BBIQQQQ")
 _BUDGET: Final = struct.Struct(">BIQQQQQ")
 _ACCOUNT_KEY_BYTES: Final = {keys.TREE: len(keys.tree(0)), keys.OWNER: len(keys.owner(0, keys.USER, 0))}
@@ -82,7 +83,7 @@ class Budget(NamedTuple):
 
 
 def plus(one: Usage, other: Usage, sign: int = 1) -> Usage:
-    return Usage(one.bytes + sign * other.bytes, one.inodes + sign * other.inodes)
+    return _new(Usage, (one[0] + sign * other[0], one[1] + sign * other[1]))
 
 
 # --- values -------------------------------------------------------------------------------------------------------------
@@ -116,7 +117,7 @@ def decode_budget(value: bytes) -> Budget:
     if len(value) != _BUDGET.size or value[0] != codec.VERSION:
         raise CorruptState("not a budget")
     _, volume, size, inodes, other_size, other_inodes, turns = _BUDGET.unpack(value)
-    return Budget(volume, Usage(size, inodes), Usage(other_size, other_inodes), turns)
+    return _new(Budget, (volume, _new(Usage, (size, inodes)), _new(Usage, (other_size, other_inodes)), turns))
 
 
 # --- reading ------------------------------------------------------------------------------------------------------------
@@ -182,14 +183,16 @@ def in_use(txn: ReadTxn, volume: int, held: Usage, capacity: Usage, trash: Usage
 
 def add(txn: WriteTxn, ino: int, one: Removal) -> None:
     """Record a removal. A kept one gets the next turn."""
+    payers = one.accounts if one.stage is Stage.KEPT else one.payers
     if one.stage is Stage.KEPT:
-        whole = of_account(txn, keys.ledger(one.volume), one.volume)
-        one = one._replace(turn=whole.turns + 1)
-        txn.put(keys.budget(keys.ledger(one.volume)), encode_budget(whole._replace(turns=one.turn)))
-        for account in one.payers:
+        ledger = keys.ledger(one.volume)
+        volume, kept, other, turns = of_account(txn, ledger, one.volume)
+        one = Removal(Stage.KEPT, volume, turns + 1, *one[3:])
+        txn.put(keys.budget(ledger), encode_budget(Budget(volume, plus(kept, one.weight), other, one.turn)))
+        for account in (ledger, *payers):
             txn.put(keys.queued(account, one.turn), codec.encode_counter(ino))
     txn.put(keys.removal(ino), encode_removal(one))
-    _count(txn, one, one.weight, 1)
+    _count(txn, one, payers, one.weight, 1)
 
 
 def drop(txn: WriteTxn, ino: int) -> Removal | None:
@@ -197,7 +200,7 @@ def drop(txn: WriteTxn, ino: int) -> Removal | None:
     one = find(txn, ino)
     if one is not None:
         txn.delete(keys.removal(ino))
-        _count(txn, one, one.weight, -1)
+        _count(txn, one, one.payers, one.weight, -1)
         for account in one.payers if one.stage is Stage.KEPT else ():
             txn.delete(keys.queued(account, one.turn))
     return one
@@ -206,11 +209,11 @@ def drop(txn: WriteTxn, ino: int) -> Removal | None:
 def reweigh(txn: WriteTxn, ino: int, one: Removal, weight: Usage) -> None:
     if weight != one.weight:
         txn.put(keys.removal(ino), encode_removal(one._replace(weight=weight)))
-        _count(txn, one, plus(weight, one.weight, -1), 1)
+        _count(txn, one, one.payers, plus(weight, one.weight, -1), 1)
 
 
-def _count(txn: WriteTxn, one: Removal, weight: Usage, sign: int) -> None:
-    for account in one.payers:
+def _count(txn: WriteTxn, one: Removal, accounts: tuple[bytes, ...], weight: Usage, sign: int) -> None:
+    for account in accounts:
         budget = of_account(txn, account, one.volume).plus(one.stage, weight, sign)
         if budget.is_void:
             txn.delete(keys.budget(account))

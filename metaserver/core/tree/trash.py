@@ -108,7 +108,7 @@ def keep(txn: WriteTxn, ctx: Context, inode: Inode, parent: int, name: bytes) ->
     """Like `take`, also for a part of a tree that is in the trash already."""
     accounting = ctx.accounting
     accounts = accounting.limited_above(inode.volume, parent) + accounting.limited_owners(inode)
-    if not accounting.may_keep(inode, accounts):
+    if accounts and not accounting.may_keep(inode, accounts):
         return None
     arrivals: list[tuple[Inode, bytes]] = []
     try:
