@@ -23,6 +23,7 @@ from fuseclient.data.settings import DataSettings
 from fuseclient.data.url_source import UrlSource
 from fuseclient.errors import ClientError
 from fuseclient.files.quota_reservation import QuotaReservation
+from fuseclient.files.shelter import Shelter
 from fuseclient.keys.keyring import unlocked_keyring
 from fuseclient.lease.leasing_client import LeasingClient
 from fuseclient.lease.packer import Packer
@@ -117,6 +118,14 @@ async def start_data_path(
     room = QuotaReservation(meta)
     data = await _data_path(config, meta, store, stack, room, keyring.codec, place, worker)
     return DataParts(store, data, room, keyring)
+
+
+def open_shelter(meta: MetaClient, data: StoreDataPath, files: FileSystem, top: str, listing: Path | None = None) -> Shelter:
+    """From now on, files are set aside if the volume refuses their changes. `top`, `listing`: see Shelter."""
+    shelter = files.io.shelter = Shelter(meta, data, files.io, files.known.dirs, top, listing)
+    if isinstance(meta, LeasingClient):
+        meta.router.journal.set_aside_in(shelter)
+    return shelter
 
 
 def follow_settings(meta: MetaClient, parts: DataParts, files: FileSystem, *, sync: bool) -> None:

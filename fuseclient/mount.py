@@ -23,7 +23,15 @@ from urllib.parse import unquote, urlsplit
 import structlog
 import uvloop
 
-from fuseclient.assembly import CONSISTENCY, ClientConfig, follow_settings, keep_session, start_background, start_data_path
+from fuseclient.assembly import (
+    CONSISTENCY,
+    ClientConfig,
+    follow_settings,
+    keep_session,
+    open_shelter,
+    start_background,
+    start_data_path,
+)
 from fuseclient.errors import ClientError
 from fuseclient.files.access_times import NOATIME, RELATIME, STRICTATIME
 from fuseclient.filesystem import FileSystem, Options
@@ -42,7 +50,7 @@ from fuseclient.squash import Squash, SquashedFileSystem
 from fuseclient.statistics import endpoint
 from fuseclient.statistics.durations import StoreMeter
 from fuseclient.statistics.reports import Reporter, Statistics
-from fuseclient.storing_status import storing_status
+from fuseclient.storing_status import listing_of, storing_status
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Callable
@@ -176,6 +184,9 @@ async def _serve_parts(
     store, data, room, keyring = parts
     await stack.enter_async_context(storing_status(config.status_socket, data, meta))
     files = _file_system(config, options, meta, data, room)
+    open_shelter(
+        meta, data, files, str(config.mountpoint.absolute()), config.status_socket and listing_of(config.status_socket)
+    )
     meter = await _start_statistics(config, meta, store, data, files, stack)  # they outlast `close`, which may hang
     stack.push_async_callback(files.close)
     follow_settings(meta, parts, files, sync=options.sync)
@@ -214,7 +225,7 @@ async def _start_statistics(
     statistics = None
     if config.statistics:
         store.meter = StoreMeter()
-        statistics = Statistics(config.mountpoint, config.version, meta, store.meter, data, files.known.dirs)
+        statistics = Statistics(config.mountpoint, config.version, meta, store.meter, data, files.known.dirs, files.io.shelter)
         stack.callback(Reporter(statistics).close)
         await stack.enter_async_context(endpoint.serving(config.statistics_socket, statistics))
     for exporter in config.exporters:

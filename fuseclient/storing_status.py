@@ -6,7 +6,7 @@ connection flushes all data that is dirty at that moment, and receives a line of
     {"files": 2, "bytes": 1048576, "connected": true, "done": false, "failed": 0, "lost": false}
 
 `files` and `bytes` are still dirty, and `connected` tells whether the metadata service answers. The last line has `done` and
-the number of files that `failed`; other files that it counts were written later. `lost`: changes under a lease are lost.
+the number of files that `failed`; other files that it counts were written later. `lost`: changes were set aside or lost.
 In a crowd, `longer_s` is what the lease period exceeds the usual one by. Another mount can delay a change that much longer.
 """
 
@@ -28,6 +28,11 @@ if TYPE_CHECKING:
     from fuseclient.session.meta_api import MetaApi
 
 INTERVAL_S: Final = 1.0
+
+
+def listing_of(socket: Path) -> Path:
+    """The file beside the socket in which the mount lists what it has set aside."""
+    return socket.with_suffix(".aside")
 
 
 async def _store(data: StoreDataPath, meta: MetaApi) -> tuple[int, bool]:

@@ -354,13 +354,15 @@ def without_padding(request: meta_pb2.Request, kind: str) -> bytes:
     """Encode an accepted change without what decoding ignores: unknown fields, overridden ones, and unused groups. The limits
     of its kind then bound its size in the log."""
     request.DiscardUnknownFields()
+    request.ClearField("found")
+    request.ClearField("before")
     if kind in _WITH_CRED and not (cred := getattr(request, kind).cred).enforce and cred.groups:
         cred.ClearField("groups")
     return request.SerializeToString()
 
 
-def decode_change(raw: bytes) -> tuple[ops.Op, int]:
-    """The operation of a logged change, and `Item.at_ns`. Raises CorruptState if no version of this program can have logged
+def decode_change(raw: bytes) -> tuple[ops.Op, int, int]:
+    """A logged change: its operation, `at_ns` and `after`. Raises CorruptState if no version of this program can have logged
     it."""
     try:
         request = meta_pb2.Request.FromString(raw)
@@ -369,7 +371,7 @@ def decode_change(raw: bytes) -> tuple[ops.Op, int]:
     kind = request.WhichOneof("op")
     if kind not in CHANGES:
         raise CorruptState(f"the log holds a request that is no change known to this version: {formats.INSTALL_NEWER}")
-    return CHANGES[kind].decode(getattr(request, kind)), request.at_ns
+    return CHANGES[kind].decode(getattr(request, kind)), request.at_ns, request.after
 
 
 # --- results -> responses -------------------------------------------------------------------------------------------

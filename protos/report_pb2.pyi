@@ -46,6 +46,28 @@ class Latency(_message.Message):
 Global___Latency: _TypeAlias = Latency  # noqa: Y015
 
 @_typing.final
+class SetAside(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    PATH_FIELD_NUMBER: _builtins.int
+    PLACE_FIELD_NUMBER: _builtins.int
+    path: _builtins.str
+    place: _builtins.str
+    def __init__(
+        self,
+        *,
+        path: _builtins.str = ...,
+        place: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["path", b"path", "place", b"place"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___SetAside: _TypeAlias = SetAside  # noqa: Y015
+
+@_typing.final
 class MountReport(_message.Message):
     """Counters run from the start of the mount's process. The leader takes differences."""
 
@@ -166,6 +188,8 @@ class MountReport(_message.Message):
     ERRORS_FIELD_NUMBER: _builtins.int
     READ_BYTES_FIELD_NUMBER: _builtins.int
     WRITTEN_BYTES_FIELD_NUMBER: _builtins.int
+    SET_ASIDE_FILES_FIELD_NUMBER: _builtins.int
+    SET_ASIDE_FIELD_NUMBER: _builtins.int
     DIRTY_BYTES_FIELD_NUMBER: _builtins.int
     JOURNAL_CHANGES_FIELD_NUMBER: _builtins.int
     REQUESTS_WAITING_FIELD_NUMBER: _builtins.int
@@ -183,6 +207,8 @@ class MountReport(_message.Message):
     read_bytes: _builtins.int
     """by the kernel, so without its page cache"""
     written_bytes: _builtins.int
+    set_aside_files: _builtins.int
+    """whose changes the volume has refused"""
     dirty_bytes: _builtins.int
     """These are of the moment.
     written and not stored yet
@@ -222,6 +248,10 @@ class MountReport(_message.Message):
 
     @_builtins.property
     def cache_misses(self) -> _containers.ScalarMap[_builtins.str, _builtins.int]: ...
+    @_builtins.property
+    def set_aside(self) -> _containers.RepeatedCompositeFieldContainer[Global___SetAside]:
+        """the newest of them"""
+
     def __init__(
         self,
         *,
@@ -238,6 +268,8 @@ class MountReport(_message.Message):
         errors: _builtins.int = ...,
         read_bytes: _builtins.int = ...,
         written_bytes: _builtins.int = ...,
+        set_aside_files: _builtins.int = ...,
+        set_aside: _abc.Iterable[Global___SetAside] | None = ...,
         dirty_bytes: _builtins.int = ...,
         journal_changes: _builtins.int = ...,
         requests_waiting: _builtins.int = ...,
@@ -249,7 +281,7 @@ class MountReport(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["meta", b"meta"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["cache_hits", b"cache_hits", "cache_misses", b"cache_misses", "connected", b"connected", "cpu_s", b"cpu_s", "dirty_bytes", b"dirty_bytes", "errors", b"errors", "host", b"host", "journal_changes", b"journal_changes", "longest_store_wait_ms", b"longest_store_wait_ms", "longest_wait_ms", b"longest_wait_ms", "meta", b"meta", "mountpoint", b"mountpoint", "operations", b"operations", "read_bytes", b"read_bytes", "requests_waiting", b"requests_waiting", "rss_bytes", b"rss_bytes", "store", b"store", "store_errors", b"store_errors", "uptime_ms", b"uptime_ms", "version", b"version", "written_bytes", b"written_bytes"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cache_hits", b"cache_hits", "cache_misses", b"cache_misses", "connected", b"connected", "cpu_s", b"cpu_s", "dirty_bytes", b"dirty_bytes", "errors", b"errors", "host", b"host", "journal_changes", b"journal_changes", "longest_store_wait_ms", b"longest_store_wait_ms", "longest_wait_ms", b"longest_wait_ms", "meta", b"meta", "mountpoint", b"mountpoint", "operations", b"operations", "read_bytes", b"read_bytes", "requests_waiting", b"requests_waiting", "rss_bytes", b"rss_bytes", "set_aside", b"set_aside", "set_aside_files", b"set_aside_files", "store", b"store", "store_errors", b"store_errors", "uptime_ms", b"uptime_ms", "version", b"version", "written_bytes", b"written_bytes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

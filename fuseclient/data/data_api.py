@@ -10,9 +10,10 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Protocol
 
 if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable, Sequence
+    from collections.abc import Awaitable, Callable, Iterator, Sequence
 
     from fuseclient.cache.attr import Attr
+    from fuseclient.data.draft import Piece
     from fuseclient.data.slices import ChunkMap
     from fuseclient.operations import Buffer
 
@@ -92,6 +93,9 @@ class FileData(Protocol):
 
     def relieve(self, offset: int) -> Awaitable[bool]:
         """After EFBIG: compact the chunk at `offset`, if it has too many extents. Returns whether to try again."""
+
+    def unsaved(self) -> Iterator[Piece]:
+        """The dirty data, oldest first. Reading it takes no request to the metadata service."""
 
     def forsake(self) -> None:
         """The session under which the dirty data was written has ended. Never commit this data, not even in a running flush,

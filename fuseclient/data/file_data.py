@@ -12,11 +12,13 @@ from __future__ import annotations
 
 import errno
 import os
+from collections.abc import Awaitable
 from functools import cached_property, partial
 from typing import TYPE_CHECKING, NamedTuple
 
 from fuseclient.cache.attr import Attr, data_bytes_of
 from fuseclient.data.chunk_maps import ChunkMaps
+from fuseclient.data.draft import Piece
 from fuseclient.data.reader import Reader
 from fuseclient.data.slices import CHUNK_BYTES, ZEROS, ChunkMap
 from fuseclient.data.writer import Writer, WriterHooks
@@ -24,7 +26,7 @@ from fuseclient.errors import FsError
 from fuseclient.objects.layout import chunk_ranges, extent_ranges
 
 if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable, Iterator, Sequence
+    from collections.abc import Callable, Iterator, Sequence
 
     from fuseclient.data.block_source import BlockSource
     from fuseclient.data.memory import BlockRef, WriteBudget
@@ -191,6 +193,18 @@ class StoredFile:
                 raise
         found = self._reader.read(offset, size)
         return found if isinstance(found, (list, tuple)) else await found  # type: ignore[misc]  # nothing else is a sequence
+
+    def unsaved(self) -> Iterator[Piece]:
+        dirty = self._writer.dirty
+        reader = Reader(self.ino, self._settings, self._source, self._maps, dirty, lambda: (dirty.end, 0), lambda at, ref: None)
+
+        async def read(offset: int, size: int) -> bytes:
+            found = reader.read(offset, size)
+            return b"".join(await found if isinstance(found, Awaitable) else found)
+
+        for one in dirty.all_extents():
+            start = one.chunk * CHUNK_BYTES + one.pos
+            yield Piece(start, start + one.use, start, read)
 
     async def flush(self) -> Attr | None:
         return await self._writer.flush()

@@ -43,6 +43,7 @@ if TYPE_CHECKING:
     from fuseclient.files.access_times import AccessTimes
     from fuseclient.files.namespace import Namespace
     from fuseclient.files.open_cache import Described
+    from fuseclient.files.shelter import Shelter
     from fuseclient.operations import Buffer
     from fuseclient.session.terms import Terms
 
@@ -64,6 +65,7 @@ class FileIo:
         self._open_cache_s = open_cache_s
         self.sync = False  # every file is written as with O_SYNC
         self.terms: Terms | None = None  # of a grant that is not read-write
+        self.shelter: Shelter | None = None  # without one, written data that cannot be committed is discarded
         self.denied = False  # the server denies all access
         #: Removed files, and the processes that got ESTALE for them.
         self._doubted: Recent[tuple[int, int], bool] = Recent(_DOUBTED_MAX)
@@ -423,7 +425,7 @@ class FileIo:
         handle = self._handles.files.get(fh) or await self.handle(ino, fh)
         if handle.fenced:
             self._known.misplaced(ino)
-            raise FsError(errno.EIO, "a lock or data of this handle was lost with the session")
+            raise FsError(errno.EIO, "a lock of this handle was lost, or its file was set aside")
         file = await self._current(ino, fh)
         if file.fixed & IMMUTABLE_FL:
             self._known.misplaced(ino)
@@ -521,7 +523,7 @@ class FileIo:
         if handle is not None and handle.losses != file.losses:
             handle.losses = file.losses
             if handle.writable:
-                raise FsError(errno.EIO, "the session ended before all written data was stored")
+                raise FsError(errno.EIO, "written data could not be stored in the file; see the log")
         if file.used is not None:
             await file.used.flush()
         if not file.dirty:
@@ -645,32 +647,84 @@ class FileIo:
             handle.fenced = handle.sync = True
 
     def session_ended(self, *, wakes: bool) -> None:
-        """The server no longer holds any file open for us: reopen the files that are open here. Unstored writes are discarded
-        if their session or their lock is gone. That happens at once: a running flush would commit them over newer writes of
-        other mounts."""
+        """The server no longer holds any file open for us: reopen the files that are open here. Unstored writes are committed
+        if nobody else has written the file. They are set aside if their session or their lock is gone."""
         unlocked = {handle.file for handle in self._handles.files.values() if handle.fenced}
+        guards = {}
         for file in self._files.values():
-            file.holds = 0
-            file.stale = True
-            lost = file.dirty and bool(file.data.written_ns) and (not wakes or file in unlocked)
-            if lost:
-                file.losses += 1
-                file.killing = False
-                file.data.forsake()
-            self._known.run_in_background(self._revive(file, lost), f"opening inode {file.ino} again")
+            file.holds, file.stale = 0, True
+            file.opens += 1
+            why = ""
+            if file.dirty and file.data.written_ns:
+                guards[file.ino] = 0 if file in unlocked else file.data.version
+                if not wakes or file in unlocked or self.shelter is None:
+                    why = "its lock was lost with the session" if wakes else "the session has ended"
+                    self._forsake(file)
+            self._known.run_in_background(self._revive(file, why), f"opening inode {file.ino} again")
+        if wakes and self.shelter is not None:
+            self.shelter.meta.guard(guards)
 
-    async def _revive(self, file: OpenFile, lost: bool) -> None:
-        async with file.exclusive:
-            tick = self._attrs.tick
-            response = await self._meta.read(pb.Request(open=pb.Open(ino=file.ino, cred=cred_of(_SYSTEM))))
-            file.holds += 1
-            attr = self._known.learn(response.attr, tick)
-            if lost or version_of(attr) < file.version:  # the latter: changes under a lease are lost
-                closing = file.data.close()
-                if closing is not None:
-                    await closing
-                file.used = self._known.data.file(attr)
-                file.version = version_of(attr)
+    def suspend(self, ino: int) -> OpenFile | None:
+        """If the file is open, keep its written data from being committed or discarded until `resume`."""
+        file = self._files.get(ino)
+        if file is not None:
+            file.opens += 1
+            file.suspended = True
+            self._forsake(file, fences=True)
+        return file
+
+    def resume(self, file: OpenFile) -> None:
+        """The file was set aside: show the volume's version of it."""
+        self._known.run_in_background(self._revive(file, "", resumes=True), f"opening inode {file.ino} again")
+
+    def _forsake(self, file: OpenFile, *, fences: bool = False) -> None:
+        """At once: a running flush would commit over newer writes of other mounts. So would further writes, unless `fences`."""
+        file.losses += 1
+        file.killing = False
+        file.data.forsake()
+        for fh in [fh for fh, handle in self._handles.files.items() if handle.file is file] if fences else ():
+            self.fence(fh)
+
+    async def _revive(self, file: OpenFile, why: str, *, resumes: bool = False) -> None:
+        """`why`: the written data is forsaken. Gives up one of the file's `opens`."""
+        try:
+            async with file.exclusive:
+                if resumes or await self._rescue(file, why):
+                    await self._start_over(file, file.attr)
+                    file.version, file.suspended, file.stale = 0, False, True
+                tick = self._attrs.tick
+                response = await self._meta.read(pb.Request(open=pb.Open(ino=file.ino, cred=cred_of(_SYSTEM))))
+                file.holds += 1
+                attr = self._known.learn(response.attr, tick)
+                if not file.suspended and (resumes or why or (version_of(attr) < file.version and not file.dirty)):
+                    await self._start_over(file, attr)
+        finally:
+            self._closed(file)
+
+    async def _rescue(self, file: OpenFile, why: str) -> bool:
+        """Commit what was written before the session ended, or set it aside. Returns whether the file's data is useless now."""
+        if self.shelter is None:
+            return False
+        try:
+            if file.dirty and not why:
+                await self.store(file)
+        except FsError as error:
+            why = error.detail or str(error)
+            self._forsake(file, fences=True)
+        is_useless = bool(why) and not file.suspended
+        if is_useless and file.dirty and not file.gone:
+            await self.shelter.keep_unsaved(file, why)
+        if not why:  # otherwise a refused commit may still wait for the next stream
+            self.shelter.meta.unguard(file.ino)
+        return is_useless
+
+    async def _start_over(self, file: OpenFile, attr: Attr) -> None:
+        if (closing := file.data.close()) is not None:
+            await closing
+        if self.shelter is not None:
+            self.shelter.meta.unguard(file.ino)
+        file.used = self._known.data.file(attr)
+        file.attr, file.version = attr, version_of(attr)
 
 
 def _is_direct(flags: int) -> bool:

@@ -48,7 +48,8 @@ class OpenFile:
     gone: bool = False  # no name is left: dirty data need not be stored at the last close
     killing: bool = False  # a write that clears setuid and setgid is not committed yet
     copied: bool = False  # copy_range has made it large
-    losses: int = 0  # how often a session ended with writes that were not stored
+    losses: int = 0  # how often writes could not be stored
+    suspended: bool = False  # the journal is setting it aside
     _turn: asyncio.Lock | None = field(default=None, init=False)
     _at_end: asyncio.Lock | None = field(default=None, init=False)
     _merged: tuple[Attr, int, int, Attr] | None = field(default=None, init=False)

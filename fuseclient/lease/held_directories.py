@@ -53,7 +53,7 @@ class HeldDirectories:
 
     def __init__(self, link: Link, clock_ns: Callable[[], int]) -> None:
         self.state = LocalState()
-        self.journal = Journal(link, self._applied, self._lost)
+        self.journal = Journal(link, self._applied, self.return_all)
         self.demand = Demand(lambda: clock_ns() / 1e9)
         self.acquiring: dict[int, asyncio.Task[None]] = {}  # by directory
         self.gate = 0
@@ -62,7 +62,6 @@ class HeldDirectories:
         self._stream: object | None = object()  # stands for the current stream; leases and recalls end with it
         self._remote: dict[_Answer, list[int]] = {}  # changes that the service is deciding, and the inodes that they name
         self._touched: dict[int, set[int]] = {}  # by directory that is being acquired: what such changes have named meanwhile
-        self._logged = 0  # the loss of the changes up to this one is in the log
 
     # --- taking ---
 
@@ -106,7 +105,7 @@ class HeldDirectories:
         if self._stream is None:
             return
         touched = touched.union(*self._remote.values())
-        if lease.ino in touched or not formats.OLDEST <= lease.format <= formats.NEWEST:
+        if lease.ino in touched or self.journal.has_failed or not formats.OLDEST <= lease.format <= formats.NEWEST:
             self._give_back(lease.ino)
             return
         settings = self._link.settings
@@ -201,14 +200,3 @@ class HeldDirectories:
         self.state.advance(version_of(attr))
         if request.HasField("create"):  # the session has counted the open file a second time
             self._link.release(attr.ino)
-
-    def _lost(self, error: BaseException) -> None:
-        """The local state has changes that the service will never have. The service ends the session, if it has not yet."""
-        if self._logged < self.journal.last:
-            self._logged = self.journal.last
-            _log.error(
-                "changes that were not synced are lost; check what programs wrote last",
-                changes=len(self.journal),
-                why=str(error),
-            )
-            self.return_all()

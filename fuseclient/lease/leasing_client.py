@@ -7,8 +7,8 @@ from typing import TYPE_CHECKING, Any
 
 from fuseclient.errors import FsError
 from fuseclient.lease.router import Router
-from fuseclient.session.meta_api import RECONNECTED
-from fuseclient.session.meta_client import MetaClient
+from fuseclient.session.meta_api import DORMANT, RECONNECTED
+from fuseclient.session.meta_client import LOST, MetaClient
 
 if TYPE_CHECKING:
     import asyncio
@@ -22,6 +22,7 @@ class LeasingClient(MetaClient):
     def __init__(self, *args: Any, **options: Any) -> None:
         super().__init__(*args, **options)
         self.router = Router(self)
+        self._session.on_cancelled = self.router.journal.cancelled
 
     def read(self, request: pb.Request) -> asyncio.Future[pb.Response]:
         if self.terms.squash:
@@ -45,12 +46,15 @@ class LeasingClient(MetaClient):
     def behind_bytes(self, ino: int) -> int:
         return self.router.behind_bytes(ino)
 
+    def guard(self, versions: dict[int, int]) -> None:
+        """A file that was leased has a local version. The service has given its changes later ones."""
+        super().guard({ino: version and max(version, self.router.state.version) for ino, version in versions.items()})
+
     # held_directories.Link
 
-    def send(
-        self, request: pb.Request, *, change: bool, answer: asyncio.Future[pb.Response] | None = None
-    ) -> asyncio.Future[pb.Response]:
-        return self._submit(request, change, self._timeouts.change_s if change else self._timeouts.read_s, answer=answer)
+    def forget_all(self) -> None:
+        self.reconnect("the caches show changes that were set aside")
+        self._reset(LOST)
 
     def is_open(self, ino: int) -> bool:
         return self._session.is_open(ino)
@@ -72,5 +76,7 @@ class LeasingClient(MetaClient):
         self.router.journal.abandon(FsError(errno.EIO, error.detail))
 
     def _reset(self, reason: str) -> None:
+        if reason == DORMANT:
+            self.router.journal.fail_locks(FsError(errno.EIO, "the session has expired"))
         self.router.held.reset(connected=reason == RECONNECTED)
         super()._reset(reason)

@@ -143,6 +143,7 @@ class LocalState:
         self.directories: dict[int, bytes] = {}
         self.levels: dict[int, int] = {}
         self.inodes: set[int] = set()
+        self.names: dict[int, bytes] = {}  # one of each inode, to tell users which file was set aside
         self.version = 0
         self.has_limits = False  # False: no directory is under a limit
         self._volume = 0
@@ -186,6 +187,8 @@ class LocalState:
             elif key.startswith(keys.LISTING):
                 ino, kind, name = codec.decode_listing(value)
                 directory.put_entry(store, lease.ino, name, ino, kind, keys.number_at(key, 9))
+                if keys.inode(ino) in records:
+                    self.names[ino] = name
             elif not key.startswith(keys.ACL):
                 store.put(key, value)
         settings = Settings(0, 0, inline_bytes, acl)
@@ -225,6 +228,7 @@ class LocalState:
                 store.delete(key)
         inode_removal.remove(store, self._context(0), inode)
         self.inodes.remove(ino)
+        self.names.pop(ino, None)
         return dropped
 
     def clear(self) -> None:
@@ -233,6 +237,7 @@ class LocalState:
         self.directories.clear()
         self.levels.clear()
         self.inodes.clear()
+        self.names.clear()
         self._contents.clear()
         self._contents_bytes = 0
 
@@ -248,6 +253,7 @@ class LocalState:
             result = _APPLY[type(op)](self.store, self._context(now_ns), op)
         if result.parent is not None and result.inode is not None:
             self.inodes.add(result.inode.ino)
+            self.names[result.inode.ino] = op.name2 if type(op) is entry.Rename else getattr(op, "name", b"")
             limit = self.directories[result.parent.ino] = self.directories.pop(result.parent.ino)
             if type(op) is entry.MkDir:
                 self.directories[result.inode.ino] = limit

@@ -148,7 +148,7 @@ class Packer:
             self._slice_ids.settled(pack.slice)
 
     def clear(self) -> None:
-        """The session has ended: no pack will be committed."""
+        """The session has ended: no pack will be committed. Those that are not stored keep their data in their commits."""
         for pack in [*self._uploading, *filter(None, [self.filling])]:
             self._finish(pack)
         self.filling = self._next_slice = None

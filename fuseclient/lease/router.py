@@ -27,6 +27,7 @@ from metaserver.core.tree import directory
 from metaserver.lease import footprint
 from metaserver.wire import accept, encode_result
 from protos import meta_pb2 as pb
+from protos.attr_layout import VERSION_SHIFT
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -36,6 +37,7 @@ if TYPE_CHECKING:
     _Answer = asyncio.Future[pb.Response]
 
 _NUMBERED: Final = frozenset(("create", "mkdir", "mknod", "symlink"))
+_FINDING: Final = frozenset(("unlink", "rmdir", "rename"))  # they name existing entries
 #: Changes that do not depend on the journal.
 _INDEPENDENT: Final = frozenset(("cancel_lock", "finish_deletes"))
 
@@ -132,7 +134,7 @@ class Router:
             if waiting:
                 return asyncio.ensure_future(self._after_acquiring(waiting, request))
         elif (cost_bytes := self._local_cost(kind, message, named, subdirectories)) is not None:
-            answer = self._change_here(request, kind, cost_bytes)
+            answer = self._change_here(request, kind, cost_bytes, named)
             if answer is not None:
                 return answer
         return self._change_there(request, kind, named)
@@ -190,7 +192,7 @@ class Router:
                 return False
         return source[-1] == target[-1]
 
-    def _change_here(self, request: pb.Request, kind: str, cost_bytes: int) -> _Answer | None:
+    def _change_here(self, request: pb.Request, kind: str, cost_bytes: int, named: list[int]) -> _Answer | None:
         """None: the state machine has failed."""
         if kind in _NUMBERED:
             number = self._link.inode_ids.take()
@@ -198,7 +200,7 @@ class Router:
                 return asyncio.ensure_future(self._with_number(request))
             getattr(request, kind).ino = number
         try:
-            answer = self._done(self._apply(request, kind, cost_bytes))
+            answer = self._done(self._apply(request, kind, cost_bytes, named))
         except errors.FsError as refusal:
             return self._refused(refusal.errno, refusal.detail)
         except errors.DETERMINISTIC:
@@ -212,15 +214,23 @@ class Router:
         await self._link.inode_ids.available()
         return await self.change(request)
 
-    def _apply(self, request: pb.Request, kind: str, cost_bytes: int) -> pb.Response:
+    def _apply(self, request: pb.Request, kind: str, cost_bytes: int, named: list[int]) -> pb.Response:
         state, packer, pack = self.state, self.journal.packer, None
         spills = kind == "commit_slices" and request.commit_slices.spills
         parts = packer.admit(request.commit_slices) if spills and packer is not None else None
         if spills and parts is None:
             raise errors.FsError(errno.EOPNOTSUPP, "no pack takes the data now")
         now_ns = self._link.time.now_ns()
-        result = state.apply(accept(request, kind), now_ns)
-        request.at_ns = now_ns
+        op = accept(request, kind)
+        before = footprint.replaced(state.store, kind, getattr(request, kind)) if kind in footprint.REPLACING else b""
+        result = state.apply(op, now_ns)
+        request.at_ns, request.seen = now_ns, state.version >> VERSION_SHIFT
+        if before:
+            request.before = before
+        elif kind == "create":
+            request.create.exclusive = True  # a late one must not open another mount's file
+        elif kind in _FINDING:
+            request.found.extend(named[2 if kind == "rename" else 1 :])
         for inode in (result.inode, result.other):
             if inode is not None and not inode.nlink:
                 self.held.removed(inode.ino)
@@ -231,9 +241,12 @@ class Router:
         frame = pb.ServerFrame()
         encode_result(frame, 0, result, shift=0)
         response = frame.responses[0]
+        if result.existed:  # nothing has changed
+            return response
         if self.on_change is not None:
             self.on_change(request, response, pack is not None or self.journal.is_queueing)
-        self.journal.add(request, state.version, cost_bytes, pack)
+        name = state.names.get(result.inode.ino, b"") if result.inode is not None else b""
+        self.journal.add(request, state.version, cost_bytes, pack, response.attr, name)
         self.held.trim()
         return response
 

@@ -44,12 +44,14 @@ from fuseclient.session.meta_api import DENIED, DORMANT, EXPIRED, RECONNECTED
 from fuseclient.session.meta_stream import StreamEnd, StreamEnded, explained, open_stream
 from fuseclient.session.redial import GROWTH, TICK_S, Backoff, Doubt, Pulse
 from fuseclient.session.server_time import ServerTime
+from fuseclient.session.refusals import refusal
 from fuseclient.session.session import NEVER, Limits, Session
 from fuseclient.session.terms import Terms
 from fuseclient.session.visibility import Visibility
 from fuseclient.tls import Access
 from fuseclient.volume_settings import VolumeSettings
 from protos import meta_pb2 as pb
+from protos.attr_layout import VERSION_SHIFT
 from protos.latency import Durations
 
 if TYPE_CHECKING:
@@ -74,27 +76,6 @@ _LATE_S: Final = 0.01  # callers get this long to use answers that arrive withou
 _PASSENGERS_FROM: Final = 1024  # sessions
 _NO_SESSION: Final = 2**63 - 1  # no session ever has this number
 _RENEW: Final = pb.ClientFrame(renew=True).SerializeToString()
-#: Exit codes of the process (keelfs/exit_codes.py) for problems that the user has to fix.
-_EXIT: Final = {
-    StreamEnd.NO_VOLUME: 10,
-    StreamEnd.NO_DIRECTORY: 10,
-    StreamEnd.LOST: 11,
-    StreamEnd.FULL: 11,
-    StreamEnd.STALLED: 11,
-    StreamEnd.DENIED: 12,
-    StreamEnd.NO_GRANT: 12,
-}
-_ERRNO: Final = {StreamEnd.NO_GRANT: errno.EACCES, StreamEnd.FULL: errno.EUSERS}
-_WHAT_NEXT: Final = {
-    StreamEnd.NO_VOLUME: "`keelfs volume list {url}` lists the volumes, and `keelfs format` creates one.",
-    StreamEnd.NO_DIRECTORY: "Check the path, or create the directory on a mount of its parent.",
-    StreamEnd.NO_GRANT: "",
-    StreamEnd.FULL: "",
-    StreamEnd.STALLED: "",
-    StreamEnd.LOST: "Is the server running (`keelfs status {url}`), and are the addresses right?",
-    StreamEnd.DENIED: "Check the credentials: --tls-cert and --tls-ca must belong to this cluster, and to its current CA.",
-    StreamEnd.INCOMPATIBLE: "Use the same release of keelfs on both sides, and the server's client port in the URL.",
-}
 
 _log = get_logger(__name__)
 
@@ -257,6 +238,19 @@ class MetaClient:
     def change(self, request: pb.Request) -> asyncio.Future[pb.Response]:
         """Send a change, applied exactly once even if cancelled. The future raises FsError; a result means durable."""
         return self._submit(request, True, self._timeouts.change_s)
+
+    def send(
+        self, request: pb.Request, *, change: bool, answer: asyncio.Future[pb.Response] | None = None
+    ) -> asyncio.Future[pb.Response]:
+        """Like `read` or `change`, but past all leases. `answer`: the future to complete, instead of a new one."""
+        return self._submit(request, change, self._timeouts.change_s if change else self._timeouts.read_s, answer=answer)
+
+    def guard(self, versions: dict[int, int]) -> None:
+        """Refuse commits of these files if another mount has written them since a version (0: always), until `unguard`."""
+        self._session.guard({ino: max(version >> VERSION_SHIFT, 1) for ino, version in versions.items()})
+
+    def unguard(self, ino: int) -> None:
+        self._session.unguard(ino)
 
     def settled(self, ino: int = 0) -> asyncio.Future[None] | None:
         """Every change was durable when it was answered."""
@@ -660,7 +654,11 @@ class MetaClient:
         self._denials += 1
         if self._denials >= DENIALS and why != self._complaint:
             self._complaint = why
-            _log.error("access is denied; unsaved data and locks are lost, and programs get EACCES", url=str(self.url), why=why)
+            _log.error(
+                "access is denied; locks are lost, unsaved files are set aside, and programs get EACCES",
+                url=str(self.url),
+                why=why,
+            )
         if self._denials == DENIALS:
             self._break(why, errno.EACCES)
             self._reset(DENIED)
@@ -795,8 +793,4 @@ class MetaClient:
         self._reset(EXPIRED)
 
     def _refusal(self, failed: NotFound) -> ClientError:
-        end = failed.end
-        message = f"Cannot attach to {self.url}: {self._why(failed)}."
-        if end is not StreamEnd.DENIED or self._access.tls is not None:  # without credentials, there are none to check
-            message += " " + _WHAT_NEXT.get(end, _WHAT_NEXT[StreamEnd.LOST]).format(url=self.url)
-        return ClientError(message.rstrip(), exit_code=_EXIT.get(end, 1), errno=_ERRNO.get(end, 0))
+        return refusal(self.url, failed.end, self._why(failed), has_credentials=self._access.tls is not None)

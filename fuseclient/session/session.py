@@ -79,6 +79,8 @@ class Session:
         self._loop = asyncio.get_running_loop()
         #: Called with inode and seq for an answer that says `unheard`, before its caller continues.
         self.on_unheard: Callable[[int, int], None] = lambda ino, seq: None
+        #: Gets the future of a change that was refused with ECANCELED. True: it is sent again, so the future stays open.
+        self.on_cancelled: Callable[[asyncio.Future[pb.Response]], bool] = lambda future: False
         self.round_trips: Durations | None = None
         self.unpack: Callable[[pb.Response], None] = packed_entries.unpack
         self._last_id = 0
@@ -90,6 +92,7 @@ class Session:
     def _begin(self) -> None:
         self._new_secret = secrets.token_bytes(SECRET_BYTES)  # of the next session: attaching twice with it creates only one
         self.is_dormant = False
+        self._guards: dict[int, int] = {}  # `Request.seen` for the commits of some files
         self._last_seq = 0
         self.acked_seq = 0  # every seq up to this one is answered
         self._answered: set[int] = set()  # seqs above the watermark
@@ -138,6 +141,8 @@ class Session:
         self._last_id = request.id = id = self._last_id + 1
         seq = self._last_seq + 1 if change else 0
         request.seq = seq
+        if self._guards:
+            self._guard(request)
         body = request.SerializeToString()
         if len(body) > self._limits.request_bytes:
             future.set_exception(FsError(errno.E2BIG, f"a request of {len(body)} bytes"))
@@ -152,6 +157,23 @@ class Session:
         self._pending[id] = pending
         self._waiting.append(pending)
         return future
+
+    def guard(self, guards: dict[int, int]) -> None:
+        """From now on, a commit of one of these files takes effect only if nobody else has written the file after a log index.
+        That includes unanswered commits."""
+        self._guards |= guards
+        for one in self._pending.values() if guards else ():
+            if one.seq and self._guard(request := _request_of(one)):
+                one.raw = _delimited(request.SerializeToString())
+
+    def unguard(self, ino: int) -> None:
+        self._guards.pop(ino, None)
+
+    def _guard(self, request: pb.Request) -> bool:
+        seen = 0 if request.at_ns else self._guards.get(request.commit_slices.ino, 0)
+        if seen:
+            request.seen = seen
+        return bool(seen)
 
     def time_batch(self, now_s: float) -> None:
         """Time the queued requests as one round trip, from now on."""
@@ -227,7 +249,7 @@ class Session:
             if pending.opens:
                 self._opened(pending, response)
             future = pending.future
-            if future.done():  # cancelled, or its deadline has passed
+            if future.done() or (response.errno == errno.ECANCELED and self.on_cancelled(future)):
                 continue
             if response.packed_entries:
                 self.unpack(response)
@@ -345,7 +367,7 @@ class Session:
             if one.future.done():
                 continue
             request = _request_of(one)
-            has_gap = has_gap or bool(request.at_ns)
+            has_gap = has_gap or bool(request.at_ns or request.after)
             if go_on and self._ask_again(one, request, has_gap):
                 continue
             one.future.set_exception(FsError(error.errno, error.detail))
@@ -356,6 +378,7 @@ class Session:
         if pending.seq:
             if op not in _REPEATABLE and (has_gap or pending.sent or op not in _FREE):
                 return False
+            request.after = 0
             self._last_seq = pending.seq = request.seq = self._last_seq + 1
             pending.raw = _delimited(request.SerializeToString())
         elif op in _BOUND:

@@ -21,6 +21,7 @@ if TYPE_CHECKING:
     from fuseclient.cache.dir_cache import DirCache
     from fuseclient.clock import Clock, Timer
     from fuseclient.data.data_path import StoreDataPath
+    from fuseclient.files.shelter import Shelter
     from fuseclient.session.meta_client import MetaClient
     from fuseclient.statistics.durations import StoreMeter
     from protos.report_pb2 import MountReport
@@ -28,18 +29,27 @@ if TYPE_CHECKING:
 INTERVAL_S: Final = 5.0
 _JITTER: Final = 0.1  # mounts that attach together, as after a failover, drift apart
 _TEXT_MAX: Final = 255
+_REPORT_BYTES_MAX: Final = 8 << 10  # the leader ignores a larger one
 
 
 class Statistics:
     """The sources of one mount's statistics. For the event loop only."""
 
     def __init__(
-        self, mountpoint: Path, version: str, meta: MetaClient, store: StoreMeter, data: StoreDataPath, dirs: DirCache
+        self,
+        mountpoint: Path,
+        version: str,
+        meta: MetaClient,
+        store: StoreMeter,
+        data: StoreDataPath,
+        dirs: DirCache,
+        shelter: Shelter | None = None,
     ) -> None:
         self.mountpoint = mountpoint
         self.meta = meta
         self.dirs = dirs
         self.requests = RequestMeter(data.fetches, data.uploads, meta.root)
+        self._shelter = shelter
         self._version = version
         self._store = store
         self._data = data
@@ -69,7 +79,19 @@ class Statistics:
         report.connected = self.meta.connected
         report.rss_bytes = _rss_bytes()
         report.cpu_s = time.process_time()
+        if self._shelter is not None:
+            _add_set_aside(report, self._shelter)
         return report
+
+
+def _add_set_aside(report: MountReport, shelter: Shelter) -> None:
+    """The newest files, as far as the report has room."""
+    report.set_aside_files = shelter.count
+    for one in reversed(shelter.named):
+        report.set_aside.add(path=_text(one.path), place=_text(one.place))
+        if report.ByteSize() > _REPORT_BYTES_MAX:
+            del report.set_aside[-1]
+            return
 
 
 def _text(name: str | Path) -> str:

@@ -157,9 +157,21 @@ class Changes:
         if not response.errno:
             is_open = change.unique in self._requests.open
             self._took_effect(change, (change.response or response.SerializeToString()) if is_open else b"")
-        elif change.response or response.errno == errno.ESTALE:
+        elif change.response:  # it is sent again, or set aside
+            change.seq = 0
+            self.unsent[id(change.request)] = change
+            self._record(change)
+            return
+        elif response.errno == errno.ESTALE:
             self._failed(change)
         self._drop(change)
+
+    def set_aside(self, requests: list[pb.Request]) -> None:
+        """Those of these changes that are not applied never will be."""
+        for request in requests:
+            if (change := self.unsent.pop(id(request), None)) is not None:
+                self.note_loss()
+                self._drop(change)
 
     def _new(self, request: pb.Request, kind: str, unique: int) -> Change:
         change = Change(request, kind, self._slots.next_order(), unique)

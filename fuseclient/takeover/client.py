@@ -64,7 +64,12 @@ class RecordedSession(Session):
         self.acked_seq = min(sent, default=saved.last_seq + 1) - 1
         self._answered = set(range(self.acked_seq + 1, saved.last_seq + 1)) - sent.keys()
         unsent = [change.request for change in self._changes.unsent.values()]
-        return queued + [(request, self.submit(request, change=True)) for request in unsent]
+        if any(request.seq for request in unsent):  # the service has refused one, so all wait for a replay
+            return queued
+        for request in unsent:
+            request.after = next((one.seq for one, _ in reversed(queued) if one.at_ns), 0)
+            queued.append((request, self.submit(request, change=True)))
+        return queued
 
     def note(self, volume_id: int, root: int) -> None:
         """Record a new session."""
@@ -143,7 +148,7 @@ class RecordingClient(MetaClient):
         client = cls(url, name, access, LoopClock(), random.Random(), Timeouts(), Limits(), consistency)
         client._journal, client._repeated, client.inherited = journal, [], []
         before, client._session = client._session, RecordedSession(Limits(), journal)
-        client._session.on_unheard = before.on_unheard
+        client._session.on_unheard, client._session.on_cancelled = before.on_unheard, before.on_cancelled
         client._needs_session = needs_session
         saved = journal.changes.session
         if saved is not None:
@@ -247,9 +252,11 @@ class RecordingLeasingClient(RecordingClient, LeasingClient):
         changes, leased = self._journal.changes, self.router.journal
         self.router.on_change = changes.made_here
         leased.on_reported = changes.loss_reported
-        for request, answer in self.inherited:
-            if request.at_ns:  # the service must have them before it gets the leases back
-                leased.adopt(request, answer)
+        leased.on_set_aside = changes.set_aside
+        answers = {id(request): answer for request, answer in self.inherited}
+        for one in sorted((*changes.sent.values(), *changes.unsent.values()), key=lambda change: change.order):
+            if one.request.at_ns:  # the service must have them before it gets the leases back
+                leased.adopt(one.request, pb.Response.FromString(one.response).attr, answers.get(id(one.request)))
 
     def _is_followed(self, request: pb.Request) -> bool:
         return bool(request.at_ns)

@@ -28,6 +28,8 @@ _log = structlog.get_logger(__name__)
 async def recover(journal: Journal, meta: RecordingClient, files: FileSystem) -> None:
     """The session may end at any `await`. Then the journal drops what is lost, so read it anew after each."""
     await asyncio.gather(*(answer for _, answer in meta.inherited), return_exceptions=True)
+    if (drained := meta.drained()) is not None:
+        await drained
     await asyncio.gather(*(_cancel_wait(journal, meta, seq) for seq in list(journal.waits)))
     asked = {ino: meta.read(pb.Request(getattr=pb.GetAttr(ino=ino))) for ino in journal.inherited_inodes}
     await asyncio.gather(*asked.values(), return_exceptions=True)

@@ -10,7 +10,7 @@ import socket
 from dataclasses import replace
 from typing import TYPE_CHECKING, Final
 
-from fuseclient.assembly import CONSISTENCY, follow_settings, keep_session, start_background, start_data_path
+from fuseclient.assembly import CONSISTENCY, follow_settings, keep_session, open_shelter, start_background, start_data_path
 from fuseclient.cache.recent import Recent
 from fuseclient.errors import ClientError, FsError
 from fuseclient.files.access_times import NOATIME, RELATIME
@@ -57,6 +57,7 @@ class Client:
             parts = await start_data_path(config, meta, stack, f"process {os.getpid()}", read_only=read_only)
             client = cls(config, meta, parts, stack)
             stack.push_async_callback(client.files.close)
+            open_shelter(meta, parts.data, client.files, str(config.url))
             follow_settings(meta, parts, client.files, sync=False)
             await start_background(config, meta, parts, client.files, stack, read_only=read_only)
             client._stack = stack.pop_all()

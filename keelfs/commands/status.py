@@ -28,14 +28,14 @@ _LEADING = (SINGLE, "leader")
 
 def describe(reply: admin_pb2.StatusReply) -> dict[str, Any]:
     """A server as JSON (schema in docs/reference/json.md): the reply's own fields, numbers as numbers."""
-    lists = ("sessions", "sessions_by_ca", "soft_exceeded", "mirrors_lapsed", "quarantines", "backups")
+    lists = ("sessions", "sessions_by_ca", "soft_exceeded", "mirrors_lapsed", "quarantines", "backups", "set_aside")
     facts = {field.name: getattr(reply, field.name) for field in reply.DESCRIPTOR.fields if field.name not in lists}
     facts["refusals"] = dict(reply.refusals)
     facts["mirrors_lapsed"] = list(reply.mirrors_lapsed)
     facts["stores_lost"] = list(reply.stores_lost)
     facts["cas_trusted"] = list(reply.cas_trusted)
     facts["soft_exceeded"] = [quota.describe(one) for one in reply.soft_exceeded]
-    for name in ("sessions", "quarantines", "backups"):
+    for name in ("sessions", "quarantines", "backups", "set_aside"):
         facts[name] = [{f.name: getattr(one, f.name) for f in one.DESCRIPTOR.fields} for one in getattr(reply, name)]
     return facts
 
@@ -132,6 +132,8 @@ def status(server: ServerArgument = "", admin_at: AdminOption = "", as_json: Jso
                 for one in reply.soft_exceeded
             ),
         )
+    if reply.set_aside:
+        emit_table("", ("set aside", "as", "by"), ((one.path, one.place, one.client) for one in reply.set_aside))
     if reply.refusals:
         emit_table("", ("denied most often", "refusals"), Counter(dict(reply.refusals)).most_common(_REFUSALS_SHOWN))
     groups = Counter((s.cache_group, s.volume, s.cache_group_members) for s in reply.sessions if s.cache_group)

@@ -71,6 +71,7 @@ _ROWS: Final[tuple[Metric[MountReport], ...]] = (
         ("cache",),
     ),
     Metric("errors_total", "counter", "Requests that were answered with EIO.", lambda it: it.errors),
+    Metric("set_aside_files_total", "counter", "Files that were set aside.", lambda it: it.set_aside_files),
     Metric("read_bytes_total", "counter", "Bytes read, except from the kernel's page cache.", lambda it: it.read_bytes),
     Metric("written_bytes_total", "counter", "Bytes written.", lambda it: it.written_bytes),
     Metric("dirty_bytes", "gauge", "Written data that is not stored yet.", lambda it: it.dirty_bytes),

@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 from fuseclient.errors import ClientError
 from fuseclient.kernel.mount import mount_lines, mounted_at, unmount
+from fuseclient.storing_status import listing_of
 from keelfs.console import counted, say, size_text
 from keelfs.exit_codes import ExitCode
 from keelfs.mounting.mounted import MountRecord, log_path, socket_path
@@ -76,8 +77,19 @@ def unmount_and_store(mountpoint: Path, *, lazy: bool = False) -> None:
     pid = record.pid()
     unmount(mountpoint, lazy=lazy, dead=record.is_abandoned())
     if pid is not None and not lazy:
-        wait_until_stored(pid, mountpoint, found.device)
-        require_clean_end(pid, mountpoint)
+        try:
+            wait_until_stored(pid, mountpoint, found.device)
+            require_clean_end(pid, mountpoint)
+        finally:
+            _name_set_aside(mountpoint)
+
+
+def _name_set_aside(mountpoint: Path) -> None:
+    listing = listing_of(socket_path(mountpoint))
+    with contextlib.suppress(OSError):
+        for line in listing.read_text(errors="replace").splitlines():
+            say(line)
+        listing.unlink()
 
 
 def require_clean_end(pid: int, mountpoint: Path) -> None:
@@ -150,8 +162,8 @@ def _not_stored(pid: int, mountpoint: Path, status: Status) -> ClientError:
 
 def _lost(mountpoint: Path) -> ClientError:
     return ClientError(
-        f"{mountpoint} is unmounted, but its process was killed or could not store everything. Mount the volume again and "
-        f"check the files that were not synced{_log_hint(mountpoint)}",
+        f"{mountpoint} is unmounted, but its process was killed, set files aside, or could not store everything. "
+        f"Mount the volume again and check the files that were not synced{_log_hint(mountpoint)}",
         exit_code=ExitCode.PARTIAL,
     )
 

@@ -33,6 +33,7 @@ ALL: Final = 0  # in place of a volume's number
 REPORT_GAP_S: Final = 0.5
 REPORTS_PER_S: Final = 1000
 _TIMED_MAX: Final = 256  # requests of one stream at a time
+_SET_ASIDE_MAX: Final = 500
 _SLOTS: Final = int(WINDOW_S / SLOT_S) + 1
 
 
@@ -66,6 +67,7 @@ class LeaderActivity:
         self._cpu_clock = cpu_clock
         self._sampler = Sampler(draw)
         self._slots = deque([self._new_slot()], _SLOTS)
+        self.set_aside: Final[deque[tuple[str, str, str]]] = deque(maxlen=_SET_ASIDE_MAX)  # client, path, place
         self.directories: Final = Directories(resources.store, _SLOTS, draw)
 
     async def run(self) -> None:
@@ -103,7 +105,9 @@ class LeaderActivity:
         now_s, gap_s = session.heard_s, min(max(REPORT_GAP_S, streams / REPORTS_PER_S), WINDOW_S - SLOT_S / 2)
         if not is_last and not session.reports.is_due(now_s, gap_s):
             return
+        named = set(session.reports.set_aside)
         grown = session.reports.take(raw, now_s)
+        self.set_aside.extend([(session.client, *one) for one in session.reports.set_aside[::-1] if one not in named])
         if grown is None:
             self._totals.reports_ignored += 1
             return

@@ -22,6 +22,7 @@ if TYPE_CHECKING:
 
 REPORT_BYTES_MAX: Final = 8 << 10
 TEXT_CHARS_MAX: Final = 255
+SET_ASIDE_MAX: Final = 100
 GAUGE_MAX: Final = 1 << 42
 #: Rates cover between WINDOW_S and WINDOW_S + SLOT_S.
 WINDOW_S: Final = 15.0
@@ -39,7 +40,13 @@ _NO_LATENCY: Final = Latency()
 HISTOGRAMS: Final = {"operations": MOUNT_OPERATIONS, "store": STORE_OPERATIONS}
 COUNTER_MAPS: Final = {"store_errors": STORE_OPERATIONS, "cache_hits": CACHES, "cache_misses": CACHES}
 #: With the largest growth per second that is believed.
-COUNTERS: Final = {"errors": _EVENTS_PER_S, "read_bytes": _BYTES_PER_S, "written_bytes": _BYTES_PER_S, "cpu_s": 1024.0}
+COUNTERS: Final = {
+    "errors": _EVENTS_PER_S,
+    "set_aside_files": _EVENTS_PER_S,
+    "read_bytes": _BYTES_PER_S,
+    "written_bytes": _BYTES_PER_S,
+    "cpu_s": 1024.0,
+}
 
 
 class Moment(NamedTuple):
@@ -74,6 +81,7 @@ class Sums(NamedTuple):
     read_bytes: float = 0.0
     written_bytes: float = 0.0
     cpu_s: float = 0.0
+    set_aside_files: float = 0.0
 
     def per_s(self, amount: float) -> float:
         return amount / max(self.span_s, 1.0)
@@ -109,7 +117,7 @@ def without_locks(by_operation: dict[str, Durations]) -> Iterable[Durations]:
 class MountReports:
     """Of one session at one leader. Times are monotonic seconds."""
 
-    __slots__ = ("_began_s", "_marks", "_newest", "_recent", "_skipped", "is_new", "moment")
+    __slots__ = ("_began_s", "_marks", "_newest", "_recent", "_skipped", "is_new", "moment", "set_aside")
 
     def __init__(self, now_s: float) -> None:
         self._began_s = now_s
@@ -119,6 +127,7 @@ class MountReports:
         self._recent = _NO_SUMS
         self._skipped: _Mark | None = None  # the first report, if it was not read
         self.moment = Moment()
+        self.set_aside: tuple[tuple[str, str], ...] = ()  # paths and places, from the newest report
 
     @property
     def has_reported(self) -> bool:
@@ -152,6 +161,9 @@ class MountReports:
         self._recent = Sums._make(map(operator.sub, newest.sums, marks[0].sums))
         self.moment = Moment._make(
             [one[:TEXT_CHARS_MAX] if isinstance(one, str) else min(one, GAUGE_MAX) for one in _read_moment(report)]
+        )
+        self.set_aside = tuple(
+            [(one.path[:TEXT_CHARS_MAX], one.place[:TEXT_CHARS_MAX]) for one in report.set_aside[:SET_ASIDE_MAX]]
         )
         return grown
 

@@ -151,6 +151,8 @@ async def reply(resources: ServerResources, leadership: Leadership, *, brief: bo
         told.mirrors_lapsed.extend(leader_state.followed_by.lapsed)
         told.soft_exceeded.extend(leader_state.limit_survey.exceeded())
         _add_leases(told, leader_state.leases)
+        for client, path, place in () if brief else dict.fromkeys(leader_state.activity.set_aside):
+            told.set_aside.add(client=client, path=path, place=place)
         told.inodes_shared = leader_state.interest.watches
         listed = leader_state.streams.all_sessions()
         if brief:

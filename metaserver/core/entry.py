@@ -741,6 +741,7 @@ class Item(NamedTuple):
     op: Op
     at_ns: int = 0
     identity: str = ""  # who asked the service for it, on the admin port; only the changelog uses it
+    after: int = 0  # the seq of an item with `at_ns` that this one builds on
 
 
 class Entry(NamedTuple):

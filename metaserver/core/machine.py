@@ -6,8 +6,8 @@ Rules
    and changes nothing. `acked_seq` drops the results up to it; asking for a dropped one is EINVAL.
  - An item from a session that is not open (never was, closed, expired) is refused with ESTALE and leaves nothing at all. This
    fences off expired clients.
- - An item with `at_ns` comes from a mount's journal, and later items build on it. If it fails, its session is fenced in the
-   same way, at once. The leader closes the session afterwards.
+ - An item with `at_ns` comes from a mount's journal. Later items build on it, and name it in `after`. If it has not taken
+   effect, they are refused with ECANCELED, and the mount decides which of them to send again.
  - Once another cluster has taken over, operations that would change a file are refused with EROFS (succession.py). They leave
    nothing either.
  - An FsError becomes a Result. Any other exception is a bug or damage and leaves the entry half applied: the caller must roll
@@ -32,7 +32,6 @@ from metaserver.core.cluster import claims, forks, formats, mirror, succession
 from metaserver.core.context import Context
 from metaserver.core.entry import MirrorRecord, Result
 from metaserver.core.errors import DETERMINISTIC, CorruptState, FsError
-from metaserver.core.model import FENCED_SEQ
 from metaserver.core.ops import (
     begin_load,
     clone,
@@ -153,6 +152,8 @@ OPS: Final[dict[type, Operation]] = {
 
 #: How old a change may be that a client made under a lease. An older one, or one from the future, gets the entry's time.
 LATE_NS: Final = 86_400 * 1_000_000_000
+
+_CANCELLED: Final = Result(errno.ECANCELED, "an earlier change has not taken effect")
 
 #: Up to this many acknowledged results are deleted key by key; for more, a scan finds those that exist.
 _FORGET_ONE_BY_ONE: Final = 256
@@ -311,20 +312,18 @@ def _apply_item(
     """Apply an item, or return `refusal` if that is set. An item that was applied before gets its stored result in either
     case."""
     session, seq, (entry_ns, now_ns) = item.session, item.seq, times
-    volume = 0
+    volume = journaled = 0
     if session:
         value = txn.get(keys.session_acked(session))
         if value is None:
             return Result(errno.ESTALE, f"session {session} is not open")
-        acked, volume, dormant, _ = codec.decode_acked(value)
+        acked, volume, dormant, journaled = codec.decode_acked(value)
         if dormant:
             return Result(errno.ESTALE, f"session {session} has expired")
-        if acked == FENCED_SEQ:
-            return Result(errno.ESTALE, f"session {session} is fenced: a change that it made under a lease has failed")
         if item.acked_seq > acked:
             _forget(txn, session, acked, item.acked_seq)
             acked = item.acked_seq
-            txn.put(keys.session_acked(session), codec.encode_acked(acked, volume))
+            txn.put(keys.session_acked(session), codec.encode_acked(acked, volume, 0, journaled))
         if 0 < seq <= acked:
             return Result(errno.EINVAL, f"seq {seq} was acknowledged (up to {acked}), its result is forgotten")
     if not seq:
@@ -338,11 +337,10 @@ def _apply_item(
     # What the client's programs have seen stays true.
     at_ns = item.at_ns if item.at_ns and 0 <= now_ns - item.at_ns <= LATE_NS else now_ns
     ctx = tuple.__new__(Context, (version, at_ns, session, volume, seq, accounting, entry_ns, now_ns))  # faster than Context()
-    result = _run(txn, ctx, item.op)
-    if session and item.at_ns and result.errno:
-        _forget(txn, session, acked, FENCED_SEQ)
-        txn.put(keys.session_acked(session), codec.encode_acked(FENCED_SEQ, volume))
-    elif session:
+    result = _run(txn, ctx, item.op) if item.after <= journaled else _CANCELLED
+    if session and item.at_ns and not result.errno:
+        txn.put(keys.session_acked(session), codec.encode_acked(acked, volume, 0, max(seq, journaled)))
+    if session:
         txn.put(key, codec.encode_result(result))
     return result
 

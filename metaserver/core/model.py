@@ -34,8 +34,6 @@ INLINE_MAX: Final = 64 << 10
 #: Inline slices lie within this many times `inline_bytes` from the start of a file, so that a file which is rewritten in small
 #: pieces cannot move into the metadata as a whole.
 INLINE_REACH: Final = 16
-#: The `acked_seq` of a fenced session: no further change takes effect.
-FENCED_SEQ: Final = 2**64 - 1
 #: A commit that spills may hold this many inline bytes, within this many bytes from the start of the file.
 SPILL_MAX: Final = 1 << 20
 #: The inline bytes of a chunk after any commit. Slices that are partly overwritten count in full.

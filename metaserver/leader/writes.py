@@ -394,13 +394,8 @@ class Writes:
         self._wake_waiters()
 
     def _refuse(self, batch: list[_Waiting], refused: Refused) -> None:
-        """The log did not take an entry. An operation in it that had been sent before gets its first result. What follows
-        a change from a mount's journal builds on it, and is refused with it."""
-        broken = {one.item.session for one in batch if one.item.at_ns}
-        following = [one for one in self._queue if one.item.session in broken]
-        if following:
-            self._queue = deque([one for one in self._queue if one.item.session not in broken])
-        for waiting in (*batch, *following):
+        """The log did not take an entry. An operation in it that had been sent before gets its first result."""
+        for waiting in batch:
             item = waiting.item
             kept = self._kept_result(item.session, item.seq) if item.session and item.seq else None
             if kept is not None:

@@ -4,7 +4,7 @@
 - A change also waits for the holders whose room below a quota it may need (room.py).
 - A request whose answer sums up many directories waits for reports. The holders keep their leases.
 - A change from a holder's journal never waits, because that would reorder the journal. If it would overwrite what another mount
-  has done since, the session is fenced (invariant L4).
+  has done since, it is refused (conflicts.py). If it only meets another mount's lease, the mount has to send it again.
 
 A change from a journal has `at_ns`, the time at which the mount made it. It is late if its lease was revoked, or came from an
 earlier leader. Changes that no lease covers, late ones included, are tracked until they are applied. No lease is granted on a
@@ -14,6 +14,7 @@ state that they are about to change.
 from __future__ import annotations
 
 import contextlib
+import errno
 from collections import Counter
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
@@ -27,6 +28,7 @@ from metaserver.core.model import NAME_MAX
 from metaserver.core.space.accounts import BYTES_MAX
 from metaserver.core.tree import directory
 from metaserver.lease import footprint
+from metaserver.lease.conflicts import Conflicts
 from metaserver.lease.growth import Growth
 from metaserver.lease.records import DIRECTORY
 from metaserver.lease.room import adjust
@@ -35,6 +37,7 @@ from metaserver.lease.table import EVERYTHING, REPORT
 if TYPE_CHECKING:
     from collections.abc import Callable, Container
 
+    from metaserver.core.entry import Result
     from metaserver.core.model import Inode, Volume
     from metaserver.core.txn import ReadTxn
     from metaserver.lease.room import Scope
@@ -67,6 +70,7 @@ class _Change(NamedTuple):
     moving: list[int]
     targets: list[_Target]
     charge: _Charge
+    is_late: bool
 
 
 class Admission:
@@ -77,6 +81,7 @@ class Admission:
         self._table = table
         self._unlimited = unlimited
         self.growth: Final = Growth(txn, table, unlimited)
+        self._conflicts = Conflicts(txn)
         self._changes: dict[tuple[int, int], _Change] = {}  # by session and seq
         self._named: Counter[int] = Counter()
         self._moving: Counter[int] = Counter()
@@ -189,37 +194,34 @@ class Admission:
 
     # --- changes from a journal ---
 
-    def conflict(self, session: int, request: meta_pb2.Request, kind: str) -> str:
-        """Why a change that a mount has already answered cannot be applied; empty if it can."""
-        is_late = self._table.is_late(session)
-        if kind not in footprint.FIELDS or not (is_late or self._table.others_hold(session)):
-            return ""
-        if machine.find_result(self._txn, session, request.seq) is not None:
-            return ""  # applied before; the session's own later changes would look like those of others
+    def conflict(self, session: int, request: meta_pb2.Request, kind: str) -> FsError | None:
+        """Why a change whose data a mount has already accepted cannot be applied. EAGAIN: not yet."""
+        table = self._table
+        is_late = table.is_late(session) or not request.at_ns
+        if kind not in footprint.FIELDS or not (is_late or table.others_hold(session)):
+            return None
+        if (first := machine.find_result(self._txn, session, request.seq)) is not None:
+            self._conflicts.applied(session, first)
+            return None
         message = getattr(request, kind)
-        if self._in_the_way(session, kind, message):
-            return "another mount holds the directory now"
+        if request.at_ns and (wanted := self._in_the_way(session, kind, message)):
+            table.wait(wanted)
+            return FsError(errno.EAGAIN, "another mount holds the directory now")
         try:
-            return self._overwrites(session, request.at_ns, kind, message) if is_late else ""
+            return self._overwrites(session, request, kind) if is_late else None
         except CorruptState as damage:
-            return f"the metadata is damaged: {damage}"
+            return FsError(errno.EIO, f"the metadata is damaged: {damage}")
 
-    def _overwrites(self, session: int, at_ns: int, kind: str, message: Any) -> str:
-        """What a late change would overwrite. Other names that have changed in its directories are no conflict."""
+    def _overwrites(self, session: int, request: meta_pb2.Request, kind: str) -> FsError | None:
+        message = getattr(request, kind)
+        if why := self._conflicts.of(session, request, kind, self._table.overtaken(session) if request.at_ns else set()):
+            return FsError(errno.EIO, why)
         changed = footprint.inodes(kind, message) + [one.ino for one in footprint.entries(self._txn, kind, message)]
         targets: list[_Target] = [*changed, *footprint.names(kind, message)]
-        if any(author != session for target in targets for author in set(self._authors.get(target, ()))):
-            return "another mount is changing the same file"
-        overtaken = self._table.overtaken(session)
-        for ino in (*changed, *footprint.parents(kind, message)):
-            inode = footprint.find(self._txn, ino)
-            if inode is None and not inode_creation.is_leased(self._txn, session, ino):
-                return f"inode {ino} was removed after the lease had ended"
-            if inode is not None and inode.ctime_ns > at_ns:
-                overtaken.add(ino)  # a late change in a directory sets its ctime back
-            if ino in changed and ino in overtaken:
-                return f"inode {ino} was changed after the lease had ended"
-        return ""
+        is_append = kind == "commit_slices" and message.append
+        if not is_append and any(author != session for target in targets for author in set(self._authors.get(target, ()))):
+            return FsError(errno.EAGAIN if request.at_ns else errno.EIO, "another mount is changing the same file")
+        return None
 
     def may_be_open(self, stream: Stream, ino: int) -> bool:
         """Whether a holder may have opened this inode: it exists for the session, or is still in the journal."""
@@ -240,17 +242,24 @@ class Admission:
         inodes, charge = footprint.inodes(kind, message), self._charge(stream.volume, kind, message)
         targets: list[_Target] = [*inodes, *footprint.names(kind, message)]
         change = self._changes[key] = _Change(
-            stream.volume, parents + inodes, parents if kind in _MOVING else [], targets, charge
+            stream.volume,
+            parents + inodes,
+            parents if kind in _MOVING else [],
+            targets,
+            charge,
+            bool(request.at_ns or request.seen),
         )
         self._count(change, 1)
         for target in targets:
             self._authors.setdefault(target, []).append(stream.session)
 
-    def end(self, session: int, seq: int) -> None:
+    def end(self, session: int, seq: int, result: Result | None = None) -> None:
         """A change has its result. If the outcome is unknown, it stays in progress until the client has sent it again."""
         change = self._changes.pop((session, seq), None)
         if change is None:
             return
+        if change.is_late and result is not None:
+            self._conflicts.applied(session, result)
         self._count(change, -1)
         for target in change.targets:
             self._authors[target].remove(session)

@@ -5,11 +5,14 @@ The leader uses it to find the leases in a request's way. A mount uses it to dec
 
 from __future__ import annotations
 
+import hashlib
 import stat
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from metaserver.core import codec, keys
 from metaserver.core.data.extents import EXTENT_CHARGE
+from metaserver.core.entry import SetAttrValid
+from metaserver.core.inode import acl
 from metaserver.core.model import NAME_MAX
 from metaserver.core.ops.repack import CHUNKS_MAX
 from metaserver.core.space.usage import bytes_of
@@ -28,6 +31,11 @@ WINDOW_CHANGES: Final = WINDOW_BYTES // CHANGE_BYTES
 #: No lease covers a file with more names, or a directory that is deeper. Their changes take the service too long for a recall.
 NAMES_MAX: Final = 32
 DEPTH_MAX: Final = 128
+#: As `Request.seen`: the change conflicts with any contents.
+NOTHING_SEEN: Final = 1
+#: Changes that replace attribute values.
+REPLACING: Final = frozenset(("setattr", "setxattr", "removexattr", "set_flags"))
+_MODE, _UID, _GID = int(SetAttrValid.MODE), int(SetAttrValid.UID), int(SetAttrValid.GID)
 
 
 class Fields(NamedTuple):
@@ -106,6 +114,27 @@ def reach(txn: ReadTxn, kind: str, message: Any) -> tuple[list[int], list[int]]:
             if stat.S_ISDIR(entry.type << 12):
                 subdirectories.append(entry.ino)
     return named, subdirectories
+
+
+def replaced(txn: ReadTxn, kind: str, message: Any) -> bytes:
+    """Stands for the attribute values that a change replaces. Empty if there are none. Times do not count."""
+    if kind not in REPLACING or (kind == "setattr" and not message.valid & (_MODE | _UID | _GID)):
+        return b""
+    inode = find(txn, message.ino)
+    if inode is None:
+        return b""
+    if kind == "setattr":
+        values = ((_MODE, inode.mode), (_UID, inode.uid), (_GID, inode.gid))
+        return b" ".join([b"%x" % value for bit, value in values if message.valid & bit])
+    if kind == "set_flags":
+        return b"%x" % inode.flags
+    value: bytes | None
+    if message.name in (acl.ACCESS, acl.DEFAULT):
+        number = inode.acl if message.name == acl.ACCESS else inode.default_acl
+        value = b"%x" % inode.mode + (codec.decode_acl(txn.get(keys.acl(number)) or b"").value if number else b"")
+    elif (value := txn.get(keys.xattr(inode.ino, message.name[:NAME_MAX]))) is None:
+        return b"none"
+    return hashlib.sha256(value).digest()[:8]
 
 
 def find(txn: ReadTxn, ino: int) -> Inode | None:

@@ -239,7 +239,7 @@ class LeaseTable:
             return False
         if session in self._late or (session, EVERYTHING) in self._recalls:
             return False
-        return not self.former_holders(ino)  # late changes would meet the new lease, and be lost
+        return not self.former_holders(ino)  # late changes would have to recall the new lease
 
     def bar(self, volume: int, by: int) -> None:
         """Begin (1) or end (-1) a time without new leases in a volume."""

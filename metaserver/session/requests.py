@@ -11,7 +11,6 @@ turn waits in the stream's lane (limits/turns.py).
 from __future__ import annotations
 
 import errno
-import os
 from functools import partial
 from typing import TYPE_CHECKING, Final, Protocol, TypeVarTuple
 
@@ -151,6 +150,8 @@ class Requests:
                 self._journaled(session, stream, request, kind, raw)
             elif kind and may_wait and self._defers(session, stream, (request, raw), kind, reported):
                 continue
+            elif is_change and request.seen:
+                self._journaled(session, stream, request, kind, raw)
             elif is_change:
                 self._change(session, stream, request, kind, raw)
             elif kind == "await_heard":  # it reads no state, so it needs no barrier
@@ -200,24 +201,18 @@ class Requests:
             if isinstance(error, Forbidden):
                 why = "an inode is outside the grant" if error.errno == errno.ENOENT else error.detail
                 self._policy.note_refusal(session.permit.caller, kind, why)
-            self._refuse(stream, request, error)
+            wire.encode_error(stream.frame, request.id, error)
         except CorruptState as damage:
-            self._refuse(stream, request, self._queries.damaged(session, kind, damage))
+            wire.encode_error(stream.frame, request.id, self._queries.damaged(session, kind, damage))
         else:
             return False
         return True
 
-    def _refuse(self, stream: Stream, request: meta_pb2.Request, error: FsError) -> None:
-        """Answer a request that is not carried out. Later changes of a journal would build on it."""
-        wire.encode_error(stream.frame, request.id, error)
-        if request.at_ns:
-            self._owner.fence(stream.session, str(error))
-
     def _journaled(self, session: LiveSession, stream: Stream, request: meta_pb2.Request, kind: str, raw: bytes) -> None:
-        """Take a change that the mount has made under a lease."""
+        """Take a change that the mount has made under a lease, or before its session expired."""
         conflict = self._admission.conflict(session.id, request, kind)
-        if conflict and not self._writes.is_again(session.id, request.seq):
-            self._owner.fence(session.id, conflict)
+        if conflict is not None and not self._writes.is_again(session.id, request.seq):
+            wire.encode_error(stream.frame, request.id, conflict)
         else:
             self._change(session, stream, request, kind, raw)
 
@@ -230,12 +225,12 @@ class Requests:
             if not seq:
                 raise FsError(errno.EINVAL, f"{kind} without seq")
             op = wire.accept(request, kind)
-            item = tuple.__new__(Item, (session.id, seq, acked_seq, op, request.at_ns, ""))  # half the time of Item(...)
+            item = tuple.__new__(Item, (session.id, seq, acked_seq, op, request.at_ns, "", request.after))  # twice as fast
             self._require_room(stream, item)
             if stream.guard is not None:
                 self._begin_growth(session, stream.guard.subtree, request, kind)
         except FsError as error:
-            self._refuse(stream, request, error)
+            wire.encode_error(stream.frame, request.id, error)
             return
         if not item.at_ns or self._leases.is_late(session.id):
             self._admission.begin(stream, request, kind)
@@ -327,12 +322,10 @@ class Requests:
             stream.in_flight -= 1
             stream.end(self._owner.ending_of(outcome))
             return
-        self._admission.end(item.session, item.seq)
+        self._admission.end(item.session, item.seq, outcome)
         if outcome.errno == errno.ESTALE and stream.ending is not None:
             stream.in_flight -= 1
             return  # the session has expired first; the client sends the change again when it has woken the session
-        if item.at_ns and outcome.errno:
-            self._owner.fence(item.session, outcome.detail or os.strerror(outcome.errno))
         if not self._acknowledgements.is_unheard(item.session, item.seq):
             self._return_result(stream, request_id, item, outcome)
         elif changes_data(item.op):

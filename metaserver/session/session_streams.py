@@ -37,7 +37,6 @@ from metaserver.core.entry import (
     SetVolume,
 )
 from metaserver.core.errors import CorruptState, FsError
-from metaserver.core.model import FENCED_SEQ
 from metaserver.limits import stalls
 from metaserver.limits.owners import owner_of
 from metaserver.limits.turns import Lane
@@ -368,11 +367,11 @@ class SessionStreams:
             asyncio.get_running_loop().call_later(CACHED_S, self._forget, former)
 
     def fence(self, number: int, why: str) -> None:
-        """End a session that has lost its grant, or a change of its journal. It takes no further request."""
+        """End a session that has lost its grant, or exceeds a limit. It takes no further request."""
         session = self._sessions.get(number)
         if session is None or session.fenced:
             return
-        _log.error("closing a session, whose unsynced changes are lost", session=number, client=session.client, why=why)
+        _log.error("closing a session; its mount sets unsynced changes aside", session=number, client=session.client, why=why)
         session.fenced = True
         if session.stream is not None:
             session.stream.end(FENCED._replace(detail=f"{FENCED.detail}: {wire.printable(why)}"))
@@ -475,8 +474,6 @@ class SessionStreams:
         if frame.renew:
             self._renew(stream)
         if (acked_seq := frame.acked_seq) > session.acked_seq:
-            if acked_seq == FENCED_SEQ:
-                raise wire.FrameError(f"an `acked_seq` of {FENCED_SEQ} is reserved")
             session.acked_seq = acked_seq
         if frame.heard:
             self._acknowledgements.heard(stream, frame.heard, holds_follow=frame.holds_follow)

@@ -27,7 +27,6 @@ import structlog
 
 from metaserver.activity.mount_reports import MountReports
 from metaserver.core import entry as ops
-from metaserver.core.model import FENCED_SEQ
 from metaserver.errors import MetaserverError
 from metaserver.limits.owners import leaves_reserve
 from metaserver.limits.session_limits import Occupant
@@ -112,7 +111,7 @@ class LiveSession:
         self.changed_subtree = False  # it was resumed under a grant for another directory
         self.closing = False
         self.has_reported_store = False  # only the first report is logged (data/store_watch.py)
-        self.fenced = record.acked_seq == FENCED_SEQ  # a change of its journal is lost, so it cannot be resumed
+        self.fenced = False  # it has lost its right to go on, and is being closed
         self.stream: Stream | None = None
         self.reports = MountReports(heard_s)
         self.slow_recall = (-math.inf, 0.0)  # when it last took long to return a directory, and how many seconds

@@ -14,6 +14,7 @@ from local_mount import USER
 from test_filesystem_files import close, read, write
 from test_filesystem_names import answer
 
+from fuseclient.assembly import open_shelter
 from fuseclient.clock import LoopClock
 from fuseclient.data.data_path import StoreDataPath
 from fuseclient.data.settings import DataSettings
@@ -58,6 +59,7 @@ class Mount:
         meta.router.journal.use(Packer(data.pack_uploader, meta.slice_ids, LoopClock(), settings))
         self.meta, self.data = meta, data
         self.fs = FileSystem(meta, data)
+        self.shelter = open_shelter(meta, data, self.fs, "/mnt")
 
     async def find(self, path: str) -> Attr | None:
         return await answer(self.fs.lookup(*await self.place(path), USER))
@@ -148,7 +150,10 @@ class Scene:
     async def expire(self) -> None:
         """Let the session of mount `one` expire."""
         sessions = self.harness.server.leader_state.sessions
-        await sessions.close(sessions.get(self.one.meta.session_id), expired=True)
+        session = sessions.get(self.one.meta.session_id)
+        if session.stream is not None:
+            session.stream.lease_ends_s = 0.0  # long ago
+        await sessions.close(session, expired=True)
 
     async def limit(self, path: str, **limits: int) -> None:
         async with self.harness.admin_stub() as stub:
@@ -157,8 +162,8 @@ class Scene:
 
 
 @contextlib.asynccontextmanager
-async def scene(home: Path, **settings: Any) -> AsyncIterator[Scene]:
-    """At the end, no change may be lost, and the server's state must be sound."""
+async def scene(home: Path, *, sets_aside: bool = False, **settings: Any) -> AsyncIterator[Scene]:
+    """At the end, no change may be set aside unless `sets_aside`, and the server's state must be sound."""
     async with serving(home, volume=False) as harness:
         await harness.make_volume(**settings)
         url, store = VolumeUrl.parse(f"keel://{harness.listen}/vol"), Store()
@@ -170,5 +175,5 @@ async def scene(home: Path, **settings: Any) -> AsyncIterator[Scene]:
             for mount in mounts:
                 await mount.fs.close()
                 await mount.meta.close()
-        assert not any(mount.meta.router.journal.lost for mount in mounts)
+        assert sets_aside or not any(mount.meta.router.journal.lost for mount in mounts)
         assert not list(invariants.check(harness.server.store))

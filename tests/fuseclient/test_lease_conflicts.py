@@ -1,0 +1,204 @@
+"""A mount comes back, and the volume refuses one of its changes. Only that file is set aside, whole (invariants L4, L7)."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import os
+import stat
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+import pytest
+from lease_scene import Mount, Scene, scene
+from local_mount import USER
+from structlog.testing import capture_logs
+from test_filesystem_files import write
+from test_filesystem_names import answer
+
+from fuseclient.data.draft import Draft, Piece
+from fuseclient.errors import FsError
+from fuseclient.operations import FATTR_MODE
+from metaserver.session import dormant
+from protos import meta_pb2 as pb
+
+if TYPE_CHECKING:
+    from collections.abc import AsyncIterator
+
+OLD, MINE, THEIRS, OTHER = (letter * 9000 for letter in (b"o", b"m", b"t", b"x"))
+
+
+@pytest.fixture
+async def both(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Scene]:
+    monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "state"))
+    monkeypatch.setattr("fuseclient.files.shelter._SHARED", tmp_path / "shared")
+    async with scene(tmp_path / "server", sets_aside=True) as made:
+        for path in ("d", "e"):
+            await made.one.mkdir(path)
+        await made.one.write("d/f", OLD)
+        await made.one.sync()
+        yield made
+
+
+@contextlib.asynccontextmanager
+async def meanwhile(both: Scene) -> AsyncIterator[None]:
+    """After its changes so far, mount one writes a file that conflicts with nothing, in the same pack. Then it expires."""
+    await both.one.write("e/other", OTHER)
+    both.one.meta.router.journal.packer.seal()
+    await both.one.data.pack_uploader.settle()
+    await both.expire()
+    yield
+
+
+async def set_aside(both: Scene) -> dict[str, bytes | None]:
+    """The contents of the files that were set aside, by their paths."""
+    await answer(both.one.meta.drained())
+    found = {}
+    for path, place in both.one.shelter.named:
+        is_inside = place.startswith("/mnt/")
+        found[path] = await both.two.read(place[5:]) if is_inside else await asyncio.to_thread(Path(place).read_bytes)
+    return found
+
+
+async def chmod(mount: Mount, path: str, mode: int) -> None:
+    await mount.meta.change(pb.Request(setattr={"ino": await mount.ino(path), "valid": FATTR_MODE, "mode": mode}))
+
+
+@pytest.mark.parametrize("mine", ["rewrite", "replace"])
+@pytest.mark.parametrize("theirs", ["rewrite", "replace", "remove"])
+async def test_only_the_file_that_both_have_changed_is_set_aside(both: Scene, mine: str, theirs: str) -> None:
+    async def change(mount: Mount, how: str, data: bytes) -> None:
+        if how == "remove":
+            await mount.unlink("d/f")
+        else:
+            await mount.write("d/f" if how == "rewrite" else f"d/tmp-{data[0]}", data)
+        if how == "replace":
+            await mount.rename(f"d/tmp-{data[0]}", "d/f")
+
+    async with both.away():
+        await change(both.one, mine, MINE)
+        async with meanwhile(both):
+            await change(both.two, theirs, THEIRS)
+    merges = (mine, theirs) == ("replace", "remove")
+    assert await set_aside(both) == ({} if merges else {"d/f": MINE})
+    for mount in (both.one, both.two):
+        assert await mount.read("d/f") == (MINE if merges else None if theirs == "remove" else THEIRS)
+        assert await mount.read("e/other") == OTHER
+
+
+async def test_a_chmod_a_new_name_and_an_append_of_another_mount_cost_nothing(both: Scene) -> None:
+    await both.one.write("d/log", b"0")
+    await both.one.sync()
+    async with both.away():
+        await both.one.write("d/f", MINE)
+        await both.one.write("d/log", b"1", os.O_APPEND)
+        await chmod(both.one, "d", 0o700)
+        async with meanwhile(both):
+            await chmod(both.two, "d/f", 0o600)
+            await both.two.write("d/log", b"2", os.O_APPEND)
+            await both.two.take("d")
+    await both.one.sync()
+    assert (await both.two.read("d/f"), await both.two.read("d/log")) == (MINE, b"021")
+    assert [stat.S_IMODE((await both.two.find(path)).fields.mode) for path in ("d", "d/f")] == [0o700, 0o600]
+
+
+async def test_a_late_chmod_does_not_undo_a_newer_one(both: Scene) -> None:
+    async with both.away():
+        await both.one.write("d/f", MINE)
+        await chmod(both.one, "d/f", 0o666)
+        async with meanwhile(both):
+            await chmod(both.two, "d/f", 0o600)
+    assert await set_aside(both) == {}
+    assert (stat.S_IMODE((await both.two.find("d/f")).fields.mode), await both.two.read("d/f")) == (0o600, MINE)
+
+
+async def test_new_names_that_are_taken_are_named_in_the_log_and_reported_by_fsync(both: Scene) -> None:
+    with capture_logs() as logs:
+        async with both.away():
+            await both.one.write("d/new", MINE)
+            await both.one.mkdir("d/sub")
+            await both.one.write("d/sub/below", OLD)
+            await both.one.write("d/tmp", OTHER)
+            await both.one.rename("d/tmp", "d/free")
+            async with meanwhile(both):
+                for name in ("new", "sub", "tmp"):
+                    await both.two.write(f"d/{name}", THEIRS)
+        with pytest.raises(FsError, match="EIO"):
+            await both.one.sync()
+    places = dict(both.one.shelter.named)
+    assert list(places) == ["d/new", "d/sub", "d/sub/below"]
+    assert [await both.two.read(places[path][5:]) for path in ("d/new", "d/sub/below")] == [MINE, OLD]
+    assert [await both.one.read(f"d/{name}") for name in ("new", "tmp", "free")] == [THEIRS, THEIRS, OTHER]
+    assert any(one["event"].startswith(f"set aside d/new as {places['d/new']}: ") for one in logs)
+
+
+async def test_files_of_a_directory_that_is_gone_go_to_a_private_one(both: Scene) -> None:
+    async with both.away():
+        await both.one.write("d/f", MINE)
+        await both.one.write("d/new", OLD)
+        async with meanwhile(both):
+            await both.two.unlink("d/f")
+            await answer(both.two.fs.rmdir(both.two.fs.root, b"d", USER))
+    assert await set_aside(both) == {"d/f": MINE, "d/new": OLD}
+    private = (await both.two.find(both.one.shelter.named[0].place.split("/")[2])).fields
+    assert (stat.S_IMODE(private.mode), private.uid) == (0o700, USER.uid)
+
+
+async def test_a_file_beyond_a_quota_does_not_replace_the_old_one(both: Scene) -> None:
+    async with both.away():
+        await both.one.write("d/tmp", MINE * 10)
+        await both.one.rename("d/tmp", "d/f")
+        async with meanwhile(both):
+            await both.limit("d", bytes=40_000)
+    assert await set_aside(both) == {"d/f": MINE * 10}
+    assert (await both.two.read("d/f"), await both.two.read("e/other")) == (OLD, OTHER)
+
+
+async def test_a_file_that_the_volume_does_not_take_goes_to_this_machine(both: Scene) -> None:
+    async with both.away():
+        await both.one.write("d/new", MINE * 10)
+        async with meanwhile(both):
+            await both.limit("", bytes=60_000)
+    assert await set_aside(both) == {"d/new": MINE * 10}
+    place = Path(both.one.shelter.named[0].place)
+    assert not place.is_relative_to("/mnt")
+    assert not place.parent.stat().st_mode & 0o066
+
+
+async def test_the_changes_of_a_session_that_is_gone_are_set_aside(both: Scene, monkeypatch: pytest.MonkeyPatch) -> None:
+    async with both.away():
+        await both.one.write("d/f", MINE)
+        async with meanwhile(both):
+            monkeypatch.setattr(dormant, "KEPT_S", -1)
+            await both.harness.server.leader_state.sessions.sweep()
+    assert await set_aside(both) == {"d/f": MINE, "e/other": OTHER}
+
+
+@pytest.mark.parametrize("is_journaled", [False, True])
+async def test_an_open_file_is_set_aside_with_its_written_data(both: Scene, is_journaled: bool) -> None:
+    fs, ino = both.one.fs, await both.one.ino("d/f")
+    async with both.away():
+        opened = await answer(fs.open(ino, os.O_RDWR | (os.O_TRUNC if is_journaled else 0), USER))
+        await write(fs, ino, opened.fh, 0, MINE)
+        async with meanwhile(both):
+            await both.two.write("d/f", THEIRS)
+    with pytest.raises(FsError, match="EIO"):
+        await answer(fs.fsync(ino, opened.fh, False))
+    with pytest.raises(FsError, match="EIO"):
+        await write(fs, ino, opened.fh, 0, MINE)
+    await fs.known.settled()
+    assert await set_aside(both) == {"d/f": MINE}
+    assert await both.one.read("d/f") == await both.two.read("d/f") == THEIRS
+
+
+async def test_a_draft_is_cut_moved_and_overwritten_like_a_file() -> None:
+    async def read(off: int, length: int) -> bytes:
+        return b"abcdefghij"[off : off + length]
+
+    draft = Draft(None, "why", 10, [Piece(0, 10, 0, read)])
+    draft.put(2, 4, [Piece(2, 4, 8, read)])
+    draft.put(5, 6)
+    draft.shift(1, -1)
+    draft.shift(6, 6)
+    draft.resize(14)
+    assert [one async for one in draft.blocks(4)] == [(0, b"bije"), (4, b"\0g"), (12, b"hi")]
