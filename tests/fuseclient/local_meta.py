@@ -114,7 +114,7 @@ class LocalMeta:
         self._session = Session(Limits())
         self._leases = leases
         self.settings = SimpleNamespace(
-            inline_bytes=json.loads(settings_json).get("inline_bytes", 4096), acl=True, encryption=None
+            inline_bytes=json.loads(settings_json).get("inline_bytes", 4096), acl=True, encryption=None, block_bytes=4 << 20
         )
         self.time = ServerTime()
         self.router = Router(self)
@@ -170,6 +170,9 @@ class LocalMeta:
 
     def push(self) -> None:
         """Nothing waits."""
+
+    def forget_all(self) -> None:
+        self.on_reset("lost")
 
     def is_open(self, ino: int) -> bool:
         return self._session.is_open(ino)

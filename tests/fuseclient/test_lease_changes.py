@@ -14,6 +14,7 @@ from structlog.testing import capture_logs
 from test_filesystem_files import read, write
 from test_filesystem_names import answer, make
 
+from fuseclient.assembly import open_shelter
 from fuseclient.cache.attr import Attr, times_of
 from fuseclient.errors import FsError
 from fuseclient.lease import journal
@@ -52,6 +53,7 @@ class Held:
 async def held() -> Held:
     meta = LocalMeta(leases=True)
     made = Held(meta, mount(meta))
+    meta.router.journal.set_aside_in(open_shelter(meta, made.fs.known.data, made.fs, "/mnt"))
     made.top = (await made.fs.mkdir(ROOT, b"top", 0o755, 0, USER)).ino
     made.file = await make(made.fs, made.top, b"file")
     await made.written()
@@ -161,7 +163,7 @@ async def test_a_refusal_by_the_service_is_logged_and_reported_once_by_fsync(hel
             await held.written()
         await held.written()
     assert held.top not in held.meta.router.state.inodes
-    assert [(one["log_level"], one["changes"]) for one in logs] == [("error", 1)]
+    assert [(one["log_level"], one["path"]) for one in logs] == [("warning", "top/lost")]
     assert held.meta.router.journal.lost == 1
 
 

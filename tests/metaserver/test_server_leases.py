@@ -14,6 +14,7 @@ from stream_peer import Harness, Peer, channel, ino_of, serving
 
 from metaserver import wire
 from metaserver.core import entry as ops
+from metaserver.core import reads
 from metaserver.core.tree import directory
 from metaserver.leader import leader_state as leader_module
 from metaserver.lease import footprint, lessor
@@ -330,7 +331,11 @@ async def late_changes(held: Scene, meanwhile: dict[str, Any]) -> tuple[Mount, l
     back.frozen = True
     await back.attach(session=attached.session, secret=attached.secret, leases=True, acknowledges=True)
     chmod = pb.Request(seq=100, at_ns=at_ns, setattr=pb.SetAttr(ino=held.below, valid=1, mode=0o600))
-    return back, [chmod, pb.Request(seq=101, at_ns=at_ns, create=pb.Create(parent=held.leased, name=b"after", mode=0o644))]
+    chmod.before = b"%x" % 0o100644
+    return back, [
+        chmod,
+        pb.Request(seq=101, after=100, at_ns=at_ns, create=pb.Create(parent=held.leased, name=b"after", mode=0o644)),
+    ]
 
 
 @pytest.mark.parametrize("what", ["getattr below it", "create"])
@@ -341,13 +346,11 @@ async def test_late_changes_count_if_they_overwrite_nothing(short_lease: None, h
 
 
 @pytest.mark.parametrize("what", ["chmod", "unlink"])
-async def test_a_late_change_that_would_overwrite_another_fences_the_session(short_lease: None, held: Scene, what: str) -> None:
+async def test_a_late_change_that_would_overwrite_another_is_refused(short_lease: None, held: Scene, what: str) -> None:
     """Invariant L4. The change after it is not applied either."""
     chmod, unlink = pb.SetAttr(ino=held.below, valid=1, mode=0o640), pb.Unlink(parent=held.leased, name=b"a file")
     back, late = await late_changes(held, {"setattr": chmod} if what == "chmod" else {"unlink": unlink})
-    await back.send_requests(*late)
-    assert (await back.ending())[1] == "session-expired"
-    await until(lambda: held.harness.server.leader_state.sessions.get(back.attached.session) is None)
+    assert [one.errno for one in await back.ask(late)] == [errno.EIO, errno.ECANCELED]
     assert (await held.theirs.lookup(b"after", held.leased)).errno == errno.ENOENT
 
 
@@ -355,18 +358,19 @@ async def test_nothing_is_applied_after_a_journaled_change_that_fails(held: Scen
     """`ln f x && rm f` in one log entry: without the link, the unlink would remove the file's only name."""
     await held.mine.create(b"x", held.leased)
     link = pb.Request(seq=100, at_ns=1, link=pb.Link(ino=held.below, parent=held.leased, name=b"x"))
-    await held.mine.send_requests(link, pb.Request(seq=101, at_ns=1, unlink=pb.Unlink(parent=held.leased, name=b"a file")))
-    assert (await held.mine.ending())[1] == "session-expired"
+    unlink = pb.Request(seq=101, after=100, at_ns=1, unlink=pb.Unlink(parent=held.leased, name=b"a file"))
+    assert [one.errno for one in await held.mine.ask([link, unlink])] == [errno.EEXIST, errno.ECANCELED]
     assert ino_of(await held.theirs.lookup(b"a file", held.leased)) == held.below
 
 
 async def test_a_late_change_does_not_hide_a_conflict_from_the_next_one(short_lease: None, held: Scene) -> None:
     back, (chmod, create) = await late_changes(held, MUST_RECALL["setattr"](held))
+    create.after = 0
     await back.send_requests(create)
     await until(lambda: directory.find(held.harness.server.store, held.leased, b"after"))
     chmod.setattr.ino = held.leased
-    await back.send_requests(chmod)
-    assert (await back.ending())[1] == "session-expired"
+    chmod.before = b"%x" % 0o40711
+    assert (await back.ask([chmod]))[0].errno == errno.EIO
 
 
 def in_one_turn(harness: Harness, *sent: tuple[Mount, pb.Request]) -> None:
@@ -381,7 +385,8 @@ async def test_a_late_change_conflicts_with_one_that_is_not_applied_yet(short_le
     back, (chmod, _) = await late_changes(held, MUST_RECALL["getattr"](held))
     newer = pb.Request(seq=100, setattr=pb.SetAttr(ino=held.below, valid=1, mode=0o640))
     in_one_turn(held.harness, (held.theirs, newer), (back, chmod))
-    assert (await back.ending())[1] == "session-expired"
+    await until(lambda: reads.getattr(held.harness.server.store, held.below).mode == 0o100640)
+    assert (await back.ask([chmod]))[0].errno == errno.EIO
 
 
 async def test_no_lease_is_granted_while_a_late_change_is_not_applied(tmp_path: Path, short_lease: None) -> None:
@@ -415,8 +420,8 @@ async def test_requests_for_leases_get_only_a_share_of_the_time(held: Scene, mon
 
 
 async def test_a_timestamp_does_not_get_a_change_past_the_lease_of_another(held: Scene) -> None:
-    await held.theirs.send_requests(pb.Request(seq=100, at_ns=1, create=pb.Create(parent=held.leased, name=b"x", mode=0o644)))
-    assert (await held.theirs.ending())[1] == "session-expired"
+    late = pb.Request(seq=100, at_ns=1, create=pb.Create(parent=held.leased, name=b"x", mode=0o644))
+    assert (await held.theirs.ask([late]))[0].errno == errno.EAGAIN
     assert (await held.mine.lookup(b"x", held.leased)).errno == errno.ENOENT
 
 
