@@ -20,6 +20,7 @@ from fuseclient.log import get_logger
 from metaserver.core.cluster import formats
 from metaserver.wire import RELEASED_MAX
 from protos import meta_pb2 as pb
+from protos.attr_layout import VERSION_SHIFT
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Iterable
@@ -166,6 +167,7 @@ class HeldDirectories:
     def reset(self, *, connected: bool) -> None:
         """A stream has ended or begun. The service recalls everything on the new one."""
         self._stream = object() if connected else None
+        self.journal.leases_ended(self.state.version >> VERSION_SHIFT)
         self.state.clear()
         self.gate = self.journal.last
 

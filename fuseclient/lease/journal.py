@@ -97,6 +97,7 @@ class Journal:
         self._replaying: asyncio.Task[None] | None = None
         self._pack_ready = asyncio.Event()
         self._ended: tuple[int, FsError | None] = (0, None)  # the changes up to this one belong to a session that is over
+        self._seen = (0, 0)  # the leases covered the changes up to this one until that log index
         self._shelter: Shelter | None = None
         self._filling: FilePack | None = None  # the newest pack
         self._filling_since = 0  # and its first change
@@ -196,6 +197,12 @@ class Journal:
         if self._queue and not self._is_stopped:
             self._fail(self._queue.popleft())
             self._replay_if_due()
+
+    def leases_ended(self, seen: int) -> None:
+        """Up to this log index, nobody else has changed what the unanswered changes concern. It may be later than their own
+        `seen`, and so cover earlier changes of this mount that a late one would otherwise seem to conflict with."""
+        if self._order and self._seen[0] < self._order[0]:
+            self._seen = (self.last, seen)
 
     def fail_locks(self, error: FsError) -> None:
         """The session has lost its locks."""
@@ -327,6 +334,8 @@ class Journal:
         if error is not None and version <= last:
             raise FsError(error.errno, error.detail)
         request.after = 0
+        if version <= self._seen[0]:
+            request.seen = max(request.seen, self._seen[1])
         answer = self._sending.change_behind(request)
         self._sending.push()
         self._on_applied(request, await answer)

@@ -43,8 +43,8 @@ from fuseclient.session.id_ranges import INODES, SLICES, IdRanges
 from fuseclient.session.meta_api import DENIED, DORMANT, EXPIRED, RECONNECTED
 from fuseclient.session.meta_stream import StreamEnd, StreamEnded, explained, open_stream
 from fuseclient.session.redial import GROWTH, TICK_S, Backoff, Doubt, Pulse
-from fuseclient.session.server_time import ServerTime
 from fuseclient.session.refusals import refusal
+from fuseclient.session.server_time import ServerTime
 from fuseclient.session.session import NEVER, Limits, Session
 from fuseclient.session.terms import Terms
 from fuseclient.session.visibility import Visibility

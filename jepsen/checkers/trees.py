@@ -7,9 +7,9 @@ Laws: no change is refused, because each is valid after those before it. A look 
 of the changes, and none that is older than an earlier look has shown. With `coherent`, it shows the state after the last
 change; otherwise, everything up to the last `sync` is there.
 
-One exception cannot be avoided: the unsynced changes of an exclusive holder arrive late or never if it is unreachable for
-longer than a lease. So with `coherent`, a directory is no longer judged once a mount uses it while the author of changes that
-nobody else has seen is away. A mount that only reads is never excused.
+One exception cannot be avoided: the unsynced changes of an exclusive holder arrive late if it is unreachable for
+longer than a lease (kept.py checks that none is lost). So with `coherent`, a directory is no longer judged once a mount uses
+it while the author of changes that nobody else has seen is away. A mount that only reads is never excused.
 """
 
 from __future__ import annotations

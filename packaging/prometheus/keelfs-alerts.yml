@@ -152,6 +152,14 @@ groups:
           summary: "Programs keep getting I/O errors on volume {{ $labels.volume }} in cluster {{ $labels.cluster }}."
           runbook: docs/runbook/io-errors.md
 
+      - alert: KeelFSFilesSetAside
+        expr: |
+          sum by (cluster, volume) (increase(keelfs_mounts_set_aside_files_total[1h])) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: "A mount has set files aside that volume {{ $labels.volume }} in cluster {{ $labels.cluster }} refused."
+          runbook: docs/runbook/files-set-aside.md
+
       - alert: KeelFSBackupTooOld
         expr: |
           max by (cluster, volume) (

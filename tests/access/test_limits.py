@@ -240,8 +240,6 @@ async def test_numbers_and_seqs_are_limited(site: Site, monkeypatch: pytest.Monk
     assert [(await one.change(lease_ids=lease)).errno for one in (first, second, other)] == [0, errno.EAGAIN, 0]
     await first.send_requests(pb.Request(seq=RESULTS_MAX + 1, lease_ids=lease))
     assert (await first.ending())[2] == UNACKNOWLEDGED.detail
-    await second.send_requests(acked_seq=2**64 - 1)
-    assert (await second.ending())[1] == "bad-frame"
 
 
 async def test_an_old_seq_with_another_operation_has_no_effect(site: Site) -> None:

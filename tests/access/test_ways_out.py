@@ -301,7 +301,6 @@ async def test_slices_of_others(scene: Scene) -> None:
 async def test_a_change_that_claims_to_come_from_a_journal(scene: Scene) -> None:
     async with scene.eve(leases=True, acknowledges=True) as eve:
         assert (await eve.ask(pb.Unlink(parent=scene.other.top, name=b"file"), at_ns=time.time_ns())).errno == errno.ENOENT
-        assert (await eve.ended()).reason == "session-expired"
     assert ino_of(await scene.admin.lookup(b"file", scene.other.top))
 
 

@@ -21,6 +21,7 @@ from fuseclient.errors import FsError
 from fuseclient.operations import FATTR_MODE
 from metaserver.session import dormant
 from protos import meta_pb2 as pb
+from tests.waiting import until
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator
@@ -100,6 +101,19 @@ async def test_a_chmod_a_new_name_and_an_append_of_another_mount_cost_nothing(bo
     await both.one.sync()
     assert (await both.two.read("d/f"), await both.two.read("d/log")) == (MINE, b"021")
     assert [stat.S_IMODE((await both.two.find(path)).fields.mode) for path in ("d", "d/f")] == [0o700, 0o600]
+
+
+async def test_its_own_earlier_truncation_is_not_taken_for_a_write_of_another_mount(both: Scene) -> None:
+    journal = both.one.meta.router.journal
+    both.store.open.clear()
+    await both.one.write("d/f", MINE)
+    await until(lambda: len(journal) == 1, "the answer to the truncation")
+    async with both.away():
+        both.store.open.set()
+        async with meanwhile(both):
+            await chmod(both.two, "d/f", 0o600)
+    await both.one.sync()
+    assert await both.two.read("d/f") == MINE
 
 
 async def test_a_late_chmod_does_not_undo_a_newer_one(both: Scene) -> None:

@@ -116,7 +116,7 @@ def test_after_a_long_cut_the_session_is_over_and_a_new_one_begins(home: Path) -
         fd = os.open(far / "f", os.O_CREAT | os.O_WRONLY)
         os.write(fd, b"durable")
         os.fsync(fd)
-        os.write(fd, b" and late")
+        os.write(fd, b" and set aside")
         proxy.off()
         wait_for(lambda: len(sessions(cluster)) == 1, "the session to end")
         # Somebody else may use the name now; what the old session sends late must not land there.
@@ -128,6 +128,7 @@ def test_after_a_long_cut_the_session_is_over_and_a_new_one_begins(home: Path) -
         # And it goes on.
         assert (far / "kept").read_bytes() == b"kept"
         assert (far / "f").read_bytes() == b"somebody else's"
+        wait_for(lambda: [one.read_bytes()[-9:] for one in far.glob("f.set-aside-*")] == [b"set aside"], "the copy")
         (far / "new").write_bytes(noise(300_000, 2))
         wait_for((cluster.mountpoint / "new").exists, "the new file")
         assert (cluster.mountpoint / "new").read_bytes() == noise(300_000, 2)
@@ -139,7 +140,7 @@ def test_a_frozen_client_comes_back_and_cannot_do_late_harm(home: Path) -> None:
         fd = os.open(frozen / "f", os.O_CREAT | os.O_RDWR)
         os.write(fd, b"durable")
         os.fsync(fd)
-        os.write(fd, b" and lost")
+        os.write(fd, b" and late")
         unnamed = os.open(frozen / "unnamed", os.O_CREAT | os.O_RDWR)
         os.write(unnamed, noise(3_000_000))
         os.fsync(unnamed)

@@ -215,6 +215,10 @@ STORIES: Final = {
         (EIO,),
         (Fires("IOErrors", 20.5, labels=VOLUME, summary="Programs keep getting I/O errors on volume test in cluster @."),),
     ),
+    "conflict": Story(
+        (counts("keelfs_mounts_set_aside_files_total", 2, 10.5),),
+        (Fires("FilesSetAside", 10.5, 70, VOLUME, "A mount has set files aside that volume test in cluster @ refused."),),
+    ),
     "backup-late": Story(
         (Set("keelfs_backup_late", 1, 10, 60),),
         (Fires("BackupTooOld", 40, 60, VOLUME, "The backup of volume test in cluster @ is late or fails."),),

@@ -273,6 +273,7 @@ def test_every_query_of_the_board_has_data(site: Site) -> None:
         ("volume-quarantined", ("Find the cause", "Repair the volume", "Check")),
         ("store-errors", ("Free space in the store",)),
         ("io-errors", ("Find the cause", "Repair the files")),
+        ("files-set-aside", ("Find the cause",)),
         ("backup-too-old", ("Make a backup now",)),
         ("quota-nearly-full", ("Find the cause", "Raise the limit")),
         ("sessions-refused", ("Find the cause", "Give access", "Allow more sessions")),
