@@ -97,6 +97,7 @@ class Journal:
         self._replaying: asyncio.Task[None] | None = None
         self._pack_ready = asyncio.Event()
         self._ended: tuple[int, FsError | None] = (0, None)  # the changes up to this one belong to a session that is over
+        self._given_up: dict[int, FsError] = {}  # changes that must not be sent again, such as one that has stalled a leader
         self._seen = (0, 0)  # the leases covered the changes up to this one until that log index
         self._shelter: Shelter | None = None
         self._filling: FilePack | None = None  # the newest pack
@@ -264,7 +265,10 @@ class Journal:
 
     def _answered(self, change: _Queued, answer: _Answer) -> None:
         self._flying -= 1
-        if answer.exception() is None:
+        error = answer.exception()
+        if isinstance(error, FsError) and not isinstance(error, Refusal):
+            self._given_up[change.version] = error
+        if error is None:
             self._on_applied(change.request, answer.result())
             self._remove(change.version)
         else:
@@ -326,12 +330,13 @@ class Journal:
             self._sending.forget_all()
         self._replay = self._replaying = None
         for change in done:
+            self._given_up.pop(change.version, None)
             self._remove(change.version)
         self._replay_if_due()
 
     async def _send_again(self, request: pb.Request, version: int) -> None:
         last, error = self._ended
-        if error is not None and version <= last:
+        if (error := self._given_up.get(version, error if version <= last else None)) is not None:
             raise FsError(error.errno, error.detail)
         request.after = 0
         if version <= self._seen[0]:

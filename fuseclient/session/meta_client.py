@@ -157,8 +157,7 @@ class MetaClient:
         self._behind: asyncio.TimerHandle | None = None
         self._due = False  # the next frame goes out even if it is empty
         self._broken: FsError | None = None
-        self._detaching = False
-        self._goodbye_said = False
+        self._detaching = self._goodbye_said = False
         self._drained: asyncio.Future[None] | None = None
         self._frames_sent = self._frames_at_heartbeat = 0
         self._heartbeat: Timer | None = None

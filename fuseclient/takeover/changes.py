@@ -109,11 +109,6 @@ class Changes:
         self.unsent.clear()
         return uniques
 
-    def keep_only(self, seqs: set[int]) -> None:
-        """The session has given up its other changes."""
-        for seq in self.sent.keys() - seqs:
-            self._drop(self.sent.pop(seq))
-
     def _drop_session(self) -> None:
         if self._session_slot is not None:
             self._slots.drop(self._session_slot)

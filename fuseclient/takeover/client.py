@@ -102,10 +102,14 @@ class RecordedSession(Session):
                     self._changes.answered(pending.seq, response)
         super().take(responses, now_s)
 
+    def give_up(self, id: int, error: FsError) -> None:
+        if (pending := self._pending.get(id)) is not None:
+            self._changes.answered(pending.seq, pb.Response(errno=error.errno))
+        super().give_up(id, error)
+
     def expire(self, error: FsError) -> None:
         self._journal.lose_locks()
         super().expire(error)
-        self._changes.keep_only({one.seq for one in self._pending.values()})
 
     def end(self, error: FsError, *, go_on: bool = False) -> None:
         seqs = {number: pending.seq for number, pending in self._pending.items()}

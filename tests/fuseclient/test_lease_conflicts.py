@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import errno
 import os
 import stat
 from pathlib import Path
@@ -186,6 +187,16 @@ async def test_the_changes_of_a_session_that_is_gone_are_set_aside(both: Scene, 
             monkeypatch.setattr(dormant, "KEPT_S", -1)
             await both.harness.server.leader_state.sessions.sweep()
     assert await set_aside(both) == {"d/f": MINE, "e/other": OTHER}
+
+
+async def test_a_change_that_has_stalled_a_leader_is_not_sent_again(both: Scene) -> None:
+    session = both.one.meta._session
+    async with both.away():
+        await both.one.write("d/new", MINE)
+        async with meanwhile(both):
+            session.give_up(next(iter(session._pending)), FsError(errno.EIO, "it has stalled the leader"))
+    assert await set_aside(both) == {"d/new": MINE}
+    assert (await both.two.read("d/new"), await both.two.read("e/other")) == (None, OTHER)
 
 
 @pytest.mark.parametrize("is_journaled", [False, True])
