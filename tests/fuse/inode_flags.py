@@ -19,7 +19,7 @@ SYNC: Final = 0x08
 OURS: Final = IMMUTABLE | APPEND | NODUMP | NOATIME | SYNC
 
 _GETFLAGS: Final = 0x80086601
-_SETFLAGS: Final = 0x40086602
+SETFLAGS: Final = 0x40086602
 FSGETXATTR: Final = 0x801C581F
 FSSETXATTR: Final = 0x401C5820
 
@@ -37,6 +37,6 @@ def set_flags(path: Path, flags: int) -> None:
     old = get_flags(path)
     fd = os.open(path, os.O_RDONLY | os.O_NONBLOCK)
     try:
-        fcntl.ioctl(fd, _SETFLAGS, struct.pack("<Q", old & ~OURS | flags))
+        fcntl.ioctl(fd, SETFLAGS, struct.pack("<Q", old & ~OURS | flags))
     finally:
         os.close(fd)

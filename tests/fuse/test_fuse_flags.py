@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from tests.fuse.inode_flags import APPEND, FSGETXATTR, FSSETXATTR, IMMUTABLE, NODUMP, OURS, SYNC, get_flags, set_flags
+from tests.fuse.inode_flags import APPEND, FSGETXATTR, FSSETXATTR, IMMUTABLE, NODUMP, OURS, SETFLAGS, SYNC, get_flags, set_flags
 from tests.fuse.users import User, refusal_to
 from tests.waiting import wait_for
 
@@ -209,10 +209,11 @@ def test_chattr_and_lsattr_work(flagged: Callable[[str, int], Path], here: Path)
 
 
 def test_stat_shows_the_new_ctime_after_chattr(flagged: Callable[[str, int], Path]) -> None:
-    file = flagged("f", 0)
-    before_ns = file.stat().st_ctime_ns
-    set_flags(file, NODUMP)
-    assert file.stat().st_ctime_ns > before_ns
+    """The file stays open: a close makes the kernel ask again."""
+    with flagged("f", 0).open() as file:
+        before_ns = os.fstat(file.fileno()).st_ctime_ns
+        fcntl.ioctl(file, SETFLAGS, struct.pack("<Q", NODUMP))
+        assert os.fstat(file.fileno()).st_ctime_ns > before_ns
 
 
 def test_a_flag_that_is_not_kept_is_refused(flagged: Callable[[str, int], Path]) -> None:
