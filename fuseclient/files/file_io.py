@@ -480,17 +480,22 @@ class FileIo:
             return None
         file = handle.file
         if handle.losses == file.losses and (not file.dirty or file.gone):
-            return self._await_commit(file) if file.is_bulky else self._meta.visible(ino)
+            return self._closing(file)
         return self._publish_closed(file, handle)
 
     async def _publish_closed(self, file: OpenFile, handle: Handle) -> None:
         await self._flush(file, handle)
-        await self._await_commit(file)
+        if (waiting := self._closing(file)) is not None:
+            await waiting
 
-    async def _await_commit(self, file: OpenFile) -> None:
-        if file.is_bulky and not file.gone and (drained := self._meta.drained()) is not None:
-            await drained
-        await self.visible(file.ino)
+    def _closing(self, file: OpenFile) -> Awaitable[None] | None:
+        """What a close waits for when the data is committed."""
+        drained = self._meta.drained() if file.is_bulky and not file.gone else None
+        return self._meta.visible(file.ino) if drained is None else self._visible_after(drained, file.ino)
+
+    async def _visible_after(self, drained: Awaitable[None], ino: int) -> None:
+        await drained
+        await self.visible(ino)
 
     def fsync(self, ino: int, fh: int, datasync: bool) -> Awaitable[None] | None:
         handle = self._handles.files.get(fh)

@@ -164,17 +164,17 @@ def test_short_writes_are_continued(tmp_path: Path, monkeypatch: pytest.MonkeyPa
     assert store.get("v/x") == b"hello world"
 
 
-def test_the_object_is_synced_after_its_name(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_object_is_synced_before_its_name(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     store = LocalDir(tmp_path / "objects")
     done: list[str] = []
     for name in ("rename", "fsync"):
         inner = getattr(os, name)
         monkeypatch.setattr(os, name, lambda *args, inner=inner, name=name: (done.append(name), inner(*args))[1])
     store.put("v/x", [b"x"])
-    assert done == ["rename", "fsync", "fsync"]  # the file, and the root for the new directory
+    assert done == ["fsync", "rename", "fsync", "fsync"]  # the file, its directory, and the root
     done.clear()
     store.put("v/y", [b"x"])
-    assert done == ["rename", "fsync"]
+    assert done == ["fsync", "rename", "fsync"]
 
 
 def test_put_makes_its_directory_again(tmp_path: Path) -> None:
