@@ -35,7 +35,7 @@ from metaserver.core.entry import Item, Result
 from metaserver.core.errors import CorruptState
 from metaserver.core.tree import clone_walk
 from metaserver.leader.distances import Restart
-from metaserver.limits.walks import Walks
+from metaserver.limits.walks import WALKS_S, Walks
 from metaserver.replica import log_format
 from metaserver.replica.applier import Proposal
 from raft.answers import settle
@@ -54,7 +54,6 @@ if TYPE_CHECKING:
 DEFER_S: Final = 0.02
 #: For how long changes that mounts have made under leases are accepted when space is short: a lease, and some time.
 RECALLED_S: Final = 10.0
-WALKS_S: Final = 0.01
 _LONG_WALKS_S: Final = 0.001
 _SHARED_LOOK_S: Final = 0.02
 

@@ -25,8 +25,9 @@ from metaserver.core.entry import RENAME_EXCHANGE
 from metaserver.core.errors import CorruptState, FsError
 from metaserver.core.inode import inode_creation
 from metaserver.core.model import NAME_MAX
+from metaserver.core.space import quotas
 from metaserver.core.space.accounts import BYTES_MAX
-from metaserver.core.tree import directory
+from metaserver.core.tree import ancestors, directory
 from metaserver.lease import footprint
 from metaserver.lease.conflicts import Conflicts
 from metaserver.lease.growth import Growth
@@ -35,8 +36,9 @@ from metaserver.lease.room import adjust
 from metaserver.lease.table import EVERYTHING, REPORT
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Container
+    from collections.abc import Callable, Container, Iterator
 
+    from metaserver.access.subtree import Subtree
     from metaserver.core.entry import Result
     from metaserver.core.model import Inode, Volume
     from metaserver.core.txn import ReadTxn
@@ -167,13 +169,22 @@ class Admission:
     def _left_behind(self, volume: int, rename: meta_pb2.Rename) -> list[int]:
         """The holders from whose subtrees a rename takes a directory. Their journals would be refused afterwards."""
         moves = [(rename.parent, rename.name, rename.parent2), (rename.parent2, rename.name2, rename.parent)]
-        found = []
+        found: list[int] = []
         with contextlib.suppress(CorruptState):  # the request itself meets the damage
             for source, name, target in moves[: 2 if rename.flags & RENAME_EXCHANGE else 1]:
                 entry = directory.find(self._txn, source, name[: NAME_MAX + 1])
                 subtrees = self._table.subtrees(volume) if entry is not None and entry.type == DIRECTORY else {}
-                found += [holder for holder, one in subtrees.items() if one.may_enter(source) and not one.may_enter(target)]
+                found += self._losing(subtrees, source, target) if subtrees else ()
         return found
+
+    def _losing(self, subtrees: dict[int, Subtree], source: int, target: int) -> Iterator[int]:
+        """The holders that can enter `source` and not `target`. After the work of one walk: all whose subtree has `source`."""
+        above, left = {number for number, _ in quotas.above(self._txn, source)}, ancestors.REACH
+        for holder, one in subtrees.items():
+            before = one.work
+            if one.top in above and (left <= 0 or (one.may_enter(source) and not one.may_enter(target))):
+                yield holder
+            left -= one.work - before
 
     def _charge(self, volume: int, kind: str, message: Any) -> _Charge:
         try:
@@ -184,13 +195,17 @@ class Admission:
     def _charge_under_limits(self, volume: int, kind: str, message: Any) -> _Charge:
         txn, scope_of = self._txn, partial(self._table.room.scope, volume)
         parents = footprint.parents(kind, message)
-        named = () if parents else self._inodes(kind, message)[::-1]  # the target of a copy first
-        scope = scope_of(parents or (ino for one in named for ino in directory.parents_of(txn, one)))
+        if parents:
+            scopes = [scope_of((ino,)) for ino in dict.fromkeys(parents)]
+        else:
+            named = self._inodes(kind, message)[::-1]  # the target of a copy first
+            scopes = [scope_of(ino for one in named for ino in directory.parents_of(txn, one))]
+        scope = scopes[0] if len(scopes) == 1 else tuple(dict.fromkeys(scopes[0] + scopes[1]))
         if not scope:
             return _FREE
         moves_directory = kind == "rename" and any(one.type == DIRECTORY for one in footprint.entries(txn, kind, message))
         cost_bytes = BYTES_MAX if kind == "clone" else footprint.cost_bytes(txn, kind, message)
-        return _Charge(scope, cost_bytes, moves_directory and scope_of(parents[:1]) != scope_of(parents[1:]))
+        return _Charge(scope, cost_bytes, moves_directory and scopes[0] != scopes[-1])
 
     # --- changes from a journal ---
 

@@ -22,6 +22,8 @@ if TYPE_CHECKING:
 
     from metaserver.core.txn import ReadTxn
 
+#: An entry ends when its walks take this long.
+WALKS_S: Final = 0.01
 #: To read and write an account; to pass one that the entry has read already; to update a file's record for a directory.
 _ACCOUNT_S: Final = 6e-6
 _LEVEL_S: Final = 0.5e-6
@@ -69,12 +71,25 @@ class Walks:
                 self._resize(_RESIZED[kind](op))
             elif kind is ops.Rename:
                 self._rename(op)
+            elif kind is ops.GrowClone:
+                self._grow(op)
             else:
                 return
         except CorruptState:
             return  # the change itself meets the damage
         levels = self.levels + self._earlier_levels - _LEVELS_FREE
         self.seconds += max(len(self._depths) - known - 1, 0) * _ACCOUNT_S + max(levels, 0) * _LEVEL_S
+
+    def add_record(self, record: ops.MirrorRecord) -> None:
+        """Count an entry of a mirror's source. Each reads and writes its accounts anew."""
+        for item in record.entry.items:
+            self.add(item.op)
+        self.seconds += max(self.levels + self._earlier_levels - _LEVELS_FREE, 0) * _ACCOUNT_S
+
+    def _grow(self, op: ops.GrowClone) -> None:
+        value = self._txn.get(keys.clone(op.session, op.seq))
+        if value is not None and op.pieces:
+            self._depth(codec.decode_clone(value).first + op.pieces[0].parent)
 
     def _enter(self, op: Any, depth: int) -> None:
         if type(op) is ops.MkDir:

@@ -24,6 +24,7 @@ from metaserver.changelog.block import Damaged, inflate
 from metaserver.core.cluster import mirror
 from metaserver.core.entry import Fence, Item, MirrorRecord
 from metaserver.core.errors import CorruptState, FsError
+from metaserver.limits.walks import WALKS_S, Walks
 from metaserver.mirror.other_cluster import CallFailed, certificates, connected
 from metaserver.replica import log_format
 from metaserver.replica.applier import Proposal
@@ -35,6 +36,7 @@ if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
 
     from metaserver.core.entry import Result
+    from metaserver.core.txn import ReadTxn
     from metaserver.leader.leader_state import ServerResources
 
     _Items = tuple[Item, ...]
@@ -178,7 +180,7 @@ class Follower:
 
     async def _take(self, batch: changelog_pb2.Batch, at: mirror.Mirror) -> None:
         raw = inflate(batch.records, batch.size) if batch.deflated else batch.records
-        entries = _entries(_mirrored(changelog_pb2.Records.FromString(raw).records, at))
+        entries = grouped(self._txn, _mirrored(changelog_pb2.Records.FromString(raw).records, at))
         following = next(entries, None)
         while following is not None:
             fence = _fence(following[0])
@@ -252,16 +254,18 @@ def _mirrored(records: Iterable[changelog_pb2.Record], at: mirror.Mirror) -> Ite
         yield empty
 
 
-def _entries(records: Iterable[MirrorRecord]) -> Iterator[tuple[Item, ...]]:
-    """Group records into entries of this cluster's log, within its size limits. A fence starts a new entry."""
+def grouped(txn: ReadTxn, records: Iterable[MirrorRecord]) -> Iterator[tuple[Item, ...]]:
+    """Group records into entries of this cluster's log, within its limits of size and walks. A fence starts a new entry."""
     items: list[Item] = []
-    size = 0
+    size, walks = 0, Walks(txn)
     for record in records:
         item = Item(0, 0, 0, record)
-        if items and (size + len(record.payload) > _ENTRY_BYTES or len(items) >= _ENTRY_RECORDS or _fence(item) is not None):
+        is_full = size + len(record.payload) > _ENTRY_BYTES or len(items) >= _ENTRY_RECORDS or walks.seconds >= WALKS_S
+        if items and (is_full or _fence(item) is not None):
             yield tuple(items)
-            items, size = [], 0
+            items, size, walks = [], 0, Walks(txn, [walks])
         items.append(item)
+        walks.add_record(record)
         size += len(record.payload)
     if items:
         yield tuple(items)

@@ -18,6 +18,7 @@ from metaserver.leader import recharger, writes
 from metaserver.lease.room import LeaseRoom
 from metaserver.lease.table import LeaseTable
 from metaserver.limits.walks import Walks, seconds_of
+from metaserver.mirror import follower
 from tests.waiting import until
 
 ROOT = ops.ROOT
@@ -71,6 +72,15 @@ async def test_many_changes_in_a_deep_directory_do_not_share_one_entry(scene):
     assert largest_entry(scene, made) < 60, "the state did not show yet how deep they are"
     assert scene.writes.long_walks
     assert seconds_of(scene.store, creates(high, 1)[0]) > 100 * seconds_of(scene.store, creates(root, 1)[0])
+
+
+async def test_a_mirror_applies_few_records_of_deep_changes_at_a_time(scene):
+    def entries(parent):
+        sources = [ops.Entry(1, 0, (ops.Item(1, 1, 0, op),)) for op in creates(parent, 100)]
+        return list(follower.grouped(scene.store, [ops.MirrorRecord(0, b"", b"x", one, ()) for one in sources]))
+
+    assert len(entries(scene.volume.root)) == 1
+    assert max(map(len, entries(await scene.chain(scene.volume.root, 400)))) < 10
 
 
 async def test_names_that_are_not_applied_yet_count_for_a_change_of_the_file(scene):
