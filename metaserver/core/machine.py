@@ -137,7 +137,7 @@ OPS: Final[dict[type, Operation]] = {
     entry.LoadNodes: Operation(load_nodes.apply, volumes.stated, needs_space=True),
     entry.FinishLoad: Operation(finish_load.apply, volumes.stated),
     entry.Repair: Operation(repair.apply, volumes.of_keys, in_quarantine=True, when_replaced=True),
-    entry.MirrorRecord: Operation(lambda txn, _, op: mirror.follow(txn, (op,), _apply)[0], when_replaced=True),
+    entry.MirrorRecord: Operation(lambda txn, _, op: _follow_one(txn, op), when_replaced=True),
     entry.EndMirror: Operation(mirror.end, when_replaced=True),
     entry.TurnMirror: Operation(lambda txn, _, op: mirror.turn(txn, op, apply), when_replaced=True),
     entry.NoteMirror: Operation(claims.note, when_replaced=True),
@@ -165,7 +165,7 @@ def apply(txn: WriteTxn, entry: Entry) -> list[Result]:
 
 
 def steps(txn: WriteTxn, entry: Entry) -> Iterable[Result]:
-    """Like `apply`, but an ordinary entry is applied item by item as its results are taken. Take them all."""
+    """Like `apply`, but an ordinary entry, or a mirror's, is applied item by item as its results are taken. Take them all."""
     return _steps(txn, entry, succession.fence(txn))
 
 
@@ -195,6 +195,11 @@ def _steps(
     if entry.volume and txn.get(keys.quarantine(entry.volume)) is not None:
         return _apply_apart(txn, entry, fence, quarantine.find(txn, entry.volume))
     return _apply_items(txn, entry, fence)
+
+
+def _follow_one(txn: WriteTxn, record: MirrorRecord) -> Result:
+    (result,) = mirror.follow(txn, (record,), _apply)
+    return result
 
 
 def _apply_items(txn: WriteTxn, entry: Entry, fence: succession.Handover | None) -> Iterator[Result]:

@@ -235,4 +235,4 @@ def ending_of(ended: Disconnected) -> Ending:
     end = ended.end
     if end is None or end.code == End.UNAVAILABLE:
         return AWAY._replace(detail=f"{AWAY.detail} ({ended})")
-    return Ending(end.code, end.reason, end.detail, end.errno)
+    return Ending(end.code, end.reason, end.detail, end.errno, request=end.request)

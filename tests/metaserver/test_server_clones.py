@@ -67,7 +67,7 @@ class Clonery(Bench):
             self.seq += 1
         future = asyncio.get_running_loop().create_future()
         item = Item(self.session, seq or self.seq, 0, ops.Clone(ino or self.top, self.root, name, cred))
-        self.clones.submit(item, b"", self.volume.id, future.set_result, asyncio.Semaphore())
+        self.clones.submit(item, b"", self.volume.id, future.set_result, [asyncio.Semaphore()])
         return future
 
     @property

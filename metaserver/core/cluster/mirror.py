@@ -166,28 +166,28 @@ def mine(at: Mirror, record: MirrorRecord) -> MirrorRecord:
 
 def follow(
     txn: WriteTxn, ops: Sequence[MirrorRecord], apply: Callable[[WriteTxn, Entry, succession.Handover | None], list[Result]]
-) -> list[Result]:
-    """Apply the source's next records; one result for each. count 1: applied, and `mirrored` has its results; 0: it was applied
-    before. Errors: EINVAL if the record is not the next one or this is not a mirror; EIO if the mirror is halted; EROFS at the
-    fence.
+) -> Iterator[Result]:
+    """Apply the source's next records; take all results, one for each. count 1: applied, and `mirrored` has its results; 0: it
+    was applied before. Errors: EINVAL if the record is not the next one or this is not a mirror; EIO if the mirror is halted;
+    EROFS at the fence.
 
     `apply` is told which cluster has replaced the source. That and the mirror's key are read once and written once for all
     records: each record is often a single change, and must cost no more than at the source."""
     at = find(txn)
     if at is None:
-        return [Result(errno.EINVAL, "this cluster is not a mirror")] * len(ops)
+        yield from [Result(errno.EINVAL, "this cluster is not a mirror")] * len(ops)
+        return
     index, digest, now_ns, halted = at.index, at.digest, at.now_ns, at.halted
     fence, buffer = succession.fence(txn), _MirrorBuffer(txn)
-    results = []
     for op in ops:
         entry = op.entry
         kind = type(entry.items[0].op) if entry.items else None
         if halted or not op.previous <= index < entry.index or kind is Fence:
-            results.append(_refusal(op, index, halted))
+            yield _refusal(op, index, halted)
         elif at.volumes and not entry.items:
             index, digest, now_ns = entry.index, op.digest, max(now_ns, entry.now_ns)
             buffer.put(keys.TIME, codec.encode_counter(now_ns))
-            results.append(Result(count=1))
+            yield Result(count=1)
         else:
             if kind in _OF_OWNERS:
                 buffer.commit()  # otherwise an older value of the key would be written after this one
@@ -201,11 +201,10 @@ def follow(
                 halted = f"the changes of source index {index} differ from those at the source"
             if kind in _OF_OWNERS:
                 fence = succession.fence(buffer)
-            results.append(Result(count=1, mirrored=tuple(mirrored)))
+            yield Result(count=1, mirrored=tuple(mirrored))
     buffer.commit()
     if index != at.index:
         txn.put(keys.MIRROR, encode(at._replace(index=index, digest=digest, now_ns=now_ns, halted=halted)))
-    return results
 
 
 def _refusal(op: MirrorRecord, index: int, halted: str) -> Result:
