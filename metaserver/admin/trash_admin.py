@@ -23,7 +23,7 @@ from metaserver.lease.footprint import find
 from protos import admin_pb2
 
 if TYPE_CHECKING:
-    from collections.abc import AsyncGenerator, Iterator
+    from collections.abc import AsyncGenerator, Iterator, Sequence
 
     from metaserver.admin.gate import Call
     from metaserver.core.model import Volume
@@ -35,6 +35,7 @@ PAGE: Final = 500
 _SPLIT_PAGE: Final = 50
 MOVES_MAX: Final = 1000
 _MOVES_STEP: Final = 100
+_LEVELS_STEP: Final = 1000
 
 
 def remover(request: admin_pb2.RemoveTreeRequest, call: Call) -> ops.Cred:
@@ -91,10 +92,21 @@ async def free_owners(txn: ReadTxn, writes: Writes, volume: int, top: int) -> No
                 levels.append((one.inode.ino, 0, step))
             elif step is not None:
                 steps.append(step)
-        if len(steps) >= _SPLIT_PAGE or not levels:
-            await asyncio.gather(*map(writes.call, steps))
-            steps.clear()
+        while steps and (len(steps) >= _SPLIT_PAGE or not levels):
+            count = _step(txn, [one.parent for one in steps])
+            await asyncio.gather(*map(writes.call, steps[:count]))
+            del steps[:count]
         await asyncio.sleep(0)
+
+
+def _step(txn: ReadTxn, directories: Sequence[int]) -> int:
+    """How many of the first moves from or to these directories may share an entry. Each changes the accounts above it."""
+    levels = 0
+    for count, ino in enumerate(directories[:_MOVES_STEP], 1):
+        levels += 0 if txn.get(keys.tree(ino)) is None else sum(1 for _ in quotas.above(txn, ino))
+        if levels >= _LEVELS_STEP:
+            return count
+    return min(len(directories), _MOVES_STEP)
 
 
 async def pages(txn: ReadTxn, volume: Volume) -> AsyncGenerator[admin_pb2.TrashPage, None]:
@@ -145,10 +157,9 @@ async def restore(
     if len(request.moves) > MOVES_MAX:
         raise AdminError(errno.E2BIG, "too-many", f"{len(request.moves)} moves at a time; the limit is {MOVES_MAX}")
     outcomes: list[ops.Result] = []
-    for start in range(0, len(request.moves), _MOVES_STEP):
-        outcomes += await asyncio.gather(
-            *[_move(txn, writes, volume, one, by) for one in request.moves[start : start + _MOVES_STEP]]
-        )
+    while moves := request.moves[len(outcomes) : len(outcomes) + _MOVES_STEP]:
+        count = _step(txn, [one.parent for one in moves])
+        outcomes += await asyncio.gather(*[_move(txn, writes, volume, one, by) for one in moves[:count]])
     return admin_pb2.RestoreReply(moved=[admin_pb2.Moved(errno=one.errno, detail=one.detail) for one in outcomes])
 
 
