@@ -31,6 +31,7 @@ QUOTA = {
     "files": int,
     "dirs": int,
     "limits": dict | None,
+    "trash": dict | None,
     "inherited": bool,
     "soft_exceeded_since_ns": int | None,
     "grace_left_s": int | None,
@@ -61,7 +62,8 @@ def test_a_directory_from_its_limit_to_its_end(document: Callable[..., Any], clu
     assert all(isinstance(made[key], kind) for key, kind in QUOTA.items())
     assert made["path"] == f"/{here.name}"
     limits = {"bytes": MIB, "inodes": 1000, "soft_bytes": MIB // 2, "soft_inodes": 0, "grace_s": 3600}
-    assert made["limits"] == limits
+    assert made["limits"] == limits | {"trash_bytes": 0, "trash_inodes": 0}
+    assert made["trash"] == {"bytes_used": 0, "inodes_used": 0, "bytes_max": MIB, "inodes_max": 1000}
     assert sizes(here) == (MIB, MIB)
     assert sizes(cluster.mountpoint)[0] > 1 << 40
     url = f"{cluster.url}/{here.name}"
