@@ -21,7 +21,7 @@ from fuseclient.volume_settings import DataAccess
 from protos import meta_pb2 as pb
 
 if TYPE_CHECKING:
-    from fuseclient.objects.object_store import ObjectStore
+    from fuseclient.objects.volume_store import VolumeStore
     from fuseclient.session.meta_client import MetaClient
 
 INTERVAL_S: Final = 15.0
@@ -31,7 +31,7 @@ REPORTING_S: Final = 2.0
 _log = structlog.get_logger(__name__)
 
 
-async def watch_owner(meta: MetaClient, store: ObjectStore, volume: str) -> None:
+async def watch_owner(meta: MetaClient, store: VolumeStore, volume: str) -> None:
     """Runs until it is cancelled."""
     foreign: pb.StoreOwner | None = None
     looking: asyncio.Future[list[pb.StoreOwner | None]] | None = None
@@ -53,8 +53,8 @@ async def watch_owner(meta: MetaClient, store: ObjectStore, volume: str) -> None
                 await meta.read(pb.Request(report_owner=foreign or pb.StoreOwner()))
 
 
-def _owners(store: ObjectStore, prefixes: list[str], holder: ownership.Holder) -> list[pb.StoreOwner | None]:
+def _owners(store: VolumeStore, prefixes: list[str], holder: ownership.Holder) -> list[pb.StoreOwner | None]:
     try:
-        return ownership.owners(store, prefixes, holder)
+        return ownership.owners(store.primary(), prefixes, holder)  # a previous store may name a previous owner
     except (ObjectStoreError, FsError):
         return []

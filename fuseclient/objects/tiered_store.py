@@ -182,6 +182,10 @@ class TieredStore:
     def delete(self, keys: Iterable[str]) -> None:
         self._primary.store().delete(keys)
 
+    def primary(self) -> ObjectStore:
+        """Raises ObjectStoreError."""
+        return self._primary.store()
+
     def list(self, prefix: str) -> Iterator[ObjectInfo]:
         """List the objects in the primary store."""
         return self._primary.store().list(prefix)

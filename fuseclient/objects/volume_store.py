@@ -74,6 +74,13 @@ class VolumeStore:
                     self._nowait = opened if isinstance(opened, NowaitReads) else None
         return self._now
 
+    def primary(self) -> ObjectStore:
+        """The volume's own store, without a fallback to a previous one, and without statistics. Raises ObjectStoreError."""
+        from fuseclient.objects.tiered_store import TieredStore
+
+        store = self._store()
+        return store.primary() if isinstance(store, TieredStore) else store
+
     def _timed(self, operation: str, call: Callable[[], T]) -> T:
         return call() if self.meter is None else self.meter.timed(operation, call)
 

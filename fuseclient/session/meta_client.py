@@ -722,11 +722,9 @@ class MetaClient:
         self._reset(LOST)
 
     def _resume(self, found: Found) -> None:
-        attached = found.attached
-        uuid = VolumeSettings.parse(attached.settings_json).uuid
-        is_same = (attached.volume_id, uuid) == (self.volume_id, self.settings.uuid)
-        if not is_same or attached.root != self.root:  # a new cluster at this address uses the same numbers again
-            what = "directory" if is_same and self.url.subdir else "volume"
+        attached, uuid = found.attached, VolumeSettings.parse(found.attached.settings_json).uuid  # a new cluster reuses numbers
+        if (attached.volume_id, uuid, attached.root) != (self.volume_id, self.settings.uuid, self.root):
+            what = "directory" if attached.volume_id == self.volume_id and self.url.subdir else "volume"
             raise ClientError(f"{self.url} is now another {what} than the mounted one. Unmount it, and mount it again.")
         if self._denials >= DENIALS:
             self._broken = None

@@ -478,7 +478,6 @@ class MirrorRecord(NamedTuple):
 class EndMirror:
     """Stop mirroring: the cluster takes over from its source. `cluster` is its own id, `source` the addresses of the source's
     nodes (empty: those in the state), `index` and `digest` are those of the last record that it has.
-
     `store`, if set, holds the data of the volumes `only` (empty = all) from now on. Unless it is `whole`, data that is missing
     there is read from the previous store. `spread`: how many numbers are skipped beyond the minimum."""
 

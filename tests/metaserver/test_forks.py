@@ -17,8 +17,10 @@ from fuseclient.data import owner_watch
 from fuseclient.errors import FsError
 from fuseclient.objects import ownership
 from fuseclient.objects.stores import open_store
+from fuseclient.objects.volume_store import VolumeStore
 from fuseclient.session.meta_client import MetaClient
 from fuseclient.tasks import cancel_all
+from fuseclient.volume_settings import VolumeSettings
 from fuseclient.volume_url import VolumeUrl
 from keelfs.admin_client import AdminClient, admin
 from keelfs.node import cluster_view, node_directory, snapshot_download
@@ -192,6 +194,13 @@ async def test_a_store_in_trouble_is_no_takeover(tmp_path: Path, trouble: str, m
         assert not await is_refused(peer)
 
 
+def test_the_record_in_a_previous_store_is_not_read_while_the_store_is_away(tmp_path: Path) -> None:
+    (tmp_path / "objects").mkdir()
+    take_over(tmp_path)
+    with closing(VolumeStore(VolumeSettings(f"file://{tmp_path}/away", previous_store=f"file://{tmp_path}/objects"))) as store:
+        assert owner_watch._owners(store, ["vol"], ownership.Holder("own", "uuid")) == []
+
+
 async def test_a_false_report_bars_only_its_own_session(tmp_path: Path) -> None:
     async with original(tmp_path) as site:
         liar, innocent = await site.peer(), await site.peer()
@@ -215,7 +224,7 @@ async def test_a_mount_notices_a_takeover_if_the_servers_have_no_keys(tmp_path: 
 
     async with original(tmp_path) as site:
         meta = await MetaClient.connect(VolumeUrl.parse(f"keel://{site.listen}/vol"), "test")
-        with closing(open_store(f"file://{tmp_path}/objects")) as store:
+        with closing(VolumeStore(meta.settings)) as store:
             watch = asyncio.create_task(owner_watch.watch_owner(meta, store, "vol"))
             try:
                 take_over(tmp_path)
