@@ -42,7 +42,7 @@ async def watch_owner(meta: MetaClient, store: VolumeStore, volume: str) -> None
             foreign = None  # this client cannot read the record
         else:
             holder = ownership.Holder(meta.cluster, settings.uuid)
-            looking = looking or in_daemon_thread(partial(_owners, store, settings.objects(volume).owned(), holder))
+            looking = looking or in_daemon_thread(partial(read_owners, store, settings.objects(volume).owned(), holder))
             if (await asyncio.wait([looking], timeout=REPORTING_S))[0]:
                 found, looking = looking.result(), None
                 foreign = next((one for one in found if one is not None), None) if found else foreign
@@ -53,7 +53,7 @@ async def watch_owner(meta: MetaClient, store: VolumeStore, volume: str) -> None
                 await meta.read(pb.Request(report_owner=foreign or pb.StoreOwner()))
 
 
-def _owners(store: VolumeStore, prefixes: list[str], holder: ownership.Holder) -> list[pb.StoreOwner | None]:
+def read_owners(store: VolumeStore, prefixes: list[str], holder: ownership.Holder) -> list[pb.StoreOwner | None]:
     try:
         return ownership.owners(store.primary(), prefixes, holder)  # a previous store may name a previous owner
     except (ObjectStoreError, FsError):

@@ -724,7 +724,7 @@ class MetaClient:
     def _resume(self, found: Found) -> None:
         attached, uuid = found.attached, VolumeSettings.parse(found.attached.settings_json).uuid  # a new cluster reuses numbers
         if (attached.volume_id, uuid, attached.root) != (self.volume_id, self.settings.uuid, self.root):
-            what = "directory" if attached.volume_id == self.volume_id and self.url.subdir else "volume"
+            what = "directory" if (attached.volume_id, uuid) == (self.volume_id, self.settings.uuid) else "volume"
             raise ClientError(f"{self.url} is now another {what} than the mounted one. Unmount it, and mount it again.")
         if self._denials >= DENIALS:
             self._broken = None
