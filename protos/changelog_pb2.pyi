@@ -48,7 +48,7 @@ class Record(_message.Message):
     """0 = there was none"""
     term: _builtins.int
     now_ns: _builtins.int
-    """when it happened, for the state; never runs back"""
+    """the steady time; never runs back"""
     payload: _builtins.bytes
     """keelfs.raft.v1.LogEntry"""
     digest: _builtins.bytes

@@ -123,7 +123,7 @@ class Tenants(Generic[State]):
         if failures and len(failures) == len(tenants):
             raise failures[0]
 
-    async def run(self, clock: Callable[[], float] = time.time) -> None:
+    async def run(self, clock: Callable[[], float] = time.monotonic) -> None:
         """Until it is cancelled."""
         while True:
             await asyncio.sleep(LOOK_S)

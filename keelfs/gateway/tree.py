@@ -15,7 +15,6 @@ import errno
 import fcntl
 import os
 import stat
-import time
 import weakref
 from collections.abc import Awaitable, Callable
 from typing import TYPE_CHECKING, Final, Self
@@ -186,7 +185,7 @@ class Tree:
         """Remove a hidden name that `link_over` has left. If its client was only slow, the rename fails."""
         with contextlib.suppress(FsError):
             found = await self._look_up(directory, name)
-            if found is not None and time.time() - found.fields.ctime_s > STAGED_S:
+            if found is not None and self._meta.time.now_ns() / 1e9 - found.fields.ctime_s > STAGED_S:
                 await self._files.unlink(directory.ino, name, self._caller)
 
     async def open(self, attr: Attr) -> File:

@@ -218,11 +218,11 @@ def test_uploads_are_bounded_and_expire(monkeypatch: pytest.MonkeyPatch) -> None
     monkeypatch.setattr(uploads, "UPLOADS_MAX", 2)
     monkeypatch.setattr(uploads, "PARTS_MAX", 1)
     table, files = uploads.Uploads(), [Mock(), Mock(), Mock()]
-    idle, used = table.begin(b"b", b"k", {}, 0), table.begin(b"b", b"k", {}, 0)
+    idle, used = table.begin(b"b", b"k", {}, 1e9, 0), table.begin(b"b", b"k", {}, 1e9, 0)
     for file in files[:2]:
         table.add(idle, 1, uploads.Part(file, "", {}))
     with pytest.raises(S3Error, match="unfinished"):
-        table.begin(b"b", b"k", {}, 0)
+        table.begin(b"b", b"k", {}, 1e9, 0)
     with pytest.raises(S3Error, match="parts"):
         table.add(used, 1, uploads.Part(files[2], "", {}))
     table.get(used.id, b"b", b"k", 10)

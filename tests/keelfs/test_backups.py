@@ -117,6 +117,13 @@ class Cluster:
         return pieces(dump(self.dumps))
 
 
+def test_backups_go_on_after_a_clock_that_was_ahead_is_corrected(store: LocalDir) -> None:
+    cluster = Cluster(store, backup_interval_s=3600)
+    for now_s in (1e10, 1e9, 1e9 + 600, 1e9 + HOUR):
+        list(backup_rounds.run(cluster, now_s, due_only=True))  # type: ignore[arg-type]
+    assert [one.created_s for one in backups.find(store)] == [1e10, 1e9, 1e9 + HOUR]
+
+
 def test_rounds_keep_the_interval_and_the_count(store: LocalDir) -> None:
     cluster = Cluster(store, backup_interval_s=3600, backup_count=3)
     for minute in range(0, 8 * 60, 10):

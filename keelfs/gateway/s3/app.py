@@ -138,7 +138,7 @@ class S3Gateway:
         stack.enter_context(tenant.admitted())
         body = Body(request.headers_with_checksums, receive, claim.payload, signer)
         tree, memory = await tenant.connected()
-        return await handler(Call(request, body, tenant.key, tree, memory, bucket, key, now_s, stack))
+        return await handler(Call(request, body, tenant.key, tree, memory, bucket, key, now_s, time.monotonic(), stack))
 
 
 async def _stream(scope: Scope, send: Send, first: bytes, reply: Reply) -> None:

@@ -131,7 +131,7 @@ async def _page(call: Call, last: bytes, stamp: str = "") -> Page:
     query, names = call.request.query, call.memory.sorted_names
     most = min(call.request.number("max-keys", PAGE_MAX), PAGE_MAX)
     prefix, delimiter = query.get("prefix", "").encode(), query.get("delimiter", "").encode()
-    page = Page(await call.bucket(), names, names.begin(stamp), call.now_s, prefix, delimiter, last, most)
+    page = Page(await call.bucket(), names, names.begin(stamp), call.monotonic_s, prefix, delimiter, last, most)
     await page.fill()
     return page
 

@@ -42,6 +42,7 @@ class Call:
     bucket_name: bytes
     key: bytes
     now_s: float
+    monotonic_s: float  # for what expires
     stack: ExitStack  # closed when the answer has been sent
 
     async def bucket(self, name: bytes | None = None) -> Bucket:

@@ -32,13 +32,13 @@ _RANGE: Final = re.compile(r"bytes=([0-9]{1,19})-([0-9]{1,19})")
 
 
 def _upload(call: Call) -> Upload:
-    return call.memory.uploads.get(call.request.query["uploadId"], call.bucket_name, call.key, call.now_s)
+    return call.memory.uploads.get(call.request.query["uploadId"], call.bucket_name, call.key, call.monotonic_s)
 
 
 async def create_upload(call: Call) -> Reply:
     bucket = await call.bucket()
     (await bucket.unnamed(call.key)).close()  # a bad key or a missing right fails now
-    upload = call.memory.uploads.begin(call.bucket_name, call.key, kept_headers(call), call.now_s)
+    upload = call.memory.uploads.begin(call.bucket_name, call.key, kept_headers(call), call.now_s, call.monotonic_s)
     return document("InitiateMultipartUploadResult", [elements(Bucket=call.bucket_name, Key=call.key, UploadId=upload.id)])
 
 

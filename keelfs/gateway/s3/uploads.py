@@ -40,18 +40,18 @@ class Uploads:
         self._uploads: dict[str, Upload] = {}
         self._parts = 0
 
-    def begin(self, bucket: bytes, key: bytes, headers: dict[str, str], now_s: float) -> Upload:
+    def begin(self, bucket: bytes, key: bytes, headers: dict[str, str], now_s: float, monotonic_s: float) -> Upload:
         if len(self._uploads) >= UPLOADS_MAX:
             raise S3Error("SlowDown", f"this access key has {UPLOADS_MAX} unfinished uploads; complete or abort some")
-        upload = Upload(f"{int(now_s * 1e6):016x}{secrets.token_hex(12)}", bucket, key, headers, now_s, now_s)
+        upload = Upload(f"{int(now_s * 1e6):016x}{secrets.token_hex(12)}", bucket, key, headers, now_s, monotonic_s)
         self._uploads[upload.id] = upload
         return upload
 
-    def get(self, upload_id: str, bucket: bytes, key: bytes, now_s: float) -> Upload:
+    def get(self, upload_id: str, bucket: bytes, key: bytes, monotonic_s: float) -> Upload:
         upload = self._uploads.get(upload_id)
         if upload is None or (upload.bucket, upload.key) != (bucket, key):
             raise S3Error("NoSuchUpload", "the upload has ended, or began at another gateway or before a restart; upload again")
-        upload.used_s = now_s
+        upload.used_s = monotonic_s
         return upload
 
     def of_bucket(self, bucket: bytes) -> list[Upload]:
@@ -73,6 +73,6 @@ class Uploads:
         while upload.parts:
             upload.parts.popitem()[1].file.close()
 
-    def expire(self, now_s: float) -> None:
-        for upload in [one for one in self._uploads.values() if now_s - one.used_s > IDLE_S and not one.turn.locked()]:
+    def expire(self, monotonic_s: float) -> None:
+        for upload in [one for one in self._uploads.values() if monotonic_s - one.used_s > IDLE_S and not one.turn.locked()]:
             self.end(upload)

@@ -98,7 +98,8 @@ class _Issuer:
         except ValueError:
             return False
         left_days = (old.not_valid_after_utc.timestamp() - self._now_s) / 86400
-        return left_days > self._days / 3 and certificates.issued_by(old, [self._signer])
+        has_begun = old.not_valid_before_utc.timestamp() <= self._now_s  # not if it was issued while the clock was ahead
+        return has_begun and left_days > self._days / 3 and certificates.issued_by(old, [self._signer])
 
     def _read(self, name: str, stem: str) -> dict[str, str]:
         return {f"{stem}.{kind}": (self._directory / f"{name}.{kind}").read_text() for kind in ("crt", "key")}
