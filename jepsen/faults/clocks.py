@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import time
 from typing import TYPE_CHECKING, Final
 
 from jepsen.faults import nodes
@@ -30,7 +31,13 @@ def set_leader_days_ahead(cluster: Cluster, leader: str, rng: random.Random) -> 
 
 
 def set_leader_days_back(cluster: Cluster, leader: str, rng: random.Random) -> Fault:
-    return _jump(cluster, {leader: -rng.choice(_DAYS) * _DAY_S})
+    """It is as far ahead for a second before, as when somebody corrects it the wrong way."""
+    jump_s, clock = rng.choice(_DAYS) * _DAY_S, cluster.clocks[leader]
+    fault = _jump(cluster, {leader: -jump_s})
+    clock.set(jump_s, 1.0)
+    time.sleep(1.0)
+    clock.set(-jump_s, 1.0)
+    return fault
 
 
 def elect_node_days_off(cluster: Cluster, leader: str, rng: random.Random) -> Fault:

@@ -231,6 +231,14 @@ async def test_a_session_does_not_keep_its_locks_long_after_its_token(holder: Ho
     await until(lambda: server.leader_state.sessions.get(peer.attached.session) is None)
 
 
+@pytest.mark.parametrize("days", [2, -2])
+async def test_tokens_stay_valid_when_the_clock_jumps(holder: Holder, monkeypatch: pytest.MonkeyPatch, days: int) -> None:
+    server, peer = holder.site.server, await holder.attach(signed(holder.certs))
+    monkeypatch.setattr(server.resources.time, "clock_ns", lambda: time.time_ns() + days * 86400 * 10**9)
+    assert server.leader_state.permits.review(server.leader_state.sessions.get(peer.attached.session)) is None
+    await holder.attach(signed(holder.certs))
+
+
 async def test_a_session_outlasts_its_token_by_its_longer_lease(holder: Holder, monkeypatch: pytest.MonkeyPatch) -> None:
     """L1. A mount that is cut off still uses its directories."""
     monkeypatch.setattr(lease_period, "CROWD", -10_000)

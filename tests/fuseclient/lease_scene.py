@@ -55,7 +55,7 @@ class Mount:
         settings = DataSettings("vol", inline_bytes=meta.settings.inline_bytes)
         if codec is not None:
             settings = replace(settings, uuid=meta.settings.uuid, codec=codec)
-        data = StoreDataPath(store, MetaSliceService(meta), settings)
+        data = StoreDataPath(store, MetaSliceService(meta), settings, now_ns=meta.time.now_ns)
         meta.router.journal.use(Packer(data.pack_uploader, meta.slice_ids, LoopClock(), settings))
         self.meta, self.data = meta, data
         self.fs = FileSystem(meta, data)
