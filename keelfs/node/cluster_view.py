@@ -195,13 +195,8 @@ def _view(known: admin_pb2.MembersReply, answers: dict[str, _Answer]) -> Cluster
     backups = backups_of(asked) if asked is not None else ()
     ours = [one.status for one in answers.values() if one.status is not None and one.status.cluster_id == known.cluster_id]
     leader, cas, warnings = known.leader if leads else "", certificate_use.of_nodes(ours), certificate_use.warnings(ours)
-    wrong = clocks.wrong(
-        {
-            one.status.name: one.status.time_ns / 1e9 - one.at_s
-            for one in answers.values()
-            if one.status is not None and one.status in ours
-        }
-    )
+    timed = [(one.status, one.at_s) for one in answers.values() if one.status is not None and one.status in ours]
+    wrong = clocks.wrong({status.name: status.time_ns / 1e9 - at_s for status, at_s in timed if status.time_ns})
     warnings += clocks.jumps(ours) + stall_warnings(ours)
     lost = tuple(asked.stores_lost) if asked is not None else ()
     return ClusterView(known.cluster_id, leader, known.term, tuple(nodes), tuple(damaged), backups, cas, warnings, wrong, lost)

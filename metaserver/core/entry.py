@@ -1,9 +1,8 @@
 """The operations of the state machine, the entries that carry them, and their results.
 
-An Entry is the content of one log index: items in the order of application, and a single time for all of them. An operation is
-a frozen dataclass that mirrors its message in protos/meta.proto or protos/raft.proto; only metaserver/wire.py translates
-between the two. Names, targets and values are bytes exactly as the client sent them. Nothing is validated here: the operation's
-own module in `ops/` checks bounds and rules.
+An Entry has items in the order of application. An operation is a frozen dataclass that mirrors its message in protos/meta.proto
+or protos/raft.proto; only metaserver/wire.py translates between the two. Names, targets and values are bytes exactly as the
+client sent them. Nothing is validated here: the operation's own module in `ops/` checks bounds and rules.
 """
 
 from __future__ import annotations
@@ -744,9 +743,8 @@ class Item(NamedTuple):
 
 
 class Entry(NamedTuple):
-    """The content of one log index. The proposer sets `now_ns`, the steady time, and `wall_ns`, the time of day (0: the
-    same). All items belong to `volume`, or to none in particular (volumes.CLUSTER). `switched`: the previous entry was of
-    another volume, or its volume is not known."""
+    """The content of one log index. `now_ns`: the steady time. `wall_ns`: the time of day; 0: the same. All items belong to
+    `volume`, or to none (volumes.CLUSTER). `switched`: the previous entry was of another volume, or of an unknown one."""
 
     index: int  # type: ignore[assignment]  # hides tuple.index, which is not needed here
     now_ns: int

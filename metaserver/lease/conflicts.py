@@ -28,6 +28,8 @@ if TYPE_CHECKING:
 
 #: Of so many inodes, at least, the last late change is known. Forgetting one can only set a change aside needlessly.
 REMEMBERED: Final = 16_384
+#: A change that the mount had not seen, and that is so much older than its own, got its time from a clock that was set back.
+_SET_BACK_NS: Final = 900 * 10**9
 _CONTENTS: Final = int(SetAttrValid.SIZE | SetAttrValid.MTIME | SetAttrValid.MTIME_NOW)
 
 
@@ -85,7 +87,8 @@ class Conflicts:
         if last is not None and last.session != session and inode.version > request.seen:
             return True  # by a late change, whatever its time
         is_own = last is not None and last[:3] == (session, inode.version, inode.ctime_ns)
-        return not request.at_ns or (inode.ctime_ns > request.at_ns and not is_own)
+        was_set_back = inode.version > request.seen and inode.ctime_ns < request.at_ns - _SET_BACK_NS
+        return not request.at_ns or ((inode.ctime_ns > request.at_ns or was_set_back) and not is_own)
 
     def _is_rewritten(self, session: int, request: meta_pb2.Request, inode: Inode) -> bool:
         return inode.is_reg and inode.data_version > request.seen and inode.data_version != self._written(session, inode.ino)

@@ -27,6 +27,7 @@ from tests.activity.scraping import scrape
 from tests.activity.working import mkdir, report, write
 from tests.metaserver.mirrored import sites
 from tests.metaserver.stream_peer import serving
+from tests.waiting import until
 
 
 @pytest.fixture(autouse=True)
@@ -269,13 +270,14 @@ async def test_the_history_survives_a_restart_damage_and_a_full_disk(tmp_path, m
         await harness.make_volume("other", capacity_inodes=11)
         for volume in ("vol", "other"):
             (first,) = {one.inodes for one in (await call.ok("Activity.History", volume=volume)).samples}
-    await asyncio.sleep(1)  # samples are a second apart at least
+        apart_ns = harness.server.resources.time.steady_ns() + 10**9  # samples are a second apart at least
     saved = tmp_path / history.FILE_NAME
     damaged = bytearray(saved.read_bytes())
     damaged[30] ^= 1
     saved.write_bytes(damaged)
     monkeypatch.setattr(history.UsageHistory, "run", lambda _: asyncio.sleep(0))
     async with serving(tmp_path, volume=False) as harness, line(harness) as call:
+        await until(lambda: harness.server.resources.time.steady_ns() > apart_ns)
         await (await harness.peer(volume="other")).create(b"f")
         assert len((await call.ok("Activity.History", volume="vol")).samples) == 1
         kept = await call.ok("Activity.History", volume="other", span_s=3600)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import time
 from typing import TYPE_CHECKING
 
@@ -9,6 +10,7 @@ import pytest
 from lease_scene import scene
 
 from fuseclient.cache.attr import times_of
+from fuseclient.errors import FsError
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -31,3 +33,21 @@ async def test_a_later_change_gets_a_later_time_by_the_leaders_clock(
             times = [ns for path in paths for ns in times_of(await mount.find(path))[1:]]
             assert times == sorted(times), "mtime, then ctime, of each file"
             assert all(abs(ns - time.time_ns() - ahead_ns) < DAY_NS for ns in times)
+
+
+async def test_a_late_change_does_not_overwrite_one_that_was_made_while_the_clock_was_behind(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async with scene(tmp_path, sets_aside=True) as made:
+        await made.one.mkdir("d")
+        await made.one.write("d/f", b"old")
+        await made.one.sync()
+        async with made.away():
+            await made.one.write("d/f", b"late")
+            await made.expire()
+            monkeypatch.setattr(made.harness.server.resources.time, "clock_ns", lambda: time.time_ns() - DAY_NS)
+            await made.two.write("d/f", b"synced")
+            await made.two.sync()
+        with contextlib.suppress(FsError):  # it may report what was set aside
+            await made.one.sync()
+        assert await made.two.read("d/f") == b"synced"
