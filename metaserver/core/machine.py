@@ -23,7 +23,7 @@ from __future__ import annotations
 
 import errno
 from functools import partial
-from itertools import takewhile
+from itertools import islice, takewhile
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from metaserver.core import codec, entry, keys, quarantine, volumes
@@ -157,6 +157,8 @@ _CANCELLED: Final = Result(errno.ECANCELED, "an earlier change has not taken eff
 
 #: Up to this many acknowledged results are deleted key by key; for more, a scan finds those that exist.
 _FORGET_ONE_BY_ONE: Final = 256
+#: One item deletes at most this many. The next ones delete the rest.
+FORGET_MAX: Final = 4096
 
 
 def apply(txn: WriteTxn, entry: Entry) -> list[Result]:
@@ -326,8 +328,7 @@ def _apply_item(
         if dormant:
             return Result(errno.ESTALE, f"session {session} has expired")
         if item.acked_seq > acked:
-            _forget(txn, session, acked, item.acked_seq)
-            acked = item.acked_seq
+            acked = _forget(txn, session, acked, item.acked_seq)
             txn.put(keys.session_acked(session), codec.encode_acked(acked, volume, 0, journaled))
         if 0 < seq <= acked:
             return Result(errno.EINVAL, f"seq {seq} was acknowledged (up to {acked}), its result is forgotten")
@@ -357,12 +358,14 @@ def _run(txn: WriteTxn, ctx: Context, op: entry.Op) -> Result:
         return Result(refusal.errno, refusal.detail)
 
 
-def _forget(txn: WriteTxn, session: int, acked: int, now_acked: int) -> None:
-    """Delete the results acked < seq <= now_acked."""
+def _forget(txn: WriteTxn, session: int, acked: int, now_acked: int) -> int:
+    """Delete the results acked < seq <= now_acked, or the first FORGET_MAX. Returns the seq up to which none is left."""
     if now_acked - acked <= _FORGET_ONE_BY_ONE:
         for seq in range(acked + 1, now_acked + 1):
             txn.delete(keys.result(session, seq))
-        return
+        return now_acked
     last = keys.result(session, now_acked)
-    for key, _ in list(takewhile(lambda pair: pair[0] <= last, txn.scan(keys.results(session)))):
+    found = list(islice(takewhile(lambda pair: pair[0] <= last, txn.scan(keys.results(session))), FORGET_MAX))
+    for key, _ in found:
         txn.delete(key)
+    return keys.number_at(found[-1][0], 9) if len(found) == FORGET_MAX else now_acked

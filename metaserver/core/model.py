@@ -34,6 +34,8 @@ INLINE_MAX: Final = 64 << 10
 #: Inline slices lie within this many times `inline_bytes` from the start of a file, so that a file which is rewritten in small
 #: pieces cannot move into the metadata as a whole.
 INLINE_REACH: Final = 16
+#: `Session.dormant` while the session's locks or results are being deleted in steps.
+CLOSING: Final = 2**32 - 1
 #: A commit that spills may hold this many inline bytes, within this many bytes from the start of the file.
 SPILL_MAX: Final = 1 << 20
 #: The inline bytes of a chunk after any commit. Slices that are partly overwritten count in full.
@@ -140,7 +142,7 @@ class Session(NamedTuple):
     opened_index: int
     acked_seq: int
     identity: str = ""  # authenticated, unlike `client`; empty on a server without TLS
-    dormant: int = 0  # 0: it is open; otherwise 1 + the number of its results
+    dormant: int = 0  # 0: it is open; otherwise 1 + the number of its results, or CLOSING
 
 
 class Volume(NamedTuple):

@@ -1,9 +1,10 @@
 """The queue of operations: gathers them into log entries, submits the entries, and returns the results.
 
 Rules
- - Operations that arrive in one turn of the event loop share an entry, up to its size limits. While the log is busy or has
-   enough entries in progress, operations wait and form the next ones, so they all share the cost of a sync.
+ - Operations that arrive in one turn of the event loop share an entry, up to its limits of size and work. While the log is
+   busy or has enough entries in progress, operations wait and form the next ones, so they share the cost of a sync.
  - The entries in progress take about WALKS_S together for walks up the tree, plus their last operation (limits/walks.py).
+   Their work on large files is limited together as well (limits/entry_work.py).
  - An entry has operations of one volume only, so that a mirror can replicate single volumes (core/volumes.py).
  - Entries are timestamped here (node_time.py).
  - Operations enter the log in the order of `submit`. Background operations of the service (`call` with `can_wait`) go first in
@@ -35,6 +36,7 @@ from metaserver.core.entry import Item, Result
 from metaserver.core.errors import CorruptState
 from metaserver.core.tree import clone_walk
 from metaserver.leader.distances import Restart
+from metaserver.limits.entry_work import WORK_MAX, EntryWork
 from metaserver.limits.walks import WALKS_S, Walks
 from metaserver.replica import log_format
 from metaserver.replica.applier import Proposal
@@ -121,6 +123,7 @@ class Writes:
         self._replicator = replicator
         self._clock_ns = clock_ns
         self._wall_ns = wall_ns
+        self._work = None if txn is None else EntryWork(txn)
         self._entry_items = entry_items
         self._entry_bytes = entry_bytes
         self._entries_in_progress = entries_in_progress
@@ -328,16 +331,21 @@ class Writes:
 
     def _gather(self, walks: Walks | None) -> list[_Waiting]:
         """Take the next operations: as many as the limits of an entry allow, and at least one if none is in progress."""
-        queue, size = self._queue, 0
+        queue, size, estimate = self._queue, 0, self._work
+        work = earlier = estimate.begin(len(self._in_progress)) if estimate is not None else 0
         taken, self._deferred = self._deferred, []
         left_s = WALKS_S - sum([one.seconds for one in self._walks.values()])
         while queue and len(taken) < self._entry_items and (walks is None or walks.seconds < left_s):
             size += _size(queue[0])
-            if taken and size > self._entry_bytes:
+            more = estimate.of(queue[0].item) if estimate is not None else 1
+            if (taken and size > self._entry_bytes) or (work + more > WORK_MAX and (taken or self._in_progress)):
                 break
+            work += more
             taken.append(queue.popleft())
             if walks is not None:
                 walks.add(taken[-1].item.op)
+        if estimate is not None:
+            estimate.take(len(taken), work - earlier)
         return taken
 
     def _submit_entry(self, number: int, volume: int, batch: list[_Waiting]) -> None:

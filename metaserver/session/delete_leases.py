@@ -8,14 +8,22 @@ Slices wait for `delay_s` before they are handed out, because readers may just h
 monotonic clock measures that time. The times in the queue are log timestamps, which never run backwards but may come from a
 node with a wrong clock. So this module records which log timestamp was reached at which time, and hands out nothing in the
 first `delay_s` of a leadership.
+
+The queue is state that no quota counts. So each announcement also surveys a part of it. A volume with a capacity takes no new
+data while its clients leave too many slices in the queue, and the slices of one volume cannot hide those of another.
 """
 
 from __future__ import annotations
 
-from collections import deque
+import errno
+from collections import Counter, deque
+from itertools import islice
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from metaserver.core import entry as ops
+from metaserver.core.errors import FsError
+from metaserver.core.reads import statfs
+from metaserver.core.space.usage import UNIT
 from protos.meta_pb2 import DeletesWaiting, Notification
 
 if TYPE_CHECKING:
@@ -23,6 +31,7 @@ if TYPE_CHECKING:
 
     from metaserver.core.entry import Item, Result
     from metaserver.core.reads import Doomed
+    from metaserver.core.txn import ReadTxn
     from metaserver.replica.observers import Handlers
     from metaserver.session.sessions import LiveSession
 
@@ -32,6 +41,8 @@ CLAIM_S: Final = 60.0
 CLAIMED_MAX: Final = 8192  # slices that one session may have claimed at a time
 #: Queue entries examined for one claim or one announcement. The queue may be long, and this runs on the event loop.
 SCAN_MAX: Final = 8192
+#: Slices that are due and still queued, for a volume with a capacity: this many, and one for each 4 KiB of it.
+BACKLOG_FREE: Final = 1 << 15
 #: Every mount polls the queue. After a long scan has found nothing, the claims of that volume get nothing for a while.
 _LONG_SCAN: Final = 256
 _BARREN_S: Final = 1.0
@@ -75,6 +86,10 @@ class Deletes:
         self._held: list[int] = []  # log timestamps
         self._turn: dict[int, int] = {}  # the last session notified
         self._barren_until_s: dict[int, float] = {}  # by volume
+        self._surveyed = 0  # the last slice that the current survey has seen
+        self._counting: Counter[int] = Counter()  # due slices by volume, in the current survey
+        self._counted: Counter[int] = Counter()  # in the one before
+        self._starts: dict[int, int] = {}  # by volume: claims look after this slice, if the queue is long
 
     @property
     def claimed(self) -> int:
@@ -123,30 +138,62 @@ class Deletes:
         for session in sessions:
             if session.stream is not None:
                 by_volume.setdefault(session.volume, []).append(session)
-        for volume, candidates in by_volume.items():
-            due = len(self._due(volume, CLAIM_LIMIT))
-            if not due:
+        for volume, due in self._survey().items():
+            if not (candidates := by_volume.get(volume)):
                 continue
             chosen = next((s for s in candidates if s.id > self._turn.get(volume, 0)), candidates[0])
             self._turn[volume] = chosen.id
             if chosen.stream is not None:
-                chosen.stream.notify(Notification(deletes_waiting=DeletesWaiting(slices=due)))
+                chosen.stream.notify(Notification(deletes_waiting=DeletesWaiting(slices=min(due, CLAIM_LIMIT))))
+
+    def refusal(self, volume: int, txn: ReadTxn) -> FsError | None:
+        """The error for new data, if the volume's clients have left too many slices in the queue."""
+        backlog = max(self._counting.get(volume, 0), self._counted.get(volume, 0))
+        capacity = statfs(txn, volume).settings.capacity_bytes if backlog > BACKLOG_FREE else 0
+        if capacity and backlog > BACKLOG_FREE + capacity // UNIT:
+            return FsError(errno.ENOSPC, f"{backlog} slices of the volume wait for deletion; a mount must delete their objects")
+        return None
+
+    def _survey(self) -> Counter[int]:
+        """Look at the next part of the queue. Returns how many of its slices may be claimed, by volume."""
+        before_ns, now_s = self._before_ns(), self._clock()
+        part = list(islice(self._doomed(self._surveyed), SCAN_MAX))
+        free: Counter[int] = Counter()
+        for one in part:
+            if one.queued_ns <= before_ns:
+                if one.volume not in self._counting:
+                    self._starts[one.volume] = self._surveyed
+                self._counting[one.volume] += 1
+                if self._is_free(one, now_s):
+                    free[one.volume] += 1
+        if len(part) == SCAN_MAX:
+            self._surveyed = part[-1].slice
+        else:
+            self._surveyed, self._counted, self._counting = 0, self._counting, Counter()
+            self._starts = {volume: self._starts[volume] for volume in self._counted}
+        for volume in free:
+            self._barren_until_s.pop(volume, None)
+        return free
+
+    def _before_ns(self) -> int:
+        """Slices that were queued up to this time are due."""
+        before_ns = min([self._settled_ns(), *[since_ns - 1 for since_ns in self._held]])
+        needed_ns = self._needed_ns()
+        return before_ns if needed_ns is None else min(before_ns, needed_ns)
+
+    def _is_free(self, slice_: Doomed, now_s: float) -> bool:
+        claim = self._claims.get(slice_.slice)
+        return claim is None or claim.lapses_s <= now_s
 
     def _due(self, volume: int, limit: int) -> list[Doomed]:
         """Slices of the volume that have waited long enough and are not claimed."""
-        now_s, needed_ns = self._clock(), self._needed_ns()
-        before_ns = min([self._settled_ns(), *[since_ns - 1 for since_ns in self._held]])
-        if needed_ns is not None:
-            before_ns = min(before_ns, needed_ns)
+        now_s, before_ns = self._clock(), self._before_ns()
         due: list[Doomed] = []
         seen = 0
-        for seen, slice_ in enumerate(self._doomed(0)):
+        for seen, slice_ in enumerate(self._doomed(self._starts.get(volume, 0))):
             if len(due) >= limit or seen >= SCAN_MAX + len(self._claims):
                 break
-            if slice_.volume != volume or slice_.queued_ns > before_ns:
-                continue
-            claim = self._claims.get(slice_.slice)
-            if claim is None or claim.lapses_s <= now_s:
+            if slice_.volume == volume and slice_.queued_ns <= before_ns and self._is_free(slice_, now_s):
                 due.append(slice_)
         if limit > 0 and not due and seen >= _LONG_SCAN:
             self._barren_until_s[volume] = now_s + _BARREN_S

@@ -10,6 +10,8 @@ from __future__ import annotations
 from collections import Counter
 from typing import TYPE_CHECKING, Final, NamedTuple
 
+from metaserver.core.model import CLOSING
+
 if TYPE_CHECKING:
     from collections.abc import Callable
 
@@ -35,18 +37,23 @@ class DormantSessions:
         self._clock = clock
         self._kept: dict[int, _Kept] = {}  # by session, oldest first
         self._weight = 0
+        self.closing: set[int] = set()  # those whose closing needs more steps
 
     def __len__(self) -> int:
         return len(self._kept)
 
     def add(self, record: Session) -> None:
         self.remove(record.session)
+        if record.dormant == CLOSING:
+            self.closing.add(record.session)
+            return
         kept = self._kept[record.session] = _Kept(
             record.identity, record.root, SESSION_WEIGHT + record.dormant - 1, self._clock()
         )
         self._weight += kept.weight
 
     def remove(self, number: int) -> None:
+        self.closing.discard(number)
         if (kept := self._kept.pop(number, None)) is not None:
             self._weight -= kept.weight
 

@@ -20,9 +20,11 @@ from metaserver.core import machine
 from metaserver.core.entry import (
     Clone,
     CommitSlices,
+    CompactChunk,
     Item,
     LeaseIds,
     MkDir,
+    Repack,
     Result,
     SetLock,
 )
@@ -60,6 +62,7 @@ Ts = TypeVarTuple("Ts")
 
 #: How far a seq may be ahead of the acknowledged one. The state keeps the results in between.
 RESULTS_MAX: Final = 1 << 18
+_ADD_SLICES: Final = frozenset((CommitSlices, CompactChunk, Repack))
 #: Memory of a decoded message that waits, beyond its bytes on the wire.
 WAITING_BYTES: Final = 1024
 
@@ -262,8 +265,8 @@ class Requests:
                 raise
 
     def _require_room(self, stream: Stream, item: Item) -> None:
-        """Raise FsError when the session has reached its limit of open files, locks or numbers, unless the operation was done
-        already."""
+        """Raise FsError when the session has reached its limit of open files, locks, numbers or undeleted slices, unless the
+        operation was done already."""
         op, refusal = item.op, None
         if machine.OPS[type(op)].opens:
             refusal = too_many_open() if self._open_files.is_full(item.session, leased=item.at_ns != 0) else None
@@ -271,6 +274,8 @@ class Requests:
             refusal = None if self._locks.take(item.session) else too_many_locks()
         elif type(op) is LeaseIds:
             refusal = stream.budget.take_numbers(op.count)
+        elif type(op) in _ADD_SLICES and not item.at_ns:
+            refusal = self._queries.deletes.refusal(stream.volume, self._queries.txn)
         if refusal is not None and not self._writes.is_again(item.session, item.seq):
             raise refusal
 

@@ -244,6 +244,8 @@ class Sessions:
         record = self._record_of(number) if live is None else None
         if record is None or record.volume != permit.subtree.volume or record.identity not in (identity, ""):
             return
+        if number in self.dormant.closing:
+            raise AttachRefused(Ending(End.UNAVAILABLE, "failed", f"session {number} is expiring; try again"))
         if hmac.compare_digest(record.secret, secret):
             async with self._admitting(random, Occupant(identity, record.volume, permit), limits, replaces=True):
                 await self._writes.call(
@@ -326,7 +328,7 @@ class Sessions:
 
     def _on_close(self, item: Item, _: Result) -> None:
         assert isinstance(item.op, ops.CloseSession)
-        if item.op.keep and (record := self._record_of(item.op.session)) is not None:
+        if (record := self._record_of(item.op.session)) is not None and record.dormant:
             self.dormant.add(record)
         else:
             self.dormant.remove(item.op.session)
@@ -397,6 +399,8 @@ class Sessions:
             _log.error("a session could not be closed", session=session.id, errno=result.errno, detail=result.detail)
         elif session.id in self._live:  # closed before, by an entry from before this table existed
             self._closed(session, expired=expired)
+        with contextlib.suppress(ReplicationError):  # `sweep` continues
+            await self._finish_closing(session.id)
 
     def forgive(self, seconds: float) -> None:
         """Do not count `seconds` as silence of the clients, because this process or the machine was suspended."""
@@ -417,7 +421,16 @@ class Sessions:
         with contextlib.suppress(ReplicationError):
             while (number := self.dormant.surplus()) and not self._is_waking(number):
                 await self._writes.call(ops.CloseSession(number, True))
-                self.dormant.remove(number)  # also if its volume is gone
+                if number not in self.dormant.closing:
+                    self.dormant.remove(number)  # also if its volume is gone
+            for number in list(self.dormant.closing):
+                await self._finish_closing(number)
+
+    async def _finish_closing(self, number: int) -> None:
+        """Delete the rest of a session's locks and results, if they were too many for one step. Raises ReplicationError."""
+        while number in self.dormant.closing:
+            if not (await self._writes.call(ops.CloseSession(number, True, True))).count:
+                self.dormant.remove(number)
 
     def _is_waking(self, number: int) -> bool:
         record = self._record_of(number)

@@ -10,12 +10,14 @@ from dump_and_load import check_reload
 from staged_clone import StagedClone
 
 from metaserver.core import entry as e
-from metaserver.core import invariants, keys, reads
+from metaserver.core import invariants, keys, machine, reads
 from metaserver.core.data import extents, ranges
 from metaserver.core.entry import ROOT, Item
+from metaserver.core.lock import locks
 from metaserver.core.model import (
     CHUNK_BYTES,
     CHUNK_SLICES_MAX,
+    CLOSING,
     EXTENTS_MAX,
     INODES_FREE,
     XATTR_VALUE_MAX,
@@ -27,6 +29,7 @@ from metaserver.core.model import (
 from metaserver.core.ops.fallocate import KEEP_SIZE
 from metaserver.core.space import quotas
 from metaserver.core.tree import clone_walk
+from metaserver.limits.entry_work import WORK_MAX, EntryWork
 
 MIB = 1 << 20
 
@@ -173,3 +176,76 @@ def test_a_piece_of_a_clone_has_few_slices() -> None:
         assert scatter(world, ino, 500, chunk=chunk) == 0
     pieces = clone_walk.pieces(world.txn, reads.getattr(world.txn, ino), ROOT)
     assert [len(piece.chunks) for piece in pieces] == [1] * 4
+
+
+def lock(ino: Ino, owner: int, first: int, last: int, *, wait: bool = False) -> e.SetLock:
+    return e.SetLock(ino, owner, e.LOCK_RECORD, locks.F_WRLCK, first, last, 0, wait)
+
+
+def with_locks_and_results(world: World, files: int, results: int) -> None:
+    made = world.apply(
+        *[Item(world.session, 0, 0, e.Create(world.root, b"%d" % n, 0o644, 0, True, ROOT)) for n in range(files)]
+    )
+    world.apply(*[Item(world.session, 0, 0, lock(one.inode.ino, 1, 0, 0)) for one in made if one.inode])
+    world.apply(*[Item(world.session, 1 + n, 0, e.FinishDeletes(())) for n in range(results)])
+
+
+@pytest.mark.parametrize("keep", [False, True])
+def test_a_session_with_very_many_locks_and_results_closes_in_steps(keep: bool) -> None:
+    world = World()
+    with_locks_and_results(world, 500, 3000)
+    world.serve(e.CloseSession(world.session, True, keep))
+    assert world.do(e.FinishDeletes(())).errno == errno.ESTALE
+    assert world.serve(e.OpenSession(world.volume, world.root, b"", "", "", world.session)).errno == errno.EAGAIN
+    steps = 1
+    while (record := reads.session(world.txn, world.session)) is not None and record.dormant == CLOSING:
+        assert invariants.check(world.txn) == []
+        world.serve(e.CloseSession(world.session, True, True))
+        steps += 1
+    assert (steps, reads.results_kept(world.txn, world.session)) == ((3, 3000) if keep else (4, 0))
+    assert (list(world.txn.scan(keys.LOCKS)), invariants.check(world.txn)) == ([], [])
+
+
+def test_a_volume_is_destroyed_after_its_sessions_have_closed_in_steps() -> None:
+    world = World()
+    with_locks_and_results(world, 500, 0)
+    assert world.serve(e.DestroyVolume(world.volume, 1000)).count
+    assert list(world.txn.scan(keys.LOCKS))
+    while world.serve(e.DestroyVolume(world.volume, 1000)).count:
+        assert invariants.check(world.txn) == []
+    assert (list(world.txn.scan(keys.SESSION)), invariants.check(world.txn)) == ([], [])
+
+
+def test_one_acknowledgement_deletes_a_limited_number_of_results() -> None:
+    world, count = World(), machine.FORGET_MAX + 500
+    with_locks_and_results(world, 0, count)
+    for left in (500, 0):
+        world.apply(Item(world.session, 0, count, e.FinishDeletes(())))
+        assert (reads.results_kept(world.txn, world.session), invariants.check(world.txn)) == (left, [])
+
+
+def test_many_held_locks_leave_room_for_few_waiting_ones() -> None:
+    world = World()
+    ino = create(world, b"f")
+    held = tuple(locks.Lock(world.session, 1, locks.F_WRLCK, 2 * n, 2 * n, 0) for n in range(locks.HELD_MAX))
+    world.txn.put(keys.locks(ino, e.LOCK_RECORD), locks.encode(locks.LockSet(held)))
+    room = locks.PAIRS_MAX // locks.HELD_MAX
+    assert [world.send(lock(ino, 2 + n, 0, 0, wait=True)).errno for n in range(room + 1)] == [0] * room + [errno.ENOLCK]
+
+
+def test_an_entry_takes_few_operations_on_files_with_many_extents_even_if_these_are_still_on_their_way() -> None:
+    world = World()
+    full, small, copy = create(world, b"full"), create(world, b"small"), create(world, b"copy")
+    assert (scatter(world, full, 2048), scatter(world, small, 1)) == (0, 0)
+    work = EntryWork(world.txn)
+
+    def of(op: e.Op) -> int:
+        return work.of(Item(world.session, 1, 0, op))
+
+    assert max(of(truncate(small, 0)), of(truncate(copy, 0))) < 8
+    assert min(of(truncate(full, 0)), of(e.CopyRange(full, 0, copy, 0, MIB))) > WORK_MAX // 2
+    work.take(4, 2000)
+    assert work.begin(1) > WORK_MAX
+    assert of(truncate(copy, 0)) > WORK_MAX // 2
+    work.begin(0)
+    assert of(truncate(copy, 0)) < 8

@@ -2,16 +2,19 @@
 
 from __future__ import annotations
 
+import errno
 import tracemalloc
 from types import SimpleNamespace
 
 import pytest
 
+from metaserver.core import codec, keys
 from metaserver.core import entry as ops
 from metaserver.core.entry import Item, Result
+from metaserver.core.model import Settings
 from metaserver.core.reads import Doomed
 from metaserver.replica.observers import Observers
-from metaserver.session.delete_leases import CLAIM_S, Deletes
+from metaserver.session.delete_leases import BACKLOG_FREE, CLAIM_S, SCAN_MAX, Deletes
 from metaserver.session.streams import Stream
 
 
@@ -159,3 +162,16 @@ def test_one_connected_session_of_a_volume_is_told_and_they_take_turns():
                 told += [(one.id, note.deletes_waiting.slices) for note in one.stream.frame.notifications]
                 one.stream.gather()
     assert told == [(1, 2), (3, 2), (1, 2)]
+
+
+def test_a_volume_whose_slices_nobody_deletes_is_refused_and_hides_no_other():
+    count = BACKLOG_FREE + SCAN_MAX
+    queue = Queue(*map(doomed, range(1, count)), doomed(count + 1, volume=2))
+    deletes = queue.deletes(delay_s=0)
+    state = {keys.ledger(number): codec.encode_ledger_of(0, 0, Settings(1 << 20, 0, 0)) for number in (1, 2)}
+    queue.pass_time(deletes, 6)
+    assert (deletes.refusal(1, state).errno, deletes.refusal(2, state)) == (errno.ENOSPC, None)
+    assert numbers(deletes.claim(7, 2, 10)) == [count + 1]
+    queue.slices.clear()
+    queue.pass_time(deletes, 1)
+    assert deletes.refusal(1, state) is None

@@ -8,6 +8,7 @@ from metaserver.core import codec, keys
 from metaserver.core.invariants.inode_table import NOWHERE, REGULAR
 from metaserver.core.invariants.state import Violation
 from metaserver.core.lock import locks
+from metaserver.core.model import CLOSING
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -30,11 +31,11 @@ def _sessions(state: State) -> Iterator[Violation]:
         found = acked.get(number)
         if session.volume not in state.volumes or (found is not None and found.volume != session.volume):
             yield Violation(16, f"session {number} is of volume {session.volume}")
-        if found is not None and found.dormant and any(True for _ in state.pairs(keys.locked_bys(number))):
+        if found is not None and 0 < found.dormant < CLOSING and any(True for _ in state.pairs(keys.locked_bys(number))):
             yield Violation(25, f"session {number} is dormant and has locks")
     for key, _ in state.pairs(keys.RESULT):
         number, seq = keys.number_at(key), keys.number_at(key, 9)
-        if number not in acked or seq <= acked[number].seq:
+        if number not in acked or (seq <= acked[number].seq and acked[number].dormant != CLOSING):
             yield Violation(16, f"result {seq} of session {number} is kept and nobody may ask for it")
 
 

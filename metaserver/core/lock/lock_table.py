@@ -6,7 +6,8 @@ blocked. Thanks to the index, ending a session costs only as much as the locks i
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from itertools import islice
+from typing import TYPE_CHECKING, Final
 
 from metaserver.core import codec, keys
 from metaserver.core.entry import LOCK_FLOCK, LOCK_RECORD
@@ -17,6 +18,11 @@ if TYPE_CHECKING:
     from metaserver.core.txn import ReadTxn, WriteTxn
 
 NO_LOCKS = LockSet()
+#: The work of one step, in locks. An inode's set is as much as _SET_WORK locks besides its own.
+STEP_WORK: Final = 2048
+_SET_WORK: Final = 8
+#: The search for a deadlock ends after it has read this many locks and waiting requests.
+_SEARCH_MAX: Final = 8192
 
 
 def load(txn: ReadTxn, ino: int, kind: int) -> LockSet:
@@ -59,15 +65,20 @@ def wait(txn: ReadTxn, session: int, seq: int) -> codec.LockWait | None:
 
 def deadlock(txn: ReadTxn, kind: int, wanted: Lock, blockers: list[Lock]) -> bool:
     """Whether waiting for `blockers` would be a deadlock for `wanted`. Owners that are not processes do not count."""
+    left = _SEARCH_MAX
 
     def waits_of(owner: Owner) -> list[list[Lock]]:
+        nonlocal left
         found = []
-        for _, value in txn.scan(keys.lock_waits(owner.session)):
+        for _, value in txn.scan(keys.lock_waits(owner.session)) if left > 0 else ():
+            if (left := left - 1) < 0:
+                break
             ino, of_kind, number = codec.decode_lock_wait(value)
             if number == owner.number and of_kind == kind:
                 locks = load(txn, ino, kind)
                 waiting = [one.lock for one in locks.waiters if one.lock.who == owner and one.lock.pid]
                 found += [locks.blockers(lock) for lock in waiting]
+                left -= len(locks.waiters) + len(locks.held) * (1 + len(waiting))
         return found
 
     return bool(wanted.pid) and closes_a_circle(wanted.who, blockers, waits_of)
@@ -85,14 +96,20 @@ def count(txn: ReadTxn, session: int, most: int) -> int:
     return found
 
 
-def drop_session(txn: WriteTxn, session: int) -> Granted:
-    """Release all locks of the session and cancel its waiting requests. Returns the requests granted by that."""
+def drop_session(txn: WriteTxn, session: int) -> tuple[Granted, int]:
+    """Release the session's locks and cancel its waiting requests. Returns the requests granted by that, and the work. If that
+    is STEP_WORK or more, some may be left."""
     granted: list[tuple[int, int]] = []
-    for key in [key for key, _ in txn.scan(keys.locked_bys(session))]:
+    work = 0
+    for key, _ in list(islice(txn.scan(keys.locked_bys(session)), STEP_WORK // _SET_WORK)):
+        if work >= STEP_WORK:
+            break
         ino, kind = keys.number_at(key, 9), key[17]
         locks = load(txn, ino, kind)
         granted += store(txn, ino, kind, locks, locks.without(session))
-    return tuple(granted)
+        txn.delete(key)  # also if the index is damaged, so that the steps end
+        work += _SET_WORK + len(locks.held) + _SET_WORK * len(locks.waiters)
+    return tuple(granted), work
 
 
 def drop_inode(txn: WriteTxn, ino: int) -> int:

@@ -14,6 +14,9 @@ Rules
 from __future__ import annotations
 
 import struct
+from bisect import bisect_left, bisect_right, insort
+from itertools import chain
+from operator import attrgetter
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from metaserver.core.errors import CorruptState
@@ -28,7 +31,11 @@ LAST: Final = 2**63 - 1
 #: Limits per inode and kind, since a set is one value of the state; beyond them, ENOLCK.
 HELD_MAX: Final = 2048
 WAITERS_MAX: Final = 1024
+#: Held locks times waiting requests: each change may compare all of these pairs.
+PAIRS_MAX: Final = 1 << 16
 
+_FIRST: Final = attrgetter("first")
+_LAST: Final = attrgetter("last")
 _VERSION: Final = 1
 _HEAD: Final = struct.Struct(">BHH")  # version, held, waiters
 _LOCK: Final = struct.Struct(">QQBQQI")
@@ -104,11 +111,59 @@ class LockSet(NamedTuple):
 
     def granted(self) -> tuple[LockSet, list[Waiter]]:
         """Grant all waiting requests that are not blocked. Returns the new set and the granted requests in order."""
-        now, done = self, []
-        while (found := next((one for one in now.waiters if not now.blockers(one.lock)), None)) is not None:
-            done.append(found)
-            now = LockSet(_replaced(now.held, found.lock), tuple([one for one in now.waiters if one is not found]))
-        return now, done
+        if not self.waiters:
+            return self, []
+        held, waiting, done = _ByOwner(self.held), list(self.waiters), []
+        blocked_by: dict[Waiter, Owner] = {}
+        at = 0
+        while at < len(waiting):
+            one = waiting[at]
+            if (blocker := blocked_by.get(one) or held.blocker(one.lock)) is not None:
+                blocked_by[one] = blocker
+                at += 1
+                continue
+            done.append(waiting.pop(at))
+            if held.set(one.lock):
+                at, blocked_by = 0, {other: owner for other, owner in blocked_by.items() if owner != one.lock.who}
+        return (LockSet(held.all(), tuple(waiting)) if done else self), done
+
+
+class _ByOwner:
+    """Held locks while many requests are granted. Write locks are disjoint, so a search finds them."""
+
+    def __init__(self, held: tuple[Lock, ...]) -> None:
+        self._reads = {lock: None for lock in held if lock.type == F_RDLCK}
+        self._writes = [lock for lock in held if lock.type == F_WRLCK]
+        self._own: dict[Owner, list[Lock]] = {}
+        for lock in held:
+            self._own.setdefault(lock.who, []).append(lock)
+
+    def blocker(self, wanted: Lock) -> Owner | None:
+        first, last = wanted.first, wanted.last
+        writes = self._writes[bisect_left(self._writes, first, key=_LAST) : bisect_right(self._writes, last, key=_FIRST)]
+        reads = (lock for lock in self._reads if lock.first <= last and first <= lock.last) if wanted.type == F_WRLCK else ()
+        return next((lock.who for lock in chain(writes, reads) if lock.blocks(wanted)), None)
+
+    def set(self, wanted: Lock) -> bool:
+        """Like LockSet.set. Returns whether a part of a write lock was released."""
+        own = self._own.setdefault(wanted.who, [])
+        low, high = bisect_left(own, wanted.first - 1, key=_LAST), bisect_right(own, wanted.last + 1, key=_FIRST)
+        before = tuple(own[low:high])
+        own[low:high] = after = _replaced(before, wanted)
+        for lock in before:
+            if lock.type == F_RDLCK:
+                del self._reads[lock]
+            else:
+                del self._writes[bisect_left(self._writes, lock.first, key=_FIRST)]
+        for lock in after:
+            if lock.type == F_RDLCK:
+                self._reads[lock] = None
+            else:
+                insort(self._writes, lock, key=_FIRST)
+        return any(lock.type == F_WRLCK and lock not in after for lock in before) and wanted.type == F_RDLCK
+
+    def all(self) -> tuple[Lock, ...]:
+        return tuple(sorted(chain(self._reads, self._writes), key=_by_range))
 
 
 def _replaced(held: tuple[Lock, ...], wanted: Lock) -> tuple[Lock, ...]:

@@ -1,8 +1,8 @@
 """destroy_volume: delete a volume in steps of at most `limit`, each of which leaves a valid state.
 
-The first step fences the volume: it is marked, and its sessions are closed. Each step removes names from the leaves upwards,
-with the inodes that lose their last name, then orphans. The step that finds nothing left removes the root and the volume's
-records, so that its name is free again.
+The first step fences the volume: it is marked, and its sessions are closed, which takes more steps if they are much work. Each
+step removes names from the leaves upwards, with the inodes that lose their last name, then orphans. The step that finds nothing
+left removes the root and the volume's records, so that its name is free again.
 
 Result: count = names and inodes removed by this step; 0 = the volume is gone. first = slices put into the delete queue.
 """
@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import errno
 from itertools import islice
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Final
 
 from metaserver.core import codec, keys
 from metaserver.core.context import load_known, load_volume
@@ -19,7 +19,7 @@ from metaserver.core.entry import Result
 from metaserver.core.errors import FsError
 from metaserver.core.inode import inode_removal
 from metaserver.core.ops.drop_clone import drop
-from metaserver.core.ops.session import close
+from metaserver.core.ops.session import STEP_WORK, close
 from metaserver.core.tree import tree_removal
 
 if TYPE_CHECKING:
@@ -28,6 +28,9 @@ if TYPE_CHECKING:
     from metaserver.core.model import Inode, Volume
     from metaserver.core.txn import ReadTxn, WriteTxn
 
+#: A session is as much work as this many of its locks.
+_SESSION_WORK: Final = 16
+
 
 def apply(txn: WriteTxn, ctx: Context, op: DestroyVolume) -> Result:
     volume = load_volume(txn, op.volume, loading=True, destroyed=True)
@@ -35,6 +38,8 @@ def apply(txn: WriteTxn, ctx: Context, op: DestroyVolume) -> Result:
         raise FsError(errno.EINVAL, "limit is at least 1")
     if not volume.destroyed:
         _fence(txn, ctx, volume)
+    if txn.get(keys.detached(volume.id, volume.root)) is None and not _close_sessions(txn, volume):  # before `_empty`
+        return Result(count=1)
     work = tree_removal.TreeRemoval(txn, ctx, op.limit)
     _empty(txn, volume, work)
     for inode in _orphans(txn, volume, work.left):
@@ -48,13 +53,20 @@ def apply(txn: WriteTxn, ctx: Context, op: DestroyVolume) -> Result:
 def _fence(txn: WriteTxn, ctx: Context, volume: Volume) -> None:
     txn.put(keys.volume(volume.id), codec.encode_volume(volume._replace(destroyed=True, loading=False)))
     txn.delete(keys.load(volume.id))
-    acked = [(keys.number_at(key), codec.decode_acked(value)) for key, value in txn.scan(keys.SESSION_ACKED)]
-    for number, one in acked:
-        if one.volume == volume.id:
-            close(txn, number)
     for key, clone in [(key, codec.decode_clone(value)) for key, value in txn.scan(keys.CLONE)]:
         if clone.volume == volume.id:
             drop(txn, ctx, key, clone)
+
+
+def _close_sessions(txn: WriteTxn, volume: Volume) -> bool:
+    """One step of closing the volume's sessions. True: none is left."""
+    own = (key for key, value in txn.scan(keys.SESSION_ACKED) if codec.decode_acked(value).volume == volume.id)
+    work = 0
+    for key in list(islice(own, STEP_WORK // _SESSION_WORK)):
+        work += _SESSION_WORK + close(txn, keys.number_at(key))[1]
+        if work >= STEP_WORK:
+            return False
+    return True
 
 
 def _empty(txn: WriteTxn, volume: Volume, work: tree_removal.TreeRemoval) -> None:

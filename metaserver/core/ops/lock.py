@@ -35,16 +35,16 @@ def set_lock(txn: WriteTxn, ctx: Context, op: SetLock) -> Result:
     blockers = before.blockers(wanted)
     if not blockers:
         after = before.set(wanted)
-        if len(after.held) > max(locks.HELD_MAX, len(before.held)):
-            raise FsError(errno.ENOLCK, f"{locks.HELD_MAX} locks are held on inode {op.ino}")
+        if len(after.held) > max(min(locks.HELD_MAX, locks.PAIRS_MAX // max(len(before.waiters), 1)), len(before.held)):
+            raise FsError(errno.ENOLCK, f"{len(before.held)} locks are held on inode {op.ino}")
         granted = () if after == before else lock_table.store(txn, op.ino, op.kind, before, after)
         return Result(granted=granted) if op.type == F_UNLCK else Result(inode=inode, granted=granted)
     if not op.wait:
         raise FsError(errno.EAGAIN, f"owner {blockers[0].owner} of session {blockers[0].session} is in the way")
     if op.kind == LOCK_RECORD and lock_table.deadlock(txn, op.kind, wanted, blockers):
         raise FsError(errno.EDEADLK, f"owner {op.owner} would wait for itself")
-    if len(before.waiters) >= locks.WAITERS_MAX:
-        raise FsError(errno.ENOLCK, f"{locks.WAITERS_MAX} wait for a lock on inode {op.ino}")
+    if len(before.waiters) >= min(locks.WAITERS_MAX, locks.PAIRS_MAX // len(before.held)):
+        raise FsError(errno.ENOLCK, f"{len(before.waiters)} wait for a lock on inode {op.ino}")
     lock_table.store(txn, op.ino, op.kind, before, before.queue(ctx.seq, wanted))
     return Result(count=1)
 

@@ -18,7 +18,7 @@ from metaserver.core.entry import Result
 from metaserver.core.errors import FsError
 from metaserver.core.inode import inode_creation
 from metaserver.core.lock import lock_table
-from metaserver.core.model import Session
+from metaserver.core.model import CLOSING, Session
 
 if TYPE_CHECKING:
     from metaserver.core.context import Context
@@ -28,6 +28,9 @@ if TYPE_CHECKING:
 TEXT_MAX: Final = 1024
 #: A session with more results does not become dormant. A mount has at most 4,096 unanswered requests.
 DORMANT_RESULTS_MAX: Final = 8192
+#: The work of one step of closing, in locks and results.
+STEP_WORK: Final = lock_table.STEP_WORK
+_ALL_SEQS: Final = 2**64 - 1
 
 
 def open_session(txn: WriteTxn, ctx: Context, op: OpenSession) -> Result:
@@ -56,30 +59,38 @@ def _wake(txn: WriteTxn, number: int) -> Result:
     value = txn.get(keys.session_acked(number))
     if value is None:
         raise FsError(errno.ESTALE, f"session {number} was closed")
+    if codec.decode_acked(value).dormant == CLOSING:
+        raise FsError(errno.EAGAIN, f"session {number} is expiring")
     txn.put(keys.session_acked(number), codec.encode_acked(*codec.decode_acked(value)._replace(dormant=0)))
     return Result(first=number)
 
 
 def close_session(txn: WriteTxn, _ctx: Context, op: CloseSession) -> Result:
     """Nothing that the session sends later is applied. Result: count (0 or 1), granted: the waiting requests that got its
-    locks. Closing a session that is not open is no error: an expiry and a detach can cross."""
+    locks. Closing a session that is not open is no error: an expiry and a detach can cross.
+
+    A session with very many locks or results is CLOSING afterwards. Then the operation is repeated, with `keep`: a session that
+    is not to be kept has acknowledged everything after the first step."""
     if txn.get(keys.session(op.session)) is None:
         return Result()
-    value = txn.get(keys.session_acked(op.session)) if op.keep else None
-    if value is not None:
-        results = sum(1 for _ in islice(txn.scan(keys.results(op.session)), DORMANT_RESULTS_MAX + 1))
+    return Result(count=1, granted=close(txn, op.session, keep=op.keep)[0])
+
+
+def close(txn: WriteTxn, number: int, *, keep: bool = False) -> tuple[Granted, int]:
+    """One step of closing. Returns the granted requests and the work; if that is below STEP_WORK, it was the last step."""
+    value = txn.get(keys.session_acked(number))
+    granted, work = lock_table.drop_session(txn, number)
+    if keep and value is not None and (acked := codec.decode_acked(value)).seq != _ALL_SEQS:
+        results = sum(1 for _ in islice(txn.scan(keys.results(number)), DORMANT_RESULTS_MAX + 1))
         if results <= DORMANT_RESULTS_MAX:
-            txn.put(
-                keys.session_acked(op.session), codec.encode_acked(*codec.decode_acked(value)._replace(dormant=1 + results))
-            )
-            return Result(count=1, granted=lock_table.drop_session(txn, op.session))
-    return Result(count=1, granted=close(txn, op.session))
-
-
-def close(txn: WriteTxn, number: int) -> Granted:
-    granted = lock_table.drop_session(txn, number)
-    forget(txn, number)
-    return granted
+            dormant = 1 + results if work < STEP_WORK else CLOSING
+            txn.put(keys.session_acked(number), codec.encode_acked(*acked._replace(dormant=dormant)))
+            return granted, work
+    if work < STEP_WORK:
+        work += forget(txn, number, STEP_WORK - work)
+    if work >= STEP_WORK and value is not None:
+        txn.put(keys.session_acked(number), codec.encode_acked(_ALL_SEQS, codec.decode_acked(value).volume, CLOSING))
+    return granted, work
 
 
 def abandon(txn: WriteTxn, _ctx: Context, op: CloseSession) -> Result:
@@ -88,10 +99,14 @@ def abandon(txn: WriteTxn, _ctx: Context, op: CloseSession) -> Result:
     return Result(count=1)
 
 
-def forget(txn: WriteTxn, number: int) -> None:
-    for key in [key for key, _ in txn.scan(keys.results(number))]:
+def forget(txn: WriteTxn, number: int, limit: int | None = None) -> int:
+    """Delete at most `limit` results, and the session if they were fewer. Returns their number."""
+    found = [key for key, _ in islice(txn.scan(keys.results(number)), limit)]
+    for key in found:
         txn.delete(key)
-    txn.delete(keys.lease(number))
-    slice_leases.drop_session(txn, number)
-    txn.delete(keys.session_acked(number))
-    txn.delete(keys.session(number))
+    if len(found) != limit:
+        txn.delete(keys.lease(number))
+        slice_leases.drop_session(txn, number)
+        txn.delete(keys.session_acked(number))
+        txn.delete(keys.session(number))
+    return len(found)
