@@ -4,7 +4,7 @@ store            where file data goes: file:///path or s3://bucket[/prefix][?end
 block_bytes      size of one object, a power of two
 inline_bytes     slices up to this size are kept in the metadata
 capacity_bytes   limit of the volume, 0 = none
-capacity_inodes  the same for inodes
+capacity_inodes  the same for inodes; 0 = as capacity_bytes implies
 acl              whether POSIX ACLs are in force
 backup_interval_s, backup_count   how often the metadata is saved to the store (0 = never), and how many of these are kept
 trash_days       for how many days what is removed can be had back, 0 = not at all

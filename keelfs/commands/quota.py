@@ -146,7 +146,7 @@ def set_quota(
     whose: Whose,
     size: Annotated[str, typer.Option("--bytes", help="Largest total size, such as 10GiB; 0 = no limit.")] = "",
     inodes: Annotated[
-        str, typer.Option("--inodes", help="Largest number of files and directories, such as 1M; 0 = no limit.")
+        str, typer.Option("--inodes", help="Largest number of files and directories, such as 1M; 0 = as --bytes implies.")
     ] = "",
     soft_size: Annotated[
         str, typer.Option("--soft-bytes", help="Soft limit on the size; it may be exceeded for the grace period.")
