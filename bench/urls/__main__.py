@@ -22,9 +22,9 @@ import fsspec
 from bench.models import jobs
 from bench.models.figures import Figure, mb_per_s, table
 from bench.models.link import STORE
-from bench.models.record import DOCS
 from bench.models.site import VOLUME, Settings, running
 from bench.programs import BenchError, run
+from bench.recording import record
 from bench.urls import readers
 from jepsen.errors import HarnessError
 from jepsen.network import why_not
@@ -34,8 +34,6 @@ if TYPE_CHECKING:
 
     from bench.models.site import Site
 
-BEGIN: Final = "<!-- urls: begin -->"
-END: Final = "<!-- urls: end -->"
 _MIB: Final = 192  # of the data set, and of the model
 #: In a virtual machine, memory that was free for some seconds is slow to use again. That slows the first warm reader.
 _WARM_ROUNDS: Final = 3
@@ -124,11 +122,6 @@ class Experiment:
                 yield Figure(what, "MB/s", rate(name, case, _URL), rate(name, its_case, way), way, goal)
 
 
-def record(text: str, document: Path = DOCS / "BENCHMARKS.md") -> None:
-    before, _, rest = document.read_text().partition(BEGIN)
-    document.write_text(f"{before}{BEGIN}\n{text}\n{END}{rest.partition(END)[2]}")
-
-
 def options_from(argv: Sequence[str] | None) -> argparse.Namespace:
     parser = argparse.ArgumentParser(prog="python -m bench.urls", description=__doc__)
     add = parser.add_argument
@@ -166,7 +159,7 @@ def main(argv: Sequence[str] | None = None) -> int:
     text = f"{table(experiment.figures())}\n\n{os.cpu_count()} cores; {link}; medians of {options.turns} turns."
     print(text)
     if options.record:
-        record(text)
+        record("urls", text)
     return 0
 
 

@@ -159,7 +159,7 @@ def test_a_large_plan_is_several_steps(monkeypatch: pytest.MonkeyPatch) -> None:
     for number in range(50):
         made = one.inode_of(e.Create(one.root, b"%d" % number, 0o644, 0, True, ROOT))
         break_nlink(one, made.ino, 3)
-    monkeypatch.setattr("metaserver.core.repair.steps.STEP_CHANGES", 20)
+    monkeypatch.setattr("metaserver.core.repair.steps.CHANGES_MAX", 20)
     found = repairs(one)
     assert [len(op.changes) for op in found] == [20, 20, 10]
     for op in found:

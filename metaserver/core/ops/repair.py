@@ -26,7 +26,7 @@ if TYPE_CHECKING:
     from metaserver.core.model import Correction, KeyChange
     from metaserver.core.txn import ReadTxn, WriteTxn
 
-CHANGES_MAX: Final = 1 << 16
+CHANGES_MAX: Final = 2000  # some 20 ms of the leader's time
 _ACCOUNTS: Final = (keys.TREE, keys.OWNER)
 _KEY_MAX: Final = 511
 

@@ -11,16 +11,16 @@ from metaserver.core import codec, keys
 from metaserver.core.entry import Repair
 from metaserver.core.errors import CorruptState
 from metaserver.core.model import Correction, KeyChange
+from metaserver.core.ops.repair import CHANGES_MAX
 from metaserver.core.repair.planned_changes import digest
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator
 
-    from metaserver.core.repair.planned_changes import Change
+from metaserver.core.repair.planned_changes import Change
 
 #: Limit per operation: well below the limits of log entries and messages.
 STEP_BYTES: Final = 2 << 20
-STEP_CHANGES: Final = 5000  # some 10 ms of the server's time
 
 
 def steps(changes: Iterable[Change]) -> Iterator[Repair]:
@@ -30,7 +30,7 @@ def steps(changes: Iterable[Change]) -> Iterator[Repair]:
     size = 0
     for change in changes:
         more = len(change.key) + len(change.new or b"") + 32
-        if (made or corrections) and (size + more > STEP_BYTES or len(made) + len(corrections) >= STEP_CHANGES):
+        if (made or corrections) and (size + more > STEP_BYTES or len(made) + len(corrections) >= CHANGES_MAX):
             yield Repair(tuple(made), tuple(corrections))
             made, corrections, size = [], [], 0
         size += more

@@ -1,0 +1,70 @@
+"""The worst input of every operation and admin call: `python -m bench.worst`. Exit code 1: a step took too long, or the volume
+could not be backed up, restored and checked afterwards."""
+
+from __future__ import annotations
+
+import argparse
+import os
+import sys
+import tempfile
+from pathlib import Path
+from typing import TYPE_CHECKING, Final
+
+from bench.programs import BenchError
+from bench.recording import record
+from bench.worst.inputs import VOLUME, Inputs
+from bench.worst.leader import leading
+from bench.worst.table import WITHOUT_ROW, WORST, names
+from metaserver.core import model
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator, Sequence
+
+STEP_MAX_S: Final = 0.050
+_BUILDING: Final = "all that builds the inputs, in full frames"
+
+
+def measure(inputs: Inputs, only: Sequence[str] = ()) -> Iterator[tuple[str, float]]:
+    """The names of each row, and its longest step in seconds. Raises BenchError."""
+    leader, building_s = inputs.leader, 0.0
+    for row in dict.fromkeys(WORST.values()):
+        its = [name for name in names() if WORST.get(name) is row]
+        if only and set(its).isdisjoint(only):
+            continue
+        steps = row(inputs)
+        next(steps)
+        building_s = max(building_s, leader.longest_step_s())
+        next(steps, None)
+        yield ", ".join(f"`{name}`" for name in its), leader.longest_step_s()
+    yield _BUILDING, building_s
+    leader.keelfs("fsck", leader.url(VOLUME), "--metadata-only")  # the slices have no objects
+
+
+def main(argv: Sequence[str] | None = None) -> int:
+    parser = argparse.ArgumentParser(prog="python -m bench.worst", description=__doc__)
+    parser.add_argument("only", nargs="*", help="rows, by one of their names; default: all")
+    parser.add_argument("--depth", type=int, default=model.DEPTH_MAX, help="of the directory trees")
+    parser.add_argument("--links", type=int, default=model.NAMES_MAX, help="of one file; other counts follow it")
+    parser.add_argument("--record", action="store_true", help="write the table into docs/BENCHMARKS.md")
+    options = parser.parse_args(argv)
+    lines, longest_s = ["| operation or call | longest step, ms | of the limit |", "|---|---|---|"], 0.0
+    print(*lines, sep="\n")
+    try:
+        with tempfile.TemporaryDirectory(dir="/var/tmp") as home, leading(Path(home)) as leader:
+            for title, step_s in measure(Inputs(leader, options.depth, options.links), options.only):
+                mark, longest_s = "**" * (step_s > STEP_MAX_S), max(longest_s, step_s)
+                lines.append(f"| {title} | {step_s * 1e3:.0f} | {mark}{step_s / STEP_MAX_S:.2f}{mark} |")
+                print(lines[-1], flush=True)
+    except BenchError as error:
+        print(f"bench: {error}", file=sys.stderr)
+        return 1
+    notes = [f"Depth {options.depth}, {options.links} links, {os.cpu_count()} cores. Without a row of their own:"]
+    notes += [f"- {', '.join(f'`{name}`' for name in its)}: {why}." for why, its in WITHOUT_ROW.items()]
+    print("", *notes, sep="\n")
+    if options.record:
+        record("worst", "\n".join([*lines, "", *notes]))
+    return int(longest_s > STEP_MAX_S)
+
+
+if __name__ == "__main__":
+    sys.exit(main())

@@ -1,0 +1,129 @@
+"""Clients that send exactly what they are told: requests of a session, and calls of the admin port."""
+
+from __future__ import annotations
+
+import os
+import socket
+from typing import TYPE_CHECKING, Any, Final
+
+import grpc
+from google.protobuf import message_factory
+
+from bench.programs import BenchError
+from metaserver import wire
+from protos import activity_pb2, admin_pb2, changelog_pb2
+from protos import meta_pb2 as pb
+from protos.framing import MAGIC, SERVER_FRAME_BYTES_MAX, Deframer, framed
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable, Iterator
+
+    from fuseclient.tls import TlsFiles
+
+#: A request: the name of its operation, and the operation's fields.
+Ask = tuple[str, dict[str, Any]]
+
+#: The calls of the admin port, by the names that they have in call_rules.py.
+CALLS: Final = {
+    f"{service.name}.{method.name}": method
+    for module in (admin_pb2, activity_pb2, changelog_pb2)
+    for service in module.DESCRIPTOR.services_by_name.values()
+    for method in service.methods
+}
+_TIMEOUT_S: Final = 600.0
+
+
+class Session:
+    """One session. Methods raise BenchError if the server ends it."""
+
+    def __init__(self, address: str, tls: TlsFiles, **attach: Any) -> None:
+        host, _, port = address.rpartition(":")
+        line = socket.create_connection((host, int(port)), _TIMEOUT_S)
+        line.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+        self._line = tls.context().current().wrap_socket(line, server_hostname=host)
+        self._deframer = Deframer(SERVER_FRAME_BYTES_MAX)
+        self._frames: list[pb.ServerFrame] = []
+        self._id = self.seq = 0
+        self._line.sendall(MAGIC)
+        self.send(attach=pb.Attach(protocol=wire.PROTOCOL, client="bench", **attach))
+        self.attached = self._receive().attached
+
+    def send(self, **frame: Any) -> None:
+        self._line.sendall(framed(pb.ClientFrame(**frame).SerializeToString()))
+
+    def frame(self, asks: Iterable[Ask], *, acknowledge: bool = True) -> list[pb.Response]:
+        """Send the requests in one frame, and return their answers in the same order."""
+        acked, first, requests = self.seq if acknowledge else 0, self._id + 1, []
+        for name, fields in asks:
+            self._id += 1
+            self.seq += name in wire.CHANGES
+            made: dict[str, Any] = {name: fields, "id": self._id, "seq": self.seq if name in wire.CHANGES else 0}
+            requests.append(pb.Request(**made).SerializeToString())
+        self.send(requests=requests, acked_seq=acked)
+        found: dict[int, pb.Response] = {}
+        while len(found) < len(requests):
+            found |= {one.id: one for one in self._receive().responses}
+        return [found[first + at] for at in range(len(requests))]
+
+    def attempt(self, operation: str, /, **fields: Any) -> pb.Response:
+        return self.frame([(operation, fields)])[0]
+
+    def do(self, operation: str, /, *, allowed: int = 0, **fields: Any) -> pb.Response:
+        """Raises BenchError if it is refused, unless with the errno `allowed`."""
+        return _accepted(operation, self.attempt(operation, **fields), allowed)
+
+    def all(self, asks: Iterable[Ask], *, acknowledge: bool = True) -> list[pb.Response]:
+        """Send the requests in full frames. Raises BenchError if one is refused."""
+        asks, found = list(asks), []
+        for at in range(0, len(asks), wire.REQUESTS_MAX):
+            found += self.frame(asks[at : at + wire.REQUESTS_MAX], acknowledge=acknowledge)
+        return [_accepted(name, one) for (name, _), one in zip(asks, found, strict=True)]
+
+    def close(self) -> None:
+        with self._line:
+            self.send(detach=True)
+            while self._line.recv(1 << 20):
+                pass
+
+    def _receive(self) -> pb.ServerFrame:
+        while not self._frames:
+            if not (data := self._line.recv(1 << 20)):
+                raise BenchError("the server has closed the connection")
+            self._frames += map(pb.ServerFrame.FromString, self._deframer.feed(data))
+        frame = self._frames.pop(0)
+        if frame.HasField("end"):
+            raise BenchError(f"the server ended the stream: {frame.end.reason} ({frame.end.detail})")
+        return frame
+
+
+class Admin:
+    def __init__(self, address: str, tls: TlsFiles) -> None:
+        options = [("grpc.max_receive_message_length", -1), ("grpc.enable_http_proxy", 0)]
+        self._channel = grpc.secure_channel(address, grpc.ssl_channel_credentials(*tls.read()), options)
+
+    def call(self, call: str, /, **fields: Any) -> list[Any]:
+        """The replies: one, or all of a stream. Raises BenchError if the call is refused."""
+        return list(self.stream(call, **fields))
+
+    def stream(self, call: str, /, **fields: Any) -> Iterator[Any]:
+        method = CALLS[call]
+        request, reply = map(message_factory.GetMessageClass, (method.input_type, method.output_type))
+        path = f"/{method.containing_service.full_name}/{method.name}"
+        stub: Any = self._channel.unary_stream(path, request.SerializeToString, reply.FromString)
+        try:
+            yield from stub(request(**fields), timeout=_TIMEOUT_S, wait_for_ready=True)
+        except grpc.RpcError as error:
+            raise BenchError(f"{call} was refused: {error.details()}") from error
+
+    def close(self) -> None:
+        self._channel.close()
+
+
+def ino_of(response: pb.Response) -> int:
+    return int.from_bytes(response.attr[:8], "little")
+
+
+def _accepted(operation: str, response: pb.Response, allowed: int = 0) -> pb.Response:
+    if response.errno not in (0, allowed):
+        raise BenchError(f"{operation} was refused: {os.strerror(response.errno)} ({response.detail})")
+    return response

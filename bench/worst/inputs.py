@@ -1,0 +1,199 @@
+"""The largest things that the limits let a tenant make. Nearly all of them lie at the bottom of the deepest directory tree."""
+
+from __future__ import annotations
+
+import errno
+import itertools
+import json
+import os
+import struct
+from functools import cached_property
+from typing import TYPE_CHECKING, Any, Final
+
+from bench.programs import BenchError
+from bench.worst.client import Admin, Ask, Session, ino_of
+from fuseclient.tls import TlsFiles
+from metaserver import wire
+from metaserver.core import entry as ops
+from metaserver.core import model
+from metaserver.core.access import grant as grants
+from metaserver.core.inode import acl
+from metaserver.core.lock import locks
+from raft.peer.certificates import make_missing
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterator
+
+    from bench.worst.leader import Leader
+    from protos import meta_pb2 as pb
+
+VOLUME: Final = "worst"
+TENANT: Final = "tenant"
+#: Large enough to refuse nothing. Every limit has to be checked all the same.
+QUOTA: Final = {"bytes": 1 << 60, "inodes": 1 << 40}
+CRED: Final = {"groups": range(wire.GROUPS_MAX), "enforce": True}
+#: Of files that have no limit but their size. More chunks only take more steps.
+SHREDDED_CHUNKS, SPARSE_CHUNKS = 4, 1 << 14
+_PIECE: Final = 32  # levels
+_ID: Final = 2**32 - 1
+_TOO_MUCH: Final = (errno.E2BIG, errno.EINVAL, errno.EFBIG, errno.ENOSPC, errno.EOPNOTSUPP)
+
+
+def long_name(number: object) -> bytes:
+    return f"{number:x>{model.NAME_MAX}}".encode()
+
+
+def largest_acl(permissions: int = 7) -> bytes:
+    users = [(acl.USER, permissions, uid) for uid in range(1, acl.ENTRIES_MAX - 3)]
+    rows = [(acl.USER_OBJ, 7, _ID), *users, (acl.GROUP_OBJ, 7, _ID), (acl.MASK, 7, _ID), (acl.OTHER, 7, _ID)]
+    return struct.pack("<I", 2) + b"".join([struct.pack("<HHI", *row) for row in rows])
+
+
+class Inputs:
+    """A volume with a trash, and a tenant with a grant for one directory. `depth`, `links`: less than the limits, for a quick
+    trial. Methods raise BenchError."""
+
+    def __init__(self, leader: Leader, depth: int = model.DEPTH_MAX, links: int = model.NAMES_MAX) -> None:
+        self.leader, self.depth, self.links = leader, depth, links
+        self.store = f"file://{leader.plan.directory}/objects"
+        self.admin = Admin(leader.node.admin, leader.plan.client_tls)
+        self._names = itertools.count()
+        self.make_volume(VOLUME)
+        self.root = Session(leader.node.listen, leader.plan.client_tls, volume=VOLUME)
+        self.top = ino_of(self.root.do("mkdir", parent=self.root.attached.root, name=TENANT.encode(), mode=0o777))
+        make_missing(leader.plan.certs, TENANT, (), ())
+        grant = grants.Grant(TENANT, grants.Role.MOUNT, VOLUME, TENANT.encode(), quotas=True)
+        self.admin.call("Admin.AddGrant", grant_json=grants.encode(grant))
+        self.limit(self.top)
+        self.tenant = self.session()
+        # While anybody holds a lease, the leader checks every request against the leases.
+        self._holder = Session(leader.node.listen, leader.plan.client_tls, volume=VOLUME, leases=True)
+        self._holder.do("mkdir", parent=self.root.attached.root, name=b"leased", mode=0o755)
+        #: A file with the most links: one on each level of both chains, and the rest below `wide`. Ten are left for requests.
+        self.linked = self.file(self.top, b"linked")
+        self.wide = self.directory(self.top, b"wide")
+        #: Two chains of directories, from the top down. Each has room for one more level. The first has a quota on each.
+        self.chains = [list(self.numbers(ops.LEASE_INODES, depth - 2)) for _ in range(2)]
+        self._make_chains()
+        self._make_linking([(self.wide, ino) for ino in self.numbers(ops.LEASE_INODES, links - 2 * (depth - 2) - 11)])
+
+    def make_volume(self, name: str) -> None:
+        settings = {"store": self.store, "trash_days": 1, "capacity_bytes": QUOTA["bytes"], "inline_bytes": model.INLINE_MAX}
+        self.admin.call("Admin.CreateVolume", name=name, settings_json=json.dumps(settings), mode=0o755)
+
+    def session(self, **attach: Any) -> Session:
+        certs = self.leader.plan.certs
+        tls = TlsFiles(self.leader.plan.client_tls.ca, certs / f"{TENANT}.crt", certs / f"{TENANT}.key")
+        return Session(self.leader.node.listen, tls, volume=VOLUME, subdir=TENANT.encode(), **attach)
+
+    def limit(self, ino: int) -> None:
+        self.admin.call("Admin.SetQuota", whose={"volume": VOLUME, "number": ino}, **QUOTA)
+
+    def name(self) -> bytes:
+        return long_name(next(self._names))
+
+    def numbers(self, kind: int, count: int) -> Iterator[int]:
+        first = self.tenant.do("lease_ids", kind=kind, count=count).first
+        return iter(range(first, first + count))
+
+    def largest(self, operation: str, fields: Callable[[int], dict[str, Any]], count: int) -> pb.Response:
+        """Make the request for `count` items. While it is refused as too large, make it for a quarter fewer."""
+        while (answer := self.tenant.attempt(operation, **fields(count))).errno:
+            count = count * 3 // 4
+            if not count or answer.errno not in _TOO_MUCH:
+                raise BenchError(f"{operation} was refused: {os.strerror(answer.errno)} ({answer.detail})")
+        return answer
+
+    # --- directories --------------------------------------------------------------------------------------------------
+
+    def _make_chains(self) -> None:
+        """Work at depth is slow, so the chains are joined from pieces. No rename can fill the last levels."""
+        movable = self.depth - 3 * _PIECE
+        for chain in self.chains:
+            firsts = range(0, movable, _PIECE)
+            parents = [self.top if at in firsts else chain[at - 1] for at in range(len(chain))]
+            self._make_levels(chain, parents, range(movable))
+            for at in firsts[1:]:
+                name = long_name(chain[at])
+                self.tenant.do("rename", parent=self.top, name=name, parent2=chain[at - 1], name2=name)
+            self._make_levels(chain, parents, range(movable, len(chain)))
+
+    def _make_levels(self, chain: list[int], parents: list[int], levels: range) -> None:
+        self._make_linking([(parents[at], chain[at]) for at in levels])
+        for at in levels if chain is self.chains[0] else ():
+            self.limit(chain[at])
+
+    def _make_linking(self, directories: list[tuple[int, int]]) -> None:
+        """Make directories, given by parent and inode number, each with a name of `linked`."""
+        self.tenant.all(("mkdir", {"parent": at, "name": long_name(ino), "mode": 0o777, "ino": ino}) for at, ino in directories)
+        self.tenant.all(("link", {"ino": self.linked, "parent": ino, "name": b"linked"}) for _, ino in directories)
+
+    @property
+    def bottom(self) -> int:
+        return self.chains[0][-1]
+
+    @cached_property
+    def inheriting(self) -> int:
+        """A directory whose new entries inherit the largest ACL."""
+        ino = self.directory(self.chains[0][-2])
+        self.tenant.all(("setxattr", {"ino": ino, "name": name, "value": largest_acl()}) for name in acl.NAMES)
+        return ino
+
+    def directory(self, parent: int, name: bytes = b"") -> int:
+        return ino_of(self.tenant.do("mkdir", parent=parent, name=name or self.name(), mode=0o777))
+
+    # --- files --------------------------------------------------------------------------------------------------------
+
+    def file(self, parent: int = 0, name: bytes = b"") -> int:
+        return ino_of(self.tenant.do("mknod", parent=parent or self.bottom, name=name or self.name(), mode=0o100666))
+
+    def attributed(self, parent: int = 0, name: bytes = b"") -> int:
+        """A file with the most extended attributes, in number and in bytes."""
+        ino, value = self.file(parent, name), bytes(model.XATTRS_BYTES_MAX // model.XATTRS_MAX - 63)
+        self.tenant.all(
+            ("setxattr", {"ino": ino, "name": b"user.%058d" % at, "value": value}) for at in range(model.XATTRS_MAX)
+        )
+        return ino
+
+    def shredded(self, parent: int = 0, name: bytes = b"", chunks: int = SHREDDED_CHUNKS) -> int:
+        """A file whose chunks have the most extents, and the most slices."""
+        ino, each = self.file(parent, name), model.EXTENTS_MAX // model.CHUNK_SLICES_MAX
+        numbers, asks = self.numbers(ops.LEASE_SLICES, chunks * model.CHUNK_SLICES_MAX), list[Ask]()
+        for chunk in range(chunks):
+            row = [
+                {"chunk": chunk, "pos": (at * each + off) << 12, "slice": number, "size": each, "off": off, "len": 1}
+                for at, number in enumerate(itertools.islice(numbers, model.CHUNK_SLICES_MAX))
+                for off in range(each)
+            ]
+            asks += [("commit_slices", {"ino": ino, "slices": row[at : at + 256]}) for at in range(0, len(row), 256)]
+        self.tenant.all(asks)
+        return ino
+
+    def sparse(self, parent: int = 0, name: bytes = b"", chunks: int = SPARSE_CHUNKS) -> int:
+        """A file with one byte in each of very many chunks."""
+        ino = self.file(parent, name)
+        row = [
+            {"chunk": at, "slice": one, "size": 1, "len": 1} for at, one in enumerate(self.numbers(ops.LEASE_SLICES, chunks))
+        ]
+        self.tenant.all(("commit_slices", {"ino": ino, "slices": row[at : at + 64]}) for at in range(0, chunks, 64))
+        return ino
+
+    def heavy(self, parent: int = 0) -> dict[bytes, int]:
+        """A new file of each large kind, by its name."""
+        kinds: tuple[Callable[[int, bytes], int], ...] = (self.attributed, self.shredded, self.sparse)
+        return {(name := self.name()): make(parent, name) for make in kinds}
+
+    @cached_property
+    def lasting(self) -> list[int]:
+        """The inodes of one file of each large kind, for requests that leave them as large."""
+        return [*self.heavy().values(), self.linked]
+
+    def locked(self, session: Session, files: int = 1) -> int:
+        """Let a session hold the most locks on each of some new files, each for another owner. Returns the last file."""
+        for _ in range(files):
+            ino = self.file(self.top)
+            session.all(
+                ("set_lock", {"ino": ino, "owner": at, "type": locks.F_WRLCK, "first": 2 * at, "last": 2 * at})
+                for at in range(locks.HELD_MAX - 1)
+            )
+        return ino

@@ -1,0 +1,443 @@
+"""For each request, each operation of the service and each admin call: how to give it the worst input.
+
+`names()` lists them all from the product's own tables. Each must have a row in WORST, or a reason in WITHOUT_ROW. A row builds
+its input, and then yields. Only what it does afterwards counts for it, with the work that the leader does in the background.
+"""
+
+from __future__ import annotations
+
+import errno
+import itertools
+import json
+from collections.abc import Callable, Iterator
+from typing import Any, Final
+
+from bench.worst.client import CALLS, ino_of
+from bench.worst.inputs import CRED, QUOTA, SPARSE_CHUNKS, TENANT, VOLUME, Inputs, largest_acl, long_name
+from metaserver import wire
+from metaserver.admin import quota_admin, trash_admin
+from metaserver.core import entry as ops
+from metaserver.core import keys, machine, model
+from metaserver.core.access import grant as grants
+from metaserver.core.inode import acl
+from metaserver.core.lock import locks
+from metaserver.core.ops import compact_chunk, repair
+from metaserver.core.repair.planned_changes import digest
+from protos import meta_pb2 as pb
+
+Row = Callable[[Inputs], Iterator[None]]
+Fields = dict[str, Any]
+
+_ALL_BYTES: Final = SPARSE_CHUNKS * model.CHUNK_BYTES
+_PUNCH, _ZERO, _COLLAPSE, _INSERT = 0x03, 0x10, 0x08, 0x20  # FALLOC_FL_*
+_WIDE: Final = f"{TENANT}/wide".encode()
+
+
+def names() -> list[str]:
+    """A client's operations appear as the requests that carry them."""
+    requests = [field.name for field in pb.Request.DESCRIPTOR.oneofs_by_name["op"].fields]
+    carried = {name.replace("_", "") for name in requests}
+    return [*requests, *[kind.__name__ for kind in machine.OPS if kind.__name__.lower() not in carried], *CALLS]
+
+
+def _once(name: str, fields: Callable[[Inputs], Fields] = lambda _: {}) -> Row:
+    """One request, or one admin call."""
+
+    def row(w: Inputs) -> Iterator[None]:
+        made = fields(w)
+        yield
+        w.admin.call(name, **made) if name in CALLS else w.tenant.do(name, **made)
+
+    return row
+
+
+def _each(name: str, fields: Callable[[Inputs, int], Fields] = lambda _, ino: {"ino": ino}) -> Row:
+    """One for a file of each large kind."""
+
+    def row(w: Inputs) -> Iterator[None]:
+        made = [fields(w, ino) for ino in w.lasting]
+        yield
+        for one in made:
+            w.admin.call(name, **one) if name in CALLS else w.tenant.do(name, **one)
+
+    return row
+
+
+def _creating(name: str, **fields: Any) -> Row:
+    named = name != "tmpfile"
+    return _once(name, lambda w: {"parent": w.inheriting, "cred": CRED, **({"name": w.name()} if named else {}), **fields})
+
+
+def _until_done(w: Inputs, name: str, **fields: Any) -> None:
+    """A truncation that has more to do answers with a count."""
+    while w.tenant.do(name, **fields).count:
+        pass
+
+
+# --- names ------------------------------------------------------------------------------------------------------------
+
+
+def _unlink(w: Inputs) -> Iterator[None]:
+    names = [*w.heavy(), w.name()]
+    w.tenant.do("link", ino=w.linked, parent=w.bottom, name=names[-1])
+    yield
+    for name in names:
+        w.tenant.do("unlink", parent=w.bottom, name=name, cred=CRED)
+
+
+def _rmdir(w: Inputs) -> Iterator[None]:
+    w.directory(w.inheriting, name := w.name())
+    yield
+    w.tenant.do("rmdir", parent=w.inheriting, name=name, cred=CRED)
+
+
+def _rename(w: Inputs) -> Iterator[None]:
+    one, other, last = w.bottom, w.chains[1][-1], w.name()
+    names = [*w.heavy(), w.name()]
+    w.tenant.do("link", ino=w.linked, parent=one, name=names[-1])
+    w.directory(one, last)
+    w.directory(other, last)
+    yield
+    for name in names:  # each replaces the one before, which goes into the trash
+        w.tenant.do("rename", parent=one, name=name, parent2=other, name2=names[0], cred=CRED)
+    w.tenant.do("rename", parent=one, name=last, parent2=other, name2=last, flags=ops.RENAME_EXCHANGE, cred=CRED)
+
+
+def _resolve(w: Inputs) -> Fields:
+    chain = list(w.numbers(ops.LEASE_INODES, min(w.depth - 1, wire.PATH_BYTES_MAX // 2)))
+    pairs = itertools.pairwise([w.top, *chain])
+    w.tenant.all(("mkdir", {"parent": at, "name": b"d", "mode": 0o777, "ino": ino}) for at, ino in pairs)
+    return {"from": w.top, "path": b"/".join([b"d"] * len(chain))}
+
+
+def _acquire_lease(w: Inputs) -> Iterator[None]:
+    places = [w.directory(w.chains[1][-1]) for _ in range(2)]
+    w.heavy(places[0])
+    w.tenant.all(("mknod", {"parent": places[1], "name": long_name(at), "mode": 0o100644}) for at in range(w.links // 8))
+    holder = w.session(leases=True)
+    yield
+    for ino in places:
+        holder.do("acquire_lease", allowed=errno.EAGAIN, ino=ino, entries_max=1 << 20)
+    holder.close()
+
+
+# --- contents ---------------------------------------------------------------------------------------------------------
+
+
+def _commit_slices(w: Inputs) -> Iterator[None]:
+    def overwriting(ino: int, chunks: int, size: int) -> Callable[[int], Fields]:
+        def fields(count: int) -> Fields:
+            numbers = enumerate(w.numbers(ops.LEASE_SLICES, count))
+            row = [{"chunk": at % chunks, "slice": one, "size": size, "len": size} for at, one in numbers]
+            return {"ino": ino, "slices": sorted(row, key=lambda one: one["chunk"])}
+
+        return fields
+
+    makers = [overwriting(w.shredded(), 4, size) for size in (1 << 15, model.CHUNK_BYTES)]
+    makers += [overwriting(ino, SPARSE_CHUNKS, model.CHUNK_BYTES) for ino in (w.sparse(), w.linked)]
+    yield
+    for fields in makers:
+        w.largest("commit_slices", fields, wire.SLICES_MAX)
+
+
+def _setattr(w: Inputs) -> Iterator[None]:
+    inodes = [*w.heavy().values(), w.linked]
+    yield
+    for ino in inodes:
+        w.tenant.do("setattr", ino=ino, valid=ops.SetAttrValid.UID, uid=1, cred=CRED)
+        _until_done(w, "setattr", ino=ino, valid=ops.SetAttrValid.SIZE, size=0)
+    w.tenant.do("setattr", ino=w.inheriting, valid=ops.SetAttrValid.MODE, mode=0o757)
+
+
+def _fallocate(w: Inputs) -> Iterator[None]:
+    inodes = [w.shredded(), w.shredded(chunks=1), w.sparse(), w.sparse(chunks=256), w.linked]
+    yield
+    for ino in inodes:
+        for mode in (_INSERT, _COLLAPSE):  # the shift of a large file is refused
+            w.tenant.attempt("fallocate", ino=ino, mode=mode, offset=0, length=4096)
+        for mode in (0, _ZERO, _PUNCH):
+            w.largest("fallocate", lambda size, ino=ino, mode=mode: {"ino": ino, "mode": mode, "length": size}, _ALL_BYTES)  # type: ignore[misc]
+
+
+def _copy_range(w: Inputs) -> Iterator[None]:
+    sources, targets = w.lasting[1:3], [w.shredded(), w.sparse(), w.linked]
+    yield
+    for source in sources:
+        for target in targets:
+            w.tenant.do("copy_range", allowed=errno.EFBIG, ino=source, ino2=target, offset2=1, length=_ALL_BYTES)
+
+
+def _extents(w: Inputs, ino: int) -> list[model.Extent]:
+    found = w.tenant.do("read_slices", ino=ino, chunks=1).extents
+    return [model.Extent(one.pos, one.len, one.slice, one.off, one.size, one.inline) for one in found]
+
+
+def _first_slice(w: Inputs) -> Fields:
+    return {"ino": w.lasting[1], "slice": _extents(w, w.lasting[1])[0].slice}
+
+
+def _compact_chunk(w: Inputs) -> Iterator[None]:
+    def fields(count: int) -> Fields:
+        part = row[:count]
+        places = {"pos": [one.pos for one in part], "len": [one.length for one in part]}
+        return {"ino": ino, "slice": next(w.numbers(ops.LEASE_SLICES, 1)), "digest": compact_chunk.digest(part), **places}
+
+    row = _extents(w, ino := w.shredded(chunks=1))
+    yield
+    w.largest("compact_chunk", fields, wire.PLACES_MAX)
+
+
+def _repack(w: Inputs) -> Iterator[None]:
+    def fields(count: int) -> Fields:
+        copies = [{"slice": one.slice, "len": 1, "to": at} for at, one in enumerate(found[:count])]
+        chunks = {"inodes": [ino] * count, "chunks": range(count)}
+        return {"slice": next(w.numbers(ops.LEASE_SLICES, 1)), "size": count, "copies": copies, **chunks}
+
+    ino = w.sparse(chunks=1024)
+    answers = w.tenant.all(("read_slices", {"ino": ino, "first_chunk": at, "chunks": 1}) for at in range(1024))
+    found = [one.extents[0] for one in answers]
+    yield
+    w.largest("repack", fields, len(found))
+
+
+def _deletes(w: Inputs) -> Iterator[None]:
+    _until_done(w, "setattr", ino=w.sparse(), valid=ops.SetAttrValid.SIZE, size=0)
+    yield
+    doomed = [one.slice for _ in range(4) for one in w.root.do("claim_deletes", limit=1 << 20).doomed]
+    w.root.do("finish_deletes", slices=doomed[: wire.FINISHED_MAX])
+
+
+def _note_reads(w: Inputs) -> Fields:
+    inodes = [ino for pair in zip(*map(reversed, w.chains), strict=True) for ino in pair]
+    return {"inodes": inodes[: wire.READS_MAX], "atime_ns": 1 << 62}
+
+
+def _setxattr(w: Inputs) -> Iterator[None]:
+    attributed, linked = w.lasting[0], w.linked
+    yield
+    w.tenant.do("setxattr", allowed=errno.ENOSPC, ino=attributed, name=b"user.more", value=b"")
+    w.tenant.do("setxattr", ino=linked, name=acl.ACCESS, value=largest_acl(6), cred=CRED)
+
+
+def _removexattr(w: Inputs) -> Fields:
+    w.tenant.do("setxattr", ino=w.linked, name=b"user.large", value=bytes(model.XATTR_VALUE_MAX))
+    return {"ino": w.linked, "name": b"user.large", "cred": CRED}
+
+
+# --- sessions and locks -----------------------------------------------------------------------------------------------
+
+
+def _locks(w: Inputs) -> Iterator[None]:
+    """One release lets all the waiters go on."""
+    holder, waiter = w.session(), w.session()
+    ino = w.locked(holder)
+    whole = {"ino": ino, "type": locks.F_RDLCK, "last": locks.LAST}
+    waiter.all(("set_lock", whole | {"owner": at, "wait": True}) for at in range(locks.WAITERS_MAX))
+    yield
+    waiter.do("get_lock", **whole)
+    waiter.do("lock_wait", seq=waiter.seq)
+    waiter.do("cancel_lock", seq=waiter.seq)
+    holder.do("set_lock", ino=ino, owner=0, type=locks.F_UNLCK, last=locks.LAST)
+    holder.close()
+    waiter.close()
+
+
+def _close_session(w: Inputs) -> Iterator[None]:
+    session = w.session()
+    w.locked(session, files=32 * w.links // model.NAMES_MAX or 1)
+    session.all((("tmpfile", {"parent": w.top, "mode": 0o600}) for _ in range(w.links // 8)), acknowledge=False)
+    yield
+    session.close()
+
+
+def _open_session(w: Inputs) -> Iterator[None]:
+    before = w.session()
+    inodes = [*range(w.chains[0][0], w.chains[0][0] + wire.OPEN_INODES_MAX)]
+    yield
+    w.session(session=before.attached.session, secret=before.attached.secret, open_inodes=inodes).close()
+
+
+def _lease_ids(w: Inputs) -> Iterator[None]:
+    session = w.session()
+    firsts = [one.first for one in session.all([("lease_ids", {"kind": ops.LEASE_SLICES, "count": 1024})] * 256)]
+    yield
+    session.do("lease_ids", kind=ops.LEASE_SLICES, count=wire.LEASE_MAX // 2, returned=firsts)
+    session.close()
+
+
+# --- work in the background -------------------------------------------------------------------------------------------
+
+
+def _reap(w: Inputs) -> Iterator[None]:
+    names = w.heavy()
+    w.admin.call("Admin.SetVolume", name=VOLUME, settings_json=json.dumps({"trash_days": 0}))
+    w.tenant.all(("unlink", {"parent": w.bottom, "name": name}) for name in names)
+    w.admin.call("Admin.SetVolume", name=VOLUME, settings_json=json.dumps({"trash_days": 1}))
+    yield
+
+
+def _clone(w: Inputs) -> Iterator[None]:
+    inodes = [*w.lasting, w.top]
+    yield
+    for ino in inodes[:-1]:
+        w.tenant.do("clone", ino=ino, parent=w.chains[1][-1], name=w.name(), cred=CRED)
+    w.root.do("clone", ino=w.top, parent=w.root.attached.root, name=b"clone")
+
+
+def _remove_tree(w: Inputs) -> Iterator[None]:
+    yield
+    w.admin.call("Admin.RemoveTree", volume=VOLUME, path=b"clone", skip_trash=True)
+
+
+def _restore(w: Inputs) -> Iterator[None]:
+    names = [w.name() for _ in range(trash_admin.MOVES_MAX)]
+    w.tenant.all(("mknod", {"parent": w.top, "name": name, "mode": 0o100644}) for name in names)
+    w.tenant.all(("unlink", {"parent": w.top, "name": name}) for name in names)
+    moves = [
+        {"directory": page.directory, "entry": one.entry, "parent": w.bottom, "name": one.name}
+        for page in w.admin.call("Admin.ListTrash", volume=VOLUME)
+        for one in page.entries
+        if one.parent == w.top
+    ]
+    yield
+    w.admin.call("Admin.Restore", volume=VOLUME, moves=moves[: trash_admin.MOVES_MAX])
+
+
+def _evict(w: Inputs) -> Iterator[None]:
+    w.tenant.all(("unlink", {"parent": w.bottom, "name": name}) for name in w.heavy())
+    yield
+    for budget in (1, 0):
+        w.admin.call("Admin.SetQuota", whose={"volume": VOLUME, "number": w.top}, trash_bytes=budget, trash_inodes=budget)
+        w.leader.settle()
+
+
+def _grants(w: Inputs) -> Iterator[None]:
+    grant = grants.Grant(TENANT, grants.Role.MOUNT, VOLUME, _WIDE)
+    yield
+    w.admin.call("Admin.AddGrant", grant_json=grants.encode(grant))
+    w.admin.call("Admin.RevokeGrant", name=TENANT, role="mount", volume=VOLUME, path=_WIDE)
+
+
+def _digest(w: Inputs) -> Iterator[None]:
+    yield
+    w.admin.call("Admin.Digest", index=w.admin.call("Admin.MarkDigest")[0].index, timeout_ms=300_000)
+
+
+def _follow(w: Inputs) -> Iterator[None]:
+    last = w.admin.call("Changelog.Stat")[0]
+    yield
+    for batch in w.admin.stream("Changelog.Follow", after=max(last.first - 1, 0)):
+        if batch.last >= last.last:
+            break
+
+
+def _repair(w: Inputs) -> Iterator[None]:
+    """Add keys, and remove them again."""
+    added = [keys.xattr(w.top, b"user.%d" % at) for at in range(repair.CHANGES_MAX)]
+    yield
+    w.admin.call("Admin.Repair", changes=[{"key": key, "value": b"x"} for key in added])
+    w.admin.call("Admin.Repair", changes=[{"key": key, "expected": digest(b"x"), "remove": True} for key in added])
+
+
+def _load(w: Inputs) -> Iterator[None]:
+    yield
+    w.leader.keelfs("backup", "restore", w.store, w.leader.url("restored"), "--volume", VOLUME)
+
+
+def _destroy(w: Inputs) -> Iterator[None]:
+    w.leader.keelfs("fsck", w.leader.url("restored"), "--metadata-only")
+    yield
+    w.admin.call("Admin.DestroyVolume", name="restored", force=True)
+
+
+def _in_volume(name: str, field: str = "volume", **fields: Any) -> Row:
+    return _once(name, lambda _: {field: VOLUME, **fields})
+
+
+def _rows(names: str, row: Row) -> dict[str, Row]:
+    return dict.fromkeys(names.split(), row)
+
+
+#: In the order in which they run. Names that share a row are measured together.
+WORST: Final[dict[str, Row]] = {
+    "lookup": _once("lookup", lambda w: {"parent": w.bottom, "name": b"linked", "cred": CRED, "hold": True}),
+    **{name: _each(name) for name in ("getattr", "listxattr", "statfs")},
+    "access": _each("access", lambda _, ino: {"ino": ino, "mask": 4, "cred": CRED}),
+    "open": _each("open", lambda _, ino: {"ino": ino, "flags": 2, "want_slices": True, "cred": CRED}),
+    "read_slices": _each("read_slices", lambda _, ino: {"ino": ino, "chunks": 64, "owners": True}),
+    "read_digests": _once("read_digests", _first_slice),
+    "file_urls": _once("file_urls", lambda w: _first_slice(w) | {"check": True}),
+    "getxattr": _once("getxattr", lambda w: {"ino": w.inheriting, "name": acl.ACCESS, "cred": CRED}),
+    "readlink": _once(
+        "readlink", lambda w: {"ino": ino_of(w.tenant.do("symlink", parent=w.bottom, name=w.name(), target=b"x" * 4095))}
+    ),
+    "readdir": _once("readdir", lambda w: {"ino": w.wide, "limit": 4096, "packed_limit": 4096, "attrs": True, "cred": CRED}),
+    "resolve": _once("resolve", _resolve),
+    "reserve_room": _each("reserve_room", lambda _, ino: {"ino": ino, "least": 1, "wanted": 1 << 20}),
+    "create": _creating("create", mode=0o644),
+    "mkdir": _creating("mkdir", mode=0o755),
+    "mknod": _creating("mknod", mode=0o010644),
+    "symlink": _creating("symlink", target=b"x" * model.SYMLINK_MAX),
+    "tmpfile": _creating("tmpfile", mode=0o644),
+    "link": _each("link", lambda w, ino: {"ino": ino, "parent": w.chains[1][-1], "name": w.name(), "cred": CRED}),
+    "unlink": _unlink,
+    "rmdir": _rmdir,
+    "rename": _rename,
+    "list_removed": _once("list_removed"),
+    "acquire_lease": _acquire_lease,
+    **_rows("commit_slices Recharge", _commit_slices),
+    "setattr": _setattr,
+    "fallocate": _fallocate,
+    "copy_range": _copy_range,
+    "compact_chunk": _compact_chunk,
+    "repack": _repack,
+    **_rows("claim_deletes finish_deletes", _deletes),
+    "note_reads": _once("note_reads", _note_reads),
+    "setxattr": _setxattr,
+    "removexattr": _once("removexattr", _removexattr),
+    "set_flags": _each("set_flags", lambda _, ino: {"ino": ino, "flags": 0x40, "cred": CRED}),
+    **_rows("set_lock get_lock lock_wait cancel_lock", _locks),
+    "lease_ids": _lease_ids,
+    "OpenSession": _open_session,
+    "CloseSession": _close_session,
+    "Reap": _reap,
+    "Sweep": _evict,
+    **_rows("clone clone_progress GrowClone", _clone),
+    **_rows("Admin.RemoveTree RemoveTree DropClone", _remove_tree),
+    "Admin.Restore": _restore,
+    **{name: _in_volume(name) for name in ("Admin.ListTrash", "Admin.Dump", "Activity.Overview", "Activity.Mounts")},
+    "Admin.RecentTrash": _in_volume("Admin.RecentTrash", search=b"x"),
+    "Admin.InodeInfo": _each("Admin.InodeInfo", lambda _, ino: {"volume": VOLUME, "ino": ino}),
+    **_rows(
+        "Admin.SetQuota SetQuota", _once("Admin.SetQuota", lambda w: {"whose": {"volume": VOLUME, "number": w.bottom}, **QUOTA})
+    ),
+    "Admin.GetQuota": _once("Admin.GetQuota", lambda w: {"volume": VOLUME, "number": w.bottom}),
+    "Admin.ListQuotas": _in_volume("Admin.ListQuotas", all=True),
+    "Admin.Summary": _in_volume("Admin.Summary", depth=quota_admin.DEPTH_MAX, entries=quota_admin.ENTRIES_MAX),
+    "Admin.GetVolume": _in_volume("Admin.GetVolume", "name"),
+    **_rows("Admin.SetVolume SetVolume", _in_volume("Admin.SetVolume", "name", settings_json='{"trash_days": 2}')),
+    **_rows("Admin.AddGrant AddGrant Admin.RevokeGrant RevokeGrant", _grants),
+    **{f"Admin.{name}": _once(f"Admin.{name}") for name in ("Status", "ListVolumes", "ListGrants", "OwnGrants", "Members")},
+    **{f"Admin.{name}": _once(f"Admin.{name}") for name in ("Checkpoint", "SlicesInUse", "SaveSnapshot")},
+    **_rows("Admin.MarkDigest Admin.Digest", _digest),
+    "Activity.History": _in_volume("Activity.History", span_s=1 << 30),
+    "Changelog.Stat": _once("Changelog.Stat"),
+    "Changelog.Watch": _in_volume("Changelog.Watch", path=_WIDE, once=True),
+    "Changelog.Follow": _follow,
+    **_rows("Admin.Repair Repair", _repair),
+    "Admin.RunBackup": _in_volume("Admin.RunBackup"),
+    **_rows("Admin.BeginLoad BeginLoad Admin.LoadNodes LoadNodes Admin.FinishLoad FinishLoad", _load),
+    **_rows("Admin.DestroyVolume DestroyVolume", _destroy),
+}
+
+WITHOUT_ROW: Final = {
+    "no client can make their input large": (
+        *("confirm", "await_heard", "return_room", "join_group", "Admin.CreateVolume", "CreateVolume", "Admin.Finalize"),
+        *("RaiseFormat", "Admin.AddMember", "Admin.PromoteMember", "Admin.RemoveMember", "Admin.TransferLeadership"),
+        *("EndMirror", "TurnMirror", "NoteMirror", "ForgetMirror", "Fence", "MirrorStore"),
+        *("Admin.NoteStall", "report_owner", "SkipNumbers"),
+        *[name for name in CALLS if name.startswith("Mirror.")],
+    ),
+    "they need S3 and concern one block, and `file_urls` makes the same checks": ("probe_store", "slice_urls", "read_block"),
+    "it applies one of the entries above": ("MirrorRecord",),
+}
