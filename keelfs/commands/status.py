@@ -28,14 +28,13 @@ _LEADING = (SINGLE, "leader")
 
 def describe(reply: admin_pb2.StatusReply) -> dict[str, Any]:
     """A server as JSON (schema in docs/reference/json.md): the reply's own fields, numbers as numbers."""
-    lists = ("sessions", "sessions_by_ca", "soft_exceeded", "mirrors_lapsed", "quarantines", "backups", "set_aside")
-    facts = {field.name: getattr(reply, field.name) for field in reply.DESCRIPTOR.fields if field.name not in lists}
+    facts = {field.name: getattr(reply, field.name) for field in reply.DESCRIPTOR.fields if field.name != "sessions_by_ca"}
     facts["refusals"] = dict(reply.refusals)
     facts["mirrors_lapsed"] = list(reply.mirrors_lapsed)
     facts["stores_lost"] = list(reply.stores_lost)
     facts["cas_trusted"] = list(reply.cas_trusted)
     facts["soft_exceeded"] = [quota.describe(one) for one in reply.soft_exceeded]
-    for name in ("sessions", "quarantines", "backups", "set_aside"):
+    for name in ("sessions", "quarantines", "backups", "set_aside", "stalls"):
         facts[name] = [{f.name: getattr(one, f.name) for f in one.DESCRIPTOR.fields} for one in getattr(reply, name)]
     return facts
 
