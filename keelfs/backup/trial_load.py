@@ -23,6 +23,7 @@ from protos.dump_pb2 import End
 if TYPE_CHECKING:
     from typing import Self
 
+    from metaserver.core.loaded import LoadedNode
     from protos.dump_frames import Frame
 
 #: Number of changed keys in memory before a checkpoint.
@@ -61,7 +62,7 @@ class TrialLoad:
         else:
             self._finish(End.FromString(frame.message))
 
-    def _count(self, nodes: tuple[ops.LoadedNode, ...]) -> None:
+    def _count(self, nodes: tuple[LoadedNode, ...]) -> None:
         for node in nodes:
             if not node.more:
                 self._found["names"] += 1

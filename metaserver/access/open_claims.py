@@ -36,17 +36,17 @@ _STEP: Final = 1024  # records between two pauses: a few milliseconds
 _LEVELS_MAX: Final = 64  # of removed directories above a removed file
 
 
-async def accepted(txn: ReadTxn, session: LiveSession, guard: Guard | None, claimed: Sequence[int], share: Share) -> list[int]:
+async def accepted(txn: ReadTxn, session: LiveSession, guard: Guard | None, claimed: Sequence[int], share: Share) -> set[int]:
     """Those of the claimed inodes that the session can have open. Yields to other clients at intervals."""
     claims = _Claims(guard, session, set(claimed)) if guard is not None else None
-    found = []
+    found = set()
     async for ino in share.paced(claimed):
         with contextlib.suppress(CorruptState):  # a damaged volume takes no changes
             inode = footprint.find(txn, ino)
             if inode is None or inode.volume != session.volume:
                 continue
             if claims is None or await claims.is_valid(inode):
-                found.append(ino)
+                found.add(ino)
     return found
 
 

@@ -13,6 +13,7 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Final, NamedTuple, TypeVar, dataclass_transform
 
 if TYPE_CHECKING:
+    from metaserver.core.loaded import LoadedNode, LoadedOwner
     from metaserver.core.model import Correction, Ino, Inode, KeyChange, Limits
 
 _T = TypeVar("_T")
@@ -562,53 +563,6 @@ class BeginLoad:
     dump: str
     nodes_max: int
     origins: tuple[LoadOrigin, ...]
-
-
-class LoadedChunk(NamedTuple):
-    """Extents in their stored form, without the version byte. `again`: slices that also occur in an earlier chunk of the
-    dump."""
-
-    number: int
-    extents: bytes
-    again: tuple[int, ...]
-    digests: tuple[tuple[int, bytes], ...] = ()  # slices and their digests
-
-
-class LoadedNode(NamedTuple):
-    """The fields of keelfs.dump.v1.Node, with the same names. Node and slice numbers are the dump's."""
-
-    parent: int
-    name: bytes
-    mode: int
-    uid: int
-    gid: int
-    size: int
-    atime_ns: int
-    mtime_ns: int
-    ctime_ns: int
-    btime_ns: int
-    chunks: tuple[LoadedChunk, ...] = ()
-    inline: tuple[tuple[int, bytes], ...] = ()
-    flags: int = 0
-    rdev: int = 0
-    target: bytes = b""
-    xattrs: tuple[tuple[bytes, bytes], ...] = ()
-    acl: bytes = b""
-    default_acl: bytes = b""
-    link: int = 0
-    more: int = 0
-    limits: Limits | None = None
-    removed_from: int = 0
-    trash_days: int = 0
-
-
-class LoadedOwner(NamedTuple):
-    """The limits of a user or group, or with DEFAULT_ID (accounts.py) of new ones. `limits` None: the limits of new ones
-    apply."""
-
-    kind: int  # QUOTA_USER or QUOTA_GROUP
-    number: int
-    limits: Limits | None
 
 
 @_value

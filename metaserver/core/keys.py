@@ -49,6 +49,7 @@ META: Final = b"M"
 LOCKS: Final = b"F"
 LOCKED_BY: Final = b"H"
 LOCK_WAIT: Final = b"Q"
+LOCK_COUNT: Final = b"k"
 TREE: Final = b"T"
 OWNER: Final = b"u"
 LIMITED: Final = b"q"
@@ -102,6 +103,7 @@ TABLE: Final = (
     Kind(LOCKS, "locks of an inode", "ino u64, kind u8", "who holds which ranges, who waits in which order"),
     Kind(LOCKED_BY, "inode that a session locks", "session u64, ino u64, kind u8", "version u8"),
     Kind(LOCK_WAIT, "wait for a lock", "session u64, seq u64", "ino u64, kind u8, owner u64"),
+    Kind(LOCK_COUNT, "locks of a session", "session u64", "how many it holds or waits for, u64; absent = none"),
     Kind(TREE, "account of a directory", "ino u64", "parent u64; bytes, files, directories, levels below it; limits"),
     Kind(OWNER, "account of a user or group", "volume u32, `u` or `g`, id u32", "as of a directory, parent 0"),
     Kind(LIMITED, "directory with limits", "volume u32, ino u64", "version u8"),
@@ -183,6 +185,7 @@ acl: Final = partial(_ONE, ACL)
 locks: Final = partial(_LOCKS, LOCKS)
 locked_by: Final = partial(_LOCKED_BY, LOCKED_BY)
 locked_bys: Final = partial(_ONE, LOCKED_BY)
+lock_count: Final = partial(_ONE, LOCK_COUNT)
 lock_wait: Final = partial(_TWO, LOCK_WAIT)
 lock_waits: Final = partial(_ONE, LOCK_WAIT)
 tree: Final = partial(_ONE, TREE)

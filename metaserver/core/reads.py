@@ -7,7 +7,7 @@ checked only if `cred` enforces them; the default does not.
 from __future__ import annotations
 
 import errno
-from itertools import chain
+from itertools import chain, islice
 from typing import TYPE_CHECKING, Final, NamedTuple, TypeVar
 
 from metaserver.core import codec, keys
@@ -336,8 +336,8 @@ def sessions(txn: ReadTxn) -> Iterator[Session]:
 
 
 def results_kept(txn: ReadTxn, number: int) -> int:
-    """How many unacknowledged results are kept for a session."""
-    return sum(1 for _ in txn.scan(keys.results(number)))
+    """How many unacknowledged results are kept for a session. Counting stops at 10,000."""
+    return sum(1 for _ in islice(txn.scan(keys.results(number)), 10_000))
 
 
 def is_missed(txn: ReadTxn, number: int, acked_seq: int) -> bool:

@@ -152,6 +152,7 @@ _OWNERS: Final[dict[bytes, Callable[[ReadTxn, bytes, bytes], int]]] = {
     keys.SLICE_USES: lambda txn, key, value: _of_session(txn, slice_uses.session_of(value)),
     keys.LOCKED_BY: _sessions,
     keys.LOCK_WAIT: _sessions,
+    keys.LOCK_COUNT: _sessions,
     keys.CLONE: lambda txn, key, value: codec.decode_clone(value).volume,
     keys.SESSION: _sessions,
     keys.SESSION_ACKED: lambda txn, key, value: codec.decode_acked(value).volume,

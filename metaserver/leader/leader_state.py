@@ -162,7 +162,7 @@ class LeaderState:
         self.orphans = Orphans(self.writes, lambda ino: self.open_files.held(ino), self._orphan_of)
         self.open_files = OpenFiles(self.orphans.freed)
         self.permits = Permits(store, resources.policy, self.open_files)
-        self.locks = LockCounts(store, resources.clock)
+        self.locks = LockCounts(store)
         self.sweeper = Sweeper(store, self.writes, self.open_files, room=resources.pressure.room_to_spare)
         self.sessions = Sessions(
             self.writes,

@@ -108,7 +108,7 @@ class Lessor:
         not be in the future, because the holder's late changes would conflict with it."""
         if not _grant_allows(stream, file):
             return False
-        open_elsewhere = self.open_files.count_of_inode(file.ino) > self.open_files.is_open(stream.session, file.ino)
+        open_elsewhere = self.open_files.is_open_elsewhere(stream.session, file.ino)
         return not open_elsewhere and not self.admission.is_changing(file.ino) and file.ctime_ns <= self.clock_ns()
 
     def _offer(self, stream: Stream, directory: Inode) -> Lease | None:

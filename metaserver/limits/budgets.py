@@ -50,7 +50,6 @@ _NUMBERS_PARTS: Final = (1.0, 1 / 2, 1 / 4)
 CLONES_MAX: Final = (3, 2, 2)  # the leader runs four at a time
 SURVEY_S: Final = 1.0
 _SESSIONS_PER_SURVEY: Final = 4096  # with more, surveys are less frequent
-_RECOUNT_S: Final = 10.0  # counting locks is slow
 
 
 @dataclass(slots=True, eq=False)
@@ -64,7 +63,6 @@ class Budget:
     streams: set[Stream] = field(default_factory=set)  # including those that ended less than a lease period ago
     attaching: int = 0
     numbers_until_s: float = -math.inf
-    locks_counted_s: float = -math.inf
     clones: asyncio.Semaphore = field(init=False)
 
     def __post_init__(self) -> None:
@@ -245,14 +243,10 @@ class Budgets:
                     fence(number, f"the sessions of its identity have more than {OPEN_FENCED} files open")
 
     async def _limit_locks(self, budget: Budget, callers: dict[int, Caller]) -> None:
-        if sum(map(self.locks.estimate, callers)) < LOCKS_MAX:
-            self.locks.restrict(callers, False)
-        elif self.clock() >= budget.locks_counted_s + _RECOUNT_S:
-            budget.locks_counted_s = self.clock()
-            counts = {one: self.locks.recount(one) async for one in budget.share.paced(callers)}
-            self.locks.restrict(callers, False)
-            for own, _ in _excess(callers, counts.__getitem__, LOCKS_MAX):
-                self.locks.restrict(own, True)
+        counts = {one: self.locks.count(one) async for one in budget.share.paced(callers)}
+        self.locks.restrict(callers, False)
+        for own, _ in _excess(callers, counts.__getitem__, LOCKS_MAX):
+            self.locks.restrict(own, True)
 
 
 def _excess(callers: dict[int, Caller], size: Callable[[int], int], limit: int) -> list[tuple[list[int], float]]:

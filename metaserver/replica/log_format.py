@@ -17,6 +17,7 @@ from metaserver.core import codec, volumes
 from metaserver.core import entry as ops
 from metaserver.core.cluster import formats
 from metaserver.core.errors import CorruptState
+from metaserver.core.loaded import LoadedChunk, LoadedNode, LoadedOwner
 from metaserver.core.model import Correction, Ino, KeyChange, Limits
 from protos import dump_pb2, meta_pb2, raft_pb2, wide_times
 
@@ -30,7 +31,7 @@ _REGULAR: Final = 8
 _new: Final = tuple.__new__  # takes a third of the time of the types' own constructors; a dump has millions of nodes
 
 #: Defaults of the fields that a typical file does not use.
-_PLAIN: Final = tuple(ops.LoadedNode._field_defaults.values())[2:]
+_PLAIN: Final = tuple(LoadedNode._field_defaults.values())[2:]
 
 
 # --- what the service does: reading ---------------------------------------------------------------------------------
@@ -77,9 +78,7 @@ def load_nodes(volume: int, batch: int, encoded: bytes) -> ops.LoadNodes:
     """The op that takes in a batch of a dump. Raises DecodeError."""
     found = dump_pb2.Batch.FromString(encoded)
     owners = [
-        ops.LoadedOwner(
-            ops.QUOTA_GROUP if one.group else ops.QUOTA_USER, one.number, _limits(one.limits, one.HasField("limits"))
-        )
+        LoadedOwner(ops.QUOTA_GROUP if one.group else ops.QUOTA_USER, one.number, _limits(one.limits, one.HasField("limits")))
         for one in found.owners
     ]
     return ops.LoadNodes(volume, batch, encoded, tuple([_loaded_node(node) for node in found.nodes]), tuple(owners))
@@ -89,22 +88,22 @@ def _limits(m: dump_pb2.Limits, there: bool) -> Limits | None:
     return Limits(m.bytes, m.inodes, m.soft_bytes, m.soft_inodes, m.grace_s, m.trash_bytes, m.trash_inodes) if there else None
 
 
-def _loaded_chunk(m: dump_pb2.Chunk) -> ops.LoadedChunk:
+def _loaded_chunk(m: dump_pb2.Chunk) -> LoadedChunk:
     digests = tuple([(one.slice, one.digests) for one in m.digests])
-    return _new(ops.LoadedChunk, (m.index, m.extents, tuple(m.again), digests))
+    return _new(LoadedChunk, (m.index, m.extents, tuple(m.again), digests))
 
 
-def _loaded_node(m: dump_pb2.Node) -> ops.LoadedNode:
+def _loaded_node(m: dump_pb2.Node) -> LoadedNode:
     chunks = tuple([_loaded_chunk(one) for one in m.chunks])
     inline = tuple([(one.slice, one.data) for one in m.inline])
     atime_ns, mtime_ns = wide_times.join(m.atime_s, m.atime_ns), wide_times.join(m.mtime_s, m.mtime_ns)
     common = (m.parent, m.name, m.mode, m.uid, m.gid, m.size, atime_ns, mtime_ns, m.ctime_ns, m.btime_ns, chunks, inline)
     if m.mode >> 12 == _REGULAR and not (m.flags or m.acl or m.xattrs or m.removed_from):
-        return _new(ops.LoadedNode, common + _PLAIN)
+        return _new(LoadedNode, common + _PLAIN)
     attributes = tuple([(one.name, one.value) for one in m.xattrs])
     limits = _limits(m.limits, m.HasField("limits"))
     rare = (m.flags, m.rdev, m.target, attributes, m.acl, m.default_acl, m.link, m.more, limits, m.removed_from, m.trash_days)
-    return ops.LoadedNode(*common, *rare)
+    return LoadedNode(*common, *rare)
 
 
 def _grow_clone(m: raft_pb2.GrowClone) -> ops.Op:

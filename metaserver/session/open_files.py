@@ -9,8 +9,11 @@ cached, until they have had the time to report it (invariant L6).
 
 from __future__ import annotations
 
+import asyncio
 import errno
+from collections import deque
 from functools import partial
+from itertools import chain
 from typing import TYPE_CHECKING, Final
 
 from metaserver.core.errors import FsError
@@ -21,6 +24,7 @@ if TYPE_CHECKING:
 HELD_MAX: Final = 1 << 18
 #: What a session may still have while its identity is at its limit.
 RESTRICTED_MAX: Final = 1024
+_STEP: Final = 4096  # inodes
 
 
 def too_many_open() -> FsError:
@@ -36,11 +40,13 @@ class OpenFiles:
         self._restricted: set[int] = set()
         #: inode -> its only session, or a set of sessions. Nearly every open file has one.
         self._holders: dict[int, int | set[int]] = {}
+        #: Sessions with the inodes for which `_holders` is not up to date yet. These count as held.
+        self._stale: deque[tuple[int, set[int]]] = deque()
         self._presumed: dict[int, int] = {}  # inode -> number of presumptions
         self._presumed_by: dict[int, dict[int, int]] = {}  # the same for each session
 
     def held(self, ino: int) -> bool:
-        return ino in self._holders or ino in self._presumed
+        return ino in self._holders or ino in self._presumed or any(ino in inodes for _, inodes in self._stale)
 
     def presume(self, ino: int, sessions: Iterable[int]) -> Callable[[], None]:
         """Treat the inode as open in these sessions until the returned function is called."""
@@ -65,17 +71,21 @@ class OpenFiles:
         return self.is_open(session, ino) or ino in self._presumed_by.get(session, ())
 
     def __len__(self) -> int:
-        return len(self._holders)
+        return len(self._holders) + sum([len(inodes) for _, inodes in self._stale])
 
     def inodes(self) -> Iterable[int]:
         """Every inode that is held open."""
-        return self._holders.keys()
+        return chain(self._holders, *[inodes for _, inodes in self._stale])
 
     def count_of_inode(self, ino: int) -> int:
         holder = self._holders.get(ino)
         if holder is None:
             return 0
         return len(holder) if isinstance(holder, set) else 1
+
+    def is_open_elsewhere(self, session: int, ino: int) -> bool:
+        holder = self._holders.get(ino, session)
+        return holder not in (session, {session}) or any(ino in inodes for _, inodes in self._stale)
 
     def count_of_session(self, session: int) -> int:
         return len(self._by_session.get(session, ()))
@@ -102,8 +112,11 @@ class OpenFiles:
         elif ino in mine:
             return
         mine.add(ino)
-        holder = self._holders.get(ino)
-        if holder is None:
+        self._hold(session, ino)
+
+    def _hold(self, session: int, ino: int) -> None:
+        holder = self._holders.get(ino, session)
+        if holder == session:
             self._holders[ino] = session
         elif isinstance(holder, set):
             holder.add(session)
@@ -120,24 +133,36 @@ class OpenFiles:
                 mine.remove(ino)
                 self._free(session, ino)
 
-    def replace(self, session: int, inodes: Iterable[int]) -> None:
-        """Set the session's open inodes to those that the client reports when it reconnects."""
-        now = set(inodes)
+    def replace(self, session: int, inodes: set[int]) -> None:
+        """Set the session's open inodes to those that the client reports when it reconnects. This keeps `inodes`."""
         self._presumed_by.pop(session, None)  # the session may have another grant now
-        self.release(session, self._by_session.get(session, set()) - now)
-        for ino in now:
-            self.add(session, ino)
+        before, self._by_session[session] = self._by_session.get(session, set()), inodes
+        before ^= inodes
+        self._changed(session, before)
 
     def drop_session(self, session: int) -> None:
         self._restricted.discard(session)
-        for ino in self._by_session.pop(session, ()):
-            self._free(session, ino)
+        self._changed(session, self._by_session.pop(session, set()))
+
+    def _changed(self, session: int, inodes: set[int]) -> None:
+        self._stale.append((session, inodes))
+        if len(self._stale) == 1:
+            self._catch_up()
+
+    def _catch_up(self) -> None:
+        session, inodes = self._stale[0]
+        for _ in range(min(len(inodes), _STEP)):
+            ino = inodes.pop()
+            (self._hold if self.is_open(session, ino) else self._free)(session, ino)
+        if not inodes:
+            self._stale.popleft()
+        if self._stale:
+            asyncio.get_running_loop().call_soon(self._catch_up)
 
     def _free(self, session: int, ino: int) -> None:
-        holder = self._holders[ino]
+        holder = self._holders.get(ino, session)
         if isinstance(holder, set):
             holder.discard(session)
-            if holder:
-                return
-        del self._holders[ino]
-        self._on_free(ino)
+        if holder == session or not holder:
+            self._holders.pop(ino, None)
+            self._on_free(ino)

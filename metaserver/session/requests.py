@@ -271,7 +271,7 @@ class Requests:
         if machine.OPS[type(op)].opens:
             refusal = too_many_open() if self._open_files.is_full(item.session, leased=item.at_ns != 0) else None
         elif type(op) is SetLock and op.type != F_UNLCK:
-            refusal = None if self._locks.take(item.session) else too_many_locks()
+            refusal = too_many_locks() if self._locks.is_full(item.session) else None
         elif type(op) is LeaseIds:
             refusal = stream.budget.take_numbers(op.count)
         elif type(op) in _ADD_SLICES and not item.at_ns:

@@ -224,15 +224,6 @@ def test_one_acknowledgement_deletes_a_limited_number_of_results() -> None:
         assert (reads.results_kept(world.txn, world.session), invariants.check(world.txn)) == (left, [])
 
 
-def test_many_held_locks_leave_room_for_few_waiting_ones() -> None:
-    world = World()
-    ino = create(world, b"f")
-    held = tuple(locks.Lock(world.session, 1, locks.F_WRLCK, 2 * n, 2 * n, 0) for n in range(locks.HELD_MAX))
-    world.txn.put(keys.locks(ino, e.LOCK_RECORD), locks.encode(locks.LockSet(held)))
-    room = locks.PAIRS_MAX // locks.HELD_MAX
-    assert [world.send(lock(ino, 2 + n, 0, 0, wait=True)).errno for n in range(room + 1)] == [0] * room + [errno.ENOLCK]
-
-
 def test_an_entry_takes_few_operations_on_files_with_many_extents_even_if_these_are_still_on_their_way() -> None:
     world = World()
     full, small, copy = create(world, b"full"), create(world, b"small"), create(world, b"copy")

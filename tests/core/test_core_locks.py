@@ -494,3 +494,40 @@ class LocksBesideTable(RuleBasedStateMachine):
 
 TestLocksBesideTable = LocksBesideTable.TestCase
 TestLocksBesideTable.settings = settings(max_examples=60, stateful_step_count=40, deadline=None)
+
+
+REQUESTS = st.builds(
+    lambda owner, type_, ends: Lock(*owner, type_, min(ends), max(ends), 0),
+    st.sampled_from(OWNERS),
+    st.sampled_from([F_RDLCK, F_WRLCK]),
+    st.tuples(st.integers(0, 8), st.integers(0, 8)),
+)
+
+
+@given(st.lists(REQUESTS, max_size=8), st.lists(REQUESTS, max_size=8))
+@settings(max_examples=300)
+def test_the_first_request_that_is_not_blocked_is_always_granted_next(held: list[Lock], waiting: list[Lock]) -> None:
+    before = LockSet(waiters=tuple(locks.Waiter(seq, lock) for seq, lock in enumerate(waiting)))
+    for lock in held:
+        before = before if before.blockers(lock) else before.set(lock)
+    now, done = before, []
+    while found := next((one for one in now.waiters if not now.blockers(one.lock)), None):
+        done.append(found)
+        now = now.set(found.lock).cancel(found.lock.session, found.seq)
+    assert before.granted() == (now, done)
+
+
+def test_granting_does_not_compare_each_held_lock_with_each_request(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(Lock, "blocks", pytest.fail)
+    held = tuple(Lock(1, owner, F_RDLCK, 0, LAST, 0) for owner in range(locks.HELD_MAX))
+    waiters = tuple(locks.Waiter(at, Lock(2, at, at % 2, 0, LAST, 0)) for at in range(locks.WAITERS_MAX))
+    assert LockSet(held, waiters).granted()[1] == list(waiters[::2])
+
+
+def test_waiting_downgrades_are_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(locks, "DOWNGRADE_WORK_MAX", 8)
+    room = Room()
+    for owner in range(4):
+        room.lock(room.session, owner, F_WRLCK, owner, owner)
+    refusals = [room.lock(room.session, owner, F_RDLCK, wait=True, pid=0)[1].errno for owner in (0, 1, 9)]
+    assert refusals == [0, errno.ENOLCK, 0]

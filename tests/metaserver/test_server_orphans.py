@@ -36,7 +36,7 @@ def test_holds_are_a_set_of_pairs(steps):
                 holds.drop_session(session)
                 model = {pair for pair in model if pair[0] != session}
             case "replace":
-                holds.replace(session, [ino])
+                holds.replace(session, {ino})
                 model = {pair for pair in model if pair[0] != session} | {(session, ino)}
         now = {held for _, held in model}
         assert set(freed) == before - now
@@ -207,3 +207,17 @@ async def test_reaping_waits_out_a_log_that_fails():
         assert parts.orphans.count == 1
         parts.bench.log.error = None
         await until(lambda: not parts.exists(ino))
+
+
+async def test_very_many_open_files_come_and_go_in_steps_and_none_is_freed_early(monkeypatch):
+    monkeypatch.setattr("metaserver.session.open_files._STEP", 2)
+    freed = []
+    holds = OpenFiles(freed.append)
+    holds.replace(1, set(range(10)))
+    assert all(holds.held(ino) and holds.is_open_elsewhere(2, ino) for ino in range(10))
+    holds.drop_session(1)
+    holds.add(1, 3)
+    holds.add(2, 9)
+    assert not freed
+    await until(lambda: len(holds) == 2)
+    assert {ino for ino in range(10) if holds.held(ino)} == {3, 9} == set(range(10)) - set(freed)

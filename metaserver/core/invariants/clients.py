@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from typing import TYPE_CHECKING
 
 from metaserver.core import codec, keys
@@ -42,11 +43,12 @@ def _sessions(state: State) -> Iterator[Violation]:
 def _locks(state: State) -> Iterator[Violation]:
     """Check the locks and their entries in both indexes, then whether the indexes have any others."""
     owners = waits = 0
+    counts: Counter[int] = Counter()
     for key, value in state.pairs(keys.LOCKS):
         ino, kind, found = keys.number_at(key), key[9], locks.decode(value)
         yield from _ranges(ino, kind, found)
         yield from _owners(state, ino, found)
-        sessions = {lock.session for lock in (*found.held, *[one.lock for one in found.waiters])}
+        counts.update(sessions := found.by_session())
         for session in sorted(sessions):
             if state.get(keys.locked_by(session, ino, kind)) is None:
                 yield Violation(25, f"session {session} locks inode {ino}, and the index does not say so")
@@ -58,6 +60,9 @@ def _locks(state: State) -> Iterator[Violation]:
         waits += len(found.waiters)
     if (owners, waits) != (state.count[keys.LOCKED_BY], state.count[keys.LOCK_WAIT]):
         yield from _strays(state)
+    stored = {keys.number_at(key): codec.decode_counter(value) for key, value in state.pairs(keys.LOCK_COUNT)}
+    for session in sorted({session for session, _ in stored.items() ^ counts.items()}):
+        yield Violation(25, f"session {session} has {counts[session]} locks, and its count is {stored.get(session, 'missing')}")
 
 
 def _owners(state: State, ino: int, found: LockSet) -> Iterator[Violation]:

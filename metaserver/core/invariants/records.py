@@ -126,6 +126,7 @@ KINDS: Final[dict[bytes, Kind]] = {
     keys.META: Kind(1, _VOLUME_NAME_MAX, _about),
     keys.LOCKS: _exactly(_U64 + 1, _value(locks.decode)),
     keys.LOCKED_BY: _exactly(2 * _U64 + 1, _mark),
+    keys.LOCK_COUNT: _exactly(_U64, _value(codec.decode_counter)),
     keys.LOCK_WAIT: _exactly(2 * _U64, _value(codec.decode_lock_wait)),
     keys.LOAD: _exactly(_U32, _value(codec.decode_load)),
     keys.TREE: _exactly(_U64, _value(codec.decode_account)),

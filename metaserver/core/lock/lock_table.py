@@ -1,6 +1,6 @@
-"""Stores file locks: one set per inode and kind, an index by session, and one by waiting request.
+"""Stores file locks: one set per inode and kind, an index by session, one by waiting request, and each session's count.
 
-Every change goes through `store`, which keeps the three consistent (I25) and grants waiting requests that are no longer
+Every change goes through `store`, which keeps them consistent (I25) and grants waiting requests that are no longer
 blocked. Thanks to the index, ending a session costs only as much as the locks it held, not a scan of all locks.
 """
 
@@ -38,11 +38,16 @@ def store(txn: WriteTxn, ino: int, kind: int, before: LockSet, after: LockSet) -
         txn.put(keys.locks(ino, kind), encode(after))
     else:
         txn.delete(keys.locks(ino, kind))
-    sessions_before, sessions = _sessions(before), _sessions(after)
-    for session in sorted(sessions - sessions_before):
-        txn.put(keys.locked_by(session, ino, kind), codec.MARK)
-    for session in sorted(sessions_before - sessions):
-        txn.delete(keys.locked_by(session, ino, kind))
+    sessions_before, sessions = before.by_session(), after.by_session()
+    for session in sorted({session for session, _ in sessions.items() ^ sessions_before.items()}):
+        if not sessions_before[session]:
+            txn.put(keys.locked_by(session, ino, kind), codec.MARK)
+        elif not sessions[session]:
+            txn.delete(keys.locked_by(session, ino, kind))
+        if (total := count(txn, session) + sessions[session] - sessions_before[session]) > 0:
+            txn.put(keys.lock_count(session), codec.encode_counter(total))
+        else:
+            txn.delete(keys.lock_count(session))
     waits_before = {(one.lock.session, one.seq): one.lock for one in before.waiters}
     waits = {(one.lock.session, one.seq): one.lock for one in after.waiters}
     for (session, seq), lock in waits.items():
@@ -51,10 +56,6 @@ def store(txn: WriteTxn, ino: int, kind: int, before: LockSet, after: LockSet) -
     for session, seq in waits_before.keys() - waits.keys():
         txn.delete(keys.lock_wait(session, seq))
     return tuple([(one.lock.session, one.seq) for one in granted])
-
-
-def _sessions(locks: LockSet) -> set[int]:
-    return {lock.session for lock in locks.held} | {one.lock.session for one in locks.waiters}
 
 
 def wait(txn: ReadTxn, session: int, seq: int) -> codec.LockWait | None:
@@ -84,16 +85,10 @@ def deadlock(txn: ReadTxn, kind: int, wanted: Lock, blockers: list[Lock]) -> boo
     return bool(wanted.pid) and closes_a_circle(wanted.who, blockers, waits_of)
 
 
-def count(txn: ReadTxn, session: int, most: int) -> int:
-    """The number of locks that the session holds or waits for; counting stops at `most`."""
-    found = 0
-    for key, _ in txn.scan(keys.locked_bys(session)):
-        locks = load(txn, keys.number_at(key, 9), key[17])
-        found += sum(lock.session == session for lock in locks.held)
-        found += sum(one.lock.session == session for one in locks.waiters)
-        if found >= most:
-            break
-    return found
+def count(txn: ReadTxn, session: int) -> int:
+    """The number of locks that the session holds or waits for."""
+    value = txn.get(keys.lock_count(session))
+    return 0 if value is None else codec.decode_counter(value)
 
 
 def drop_session(txn: WriteTxn, session: int) -> tuple[Granted, int]:

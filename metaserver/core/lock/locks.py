@@ -14,15 +14,16 @@ Rules
 from __future__ import annotations
 
 import struct
-from bisect import bisect_left, bisect_right, insort
-from itertools import chain
-from operator import attrgetter
+from bisect import bisect_left, bisect_right
+from collections import Counter, defaultdict
+from itertools import accumulate, chain
+from operator import attrgetter, or_
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from metaserver.core.errors import CorruptState
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Callable, Iterable, Sequence
 
 F_RDLCK: Final = 0
 F_WRLCK: Final = 1
@@ -31,11 +32,12 @@ LAST: Final = 2**63 - 1
 #: Limits per inode and kind, since a set is one value of the state; beyond them, ENOLCK.
 HELD_MAX: Final = 2048
 WAITERS_MAX: Final = 1024
-#: Held locks times waiting requests: each change may compare all of these pairs.
-PAIRS_MAX: Final = 1 << 16
+#: Of `LockSet.downgrade_work`. A large set has room for two waiting downgrades, a set of 128 for 64.
+DOWNGRADE_WORK_MAX: Final = 8192
 
-_FIRST: Final = attrgetter("first")
-_LAST: Final = attrgetter("last")
+_first: Final = attrgetter("first")
+_last: Final = attrgetter("last")
+
 _VERSION: Final = 1
 _HEAD: Final = struct.Struct(">BHH")  # version, held, waiters
 _LOCK: Final = struct.Struct(">QQBQQI")
@@ -109,61 +111,80 @@ class LockSet(NamedTuple):
         """Whether the session holds or waits for a lock here."""
         return any(lock.session == session for lock in self.held) or any(one.lock.session == session for one in self.waiters)
 
+    def by_session(self) -> Counter[int]:
+        """How many locks each session holds or waits for."""
+        return Counter([lock.session for lock in self.held] + [one.lock.session for one in self.waiters])
+
     def granted(self) -> tuple[LockSet, list[Waiter]]:
         """Grant all waiting requests that are not blocked. Returns the new set and the granted requests in order."""
         if not self.waiters:
             return self, []
-        held, waiting, done = _ByOwner(self.held), list(self.waiters), []
-        blocked_by: dict[Waiter, Owner] = {}
-        at = 0
-        while at < len(waiting):
-            one = waiting[at]
-            if (blocker := blocked_by.get(one) or held.blocker(one.lock)) is not None:
-                blocked_by[one] = blocker
-                at += 1
-                continue
-            done.append(waiting.pop(at))
-            if held.set(one.lock):
-                at, blocked_by = 0, {other: owner for other, owner in blocked_by.items() if owner != one.lock.who}
-        return (LockSet(held.all(), tuple(waiting)) if done else self), done
-
-
-class _ByOwner:
-    """Held locks while many requests are granted. Write locks are disjoint, so a search finds them."""
-
-    def __init__(self, held: tuple[Lock, ...]) -> None:
-        self._reads = {lock: None for lock in held if lock.type == F_RDLCK}
-        self._writes = [lock for lock in held if lock.type == F_WRLCK]
-        self._own: dict[Owner, list[Lock]] = {}
-        for lock in held:
-            self._own.setdefault(lock.who, []).append(lock)
-
-    def blocker(self, wanted: Lock) -> Owner | None:
-        first, last = wanted.first, wanted.last
-        writes = self._writes[bisect_left(self._writes, first, key=_LAST) : bisect_right(self._writes, last, key=_FIRST)]
-        reads = (lock for lock in self._reads if lock.first <= last and first <= lock.last) if wanted.type == F_WRLCK else ()
-        return next((lock.who for lock in chain(writes, reads) if lock.blocks(wanted)), None)
-
-    def set(self, wanted: Lock) -> bool:
-        """Like LockSet.set. Returns whether a part of a write lock was released."""
-        own = self._own.setdefault(wanted.who, [])
-        low, high = bisect_left(own, wanted.first - 1, key=_LAST), bisect_right(own, wanted.last + 1, key=_FIRST)
-        before = tuple(own[low:high])
-        own[low:high] = after = _replaced(before, wanted)
-        for lock in before:
-            if lock.type == F_RDLCK:
-                del self._reads[lock]
+        waiting, left, done = _Waiting(self.waiters), (1 << len(self.waiters)) - 1, []
+        blocked = waiting.blocked_by(self.held)
+        if blocked == left:
+            return self, []
+        owned: defaultdict[tuple[int, int], list[Lock]] = defaultdict(list)
+        for lock in self.held:
+            owned[lock[:2]].append(lock)
+        while free := left & ~blocked:
+            at = (free & -free).bit_length() - 1
+            left ^= 1 << at
+            done.append(self.waiters[at])
+            wanted = self.waiters[at].lock
+            if _set_own(owned[wanted[:2]], wanted):
+                blocked = waiting.blocked_by(chain(*owned.values()))
             else:
-                del self._writes[bisect_left(self._writes, lock.first, key=_FIRST)]
-        for lock in after:
-            if lock.type == F_RDLCK:
-                self._reads[lock] = None
-            else:
-                insort(self._writes, lock, key=_FIRST)
-        return any(lock.type == F_WRLCK and lock not in after for lock in before) and wanted.type == F_RDLCK
+                blocked |= waiting.blocked_by([wanted])
+        held = tuple(sorted(chain(*owned.values()), key=_by_range))
+        return LockSet(held, tuple([one for at, one in enumerate(self.waiters) if left >> at & 1])), done
 
-    def all(self) -> tuple[Lock, ...]:
-        return tuple(sorted(chain(self._reads, self._writes), key=_by_range))
+    def downgrade_work(self) -> int:
+        """How many locks `granted` may have to check again: all of them for each request that turns its owner's write lock
+        into a read lock."""
+        readers = [one.lock for one in self.waiters if one.lock.type == F_RDLCK]
+        owners, spans = {lock[:2] for lock in readers}, dict[tuple[int, int], tuple[int, int]]()
+        for lock in chain(self.held, [one.lock for one in self.waiters]) if readers else ():
+            if lock.type == F_WRLCK and (owner := lock[:2]) in owners:
+                first, last = spans.get(owner, (LAST, 0))
+                spans[owner] = min(first, lock.first), max(last, lock.last)
+        downgrades = [1 for lock in readers if (span := spans.get(lock[:2])) and lock.first <= span[1] and span[0] <= lock.last]
+        return len(downgrades) * (len(self.held) + len(self.waiters))
+
+
+class _Waiting:
+    """Finds the waiting requests that locks block, without comparing each pair. Bit n of a mask stands for the nth request."""
+
+    def __init__(self, waiters: Sequence[Waiter]) -> None:
+        firsts = sorted([(one.lock.first, 1 << at) for at, one in enumerate(waiters)])
+        lasts = sorted([(one.lock.last, 1 << at) for at, one in enumerate(waiters)])
+        self._firsts, self._begun = [at for at, _ in firsts], [0, *accumulate([bit for _, bit in firsts], or_)]
+        self._lasts, self._ended = [at for at, _ in lasts], [0, *accumulate([bit for _, bit in lasts], or_)]
+        self._writers = sum([1 << at for at, one in enumerate(waiters) if one.lock.type == F_WRLCK])
+        self._owned: defaultdict[tuple[int, int], int] = defaultdict(int)
+        for at, one in enumerate(waiters):
+            self._owned[one.lock[:2]] |= 1 << at
+
+    def blocked_by(self, held: Iterable[Lock]) -> int:
+        blocked = 0
+        for session, owner, type_, first, last, _ in held:
+            mask = self._begun[bisect_right(self._firsts, last)] ^ self._ended[bisect_left(self._lasts, first)]
+            if own := self._owned.get((session, owner)):
+                mask &= ~own
+            blocked |= mask if type_ == F_WRLCK else mask & self._writers
+        return blocked
+
+
+def _set_own(own: list[Lock], wanted: Lock) -> bool:
+    """Add a lock to the sorted locks of its owner. Returns whether a part of a write lock has become a read lock."""
+    if not own:
+        own.append(wanted)
+        return False
+    start, end = bisect_left(own, wanted.first - 1, key=_last), bisect_right(own, wanted.last + 1, key=_first)
+    touched = tuple(own[start:end])
+    own[start:end] = _replaced(touched, wanted)
+    return wanted.type == F_RDLCK and any(
+        lock.type == F_WRLCK and lock.first <= wanted.last and wanted.first <= lock.last for lock in touched
+    )
 
 
 def _replaced(held: tuple[Lock, ...], wanted: Lock) -> tuple[Lock, ...]:
@@ -189,15 +210,12 @@ def _by_range(lock: Lock) -> tuple[int, int, int, int]:
     return lock.first, lock.last, lock.session, lock.owner
 
 
-def closes_a_circle(
-    who: Owner, blockers: list[Lock], waits_of: Callable[[Owner], list[list[Lock]]], owners_max: int = 1000
-) -> bool:
+def closes_a_circle(who: Owner, blockers: list[Lock], waits_of: Callable[[Owner], list[list[Lock]]]) -> bool:
     """Whether the owners that block `who` wait, directly or indirectly, for `who`. `waits_of` returns, for each waiting request
-    of an owner, the owners that block it. The search stops after `owners_max` owners: missing a deadlock is better than
-    reporting a false one."""
+    of an owner, the locks that block it."""
     seen: set[Owner] = set()
     ahead = [lock.who for lock in blockers]
-    while ahead and len(seen) < owners_max:
+    while ahead:
         owner = ahead.pop()
         if owner == who:
             return True

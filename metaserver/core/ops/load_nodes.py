@@ -46,7 +46,8 @@ if TYPE_CHECKING:
     from metaserver.core.codec import Load
     from metaserver.core.context import Context
     from metaserver.core.data.extents import Held
-    from metaserver.core.entry import LoadedChunk, LoadedNode, LoadedOwner, LoadNodes
+    from metaserver.core.entry import LoadNodes
+    from metaserver.core.loaded import LoadedChunk, LoadedNode, LoadedOwner
     from metaserver.core.model import Limits
     from metaserver.core.space.accounts import UsageAccounting
     from metaserver.core.txn import WriteTxn

@@ -15,7 +15,7 @@ from metaserver.core.context import load_for
 from metaserver.core.entry import LOCK_FLOCK, LOCK_RECORD, Result
 from metaserver.core.errors import FsError
 from metaserver.core.lock import lock_table, locks
-from metaserver.core.lock.locks import F_UNLCK, LAST, Lock
+from metaserver.core.lock.locks import F_UNLCK, LAST, Lock, LockSet
 
 if TYPE_CHECKING:
     from metaserver.core.context import Context
@@ -35,18 +35,26 @@ def set_lock(txn: WriteTxn, ctx: Context, op: SetLock) -> Result:
     blockers = before.blockers(wanted)
     if not blockers:
         after = before.set(wanted)
-        if len(after.held) > max(min(locks.HELD_MAX, locks.PAIRS_MAX // max(len(before.waiters), 1)), len(before.held)):
-            raise FsError(errno.ENOLCK, f"{len(before.held)} locks are held on inode {op.ino}")
+        _require_room(op.ino, before, after)
         granted = () if after == before else lock_table.store(txn, op.ino, op.kind, before, after)
         return Result(granted=granted) if op.type == F_UNLCK else Result(inode=inode, granted=granted)
     if not op.wait:
         raise FsError(errno.EAGAIN, f"owner {blockers[0].owner} of session {blockers[0].session} is in the way")
     if op.kind == LOCK_RECORD and lock_table.deadlock(txn, op.kind, wanted, blockers):
         raise FsError(errno.EDEADLK, f"owner {op.owner} would wait for itself")
-    if len(before.waiters) >= min(locks.WAITERS_MAX, locks.PAIRS_MAX // len(before.held)):
-        raise FsError(errno.ENOLCK, f"{len(before.waiters)} wait for a lock on inode {op.ino}")
-    lock_table.store(txn, op.ino, op.kind, before, before.queue(ctx.seq, wanted))
+    after = before.queue(ctx.seq, wanted)
+    _require_room(op.ino, before, after)
+    lock_table.store(txn, op.ino, op.kind, before, after)
     return Result(count=1)
+
+
+def _require_room(ino: int, before: LockSet, after: LockSet) -> None:
+    if len(after.held) > max(locks.HELD_MAX, len(before.held)):
+        raise FsError(errno.ENOLCK, f"{locks.HELD_MAX} locks are held on inode {ino}")
+    if len(after.waiters) > locks.WAITERS_MAX:
+        raise FsError(errno.ENOLCK, f"{locks.WAITERS_MAX} wait for a lock on inode {ino}")
+    if (work := after.downgrade_work()) > locks.DOWNGRADE_WORK_MAX and work > before.downgrade_work():
+        raise FsError(errno.ENOLCK, f"too many owners wait to turn a write lock on inode {ino} into a read lock")
 
 
 def requested(session: int, owner: int, kind: int, type_: int, first: int, last: int, pid: int) -> Lock:

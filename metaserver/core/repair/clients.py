@@ -7,6 +7,7 @@ order, and those that conflict with an earlier one are lost.
 
 from __future__ import annotations
 
+from collections import Counter
 from typing import TYPE_CHECKING
 
 from metaserver.core import codec, keys
@@ -14,6 +15,7 @@ from metaserver.core.data import slice_leases, slice_uses
 from metaserver.core.invariants.inode_table import NOWHERE, REGULAR
 from metaserver.core.lock import locks
 from metaserver.core.lock.locks import LockSet
+from metaserver.core.model import CLOSING
 
 if TYPE_CHECKING:
     from metaserver.core.invariants import State
@@ -38,7 +40,7 @@ def repair(planned: PlannedChanges, state: State, notes: Notes) -> None:
             planned.delete(key)
     _repair_leases(planned, state, whole)
     _repair_slice_leases(planned, state, whole, notes)
-    _repair_locks(planned, state, {number for number in whole if not acked[number].dormant}, notes)
+    _repair_locks(planned, state, {number for number in whole if not 0 < acked[number].dormant < CLOSING}, notes)
 
 
 def _repair_leases(planned: PlannedChanges, state: State, whole: set[int]) -> None:
@@ -87,6 +89,7 @@ def _repair_slice_leases(planned: PlannedChanges, state: State, whole: set[int],
 
 def _repair_locks(planned: PlannedChanges, state: State, whole: set[int], notes: Notes) -> None:
     wanted: dict[bytes, bytes] = {}
+    counts: Counter[int] = Counter()
     table = state.inodes
     for key, value in state.pairs(keys.LOCKS):
         ino, kind, before = keys.number_at(key), key[9], locks.decode(value)
@@ -98,12 +101,13 @@ def _repair_locks(planned: PlannedChanges, state: State, whole: set[int], notes:
         if after != before:
             notes.lost(f"some of the locks of inode {ino}")
             planned.put(key, locks.encode(after)) if after.held else planned.delete(key)
-        for lock in (*after.held, *[one.lock for one in after.waiters]):
-            wanted[keys.locked_by(lock.session, ino, kind)] = codec.MARK
+        counts.update(sessions := after.by_session())
+        wanted |= {keys.locked_by(session, ino, kind): codec.MARK for session in sessions}
         for one in after.waiters:
             wait = codec.LockWait(ino, kind, one.lock.owner)
             wanted[keys.lock_wait(one.lock.session, one.seq)] = codec.encode_lock_wait(wait)
-    for prefix in (keys.LOCKED_BY, keys.LOCK_WAIT):
+    wanted |= {keys.lock_count(session): codec.encode_counter(count) for session, count in counts.items()}
+    for prefix in (keys.LOCKED_BY, keys.LOCK_WAIT, keys.LOCK_COUNT):
         for key, _ in state.pairs(prefix):
             if key not in wanted:
                 planned.delete(key)

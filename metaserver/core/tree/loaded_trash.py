@@ -20,7 +20,7 @@ from metaserver.core.tree import directory, trash
 if TYPE_CHECKING:
     from metaserver.core.codec import Load
     from metaserver.core.context import Context
-    from metaserver.core.entry import LoadedNode
+    from metaserver.core.loaded import LoadedNode
     from metaserver.core.model import Inode
     from metaserver.core.space.accounts import UsageAccounting
     from metaserver.core.txn import WriteTxn
