@@ -79,7 +79,7 @@ TABLE: Final = (
     Kind(DOOMED, "delete queue", "slice u64", "size, volume, time queued"),
     Kind(SLICE_REFS, "further owners of a slice", "slice u64", "how many, u64; absent = one owner"),
     Kind(DIGESTS, "digests of a slice", "slice u64", "version u8, 32 bytes per block"),
-    Kind(SESSION, "session", "session u64", "volume, root, secret, client, identity, time opened"),
+    Kind(SESSION, "session", "session u64", "volume, root, secret, client, identity, index at which it was opened"),
     Kind(
         SESSION_ACKED,
         "what a session has acknowledged",

@@ -42,13 +42,14 @@ RULES: Final[dict[int, str]] = {
     7: "A file with one name has its directory as `parent`; one with several has parent 0 and a count of names per directory.",
     8: "Exactly the inodes with nlink 0 are marked as orphans, and they have no parent.",
     9: 'The cookie of an entry is below the next one of its directory, and not that of "." or "..".',
-    10: "`allocated` equals the bytes that a file's extents cover.",
+    10: "`allocated` equals the bytes that a file's extents cover; a chunk counts for its state instead if that is more.",
     11: "Chunks belong to regular files; extents are sorted, disjoint, nonempty, and within slice, chunk and (but zeros) file.",
     12: "A slice in use has one size and kind, as many owners (chunks) as are counted, and is not in the delete queue.",
     13: "Inline bytes are stored for exactly the inline slices in use, and digests only for other slices in use.",
     14: "A volume's usage equals a recount.",
     15: "A counter is above every number that it has assigned.",
-    16: "Data of a session belongs to an open session of an existing volume, and acknowledged results are deleted.",
+    16: "Data of a session belongs to an open or dormant session of an existing volume, and acknowledged results are "
+    "deleted, unless it is closing.",
     17: "Leased inode numbers are unused, and leased once, to an open session (0 = the service).",
     18: "Attributes belong to an inode, which has the total length of names, and of names and values; ACLs count in both.",
     19: "Exactly the symbolic links have a target, and its length is their size.",
@@ -57,7 +58,8 @@ RULES: Final[dict[int, str]] = {
     22: "An ACL is valid, in its normal form, stored once, and found by its bytes.",
     23: "An access ACL says more than a mode, and agrees with the permission bits; those of the group are its mask.",
     24: "Only directories have a default ACL, and symbolic links have no ACL.",
-    25: "A lock belongs to an open session and a regular file of its volume; both indexes agree with the locks.",
+    25: "A lock belongs to an open or closing session and a regular file of its volume; both indexes and the counts agree "
+    "with the locks.",
     26: "Locks are sorted without conflicts; an owner's are disjoint and merged; a held lock blocks each waiting request.",
     27: "Exactly the directories that were not removed have an account, and it equals a recount of everything below; "
     "a file with a backlog counts as its link keys say. Its height exceeds those of its subdirectories.",
