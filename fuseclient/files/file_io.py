@@ -664,7 +664,7 @@ class FileIo:
                 guards[file.ino] = 0 if file in unlocked else file.data.version
                 if not wakes or file in unlocked or self.shelter is None:
                     why = "its lock was lost with the session" if wakes else "the session has ended"
-                    self._forsake(file)
+                    self.forsake(file)
             self._known.run_in_background(self._revive(file, why), f"opening inode {file.ino} again")
         if wakes and self.shelter is not None:
             self.shelter.meta.guard(guards)
@@ -675,14 +675,14 @@ class FileIo:
         if file is not None:
             file.opens += 1
             file.suspended = True
-            self._forsake(file, fences=True)
+            self.forsake(file, fences=True)
         return file
 
     def resume(self, file: OpenFile) -> None:
         """The file was set aside: show the volume's version of it."""
         self._known.run_in_background(self._revive(file, "", resumes=True), f"opening inode {file.ino} again")
 
-    def _forsake(self, file: OpenFile, *, fences: bool = False) -> None:
+    def forsake(self, file: OpenFile, *, fences: bool = False) -> None:
         """At once: a running flush would commit over newer writes of other mounts. So would further writes, unless `fences`."""
         file.losses += 1
         file.killing = False
@@ -715,7 +715,9 @@ class FileIo:
                 await self.store(file)
         except FsError as error:
             why = error.detail or str(error)
-            self._forsake(file, fences=True)
+            self.forsake(file, fences=True)
+        if why and (drained := self._meta.drained()) is not None:
+            await drained  # the journal may have a part of the file, and then makes the copy
         is_useless = bool(why) and not file.suspended
         if is_useless and file.dirty and not file.gone:
             await self.shelter.keep_unsaved(file, why)

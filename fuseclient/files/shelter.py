@@ -44,6 +44,7 @@ Name = tuple[int, bytes]
 #: The copy of a larger file has only the refused writes.
 BASE_BYTES_MAX: Final = 4 << 30
 NAMED_MAX: Final = 1000
+_NAMES_MAX: Final = 1 << 20
 _NAME_BYTES: Final = 200  # leaves room for the suffix
 _MEMORY: Final = Path("/dev/shm")
 _SHARED: Final = Path("/var/tmp")
@@ -80,6 +81,30 @@ class Shelter:
     def names(self) -> dict[int, Name]:
         """The last known name of each inode. This reads the whole directory cache."""
         return {ino: (parent, name) for ino, parent, name, _ in self._dirs.places()} | self._private
+
+    async def learn(self, names: dict[int, Name], ino: int, parent: int = 0) -> None:
+        """Ask the service for the missing names of an inode and the directories above it. After a takeover, none is known.
+        `parent`: of a file."""
+        seen = {0, self.meta.root}
+        with contextlib.suppress(FsError):  # a directory is gone
+            while ino not in seen:
+                seen.add(ino)
+                if ino not in names:
+                    parent = parent or Attr((await self.ask(lookup=pb.Lookup(parent=ino, name=b".."))).attr).ino
+                    names[ino] = (parent, b"[inode %d]" % ino)
+                    await self._list(names, parent)
+                ino, parent = names[ino][0], 0
+
+    async def _list(self, names: dict[int, Name], parent: int) -> None:
+        after = 0
+        while len(names) < _NAMES_MAX:
+            page = await self.ask(readdir=pb.ReadDir(ino=parent, after=after))
+            for one in page.entries:
+                if one.name not in (b".", b"..") and (one.ino not in names or names[one.ino][1] == b"[inode %d]" % one.ino):
+                    names[one.ino] = (parent, one.name)
+            if page.eof or not page.entries:
+                return
+            after = page.entries[-1].cookie
 
     def path(self, name: Name, names: Mapping[int, Name]) -> str:
         """From the mount's root. It begins with `[inode N]` if a directory's name is not known."""
@@ -164,6 +189,7 @@ class Shelter:
     async def keep_unsaved(self, file: OpenFile, why: str) -> None:
         """Set an open file aside, whose written data cannot be committed."""
         names = self.names()
+        await self.learn(names, file.ino, file.attr.fields.parent)
         name = names.get(file.ino, (file.attr.fields.parent, b"[inode %d]" % file.ino))
         draft = await self.draft(file.attr, why, min(file.data.size, file.attr.fields.size))
         await self.keep(draft, name, names, names, file)

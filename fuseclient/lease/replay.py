@@ -260,6 +260,8 @@ class Replay:
     async def finish(self) -> None:
         """Make the copies, and name every file that is not where its program has put it."""
         shelter, wanted = self._shelter, self._known | self._wanted
+        for ino in (*self._copies, *self._real):
+            await shelter.learn(wanted, ino, self._copies[ino].draft.attr.fields.parent if ino in self._copies else 0)
         real = wanted | self._real
         for ino, (draft, file) in self._copies.items():
             try:

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING
 
 import structlog
 
+from fuseclient.cache.attr import times_of
 from fuseclient.errors import FsError
 from fuseclient.session.meta_api import DORMANT, EXPIRED
 from protos import meta_pb2 as pb
@@ -41,6 +42,8 @@ async def recover(journal: Journal, meta: RecordingClient, files: FileSystem) ->
     for file in opened:
         try:
             await _write_again(journal.writes, file)
+            if meta.has_dozed and file.dirty and times_of(file.attr)[1] > file.data.mtime_ns:
+                files.io.forsake(file, fences=True)  # another mount has written it since, so the data is set aside
         except FsError as error:
             _lose(journal, file.ino, error)
             file.losses += 1

@@ -159,6 +159,17 @@ async def test_files_of_a_directory_that_is_gone_go_to_a_private_one(both: Scene
     assert (stat.S_IMODE(private.mode), private.uid) == (0o700, USER.uid)
 
 
+async def test_names_that_the_mount_has_forgotten_come_from_the_service(both: Scene, monkeypatch: pytest.MonkeyPatch) -> None:
+    """As after a takeover."""
+    monkeypatch.setattr(both.one.shelter, "names", dict)
+    both.one.meta.router.state.names.clear()
+    async with both.away():
+        await both.one.write("d/f", MINE)
+        async with meanwhile(both):
+            await both.two.write("d/f", THEIRS)
+    assert await set_aside(both) == {"d/f": MINE}
+
+
 async def test_a_file_beyond_a_quota_does_not_replace_the_old_one(both: Scene) -> None:
     async with both.away():
         await both.one.write("d/tmp", MINE * 10)
