@@ -723,8 +723,9 @@ class MetaClient:
 
     def _resume(self, found: Found) -> None:
         attached, uuid = found.attached, VolumeSettings.parse(found.attached.settings_json).uuid  # a new cluster reuses numbers
-        if (attached.volume_id, uuid, attached.root) != (self.volume_id, self.settings.uuid, self.root):
-            what = "directory" if (attached.volume_id, uuid) == (self.volume_id, self.settings.uuid) else "volume"
+        is_same = attached.volume_id == self.volume_id and self.settings.uuid in (uuid, "")  # a successor has no settings yet
+        if not is_same or attached.root != self.root:
+            what = "directory" if is_same else "volume"
             raise ClientError(f"{self.url} is now another {what} than the mounted one. Unmount it, and mount it again.")
         if self._denials >= DENIALS:
             self._broken = None
