@@ -245,7 +245,7 @@ def _setattr(m: meta_pb2.SetAttr) -> ops.Op:
 
 def _commit_slices(m: meta_pb2.CommitSlices) -> ops.Op:
     slices = tuple([ops.NewSlice(s.chunk, s.pos, s.slice, s.size, s.off, s.len, s.data, s.joins, s.digests) for s in m.slices])
-    return ops.CommitSlices(Ino(m.ino), slices, m.mtime_ns, m.kill_priv, m.append, m.spills, m.extends)
+    return ops.CommitSlices(Ino(m.ino), slices, m.mtime_ns, m.kill_priv, m.append, m.spills, m.extends, m.dated)
 
 
 def _setxattr(m: meta_pb2.SetXattr) -> ops.Op:

@@ -1850,9 +1850,10 @@ class CommitSlices(_message.Message):
     APPEND_FIELD_NUMBER: _builtins.int
     SPILLS_FIELD_NUMBER: _builtins.int
     EXTENDS_FIELD_NUMBER: _builtins.int
+    DATED_FIELD_NUMBER: _builtins.int
     ino: _builtins.int
     mtime_ns: _builtins.int
-    """0, or in the future = when applied"""
+    """0 = when applied. So is a time in the future, unless `dated`"""
     kill_priv: _builtins.bool
     """clear setuid, setgid (of group-executables) and security.capability"""
     pool: _builtins.int
@@ -1864,6 +1865,8 @@ class CommitSlices(_message.Message):
     """the data was meant for a pack, and is not in one (yet): up to 1 MiB may be inline, within the first 1 MiB of the file"""
     extends: _builtins.bool
     """EPERM if a slice begins before the end of the file; the leader sets it under an append-only grant"""
+    dated: _builtins.bool
+    """a program has set `mtime_ns`; it was not read from a clock"""
     @_builtins.property
     def slices(self) -> _containers.RepeatedCompositeFieldContainer[Global___NewSlice]: ...
     def __init__(
@@ -1878,10 +1881,11 @@ class CommitSlices(_message.Message):
         append: _builtins.bool = ...,
         spills: _builtins.bool = ...,
         extends: _builtins.bool = ...,
+        dated: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["append", b"append", "extends", b"extends", "ino", b"ino", "kill_priv", b"kill_priv", "mtime_ns", b"mtime_ns", "pool", b"pool", "room", b"room", "slices", b"slices", "spills", b"spills"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["append", b"append", "dated", b"dated", "extends", b"extends", "ino", b"ino", "kill_priv", b"kill_priv", "mtime_ns", b"mtime_ns", "pool", b"pool", "room", b"room", "slices", b"slices", "spills", b"spills"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

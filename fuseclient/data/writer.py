@@ -344,9 +344,10 @@ class Writer:
         if self._forsaken:
             raise FsError(errno.EIO, "the session in which this data was written has ended")
         kill_priv, self._kill_priv = self._kill_priv, False
+        dated = self.mtime_ns > self.written_ns
         try:
             attr = await self._service.commit(
-                self._ino, slices, self.mtime_ns, kill_priv, append=append, spills=batch[0].behind
+                self._ino, slices, self.mtime_ns, kill_priv, append=append, spills=batch[0].behind, dated=dated
             )
         except BaseException as error:
             self._kill_priv = self._kill_priv or kill_priv

@@ -165,7 +165,7 @@ class Attributes:
             return await self._io.resize(file, change)
         if not file.dirty or not (valid & _TIMES or (valid & FATTR_MODE and file.killing)):
             return await self._send(change)
-        if _commit_can_tell(file, change, caller) and change.mtime_ns <= self._meta.time.now_ns():  # it takes no future time
+        if _commit_can_tell(file, change, caller):
             return await self._beside_commit(file, pb.Request(setattr=change))
         return await self._after_commit(file, pb.Request(setattr=change))
 

@@ -63,13 +63,15 @@ class MetaSliceService:
         *,
         append: bool = False,
         spills: bool = False,
+        dated: bool = False,
     ) -> Attr:
         """Add the slices to the file, durably and in this order. Their objects must be durable already. `append`: the first one
-        is placed at the end of the file, and the others keep their distance to it. After a Refusal none of them is committed;
-        after any other error the outcome is unknown. Refusal with EOPNOTSUPP: the data cannot be inline."""
+        is placed at the end of the file, and the others keep their distance to it. `dated`: the mtime may be in the future.
+        After a Refusal none of them is committed; after any other error the outcome is unknown. Refusal with EOPNOTSUPP: the
+        data cannot be inline."""
         if spills or len(slices) == 1:
-            return Attr((await self._send(ino, slices, mtime_ns, kill_priv, append, spills)).attr)
-        sent = [self._send(ino, part, mtime_ns, kill_priv, append, spills) for part in _parts(slices)]
+            return Attr((await self._send(ino, slices, mtime_ns, kill_priv, append, spills, dated)).attr)
+        sent = [self._send(ino, part, mtime_ns, kill_priv, append, spills, dated) for part in _parts(slices)]
         answers: list[pb.Response | FsError] = []
         for one in sent:  # in turn: gather() would report the last answer only after the caller of a later change got its own
             try:
@@ -87,12 +89,14 @@ class MetaSliceService:
         return Attr(last.attr)
 
     def _send(
-        self, ino: int, part: Sequence[NewSlice], mtime_ns: int, kill_priv: bool, append: bool, spills: bool
+        self, ino: int, part: Sequence[NewSlice], mtime_ns: int, kill_priv: bool, append: bool, spills: bool, dated: bool
     ) -> Awaitable[pb.Response]:
         """Send a part. It is queued before this returns, so that parts keep their order."""
         request = pb.Request()
         change = request.commit_slices  # filled in place: each nested constructor would copy the data again
         change.ino, change.mtime_ns, change.kill_priv, change.append, change.spills = ino, mtime_ns, kill_priv, append, spills
+        if dated:
+            change.dated = True
         add = change.slices.add
         for one in part:
             new = add(chunk=one.chunk, pos=one.pos, slice=one.slice, size=one.size, off=one.off, len=one.length, data=one.data)

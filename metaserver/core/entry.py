@@ -182,6 +182,7 @@ class CommitSlices:
     append: bool = False  # the first slice begins at the end of the file; the others keep their distance from it
     spills: bool = False  # the limit for inline data is SPILL_MAX
     extends: bool = False  # refused if it would change a byte before the end of the file
+    dated: bool = False  # a program has set `mtime_ns`, so it may be in the future
 
 
 @_value

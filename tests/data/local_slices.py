@@ -69,6 +69,7 @@ class LocalSlices(MetaSliceService):
         *,
         append: bool = False,
         spills: bool = False,
+        dated: bool = False,
     ) -> Attr:
         if self.refuse:
             refused, self.refuse = self.refuse, 0
@@ -78,7 +79,7 @@ class LocalSlices(MetaSliceService):
             seen = {one.slice for one in slices}
             assert not seen & self.committed, "a slice may be gone between two commits"
             assert seen == {one.slice for one in slices if one.data or one.digests}, "a slice in objects needs digests"
-            attr = await super().commit(ino, slices, mtime_ns, kill_priv, append=append, spills=spills)
+            attr = await super().commit(ino, slices, mtime_ns, kill_priv, append=append, spills=spills, dated=dated)
             self.committed |= seen
             self.commits.append((ino, list(slices), kill_priv))
         if lost:

@@ -34,14 +34,14 @@ def require_regular(inode: Inode, otherwise: int = errno.EINVAL) -> None:
 
 
 def prepare(txn: ReadTxn, ctx: Context, inode: Inode, *, size: int, more: int, kill_priv: bool, mtime_ns: int = 0) -> Contents:
-    """Prepare a change that allocates `more` bytes in addition. `mtime_ns` 0, or in the future: now. `kill_priv` clears the
+    """Prepare a change that allocates `more` bytes in addition. `mtime_ns` 0: the entry's time. `kill_priv` clears the
     set-id bits. File capabilities go with every change, also with root's."""
     fields: list[int] = [*(xattrs.without_capability(txn, inode) if inode.xattr_bytes else inode)]
     if kill_priv:
         fields[AT.mode] = without_suid(inode.mode)
     fields[AT.size] = size
     fields[AT.allocated] += more
-    fields[AT.mtime_ns] = mtime_ns if mtime_ns and mtime_ns < ctx.now_ns else ctx.now_ns
+    fields[AT.mtime_ns] = mtime_ns or ctx.now_ns
     fields[AT.ctime_ns] = ctx.now_ns
     fields[AT.version] = fields[AT.data_version] = ctx.version
     changed = tuple.__new__(Inode, fields)

@@ -95,9 +95,8 @@ def apply(txn: WriteTxn, ctx: Context, op: CommitSlices) -> Result:
     if laid.inline and inode.allocated:  # a first commit is within both limits
         _require_inline_room(laid, SPILL_CHUNK_MAX if op.spills or slices is op.slices else INLINE_CHUNK_MAX)
     gained = _further_owners(before, slices) if joined or slices is not op.slices else ()
-    decided = contents.prepare(
-        txn, ctx, inode, size=laid.size, more=laid.allocated, kill_priv=op.kill_priv, mtime_ns=op.mtime_ns
-    )
+    mtime_ns = op.mtime_ns if op.mtime_ns < ctx.now_ns or op.dated else 0  # the clock may have been corrected since the write
+    decided = contents.prepare(txn, ctx, inode, size=laid.size, more=laid.allocated, kill_priv=op.kill_priv, mtime_ns=mtime_ns)
     for slice_id, data in laid.inline.items():
         txn.put(keys.inline(slice_id), data)
     for one in slices:
