@@ -17,6 +17,8 @@ from protos.certificate_expiry import date
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
+    from google.protobuf.message import Message
+
     from protos import admin_pb2
 
 
@@ -26,16 +28,22 @@ _SESSIONS_SHOWN = 100
 _LEADING = (SINGLE, "leader")
 
 
+def _fields(message: Message) -> dict[str, Any]:
+    return {field.name: getattr(message, field.name) for field in message.DESCRIPTOR.fields}
+
+
 def describe(reply: admin_pb2.StatusReply) -> dict[str, Any]:
     """A server as JSON (schema in docs/reference/json.md): the reply's own fields, numbers as numbers."""
-    facts = {field.name: getattr(reply, field.name) for field in reply.DESCRIPTOR.fields if field.name != "sessions_by_ca"}
+    facts = _fields(reply)
+    del facts["sessions_by_ca"]
     facts["refusals"] = dict(reply.refusals)
     facts["mirrors_lapsed"] = list(reply.mirrors_lapsed)
     facts["stores_lost"] = list(reply.stores_lost)
     facts["cas_trusted"] = list(reply.cas_trusted)
     facts["soft_exceeded"] = [quota.describe(one) for one in reply.soft_exceeded]
-    for name in ("sessions", "quarantines", "backups", "set_aside", "stalls"):
-        facts[name] = [{f.name: getattr(one, f.name) for f in one.DESCRIPTOR.fields} for one in getattr(reply, name)]
+    for name in ("sessions", "quarantines", "backups", "set_aside"):
+        facts[name] = [_fields(one) for one in getattr(reply, name)]
+    facts["stalls"] = [_fields(one.stall) | {"age_s": one.age_s} for one in reply.stalls]
     return facts
 
 

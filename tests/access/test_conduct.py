@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 
+from keelfs.commands import status
 from keelfs.node.cluster_view import stall_warnings
 from metaserver import wire
 from metaserver.core import entry as ops
@@ -162,7 +163,9 @@ async def test_a_stalling_request_is_interrupted_and_its_token_refused(site: Sit
         assert "60 s more" in (await second.ending())[2]
     assert [(await one.create(b"f")).errno for one in (other, third)] == [0, 0]
     async with site.admin.admin_stub() as stub:
-        (warning,) = stall_warnings([await stub.Status(admin_pb2.StatusRequest(brief=True))])
+        reply = await stub.Status(admin_pb2.StatusRequest(brief=True))
+    (warning,) = stall_warnings([reply])
+    assert [(one["operation"], one["place"]) for one in status.describe(reply)["stalls"]] == [("readlink", b"vol/a")] * 2
     assert "team/node with a token for 'vol/a'" in warning
     monkeypatch.setattr(stalls, "REFUSED_S", 0)
     await claim(site, "a")

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any
 import pytest
 
 from metaserver.core import entry as ops
-from metaserver.core import reads
+from metaserver.core import machine, reads
 from metaserver.core.model import Limits
 from metaserver.core.tree import trash
 from metaserver.lease.footprint import CHANGE_BYTES, WINDOW_BYTES
@@ -140,6 +140,7 @@ async def test_the_quota_bounds_a_removed_file(street: Street) -> None:
 
 async def test_the_trash_and_the_delete_queue_use_the_time_of_the_entry(street: Street) -> None:
     eve, store, now_ns = street.hostile, street.site.server.store, time.time_ns()
+    steady_ns = machine.last_time(store)
     number = (await eve.ask(pb.LeaseIds(kind=2, count=1))).first
     ino_of(await eve.ask(pb.CommitSlices(ino=street.own.file, slices=[pb.NewSlice(slice=number, size=9, len=9)])))
     await lease(eve)
@@ -148,8 +149,8 @@ async def test_the_trash_and_the_delete_queue_use_the_time_of_the_entry(street: 
         pb.Unlink(parent=street.own.top, name=b"file"),
     ):
         ino_of(await eve.ask(change, at_ns=now_ns - 23 * HOUR_NS))
-    assert [len(trash.due(store, eve.attached.volume_id, now_ns + hours * HOUR_NS, 9)) for hours in (23, 26)] == [0, 1]
-    assert [one.queued_ns >= now_ns for one in reads.doomed(store)] == [True]
+    assert [len(trash.due(store, eve.attached.volume_id, steady_ns + hours * HOUR_NS, 9)) for hours in (23, 26)] == [0, 1]
+    assert [one.queued_ns >= steady_ns for one in reads.doomed(store)] == [True]
 
 
 # --- recalls and reports ---
