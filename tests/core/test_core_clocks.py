@@ -7,6 +7,7 @@ from core_world import SECOND, World
 
 from metaserver.core import entry as e
 from metaserver.core import machine, reads
+from metaserver.core.cluster import claims
 from metaserver.core.entry import ROOT, Entry, Item, Result
 from metaserver.core.model import Inode, Limits
 from metaserver.core.tree import trash
@@ -115,3 +116,12 @@ def test_a_sweep_spares_a_file_that_was_created_after_its_list_while_the_clock_w
     world.serve(e.RemoveTree(world.root, b"d", True, ROOT))
     world.serve(e.Sweep(world.volume, 100, (), since))
     assert reads.getattr(world.txn, made.ino).nlink == 0
+
+
+@WRONG
+def test_the_claim_of_a_mirror_has_the_steady_time(wrong_ns: int) -> None:
+    world = Clocked()
+    world.wrong_ns = wrong_ns
+    has_ns = world.now_ns
+    world.serve(e.NoteMirror("mirror", "host:1", world.index, has_ns))
+    assert [(one.now_ns, one.heard_ns) for one in claims.all_claims(world.txn)] == [(has_ns, machine.last_time(world.txn))]

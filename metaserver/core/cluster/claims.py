@@ -83,7 +83,7 @@ def note(txn: WriteTxn, ctx: Context, op: NoteMirror) -> Result:
     key = keys.mirrored_by(op.cluster)
     if txn.get(key) is None and sum(1 for _ in txn.scan(keys.MIRRORED_BY)) >= CLAIMS_MAX:
         raise FsError(errno.ENOSPC, f"{CLAIMS_MAX} clusters mirror this one already; see `keelfs mirror forget`")
-    txn.put(key, encode(Claim(op.cluster, op.source, op.index, min(op.now_ns, ctx.now_ns), ctx.now_ns, op.node)))
+    txn.put(key, encode(Claim(op.cluster, op.source, op.index, min(op.now_ns, ctx.entry_ns), ctx.entry_ns, op.node)))
     return Result(count=1)
 
 
