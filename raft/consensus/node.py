@@ -217,13 +217,11 @@ class RaftNode(Replication):
             self._guard(self.journal.trim, min(point, self.handed_index))
 
     def _kept_after(self, name: str, peer: Progress, index: int, free_bytes: float) -> int:
-        """How far the log may be trimmed for this follower's sake. Ends its catching up when it is done, or given up."""
+        """How far the log may be trimmed for this follower's sake. Gives up on it at the limits."""
         catch_up, size = peer.catch_up, self.journal.size_bytes
         if catch_up is None:
             return index
-        if peer.match >= index:
-            log.info("%s has caught up after its snapshot", name)
-        elif self._clock() - catch_up.progress_at > self.timing.stalled_s:
+        if self._clock() - catch_up.progress_at > self.timing.stalled_s:
             log.warning("the log is no longer kept for %s: it has made no progress for %g s", name, self.timing.stalled_s)
         elif size > min(self.flow.catch_up_bytes, free_bytes):
             log.warning("the log is no longer kept for %s: it has %d MiB, above its limit or the free space", name, size >> 20)

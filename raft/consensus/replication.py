@@ -17,6 +17,7 @@ One layer of the node, on top of elections.py. node.py adds the external interfa
 
 from __future__ import annotations
 
+import logging
 from typing import TYPE_CHECKING
 
 from raft.consensus.batching import Batching
@@ -36,6 +37,8 @@ if TYPE_CHECKING:
     from raft.consensus.timing import Flow, Timing
     from raft.errors import ReplicationError
     from raft.log.journal import Journal
+
+log = logging.getLogger(__name__)
 
 
 class Replication(Elections):
@@ -272,6 +275,9 @@ class Replication(Elections):
             peer.refused(message.match, self._clock() + self.timing.heartbeat_s)
         if peer.catch_up is not None:
             peer.catch_up.answered(peer.match, peer.heard_at)
+            if peer.match >= self.commit_index:
+                log.info("%s has caught up after its snapshot", sender)
+                peer.catch_up = None
         self._compare(sender, message)
 
     def _advance_commit(self) -> None:

@@ -281,13 +281,13 @@ def test_the_cluster_finds_it_by_itself_and_the_node_stops_for_good(damaged: Clu
     cluster = damaged
     before = {name: process.arguments for name, process in cluster.nodes.items()}
     with Worker(cluster, "self") as worker:
-        change_a_value(cluster)
-        log = Log(cluster, "n3")
-        for name in ("n1", "n2"):
+        for name in ("n1", "n2"):  # they keep their logs, because a snapshot would repair n3
             cluster.nodes[name].stop()
-            cluster.nodes[name].arguments = [*before[name], "--verify-interval", "1s"]
+            cluster.nodes[name].arguments = [*before[name], "--verify-interval", "1s", "--log-retain", str(1 << 30)]
             cluster.nodes[name].start()
             worker.goes_on()
+        change_a_value(cluster)
+        log = Log(cluster, "n3")
         leader = Log(cluster, cluster.leader())
         leader.says("the nodes hold the same state")  # two of them: the third is away
         cluster.nodes["n3"].start()

@@ -181,6 +181,15 @@ def test_a_new_node_catches_up_with_one_snapshot_however_long_each_phase_takes(c
     assert not [one for one in caplog.records if one.levelno >= logging.WARNING]
 
 
+def test_the_log_is_not_kept_for_a_node_that_has_caught_up_and_leaves_before_the_next_trim() -> None:
+    scene = Joining()
+    scene.made()
+    scene.pull(len(CONTENT))
+    scene.lab.ack("n3")
+    scene.write(6, lambda: None)
+    assert not scene.is_kept
+
+
 @pytest.mark.parametrize("phase", ["made", "pulled", "installed", "continued"])
 def test_the_log_is_not_kept_for_a_node_that_has_stalled(phase: str, caplog: pytest.LogCaptureFixture) -> None:
     scene = Joining()
