@@ -217,7 +217,7 @@ STORIES: Final = {
     ),
     "conflict": Story(
         (counts("keelfs_mounts_set_aside_files_total", 2, 10.5),),
-        (Fires("FilesSetAside", 10.5, 70, VOLUME, "A mount has set files aside that volume test in cluster @ refused."),),
+        (Fires("FilesSetAside", 10.5, 70.5, VOLUME, "A mount has set files aside that volume test in cluster @ refused."),),
     ),
     "backup-late": Story(
         (Set("keelfs_backup_late", 1, 10, 60),),
