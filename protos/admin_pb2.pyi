@@ -191,6 +191,8 @@ class Volume(_message.Message):
     LOADING_FIELD_NUMBER: _builtins.int
     QUARANTINE_FIELD_NUMBER: _builtins.int
     NEXT_SLICE_FIELD_NUMBER: _builtins.int
+    TRASH_BYTES_FIELD_NUMBER: _builtins.int
+    TRASH_INODES_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     id: _builtins.int
     root: _builtins.int
@@ -203,6 +205,9 @@ class Volume(_message.Message):
     loading: _builtins.bool
     next_slice: _builtins.int
     """of the cluster; 0 if the counter is damaged"""
+    trash_bytes: _builtins.int
+    trash_inodes: _builtins.int
+    """removed, but not deleted yet; not part of bytes_used and inodes_used"""
     @_builtins.property
     def quarantine(self) -> Global___Quarantine:
         """absent: it takes changes"""
@@ -222,10 +227,12 @@ class Volume(_message.Message):
         loading: _builtins.bool = ...,
         quarantine: Global___Quarantine | None = ...,
         next_slice: _builtins.int = ...,
+        trash_bytes: _builtins.int = ...,
+        trash_inodes: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["quarantine", b"quarantine"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["bytes_used", b"bytes_used", "created_ns", b"created_ns", "destroyed", b"destroyed", "id", b"id", "inodes_used", b"inodes_used", "loading", b"loading", "name", b"name", "next_slice", b"next_slice", "quarantine", b"quarantine", "root", b"root", "settings_json", b"settings_json", "slices_doomed", b"slices_doomed"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["bytes_used", b"bytes_used", "created_ns", b"created_ns", "destroyed", b"destroyed", "id", b"id", "inodes_used", b"inodes_used", "loading", b"loading", "name", b"name", "next_slice", b"next_slice", "quarantine", b"quarantine", "root", b"root", "settings_json", b"settings_json", "slices_doomed", b"slices_doomed", "trash_bytes", b"trash_bytes", "trash_inodes", b"trash_inodes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -51,6 +51,8 @@ def describe(volume: admin_pb2.Volume) -> dict[str, Any]:
         "created_ns": volume.created_ns,
         "bytes_used": volume.bytes_used,
         "inodes_used": volume.inodes_used,
+        "trash_bytes": volume.trash_bytes,
+        "trash_inodes": volume.trash_inodes,
         "slices_doomed": volume.slices_doomed,
         "quarantine": volume.quarantine.reason if volume.HasField("quarantine") else None,
         "settings": json.loads(volume.settings_json),
@@ -66,7 +68,7 @@ def _show(volume: admin_pb2.Volume, as_json: bool) -> None:
     facts["state"] = "writable" if damage is None else f"damaged and read-only ({damage}); see: keelfs fsck --repair"
     if owner := facts["settings"].pop("store_lost", ""):
         facts["state"] = f"read-only, because its store belongs to {owner}; see: keelfs volume claim"
-    sizes = {"bytes_used", "capacity_bytes", "block_bytes", "inline_bytes"}
+    sizes = {"bytes_used", "trash_bytes", "capacity_bytes", "block_bytes", "inline_bytes"}
     flat = {**{k: v for k, v in facts.items() if k != "settings"}, **facts["settings"]}
     flat = {"created" if k == "created_ns" else k: time_text(v) if k == "created_ns" else v for k, v in flat.items()}
     if last_s := flat.pop("backup_last_s", 0):
@@ -285,7 +287,8 @@ def destroy_volume(
         volume = client.volume(name)
         if not yes:
             client.destroy_volume(name, force=force, check_only=True)
-            confirm(f"Destroy volume {name} with {volume.inodes_used} inodes and {size_text(volume.bytes_used)}?")
+            inodes, size = volume.inodes_used + volume.trash_inodes, volume.bytes_used + volume.trash_bytes
+            confirm(f"Destroy volume {name} with {inodes} inodes and {size_text(size)}?")
         foreign = _foreign(client, volume)
         reply = client.destroy_volume(name, force=force)
     from fuseclient.objects.purge import purge_volume

@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 from keelfs.metrics import reports
 from keelfs.metrics.metric import Group, Metric
 from metaserver.activity.totals import OTHER
+from metaserver.admin.status import usage_of
 from metaserver.core import keys, reads
 from metaserver.core.cluster import mirror
 from metaserver.core.entry import QUOTA_DIRECTORY, QUOTA_GROUP, QUOTA_USER
@@ -168,8 +169,9 @@ async def _volumes(server: Server) -> _Figures | None:
 def _figures(server: Server, volume: Volume, *, is_backed_up: bool) -> dict[str, float]:
     found: dict[str, float] = {"quarantined": server.store.get(keys.quarantine(volume.id)) is not None}
     try:
-        usage, settings = reads.statfs(server.store, volume.id)
-        found |= {"bytes": usage.bytes, "inodes": usage.inodes}
+        settings = reads.statfs(server.store, volume.id).settings
+        if usage := usage_of(server.store, volume):
+            found |= {"bytes": usage.used.bytes, "inodes": usage.used.inodes, "trash": usage.trash.bytes}
         if settings.capacity_bytes:
             found["capacity"] = settings.capacity_bytes
         if is_backed_up:
@@ -191,8 +193,9 @@ def _of_volume(
 VOLUMES: Final[Group[Server, _Figures]] = Group(
     _volumes,
     (
-        _of_volume("keelfs_volume_used_bytes", "Bytes in a volume, including its trash.", "bytes", sum),
-        _of_volume("keelfs_volume_used_inodes", "Inodes in a volume, including its trash.", "inodes", sum),
+        _of_volume("keelfs_volume_used_bytes", "Bytes in a volume, without its trash.", "bytes", sum),
+        _of_volume("keelfs_volume_used_inodes", "Inodes in a volume, without its trash.", "inodes", sum),
+        _of_volume("keelfs_volume_trash_bytes", "Bytes in a volume's trash.", "trash", sum),
         _of_volume("keelfs_volume_capacity_bytes", "A volume's limit on bytes, if it has one.", "capacity", sum),
         _of_volume("keelfs_volume_quarantined", "1 if a volume is damaged and read-only.", "quarantined", max),
         _of_volume(

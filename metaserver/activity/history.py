@@ -168,7 +168,7 @@ class UsageHistory:
     def _note(self, volume: Volume) -> bytes:
         key = (volume.id, volume.created_ns)
         if (usage := usage_of(self._txn, volume)) is not None:
-            new = Sample(self._time.steady_ns() // 10**9, *usage)
+            new = Sample(self._time.steady_ns() // 10**9, *usage.used)
             self._packed[key] = with_sample(self._packed.get(key, b""), new)
         return self._packed.get(key, b"")
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import functools
 import importlib.metadata
 import itertools
@@ -9,12 +10,13 @@ import os
 import time
 from collections import Counter
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from metaserver.core import keys, quarantine, reads
 from metaserver.core.cluster import formats, succession
 from metaserver.core.errors import CorruptState, FsError
 from metaserver.core.inode import inode_creation
+from metaserver.core.space import budgets, quotas
 from metaserver.data.store_watch import lost_text
 from metaserver.paced import paced
 from metaserver.replica import backup_state
@@ -63,12 +65,24 @@ def doomed_count(txn: ReadTxn, volume: int | None = None) -> int:
     return count
 
 
-def usage_of(txn: ReadTxn, volume: Volume) -> Usage | None:
+class VolumeUsage(NamedTuple):
+    """`used` counts against the capacity, as in df(1). `trash` is the rest: the trash, and trees that are being deleted."""
+
+    used: Usage
+    trash: Usage
+
+
+def usage_of(txn: ReadTxn, volume: Volume) -> VolumeUsage | None:
     """A volume's usage; None if it is being destroyed or its ledger is damaged."""
+    if volume.destroyed:
+        return None
     try:
-        return reads.statfs(txn, volume.id).usage if not volume.destroyed else None
+        used = held = reads.statfs(txn, volume.id).usage
     except (FsError, CorruptState):
         return None
+    with contextlib.suppress(CorruptState):  # a damaged trash counts as used
+        used = quotas.in_use(txn, volume.id).usage
+    return VolumeUsage(used, budgets.plus(held, used, -1))
 
 
 def quarantines(txn: ReadTxn) -> list[admin_pb2.Quarantine]:
@@ -137,7 +151,7 @@ async def reply(resources: ServerResources, leadership: Leadership, *, brief: bo
         read_only=reason is not None,
         read_only_reason=reason or "",
         rss_bytes=rss_bytes(),
-        inodes=sum(usage.inodes for volume in volumes if (usage := usage_of(store, volume)) is not None),
+        inodes=sum(part.inodes for volume in volumes for part in usage_of(store, volume) or ()),
         quarantines=quarantines(store),
         cas_trusted=standing.ca_names if standing is not None else (),
         **_certificate(standing.own if standing is not None else None),

@@ -23,7 +23,7 @@ from protos.report_pb2 import Latency
 from tests.access.admin_calls import line
 from tests.access.granted import secured
 from tests.activity.scraping import Row, documented, scrape, scrape_at
-from tests.activity.working import mkdir, report
+from tests.activity.working import mkdir, report, write
 from tests.metaserver.mirrored import sites
 from tests.metaserver.stream_peer import serving
 from tests.waiting import until
@@ -158,3 +158,17 @@ async def test_a_flood_of_scrapes_leaves_most_of_the_time_to_the_server():
     async with endpoint.serving("127.0.0.1:0", [Group(look, ())], None) as port:
         await asyncio.gather(*(asyncio.to_thread(scrape_at, f"127.0.0.1:{port}") for _ in range(2)))
     assert began_s[1] - began_s[0] > 0.15
+
+
+async def test_the_usage_of_a_volume_is_that_of_df_and_its_trash_is_shown_apart(tmp_path):
+    async with serving(tmp_path, volume=False) as harness, line(harness) as call:
+        await harness.make_volume(capacity_bytes=1 << 20, trash_days=1)
+        peer = await harness.peer()
+        await write(peer, peer.root, 15 << 16)
+        await call.ok("Admin.RemoveTree", volume="vol", path=b"/file")
+        df = (await peer.read(statfs=meta_pb2.StatFs(ino=peer.root))).statfs
+        told, found = await call.ok("Admin.GetVolume", name="vol"), await scrape(harness.server)
+        assert (told.bytes_used, told.inodes_used) == (df.bytes_used, df.inodes_used)
+        assert (told.bytes_used, told.trash_bytes) == (0, 15 << 16)
+        names = ("used_bytes", "used_inodes", "trash_bytes")
+        assert [found(f"keelfs_volume_{name}") for name in names] == [0, df.inodes_used, 15 << 16]

@@ -37,7 +37,7 @@ def test_killed_in_the_middle_of_a_multipart_upload_nothing_is_left(home: Path) 
 
         def used() -> tuple[int, int]:
             volume = json.loads(cluster.keelfs("volume", "show", cluster.url, "--json").stdout)
-            return volume["bytes_used"], volume["inodes_used"]
+            return volume["bytes_used"] + volume["trash_bytes"], volume["inodes_used"] + volume["trash_inodes"]
 
         assert everything_in(top) == (names := ["team", "team/bucket", "team/bucket/old"])
         cluster.keelfs("quota", "set", top / "team", "--bytes", "1GiB")

@@ -16,7 +16,8 @@ if TYPE_CHECKING:
 
 def inodes(cluster: Cluster) -> int:
     with cluster.admin(cluster.leader()) as node:
-        return int(node.volumes()[0].inodes_used)
+        volume = node.volumes()[0]
+        return int(volume.inodes_used + volume.trash_inodes)
 
 
 def test_the_next_leader_goes_on_removing_a_tree(home: Path) -> None:

@@ -25,6 +25,8 @@ VOLUME = {
     "created_ns": int,
     "bytes_used": int,
     "inodes_used": int,
+    "trash_bytes": int,
+    "trash_inodes": int,
     "slices_doomed": int,
     "settings": dict,
     "quarantine": str | None,
