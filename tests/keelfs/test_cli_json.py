@@ -9,7 +9,10 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 
+from keelfs.commands import status
+from keelfs.console import emit_json
 from keelfs.target import volume_path
+from protos import admin_pb2
 from tests.cluster import keelfs
 
 if TYPE_CHECKING:
@@ -85,6 +88,10 @@ STATUS = {
     "slowest_recall_client": str,
     "quarantines": list,
     "backups": list,
+    "stores_lost": list,
+    "set_aside": list,
+    "clock_jump_s": int,
+    "stalls": list,
 }
 SESSION = {
     "session": int,
@@ -252,3 +259,10 @@ def test_without_json_people_read_text_without_colour(cluster: Cluster, argument
     text = keelfs(*arguments, target, check=False).stdout
     assert text
     assert "\x1b" not in text
+
+
+def test_status_with_a_stall(capsys: pytest.CaptureFixture[str]) -> None:
+    stall = admin_pb2.RecentStall(stall=admin_pb2.Stall(identity="ann", place=b"vol/ann"), age_s=7)
+    emit_json(status.describe(admin_pb2.StatusReply(stalls=[stall])))
+    (told,) = json.loads(capsys.readouterr().out)["stalls"]
+    assert (told["identity"], told["place"], told["age_s"]) == ("ann", "vol/ann", 7)
