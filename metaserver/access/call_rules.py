@@ -79,6 +79,8 @@ def _hide_in_status(reply: admin_pb2.StatusReply) -> None:
         quota.path = b""
     for recent in reply.stalls:
         recent.stall.place = recent.stall.place.partition(b"/")[0]
+    for file in reply.set_aside:
+        file.path = file.place = _HIDDEN
     for quarantine in reply.quarantines:
         quarantine.reason = _HIDDEN
 
