@@ -164,6 +164,8 @@ async def reply(resources: ServerResources, leadership: Leadership, *, brief: bo
         told.stores_lost.extend(leader_state.stores.unconfirmed_reports())
         told.mirrors_lapsed.extend(leader_state.followed_by.lapsed)
         told.soft_exceeded.extend(leader_state.limit_survey.exceeded())
+        for quota in told.soft_exceeded:
+            quota.since_ns = resources.time.shown_ns(quota.since_ns)
         _add_leases(told, leader_state.leases)
         for client, path, place in () if brief else dict.fromkeys(leader_state.activity.set_aside):
             told.set_aside.add(client=client, path=path, place=place)

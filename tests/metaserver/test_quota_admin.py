@@ -193,7 +193,7 @@ async def test_attributes_that_the_server_computes(tmp_path):
         assert not (await peer.read(listxattr=meta_pb2.ListXattr(ino=folder))).data
 
 
-async def test_who_is_above_a_soft_limit_shows_in_the_status(tmp_path):
+async def test_who_is_above_a_soft_limit_shows_in_the_status(tmp_path, monkeypatch):
     async with serving(tmp_path) as harness, harness.admin_stub() as stub:
         peer = await harness.peer()
         folder = await mkdir(peer, b"d")
@@ -208,6 +208,9 @@ async def test_who_is_above_a_soft_limit_shows_in_the_status(tmp_path):
         (told,) = (await stub.Status(admin_pb2.StatusRequest())).soft_exceeded
         assert (told.volume, told.path, told.bytes_used) == ("vol", b"/d", 8192)
         assert 900 < told.grace_left_s <= 1000
+        monkeypatch.setattr(harness.server.resources.time, "shift_s", lambda: 86_400)  # the cluster was down for a day
+        (shifted,) = (await stub.Status(admin_pb2.StatusRequest())).soft_exceeded
+        assert shifted.since_ns == (await stub.GetQuota(whose(number=folder))).since_ns
         await peer.unlink(b"g", folder)  # at once, without another look
         assert not (await stub.Status(admin_pb2.StatusRequest())).soft_exceeded
 
