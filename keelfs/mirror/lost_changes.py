@@ -15,7 +15,7 @@ if TYPE_CHECKING:
     from protos import changelog_pb2
 
 #: Operations that change no user's files: sessions, mirrors, and the cleanup of earlier removals.
-_PASSING: Final = frozenset({"open_session", "close_session", "forget_mirror", "sweep", "drop_clone", "recharge", "repair"})
+_PASSING: Final = frozenset({"open_session", "close_session", "forget_mirror", "sweep", "drop_clone", "repair"})
 
 
 def require_replaced(client: AdminClient) -> changelog_pb2.MirrorStatusReply:

@@ -40,7 +40,10 @@ _WIDE_TIMES: Final = ("atime", "mtime")
 
 #: Operations without an effect that programs could see in the files.
 _HOUSEKEEPING: Final = frozenset(
-    {"lease_ids", "finish_deletes", "note_reads", "reap", "recharge", "set_lock", "cancel_lock", "note_mirror", "repack"}
+    {
+        *("lease_ids", "skip_numbers", "finish_deletes", "note_reads", "reap", "recharge"),
+        *("set_lock", "cancel_lock", "note_mirror", "repack"),
+    }
 )
 
 _REMOVING: Final = frozenset({"unlink", "rmdir"})

@@ -29,6 +29,7 @@ HOUSEKEEPING = {
     "cancel_lock",
     "note_mirror",
     "repack",
+    "skip_numbers",
 }
 NAMES = st.sampled_from([b"a", b"b", b"c"])
 
