@@ -25,7 +25,7 @@ RELATIME: Final = "relatime"
 STRICTATIME: Final = "strictatime"
 NOATIME: Final = "noatime"
 
-#: Interval of the batches, and the largest number of inodes in one (the server accepts 4096).
+#: Interval of the batches, and the largest number of inodes in one (wire.READS_MAX).
 BATCH_S: Final = 1.0
 BATCH_MAX: Final = 1024
 #: How long an unmount waits for the service to accept access times.

@@ -655,19 +655,19 @@ class FileIo:
         """The server no longer holds any file open for us: reopen the files that are open here. Unstored writes are committed
         if nobody else has written the file. They are set aside if their session or their lock is gone."""
         unlocked = {handle.file for handle in self._handles.files.values() if handle.fenced}
-        guards = {}
+        conditions = {}
         for file in self._files.values():
             file.holds, file.stale = 0, True
             file.opens += 1
             why = ""
             if file.dirty and file.data.written_ns:
-                guards[file.ino] = 0 if file in unlocked else file.data.version
+                conditions[file.ino] = 0 if file in unlocked else file.data.version
                 if not wakes or file in unlocked or self.shelter is None:
                     why = "its lock was lost with the session" if wakes else "the session has ended"
                     self.forsake(file)
             self._known.run_in_background(self._revive(file, why), f"opening inode {file.ino} again")
         if wakes and self.shelter is not None:
-            self.shelter.meta.guard(guards)
+            self.shelter.meta.make_conditional(conditions)
 
     def suspend(self, ino: int) -> OpenFile | None:
         """If the file is open, keep its written data from being committed or discarded until `resume`."""
@@ -683,7 +683,8 @@ class FileIo:
         self._known.run_in_background(self._revive(file, "", resumes=True), f"opening inode {file.ino} again")
 
     def forsake(self, file: OpenFile, *, fences: bool = False) -> None:
-        """At once: a running flush would commit over newer writes of other mounts. So would further writes, unless `fences`."""
+        """Never commit the file's written data: a running flush would overwrite newer writes of other mounts. `fences`: its
+        open handles take no more writes either."""
         file.losses += 1
         file.killing = False
         file.data.forsake()
@@ -691,7 +692,8 @@ class FileIo:
             self.fence(fh)
 
     async def _revive(self, file: OpenFile, why: str, *, resumes: bool = False) -> None:
-        """`why`: the written data is forsaken. Gives up one of the file's `opens`."""
+        """Open the file at the server again, and give up one of its `opens`. `why`: if set, the reason for which its written
+        data must be set aside. `resumes`: the journal has done that already."""
         try:
             async with file.exclusive:
                 if resumes or await self._rescue(file, why):
@@ -722,14 +724,14 @@ class FileIo:
         if is_useless and file.dirty and not file.gone:
             await self.shelter.keep_unsaved(file, why)
         if not why:  # otherwise a refused commit may still wait for the next stream
-            self.shelter.meta.unguard(file.ino)
+            self.shelter.meta.make_unconditional(file.ino)
         return is_useless
 
     async def _start_over(self, file: OpenFile, attr: Attr) -> None:
         if (closing := file.data.close()) is not None:
             await closing
         if self.shelter is not None:
-            self.shelter.meta.unguard(file.ino)
+            self.shelter.meta.make_unconditional(file.ino)
         file.used = self._known.data.file(attr)
         file.attr, file.version = attr, version_of(attr)
 

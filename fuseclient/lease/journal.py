@@ -74,8 +74,8 @@ class _Queued(NamedTuple):
 
 
 class Journal:
-    """`last`: the newest change. `cost_bytes`: the most that the unanswered changes add to a quota. `lost`: how often changes
-    were set aside."""
+    """`last`: the newest change. `cost_bytes`: the most that the unanswered changes add to a quota. `lost`: how many replays
+    have set changes aside."""
 
     def __init__(
         self, sending: Sending, applied: Callable[[pb.Request, pb.Response], None], failed: Callable[[], None]
@@ -200,8 +200,8 @@ class Journal:
             self._replay_if_due()
 
     def leases_ended(self, seen: int) -> None:
-        """Up to this log index, nobody else has changed what the unanswered changes concern. It may be later than their own
-        `seen`, and so cover earlier changes of this mount that a late one would otherwise seem to conflict with."""
+        """The leases held until the log index `seen`, so no other mount had changed their files by then. A replay sends this
+        index if it is later than a change's own. Otherwise the change would conflict with earlier ones of this mount."""
         if self._order and self._seen[0] < self._order[0]:
             self._seen = (self.last, seen)
 

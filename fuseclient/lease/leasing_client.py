@@ -46,9 +46,11 @@ class LeasingClient(MetaClient):
     def behind_bytes(self, ino: int) -> int:
         return self.router.behind_bytes(ino)
 
-    def guard(self, versions: dict[int, int]) -> None:
+    def make_conditional(self, versions: dict[int, int]) -> None:
         """A file that was leased has a local version. The service has given its changes later ones."""
-        super().guard({ino: version and max(version, self.router.state.version) for ino, version in versions.items()})
+        super().make_conditional(
+            {ino: version and max(version, self.router.state.version) for ino, version in versions.items()}
+        )
 
     # held_directories.Link
 

@@ -162,7 +162,7 @@ class Router:
             return None
         if kind == "mkdir" and state.levels.get(message.parent, 1) < 1:
             return None
-        if kind == "link" and state.inode(message.ino).nlink >= footprint.NAMES_MAX:
+        if kind == "link" and state.inode(message.ino).nlink >= footprint.LEASED_NAMES_MAX:
             return None
         cost_bytes = len(message.value) if kind == "setxattr" else 0  # bounds the journal's memory
         if state.has_limits and any(map(self._is_limited, named)):

@@ -244,12 +244,12 @@ class MetaClient:
         """Like `read` or `change`, but past all leases. `answer`: the future to complete, instead of a new one."""
         return self._submit(request, change, self._timeouts.change_s if change else self._timeouts.read_s, answer=answer)
 
-    def guard(self, versions: dict[int, int]) -> None:
-        """Refuse commits of these files if another mount has written them since a version (0: always), until `unguard`."""
-        self._session.guard({ino: max(version >> VERSION_SHIFT, 1) for ino, version in versions.items()})
+    def make_conditional(self, versions: dict[int, int]) -> None:
+        """A commit of one of these files is refused if another mount has written the file since its version; with 0, always."""
+        self._session.make_conditional({ino: max(version >> VERSION_SHIFT, 1) for ino, version in versions.items()})
 
-    def unguard(self, ino: int) -> None:
-        self._session.unguard(ino)
+    def make_unconditional(self, ino: int) -> None:
+        self._session.make_unconditional(ino)
 
     def settled(self, ino: int = 0) -> asyncio.Future[None] | None:
         """Every change was durable when it was answered."""
@@ -631,7 +631,7 @@ class MetaClient:
                     self._complain(failed)
                     await self._clock.sleep(DENIED_WAITS_S[0])
                 elif failed.verdict is not None and session:  # whatever the reason, the session is over
-                    (self._expire if self._session.is_dormant else self._doze)(str(failed.verdict))
+                    (self._expire if self._session.is_dormant else self._become_dormant)(str(failed.verdict))
                 elif failed.verdict is not None and failed.verdict.end is not StreamEnd.SESSION_OVER:
                     raise self._refusal(failed) from None
                 else:
@@ -716,7 +716,7 @@ class MetaClient:
         self._lease = CacheLease()
         self._session.give_up(ended.request, FsError(errno.EIO, str(ended)))
         if ended.end is StreamEnd.SESSION_OVER:
-            self._doze(str(ended))
+            self._become_dormant(str(ended))
             return
         _log.warning("the connection to the metadata service is lost", url=str(self.url), why=str(ended))
         self._reset(LOST)
@@ -764,7 +764,7 @@ class MetaClient:
         if self._heartbeat is None:
             self._heartbeat = self._clock.call_later(self.ttl_s / HEARTBEATS_PER_TTL, self._beat)
 
-    def _doze(self, why: str) -> None:
+    def _become_dormant(self, why: str) -> None:
         _log.warning("the session has expired, and its locks with it", url=str(self.url), session=self.session_id, why=why)
         self._session.expire(FsError(errno.EIO, f"the session with the metadata service has expired: {why}"))
         self._backoff.reset()

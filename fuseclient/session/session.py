@@ -92,7 +92,7 @@ class Session:
     def _begin(self) -> None:
         self._new_secret = secrets.token_bytes(SECRET_BYTES)  # of the next session: attaching twice with it creates only one
         self.is_dormant = False
-        self._guards: dict[int, int] = {}  # `Request.seen` for the commits of some files
+        self._conditions: dict[int, int] = {}  # `Request.seen` for the commits of some files
         self._last_seq = 0
         self.acked_seq = 0  # every seq up to this one is answered
         self._answered: set[int] = set()  # seqs above the watermark
@@ -141,8 +141,8 @@ class Session:
         self._last_id = request.id = id = self._last_id + 1
         seq = self._last_seq + 1 if change else 0
         request.seq = seq
-        if self._guards:
-            self._guard(request)
+        if self._conditions:
+            self._add_condition(request)
         body = request.SerializeToString()
         if len(body) > self._limits.request_bytes:
             future.set_exception(FsError(errno.E2BIG, f"a request of {len(body)} bytes"))
@@ -158,19 +158,19 @@ class Session:
         self._waiting.append(pending)
         return future
 
-    def guard(self, guards: dict[int, int]) -> None:
+    def make_conditional(self, conditions: dict[int, int]) -> None:
         """From now on, a commit of one of these files takes effect only if nobody else has written the file after a log index.
         That includes unanswered commits."""
-        self._guards |= guards
-        for one in self._pending.values() if guards else ():
-            if one.seq and self._guard(request := _request_of(one)):
+        self._conditions |= conditions
+        for one in self._pending.values() if conditions else ():
+            if one.seq and self._add_condition(request := _request_of(one)):
                 one.raw = _delimited(request.SerializeToString())
 
-    def unguard(self, ino: int) -> None:
-        self._guards.pop(ino, None)
+    def make_unconditional(self, ino: int) -> None:
+        self._conditions.pop(ino, None)
 
-    def _guard(self, request: pb.Request) -> bool:
-        seen = 0 if request.at_ns else self._guards.get(request.commit_slices.ino, 0)
+    def _add_condition(self, request: pb.Request) -> bool:
+        seen = 0 if request.at_ns else self._conditions.get(request.commit_slices.ino, 0)
         if seen:
             request.seen = seen
         return bool(seen)

@@ -133,7 +133,7 @@ class RecordingClient(MetaClient):
     #: The session in which earlier workers held their files open; 0 = none.
     inherited_session = 0
     #: Whether that session has expired since.
-    has_dozed = False
+    was_dormant = False
     _needs_session = False
 
     @classmethod
@@ -184,7 +184,7 @@ class RecordingClient(MetaClient):
             if request.WhichOneof("op") in _OPENING and not self._is_followed(request) and answer.exception() is None:
                 created.append(Attr(answer.result().attr).ino)
         self.inherited = []
-        if self.session_id == self.inherited_session and not self.has_dozed:
+        if self.session_id == self.inherited_session and not self.was_dormant:
             for ino in created:
                 self.release(ino)
 
@@ -231,9 +231,9 @@ class RecordingClient(MetaClient):
         super()._adopt(found)
         self._session.note(self.volume_id, self.root)
 
-    def _doze(self, why: str) -> None:
-        self.has_dozed = True
-        super()._doze(why)
+    def _become_dormant(self, why: str) -> None:
+        self.was_dormant = True
+        super()._become_dormant(why)
 
     def _expire(self, why: str) -> None:
         if self._task is None and self._needs_session:

@@ -42,7 +42,7 @@ async def recover(journal: Journal, meta: RecordingClient, files: FileSystem) ->
     for file in opened:
         try:
             await _write_again(journal.writes, file)
-            if meta.has_dozed and file.dirty and times_of(file.attr)[1] > file.data.mtime_ns:
+            if meta.was_dormant and file.dirty and times_of(file.attr)[1] > file.data.mtime_ns:
                 files.io.forsake(file, fences=True)  # another mount has written it since, so the data is set aside
         except FsError as error:
             _lose(journal, file.ino, error)
@@ -75,7 +75,7 @@ def _open(journal: Journal, meta: RecordingClient, files: FileSystem, attrs: dic
     opened = [files.io.adopt(files.known.learn(raw, files.known.attrs.tick), handles[ino]) for ino, raw in attrs.items()]
     for key, fh in journal.inherited_locks:
         files.locks.adopt(key, fh)
-    if meta.on_reset is not None and (meta.has_dozed or meta.session_id != meta.inherited_session):
+    if meta.on_reset is not None and (meta.was_dormant or meta.session_id != meta.inherited_session):
         meta.on_reset(DORMANT if meta.session_id == meta.inherited_session else EXPIRED)
     return opened
 

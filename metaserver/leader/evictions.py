@@ -53,7 +53,7 @@ class Evictions:
         self._accounts: dict[bytes, int] = {}  # of directories, users and groups -> their volume
         self._volumes: set[int] = set()
         self._bounded: set[int] = set()  # volumes that have a capacity, and had something in the trash
-        self._later: dict[bytes, int] = {}
+        self._later: dict[bytes, int] = {}  # like `_accounts`, until _LATER_S has passed
         self._evicted: dict[bytes, int] = {}  # account -> up to which turn: a scan would have to pass all these deleted keys
 
     @property

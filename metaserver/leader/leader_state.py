@@ -522,7 +522,7 @@ class LeaderState:
             await asyncio.sleep(_IDLE_ENTRY_S)
             if self._resources.store.index_applied == index:
                 with contextlib.suppress(ReplicationError):
-                    await self.writes.call(Reap((), 1))
+                    await self.writes.call(Reap((), 1))  # it changes nothing but the time
 
     async def _expire_sessions(self, interval_s: float) -> None:
         clock = self._resources.clock

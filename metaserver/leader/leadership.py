@@ -175,9 +175,8 @@ class Leadership:
         self._past.clear()
 
     def _begin(self) -> None:
-        if (
-            self._applier.last_wall_ns and self._applier.index_applied > self._index_at_start
-        ):  # older ones may precede a downtime
+        is_recent = self._applier.index_applied > self._index_at_start  # an entry from before the start may be days old
+        if self._applier.last_wall_ns and is_recent:
             self._resources.time.continue_from(self._applier.last_wall_ns)
         leader_state = LeaderState(self._resources)
         leader_state.begin()

@@ -26,9 +26,9 @@ if TYPE_CHECKING:
     from metaserver.core.txn import ReadTxn
     from protos import meta_pb2
 
-#: Of so many inodes, at least, the last late change is known. Forgetting one can only set a change aside needlessly.
+#: The last late change is remembered for at least this many inodes. Forgetting one can only set a change aside needlessly.
 REMEMBERED: Final = 16_384
-#: A change that the mount had not seen, and that is so much older than its own, got its time from a clock that was set back.
+#: If a change that the mount had not seen looks this much older than the mount's own, the leader's clock was set back.
 _SET_BACK_NS: Final = 900 * 10**9
 _CONTENTS: Final = int(SetAttrValid.SIZE | SetAttrValid.MTIME | SetAttrValid.MTIME_NOW)
 

@@ -29,8 +29,8 @@ CHANGE_BYTES: Final = 16 << 10
 CHANGE_INODES: Final = 3
 WINDOW_CHANGES: Final = WINDOW_BYTES // CHANGE_BYTES
 #: No lease covers a file with more names, or a directory that is deeper. Their changes take the service too long for a recall.
-NAMES_MAX: Final = 32
-DEPTH_MAX: Final = 128
+LEASED_NAMES_MAX: Final = 32
+LEASED_DEPTH_MAX: Final = 128
 #: As `Request.seen`: the change conflicts with any contents.
 NOTHING_SEEN: Final = 1
 #: Changes that replace attribute values.

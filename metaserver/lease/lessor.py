@@ -128,7 +128,7 @@ class Lessor:
             return None
         if directory.ctime_ns > self.clock_ns():
             return None
-        if next(islice(quotas.above(self.txn, directory.ino), footprint.DEPTH_MAX + 1, None), None) is not None:
+        if next(islice(quotas.above(self.txn, directory.ino), footprint.LEASED_DEPTH_MAX + 1, None), None) is not None:
             return None
         if directory.flags & TRASH or reads.is_removed(self.txn, directory._replace(parent=directory.ino)):
             return None

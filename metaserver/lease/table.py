@@ -159,7 +159,7 @@ class LeaseTable:
 
     def covering(self, inode: Inode) -> list[int]:
         """The leased directories that may cover an inode."""
-        if inode.nlink > footprint.NAMES_MAX and not inode.is_dir:
+        if inode.nlink > footprint.LEASED_NAMES_MAX and not inode.is_dir:
             return []
         places = (inode.ino,) if inode.is_dir else directory.parents_of(self._txn, inode)
         return [ino for ino in places if ino in self._leases]

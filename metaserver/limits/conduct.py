@@ -1,7 +1,8 @@
 """What the leader remembers of a client across its streams and sessions: how long it has made others wait, and what its changes
 cost. A client is a token or certificate at one address. A server without TLS cannot tell more than sessions apart.
 
-Both are leaky buckets: a client may hold up others for a twentieth of the time. They are kept as the time when they are empty.
+Each of the two is a leaky bucket, stored as the time at which it will be empty. So a client may hold up others for a twentieth
+of the time.
 """
 
 from __future__ import annotations

@@ -25,7 +25,7 @@ if TYPE_CHECKING:
 
     from metaserver.core.txn import ReadTxn
 
-#: Of one entry. An operation that is more goes alone.
+#: The work of one entry. An operation with more gets an entry of its own.
 WORK_MAX: Final = 1024
 _SIZE: Final = int(ops.SetAttrValid.SIZE)
 _CHUNK_EXTENTS: Final = 4  # a record is as much work as this many of its extents

@@ -18,7 +18,7 @@ if TYPE_CHECKING:
 _T = TypeVar("_T")
 
 RESERVE_MAX: Final = 2048
-#: Within a reserve, an owner may have one for so many that are free.
+#: Once only the reserve is left, an owner may take one more only if this many times its own are still free.
 _FREE_PER_OWN: Final = 8
 
 

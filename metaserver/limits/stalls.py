@@ -5,7 +5,7 @@ their admin ports. The offender is a token, or a certificate at one address. On 
 
     its first stall      the session expires; it cannot be woken, and the offender gets no new one, for REFUSED_S
     each further one     twice as long, and the offender's other mounts must wait too
-    NAME_STALLS          of one name at one address, whatever the tokens: the same for new sessions of that name there
+    NAME_STALLS stalls   of one name at one address, with any tokens: that name gets no new session from there either
 """
 
 from __future__ import annotations

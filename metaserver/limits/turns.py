@@ -106,7 +106,7 @@ class Share:
             for lane in sorted(lanes, key=lambda one: (large[one] > stuck_s, -large[one])):
                 if over > 0:
                     over -= lane.memory_bytes
-                    lane.evict()
+                    lane.shed()
 
     def charge(self, seconds: float) -> None:
         self.debt_s += seconds
@@ -200,10 +200,10 @@ class Lane:
     ) -> None:
         self.owner: Final = owner
         self.conduct: Final = conduct or Conduct()
-        self.on_evicted: Callable[[], None] = lambda: None  # the connection must free its buffers
+        self.on_shed: Callable[[], None] = lambda: None  # the connection must free its buffers
         self.memory_bytes = 0  # what counts in its share's
         self._buffered_bytes = 0
-        self._is_evicted = False
+        self._is_shed = False
         self._running_bytes = 0
         self.share: Final = share
         self.stream: Final = stream
@@ -276,7 +276,7 @@ class Lane:
     def buffer(self, size: int) -> None:
         """The connection has so many bytes now that it has not handed over, or not sent. This may end streams."""
         self._buffered_bytes, share = size, self.share
-        counted = 0 if self._is_evicted else max(self.held_bytes + size - LANE_BYTES_MIN, 0)
+        counted = 0 if self._is_shed else max(self.held_bytes + size - LANE_BYTES_MIN, 0)
         if not (grown := counted - self.memory_bytes):
             return
         if not counted:
@@ -288,9 +288,9 @@ class Lane:
         if grown > 0 and share.memory_bytes > MEMORY_MAX:
             share.shed()
 
-    def evict(self) -> None:
+    def shed(self) -> None:
         """End the stream, and free its memory now."""
-        self._is_evicted = True
+        self._is_shed = True
         self.hold(-sum(job.size for job in chain(self._frames, self._resumed)))
         self._frames.clear()
         self._resumed.clear()
@@ -298,7 +298,7 @@ class Lane:
         self.share.wake()  # for `room`
         self.stream.drop_unsent()
         self.stream.end(OVERFULL)
-        self.on_evicted()
+        self.on_shed()
 
     @property
     def _is_crowded(self) -> bool:

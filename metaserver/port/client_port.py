@@ -214,7 +214,7 @@ class _Connection(asyncio.Protocol):
             received = self._held_bytes + self._deframer.held_bytes
             stream.lane.buffer(received + 2 * min(received, _TLS_READ_BYTES) + unsent)
 
-    def _evicted(self) -> None:
+    def _on_shed(self) -> None:
         """The stream has ended to free memory. A client in the middle of a frame cannot be told why."""
         self._refusals.note("a client was disconnected", "memory", peer=self._opening.peer)
         if self._blocked or self._unsent:
@@ -249,7 +249,7 @@ class _Connection(asyncio.Protocol):
             self._leave()
             return
         self._held.popleft()
-        self._stream.wake, self._stream.lane.on_evicted = self._wake, self._evicted
+        self._stream.wake, self._stream.lane.on_shed = self._wake, self._on_shed
         self._transport.write(MAGIC)
         self._flush()
         self._take_held()
@@ -387,7 +387,7 @@ class _Connection(asyncio.Protocol):
         streams, session, stream, self._stream = self._streams, self._session, self._stream, None
         if streams is None or session is None or stream is None:
             return
-        stream.wake = stream.lane.on_evicted = lambda: None
+        stream.wake = stream.lane.on_shed = lambda: None
         stream.drop_unsent()
         stream.lane.buffer(0)
         stream.end(GONE)  # wakes tasks that wait for room in it

@@ -5,9 +5,8 @@ slices of its volume, deletes their objects, and removes them from the queue by 
 another client can take over when one dies. Deleting objects twice is harmless.
 
 Slices wait for `delay_s` before they are handed out, because readers may just have received references to them. This node's
-monotonic clock measures that time. The times in the queue are log timestamps, which never run backwards but may come from a
-node with a wrong clock. So this module records which log timestamp was reached at which time, and hands out nothing in the
-first `delay_s` of a leadership.
+monotonic clock measures that time, from the moment at which the node has applied the entry. So this module records when the
+log reached which steady time, and hands out nothing in the first `delay_s` of a leadership.
 
 The queue is state that no quota counts. So each announcement also surveys a part of it. A volume with a capacity takes no new
 data while its clients leave too many slices in the queue, and the slices of one volume cannot hide those of another.
@@ -42,7 +41,7 @@ CLAIMED_MAX: Final = 8192  # slices that one session may have claimed at a time
 #: Queue entries examined for one claim or one announcement. The queue may be long, and this runs on the event loop.
 SCAN_MAX: Final = 8192
 #: Slices that are due and still queued, for a volume with a capacity: this many, and one for each 4 KiB of it.
-BACKLOG_FREE: Final = 1 << 15
+UNDELETED_FREE: Final = 1 << 15
 #: Every mount polls the queue. After a long scan has found nothing, the claims of that volume get nothing for a while.
 _LONG_SCAN: Final = 256
 _BARREN_S: Final = 1.0
@@ -148,10 +147,12 @@ class Deletes:
 
     def refusal(self, volume: int, txn: ReadTxn) -> FsError | None:
         """The error for new data, if the volume's clients have left too many slices in the queue."""
-        backlog = max(self._counting.get(volume, 0), self._counted.get(volume, 0))
-        capacity = statfs(txn, volume).settings.capacity_bytes if backlog > BACKLOG_FREE else 0
-        if capacity and backlog > BACKLOG_FREE + capacity // UNIT:
-            return FsError(errno.ENOSPC, f"{backlog} slices of the volume wait for deletion; a mount must delete their objects")
+        undeleted = max(self._counting.get(volume, 0), self._counted.get(volume, 0))
+        capacity = statfs(txn, volume).settings.capacity_bytes if undeleted > UNDELETED_FREE else 0
+        if capacity and undeleted > UNDELETED_FREE + capacity // UNIT:
+            return FsError(
+                errno.ENOSPC, f"{undeleted} slices of the volume wait for deletion; a mount must delete their objects"
+            )
         return None
 
     def _survey(self) -> Counter[int]:

@@ -375,7 +375,7 @@ class SessionStreams:
         session.fenced = True
         if session.stream is not None:
             session.stream.end(FENCED._replace(detail=f"{FENCED.detail}: {wire.printable(why)}"))
-        self._start(self._close_fenced(session))
+        self._start(self._expire(session))
 
     def on_costly(self, items: Sequence[Item], costs: Mapping[int, float]) -> None:
         """See Observers. A change that has stalled the nodes has taken effect, so its client may ask for its result again."""
@@ -401,9 +401,9 @@ class SessionStreams:
             if ending := self._resources.stalls.refusal(session.permit.caller, session.id, is_open=True):
                 session.stream.end(ending)
         if (guilty := self._sessions.get(stall.session)) is not None:
-            self._start(self._close_fenced(guilty))
+            self._start(self._expire(guilty))
 
-    async def _close_fenced(self, session: LiveSession) -> None:
+    async def _expire(self, session: LiveSession) -> None:
         with contextlib.suppress(ReplicationError):  # then it expires
             await self._sessions.close(session, expired=True)
 

@@ -14,7 +14,7 @@ from metaserver.core.entry import Item, Result
 from metaserver.core.model import Settings
 from metaserver.core.reads import Doomed
 from metaserver.replica.observers import Observers
-from metaserver.session.delete_leases import BACKLOG_FREE, CLAIM_S, SCAN_MAX, Deletes
+from metaserver.session.delete_leases import UNDELETED_FREE, CLAIM_S, SCAN_MAX, Deletes
 from metaserver.session.streams import Stream
 
 
@@ -165,7 +165,7 @@ def test_one_connected_session_of_a_volume_is_told_and_they_take_turns():
 
 
 def test_a_volume_whose_slices_nobody_deletes_is_refused_and_hides_no_other():
-    count = BACKLOG_FREE + SCAN_MAX
+    count = UNDELETED_FREE + SCAN_MAX
     queue = Queue(*map(doomed, range(1, count)), doomed(count + 1, volume=2))
     deletes = queue.deletes(delay_s=0)
     state = {keys.ledger(number): codec.encode_ledger_of(0, 0, Settings(1 << 20, 0, 0)) for number in (1, 2)}

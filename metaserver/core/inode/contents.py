@@ -50,7 +50,7 @@ def prepare(txn: ReadTxn, ctx: Context, inode: Inode, *, size: int, more: int, k
     return tuple.__new__(Contents, (changed, inode))
 
 
-def recharge(txn: WriteTxn, ctx: Context, inode: Inode, more: int) -> None:
+def credit(txn: WriteTxn, ctx: Context, inode: Inode, more: int) -> None:
     """Record that the same contents take less state now; `more` is 0 or negative. Times and versions stay."""
     if more:
         changed = inode._replace(allocated=inode.allocated + more)

@@ -20,7 +20,7 @@ if TYPE_CHECKING:
 STEP_WORK: Final = 768
 
 
-class Removal(NamedTuple):
+class Step(NamedTuple):
     """What a step leaves of an inode, how many slices went to the delete queue, and its work, in slices."""
 
     left: Inode | None
@@ -35,17 +35,17 @@ def remove(txn: WriteTxn, ctx: Context, inode: Inode) -> None:
     _remove(txn, inode, locked=True)
 
 
-def shrink(txn: WriteTxn, ctx: Context, inode: Inode, chunk_limit: int, *, locked: bool = True) -> Removal:
+def shrink(txn: WriteTxn, ctx: Context, inode: Inode, chunk_limit: int, *, locked: bool = True) -> Step:
     """Delete one step of the inode's chunks, and the inode if the step has not ended. `locked` False: no file has locks. If
     nothing is left, the caller updates the accounts, which it can do for many inodes at once."""
     taken, work, is_all = _step(txn, inode, chunk_limit) if inode.allocated else ([], 0, True)
     queued = _drop(txn, ctx, inode, taken)
     if is_all:
-        return Removal(None, queued, work + _remove(txn, inode, locked=locked))
+        return Step(None, queued, work + _remove(txn, inode, locked=locked))
     allocated = inode.allocated - sum([extents.allocated(keys.short_at(key, 9), value) for key, value in taken])
     left = inode._replace(allocated=allocated, version=ctx.version, data_version=ctx.version)
     ctx.accounting.change_inode(inode, left)
-    return Removal(left, queued, work)
+    return Step(left, queued, work)
 
 
 def _step(txn: WriteTxn, inode: Inode, chunk_limit: int) -> tuple[list[tuple[bytes, bytes]], int, bool]:

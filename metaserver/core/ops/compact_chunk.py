@@ -61,7 +61,7 @@ def apply(txn: WriteTxn, ctx: Context, op: CompactChunk) -> Result:
         written = contents.prepare(txn, ctx, inode, size=inode.size, more=more, kill_priv=True)
         contents.write(txn, ctx, written)
     else:
-        contents.recharge(txn, ctx, inode, more)
+        contents.credit(txn, ctx, inode, more)
     slice_leases.write(txn, pages)
     digests.keep(txn, inode.volume, op.slice, sum(length for _, length in op.ranges), op.digests)
     release(txn, ctx, inode.volume, after.freed)

@@ -57,7 +57,7 @@ def apply(txn: WriteTxn, ctx: Context, op: Repack) -> Result:
     for inode, index, old, new in changes:
         release(txn, ctx, inode.volume, extents.unheld(new, extents.slices(old)))
         if more := extents.growth(index, old, new):  # only less: inline slices have gone
-            contents.recharge(txn, ctx, load_for(txn, ctx, inode.ino), more)
+            contents.credit(txn, ctx, load_for(txn, ctx, inode.ino), more)
         put_chunk(txn, inode, index, new)
     return Result(count=len(changes))
 

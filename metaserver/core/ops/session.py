@@ -69,8 +69,8 @@ def close_session(txn: WriteTxn, _ctx: Context, op: CloseSession) -> Result:
     """Nothing that the session sends later is applied. Result: count (0 or 1), granted: the waiting requests that got its
     locks. Closing a session that is not open is no error: an expiry and a detach can cross.
 
-    A session with very many locks or results is CLOSING afterwards. Then the operation is repeated, with `keep`: a session that
-    is not to be kept has acknowledged everything after the first step."""
+    A session with very many locks or results is CLOSING afterwards, and the leader repeats the operation, always with `keep`.
+    If the first step had no `keep`, it has set the acknowledged seq to _ALL_SEQS, and the later steps delete the session."""
     if txn.get(keys.session(op.session)) is None:
         return Result()
     return Result(count=1, granted=close(txn, op.session, keep=op.keep)[0])

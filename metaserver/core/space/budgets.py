@@ -10,7 +10,7 @@ A removed inode has left its quotas. Its *removal* record names the accounts tha
 
 Rules
  - The leader evicts the oldest entries of a budget that is exceeded, and of a volume that is above its capacity.
- - A removal is permanent if it is larger than a budget, or the leader is behind by a whole quota.
+ - A removal is permanent if it is larger than a budget, or if a whole quota more than the budget still waits for eviction.
  - Orphans may use the free part of a directory's budget, and at least a quarter of its quota. The rest counts as its usage.
 """
 
@@ -30,7 +30,7 @@ if TYPE_CHECKING:
     from metaserver.core.model import Limits
     from metaserver.core.txn import ReadTxn, WriteTxn
 
-#: Of nested directories with limits, the outermost so many have a budget.
+#: If more directories with limits are nested, only this many outermost ones have a budget.
 DIRECTORIES_MAX: Final = 8
 NOTHING: Final = Usage(0, 0)
 
