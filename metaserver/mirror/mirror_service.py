@@ -126,6 +126,8 @@ class MirrorService(AdminPortService, changelog_pb2_grpc.MirrorServicer):
         if result.errno:
             raise AdminError(result.errno, "refused", result.detail)
         _log.warning("this cluster has taken over from its source", source=at.source, index=at.index, complete=complete)
+        if self._leadership.leader_state is leader_state:  # it refuses every change, and the caller claims the objects next
+            self._leadership.renew()
         return changelog_pb2.PromoteReply(index=at.index, epoch=result.first, complete=complete)
 
     async def _take_back(self, leader_state: LeaderState, *, force: bool) -> changelog_pb2.PromoteReply:

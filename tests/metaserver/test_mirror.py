@@ -131,6 +131,15 @@ async def test_each_record_is_applied_once_when_the_mirrors_leader_changes(tmp_p
             assert len(copy.digests) == 1
 
 
+async def test_a_promoted_mirror_accepts_changes_as_soon_as_it_has_answered(tmp_path, monkeypatch):
+    """`keelfs mirror promote` claims the objects next, which changes the volumes' settings."""
+    monkeypatch.setattr("metaserver.leader.leadership._ANSWERED_S", 60)
+    async with sites(tmp_path, "away") as (source, copy), mirror_stub(copy) as stub, copy.admin_stub() as admin:
+        await equal(source, copy)
+        await stub.Promote(changelog_pb2.PromoteRequest())
+        await admin.SetVolume(admin_pb2.SetVolumeRequest(name="vol", settings_json='{"slices_from": 1}'))
+
+
 async def test_promotion(tmp_path):
     async with sites(tmp_path, "away") as (source, copy), mirror_stub(copy) as stub:
         peer = await source.peer()
