@@ -14,7 +14,7 @@ from metaserver.core.entry import Item, Result
 from metaserver.core.model import Settings
 from metaserver.core.reads import Doomed
 from metaserver.replica.observers import Observers
-from metaserver.session.delete_leases import UNDELETED_FREE, CLAIM_S, SCAN_MAX, Deletes
+from metaserver.session.delete_leases import CLAIM_S, SCAN_MAX, UNDELETED_FREE, Deletes
 from metaserver.session.streams import Stream
 
 
