@@ -93,7 +93,7 @@ _LOCAL: Final = frozenset(
     )
 )
 #: Commands that need only the client port, and so accept a token.
-_WITH_TOKEN: Final = frozenset(("mount", "cache", "clone", "compact", "import", "export", "doctor"))
+_WITH_TOKEN: Final = frozenset(("mount", "cache", "clone", "compact", "restore", "import", "export", "doctor"))
 #: Commands that accept the key of an encrypted volume.
 _WITH_KEY: Final = frozenset(("format", "mount", "compact", "import", "export", "fsck"))
 #: Commands that are of a class of their own.

@@ -17,6 +17,7 @@ from keelfs.console import age_text, byte_progress, emit_fields, emit_json, emit
 from keelfs.exit_codes import ExitCode
 from keelfs.quantity import parse_count, parse_duration, parse_size
 from keelfs.target import place_of
+from metaserver.core.model import implied_inodes
 from protos import admin_pb2
 
 if TYPE_CHECKING:
@@ -118,6 +119,7 @@ def _show(quotas: list[admin_pb2.Quota]) -> None:
     rows = []
     for one in quotas:
         limits, inodes = one.limits, one.files + one.dirs
+        inodes_max = limits.inodes or implied_inodes(limits.bytes)
         rows.append(
             (
                 name_of(one) + (" (default)" if one.inherited else ""),
@@ -126,8 +128,8 @@ def _show(quotas: list[admin_pb2.Quota]) -> None:
                 _share(one.bytes_used, limits.bytes),
                 size_text(limits.soft_bytes) if limits.soft_bytes else "-",
                 inodes,
-                limits.inodes or "-",
-                _share(inodes, limits.inodes),
+                inodes_max or "-",
+                _share(inodes, inodes_max),
                 limits.soft_inodes or "-",
                 grace_text(one),
                 size_text(one.trash_bytes_used) if one.HasField("limits") else "-",

@@ -111,7 +111,8 @@ def restore(
             path = b"/".join(part for part in (*base.split(b"/"), *os.fsencode(one).split(b"/")) if part not in (b"", b"."))
             found = view.newest(view.below(path))
             if not found:
-                raise ClientError(f"the trash has no {_text(path)!r}", exit_code=ExitCode.FAILURE)
+                advice = f"give a path relative to {target}, or list the files with: keelfs restore {target}"
+                raise ClientError(f"the trash has no {_text(path)!r}; {advice}", exit_code=ExitCode.FAILURE)
             wanted |= {item.ino: item for item in found}
         outcomes = view.restore(list(wanted.values()), into)
     _tell(outcomes, as_json)

@@ -27,6 +27,7 @@ from keelfs.logs import configure_logs
 from keelfs.quantity import parse_count, parse_duration, parse_size
 from keelfs.settings import settings
 from keelfs.target import volume_of
+from metaserver.core.model import implied_inodes
 
 if TYPE_CHECKING:
     from keelfs.admin_client import AdminClient
@@ -78,6 +79,7 @@ def _show(volume: admin_pb2.Volume, as_json: bool) -> None:
         flat["encryption"] = f"AES-256-GCM, volume key {encryption['key_id']}, {data_keys}"
     if "sources" in flat:
         flat["sources"] = " ".join(flat["sources"])
+    flat["capacity_inodes"] = flat.get("capacity_inodes") or implied_inodes(flat.get("capacity_bytes", 0))
     for limit in ("capacity_bytes", "capacity_inodes"):
         flat[limit] = flat.get(limit) or "no limit"
     emit_fields((name, size_text(value) if name in sizes and isinstance(value, int) else value) for name, value in flat.items())

@@ -21,8 +21,8 @@ def wrong(ahead_s: Mapping[str, float]) -> tuple[str, ...]:
     right_s = max(every, key=lambda one: sum(abs(other - one) <= SKEW_MAX_S for other in every))
     others = "the other nodes'" if right_s else "this machine's"
     return tuple(
-        f"the clock of {name} is {age_text(round(abs(off_s)))} {'ahead of' if off_s > 0 else 'behind'} {others}; "
-        "set it with: timedatectl set-ntp true"
+        f"the clock of {name or 'the server'} is {age_text(round(abs(off_s)))} {'ahead of' if off_s > 0 else 'behind'} "
+        f"{others}; set it with: timedatectl set-ntp true"
         for name in sorted(ahead_s)
         if abs(off_s := ahead_s[name] - right_s) > SKEW_MAX_S
     )
@@ -31,7 +31,7 @@ def wrong(ahead_s: Mapping[str, float]) -> tuple[str, ...]:
 def jumps(nodes: Iterable[admin_pb2.StatusReply]) -> tuple[str, ...]:
     """A warning for each node whose clock has jumped."""
     return tuple(
-        f"the clock of {one.name} has jumped {'ahead' if one.clock_jump_s > 0 else 'back'} by "
+        f"the clock of {one.name or 'the server'} has jumped {'ahead' if one.clock_jump_s > 0 else 'back'} by "
         f"{age_text(abs(one.clock_jump_s))} within the last hour; files may have wrong times; check its time service"
         for one in nodes
         if one.clock_jump_s

@@ -67,6 +67,9 @@ class _Finding(NamedTuple):
 _FORCE: Final = (
     "If it no longer exists, take over its objects with --force (for an existing volume: 'keelfs volume claim --force')"
 )
+_LIVES: Final = _Finding(
+    Fate.LIVES, "That volume still exists. To take over its objects, stop its cluster first; otherwise use other objects"
+)
 _GONE: Final = _Finding(Fate.GONE, "")
 _SILENT: Final = _Finding(
     Fate.SILENT, "That cluster does not answer. If it no longer exists, take over its objects with 'keelfs volume claim'"
@@ -204,7 +207,7 @@ def _ask_node(owner: Owner, address: str, store: ObjectStore) -> _Finding:
             if standing.mirrors or standing.replaced_by:
                 return _GONE
             if any(_is_live(volume, owner.volume) and has_data_in(store, volume, unknown=True) for volume in client.volumes()):
-                return _Finding(Fate.LIVES, "That volume still exists; destroy it first, or use other objects")
+                return _LIVES
             return _GONE
     except ClientError as error:
         if is_there or error.exit_code != ExitCode.UNAVAILABLE:

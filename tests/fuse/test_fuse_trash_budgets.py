@@ -110,7 +110,7 @@ def test_a_tenant_lists_and_restores_its_own_files_only(cluster: Cluster, name: 
         env |= {"KEELFS_TLS_CERT": f"{certs}/{name}.crt", "KEELFS_TLS_KEY": f"{certs}/{name}.key"}
     listed = json.loads(keelfs("restore", top, "--json", env=env).stdout)
     assert {one["path"] for one in listed} == {f"{name}/a/b", f"{name}/a/b/c", f"{name}/a/b/c/f"}
-    keelfs("restore", f"{team.url}/a/b" if name == "certificate" else top / "a/b", ".", env=env)
+    keelfs("restore", f"{team.url}/a/b", ".", *(("--token-file", team.token) if name == "token" else ()), env=env)
     assert (top / "a/b/c/f").read_text() == "mine"
 
 

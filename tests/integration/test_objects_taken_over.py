@@ -52,7 +52,7 @@ def test_a_cluster_that_lives_keeps_its_objects_and_a_lost_one_gives_them_up(hom
         refused = keelfs(*restore, check=False)
         assert refused.returncode == 1
         assert "belong to volume 'test' of cluster" in refused.stderr
-        assert "still exists" in refused.stderr
+        assert "still exists. To take over its objects, stop its cluster first" in refused.stderr
 
         first.server.kill()  # as far as anybody can tell it is lost
         keelfs(*restore)

@@ -6,6 +6,7 @@ import errno
 import json
 import mmap
 import os
+import re
 from typing import TYPE_CHECKING, Any
 
 import pytest
@@ -113,7 +114,7 @@ def test_users_groups_and_those_who_are_new(document: Callable[..., Any], cluste
         file.write(b"x")
     assert any(one["number"] == 4002 for one in document("quota", "list", here, "--all"))
     people = keelfs("quota", "list", here, check=False).stdout
-    assert "user 4001" in people
+    assert re.search(r"user 4001 .* 8194 ", people)  # the limit of inodes that 8 KiB imply
     assert "new groups" in people
     document("quota", "unset", here, "--uid", "4001")
     document("quota", "unset", here, "--default-group")
@@ -122,6 +123,7 @@ def test_users_groups_and_those_who_are_new(document: Callable[..., Any], cluste
 
 def test_a_volume_grows_and_shrinks(document: Callable[..., Any], cluster: Cluster, here: Path) -> None:
     used = document("volume", "show", cluster.url)["bytes_used"]
+    assert re.search(r"capacity_inodes +270336\n", keelfs("volume", "set", cluster.url, "--capacity", "1GiB").stdout)
     changed = document("volume", "set", cluster.url, "--capacity", str(used + MIB), "--inodes", "1M")
     assert changed["settings"]["capacity_inodes"] == 1_000_000
     wait_for(lambda: sizes(here) == (used + MIB, MIB), "df to follow")
