@@ -515,6 +515,7 @@ class Request(_message.Message):
     SLICE_URLS_FIELD_NUMBER: _builtins.int
     FILE_URLS_FIELD_NUMBER: _builtins.int
     READ_BLOCK_FIELD_NUMBER: _builtins.int
+    CHECK_COPY_FIELD_NUMBER: _builtins.int
     JOIN_GROUP_FIELD_NUMBER: _builtins.int
     REPORT_OWNER_FIELD_NUMBER: _builtins.int
     READ_DIGESTS_FIELD_NUMBER: _builtins.int
@@ -610,6 +611,8 @@ class Request(_message.Message):
     @_builtins.property
     def read_block(self) -> Global___ReadBlock: ...
     @_builtins.property
+    def check_copy(self) -> Global___CheckCopy: ...
+    @_builtins.property
     def join_group(self) -> Global___JoinGroup: ...
     @_builtins.property
     def report_owner(self) -> Global___StoreOwner: ...
@@ -701,6 +704,7 @@ class Request(_message.Message):
         slice_urls: Global___SliceUrls | None = ...,
         file_urls: Global___FileUrls | None = ...,
         read_block: Global___ReadBlock | None = ...,
+        check_copy: Global___CheckCopy | None = ...,
         join_group: Global___JoinGroup | None = ...,
         report_owner: Global___StoreOwner | None = ...,
         read_digests: Global___ReadDigests | None = ...,
@@ -730,11 +734,11 @@ class Request(_message.Message):
         compact_chunk: Global___CompactChunk | None = ...,
         repack: Global___Repack | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["access", b"access", "acquire_lease", b"acquire_lease", "await_heard", b"await_heard", "cancel_lock", b"cancel_lock", "claim_deletes", b"claim_deletes", "clone", b"clone", "clone_progress", b"clone_progress", "commit_slices", b"commit_slices", "compact_chunk", b"compact_chunk", "confirm", b"confirm", "copy_range", b"copy_range", "create", b"create", "fallocate", b"fallocate", "file_urls", b"file_urls", "finish_deletes", b"finish_deletes", "get_lock", b"get_lock", "getattr", b"getattr", "getxattr", b"getxattr", "join_group", b"join_group", "lease_ids", b"lease_ids", "link", b"link", "list_removed", b"list_removed", "listxattr", b"listxattr", "lock_wait", b"lock_wait", "lookup", b"lookup", "mkdir", b"mkdir", "mknod", b"mknod", "note_reads", b"note_reads", "op", b"op", "open", b"open", "probe_store", b"probe_store", "read_block", b"read_block", "read_digests", b"read_digests", "read_slices", b"read_slices", "readdir", b"readdir", "readlink", b"readlink", "removexattr", b"removexattr", "rename", b"rename", "repack", b"repack", "report_owner", b"report_owner", "reserve_room", b"reserve_room", "resolve", b"resolve", "return_room", b"return_room", "rmdir", b"rmdir", "set_flags", b"set_flags", "set_lock", b"set_lock", "setattr", b"setattr", "setxattr", b"setxattr", "slice_urls", b"slice_urls", "statfs", b"statfs", "symlink", b"symlink", "tmpfile", b"tmpfile", "unlink", b"unlink"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["access", b"access", "acquire_lease", b"acquire_lease", "await_heard", b"await_heard", "cancel_lock", b"cancel_lock", "check_copy", b"check_copy", "claim_deletes", b"claim_deletes", "clone", b"clone", "clone_progress", b"clone_progress", "commit_slices", b"commit_slices", "compact_chunk", b"compact_chunk", "confirm", b"confirm", "copy_range", b"copy_range", "create", b"create", "fallocate", b"fallocate", "file_urls", b"file_urls", "finish_deletes", b"finish_deletes", "get_lock", b"get_lock", "getattr", b"getattr", "getxattr", b"getxattr", "join_group", b"join_group", "lease_ids", b"lease_ids", "link", b"link", "list_removed", b"list_removed", "listxattr", b"listxattr", "lock_wait", b"lock_wait", "lookup", b"lookup", "mkdir", b"mkdir", "mknod", b"mknod", "note_reads", b"note_reads", "op", b"op", "open", b"open", "probe_store", b"probe_store", "read_block", b"read_block", "read_digests", b"read_digests", "read_slices", b"read_slices", "readdir", b"readdir", "readlink", b"readlink", "removexattr", b"removexattr", "rename", b"rename", "repack", b"repack", "report_owner", b"report_owner", "reserve_room", b"reserve_room", "resolve", b"resolve", "return_room", b"return_room", "rmdir", b"rmdir", "set_flags", b"set_flags", "set_lock", b"set_lock", "setattr", b"setattr", "setxattr", b"setxattr", "slice_urls", b"slice_urls", "statfs", b"statfs", "symlink", b"symlink", "tmpfile", b"tmpfile", "unlink", b"unlink"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["access", b"access", "acquire_lease", b"acquire_lease", "after", b"after", "at_ns", b"at_ns", "await_heard", b"await_heard", "before", b"before", "cancel_lock", b"cancel_lock", "claim_deletes", b"claim_deletes", "clone", b"clone", "clone_progress", b"clone_progress", "commit_slices", b"commit_slices", "compact_chunk", b"compact_chunk", "confirm", b"confirm", "copy_range", b"copy_range", "create", b"create", "fallocate", b"fallocate", "file_urls", b"file_urls", "finish_deletes", b"finish_deletes", "found", b"found", "get_lock", b"get_lock", "getattr", b"getattr", "getxattr", b"getxattr", "id", b"id", "join_group", b"join_group", "lease_ids", b"lease_ids", "link", b"link", "list_removed", b"list_removed", "listxattr", b"listxattr", "lock_wait", b"lock_wait", "lookup", b"lookup", "mkdir", b"mkdir", "mknod", b"mknod", "note_reads", b"note_reads", "op", b"op", "open", b"open", "probe_store", b"probe_store", "read_block", b"read_block", "read_digests", b"read_digests", "read_slices", b"read_slices", "readdir", b"readdir", "readlink", b"readlink", "removexattr", b"removexattr", "rename", b"rename", "repack", b"repack", "report_owner", b"report_owner", "reserve_room", b"reserve_room", "resolve", b"resolve", "return_room", b"return_room", "rmdir", b"rmdir", "seen", b"seen", "seq", b"seq", "set_flags", b"set_flags", "set_lock", b"set_lock", "setattr", b"setattr", "setxattr", b"setxattr", "slice_urls", b"slice_urls", "statfs", b"statfs", "symlink", b"symlink", "tmpfile", b"tmpfile", "unlink", b"unlink"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["access", b"access", "acquire_lease", b"acquire_lease", "after", b"after", "at_ns", b"at_ns", "await_heard", b"await_heard", "before", b"before", "cancel_lock", b"cancel_lock", "check_copy", b"check_copy", "claim_deletes", b"claim_deletes", "clone", b"clone", "clone_progress", b"clone_progress", "commit_slices", b"commit_slices", "compact_chunk", b"compact_chunk", "confirm", b"confirm", "copy_range", b"copy_range", "create", b"create", "fallocate", b"fallocate", "file_urls", b"file_urls", "finish_deletes", b"finish_deletes", "found", b"found", "get_lock", b"get_lock", "getattr", b"getattr", "getxattr", b"getxattr", "id", b"id", "join_group", b"join_group", "lease_ids", b"lease_ids", "link", b"link", "list_removed", b"list_removed", "listxattr", b"listxattr", "lock_wait", b"lock_wait", "lookup", b"lookup", "mkdir", b"mkdir", "mknod", b"mknod", "note_reads", b"note_reads", "op", b"op", "open", b"open", "probe_store", b"probe_store", "read_block", b"read_block", "read_digests", b"read_digests", "read_slices", b"read_slices", "readdir", b"readdir", "readlink", b"readlink", "removexattr", b"removexattr", "rename", b"rename", "repack", b"repack", "report_owner", b"report_owner", "reserve_room", b"reserve_room", "resolve", b"resolve", "return_room", b"return_room", "rmdir", b"rmdir", "seen", b"seen", "seq", b"seq", "set_flags", b"set_flags", "set_lock", b"set_lock", "setattr", b"setattr", "setxattr", b"setxattr", "slice_urls", b"slice_urls", "statfs", b"statfs", "symlink", b"symlink", "tmpfile", b"tmpfile", "unlink", b"unlink"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_op: _TypeAlias = _typing.Literal["lookup", "getattr", "readlink", "readdir", "open", "read_slices", "getxattr", "listxattr", "statfs", "claim_deletes", "access", "resolve", "get_lock", "lock_wait", "reserve_room", "return_room", "confirm", "acquire_lease", "await_heard", "clone_progress", "probe_store", "slice_urls", "file_urls", "read_block", "join_group", "report_owner", "read_digests", "list_removed", "create", "mkdir", "mknod", "symlink", "link", "unlink", "rmdir", "rename", "setattr", "commit_slices", "setxattr", "removexattr", "lease_ids", "finish_deletes", "set_lock", "cancel_lock", "fallocate", "copy_range", "tmpfile", "set_flags", "note_reads", "clone", "compact_chunk", "repack"]  # noqa: Y015
+    _WhichOneofReturnType_op: _TypeAlias = _typing.Literal["lookup", "getattr", "readlink", "readdir", "open", "read_slices", "getxattr", "listxattr", "statfs", "claim_deletes", "access", "resolve", "get_lock", "lock_wait", "reserve_room", "return_room", "confirm", "acquire_lease", "await_heard", "clone_progress", "probe_store", "slice_urls", "file_urls", "read_block", "check_copy", "join_group", "report_owner", "read_digests", "list_removed", "create", "mkdir", "mknod", "symlink", "link", "unlink", "rmdir", "rename", "setattr", "commit_slices", "setxattr", "removexattr", "lease_ids", "finish_deletes", "set_lock", "cancel_lock", "fallocate", "copy_range", "tmpfile", "set_flags", "note_reads", "clone", "compact_chunk", "repack"]  # noqa: Y015
     _WhichOneofArgType_op: _TypeAlias = _typing.Literal["op", b"op"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_op) -> _WhichOneofReturnType_op | None: ...
 
@@ -2290,6 +2294,7 @@ class CompactChunk(_message.Message):
     LEN_FIELD_NUMBER: _builtins.int
     DIGEST_FIELD_NUMBER: _builtins.int
     FILLS_FIELD_NUMBER: _builtins.int
+    PROOF_FIELD_NUMBER: _builtins.int
     DIGESTS_FIELD_NUMBER: _builtins.int
     ino: _builtins.int
     chunk: _builtins.int
@@ -2297,6 +2302,8 @@ class CompactChunk(_message.Message):
     digest: _builtins.bytes
     fills: _builtins.bool
     """places may have holes and zeros, which become data; counts as a write -> attr"""
+    proof: _builtins.bytes
+    """from `check_copy` at this leader, else EAGAIN; needed where only appends are allowed"""
     digests: _builtins.bytes
     """as in NewSlice"""
     @_builtins.property
@@ -2315,15 +2322,54 @@ class CompactChunk(_message.Message):
         len: _abc.Iterable[_builtins.int] | None = ...,
         digest: _builtins.bytes = ...,
         fills: _builtins.bool = ...,
+        proof: _builtins.bytes = ...,
         digests: _builtins.bytes = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["chunk", b"chunk", "digest", b"digest", "digests", b"digests", "fills", b"fills", "ino", b"ino", "len", b"len", "pos", b"pos", "slice", b"slice"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["chunk", b"chunk", "digest", b"digest", "digests", b"digests", "fills", b"fills", "ino", b"ino", "len", b"len", "pos", b"pos", "proof", b"proof", "slice", b"slice"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___CompactChunk: _TypeAlias = CompactChunk  # noqa: Y015
+
+@_typing.final
+class CheckCopy(_message.Message):
+    """of a CompactChunk -> data: its `proof`. EPERM: the new slice has other bytes than the places"""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    INO_FIELD_NUMBER: _builtins.int
+    CHUNK_FIELD_NUMBER: _builtins.int
+    SLICE_FIELD_NUMBER: _builtins.int
+    POS_FIELD_NUMBER: _builtins.int
+    LEN_FIELD_NUMBER: _builtins.int
+    DIGEST_FIELD_NUMBER: _builtins.int
+    ino: _builtins.int
+    chunk: _builtins.int
+    slice: _builtins.int
+    digest: _builtins.bytes
+    @_builtins.property
+    def pos(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]: ...
+    @_builtins.property
+    def len(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]: ...
+    def __init__(
+        self,
+        *,
+        ino: _builtins.int = ...,
+        chunk: _builtins.int = ...,
+        slice: _builtins.int = ...,
+        pos: _abc.Iterable[_builtins.int] | None = ...,
+        len: _abc.Iterable[_builtins.int] | None = ...,
+        digest: _builtins.bytes = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["chunk", b"chunk", "digest", b"digest", "ino", b"ino", "len", b"len", "pos", b"pos", "slice", b"slice"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___CheckCopy: _TypeAlias = CheckCopy  # noqa: Y015
 
 @_typing.final
 class Repack(_message.Message):

@@ -439,5 +439,6 @@ WITHOUT_ROW: Final = {
         *[name for name in CALLS if name.startswith("Mirror.")],
     ),
     "they need S3 and concern one block, and `file_urls` makes the same checks": ("probe_store", "slice_urls", "read_block"),
+    "it needs a store; one step is the first half of `compact_chunk`, and the rest is paced": ("check_copy",),
     "it applies one of the entries above": ("MirrorRecord",),
 }

@@ -308,7 +308,9 @@ class Writer:
             except Refusal as refusal:
                 if refusal.errno in (errno.E2BIG, errno.EFBIG) and not append and batch[0].chunk != batch[-1].chunk:
                     break
-                if not left or not await self._remedy(refusal.errno, batch, append=append):
+                # Another mount may just have made room, so the first EFBIG is not final.
+                is_first = refusal.errno == errno.EFBIG and left == RELIEFS_MAX
+                if not left or not (await self._remedy(refusal.errno, batch, append=append) or is_first):
                     raise
         chunks = list({extent.chunk: None for extent in batch})
         early = set(chunks[: len(chunks) // 2])

@@ -43,7 +43,9 @@ OF_LOCKS: Final = frozenset(("set_lock", "cancel_lock", "lock_wait"))
 #: Requests that open a file in the session.
 _OPENING: Final = frozenset(("open", "create", "tmpfile"))
 #: Requests whose duration says nothing about the service's speed, or for which no program waits.
-_UNTIMED: Final = frozenset(("lock_wait", "clone", "note_reads", "compact_chunk", "repack", "claim_deletes", "finish_deletes"))
+_UNTIMED: Final = frozenset(
+    ("lock_wait", "clone", "note_reads", "check_copy", "compact_chunk", "repack", "claim_deletes", "finish_deletes")
+)
 _DETACH: Final = b"\x28\x01"  # field 5 = true
 
 NEVER: Final = float("inf")

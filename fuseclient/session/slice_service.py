@@ -7,6 +7,7 @@ of one slice are never split between two requests.
 
 from __future__ import annotations
 
+import errno
 from itertools import groupby
 from operator import attrgetter
 from typing import TYPE_CHECKING, Final
@@ -165,6 +166,14 @@ class MetaSliceService:
         op = pb.CompactChunk(ino=ino, chunk=chunk, slice=slice_id, digest=digest, digests=digests, fills=fills)
         op.pos.extend([pos for pos, _ in ranges])
         op.len.extend([length for _, length in ranges])
+        try:
+            return (await self._client.change(pb.Request(compact_chunk=op))).count
+        except Refusal as refusal:
+            if refusal.errno != errno.EPERM or not fills:
+                raise
+        # Only appends are allowed, and the writer needs room: the leader must see that the copy has the same bytes.
+        check = pb.CheckCopy(ino=ino, chunk=chunk, slice=slice_id, pos=op.pos, len=op.len, digest=digest)
+        op.proof = (await self._client.read(pb.Request(check_copy=check))).data
         return (await self._client.change(pb.Request(compact_chunk=op))).count
 
     async def next_chunk(self, ino: int, chunk: int) -> int:

@@ -30,7 +30,7 @@ if TYPE_CHECKING:
 REWRITING: Final = frozenset(
     (
         *("unlink", "rmdir", "rename", "setxattr", "removexattr", "set_flags"),
-        *("compact_chunk", "repack", "claim_deletes", "finish_deletes"),
+        *("repack", "claim_deletes", "finish_deletes"),
     )
 )
 #: Requests that need at least an append-only grant.
@@ -38,7 +38,7 @@ ADDING: Final = frozenset(
     (
         *("create", "mkdir", "mknod", "symlink", "tmpfile", "link", "clone", "setattr"),
         *("commit_slices", "reserve_room", "fallocate", "copy_range", "lease_ids", "note_reads", "slice_urls"),
-        "report_owner",
+        *("report_owner", "check_copy", "compact_chunk"),
     )
 )
 _NOW: Final = FATTR_ATIME_NOW | FATTR_MTIME_NOW
@@ -100,6 +100,7 @@ class Terms:
         """The server's answer, if the terms alone decide it."""
         kind = request.WhichOneof("op") or ""
         rewrites = kind in REWRITING or (kind == "setattr" and request.setattr.valid not in _TOUCHES)
+        rewrites = rewrites or (kind == "compact_chunk" and not request.compact_chunk.proof)
         if (rewrites and not self.read_write) or (self.read_only and kind in ADDING):
             return self.wrong_mode()
         cred = getattr(getattr(request, kind), "cred", None)

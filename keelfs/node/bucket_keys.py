@@ -154,8 +154,8 @@ class _Volume:
 
     async def probe(self, *, writing: bool, relaying: bool) -> pb.BlockUrls:
         with _errors():
-            if relaying and self._keyring.codec.is_encrypted:
-                await self._unlocked.get()
+            if relaying:
+                await self._require_key()
             if writing and not self._settings.mirror_store:  # the store of a mirror's source may be away
                 await self._require_writable(0.0)
             return pb.BlockUrls(key=_ABSENT, get=[one.url("GET", _ABSENT, {}, time.time()) for one in await self._signers()])
@@ -175,6 +175,7 @@ class _Volume:
 
     async def read(self, block: Block, start: int, length: int) -> bytes:
         with _errors():
+            await self._require_key()
             store = await self._store.get()
             if self._source is None:
                 memory, threads = BlockMemory(_MEMORY_BYTES), self._read[0].read_threads
@@ -183,6 +184,11 @@ class _Volume:
             # As in a pack: the whole block is fetched only if it is read often.
             part = Extent(0, length, block.slice, start, block.size, False)
             return b"".join(await self._source.read(BlockRef(*block), start, length, part, whole=True))
+
+    async def inline(self, stored: bytes) -> bytes:
+        with _errors():
+            await self._require_key()
+            return await self._keyring.codec.await_inline(stored)
 
     async def owners(self) -> list[pb.StoreOwner | None]:
         with _errors():
@@ -208,11 +214,15 @@ class _Volume:
             codec=self._keyring.codec,
         )
 
+    async def _require_key(self) -> None:
+        if self._keyring.codec.is_encrypted:
+            await self._unlocked.get()
+
     def _unlock(self) -> None:
         try:
             self._keyring.unlock()
         except KeyUnusable as error:
-            why = "a grant for a part of a volume reads some blocks through the server, which needs KEELFS_KEY_FILE for that"
+            why = "the server reads some blocks for mounts with a limited grant, and needs KEELFS_KEY_FILE for that"
             raise KeyUnusable(f"{why}: {error}") from error
 
     def _free_memory(self) -> None:
@@ -230,9 +240,9 @@ class _Volume:
         ownership.require(self._primary.store(), self._names.prefix, self._holder)
 
     def _open(self) -> ObjectStore:
-        settings, primary = self._settings, self._primary.store()
-        if len(self._read) == 1:
-            return primary
+        settings = self._settings
+        if len(self._read) == 1 and not is_local(settings.store_url):
+            return self._primary.store()
         return open_volume(
             settings.store_url, self._names.block, mirror=settings.mirror_store, previous=settings.previous_store
         )

@@ -10,6 +10,7 @@ user. For the other changes it sets `Cred.enforce`, and the core checks them whe
 from __future__ import annotations
 
 import errno
+import hmac
 import os
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
@@ -61,6 +62,7 @@ class Guard:
     subtree: Subtree
     session: int
     open_files: OpenFiles
+    secret: bytes  # of this leadership, for `proof`
 
     @property
     def excludes_root(self) -> bool:
@@ -119,6 +121,11 @@ class Guard:
         accepts. With a list of users, the two know different groups."""
         grant = self.grant
         return grant.mode is Mode.READ_WRITE and (grant.squash or not grant.users) and self.subtree.owns(inode)
+
+    def proof(self, m: pb.CompactChunk) -> bytes:
+        """What the session gets when the leader has found that this compaction keeps the bytes (data/copy_check.py)."""
+        checked = self.session, m.ino, m.chunk, m.slice, list(m.pos), list(m.len), m.digest
+        return hmac.digest(self.secret, repr(checked).encode(), "sha256")
 
     def wrong_mode(self) -> Forbidden:
         """The error for a request that the grant's mode does not allow."""
@@ -280,8 +287,16 @@ def _probe_store(guard: Guard, m: pb.ProbeStore) -> None:
 
 
 def _compact_chunk(guard: Guard, m: pb.CompactChunk) -> None:
-    """Whoever may write must be able to make room in a chunk. With `fills`, the operation shows like any other write."""
-    if not m.fills:
+    """Whoever may write must be able to make room in a chunk. With `fills`, the operation shows like any other write. Where
+    only appends are allowed, it needs a proof."""
+    if m.proof:
+        guard.require(m.ino, WRITE)
+        if len(m.pos) + len(m.len) > 2 * wire.PLACES_MAX or not hmac.compare_digest(m.proof, guard.proof(m)):
+            raise FsError(errno.EAGAIN, "this leader has not checked the copy; send check_copy again")
+        m.digests = b""  # nobody has checked them
+    elif guard.grant.mode is Mode.APPEND_ONLY:
+        raise guard.wrong_mode()
+    elif not m.fills:
         _rewrite(guard, m.ino)
     elif (inode := guard.require(m.ino, WRITE)) is not None and guard.excludes_root:
         require_free(inode)
@@ -338,6 +353,8 @@ RULES: Final[dict[str, Rule]] = {
     "reserve_room": Rule(_A, {"ino": (WRITE,)}),
     "fallocate": Rule(_A, {"ino": (WRITE,)}, _only_read_write),
     "copy_range": Rule(_A, {"ino": (READ,), "ino2": (WRITE,)}, _copy_range),
+    "check_copy": Rule(_A, {"ino": (WRITE,)}),
+    "compact_chunk": Rule(_A, more=_compact_chunk),
     "lease_ids": Rule(_A),
     "report_owner": Rule(_A),
     "slice_urls": Rule(_A),
@@ -345,7 +362,6 @@ RULES: Final[dict[str, Rule]] = {
     **dict.fromkeys(("unlink", "rmdir"), Rule(_W, {"parent": _PARENT})),
     "rename": Rule(_W, {"parent2": _PARENT}, _rename),
     **dict.fromkeys(("setxattr", "removexattr", "set_flags"), Rule(_W, {"ino": ()})),
-    "compact_chunk": Rule(_W, more=_compact_chunk),
     "repack": Rule(_W, more=_repack),
     **dict.fromkeys(("claim_deletes", "finish_deletes"), Rule(_W)),
 }

@@ -14,6 +14,7 @@ from __future__ import annotations
 import errno
 import math
 import re
+import secrets
 from collections import defaultdict
 from dataclasses import dataclass, replace
 from functools import cached_property, partial
@@ -80,6 +81,7 @@ class Permits:
         self._txn = txn
         self.policy: Final = policy
         self._open_files = open_files
+        self._secret = secrets.token_bytes(32)
         self._generations: defaultdict[int, int] = defaultdict(int)  # by volume; see Subtree
 
     def authenticate(self, attach: meta_pb2.Attach, connected: Caller) -> Caller:
@@ -129,7 +131,9 @@ class Permits:
 
     def guard(self, permit: Permit, session: int) -> Guard | None:
         """The guard of a stream; None if it needs none."""
-        return None if permit.grant.is_plain else Guard(self._txn, permit.grant, permit.subtree, session, self._open_files)
+        if permit.grant.is_plain:
+            return None
+        return Guard(self._txn, permit.grant, permit.subtree, session, self._open_files, self._secret)
 
     @property
     def handlers(self) -> Handlers:

@@ -37,6 +37,9 @@ class VolumeObjects(Protocol):
     async def read(self, block: Block, start: int, length: int) -> bytes:
         """Verified bytes of a block."""
 
+    async def inline(self, stored: bytes) -> bytes:
+        """The bytes of an inline slice, which may be stored encrypted."""
+
     async def owners(self) -> list[pb.StoreOwner | None]:
         """The ownership records that exist; None for each that names this volume. Works for direct data access too."""
 

@@ -19,17 +19,21 @@ from metaserver.core.cluster import mirror
 from metaserver.core.context import gone
 from metaserver.core.data import extents, slice_leases, slices
 from metaserver.core.data.slice_uses import Use
+from metaserver.core.entry import CompactChunk
 from metaserver.core.errors import CorruptState, FsError
+from metaserver.core.inode import contents
 from metaserver.core.model import CHUNK_BYTES, ZEROS
 from metaserver.data import buckets, readable
 from metaserver.data.buckets import Block
+from metaserver.data.copy_check import CopyCheck
+from metaserver.lease import footprint
 from protos import meta_pb2 as pb
 from protos.url_limits import BLOCKS_MAX, READ_BYTES_MAX, REQUESTS_MAX
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
 
-    from metaserver.core.model import Extent
+    from metaserver.core.model import Extent, Volume
     from metaserver.data.buckets import VolumeObjects
     from metaserver.leader.leader_state import ServerResources
     from metaserver.session.streams import Stream
@@ -63,9 +67,13 @@ class ObjectRequests:
 
     def objects(self, number: int) -> VolumeObjects:
         """Raises FsError unless the volume uses presigned URLs."""
-        volume, source = reads.volume(self._txn, number), mirror.find(self._txn)
+        volume = reads.volume(self._txn, number)
         if not settings.is_presigned(volume.settings_json):
             raise FsError(errno.ENODEV, f"mounts of volume {volume.name} use their own keys: its data access is direct")
+        return self._objects_of(volume)
+
+    def _objects_of(self, volume: Volume) -> VolumeObjects:
+        source = mirror.find(self._txn)
         cluster = source.cluster if source is not None else self._resources.cluster_id()
         stores = buckets.required(self._resources.config.buckets)
         return stores.of_volume(volume.name, mirror.settings_for_mount(self._txn, volume), cluster)
@@ -140,6 +148,21 @@ class ObjectRequests:
         block = Block(m.slice, m.block, min(block_bytes, extent.size - base))
         return pb.Response(data=await self.objects(stream.volume).read(block, m.start, m.length))
 
+    async def check_copy(self, stream: Stream, m: pb.CheckCopy) -> pb.Response:
+        """Also for volumes with direct access."""
+        inode, guard = footprint.find(self._txn, m.ino), stream.guard
+        if inode is None or inode.volume != stream.volume or (guard is not None and not guard.may_read(inode)):
+            raise gone(m.ino)
+        contents.require_regular(inode)
+        change = pb.CompactChunk(ino=m.ino, chunk=m.chunk, slice=m.slice, pos=m.pos, len=m.len, digest=m.digest)
+        op = wire.accept(pb.Request(compact_chunk=change), "compact_chunk")
+        assert isinstance(op, CompactChunk)
+        slice_leases.prepare(self._txn, stream.session, [Use(m.slice)])  # or it could guess the bytes of any slice
+        objects, lane = self._objects_of(reads.volume(self._txn, stream.volume)), stream.lane
+        check = CopyCheck(self._txn, objects, self._block_bytes(stream), lane.share, lane.owner)
+        await check.require_same(slices.chunk_at(self._txn, inode, m.chunk), op)
+        return pb.Response(data=b"" if guard is None else guard.proof(change))
+
     def _is_unused(self, stream: Stream, number: int) -> bool:
         """A mount may read its own slice before it has the answer to the commit, so a used slice is no error."""
         try:
@@ -176,4 +199,5 @@ ANSWERS: Final[dict[str, Callable[[ObjectRequests, Stream, Any], Awaitable[pb.Re
     "slice_urls": ObjectRequests.slice_urls,
     "file_urls": ObjectRequests.file_urls,
     "read_block": ObjectRequests.read_block,
+    "check_copy": ObjectRequests.check_copy,
 }

@@ -118,6 +118,7 @@ def requests_about(there: Sample, own: Sample, number: int) -> dict[str, Any]:
         "copy_file_range from there": pb.CopyRange(ino=file, ino2=own.file, length=3),
         "copy_file_range to there": pb.CopyRange(ino=own.file, ino2=file, length=3),
         "compact": pb.CompactChunk(ino=file, slice=number, pos=[0], len=[3], digest=bytes(32)),
+        "check a copy": pb.CheckCopy(ino=file, slice=number, pos=[0], len=[3], digest=bytes(32)),
         "repack": pb.Repack(slice=number, size=3, copies=[pb.CopiedRange(slice=1, len=3)], inodes=[file], chunks=[0]),
     }
 

@@ -13,6 +13,7 @@ import pytest
 
 from keelfs.mounting.mount_helper import translate
 from keelfs.target import is_path
+from metaserver.core.model import CHUNK_SLICES_MAX
 from raft.peer.certificates import make_client
 from tests.cluster import DURABILITY, Cluster, keelfs
 from tests.fuse.file_calls import name_file
@@ -131,6 +132,20 @@ def test_an_append_only_grant_adds_and_changes_nothing(cluster: Cluster) -> None
         file.write(b"buffered")
         assert error_of(lambda: os.pwrite(file.fileno(), b"x", 0)) == error_of(lambda: file.truncate(1)) == errno.EPERM
     assert [(team.whole / name).read_text() for name in ("old", "new")] == ["old\n" + "more\n" * 3, "buffered"]
+    team.was_honest()
+
+
+@pytest.mark.soak
+@pytest.mark.parametrize("terms", [("--mode", "append-only"), ("--as", "1000:100"), ()], ids=["mode", "flag", "root"])
+def test_a_log_takes_more_flushes_than_a_chunk_has_slices(cluster: Cluster, terms: tuple[str, ...]) -> None:
+    team = Team(cluster, f"appender{''.join(terms[:1])}", *terms)
+    shell("chmod 666 old" if "--mode" in terms else "chmod 666 old; chattr +a old", team.whole)
+    lines = [b"%99d\n" % number for number in range(CHUNK_SLICES_MAX + 100)]
+    with (team.mount() / "old").open("ab", buffering=0) as file:
+        for line in lines:
+            file.write(line)
+            os.fsync(file.fileno())
+    assert (team.whole / "old").read_bytes() == b"old\n" + b"".join(lines)
     team.was_honest()
 
 

@@ -77,6 +77,7 @@ FOREIGN: dict[str, Callable[[There], list[Any]]] = {
     ],
     "tmpfile": lambda t: [pb.TmpFile(parent=t.root, mode=0o644)],
     "set_flags": lambda t: [pb.SetFlags(ino=t.file, flags=0x10)],
+    "check_copy": lambda t: [pb.CheckCopy(ino=t.file, slice=t.doomed, pos=[0], len=[3], digest=bytes(32))],
     "compact_chunk": lambda t: [pb.CompactChunk(ino=t.file, slice=1, pos=[0], len=[3], digest=bytes(32))],
     "repack": lambda t: [pb.Repack(slice=9, size=3, copies=[pb.CopiedRange(slice=1, len=3)], inodes=[t.file], chunks=[0])],
     "clone": lambda t: [

@@ -40,13 +40,9 @@ EXTENTS_MAX: Final = 1 << 12
 def apply(txn: WriteTxn, ctx: Context, op: CompactChunk) -> Result:
     inode = load_for(txn, ctx, op.ino)
     contents.require_regular(inode)
-    start, end = _require_ranges(op)
+    start, end = require_ranges(op)
     value = chunk_at(txn, inode, op.chunk) if op.chunk < 1 << 32 else extents.EMPTY
-    if (count := len(extents.indexes(value, start, end))) > EXTENTS_MAX:
-        raise FsError(errno.E2BIG, f"{count} extents at a time; the limit is {EXTENTS_MAX}")
-    old = extents.within(value, start, end)
-    if digest(old) != op.digest:
-        raise FsError(errno.EAGAIN, f"chunk {op.chunk} of inode {op.ino} has changed")
+    old = require_unchanged(value, op, start, end)
     if op.fills and op.chunk * CHUNK_BYTES + end > inode.size:
         raise FsError(errno.EINVAL, f"byte {end} of chunk {op.chunk} is beyond the end of the file")
     row = _laid(old, op)
@@ -69,12 +65,22 @@ def apply(txn: WriteTxn, ctx: Context, op: CompactChunk) -> Result:
     return Result(inode=written and written.inode, count=(len(value) - len(after.value)) // extents.RECORD_BYTES)
 
 
+def require_unchanged(value: bytes, op: CompactChunk, start: int, end: int) -> list[Extent]:
+    """The extents of a range of the chunk. EAGAIN unless they are those that the client has copied."""
+    if (count := len(extents.indexes(value, start, end))) > EXTENTS_MAX:
+        raise FsError(errno.E2BIG, f"{count} extents at a time; the limit is {EXTENTS_MAX}")
+    old = extents.within(value, start, end)
+    if digest(old) != op.digest:
+        raise FsError(errno.EAGAIN, f"chunk {op.chunk} of inode {op.ino} has changed")
+    return old
+
+
 def digest(row: list[Extent]) -> bytes:
     """A digest of the extents of a range: SHA-256 of their records, as defined in protos/meta.proto."""
     return hashlib.sha256(extents.encode(row)[1:]).digest()
 
 
-def _require_ranges(op: CompactChunk) -> tuple[int, int]:
+def require_ranges(op: CompactChunk) -> tuple[int, int]:
     """The first byte of the first range and the end of the last one. EINVAL unless the ranges are in order and in a chunk."""
     at = size = 0
     for pos, length in op.ranges:

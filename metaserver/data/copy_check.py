@@ -1,0 +1,92 @@
+"""Checks that a compaction keeps the bytes, for a session that may only append to the file (docs/OBJECTS.md, "Compaction").
+
+The leader reads the old extents and the new slice from the store, and compares them. The result stays true: slices are
+immutable, an upload replaces no object, and the core refuses the compaction if the extents have changed.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import errno
+from collections import defaultdict
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Final
+
+from metaserver.core import keys
+from metaserver.core.data import extents
+from metaserver.core.errors import FsError
+from metaserver.core.model import ZEROS
+from metaserver.core.ops import compact_chunk
+from metaserver.data.buckets import Block
+from protos.url_limits import READ_BYTES_MAX
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+
+    from metaserver.core.entry import CompactChunk
+    from metaserver.core.model import Extent
+    from metaserver.core.txn import ReadTxn
+    from metaserver.data.buckets import VolumeObjects
+    from metaserver.limits.owners import Owner
+    from metaserver.limits.turns import Share
+
+_READS_AT_ONCE: Final = 8
+#: What one read of the store is charged to the identity's share.
+_READ_S: Final = 0.0005
+
+
+@dataclass(frozen=True, slots=True)
+class CopyCheck:
+    """The new slice is compared in windows, each within one block."""
+
+    txn: ReadTxn
+    objects: VolumeObjects
+    block_bytes: int
+    share: Share
+    owner: Owner
+
+    async def require_same(self, chunk: bytes, op: CompactChunk) -> None:
+        """EPERM unless the new slice has the bytes of the ranges, with zeros for holes. Raises other FsErrors too."""
+        compact_chunk.require_unchanged(chunk, op, *compact_chunk.require_ranges(op))
+        size, width = sum(length for _, length in op.ranges), min(self.block_bytes, READ_BYTES_MAX)
+        windows: defaultdict[int, list[Extent]] = defaultdict(list)
+        async for part in self.share.paced(self._parts(chunk, op, width)):
+            if part.slice != ZEROS:
+                windows[part.pos - part.pos % width].append(part)
+        for start in range(0, size, width):
+            expected, parts = bytearray(min(width, size - start)), windows[start]
+            for first in range(0, len(parts), _READS_AT_ONCE):
+                some = parts[first : first + _READS_AT_ONCE]
+                for part, data in zip(some, await asyncio.gather(*map(self._old, some)), strict=True):
+                    expected[part.pos - start : part.pos - start + part.length] = data
+            if await self._read(op.slice, size, start, len(expected)) != expected:
+                raise FsError(errno.EPERM, f"slice {op.slice} is no copy of the bytes that it would replace in inode {op.ino}")
+
+    def _parts(self, chunk: bytes, op: CompactChunk, width: int) -> Iterator[Extent]:
+        """The old extents, cut so that each is in one block and one window. `pos` is the place in the new slice."""
+        base = 0
+        for pos, length in op.ranges:
+            yield extents.zeros(0, 0)  # a range without extents is work too
+            for one in extents.within(chunk, pos, pos + length):
+                at, off, left = base + one.pos - pos, one.off, one.length
+                while left:
+                    step = min(left, width - at % width, self.block_bytes - off % self.block_bytes)
+                    yield one._replace(pos=at, off=off, length=step)
+                    at, off, left = at + step, off + step, left - step
+            base += length
+
+    async def _old(self, part: Extent) -> bytes:
+        if not part.inline:
+            return await self._read(part.slice, part.size, part.off, part.length)
+        stored = self.txn.get(keys.inline(part.slice))
+        data = b"" if stored is None else (await self.objects.inline(bytes(stored)))[part.off : part.off + part.length]
+        if len(data) != part.length:
+            raise FsError(errno.EAGAIN, f"inline slice {part.slice} is gone")
+        return data
+
+    async def _read(self, number: int, size: int, off: int, length: int) -> bytes:
+        await self.share.turn(self.owner)
+        self.share.charge(_READ_S)
+        self.share.wake()
+        index, start = divmod(off, self.block_bytes)
+        return await self.objects.read(Block(number, index, min(self.block_bytes, size - off + start)), start, length)

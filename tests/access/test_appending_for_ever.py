@@ -1,0 +1,127 @@
+"""A mount that may only append makes room in a full chunk, and cannot alter a byte by that."""
+
+from __future__ import annotations
+
+import asyncio
+import errno
+import json
+import os
+import random
+from contextlib import AsyncExitStack, closing
+from typing import TYPE_CHECKING, Any
+
+import pytest
+
+from fuseclient.cache.attr import Attr
+from fuseclient.data import compaction
+from fuseclient.data.data_path import StoreDataPath
+from fuseclient.data.settings import DataSettings
+from fuseclient.objects import block
+from fuseclient.objects.stores import open_store
+from fuseclient.session.meta_client import MetaClient
+from fuseclient.session.slice_service import MetaSliceService
+from fuseclient.tls import Access, TlsFiles
+from fuseclient.volume_url import VolumeUrl
+from keelfs.node.bucket_keys import BucketKeys
+from metaserver.core.access.grant import Mode
+from metaserver.core.inode.inode_flags import APPEND
+from protos import meta_pb2 as pb
+from tests.access.granted import Site, secured
+from tests.access.samples import mkdir
+from tests.access.test_presigned_urls import BLOCK, contents, new_slice
+from tests.metaserver.stream_peer import ino_of
+
+if TYPE_CHECKING:
+    from collections.abc import AsyncIterator
+    from pathlib import Path
+
+SLICES_MAX = 16
+
+
+class Log:
+    """A file to which eve may only append: by her grant's mode, or by the file's flag."""
+
+    async def build(self, site: Site, url: str, stack: AsyncExitStack, why: str) -> Log:
+        self.site, self.stack = site, stack
+        self.store = stack.enter_context(closing(open_store(url)))
+        volume = await site.admin.make_volume(store=url, block_bytes=BLOCK, inline_bytes=100)
+        self.uuid = json.loads(volume.settings_json)["uuid"]
+        admin = await site.admin.peer()
+        home = await mkdir(admin, b"home")
+        self.ino = ino_of(await admin.change(mknod=pb.MkNod(parent=home, name=b"log", mode=0o100666)))
+        if why == "flag":
+            ino_of(await admin.change(set_flags=pb.SetFlags(ino=self.ino, flags=APPEND)))
+            self.eve = await site.mounted("eve", path=b"home", users=(1000,), groups=(100,), squash=True)
+        else:
+            self.eve = await site.mounted("eve", path=b"home", mode=Mode.APPEND_ONLY)
+        return self
+
+    async def opened(self) -> Any:
+        """The file in a new data path of eve's."""
+        certs = self.site.certs
+        access = Access(TlsFiles(certs / "ca.crt", certs / "eve.crt", certs / "eve.key").context())
+        meta = await MetaClient.connect(VolumeUrl.parse(f"keel://{self.site.admin.listen}/vol/home"), "eve", access=access)
+        self.stack.push_async_callback(meta.close)
+        self.service, self.names = MetaSliceService(meta), meta.settings.objects("vol")
+        path = StoreDataPath(self.store, self.service, DataSettings("vol", BLOCK, 100, uuid=self.uuid))
+        self.stack.push_async_callback(path.close)
+        return path.file(Attr((await meta.read(pb.Request(getattr=pb.GetAttr(ino=self.ino)))).attr))
+
+    async def copy(self, data: bytes) -> pb.CompactChunk:
+        """Upload `data`, and describe a compaction that replaces the whole file by it."""
+        number, known = await new_slice(self.eve), await self.service.read_with_owners(self.ino, 0)
+        self.store.put(self.names.key(number, 0, len(data)), block.encode(data, block.BlockId(self.uuid, number, 0, len(data))))
+        digest = compaction.digest(known.extents)
+        return pb.CompactChunk(ino=self.ino, slice=number, pos=[0], len=[len(data)], digest=digest, fills=True)
+
+
+@pytest.fixture(params=["mode", "flag"])
+async def log(tmp_path: Path, request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Log]:
+    monkeypatch.setattr("metaserver.core.data.extents.CHUNK_SLICES_MAX", SLICES_MAX)
+    monkeypatch.setattr("fuseclient.data.compaction._CROWDED_SLICES", SLICES_MAX // 2)
+    async with secured(tmp_path, buckets=BucketKeys()) as site, AsyncExitStack() as stack:
+        yield await Log().build(site, f"file://{tmp_path}/store", stack, request.param)
+
+
+def check_of(m: pb.CompactChunk) -> pb.CheckCopy:
+    return pb.CheckCopy(ino=m.ino, slice=m.slice, pos=m.pos, len=m.len, digest=m.digest)
+
+
+async def append(file: Any, lines: list[bytes]) -> None:
+    for line in lines:
+        file.write(file.size, memoryview(line), False, append=True)
+        await file.flush()
+
+
+async def test_appends_go_on_when_the_chunk_is_full(log: Log) -> None:
+    chance = random.Random(1)
+    lines = [b"inline\n"] + [chance.randbytes(chance.choice((9, 3000, BLOCK + 1))) for _ in range(3 * SLICES_MAX)]
+    await append(await log.opened(), lines)
+    assert await contents(await log.opened()) == b"".join(lines)
+
+
+async def test_two_appenders_meet_the_limit_together(log: Log) -> None:
+    lines = [b"%199d\n" % number for number in range(4 * SLICES_MAX)]
+    await asyncio.gather(append(await log.opened(), lines[::2]), append(await log.opened(), lines[1::2]))
+    assert sorted((await contents(await log.opened())).splitlines(keepends=True)) == lines
+
+
+async def test_a_compaction_cannot_alter_or_lose_a_byte(log: Log) -> None:
+    lines = [b"inline\n", os.urandom(500), os.urandom(500)]
+    await append(await log.opened(), lines)
+    data, eve = b"".join(lines), log.eve
+    honest = await log.copy(data)
+    assert (await eve.change(compact_chunk=honest)).errno == errno.EPERM
+    proof = (await eve.read(check_copy=check_of(honest))).data
+    for at in (0, 7, len(data) - 1):
+        forged = await log.copy(data[:at] + bytes([data[at] ^ 1]) + data[at + 1 :])
+        assert (await eve.read(check_copy=check_of(forged))).errno == errno.EPERM
+        forged.proof = proof
+        assert (await eve.change(compact_chunk=forged)).errno == errno.EAGAIN
+    forged.slice = await new_slice(eve)  # has no object
+    assert (await eve.read(check_copy=check_of(forged))).errno == errno.ENODATA
+    honest.proof = proof
+    assert (await eve.change(compact_chunk=honest)).count == 2
+    assert await contents(await log.opened()) == data
+    honest.digest = compaction.digest((await log.service.read_with_owners(log.ino, 0)).extents)
+    assert (await eve.read(check_copy=check_of(honest))).errno == errno.EINVAL  # only new slices are compared
