@@ -8,7 +8,8 @@
 - Written data is stored by flush (close(2)), fsync, O_SYNC, or when the data path's buffer fills. The next flush or fsync
   reports errors. `release` never waits: remaining dirty data is stored in the background.
 - Under a lease, a flush that has waited for the store also waits until the service has the commit. That adds little, and the
-  file then survives the mount. So does the flush of a large copy.
+  file then survives the mount. So does the flush of a large copy, or of one beside its source (`cp f f.bak`): until the
+  service has a copy, another mount's write to the source destroys it. Waiting for every copy would slow `cp -r`.
 - flush, fsync, truncation, fallocate and copy_range return when other mounts show the change. A synchronous write waits for
   that only with direct I/O. Otherwise it may hold a page, and the kernel follows it with an fsync.
 - A write with O_WRONLY | O_APPEND is direct. It returns when the kernel has dropped the pages that readers have filled.
@@ -480,22 +481,24 @@ class FileIo:
             return None
         file = handle.file
         if handle.losses == file.losses and (not file.dirty or file.gone):
-            return self._closing(file)
+            return self._closing(file, handle)
         return self._publish_closed(file, handle)
 
     async def _publish_closed(self, file: OpenFile, handle: Handle) -> None:
         await self._flush(file, handle)
-        if (waiting := self._closing(file)) is not None:
+        if (waiting := self._closing(file, handle)) is not None:
             await waiting
 
-    def _closing(self, file: OpenFile) -> Awaitable[None] | None:
+    def _closing(self, file: OpenFile, handle: Handle) -> Awaitable[None] | None:
         """What a close waits for when the data is committed."""
         drained = self._meta.drained() if file.is_bulky and not file.gone else None
-        return self._meta.visible(file.ino) if drained is None else self._visible_after(drained, file.ino)
+        return self._meta.visible(file.ino) if drained is None else self._visible_after(drained, handle)
 
-    async def _visible_after(self, drained: Awaitable[None], ino: int) -> None:
+    async def _visible_after(self, drained: Awaitable[None], handle: Handle) -> None:
         await drained
-        await self.visible(ino)
+        if handle.losses != handle.file.losses:  # the commit was refused: `mv` must keep its source
+            await self._flush(handle.file, handle)
+        await self.visible(handle.file.ino)
 
     def fsync(self, ino: int, fh: int, datasync: bool) -> Awaitable[None] | None:
         handle = self._handles.files.get(fh)
@@ -600,7 +603,7 @@ class FileIo:
         async with target.exclusive:
             attr, response = await self._change_range(target, offset2, pb.Request(copy_range=change))
         if response.count:
-            target.copied |= size_of(attr) > _SMALL_BYTES
+            target.copied |= size_of(attr) > _SMALL_BYTES or attr.fields.parent == source.attr.fields.parent
             self._times.note_unasked_if_due(ino)
         await self.visible(ino2)
         return response.count

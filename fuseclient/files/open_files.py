@@ -47,7 +47,7 @@ class OpenFile:
     unread: bool = False  # the next read counts for the access time
     gone: bool = False  # no name is left: dirty data need not be stored at the last close
     killing: bool = False  # a write that clears setuid and setgid is not committed yet
-    copied: bool = False  # copy_range has made it large
+    copied: bool = False  # copy_range has made it large, or a copy of a file beside it
     losses: int = 0  # how often writes could not be stored
     suspended: bool = False  # the journal is setting it aside
     _turn: asyncio.Lock | None = field(default=None, init=False)

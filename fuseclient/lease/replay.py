@@ -2,6 +2,7 @@
 
     a name cannot be made       the inode gets another name. It keeps its number, so later changes of it apply as they are
     contents cannot be changed  this and all later changes of the file go into a copy (files/shelter.py)
+    a file could not be moved   or linked: no later change may remove or replace it at its old name
     anything else               the change is left out, with a warning. It has no data
 
 Files are named at the end, because a later rename may still bring one to the place where its program wants it.
@@ -12,6 +13,7 @@ from __future__ import annotations
 import asyncio
 import errno
 import stat
+from itertools import zip_longest
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from fuseclient.cache.attr import Attr
@@ -67,6 +69,8 @@ class Replay:
         self._wanted: dict[int, Name] = {}  # where programs believe the inodes to be
         self._real: dict[int, Name] = {}  # where some of them are instead
         self._reasons: dict[int, str] = {}  # and why
+        self._occupied: dict[Name, int] = {}  # the old names of inodes whose renames were not applied
+        self._unlinked: set[int] = set()  # inodes that lack a name which their program has given them
         self._directories: set[int] = set()
         self._copies: dict[int, _Copy] = {}
         self._ownerless: dict[int, bytes] = {}  # packs whose first commit was refused, and their digests
@@ -94,11 +98,13 @@ class Replay:
         if kind not in footprint.FIELDS or kind in footprint.NEUTRAL:
             return False
         message = getattr(request, kind)
-        astray = {self._wanted.get(ino) for ino in (*self._real, *self._copies)}
+        astray = {self._wanted.get(ino) for ino in (*self._real, *self._copies)} | self._occupied.keys()
         is_copied = not self._copies.keys().isdisjoint(footprint.inodes(kind, message))
         return is_copied or (kind in ("rename", *_REMOVING) and not astray.isdisjoint(footprint.names(kind, message)))
 
     async def _try(self, request: pb.Request) -> FsError | None:
+        if await self._hits_unmoved(request) or await self._hits_unlinked(request):
+            return FsError(errno.EIO, "the name belongs to a file that could not be moved away")
         for left in reversed(range(TRIES)):
             try:
                 await self._send(request)
@@ -109,6 +115,36 @@ class Replay:
             else:
                 break
         return None
+
+    async def _hits_unmoved(self, request: pb.Request) -> bool:
+        """The service cannot tell: it compares `Request.found` only with what other mounts have changed."""
+        kind = request.WhichOneof("op") or ""
+        names = footprint.names(kind, getattr(request, kind)) if kind in ("rename", *_REMOVING) else ()
+        for name, meant in zip_longest(names, request.found[: len(names)]):
+            ino = self._occupied.get(name, meant)
+            if ino is not None and ino != meant and await self._leads_to(name, ino):
+                return True
+        return False
+
+    async def _hits_unlinked(self, request: pb.Request) -> bool:
+        """Whether the change would take what may be a file's last name. That name then counts as its place."""
+        if request.HasField("unlink"):
+            name, victims = (request.unlink.parent, request.unlink.name), request.found[:1]
+        elif request.HasField("rename") and not request.rename.flags & RENAME_EXCHANGE:
+            name, victims = (request.rename.parent2, request.rename.name2), request.found[1:2]
+        else:
+            return False
+        if self._unlinked.isdisjoint(victims) or not await self._leads_to(name, victims[0]):
+            return False
+        self._real[victims[0]], self._occupied[name] = name, victims[0]
+        return True
+
+    def _note_unmoved(self, request: pb.Request) -> dict[Name, int]:
+        """Returns the names that a rename should have taken from their inodes."""
+        moved = request.found[: 2 if request.rename.flags & RENAME_EXCHANGE else 1]
+        kept = dict(zip(footprint.names("rename", request.rename), moved, strict=False))
+        self._occupied |= kept
+        return kept
 
     def _note(self, attr: Attr, error: FsError) -> str:
         self.affected.update((attr.ino, attr.fields.parent))
@@ -131,6 +167,7 @@ class Replay:
         if ino in self._copies:  # the name must not lead to what the volume has of the file
             self._wanted[ino] = wanted
             self.affected.add(wanted[0])
+            self._note_unmoved(request)
             return
         error = await self._try(request)
         if error is None:
@@ -139,7 +176,7 @@ class Replay:
                 self._real.pop(ino, None)
             return
         if kind == "rename" and message.flags & RENAME_EXCHANGE:
-            self._leave_out(kind, attr, error)
+            await self._refuse_exchange(request, attr, error)
             return
         self._wanted[ino], self._reasons[ino] = wanted, self._note(attr, error)
         real = await self._name_aside(request, kind, attr, fields)
@@ -152,13 +189,25 @@ class Replay:
                 draft.put(0, draft.size, [Piece(0, draft.size, 0, lambda off, length: _part(target, off, length))])
         elif kind == "rename" and await self._leads_to((message.parent, message.name), ino):
             self._real[ino] = (message.parent, message.name)
+            self._note_unmoved(request)
         else:
-            self._real.pop(ino, None)
+            if kind == "link":
+                self._unlinked.add(ino)
+            else:
+                self._real.pop(ino, None)
             self._leave_out(kind, attr, error)
+
+    async def _refuse_exchange(self, request: pb.Request, attr: Attr, error: FsError) -> None:
+        """Either file may have the new data, so both stay where they are."""
+        shelter, names, why = self._shelter, self._known | self._wanted, self._note(attr, error)
+        kept = self._note_unmoved(request)
+        for (real, ino), wanted in zip(kept.items(), reversed(kept), strict=True):
+            if await self._leads_to(real, ino):
+                shelter.tell(shelter.path(wanted, names), shelter.place(real, names | self._real), why)
 
     def _forget_if_in_place(self, ino: int) -> None:
         """A rename is about to replace this inode."""
-        if ino not in self._real and ino not in self._copies:
+        if ino not in self._real and ino not in self._copies and ino not in self._unlinked:
             self._wanted.pop(ino, None)
 
     async def _name_aside(self, request: pb.Request, kind: str, attr: Attr, fields: tuple[str, str]) -> Name | None:
@@ -254,6 +303,7 @@ class Replay:
             length = max(min(op.length, origin.size - op.offset), 0)
             draft.put(op.offset2, op.offset2 + length, origin.between(op.offset, op.offset + length, op.offset2 - op.offset))
             draft.is_torn |= origin.lacks_base
+            draft.has_source = True
 
     # --- the end ---
 

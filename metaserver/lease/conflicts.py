@@ -29,7 +29,8 @@ if TYPE_CHECKING:
 #: The last late change is remembered for at least this many inodes. Forgetting one can only set a change aside needlessly.
 REMEMBERED: Final = 16_384
 #: If a change that the mount had not seen looks this much older than the mount's own, the leader's clock was set back.
-_SET_BACK_NS: Final = 900 * 10**9
+#: The mount's own unanswered changes are younger: a pack waits for 10 s at most, and a lease lapses.
+_SET_BACK_NS: Final = 30 * 10**9
 _CONTENTS: Final = int(SetAttrValid.SIZE | SetAttrValid.MTIME | SetAttrValid.MTIME_NOW)
 
 

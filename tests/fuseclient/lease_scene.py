@@ -91,8 +91,8 @@ class Mount:
         await close(self.fs, attr.ino, opened.fh)
         return data
 
-    async def rename(self, path: str, target: str) -> None:
-        await answer(self.fs.rename(*await self.place(path), *await self.place(target), 0, USER))
+    async def rename(self, path: str, target: str, flags: int = 0) -> None:
+        await answer(self.fs.rename(*await self.place(path), *await self.place(target), flags, USER))
 
     async def link(self, path: str, target: str) -> None:
         await answer(self.fs.link(await self.ino(path), *await self.place(target), USER))

@@ -7,6 +7,7 @@ import contextlib
 import errno
 import os
 import stat
+import time
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -14,12 +15,13 @@ import pytest
 from lease_scene import Mount, Scene, scene
 from local_mount import USER
 from structlog.testing import capture_logs
-from test_filesystem_files import write
+from test_filesystem_files import close, write
 from test_filesystem_names import answer
 
 from fuseclient.data.draft import Draft, Piece
 from fuseclient.errors import FsError
 from fuseclient.operations import FATTR_MODE
+from metaserver.core.entry import RENAME_EXCHANGE
 from metaserver.session import dormant
 from protos import meta_pb2 as pb
 from tests.waiting import until
@@ -168,6 +170,64 @@ async def test_names_that_the_mount_has_forgotten_come_from_the_service(both: Sc
         async with meanwhile(both):
             await both.two.write("d/f", THEIRS)
     assert await set_aside(both) == {"d/f": MINE}
+
+
+@pytest.mark.parametrize("how", ["rename", "link", "link and unlink"])
+async def test_a_file_that_could_not_be_moved_away_is_not_replaced(both: Scene, how: str) -> None:
+    await both.one.mkdir("d/archive")
+    await both.one.sync()
+    async with both.away():
+        await (both.one.rename if how == "rename" else both.one.link)("d/f", "d/archive/f")
+        if how == "link and unlink":
+            await both.one.unlink("d/f")
+        await both.one.write("d/tmp", MINE)
+        await both.one.rename("d/tmp", "d/f")
+        async with meanwhile(both):
+            await answer(both.two.fs.rmdir(*await both.two.place("d/archive"), USER))
+    assert await set_aside(both) == {"d/archive/f": OLD, "d/f": MINE}
+
+
+@pytest.mark.parametrize("names", [("d/tmp", "d/f"), ("d/f", "d/tmp")])
+async def test_the_unlink_after_a_refused_exchange_does_not_remove_the_new_file(both: Scene, names: tuple[str, str]) -> None:
+    async with both.away():
+        await both.one.write("d/tmp", MINE)
+        await both.one.rename(*names, RENAME_EXCHANGE)
+        await both.one.unlink("d/tmp")
+        async with meanwhile(both):
+            await both.two.unlink("d/f")
+    assert await set_aside(both) == {"d/f": MINE}
+
+
+@pytest.mark.parametrize("how", ["small copy", "large write"])
+async def test_a_close_that_waits_for_its_commit_reports_the_refusal(both: Scene, how: str) -> None:
+    """A copy has no data of its own that could be set aside, so its close must not succeed before the service has it."""
+    fs, source = both.one.fs, await both.one.ino("d/f")
+    async with both.away():
+        reading = await answer(fs.open(source, os.O_RDONLY, USER))
+        if how == "small copy":
+            attr, opened = await answer(fs.create(*await both.one.place("d/copy"), 0o644, 0, os.O_WRONLY, USER))
+            ino = attr.ino
+            await fs.copy_range(source, reading.fh, 0, ino, opened.fh, 0, len(OLD), USER)
+        else:
+            ino, opened = source, await answer(fs.open(source, os.O_WRONLY, USER))
+            await write(fs, ino, opened.fh, 0, MINE * 200)
+            await both.one.data.store()
+        closing = asyncio.ensure_future(close(fs, ino, opened.fh))
+        async with meanwhile(both):
+            await both.two.write("d/f", THEIRS)
+    with pytest.raises(FsError, match="EIO"):
+        await closing
+
+
+async def test_a_write_after_the_clock_was_set_back_is_not_overwritten(both: Scene, monkeypatch: pytest.MonkeyPatch) -> None:
+    async with both.away():
+        with monkeypatch.context() as patch:
+            patch.setattr(type(both.one.meta.time), "now_ns", lambda _: time.time_ns() + 300 * 10**9)
+            await both.one.write("d/f", MINE)
+        async with meanwhile(both):
+            await both.two.write("d/f", THEIRS)
+    assert await set_aside(both) == {"d/f": MINE}
+    assert (await both.two.read("d/f"), await both.two.read("e/other")) == (THEIRS, OTHER)
 
 
 async def test_a_file_beyond_a_quota_does_not_replace_the_old_one(both: Scene) -> None:
