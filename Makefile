@@ -5,7 +5,7 @@ BIN    := $(VENV)/bin
 LIBRARIES := .venv-ecosystem
 PROTOS := $(sort $(wildcard protos/*.proto))
 
-.PHONY: help setup setup-dev demo test test-sync lint protos protos-check lock soak upgrade-test image kubernetes manifests posix-suite bench bench-goals bench-models bench-urls ecosystem jepsen jepsen-defects jepsen-long clean
+.PHONY: help setup setup-dev demo test test-sync lint protos protos-check lock soak upgrade-test image kubernetes manifests posix-suite bench bench-goals bench-models bench-urls bench-worst ecosystem jepsen jepsen-defects jepsen-long clean
 
 help:            ## this list
 	@grep -hE '^[a-z-]+:.*##' $(MAKEFILE_LIST) | sed -E 's/:.*##/\t/' | expand -t 16
@@ -71,6 +71,9 @@ bench-models: setup-dev ## model data behind a limited link to MinIO: cache grou
 
 bench-urls: $(LIBRARIES)/.ready ## Parquet and safetensors by URL, against a mount and s3fs; updates docs/BENCHMARKS.md
 	$(LIBRARIES)/bin/python -m bench.urls --record
+
+bench-worst: setup-dev ## the leader's longest step for the worst input of every operation; updates docs/BENCHMARKS.md
+	$(BIN)/python -m bench.worst --record
 
 jepsen: setup-dev ## real clusters under faults, their histories judged: 10 minutes; results in jepsen/results
 	$(BIN)/python -m jepsen matrix short

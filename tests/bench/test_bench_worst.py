@@ -1,0 +1,19 @@
+"""The table of worst inputs, and the meter that it relies on."""
+
+from __future__ import annotations
+
+from bench.worst.__main__ import measure
+from bench.worst.inputs import Inputs
+from bench.worst.leader import leading
+from bench.worst.table import WITHOUT_ROW, WORST, names
+
+
+def test_every_operation_and_admin_call_has_a_row_or_a_reason():
+    assert sorted(names()) == sorted([*WORST, *[name for its in WITHOUT_ROW.values() for name in its]])
+
+
+def test_a_small_trial_measures_its_rows_and_checks_the_volume(tmp_path):
+    with leading(tmp_path) as leader:
+        steps = dict(measure(Inputs(leader, depth=130, links=300), ["lookup", "rmdir", "Admin.Summary"]))
+    assert list(steps)[:3] == ["`lookup`", "`rmdir`", "`Admin.Summary`"]
+    assert all(steps.values())
