@@ -35,6 +35,7 @@ CRED: Final = {"groups": range(wire.GROUPS_MAX), "enforce": True}
 #: Of files that have no limit but their size. More chunks only take more steps.
 SHREDDED_CHUNKS, SPARSE_CHUNKS = 4, 1 << 14
 _PIECE: Final = 32  # levels
+_NEW: Final = b"new"
 _ID: Final = 2**32 - 1
 _TOO_MUCH: Final = (errno.E2BIG, errno.EINVAL, errno.EFBIG, errno.ENOSPC, errno.EOPNOTSUPP)
 
@@ -147,17 +148,22 @@ class Inputs:
     def file(self, parent: int = 0, name: bytes = b"") -> int:
         return ino_of(self.tenant.do("mknod", parent=parent or self.bottom, name=name or self.name(), mode=0o100666))
 
+    def _put(self, ino: int, parent: int, name: bytes) -> int:
+        """Move the file that was built near the top, where that is fast."""
+        self.tenant.do("rename", parent=self.top, name=_NEW, parent2=parent or self.bottom, name2=name or self.name())
+        return ino
+
     def attributed(self, parent: int = 0, name: bytes = b"") -> int:
         """A file with the most extended attributes, in number and in bytes."""
-        ino, value = self.file(parent, name), bytes(model.XATTRS_BYTES_MAX // model.XATTRS_MAX - 63)
+        ino, value = self.file(self.top, _NEW), bytes(model.XATTRS_BYTES_MAX // model.XATTRS_MAX - 63)
         self.tenant.all(
             ("setxattr", {"ino": ino, "name": b"user.%058d" % at, "value": value}) for at in range(model.XATTRS_MAX)
         )
-        return ino
+        return self._put(ino, parent, name)
 
     def shredded(self, parent: int = 0, name: bytes = b"", chunks: int = SHREDDED_CHUNKS) -> int:
         """A file whose chunks have the most extents, and the most slices."""
-        ino, each = self.file(parent, name), model.EXTENTS_MAX // model.CHUNK_SLICES_MAX
+        ino, each = self.file(self.top, _NEW), model.EXTENTS_MAX // model.CHUNK_SLICES_MAX
         numbers, asks = self.numbers(ops.LEASE_SLICES, chunks * model.CHUNK_SLICES_MAX), list[Ask]()
         for chunk in range(chunks):
             row = [
@@ -167,16 +173,16 @@ class Inputs:
             ]
             asks += [("commit_slices", {"ino": ino, "slices": row[at : at + 256]}) for at in range(0, len(row), 256)]
         self.tenant.all(asks)
-        return ino
+        return self._put(ino, parent, name)
 
     def sparse(self, parent: int = 0, name: bytes = b"", chunks: int = SPARSE_CHUNKS) -> int:
         """A file with one byte in each of very many chunks."""
-        ino = self.file(parent, name)
+        ino = self.file(self.top, _NEW)
         row = [
             {"chunk": at, "slice": one, "size": 1, "len": 1} for at, one in enumerate(self.numbers(ops.LEASE_SLICES, chunks))
         ]
         self.tenant.all(("commit_slices", {"ino": ino, "slices": row[at : at + 64]}) for at in range(0, chunks, 64))
-        return ino
+        return self._put(ino, parent, name)
 
     def heavy(self, parent: int = 0) -> dict[bytes, int]:
         """A new file of each large kind, by its name."""

@@ -111,12 +111,12 @@ def _resolve(w: Inputs) -> Fields:
 
 
 def _acquire_lease(w: Inputs) -> Iterator[None]:
-    places = [w.directory(w.chains[1][-1]) for _ in range(2)]
+    places = [w.directory(w.top) for _ in range(2)]  # deep directories get no lease
     w.heavy(places[0])
     w.tenant.all(("mknod", {"parent": places[1], "name": long_name(at), "mode": 0o100644}) for at in range(w.links // 8))
     holder = w.session(leases=True)
     yield
-    for ino in places:
+    for ino in [*places, w.bottom, w.wide]:
         holder.do("acquire_lease", allowed=errno.EAGAIN, ino=ino, entries_max=1 << 20)
     holder.close()
 
