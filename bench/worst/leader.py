@@ -15,7 +15,7 @@ import time
 from typing import TYPE_CHECKING, Any, Final
 from unittest import mock
 
-from bench.programs import BenchError, answers, run, wait_until
+from bench.programs import BenchError, run, wait_until
 from keelfs.main import main
 from keelfs.node import local_plan
 from keelfs.node.cluster_up import LocalCluster
@@ -74,7 +74,7 @@ def leading(home: Path) -> Iterator[Leader]:
     process = context.Process(target=_serve, args=(plan.data(node), plan.log(node), meter))
     process.start()
     try:
-        wait_until(lambda: answers(int(node.admin.rpartition(":")[2])), "the server did not start", plan.log(node))
+        wait_until(lambda: meter[_TOTAL] > 0, "the server did not start", plan.log(node))
         yield Leader(plan, meter)
     finally:
         process.kill()
