@@ -194,12 +194,11 @@ class Inputs:
         """The inodes of one file of each large kind, for requests that leave them as large."""
         return [*self.heavy().values(), self.linked]
 
-    def locked(self, session: Session, files: int = 1) -> int:
-        """Let a session hold the most locks on each of some new files, each for another owner. Returns the last file."""
-        for _ in range(files):
-            ino = self.file(self.top)
-            session.all(
-                ("set_lock", {"ino": ino, "owner": at, "type": locks.F_WRLCK, "first": 2 * at, "last": 2 * at})
-                for at in range(locks.HELD_MAX - 1)
-            )
+    def locked(self, session: Session) -> int:
+        """A new file on which the session holds the most locks, each for another owner."""
+        ino = self.file(self.top)
+        session.all(
+            ("set_lock", {"ino": ino, "owner": at, "type": locks.F_WRLCK, "first": 2 * at, "last": 2 * at})
+            for at in range(locks.HELD_MAX - 1)
+        )
         return ino

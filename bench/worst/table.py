@@ -228,7 +228,7 @@ def _removexattr(w: Inputs) -> Fields:
 
 
 def _locks(w: Inputs) -> Iterator[None]:
-    """One release lets all the waiters go on."""
+    """The end of the holder's session lets all the waiters go on."""
     holder, waiter = w.session(), w.session()
     ino = w.locked(holder)
     whole = {"ino": ino, "type": locks.F_RDLCK, "last": locks.LAST}
@@ -244,8 +244,9 @@ def _locks(w: Inputs) -> Iterator[None]:
 
 def _close_session(w: Inputs) -> Iterator[None]:
     session = w.session()
-    w.locked(session, files=32 * w.links // model.NAMES_MAX or 1)
-    session.all((("tmpfile", {"parent": w.top, "mode": 0o600}) for _ in range(w.links // 8)), acknowledge=False)
+    w.locked(session)
+    opened = session.all((("tmpfile", {"parent": w.top, "mode": 0o600}) for _ in range(w.links // 4)), acknowledge=False)
+    session.all((("set_lock", {"ino": ino_of(one), "type": locks.F_WRLCK}) for one in opened), acknowledge=False)
     yield
     session.close()
 

@@ -441,6 +441,13 @@ def encode_account(account: KeptAccount) -> bytes:
     return _ACCOUNT_LIMITED.pack(VERSION, parent, used, files, dirs, height, *limits, since_ns, inherited)
 
 
+def parent_of_account(value: bytes) -> int:
+    """Like `decode_account(value).parent`, in a fraction of the time."""
+    if len(value) not in (_ACCOUNT_BYTES, _ACCOUNT_LIMITED.size) or value[0] != VERSION:
+        return decode_account(value).parent
+    return int.from_bytes(value[1:9])
+
+
 def decode_account(value: bytes) -> KeptAccount:
     if len(value) == _ACCOUNT_BYTES and value[0] == VERSION:
         _, parent, used, files, dirs, height = _account_unpack(value)

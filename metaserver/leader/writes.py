@@ -325,6 +325,16 @@ class Writes:
         try:
             for number, volume, part in entries:
                 self._submit_entry(number, volume, part)
+        except Exception as error:
+            self._break(error)
+            return
+        if walks is not None and walks.seconds >= WALKS_S:  # the estimate was a long walk too, and a single node applies at once
+            asyncio.get_running_loop().call_soon(self._flush)
+        else:
+            self._flush()
+
+    def _flush(self) -> None:
+        try:
             self._replicator.flush()
         except Exception as error:
             self._break(error)

@@ -139,7 +139,7 @@ class Walks:
             if value is None or len(passed) not in ancestors.LEVELS:
                 return self._deepest
             passed.append(ino)
-            ino = codec.decode_account(value).parent
+            ino = codec.parent_of_account(value)
         depth = depths[ino]
         for one in reversed(passed):
             depths[one] = depth = depth + 1

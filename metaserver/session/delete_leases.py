@@ -39,7 +39,7 @@ CLAIM_DEFAULT: Final = 256
 CLAIM_S: Final = 60.0
 CLAIMED_MAX: Final = 8192  # slices that one session may have claimed at a time
 #: Queue entries examined for one claim or one announcement. The queue may be long, and this runs on the event loop.
-SCAN_MAX: Final = 8192
+SCAN_MAX: Final = 4096
 #: Slices that are due and still queued, for a volume with a capacity: this many, and one for each 4 KiB of it.
 UNDELETED_FREE: Final = 1 << 15
 #: Every mount polls the queue. After a long scan has found nothing, the claims of that volume get nothing for a while.

@@ -86,7 +86,7 @@ def among(txn: ReadTxn, volume: int, inodes: Iterable[int]) -> list[int] | None:
 
     def parent_of(number: int) -> int:
         value = txn.get(keys.tree(number))
-        return parents.setdefault(number, 0 if value is None else codec.decode_account(value).parent)
+        return parents.setdefault(number, 0 if value is None else codec.parent_of_account(value))
 
     for _, chain in ancestors.climb(places, parent_of):
         if chain:
