@@ -431,6 +431,9 @@ WORST: Final[dict[str, Row]] = {
     **_rows("Admin.DestroyVolume DestroyVolume", _destroy),
 }
 
+#: The rows that cannot be repeated.
+ONCE: Final = frozenset(WORST[name] for name in ("resolve", "clone", "RemoveTree", "LoadNodes", "DestroyVolume"))
+
 WITHOUT_ROW: Final = {
     "no client can make their input large": (
         *("confirm", "await_heard", "return_room", "join_group", "Admin.CreateVolume", "CreateVolume", "Admin.Finalize"),

@@ -15,5 +15,5 @@ def test_every_operation_and_admin_call_has_a_row_or_a_reason():
 def test_a_small_trial_measures_its_rows_and_checks_the_volume(tmp_path):
     with leading(tmp_path) as leader:
         steps = dict(measure(Inputs(leader, depth=130, links=300), ["lookup", "rmdir", "Admin.Summary"]))
-    assert list(steps)[:3] == ["`lookup`", "`rmdir`", "`Admin.Summary`"]
-    assert all(steps.values())
+    assert list(steps) == ["`lookup`", "`rmdir`", "`Admin.Summary`"]
+    assert all(map(min, steps.values()))
