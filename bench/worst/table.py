@@ -270,11 +270,13 @@ def _lease_ids(w: Inputs) -> Iterator[None]:
 
 
 def _reap(w: Inputs) -> Iterator[None]:
-    names = w.heavy()
+    names, holder = w.heavy(), w.session()
+    holder.all(("open", {"ino": ino}) for ino in names.values())
     w.admin.call("Admin.SetVolume", name=VOLUME, settings_json=json.dumps({"trash_days": 0}))
     w.tenant.all(("unlink", {"parent": w.bottom, "name": name}) for name in names)
     w.admin.call("Admin.SetVolume", name=VOLUME, settings_json=json.dumps({"trash_days": 1}))
     yield
+    holder.close()
 
 
 def _clone(w: Inputs) -> Iterator[None]:
@@ -282,7 +284,7 @@ def _clone(w: Inputs) -> Iterator[None]:
     yield
     for ino in inodes[:-1]:
         w.tenant.do("clone", ino=ino, parent=w.chains[1][-1], name=w.name(), cred=CRED)
-    w.root.do("clone", ino=w.top, parent=w.root.attached.root, name=b"clone")
+    w.root.do("clone", ino=w.top, parent=w.root.attached.root, name=b"clone", cred={"enforce": True})
 
 
 def _remove_tree(w: Inputs) -> Iterator[None]:
