@@ -84,18 +84,19 @@ class AdminService(ClusterAdmin, GrantAdmin, admin_pb2_grpc.AdminServicer):
         made = ops.CreateVolume(name, settings, request.uid, request.gid, request.mode or 0o755)
         _require(await leader_state.writes.call(made, by=call.identity), name)
         _log.info("volume created", volume=name)
-        return self._volume(self._find(name))
+        return await self._described(name)
 
     @answering
     async def ListVolumes(self, request: admin_pb2.ListVolumesRequest, call: Call) -> admin_pb2.ListVolumesReply:
         await self._reported(call=call)
+        doomed = {} if call.glances else await status.doomed_counts(self._txn)
         volumes = list(reads.volumes(self._txn))
-        return admin_pb2.ListVolumesReply(volumes=[self._volume(volume, brief=call.glances) for volume in volumes])
+        return admin_pb2.ListVolumesReply(volumes=[self._volume(volume, doomed.get(volume.id, 0)) for volume in volumes])
 
     @answering
     async def GetVolume(self, request: admin_pb2.GetVolumeRequest, context: object) -> admin_pb2.Volume:
         await self._reported(request.name)
-        return self._volume(self._find(request.name))
+        return await self._described(request.name)
 
     @answering
     async def DestroyVolume(self, request: admin_pb2.DestroyVolumeRequest, call: Call) -> admin_pb2.DestroyVolumeReply:
@@ -133,7 +134,7 @@ class AdminService(ClusterAdmin, GrantAdmin, admin_pb2_grpc.AdminServicer):
             change = ops.SetVolume(volume.id, request.settings_json)
             _require(await leader_state.writes.call(change, by=call.identity), volume.name)
         _log.info("volume settings changed", volume=volume.name, changes=without_keys(request.settings_json))
-        return self._volume(self._find(request.name))
+        return await self._described(request.name)
 
     def _require_sealable(self, leader_state: LeaderState, volume: Volume, changes_json: str) -> None:
         if "encryption" in sealing_in(changes_json) - sealing_in(volume.settings_json):
@@ -208,7 +209,12 @@ class AdminService(ClusterAdmin, GrantAdmin, admin_pb2_grpc.AdminServicer):
             message = f"volume {volume.name!r} is not empty ({inodes} inodes{where}); empty it, or use --force"
             raise AdminError(errno.ENOTEMPTY, "not-empty", message)
 
-    def _volume(self, volume: Volume, *, brief: bool = False) -> admin_pb2.Volume:
+    async def _described(self, name: str) -> admin_pb2.Volume:
+        doomed = await status.doomed_counts(self._txn)
+        volume = self._find(name)
+        return self._volume(volume, doomed[volume.id])
+
+    def _volume(self, volume: Volume, doomed: int) -> admin_pb2.Volume:
         usage, held = status.usage_of(self._txn, volume), quarantine.find(self._txn, volume.id)
         return admin_pb2.Volume(
             name=volume.name,
@@ -220,7 +226,7 @@ class AdminService(ClusterAdmin, GrantAdmin, admin_pb2_grpc.AdminServicer):
             trash_bytes=usage.trash.bytes if usage else 0,
             trash_inodes=usage.trash.inodes if usage else 0,
             created_ns=volume.created_ns,
-            slices_doomed=0 if brief else status.doomed_count(self._txn, volume.id),
+            slices_doomed=doomed,
             destroyed=volume.destroyed,
             loading=volume.loading,
             next_slice=status.next_slice(self._txn),
@@ -252,7 +258,7 @@ class AdminService(ClusterAdmin, GrantAdmin, admin_pb2_grpc.AdminServicer):
 
     @answering
     async def FinishLoad(self, request: admin_pb2.FinishLoadRequest, context: object) -> admin_pb2.Volume:
-        return self._volume(self._find(await self._dumps.finish(self._reign(), request)))
+        return await self._described(await self._dumps.finish(self._reign(), request))
 
     # --- quotas ---
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
 from typing import TYPE_CHECKING, Final
 
@@ -36,10 +37,10 @@ async def described(
         reply.symlink = reads.readlink(txn, inode.ino)
     elif inode.is_reg and (scope is None or scope.subtree.permits(inode, READ)):
         volume = reads.volume(txn, inode.volume)
-        _add_chunks(txn, reply, inode, volume)
+        await _add_chunks(txn, reply, inode, volume)
         if has_sources(volume.settings_json):
             reply.settings_json = volume.settings_json
-    reply.paths.extend(await _paths(txn, inode.ino, scope))  # last, because the state may change meanwhile
+    reply.paths.extend(await _paths(txn, inode.ino, scope))
     if leader_state is None:
         return reply
     reply.open_by = leader_state.open_files.count_of_inode(inode.ino)
@@ -64,28 +65,29 @@ async def _paths(txn: ReadTxn, ino: int, scope: Scope | None) -> list[bytes]:
     return found
 
 
-def _add_chunks(txn: ReadTxn, reply: admin_pb2.InodeInfoReply, inode: Inode, volume: Volume) -> None:
-    """Add the chunks that have extents, up to a readable number."""
+async def _add_chunks(txn: ReadTxn, reply: admin_pb2.InodeInfoReply, inode: Inode, volume: Volume) -> None:
+    """Add the chunks that have extents, up to a readable number. The file may change between two of them."""
     size = block_bytes(volume.settings_json)
     spanned = -(-inode.size // CHUNK_BYTES)
     shown = extents = first = 0
     while first < spanned:
         part = reads.read_slices(txn, inode.ino, first, min(64, spanned - first))
         shared = reads.shared_slices(txn, part)
-        for index, found in sorted(part.chunks.items()):
+        async for index, found in paced(sorted(part.chunks.items())):
             shown += 1
             extents += len(found)
             if shown > CHUNKS_SHOWN_MAX or extents > EXTENTS_SHOWN_MAX:
                 reply.truncated = True
                 return
             chunk = reply.chunks.add(index=index)
-            for e in found:
+            async for e in paced(found):
                 objects = [] if e.inline or e.slice == ZEROS else object_keys(*named(volume, e), size)
                 added = chunk.extents.add(
                     pos=e.pos, len=e.length, slice=e.slice, off=e.off, size=e.size, inline=e.inline, objects=objects
                 )
                 added.owners = shared.get(e.slice, 1)
         first += part.covered
+        await asyncio.sleep(0)
         if first >= 64 * CHUNKS_SHOWN_MAX:  # a file that is nearly all hole
             reply.truncated = first < spanned
             return

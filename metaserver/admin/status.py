@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import functools
 import importlib.metadata
@@ -36,6 +37,7 @@ if TYPE_CHECKING:
 
 #: The most queue entries counted for a status; a longer queue is reported as at least this.
 _COUNT_MAX: Final = 100_000
+_PAGE: Final = 1000
 
 
 @functools.cache
@@ -55,14 +57,18 @@ def rss_bytes() -> int:
         return 0
 
 
-def doomed_count(txn: ReadTxn, volume: int | None = None) -> int:
-    """Slices that wait for deletion, of one volume or all."""
-    count = 0
-    for seen, slice_ in enumerate(reads.doomed(txn)):
-        if seen >= _COUNT_MAX:
+async def doomed_counts(txn: ReadTxn) -> Counter[int]:
+    """Slices that wait for deletion, by volume. Other work runs between two pages."""
+    counts: Counter[int] = Counter()
+    after = 0
+    for _ in range(0, _COUNT_MAX, _PAGE):
+        page = list(itertools.islice(reads.doomed(txn, after), _PAGE))
+        counts.update([one.volume for one in page])
+        if len(page) < _PAGE:
             break
-        count += volume is None or slice_.volume == volume
-    return count
+        after = page[-1].slice
+        await asyncio.sleep(0)
+    return counts
 
 
 class VolumeUsage(NamedTuple):
@@ -118,6 +124,7 @@ def orphan_count(txn: ReadTxn) -> int:
 
 async def reply(resources: ServerResources, leadership: Leadership, *, brief: bool) -> admin_pb2.StatusReply:
     """The current status. Data that only the leader has is missing on other nodes."""
+    doomed = 0 if brief else (await doomed_counts(resources.store)).total()
     store, identity, log = resources.store, resources.replicator.identity, resources.replicator.status()
     leader_state, leader = leadership.leader_state, leadership.leader
     resources.policy.trust.refresh()
@@ -147,7 +154,7 @@ async def reply(resources: ServerResources, leadership: Leadership, *, brief: bo
         store_bytes=store.stat().used_bytes,
         uptime_ms=int((resources.clock() - (leadership.opened_s or 0.0)) * 1000),
         orphans=leader_state.orphans.count if leader_state is not None else 0 if brief else orphan_count(store),
-        slices_doomed=0 if brief else doomed_count(store),
+        slices_doomed=doomed,
         read_only=reason is not None,
         read_only_reason=reason or "",
         rss_bytes=rss_bytes(),

@@ -12,7 +12,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from dataclasses import dataclass, field
-from functools import partial
+from functools import cache, partial
 from typing import TYPE_CHECKING, Final
 
 import structlog
@@ -554,4 +554,5 @@ class LeaderState:
             return iter(())
         store = self._resources.store
         held = {volume for volume, _ in quarantine.all_quarantines(store)}
-        return (one for one in reads.doomed(store, after) if one.volume not in held and not self.stores.why_barred(one.volume))
+        is_barred = cache(self.stores.why_barred)
+        return (one for one in reads.doomed(store, after) if one.volume not in held and not is_barred(one.volume))

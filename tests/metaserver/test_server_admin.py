@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import errno
 import json
 
@@ -12,7 +13,8 @@ from grpc_reflection.v1alpha import reflection_pb2, reflection_pb2_grpc
 from stream_peer import ino_of, serving
 
 from metaserver.admin.inode_info import object_keys
-from metaserver.core import keys
+from metaserver.admin.status import doomed_counts
+from metaserver.core import keys, reads
 from metaserver.core.model import Extent
 from metaserver.port.health import CLIENTS
 from metaserver.port.ports import ADMIN_SERVICE
@@ -193,3 +195,12 @@ async def test_with_damaged_metadata_the_slices_in_use_are_unknown(tmp_path):
         with pytest.raises(grpc.aio.AioRpcError, match="keelfs fsck") as caught:
             [piece async for piece in call]
         assert dict(caught.value.trailing_metadata())["keelfs-reason"] == "damaged"
+
+
+async def test_a_long_delete_queue_is_counted_in_pages(monkeypatch):
+    monkeypatch.setattr("metaserver.admin.status._PAGE", 2)
+    turns = []
+    queue = [reads.Doomed(number, 1, 1 + number % 2, 0) for number in range(1, 6)]
+    monkeypatch.setattr(reads, "doomed", lambda _, after: iter(queue[after:]))
+    asyncio.get_running_loop().call_soon(turns.append, "another client")
+    assert (await doomed_counts(None), turns) == ({1: 2, 2: 3}, ["another client"])
