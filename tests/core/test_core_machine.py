@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import stat
+from collections import Counter
 from typing import TYPE_CHECKING, Any
 from unittest import mock
 
@@ -91,8 +92,9 @@ class CoreBesideModel(RuleBasedStateMachine):
 
     def compare(self, node: Node) -> None:
         inode = reads.getattr(self.world.txn, node.ino)
+        charge = charge_of(node, reads.read_slices(self.world.txn, node.ino, 0, 4).chunks) if node.bytes else 0
         got = (inode.mode, inode.uid, inode.gid, inode.nlink, inode.size, inode.allocated)
-        assert got == (node.kind | node.perm, node.uid, node.gid, self.tree.nlink(node), node.size, len(node.bytes)), node
+        assert got == (node.kind | node.perm, node.uid, node.gid, self.tree.nlink(node), node.size, charge), node
         assert (inode.atime_ns, inode.mtime_ns, inode.ctime_ns) == (node.atime, node.mtime, node.ctime), node
 
     # --- rules --------------------------------------------------------------------------------------------------------
@@ -280,6 +282,15 @@ def bytes_of(chunks: dict[int, list[Extent]]) -> dict[int, tuple[int, int]]:
         for one in chunk
         for at in range(one.length)
     }
+
+
+def charge_of(node: Node, chunks: dict[int, list[Extent]]) -> int:
+    """I10: each chunk counts for the model's bytes in it, or for its state if that is more."""
+    total = 0
+    for index, covered in Counter(at // CHUNK_BYTES for at in node.bytes).items():
+        inline = sum({one.slice: one.size for one in chunks[index] if one.inline}.values())
+        total += max(covered, 64 * len(chunks[index]) + inline // 4 - (0 if index else 4096))
+    return total
 
 
 def replayed(log: list[Entry]) -> DictTxn:
