@@ -723,7 +723,8 @@ class MetaClient:
 
     def _resume(self, found: Found) -> None:
         attached, uuid = found.attached, VolumeSettings.parse(found.attached.settings_json).uuid  # a new cluster reuses numbers
-        is_same = attached.volume_id == self.volume_id and self.settings.uuid in (uuid, "")  # a successor has no settings yet
+        # A successor has no settings yet.
+        is_same = attached.volume_id == self.volume_id and (uuid == self.settings.uuid or not self.settings.store_url)
         if not is_same or attached.root != self.root:
             what = "directory" if is_same else "volume"
             raise ClientError(f"{self.url} is now another {what} than the mounted one. Unmount it, and mount it again.")

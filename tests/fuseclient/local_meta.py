@@ -95,7 +95,7 @@ class LocalMeta:
                 time.monotonic,
                 _fail,
                 Policy(self.store),
-                NodeTime(lambda: machine.last_time(self.store)),
+                NodeTime(lambda: machine.last_time(self.store), time.time_ns),
             )
         )
         state.observers = self.leader.observers

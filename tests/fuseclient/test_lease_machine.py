@@ -334,7 +334,7 @@ STEPS = st.builds(
 
 async def run(steps: list[Step]) -> None:
     clock = Clock()
-    with mock.patch("time.time_ns", clock.read):
+    with mock.patch("time.time_ns", clock.read), mock.patch("fuseclient.session.server_time.ServerTime.now_ns", clock.read):
         beside = Beside(clock)
         await beside.begin()
         for step in steps:
