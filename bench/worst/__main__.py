@@ -7,6 +7,7 @@ import argparse
 import os
 import sys
 import tempfile
+from contextlib import closing
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
@@ -53,8 +54,12 @@ def main(argv: Sequence[str] | None = None) -> int:
     lines, longest_s = ["| operation or call | longest step, ms | of the limit |", "|---|---|---|"], 0.0
     print(*lines, sep="\n")
     try:
-        with tempfile.TemporaryDirectory(dir="/var/tmp") as home, leading(Path(home)) as leader:
-            for title, tries in measure(Inputs(leader, options.depth, options.links), options.only):
+        with (
+            tempfile.TemporaryDirectory(dir="/var/tmp") as home,
+            leading(Path(home)) as leader,
+            closing(Inputs(leader, options.depth, options.links)) as inputs,
+        ):
+            for title, tries in measure(inputs, options.only):
                 step_s, shown = min(tries), ", ".join(f"{one * 1e3:.0f}" for one in tries)
                 mark, longest_s = "**" * (step_s > STEP_MAX_S), max(longest_s, step_s)
                 lines.append(f"| {title} | {shown} | {mark}{step_s / STEP_MAX_S:.2f}{mark} |")

@@ -85,6 +85,10 @@ class Session:
             while self._line.recv(1 << 20):
                 pass
 
+    def drop(self) -> None:
+        """Close the connection, which the server may have ended already."""
+        self._line.close()
+
     def _receive(self) -> pb.ServerFrame:
         while not self._frames:
             if not (data := self._line.recv(1 << 20)):

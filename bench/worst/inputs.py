@@ -78,6 +78,11 @@ class Inputs:
         self._make_chains()
         self._make_linking([(self.wide, ino) for ino in self.numbers(ops.LEASE_INODES, links - 2 * (depth - 2) - 11)])
 
+    def close(self) -> None:
+        for one in (self.tenant, self.root, self._holder):
+            one.drop()
+        self.admin.close()
+
     def make_volume(self, name: str) -> None:
         settings = {"store": self.store, "trash_days": 1, "capacity_bytes": QUOTA["bytes"], "inline_bytes": model.INLINE_MAX}
         self.admin.call("Admin.CreateVolume", name=name, settings_json=json.dumps(settings), mode=0o755)

@@ -328,9 +328,7 @@ class Writes:
         except Exception as error:
             self._break(error)
             return
-        if (
-            walks is not None and walks.seconds >= WALKS_S
-        ):  # the estimate was a long walk too, and a single node applies at once
+        if walks is not None and walks.seconds >= WALKS_S:  # the estimate was long too, and a single node applies at once
             asyncio.get_running_loop().call_soon(self._flush)
         else:
             self._flush()

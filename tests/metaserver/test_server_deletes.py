@@ -169,7 +169,7 @@ def test_a_volume_whose_slices_nobody_deletes_is_refused_and_hides_no_other():
     queue = Queue(*map(doomed, range(1, count)), doomed(count + 1, volume=2))
     deletes = queue.deletes(delay_s=0)
     state = {keys.ledger(number): codec.encode_ledger_of(0, 0, Settings(1 << 20, 0, 0)) for number in (1, 2)}
-    queue.pass_time(deletes, 6)
+    queue.pass_time(deletes, count // SCAN_MAX + 1)
     assert (deletes.refusal(1, state).errno, deletes.refusal(2, state)) == (errno.ENOSPC, None)
     assert numbers(deletes.claim(7, 2, 10)) == [count + 1]
     queue.slices.clear()
