@@ -23,7 +23,7 @@ so a client hands them on without touching them. What follows is ours.
     84      u32   fuse_flags   always 0
     88      i64   btime_ns
     96      u64   parent       directory that holds the only entry; 0 when there are several or none
-    104     u64   version      of the inode: grows with each change. The upper 44 bits are the log index of the last change;
+    104     u64   version      of the inode: grows with each change. The upper 44 bits are the core's version of the inode;
                                in the others, a mount counts the changes that it makes under a lease
     112     u64   data_version the same of the last change to the file's contents or size; 0 for directories, unless they were
                                restored from the trash

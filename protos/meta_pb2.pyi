@@ -552,7 +552,7 @@ class Request(_message.Message):
     """ECANCELED unless the change under a lease with this seq, or a later one, has taken effect"""
     seen: _builtins.int
     """What a late change was based on (metaserver/lease/conflicts.py):
-    a log index; the client knew the contents of its files up to there
+    a version, not shifted; the client knew the contents of its files up to there
     """
     before: _builtins.bytes
     """the attribute values that it replaces"""

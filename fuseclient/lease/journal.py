@@ -98,7 +98,7 @@ class Journal:
         self._pack_ready = asyncio.Event()
         self._ended: tuple[int, FsError | None] = (0, None)  # the changes up to this one belong to a session that is over
         self._given_up: dict[int, FsError] = {}  # changes that must not be sent again, such as one that has stalled a leader
-        self._seen = (0, 0)  # the leases covered the changes up to this one until that log index
+        self._seen = (0, 0)  # the leases covered the changes up to this one until that version of the service
         self._shelter: Shelter | None = None
         self._filling: FilePack | None = None  # the newest pack
         self._filling_since = 0  # and its first change

@@ -6,7 +6,7 @@ lead to an inode that is not here; then the service answers for that inode.
 The same operations in the same order give the same results here and at the servers. The differences are invisible to programs:
 usage is not accounted, ACLs have other numbers, removed files are forgotten at once, and packed data is inline.
 
-Versions: on the wire, a version is a log index shifted by VERSION_SHIFT. Local changes count up from an index that is already
+Versions: on the wire, the service's versions are shifted by VERSION_SHIFT. Local changes count up from one that is already
 applied. So they are newer than everything before, and older than their own copies at the servers.
 """
 

@@ -9,6 +9,7 @@ It follows references, so its callers and their caches see ordinary objects.
 
 from __future__ import annotations
 
+import contextlib
 import threading
 from typing import TYPE_CHECKING, Final, TypeVar
 
@@ -18,7 +19,7 @@ from fuseclient.objects.block import REFERENCE_BYTES
 from fuseclient.objects.foreign import reference
 from fuseclient.objects.foreign.sources import Sources
 from fuseclient.objects.layout import payload_bytes
-from fuseclient.objects.object_store import NowaitReads, SecondCopies
+from fuseclient.objects.object_store import NowaitReads, ObjectMissing, ObjectStoreError, SecondCopies
 from fuseclient.objects.stores import open_volume
 from fuseclient.volume_settings import DataAccess
 
@@ -92,7 +93,17 @@ class VolumeStore:
         self._timed("put", lambda: self._store().put(key, parts))
 
     def get(self, key: str, offset: int = 0, length: int | None = None) -> bytes:
-        return self._followed(key, self._timed("get", lambda: self._store().get(key, offset, length)), offset, length)
+        return self._followed(key, self._timed("get", lambda: self._get(key, offset, length)), offset, length)
+
+    def _get(self, key: str, offset: int, length: int | None) -> bytes:
+        """A mount that was away during a move needs its uncommitted objects from the store that it knew, to set files aside."""
+        try:
+            return self._store().get(key, offset, length)
+        except ObjectMissing:
+            for store in self._past[-1:]:
+                with contextlib.suppress(ObjectStoreError):
+                    return store.get(key, offset, length)
+            raise
 
     def get_again(self, key: str, offset: int = 0, length: int | None = None) -> bytes:
         """See SecondCopies."""

@@ -4,7 +4,8 @@
     2. Set the new store in the volume's settings, and the old one as `far_store`. Mounts learn of it at once. They write to the
        new store, and read from the old one what the new one lacks.
     3. Copy the objects that the metadata refer to, again after all mounts have reconnected.
-    4. Remove the old store from the settings. Nothing is deleted there.
+    4. Remove the old store from the settings. Nothing is deleted there. The leader closes the volume's dormant sessions,
+       because their uncommitted objects were not copied. A mount that comes back sets those files aside.
 
 After a failure, the same command continues. The volume can be used all the time, as long as both stores work.
 """

@@ -129,6 +129,8 @@ class AdminService(ClusterAdmin, GrantAdmin, admin_pb2_grpc.AdminServicer):
         check_stores(request.settings_json)
         await self._require_keys(volume.settings_json, request.settings_json)
         self._require_sealable(leader_state, volume, request.settings_json)
+        if _leaves_store(volume.settings_json, request.settings_json):
+            await leader_state.sessions.close_dormant(volume.id)  # they could commit objects that only that store has
         keeps_leases = _concerns_only_backups(request.settings_json)
         async with contextlib.nullcontext() if keeps_leases else leader_state.without_leases(volume.id):
             change = ops.SetVolume(volume.id, request.settings_json)
@@ -411,6 +413,14 @@ class AdminService(ClusterAdmin, GrantAdmin, admin_pb2_grpc.AdminServicer):
         root = self._find(request.volume).root
         path = request.path.strip(b"/")
         return reads.resolve(self._txn, root, path) if path else reads.getattr(self._txn, root)
+
+
+def _leaves_store(settings_json: str, changes_json: str) -> bool:
+    """Whether the changes end a move: the previous store is no longer read."""
+    try:
+        return bool(json.loads(changes_json)["far_store"] == "" and json.loads(settings_json)["far_store"])
+    except (ValueError, RecursionError, LookupError, TypeError):
+        return False
 
 
 def _concerns_only_backups(settings_json: str) -> bool:

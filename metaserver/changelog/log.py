@@ -134,11 +134,14 @@ class Changelog:
         results: Sequence[Result],
         digest: bytes,
         counters: tuple[int, ...] = (),
+        versions_ahead: int = 0,
     ) -> None:
         """Add the record of an applied entry. `digest` covers all changes up to it. `counters`: as in a MirrorRecord.
+        `versions_ahead`: as in succession.py.
 
         Costs about 0.2 us per item and 2 us per entry. Tuple fields are read by number, which halves the time.
         """
+        version = index + versions_ahead
         errnos: list[int] = []
         numbers: list[int] = []
         unchanged: list[int] = []
@@ -151,7 +154,7 @@ class Changelog:
                 if result.errno and not errnos:
                     errnos = [one.errno for one in results]
             else:
-                if inode[_VERSION] != index or result.again:
+                if inode[_VERSION] != version or result.again:
                     unchanged.append(len(numbers))
                 numbers.append(inode[_INO])
         self._pending.append(

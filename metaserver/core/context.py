@@ -24,7 +24,8 @@ if TYPE_CHECKING:
 
 
 class Context(NamedTuple):
-    """`version` is the index of the log entry and becomes the version of everything the entry changes. `seq` is the item's.
+    """`version` becomes the version of everything the entry changes. It is the entry's index, until a promotion moves it ahead
+    (cluster/succession.py). `seq` is the item's.
     `accounting` holds the accounts as changed by the entry so far. `now_ns` is for the times of inodes: the entry's time of
     day, `wall_ns`, unless a mount's journal sets it back. Both jump with a wrong clock. Whatever expires must count from
     `entry_ns`, the steady time."""

@@ -444,7 +444,7 @@ class RemoveTree:
 @_value
 class Sweep:
     """Remove what is left of removed trees, and the hours of the trash that have expired, about `limit` inodes at a time. Open
-    inodes stay as orphans: those in `held`, which is what the leader knew at the log index `since`, and all inodes created
+    inodes stay as orphans: those in `held`, which is what the leader knew at the version `since`, and all inodes created
     later. If there are too many to list, all inodes stay (`spare_all`). If there are `victims`, the step evicts these entries
     of the trash and does nothing else."""
 

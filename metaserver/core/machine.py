@@ -205,7 +205,7 @@ def _follow_one(txn: WriteTxn, record: MirrorRecord) -> Result:
 
 
 def _apply_items(txn: WriteTxn, entry: Entry, fence: succession.Handover | None) -> Iterator[Result]:
-    version, times = entry.index, _tick(txn, entry)
+    version, times = entry.index + succession.versions_ahead(txn), _tick(txn, entry)
     accounting = UsageAccounting(txn, times[0])
     for item in entry.items:
         yield _apply_item(txn, version, times, accounting, item, None if fence is None else _refusal(item, fence))
@@ -237,17 +237,17 @@ def _apply_apart(
 ) -> list[Result]:
     """Apply each item separately, so that a failed one changes nothing. The first failure puts the volume into quarantine.
     `held` is the quarantine that the volume is already in, if any."""
-    times, volume = _tick(txn, entry), entry.volume
+    version, times, volume = entry.index + succession.versions_ahead(txn), _tick(txn, entry), entry.volume
     results = []
     for item in entry.items:
         try:
-            results.append(_apply_alone(txn, entry.index, times, item, _refusal(item, fence, volume, held)))
+            results.append(_apply_alone(txn, version, times, item, _refusal(item, fence, volume, held)))
         except DETERMINISTIC as error:
             reason = quarantine.reason_of(item.op, error)
             if held is None and volume not in (volumes.CLUSTER, volumes.NEW):
                 held = quarantine.Quarantine(entry.index, times[1], reason)
                 txn.put(keys.quarantine(volume), quarantine.encode(held))
-            results.append(_give_up(txn, entry.index, times, item, reason))
+            results.append(_give_up(txn, version, times, item, reason))
     return results
 
 

@@ -1,6 +1,6 @@
 """The types of the metadata: plain immutable values, without behaviour.
 
-Sizes are bytes, times are signed nanoseconds since the epoch, `version` fields are log indexes.
+Sizes are bytes, times are signed nanoseconds since the epoch, versions grow with the log index (context.py).
 """
 
 from __future__ import annotations
@@ -83,8 +83,8 @@ class Inode(NamedTuple):
     mtime_ns: int
     ctime_ns: int
     btime_ns: int
-    version: int  # log index of the last change to this inode
-    data_version: int  # log index of the last change to contents or size; of a directory, of its removal to the trash, or 0
+    version: int  # of the last change to this inode
+    data_version: int  # of the last change to contents or size; of a directory, of its removal to the trash, or 0
     xattr_bytes: int = 0  # what listxattr gives: the length of every name + 1; 0 = no extended attributes
     acl: int = 0  # number of the access ACL (keys.ACL); 0 = only the mode applies
     default_acl: int = 0  # directories: number of the default ACL
@@ -139,7 +139,7 @@ class Session(NamedTuple):
     root: Ino
     secret: bytes
     client: str
-    opened_index: int
+    opened_index: int  # the version of the entry that opened it
     acked_seq: int
     identity: str = ""  # authenticated, unlike `client`; empty on a server without TLS
     dormant: int = 0  # 0: it is open; otherwise 1 + the number of its results, or CLOSING

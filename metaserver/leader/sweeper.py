@@ -17,6 +17,7 @@ import structlog
 
 from metaserver.core import entry as ops
 from metaserver.core import keys, quarantine, reads
+from metaserver.core.cluster import succession
 from metaserver.core.errors import CorruptState
 from metaserver.core.model import Ino
 from metaserver.core.tree import trash, tree_removal
@@ -158,7 +159,7 @@ class Sweeper:
             self._volume = volume
             if self._room is not None:
                 await self._room()
-            held, since = self._held(), self._txn.index_applied
+            held, since = self._held(), self._txn.index_applied + succession.versions_ahead(self._txn)
             step = ops.Sweep(volume, STEP, held or (), since, held is None)
             result = await self._writes.call(step)
             if result.errno or not result.count:

@@ -24,6 +24,7 @@ import structlog
 
 from metaserver.changelog.block import Point
 from metaserver.core import keys, machine, reads, volumes
+from metaserver.core.cluster import succession
 from metaserver.core.entry import Entry, Item, Result
 from metaserver.core.errors import DETERMINISTIC, CorruptState
 from metaserver.errors import MetaserverError
@@ -175,7 +176,8 @@ class Applier:
         store.mark_applied(index)
         self.last_wall_ns = entry.wall_ns
         if changelog is not None:
-            changelog.append(index, term, machine.last_time(store), payload, entry.items, results, store.digest, counters)
+            now_ns, ahead = machine.last_time(store), succession.versions_ahead(store)
+            changelog.append(index, term, now_ns, payload, entry.items, results, store.digest, counters, ahead)
         if self.observers is not None:
             self.observers.notify(entry.items, results)
             work.add_rest()

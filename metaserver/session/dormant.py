@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 from metaserver.core.model import CLOSING
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Callable, Iterator
 
     from metaserver.core.model import Session
 
@@ -41,6 +41,9 @@ class DormantSessions:
 
     def __len__(self) -> int:
         return len(self._kept)
+
+    def __iter__(self) -> Iterator[int]:
+        return iter(self._kept)
 
     def add(self, record: Session) -> None:
         self.remove(record.session)

@@ -426,6 +426,14 @@ class Sessions:
             for number in list(self.dormant.closing):
                 await self._finish_closing(number)
 
+    async def close_dormant(self, volume: int) -> None:
+        """Close the volume's dormant sessions for good. Raises ReplicationError."""
+        for number in [*self.dormant, *self.dormant.closing]:
+            record = self._record_of(number)
+            if record is not None and record.volume == volume and record.dormant:
+                _log.warning("closing a dormant session at the end of a move", session=number, client=record.client)
+                await self._writes.call(ops.CloseSession(number, True))
+
     async def _finish_closing(self, number: int) -> None:
         """Delete the rest of a session's locks and results, if they were too many for one step. Raises ReplicationError."""
         while number in self.dormant.closing:

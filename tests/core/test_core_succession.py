@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 from test_core_mirror import NUMBERS, Copy, Source, change
 
 from metaserver.core import entry as e
-from metaserver.core import invariants, keys, machine
+from metaserver.core import invariants, keys, machine, reads
 from metaserver.core.cluster import forks, succession
 from metaserver.core.entry import ROOT, Entry, Item, MirrorRecord
 
@@ -145,6 +145,30 @@ def test_another_mirror_can_follow_the_new_owner_exactly_if_it_has_the_same(chan
         [result] = other.take(record)
         assert (result.errno, other.at.halted) == (0, "")
         assert other.state() == dict(owner.store.snapshot_scan())
+
+
+def test_versions_never_run_backwards_over_promotions() -> None:
+    """Each new owner has a shorter log than its source, and lacks the source's last change."""
+    source = Source()
+    source.do(e.MkDir(2, b"d", 0o755, 0, ROOT), skipped=5000)  # type: ignore[arg-type]
+    copy = Copy(source, source.records[-1])
+    seen = source.do(e.MkDir(2, b"lost", 0o755, 0, ROOT)).inode.version  # type: ignore[arg-type, union-attr]
+    for name in (b"there", b"back"):
+        promotion = own(copy, e.EndMirror(name.decode()), 0)
+        turn = succession.taken_over(copy.store)
+        assert turn is not None
+        assert turn.at == promotion.entry.index
+        record = own(copy, e.MkDir(2, name, 0o755, 0, ROOT), 0)  # type: ignore[arg-type]
+        assert reads.getattr(copy.store, 2).version > seen  # type: ignore[arg-type]
+        seen = reads.getattr(copy.store, 2).version  # type: ignore[arg-type]
+        source.states[record.entry.index] = copy.state()
+        copy = Copy(source, record)
+
+
+def test_a_fence_names_its_entry_and_not_its_version() -> None:
+    world = fenced()
+    world.serve(e.EndMirror("own"))
+    assert world.serve(e.Fence(3, "next", "there:1", 7, b"")).first == world.index
 
 
 def test_a_promotion_that_was_overtaken_is_given_up() -> None:

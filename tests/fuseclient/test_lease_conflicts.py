@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import errno
+import json
 import os
 import stat
 import time
@@ -20,9 +21,13 @@ from test_filesystem_names import answer
 
 from fuseclient.data.draft import Draft, Piece
 from fuseclient.errors import FsError
+from fuseclient.objects.object_store import ObjectMissing
+from fuseclient.objects.volume_store import VolumeStore
 from fuseclient.operations import FATTR_MODE
+from fuseclient.volume_settings import VolumeSettings
 from metaserver.core.entry import RENAME_EXCHANGE
 from metaserver.session import dormant
+from protos import admin_pb2
 from protos import meta_pb2 as pb
 from tests.waiting import until
 
@@ -258,6 +263,27 @@ async def test_the_changes_of_a_session_that_is_gone_are_set_aside(both: Scene, 
             monkeypatch.setattr(dormant, "KEPT_S", -1)
             await both.harness.server.leader_state.sessions.sweep()
     assert await set_aside(both) == {"d/f": MINE, "e/other": OTHER}
+
+
+async def test_a_mount_that_was_away_during_a_move_commits_nothing_from_the_old_store(both: Scene, tmp_path: Path) -> None:
+    async with both.away(), both.harness.admin_stub() as stub:
+        await both.one.write("d/f", MINE)
+        async with meanwhile(both):
+            for changes in ({"store": f"file://{tmp_path}/new", "far_store": f"file://{tmp_path}/old"}, {"far_store": ""}):
+                assert both.harness.server.leader_state.sessions.dormant
+                await stub.SetVolume(admin_pb2.SetVolumeRequest(name="vol", settings_json=json.dumps(changes)))
+    assert await set_aside(both) == {"d/f": MINE, "e/other": OTHER}
+
+
+def test_a_mount_that_missed_a_move_still_reads_its_objects_in_the_old_store(tmp_path: Path) -> None:
+    for name in ("old", "new"):
+        (tmp_path / name).mkdir()
+    with contextlib.closing(VolumeStore(VolumeSettings(f"file://{tmp_path}/old"))) as store:
+        store.put("vol/uncommitted", [MINE])
+        store.follow(VolumeSettings(f"file://{tmp_path}/new"))
+        assert store.get("vol/uncommitted") == MINE
+        with pytest.raises(ObjectMissing):
+            store.get("vol/other")
 
 
 async def test_a_change_that_has_stalled_a_leader_is_not_sent_again(both: Scene) -> None:

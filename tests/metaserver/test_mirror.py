@@ -14,7 +14,7 @@ import grpc
 import pytest
 from fake_cluster import cluster
 from mirrored import caught_up, copied, equal, mirror_stub, promote, sites
-from stream_peer import ino_of, serving
+from stream_peer import channel, ino_of, serving
 
 from metaserver.core import entry as ops
 from metaserver.core import keys, machine, quarantine, reads
@@ -26,7 +26,7 @@ from metaserver.mirror import follower, takeover
 from metaserver.mirror.other_cluster import OtherCluster
 from metaserver.replica import log_format
 from metaserver.session import lease_period
-from protos import admin_pb2, changelog_pb2, meta_pb2, raft_pb2
+from protos import admin_pb2, changelog_pb2, changelog_pb2_grpc, meta_pb2, raft_pb2
 from protos.client_stream import Disconnected
 from protos.lease_times import LEASE_MAX_S
 from tests.waiting import until
@@ -423,6 +423,20 @@ async def test_the_other_mirrors_learn_where_the_new_owner_has_its_data(tmp_path
         assert json.loads(volume.settings_json)["store"] == "file:///one"
         assert "far_store" not in volume.settings_json
         assert mirror.find(two.server.store).store.url == "file:///two"
+
+
+async def test_the_changelog_of_a_new_owner_tells_its_changes(tmp_path):
+    """Its versions are not its log indexes."""
+    async with sites(tmp_path, "away") as (_, copy):
+        await promote(copy)
+        peer, after = await copy.peer(), copy.server.store.index_applied
+        await peer.create(b"new")
+        async with channel(copy.admin, copy.credentials) as opened, asyncio.timeout(60):
+            stub = changelog_pb2_grpc.ChangelogStub(opened)
+            request = changelog_pb2.WatchRequest(volume="vol", after=after, once=True)
+            unchanged = [one.unchanged async for told in stub.Watch(request) for one in told.changes]
+        assert unchanged
+        assert not any(unchanged)
 
 
 async def test_a_mirror_says_that_its_source_is_silent(tmp_path, monkeypatch):

@@ -96,6 +96,16 @@ async def test_a_removed_tree_goes_in_steps(monkeypatch):
         assert len(parts.steps) >= 4
 
 
+async def test_files_that_are_not_open_are_not_spared_after_a_promotion():
+    async with running() as parts:
+        await parts.bench.writes.call(ops.Fence(1, "new", "there:1", 0, b""))
+        await parts.bench.writes.call(ops.EndMirror("own"))
+        await make_tree(parts, 3)
+        await remove(parts)
+        await settle(lambda: parts.inodes == 1)
+        assert not any(isinstance(op, ops.Reap) for op in parts.bench.log.applied)
+
+
 async def test_open_files_stay_until_they_are_closed():
     async with running(allowed=False) as parts:
         top, files = await make_tree(parts, 3)

@@ -248,9 +248,10 @@ def end(txn: WriteTxn, ctx: Context, op: EndMirror) -> Result:
         return _take_back(txn, ctx, fence, op) if fence is not None else Result()
     if op.index and (op.index, op.digest) != (at.index, at.digest):
         raise FsError(errno.ESTALE, f"the mirror is at source index {at.index}, not {op.index}; try again")
-    epoch = succession.epoch(txn) + 1
+    epoch, index = succession.epoch(txn) + 1, succession.log_index(txn, ctx)
+    ahead = max(at.index + succession.versions_ahead(txn) + succession.VERSIONS_APART - index, 0)
     turn = succession.Handover(
-        epoch, at.cluster, op.source or at.source, at.index, at.digest.hex(), ctx.version, own=op.cluster
+        epoch, at.cluster, op.source or at.source, at.index, at.digest.hex(), index, own=op.cluster, ahead=ahead
     )
     txn.delete(keys.MIRROR)
     txn.put(keys.EPOCH, succession.encode(turn))
@@ -263,7 +264,8 @@ def end(txn: WriteTxn, ctx: Context, op: EndMirror) -> Result:
 
 
 def _take_back(txn: WriteTxn, ctx: Context, fence: succession.Handover, op: EndMirror) -> Result:
-    turn = succession.Handover(fence.epoch + 1, fence.cluster, fence.source, 0, "", ctx.version, own=op.cluster)
+    index, ahead = succession.log_index(txn, ctx), succession.versions_ahead(txn) + 3 * succession.VERSIONS_APART
+    turn = succession.Handover(fence.epoch + 1, fence.cluster, fence.source, 0, "", index, own=op.cluster, ahead=ahead)
     txn.delete(keys.FENCE)
     txn.put(keys.EPOCH, succession.encode(turn))
     forks.raise_counters(txn, 3 * forks.APART + op.spread)

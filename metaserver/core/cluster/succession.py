@@ -10,6 +10,8 @@ Rules
  - The first cluster that fences is the successor. Any other is refused, because two clusters cannot own the same data.
  - The entry of a fence holds nothing else, so every acknowledged change is either before it or after it. Mirrors stop before
    it.
+ - Versions never run backwards, although a mirror's own log may be shorter than its source's. A version is the index of the
+   log entry plus `versions_ahead`, which each promotion sets. Never compare a version with a log index.
 """
 
 from __future__ import annotations
@@ -17,6 +19,7 @@ from __future__ import annotations
 import errno
 import json
 from dataclasses import asdict, dataclass
+from functools import lru_cache
 from typing import TYPE_CHECKING, Final
 
 from metaserver.core import entry, keys
@@ -31,6 +34,8 @@ if TYPE_CHECKING:
 
 VERSION: Final = b"\x01"
 EPOCH_MAX: Final = 1 << 32
+#: A promotion skips so many versions, because mounts may have seen some that the mirror never got. The wire has 44 bits.
+VERSIONS_APART: Final = 1 << 30
 
 
 @dataclass(frozen=True, slots=True)
@@ -47,6 +52,7 @@ class Handover:
     at: int
     clients: str = ""  # addresses where the other cluster serves clients, separated by commas; only for a successor
     own: str = ""  # who took over, in its own words: a copy of it that is restored elsewhere is another cluster
+    ahead: int = 0  # only for an epoch: see `versions_ahead`
 
 
 def encode(turn: Handover) -> bytes:
@@ -60,7 +66,7 @@ def decode(value: bytes) -> Handover:
     try:
         turn = Handover(**json.loads(value[1:]))
         bytes.fromhex(turn.digest)
-        if min(turn.epoch, turn.index, turn.at) < 0 or not turn.cluster:
+        if min(turn.epoch, turn.index, turn.at, turn.ahead) < 0 or not turn.cluster:
             raise ValueError(f"{turn}")
     except (ValueError, TypeError) as error:
         raise CorruptState(f"the record of the data's owner cannot be read: {error}") from error
@@ -84,6 +90,26 @@ def epoch(txn: ReadTxn) -> int:
     return turn.epoch if turn is not None else 0
 
 
+def versions_ahead(txn: ReadTxn) -> int:
+    """What is added to the index of a log entry to get its version. 0 if the record is damaged: that must not stop every
+    entry, and fsck reports it."""
+    value = txn.get(keys.EPOCH)
+    return 0 if value is None else _ahead(value)
+
+
+@lru_cache(4)  # each entry reads it
+def _ahead(value: bytes) -> int:
+    try:
+        return decode(value).ahead
+    except CorruptState:
+        return 0
+
+
+def log_index(txn: ReadTxn, ctx: Context) -> int:
+    """The index of the entry that is being applied."""
+    return ctx.version - versions_ahead(txn)
+
+
 def text(turn: Handover) -> str:
     """A description of the fence for users."""
     where = f"keel://{turn.clients}" if turn.clients else turn.source
@@ -105,5 +131,6 @@ def replace(txn: WriteTxn, ctx: Context, op: entry.Fence) -> Result:
         raise FsError(errno.EEXIST, f"cluster {before.cluster} at {before.source} took over before (epoch {before.epoch})")
     if op.epoch <= epoch(txn):
         raise FsError(errno.EINVAL, f"epoch {op.epoch} is over: this cluster owns its data since epoch {epoch(txn)}")
-    txn.put(keys.FENCE, encode(Handover(op.epoch, op.cluster, op.source, op.index, op.digest.hex(), ctx.version, op.clients)))
-    return Result(first=ctx.version, count=1)
+    at = log_index(txn, ctx)
+    txn.put(keys.FENCE, encode(Handover(op.epoch, op.cluster, op.source, op.index, op.digest.hex(), at, op.clients)))
+    return Result(first=at, count=1)

@@ -45,7 +45,7 @@ _LEVELS_PER_INODE: Final = 4
 
 
 class Spared(NamedTuple):
-    """Inodes that must stay as orphans: those in `inodes`, all if `every`, and files changed after the index `since`."""
+    """Inodes that must stay as orphans: those in `inodes`, all if `every`, and files changed after the version `since`."""
 
     inodes: frozenset[int] = frozenset()
     since: int = 1 << 63
