@@ -239,8 +239,8 @@ class StoredFile:
             raise FsError(errno.ENXIO, "beyond the end of the file")
         return self._seek(offset, want_data=whence == os.SEEK_DATA)
 
-    def relieve(self, offset: int) -> Awaitable[bool]:
-        return self._hooks.relieve(self.ino, offset // CHUNK_BYTES)
+    async def relieve(self, offset: int) -> bool:
+        return offset < FILE_SIZE_MAX and await self._hooks.relieve(self.ino, offset // CHUNK_BYTES)
 
     def forsake(self) -> None:
         self._writer.forsake()

@@ -107,10 +107,6 @@ class RecordedSession(Session):
             self._changes.answered(pending.seq, pb.Response(errno=error.errno))
         super().give_up(id, error)
 
-    def expire(self, error: FsError) -> None:
-        self._journal.lose_locks()
-        super().expire(error)
-
     def end(self, error: FsError, *, go_on: bool = False) -> None:
         seqs = {number: pending.seq for number, pending in self._pending.items()}
         uniques = self._journal.end_session()
@@ -228,15 +224,24 @@ class RecordingClient(MetaClient):
                 answer.set_result(first)
 
     def _adopt(self, found: Found) -> None:
+        if self.was_dormant and self._may_be_misled:
+            self._journal.lose_locks()
         super()._adopt(found)
         self._session.note(self.volume_id, self.root)
 
+    @property
+    def _may_be_misled(self) -> bool:
+        """A new holder may have been given other servers than the mount's. That they do not know the session costs no lock."""
+        return self._task is None and self._needs_session
+
     def _become_dormant(self, why: str) -> None:
         self.was_dormant = True
+        if not self._may_be_misled:
+            self._journal.lose_locks()
         super()._become_dormant(why)
 
     def _expire(self, why: str) -> None:
-        if self._task is None and self._needs_session:
+        if self._may_be_misled:
             raise ClientError(f"cannot resume the session with {self.url}: {why}. Use the mount's servers and identity")
         super()._expire(why)
 
