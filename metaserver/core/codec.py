@@ -87,7 +87,8 @@ class Doomed(NamedTuple):
 
 class Acked(NamedTuple):
     """The part of a session that every operation needs: results up to `seq` were dropped; the session's inodes are those of
-    `volume`. `dormant`: see Session. `journaled`: the seq of the last change from its journal that has taken effect."""
+    `volume`. `dormant`: see Session. `journaled`: the seq of the last change from its journal that has taken effect;
+    while the session is being deleted, that of the last deleted result."""
 
     seq: int
     volume: int

@@ -12,12 +12,13 @@ from dataclasses import dataclass, field
 from itertools import islice
 from typing import TYPE_CHECKING, Any, Final
 
+from metaserver.core import codec, keys
 from metaserver.core import entry as ops
-from metaserver.core import keys
 from metaserver.core.data.extents import RECORD_BYTES
 from metaserver.core.errors import CorruptState
 from metaserver.core.inode.acl import NAMES
-from metaserver.core.model import CHUNK_BYTES, FILE_SIZE_MAX
+from metaserver.core.lock import lock_table
+from metaserver.core.model import CHUNK_BYTES, CLOSING, FILE_SIZE_MAX
 from metaserver.lease import footprint
 
 if TYPE_CHECKING:
@@ -114,9 +115,10 @@ class EntryWork:
         return (self._coming(op.ino, 1) + len(value or b"") // _LOCK_BYTES) // 4 + (32 if op.wait else 0)
 
     def of_close(self, op: ops.CloseSession) -> int:
-        locked = next(self._txn.scan(keys.locked_bys(op.session)), None) is not None
-        kept = self._txn.scan(keys.results(op.session))
-        return WORK_MAX // 2 if locked else 2 + sum(1 for _ in islice(kept, WORK_MAX)) // 2
+        value = self._txn.get(keys.session_acked(op.session))
+        if lock_table.count(self._txn, op.session) or (value is not None and codec.decode_acked(value).dormant == CLOSING):
+            return WORK_MAX // 2
+        return 2 + sum(1 for _ in islice(self._txn.scan(keys.results(op.session)), WORK_MAX)) // 2
 
 
 _ESTIMATES: Final[dict[type, Callable[[EntryWork, Any], int]]] = {

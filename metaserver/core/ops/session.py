@@ -79,17 +79,20 @@ def close_session(txn: WriteTxn, _ctx: Context, op: CloseSession) -> Result:
 def close(txn: WriteTxn, number: int, *, keep: bool = False) -> tuple[Granted, int]:
     """One step of closing. Returns the granted requests and the work; if that is below STEP_WORK, it was the last step."""
     value = txn.get(keys.session_acked(number))
-    granted, work = lock_table.drop_session(txn, number)
-    if keep and value is not None and (acked := codec.decode_acked(value)).seq != _ALL_SEQS:
+    acked = None if value is None else codec.decode_acked(value)
+    # A scan from the start would pass all the keys that the earlier steps have deleted.
+    done = acked.journaled if acked is not None and acked.seq == _ALL_SEQS else 0
+    granted, work = ((), 0) if done else lock_table.drop_session(txn, number)
+    if keep and acked is not None and acked.seq != _ALL_SEQS:
         results = sum(1 for _ in islice(txn.scan(keys.results(number)), DORMANT_RESULTS_MAX + 1))
         if results <= DORMANT_RESULTS_MAX:
             dormant = 1 + results if work < STEP_WORK else CLOSING
             txn.put(keys.session_acked(number), codec.encode_acked(*acked._replace(dormant=dormant)))
             return granted, work
-    if work < STEP_WORK:
-        work += forget(txn, number, STEP_WORK - work)
-    if work >= STEP_WORK and value is not None:
-        txn.put(keys.session_acked(number), codec.encode_acked(_ALL_SEQS, codec.decode_acked(value).volume, CLOSING))
+    if work < STEP_WORK and (seqs := forget(txn, number, STEP_WORK - work, done)):
+        work, done = work + len(seqs), seqs[-1]
+    if work >= STEP_WORK and acked is not None:
+        txn.put(keys.session_acked(number), codec.encode_acked(_ALL_SEQS, acked.volume, CLOSING, done))
     return granted, work
 
 
@@ -99,9 +102,9 @@ def abandon(txn: WriteTxn, _ctx: Context, op: CloseSession) -> Result:
     return Result(count=1)
 
 
-def forget(txn: WriteTxn, number: int, limit: int | None = None) -> int:
-    """Delete at most `limit` results, and the session if they were fewer. Returns their number."""
-    found = [key for key, _ in islice(txn.scan(keys.results(number)), limit)]
+def forget(txn: WriteTxn, number: int, limit: int | None = None, after: int = 0) -> list[int]:
+    """Delete at most `limit` results after a seq, and the session if they were fewer. Returns their seqs."""
+    found = [key for key, _ in islice(txn.scan(keys.results(number), keys.result(number, after) if after else b""), limit)]
     for key in found:
         txn.delete(key)
     if len(found) != limit:
@@ -109,4 +112,4 @@ def forget(txn: WriteTxn, number: int, limit: int | None = None) -> int:
         slice_leases.drop_session(txn, number)
         txn.delete(keys.session_acked(number))
         txn.delete(keys.session(number))
-    return len(found)
+    return [int.from_bytes(key[9:17]) for key in found]
