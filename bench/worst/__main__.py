@@ -14,33 +14,28 @@ from typing import TYPE_CHECKING, Final
 from bench.programs import BenchError
 from bench.recording import record
 from bench.worst.inputs import VOLUME, Inputs
-from bench.worst.leader import leading
-from bench.worst.table import ONCE, WITHOUT_ROW, WORST, names
+from bench.worst.leader import Steps, leading
+from bench.worst.table import WITHOUT_ROW, WORST, names
 from metaserver.core import model
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
 
 STEP_MAX_S: Final = 0.050
-#: A virtual machine stalls now and then for up to 100 ms, and counts that as CPU time. The table shows every try.
-TRIES_MAX: Final = 3
 
 
-def measure(inputs: Inputs, only: Sequence[str] = ()) -> Iterator[tuple[str, list[float]]]:
-    """The names of each row, and the longest step of each try in seconds. Raises BenchError."""
+def measure(inputs: Inputs, only: Sequence[str] = ()) -> Iterator[tuple[str, Steps]]:
+    """The names of each row, and its longest steps. Raises BenchError."""
     leader = inputs.leader
     for row in dict.fromkeys(WORST.values()):
         its = [name for name in names() if WORST.get(name) is row]
         if only and set(its).isdisjoint(only):
             continue
-        tries: list[float] = []
-        while not tries or (tries[-1] > STEP_MAX_S and len(tries) < TRIES_MAX and row not in ONCE):
-            steps = row(inputs)
-            next(steps)
-            leader.longest_step_s()
-            next(steps, None)
-            tries.append(leader.longest_step_s())
-        yield ", ".join(f"`{name}`" for name in its), tries
+        parts = row(inputs)
+        next(parts)
+        leader.steps()
+        next(parts, None)
+        yield ", ".join(f"`{name}`" for name in its), leader.steps()
     leader.keelfs("fsck", leader.url(VOLUME), "--metadata-only")  # the slices have no objects
 
 
@@ -51,7 +46,10 @@ def main(argv: Sequence[str] | None = None) -> int:
     parser.add_argument("--links", type=int, default=model.NAMES_MAX, help="of one file; other counts follow it")
     parser.add_argument("--record", action="store_true", help="write the table into docs/BENCHMARKS.md")
     options = parser.parse_args(argv)
-    lines, longest_s = ["| operation or call | longest step, ms | of the limit |", "|---|---|---|"], 0.0
+    lines, longest_s = (
+        ["| operation or call | longest step, ms | of the limit | with pauses of the machine, ms |", "|---|---|---|---|"],
+        0.0,
+    )
     print(*lines, sep="\n")
     try:
         with (
@@ -59,10 +57,9 @@ def main(argv: Sequence[str] | None = None) -> int:
             leading(Path(home)) as leader,
             closing(Inputs(leader, options.depth, options.links)) as inputs,
         ):
-            for title, tries in measure(inputs, options.only):
-                step_s, shown = min(tries), ", ".join(f"{one * 1e3:.0f}" for one in tries)
+            for title, (step_s, any_s) in measure(inputs, options.only):
                 mark, longest_s = "**" * (step_s > STEP_MAX_S), max(longest_s, step_s)
-                lines.append(f"| {title} | {shown} | {mark}{step_s / STEP_MAX_S:.2f}{mark} |")
+                lines.append(f"| {title} | {step_s * 1e3:.0f} | {mark}{step_s / STEP_MAX_S:.2f}{mark} | {any_s * 1e3:.0f} |")
                 print(lines[-1], flush=True)
     except BenchError as error:
         print(f"bench: {error}", file=sys.stderr)

@@ -1,7 +1,9 @@
 """A real server with TLS, which records its longest step.
 
 A step is the CPU time of the serving thread between two turns of a timer of 1 ms. No client is answered during a step. CPU
-time, unlike the time on a clock, hardly depends on what else the machine does.
+time, unlike the time on a clock, hardly depends on what else the machine does. But the host of a virtual machine may pause a
+core for up to 100 ms, and the guest counts that as CPU time. So a process with real-time priority shares the server's core, and
+counts the pauses. That needs root; without it, no pause is seen.
 """
 
 from __future__ import annotations
@@ -12,7 +14,7 @@ import multiprocessing
 import os
 import sys
 import time
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 from unittest import mock
 
 from bench.programs import BenchError, run, wait_until
@@ -25,10 +27,18 @@ if TYPE_CHECKING:
     from collections.abc import Iterator
     from pathlib import Path
 
-_LONGEST, _TOTAL = 0, 1
+_LONGEST, _UNPAUSED, _TOTAL, _PAUSES = range(4)
+_PAUSE_S: Final = 0.015
 _QUIET_S: Final = 0.25
 _IDLE_SHARE: Final = 0.1  # of a core; the timer itself takes some
 _BACKGROUND_MAX_S: Final = 600.0
+
+
+class Steps(NamedTuple):
+    """The longest step in which the core was not paused, and the longest of all."""
+
+    unpaused_s: float
+    longest_s: float
 
 
 class Leader:
@@ -54,11 +64,12 @@ class Leader:
             total_s = self._meter[_TOTAL]
             time.sleep(_QUIET_S)
 
-    def longest_step_s(self) -> float:
+    def steps(self) -> Steps:
         """Of those since the last call, and of the work in the background that they have caused."""
         self.settle()
-        longest_s, self._meter[_LONGEST] = self._meter[_LONGEST], 0.0
-        return float(longest_s)
+        found = Steps(self._meter[_UNPAUSED], self._meter[_LONGEST])
+        self._meter[_UNPAUSED] = self._meter[_LONGEST] = 0.0
+        return found
 
 
 @contextlib.contextmanager
@@ -70,28 +81,49 @@ def leading(home: Path) -> Iterator[Leader]:
         founding.callback(cluster.stop)
         cluster.start()
     context, node = multiprocessing.get_context("spawn"), plan.nodes[0]
-    meter = context.RawArray("d", 2)
+    meter = context.RawArray("d", 4)
     process = context.Process(target=_serve, args=(plan.data(node), plan.log(node), meter))
+    witness = context.Process(target=_count_pauses, args=(meter,))
     process.start()
+    witness.start()
     try:
         wait_until(lambda: meter[_TOTAL] > 0, "the server did not start", plan.log(node))
         yield Leader(plan, meter)
     finally:
-        process.kill()
-        process.join()
+        for one in (process, witness):
+            one.kill()
+            one.join()
+
+
+def _use_one_core() -> None:
+    os.sched_setaffinity(0, {max(os.sched_getaffinity(0))})
+
+
+def _count_pauses(meter: Any) -> None:
+    _use_one_core()
+    with contextlib.suppress(PermissionError):
+        os.sched_setscheduler(0, os.SCHED_FIFO, os.sched_param(1))
+        before_s, parent = time.monotonic(), os.getppid()
+        while os.getppid() == parent:
+            time.sleep(0.002)
+            before_s, took_s = (now_s := time.monotonic()), now_s - before_s
+            meter[_PAUSES] += took_s > _PAUSE_S
 
 
 def _serve(data: Path, log: Path, meter: Any) -> None:
     start = Server.start
 
-    def tick(before_s: float) -> None:
+    def tick(before_s: float, pauses: float) -> None:
         meter[_TOTAL] = now_s = time.thread_time()
         meter[_LONGEST] = max(meter[_LONGEST], now_s - before_s)
-        asyncio.get_running_loop().call_later(0.001, tick, now_s)
+        if meter[_PAUSES] == pauses:
+            meter[_UNPAUSED] = max(meter[_UNPAUSED], now_s - before_s)
+        asyncio.get_running_loop().call_later(0.001, tick, now_s, meter[_PAUSES])
 
     async def metered(server: Server) -> Any:
         ready = await start(server)
-        tick(time.thread_time())
+        _use_one_core()  # this thread only
+        tick(time.thread_time(), 0)
         return ready
 
     os.dup2(os.open(log, os.O_WRONLY | os.O_APPEND), sys.stderr.fileno())

@@ -293,7 +293,7 @@ def _remove_tree(w: Inputs) -> Iterator[None]:
 
 
 def _restore(w: Inputs) -> Iterator[None]:
-    names = [w.name() for _ in range(trash_admin.MOVES_MAX)]
+    names = [w.name() for _ in range(trash_admin.MOVES_MAX // 4)]  # each is a step of its own at that depth
     w.tenant.all(("mknod", {"parent": w.top, "name": name, "mode": 0o100644}) for name in names)
     w.tenant.all(("unlink", {"parent": w.top, "name": name}) for name in names)
     moves = [
@@ -432,9 +432,6 @@ WORST: Final[dict[str, Row]] = {
     **_rows("Admin.BeginLoad BeginLoad Admin.LoadNodes LoadNodes Admin.FinishLoad FinishLoad", _load),
     **_rows("Admin.DestroyVolume DestroyVolume", _destroy),
 }
-
-#: The rows that cannot be repeated.
-ONCE: Final = frozenset(WORST[name] for name in ("resolve", "clone", "RemoveTree", "LoadNodes", "DestroyVolume"))
 
 WITHOUT_ROW: Final = {
     "no client can make their input large": (

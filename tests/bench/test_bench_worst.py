@@ -18,4 +18,4 @@ def test_a_small_trial_measures_its_rows_and_checks_the_volume(tmp_path):
     with leading(tmp_path) as leader, closing(Inputs(leader, depth=130, links=300)) as inputs:
         steps = dict(measure(inputs, ["lookup", "rmdir", "Admin.Summary"]))
     assert list(steps) == ["`lookup`", "`rmdir`", "`Admin.Summary`"]
-    assert all(map(min, steps.values()))
+    assert all(0 < one.unpaused_s <= one.longest_s for one in steps.values())
