@@ -11,9 +11,8 @@ import contextlib
 from functools import partial
 from typing import TYPE_CHECKING, Final
 
-import structlog
-
 from fuseclient.errors import FsError
+from fuseclient.log import get_logger
 from fuseclient.objects import ownership
 from fuseclient.objects.object_store import ObjectStoreError
 from fuseclient.tasks import in_daemon_thread
@@ -28,7 +27,7 @@ INTERVAL_S: Final = 15.0
 #: A report is repeated this often, because a new leader does not know it.
 REPORTING_S: Final = 2.0
 
-_log = structlog.get_logger(__name__)
+_log = get_logger(__name__)
 
 
 async def watch_owner(meta: MetaClient, store: VolumeStore, volume: str) -> None:
