@@ -147,6 +147,7 @@ class Attach(_message.Message):
     ON_BEHALF_FIELD_NUMBER: _builtins.int
     UNSEALS_FIELD_NUMBER: _builtins.int
     WAKES_FIELD_NUMBER: _builtins.int
+    TRANSIENT_FIELD_NUMBER: _builtins.int
     DIAGNOSTIC_FIELD_NUMBER: _builtins.int
     volume: _builtins.str
     subdir: _builtins.bytes
@@ -174,6 +175,8 @@ class Attach(_message.Message):
     """1: this client knows compressed and encrypted objects; 2: encrypted spills too"""
     wakes: _builtins.bool
     """the client knows that `session` has expired, with its locks; resume it if it is dormant"""
+    transient: _builtins.bool
+    """the client acknowledges nothing before its commit, so an expired session is not kept dormant"""
     diagnostic: _builtins.bool
     """a new session that disturbs no mount: it recalls no lease, and replaces no session of its identity"""
     @_builtins.property
@@ -203,11 +206,12 @@ class Attach(_message.Message):
         on_behalf: Global___OnBehalf | None = ...,
         unseals: _builtins.int = ...,
         wakes: _builtins.bool = ...,
+        transient: _builtins.bool = ...,
         diagnostic: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["on_behalf", b"on_behalf"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["acknowledges", b"acknowledges", "client", b"client", "consistency", b"consistency", "diagnostic", b"diagnostic", "leases", b"leases", "new_secret", b"new_secret", "on_behalf", b"on_behalf", "open_inodes", b"open_inodes", "protocol", b"protocol", "relayed", b"relayed", "secret", b"secret", "session", b"session", "subdir", b"subdir", "token", b"token", "unseals", b"unseals", "volume", b"volume", "wakes", b"wakes"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["acknowledges", b"acknowledges", "client", b"client", "consistency", b"consistency", "diagnostic", b"diagnostic", "leases", b"leases", "new_secret", b"new_secret", "on_behalf", b"on_behalf", "open_inodes", b"open_inodes", "protocol", b"protocol", "relayed", b"relayed", "secret", b"secret", "session", b"session", "subdir", b"subdir", "token", b"token", "transient", b"transient", "unseals", b"unseals", "volume", b"volume", "wakes", b"wakes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -26,6 +26,7 @@ if TYPE_CHECKING:
     from fuseclient.assembly import DataParts
     from fuseclient.volume_url import VolumeUrl
     from keelfs.api.options import Config
+    from protos import meta_pb2 as pb
 
 _PERMITTED_MAX: Final = 10_000
 
@@ -82,9 +83,18 @@ class Client:
         return self.config.squash.anon if self.config.squash.maps(own) else own
 
 
+class _TransientClient(MetaClient):
+    """For a gateway. `keelfs gc` need not spare the objects of its unfinished uploads after a crash."""
+
+    def _attach(self) -> pb.Attach:
+        attach = super()._attach()
+        attach.transient = True
+        return attach
+
+
 async def _attach(config: Config, url: VolumeUrl) -> MetaClient:
     name = f"{socket.gethostname()}: Python (process {os.getpid()})"
-    kind = LeasingClient if config.leases and not config.read_only else MetaClient
+    kind = LeasingClient if config.leases and not config.read_only else _TransientClient if config.transient else MetaClient
     return await kind.connect(url, name, access=config.access, consistency=CONSISTENCY[config.consistency])
 
 

@@ -49,6 +49,7 @@ class Options(TypedDict, total=False):
 class Config(ClientConfig):
     read_only: bool = False
     leases: bool = False
+    transient: bool = False  # as in Attach
     admin: str = ""  # addresses of the admin port, if they are not the usual ones
 
 

@@ -79,7 +79,7 @@ async def run(
 ) -> None:
     """Until SIGTERM or Ctrl-C. `protocol`: s3 or webdav. `https`: certificate and key. Raises ClientError."""
     try:
-        own = config_of(url, {})
+        own = replace(config_of(url, {}), transient=True)
     except (ValueError, OSError) as error:
         raise ClientError(str(error), exit_code=ExitCode.USAGE) from error
     app, tenants = _assemble(protocol, keys, own)

@@ -262,6 +262,7 @@ class SessionStreams:
             stream.leases = frame.attach.leases and wants_cache and forwarded is None
             # A mirror's changes wait for no mount. With a list of users, only the server can check an open.
             stream.cached_opens = stream.acknowledges and not permit.grant.users and mirror.find(self._txn) is None
+            session.is_transient = frame.attach.transient
             if frame.attach.relayed:
                 stream.position = self._resources.position
             self._connect(session, stream, volume, permit, resumed=bool(frame.attach.session))

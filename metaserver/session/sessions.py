@@ -5,7 +5,7 @@ the last frame, the acknowledged seq. A session is closed by an operation in the
 takes effect. When this node becomes leader, every session has a full time-to-live to reconnect. The table is updated from
 applied entries (`observe`), so it is correct even if the caller that requested a change is gone.
 
-A session that expires becomes dormant (dormant.py), unless it was never used or is fenced. It leaves this table then.
+A session that expires becomes dormant (dormant.py), unless it is unused, fenced or transient. It leaves this table then.
 
 Abandoned sessions do not lock new clients out:
  - A client that got no answer asks again with the same secret and gets the same session.
@@ -81,6 +81,7 @@ class LiveSession:
         "heard_s",
         "id",
         "identity",
+        "is_transient",
         "lease_s",
         "opened_index",
         "permit",
@@ -95,6 +96,7 @@ class LiveSession:
 
     def __init__(self, record: Session, heard_s: float, *, awaited: bool) -> None:
         self.id = record.session
+        self.is_transient = False  # as its last attach has said
         self.volume = record.volume
         self.root = record.root
         self.secret = record.secret
@@ -388,9 +390,8 @@ class Sessions:
             return
         session.closing = True
         try:
-            result = await self._writes.call(
-                ops.CloseSession(session.id, expired, expired and session.used and not session.fenced)
-            )
+            keep = expired and session.used and not session.fenced and not session.is_transient
+            result = await self._writes.call(ops.CloseSession(session.id, expired, keep))
         except ReplicationError:
             session.closing = False
             raise
