@@ -508,7 +508,8 @@ class UsageAccounting:
             removals = [self._removal_above(inode.volume, self._path(inode.parent), detached=False)]
         else:  # an entry of the trash is near the top of the first chain that leads to it
             chains = [chain[-_ENTRY_LEVELS:] for _, chain in ancestors.climb(parents_of(self._txn, inode), self._parent_of)]
-            found = [budgets.find(self._txn, ino) for chain in chains for ino in chain]
+            has_trash = self._trash(inode.volume) in [chain[-1] for chain in chains if chain]
+            found = [budgets.find(self._txn, ino) for chain in chains for ino in chain] if has_trash else []
             removals = [one for one in found if one is not None and one.stage is Stage.KEPT]
         for key in {key for removal in removals if removal is not None for key in removal.accounts}:
             account, budget = self._by_key(key), budgets.of_account(self._txn, key)
