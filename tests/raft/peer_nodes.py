@@ -38,7 +38,8 @@ DIRECTORY = "/node"
 PATIENT = 60.0  # seconds until a condition that must come true is given up
 QUICK = PeerLimits(
     connection=ConnectionLimits(handshake_s=5.0, linger_s=0.3),
-    dialing=DialTiming(first_s=0.01, most_s=0.05, patience_s=0.05),
+    # With less patience, both ends dial on a busy machine, and the second connection replaces the first.
+    dialing=DialTiming(first_s=0.01, most_s=0.05, patience_s=1.0),
 )
 
 
