@@ -298,7 +298,7 @@ async def test_a_holder_makes_no_change_that_the_service_could_refuse_for_its_de
 ) -> None:
     """With a limit of 12 levels, leases down to level 3, and 4 levels below a lease."""
     monkeypatch.setattr(inode_creation, "DEPTH_MAX", 12)
-    monkeypatch.setattr(footprint, "DEPTH_MAX", 3)
+    monkeypatch.setattr(footprint, "LEASED_DEPTH_MAX", 3)
     monkeypatch.setattr(local_state, "LEASED_LEVELS", 4)
     paths = ["/".join(["deep"] * levels) for levels in range(1, 14)]
     for path in paths[:-1]:

@@ -91,16 +91,20 @@ def test_a_slow_request_is_not_blamed_for_the_deaths_of_workers(held: Held) -> N
             os.close(fd)
 
 
-def test_the_kernel_drops_pages_of_files_that_it_had_before(held: Held) -> None:
-    there = held.cluster.mountpoint / "mapped"
-    there.write_bytes(b"old")
-    with (held.path / "mapped").open("rb") as file, mmap.mmap(file.fileno(), 0, prot=mmap.PROT_READ) as mapped:
-        assert mapped[:] == b"old"
-        held.crash()
-        assert mapped[:] == b"old"
-        with there.open("r+b") as other:
-            other.write(b"new")
-        assert os.pread(file.fileno(), 3, 0) == b"new"
+def test_the_kernel_drops_pages_of_files_that_it_had_before(home: Path) -> None:
+    """In a cluster of its own: the crashes of other tests can cost their certificate the right to cache."""
+    with Cluster(home) as cluster:
+        cluster.start_mounted()
+        with mounted(held := Held(cluster, "held")):
+            there = cluster.mountpoint / "mapped"
+            there.write_bytes(b"old")
+            with (held.path / "mapped").open("rb") as file, mmap.mmap(file.fileno(), 0, prot=mmap.PROT_READ) as mapped:
+                assert mapped[:] == b"old"
+                held.crash()
+                assert mapped[:] == b"old"
+                with there.open("r+b") as other:
+                    other.write(b"new")
+                assert os.pread(file.fileno(), 3, 0) == b"new"
 
 
 def test_the_journal_stays_small_while_much_is_written(held: Held) -> None:
