@@ -16,7 +16,6 @@ from metaserver.core import keys
 from metaserver.core.data import extents
 from metaserver.core.errors import FsError
 from metaserver.core.model import ZEROS
-from metaserver.core.ops import compact_chunk
 from metaserver.data.buckets import Block
 from protos.url_limits import READ_BYTES_MAX
 
@@ -46,8 +45,8 @@ class CopyCheck:
     owner: Owner
 
     async def require_same(self, chunk: bytes, op: CompactChunk) -> None:
-        """EPERM unless the new slice has the bytes of the ranges, with zeros for holes. Raises other FsErrors too."""
-        compact_chunk.require_unchanged(chunk, op, *compact_chunk.require_ranges(op))
+        """EPERM unless the new slice has the bytes of the ranges, with zeros for holes. Raises other FsErrors too. The caller
+        has checked `op` against `chunk`."""
         size, width = sum(length for _, length in op.ranges), min(self.block_bytes, READ_BYTES_MAX)
         windows: defaultdict[int, list[Extent]] = defaultdict(list)
         async for part in self.share.paced(self._parts(chunk, op, width)):

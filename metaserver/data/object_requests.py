@@ -23,6 +23,7 @@ from metaserver.core.entry import CompactChunk
 from metaserver.core.errors import CorruptState, FsError
 from metaserver.core.inode import contents
 from metaserver.core.model import CHUNK_BYTES, ZEROS
+from metaserver.core.ops import compact_chunk
 from metaserver.data import buckets, readable
 from metaserver.data.buckets import Block
 from metaserver.data.copy_check import CopyCheck
@@ -158,9 +159,11 @@ class ObjectRequests:
         op = wire.accept(pb.Request(compact_chunk=change), "compact_chunk")
         assert isinstance(op, CompactChunk)
         slice_leases.prepare(self._txn, stream.session, [Use(m.slice)])  # or it could guess the bytes of any slice
+        chunk = slices.chunk_at(self._txn, inode, m.chunk)
+        compact_chunk.require_unchanged(chunk, op, *compact_chunk.require_ranges(op))  # before any use of the store
         objects, lane = self._objects_of(reads.volume(self._txn, stream.volume)), stream.lane
         check = CopyCheck(self._txn, objects, self._block_bytes(stream), lane.share, lane.owner)
-        await check.require_same(slices.chunk_at(self._txn, inode, m.chunk), op)
+        await check.require_same(chunk, op)
         return pb.Response(data=b"" if guard is None else guard.proof(change))
 
     def _is_unused(self, stream: Stream, number: int) -> bool:
