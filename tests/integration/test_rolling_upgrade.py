@@ -175,7 +175,9 @@ def test_the_last_release_and_this_code_work_together(home: Path) -> None:
                 mirror.server.start()
             mirror_follows(cluster, mirror)
         command(old, cluster, "fsck", cluster.url)  # it cannot read the state once that has a newer format
-        assert f"format {formats.NEWEST}" in cluster.keelfs("cluster", "finalize", cluster.address).stderr
+        cluster.keelfs("cluster", "finalize", cluster.address)  # the last release may have the newest format already
+        with cluster.admin(cluster.leader()) as leader:
+            assert leader.status().format == formats.NEWEST
         advance(writers, 5)
         for one in writers:
             one.has_ended.set()
