@@ -91,7 +91,7 @@ class Shelter:
                 seen.add(ino)
                 if ino not in names:
                     parent = parent or Attr((await self.ask(lookup=pb.Lookup(parent=ino, name=b".."))).attr).ino
-                    names[ino] = (parent, b"[inode %d]" % ino)
+                    names[ino] = (parent, unknown_name(ino))
                     await self._list(names, parent)
                 ino, parent = names[ino][0], 0
 
@@ -100,7 +100,7 @@ class Shelter:
         while len(names) < _NAMES_MAX:
             page = await self.ask(readdir=pb.ReadDir(ino=parent, after=after))
             for one in page.entries:
-                if one.name not in (b".", b"..") and (one.ino not in names or names[one.ino][1] == b"[inode %d]" % one.ino):
+                if one.name not in (b".", b"..") and (one.ino not in names or names[one.ino][1] == unknown_name(one.ino)):
                     names[one.ino] = (parent, one.name)
             if page.eof or not page.entries:
                 return
@@ -111,7 +111,7 @@ class Shelter:
         parent, parts, seen = name[0], [name[1]], {0, self.meta.root}
         while parent not in seen:
             seen.add(parent)
-            parent, part = names.get(parent) or self._private.get(parent) or (0, b"[inode %d]" % parent)
+            parent, part = names.get(parent) or self._private.get(parent) or (0, unknown_name(parent))
             parts.append(part)
         return os.fsdecode(b"/".join(reversed(parts)))
 
@@ -190,7 +190,7 @@ class Shelter:
         """Set an open file aside, whose written data cannot be committed."""
         names = self.names()
         await self.learn(names, file.ino, file.attr.fields.parent)
-        name = names.get(file.ino, (file.attr.fields.parent, b"[inode %d]" % file.ino))
+        name = names.get(file.ino, (file.attr.fields.parent, unknown_name(file.ino)))
         draft = await self.draft(file.attr, why, min(file.data.size, file.attr.fields.size))
         await self.keep(draft, name, names, names, file)
 
@@ -289,6 +289,11 @@ class Shelter:
 
     def _change(self, **operation: object) -> asyncio.Future[pb.Response]:
         return self.meta.send(pb.Request(**operation), change=True)  # type: ignore[arg-type]  # one field, by its name
+
+
+def unknown_name(ino: int) -> bytes:
+    """What a path shows for an inode whose name is not known."""
+    return b"[inode %d]" % ino
 
 
 def name_aside(name: bytes) -> bytes:

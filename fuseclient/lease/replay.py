@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 from fuseclient.cache.attr import Attr
 from fuseclient.data.draft import Draft, Piece
 from fuseclient.errors import FsError
-from fuseclient.files.shelter import name_aside
+from fuseclient.files.shelter import name_aside, unknown_name
 from fuseclient.log import get_logger
 from metaserver.core.entry import RENAME_EXCHANGE, RENAME_NOREPLACE, SetAttrValid
 from metaserver.core.ops.fallocate import COLLAPSE_RANGE, INSERT_RANGE, PUNCH_HOLE, ZERO_RANGE
@@ -152,7 +152,7 @@ class Replay:
         return self.why
 
     def _leave_out(self, kind: str, attr: Attr, error: FsError) -> None:
-        name = self._wanted.get(attr.ino) or self._known.get(attr.ino) or (0, b"[inode %d]" % attr.ino)
+        name = self._wanted.get(attr.ino) or self._known.get(attr.ino) or (0, unknown_name(attr.ino))
         path = self._shelter.path(name, self._known | self._wanted)
         _log.warning("a change without data was not applied", change=kind, path=path, why=self._note(attr, error))
 
@@ -315,7 +315,7 @@ class Replay:
         real = wanted | self._real
         for ino, (draft, file) in self._copies.items():
             try:
-                await shelter.keep(draft, wanted.get(ino, (0, b"[inode %d]" % ino)), wanted, real, file)
+                await shelter.keep(draft, wanted.get(ino, (0, unknown_name(ino))), wanted, real, file)
             finally:
                 if file is not None:
                     shelter.files.resume(file)

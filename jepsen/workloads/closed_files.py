@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
 from jepsen.checkers import kept
-from jepsen.workloads.trees import mounts
+from jepsen.workloads.trees import mounts, sync_path
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
@@ -82,7 +82,7 @@ class ClosedFilesWorkload:
     def finish(self, root: Path, hands: Hands) -> None:
         for one in mounts(root).values():
             with contextlib.suppress(OSError):  # it may report what was set aside
-                _sync(one)
+                sync_path(one)
         log = root.parents[2] / f"{root.parent.name}.log"
         hands.ask(kept.LOOK, "", None, partial(_look, root), changes=False)
         hands.ask(kept.ASIDE, "", None, partial(_aside, log), changes=False)
@@ -118,14 +118,6 @@ def _mark_of(path: Path) -> str:
         return kept.MISSING
     first = re.match(rb"([\d-]+:\d{1,7})\n", data)
     return first[1].decode() if first and _contents(first[1].decode()) == data else f"{len(data)} other bytes"
-
-
-def _sync(directory: Path) -> None:
-    fd = os.open(directory, os.O_RDONLY)
-    try:
-        os.fsync(fd)
-    finally:
-        os.close(fd)
 
 
 def _look(root: Path) -> dict[str, str]:

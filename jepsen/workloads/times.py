@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Final
 
 from jepsen.checkers.verdict import Violation
 from jepsen.history import OK
+from jepsen.workloads.trees import sync_path
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
@@ -75,11 +76,7 @@ def _write(path: Path, data: bytes) -> list[int]:
 
 def _remove(path: Path) -> None:
     path.unlink()
-    directory = os.open(path.parent, os.O_RDONLY)
-    try:
-        os.fsync(directory)
-    finally:
-        os.close(directory)
+    sync_path(path.parent)
 
 
 def _intact(trash: Path) -> dict[str, int]:

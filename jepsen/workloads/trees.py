@@ -198,7 +198,7 @@ def _put(path: Path, flags: int, letter: str = "", count: int = 0) -> None:
         os.close(fd)
 
 
-def _sync(path: Path) -> None:
+def sync_path(path: Path) -> None:
     fd = os.open(path, os.O_RDONLY)
     try:
         os.fsync(fd)
@@ -218,5 +218,5 @@ _CALLS: Final[dict[str, Callable[..., None]]] = {
     "mode": lambda place, name, mode: os.chmod(place.path(name), mode),
     "touch": lambda place, name, at: os.utime(place.path(name), (at, at)),
     "mark": lambda place, name, mark: os.setxattr(place.path(name), _MARK, mark.encode()),
-    trees.SYNC: lambda place, name: _sync(place.path(name)),
+    trees.SYNC: lambda place, name: sync_path(place.path(name)),
 }

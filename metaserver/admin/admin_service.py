@@ -12,7 +12,6 @@ import contextlib
 import errno
 import json
 import uuid
-from itertools import islice
 from typing import TYPE_CHECKING, Final
 
 import structlog
@@ -190,12 +189,11 @@ class AdminService(ClusterAdmin, GrantAdmin, admin_pb2_grpc.AdminServicer):
     async def _forget_slices(self, leader_state: LeaderState, volume: Volume) -> int:
         """Remove a destroyed volume's slices from the delete queue, because no session can attach to it to delete them. All
         their objects are below `<volume>/` in its store, and the command that destroys the volume removes them."""
-        count = after = 0
-        while page := list(islice(reads.doomed(self._txn, after), wire.FINISHED_MAX)):
+        count = 0
+        async for page in status.doomed_pages(self._txn, wire.FINISHED_MAX):
             if gone := tuple([one.slice for one in page if one.volume == volume.id]):
                 _require(await leader_state.writes.call(ops.FinishDeletes(gone)), volume.name)
-            count, after = count + len(gone), page[-1].slice
-            await asyncio.sleep(0)
+            count += len(gone)
         return count
 
     def _require_unused(self, volume: Volume, attached: int) -> None:

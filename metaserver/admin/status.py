@@ -57,17 +57,24 @@ def rss_bytes() -> int:
         return 0
 
 
-async def doomed_counts(txn: ReadTxn) -> Counter[int]:
-    """Slices that wait for deletion, by volume. Other work runs between two pages."""
-    counts: Counter[int] = Counter()
+async def doomed_pages(txn: ReadTxn, size: int) -> AsyncIterator[list[reads.Doomed]]:
+    """The delete queue, in pages of this size. Other work runs between two of them."""
     after = 0
-    for _ in range(0, _COUNT_MAX, _PAGE):
-        page = list(itertools.islice(reads.doomed(txn, after), _PAGE))
-        counts.update([one.volume for one in page])
-        if len(page) < _PAGE:
-            break
+    while page := list(itertools.islice(reads.doomed(txn, after), size)):
+        yield page
+        if len(page) < size:
+            return
         after = page[-1].slice
         await asyncio.sleep(0)
+
+
+async def doomed_counts(txn: ReadTxn) -> Counter[int]:
+    """Slices that wait for deletion, by volume."""
+    counts: Counter[int] = Counter()
+    async for page in doomed_pages(txn, _PAGE):
+        counts.update([one.volume for one in page])
+        if counts.total() >= _COUNT_MAX:
+            break
     return counts
 
 

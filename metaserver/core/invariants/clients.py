@@ -79,7 +79,7 @@ def _strays(state: State) -> Iterator[Violation]:
     for key, _ in state.pairs(keys.LOCKED_BY):
         session, ino, kind = keys.number_at(key), keys.number_at(key, 9), key[17]
         value = state.get(keys.locks(ino, kind))
-        if value is None or not locks.decode(value).concerns(session):
+        if value is None or session not in locks.decode(value).by_session():
             yield Violation(25, f"the index says that session {session} locks inode {ino}, and it does not")
     for key, value in state.pairs(keys.LOCK_WAIT):
         session, seq, wait = keys.number_at(key), keys.number_at(key, 9), codec.decode_lock_wait(value)

@@ -107,10 +107,6 @@ class LockSet(NamedTuple):
         held = tuple([lock for lock in self.held if lock.session != session])
         return LockSet(held, tuple([one for one in self.waiters if one.lock.session != session]))
 
-    def concerns(self, session: int) -> bool:
-        """Whether the session holds or waits for a lock here."""
-        return any(lock.session == session for lock in self.held) or any(one.lock.session == session for one in self.waiters)
-
     def by_session(self) -> Counter[int]:
         """How many locks each session holds or waits for."""
         return Counter([lock.session for lock in self.held] + [one.lock.session for one in self.waiters])
