@@ -66,13 +66,13 @@ bench: setup-dev ## ratios against a local directory and JuiceFS, written to ben
 bench-goals: setup-dev ## one round of the parts about small files; JUICEFS=its program, if it is not in PATH
 	$(BIN)/python -m bench metadata scenario modes s3 report --goals-only --rounds 1 --systems keelfs,juicefs,keelfs3,passthrough --juicefs "$(JUICEFS)"
 
-bench-models: setup-dev ## model data behind a limited link to MinIO: cache groups, passthrough, small files; updates docs/BENCHMARKS.md
+bench-models: setup-dev ## model data behind a limited link to MinIO: cache groups, passthrough, small files; updates docs/benchmarks.md
 	$(BIN)/python -m bench.models --record --juicefs "$(JUICEFS)"
 
-bench-urls: $(LIBRARIES)/.ready ## Parquet and safetensors by URL, against a mount and s3fs; updates docs/BENCHMARKS.md
+bench-urls: $(LIBRARIES)/.ready ## Parquet and safetensors by URL, against a mount and s3fs; updates docs/benchmarks.md
 	$(LIBRARIES)/bin/python -m bench.urls --record
 
-bench-worst: setup-dev ## the leader's longest step for the worst input of every operation; updates docs/BENCHMARKS.md
+bench-worst: setup-dev ## the leader's longest step for the worst input of every operation; updates docs/benchmarks.md
 	$(BIN)/python -m bench.worst --record
 
 jepsen: setup-dev ## real clusters under faults, their histories judged: 10 minutes; results in jepsen/results

@@ -1,6 +1,6 @@
 """`python -m bench [PART...]`: compare file systems, compare replicated engines, profile, measure capacity, write the tables.
 
-Root; state in bench/peers-state, recorded rows in bench/results. See docs/BENCHMARKS.md.
+Root; state in bench/peers-state, recorded rows in bench/results. See docs/benchmarks.md.
 """
 
 from __future__ import annotations
@@ -78,7 +78,7 @@ def main(argv: Sequence[str] | None = None) -> int:
         print(f"bench: {error}", file=sys.stderr)
         return 1
     if "report" in options.parts:
-        report.write(options.docs / "BENCHMARKS.md", report.render(report.load(options.results)))
+        report.write(options.docs / "benchmarks.md", report.render(report.load(options.results)))
     return 0
 
 

@@ -1,11 +1,11 @@
-"""Benchmarks write their own tables into docs/BENCHMARKS.md, each between its two markers."""
+"""Benchmarks write their own tables into docs/benchmarks.md, each between its two markers."""
 
 from __future__ import annotations
 
 from pathlib import Path
 from typing import Final
 
-DOCUMENT: Final = Path(__file__).resolve().parents[1] / "docs" / "BENCHMARKS.md"
+DOCUMENT: Final = Path(__file__).resolve().parents[1] / "docs" / "benchmarks.md"
 
 
 def record(name: str, text: str, document: Path = DOCUMENT) -> None:

@@ -1,4 +1,4 @@
-"""From recorded rows to the tables of docs/BENCHMARKS.md: medians over rounds, and ratios to the goals.
+"""From recorded rows to the tables of docs/benchmarks.md: medians over rounds, and ratios to the goals.
 
 A ratio is formed within each round (KeelFS and the peer ran next to each other there) and its median is quoted. Nothing in a
 table is typed by hand: `python -m bench report` writes them from bench/results/*.jsonl between two marker lines.
@@ -259,7 +259,7 @@ def _summary(rows: list[dict[str, Any]], setup: dict[str, Any] | None) -> str:
 
 
 def render(rows: list[dict[str, Any]]) -> str:
-    """The generated part of docs/BENCHMARKS.md: one section for each part."""
+    """The generated part of docs/benchmarks.md: one section for each part."""
     groups = grouped(rows)
     sections = {part: (TABLES[part][0], [*goals_table(groups, part), "", *systems_table(groups, part)]) for part in TABLES}
     sections["engine"] = ("Engines alone", [*cluster_goals(rows), "", *engines_table(rows)])

@@ -57,7 +57,7 @@ if TYPE_CHECKING:
     from fuseclient.volume_settings import VolumeSettings
     from fuseclient.volume_url import VolumeUrl
 
-#: Consistency of reads at a mirror (docs/MIRRORS.md). At other clusters the three are the same.
+#: Consistency of reads at a mirror (docs/concepts/mirrors.md). At other clusters the three are the same.
 CONSISTENCY: Final = {"session": pb.SESSION, "local": pb.LOCAL, "strong": pb.STRONG}
 
 

@@ -110,7 +110,7 @@ class MountConfig(ClientConfig):
     statistics: bool = True
     statistics_socket: Path | None = None  # statistics/endpoint.py
     exporters: tuple[Exporter, ...] = ()
-    worker: Worker | None = None  # if the mount has a holder (docs/TAKEOVER.md)
+    worker: Worker | None = None  # if the mount has a holder (docs/concepts/takeover.md)
 
     @property
     def mounts(self) -> bool:

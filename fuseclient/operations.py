@@ -35,7 +35,7 @@ NOATIME_FL: Final = 0x80
 SYNC_FL: Final = 0x08
 #: Either of these forbids most changes.
 FIXED_FL: Final = IMMUTABLE_FL | APPEND_FL
-#: All other flags are refused: they promise behaviour that KeelFS does not have (docs/decisions/0016).
+#: All other flags are refused: they promise behaviour that KeelFS does not have (docs/internals/decisions/0016).
 KNOWN_FL: Final = FIXED_FL | NODUMP_FL | NOATIME_FL | SYNC_FL
 
 #: Which attributes a setattr changes, in `Changes.valid` and in meta.proto's SetAttr. From include/uapi/linux/fuse.h.
@@ -68,7 +68,7 @@ class Opened(NamedTuple):
     keep_cache: bool = False  # the kernel's cached pages are still valid
     direct_io: bool = False
     cache_dir: bool = False  # the kernel may cache the listing
-    backing: int = 0  # the kernel's number of a local file that it uses instead (docs/PASSTHROUGH.md)
+    backing: int = 0  # the kernel's number of a local file that it uses instead (docs/concepts/passthrough.md)
 
 
 class DirItem(NamedTuple):
@@ -198,7 +198,7 @@ class Operations(Protocol):
         """`data` is valid only until this call returns: copy it before awaiting anything."""
 
     def written_before(self, ino: int, fh: int, offset: int, count: int) -> Awaitable[int]:
-        """Complete a write whose data an earlier worker has taken (docs/TAKEOVER.md)."""
+        """Complete a write whose data an earlier worker has taken (docs/concepts/takeover.md)."""
 
     def flush(self, ino: int, fh: int, lock_owner: int) -> Awaitable[None] | None: ...
     def fsync(self, ino: int, fh: int, datasync: bool) -> Awaitable[None] | None: ...

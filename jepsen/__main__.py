@@ -1,6 +1,6 @@
 """`python -m jepsen run|list|check|report|matrix|table`: try what KeelFS promises, and judge what came of it.
 
-docs/JEPSEN.md says more.
+docs/internals/jepsen.md says more.
 
 Exit codes: 0 nothing is wrong; 1 a promise was broken; 2 wrong arguments, or this machine lacks something; 3 not decided; 4
 the run itself failed.
@@ -72,9 +72,9 @@ def options_from(argv: Sequence[str] | None) -> argparse.Namespace:
         command = commands.add_parser(name, help=what)
         command.add_argument("file", type=Path, help="history.jsonl, or the folder of a run")
     table = commands.add_parser(
-        "table", help="add the runs to jepsen/recorded.jsonl, and write what all recorded runs have found into docs/JEPSEN.md"
+        "table", help="add the runs to jepsen/recorded.jsonl, and write what all recorded runs have found into docs/internals/jepsen.md"
     )
-    table.add_argument("--docs", type=Path, default=RESULTS.parent.parent / "docs" / "JEPSEN.md")
+    table.add_argument("--docs", type=Path, default=RESULTS.parent.parent / "docs" / "internals/jepsen.md")
     for command in (one, many, table):
         command.add_argument("--results", type=Path, default=RESULTS, help="where runs are recorded")
     return parser.parse_args(argv)

@@ -1,5 +1,5 @@
 """What all recorded runs have found, in one line of JSON each: `recorded.jsonl`, which is committed, so that runs of several
-machines add up. The tables in docs/JEPSEN.md are made of it.
+machines add up. The tables in docs/internals/jepsen.md are made of it.
 
 A line is what the tables need of a run's summary.json, and the command that repeats it. `faults`: how many took effect;
 `gap_s`: the time without success around them, in the middle and at most; `p99_ms`: before, during and after them, in the

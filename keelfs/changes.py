@@ -100,7 +100,7 @@ class Change:
         )
 
     def as_json(self) -> dict[str, Any]:
-        """The stable schema of docs/CHANGELOG_FEED.md. Bytes become text with escapes that os.fsencode undoes."""
+        """The stable schema of docs/reference/changelog.md. Bytes become text with escapes that os.fsencode undoes."""
         return {
             "position": str(self.position),
             "time_ns": self.time_ns,

@@ -1,4 +1,4 @@
-"""The two times of a node (docs/CLOCKS.md). Every log entry carries both.
+"""The two times of a node (docs/concepts/clocks.md). Every log entry carries both.
 
 - The *time of day* follows the node's clock, also when that is wrong. Files get it. Nothing is deleted by it.
 - The *steady time* is the log's own. It begins at the time of day of the first entry, and then advances with the leaders'

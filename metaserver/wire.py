@@ -72,7 +72,7 @@ class FrameError(MetaserverError):
 
 
 def decode_frame(raw: bytes) -> meta_pb2.ClientFrame:
-    """One frame of a client, within the limits of docs/WIRE.md. Raises FrameError."""
+    """One frame of a client, within the limits of docs/internals/client-protocol.md. Raises FrameError."""
     if len(raw) > FRAME_BYTES_MAX:
         raise FrameError(f"a frame of {len(raw)} bytes; the limit is {FRAME_BYTES_MAX}")
     try:

@@ -3,7 +3,7 @@
     data_received -> Deframer -> ServerFrame -> the receiver          in one call, no task and no wake-up per frame
 
 Call `connect`, `attach` and `start`. Frames that arrive before `start` sets a receiver are kept. A stream ends once; the
-receiver gets a Disconnected, whatever the cause. docs/WIRE.md describes the protocol.
+receiver gets a Disconnected, whatever the cause. docs/internals/client-protocol.md describes the protocol.
 """
 
 from __future__ import annotations

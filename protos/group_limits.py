@@ -1,4 +1,4 @@
-"""Limits of cache groups, which servers and members must agree on (docs/CACHE_GROUPS.md)."""
+"""Limits of cache groups, which servers and members must agree on (docs/concepts/cache-groups.md)."""
 
 import re
 from typing import Final

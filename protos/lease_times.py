@@ -1,4 +1,4 @@
-"""The times of a lease, on which mounts and servers must agree (docs/WIRE.md, "The lease on caches").
+"""The times of a lease, on which mounts and servers must agree (docs/internals/client-protocol.md, "The lease on caches").
 
 LEASE_S exceeds TRUSTED_S + CACHED_S by a tenth. That covers clocks of different rates, and timers that fire late.
 A session in a crowd has a longer lease period. TRUSTED_S grows in proportion.

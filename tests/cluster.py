@@ -53,7 +53,7 @@ if TYPE_CHECKING:
     from keelfs.node.cluster_view import ClusterView
 
 VOLUME: Final = "test"
-#: Of volumes whose test chooses none. KEELFS_TEST_MODE is `leases`, `dirsync` or `sync` (docs/TESTING.md).
+#: Of volumes whose test chooses none. KEELFS_TEST_MODE is `leases`, `dirsync` or `sync` (docs/internals/testing.md).
 DURABILITY: Final = {"leases": "async", "dirsync": "dirsync", "sync": "sync"}[os.environ.get("KEELFS_TEST_MODE", "leases")]
 
 

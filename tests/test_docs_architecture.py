@@ -185,7 +185,7 @@ def anchor_of(heading: str) -> str:
 
 
 def test_the_index_of_decisions_is_complete() -> None:
-    folder = ROOT / "docs" / "decisions"
+    folder = ROOT / "docs/internals/decisions"
     written = re.findall(r"^\| \[(\d{4})\]\(([^)]+)\) \| (.*) \|$", (folder / "README.md").read_text(), re.MULTILINE)
     there = []
     for path in sorted(folder.glob("0*.md")):

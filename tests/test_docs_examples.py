@@ -106,7 +106,7 @@ def script_of(blocks: list[Block]) -> str:
 @pytest.mark.fuse
 @pytest.mark.timeout(_TIMEOUT_S + 30)
 @pytest.mark.parametrize(
-    "name", [pytest.param(name, marks=pytest.mark.leases if name == "docs/LEASES.md" else ()) for name in documents()]
+    "name", [pytest.param(name, marks=pytest.mark.leases if name == "docs/concepts/leases.md" else ()) for name in documents()]
 )
 def test_a_reader_can_follow(name: str, tmp_path: Path) -> None:
     blocks = documents()[name]

@@ -1,4 +1,4 @@
-"""docs/reference/ and docs/OPERATING.md say what the program does: their tables are compared with the command line, the
+"""docs/reference/ and docs/operations/clusters.md say what the program does: their tables are compared with the command line, the
 settings, the exit codes and the JSON documents. Nothing may be missing and nothing invented, and options are described in the
 same words as in `--help`."""
 
@@ -40,7 +40,7 @@ from raft.snapshot.snapshot_file import SnapshotHeader, write
 from tests.keelfs.fake_admin import FakeCluster, FakeNode, admin_of
 
 DOCS = Path(__file__).resolve().parent.parent / "docs"
-TEXTS = [path.read_text() for path in (DOCS / "OPERATING.md", *sorted((DOCS / "reference").glob("*.md")))]
+TEXTS = [path.read_text() for path in (DOCS / "operations/clusters.md", *sorted((DOCS / "reference").glob("*.md")))]
 _CODE = re.compile(r"`([^`]+)`")
 
 
@@ -280,7 +280,7 @@ def test_the_json_of_the_benchmark() -> None:
 
 def test_the_json_of_the_changelog() -> None:
     assert sorted(documented("### keelfs changelog stat --json")) == sorted(changelog.describe(changelog_pb2.StatReply()))
-    text = (Path(__file__).resolve().parent.parent / "docs" / "CHANGELOG_FEED.md").read_text()
+    text = (Path(__file__).resolve().parent.parent / "docs" / "reference/changelog.md").read_text()
     rows = tables(text.split("\n## One change\n", 1)[1])[0]
     assert [key for row in rows for key in codes(row[0])] == list(Change.of(changelog_pb2.Change()).as_json())
 

@@ -39,6 +39,6 @@ def add(found: Mapping[str, Sequence[Figure]], conditions: str, file: Path = FIL
             runs.setdefault(recorded[part]["conditions"], []).append(f"`{part}`")
         notes = "\n".join(f"- {', '.join(names)}: {said}" for said, names in runs.items())
         sections.append(f"![{title}]({name})\n\n{table(figures)}\n\n{notes}\n")
-    document = docs / "BENCHMARKS.md"
+    document = docs / "benchmarks.md"
     before, _, rest = document.read_text().partition(BEGIN)
     document.write_text(f"{before}{BEGIN}\n" + "\n".join(sections) + END + rest.partition(END)[2])

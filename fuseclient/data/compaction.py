@@ -24,7 +24,7 @@ if TYPE_CHECKING:
 
 #: Number of extents that one CompactChunk may replace or skip.
 EXTENTS_MAX: Final = 4096
-#: With more extents or slices, a chunk may have no room for another commit (docs/OBJECTS.md).
+#: With more extents or slices, a chunk may have no room for another commit (docs/internals/objects.md).
 _CROWDED_EXTENTS: Final = 6000
 _CROWDED_SLICES: Final = 1000
 #: `relief` leaves longer extents where they are. A chunk has too few of them to be crowded.

@@ -1,4 +1,4 @@
-"""Lets a mount open a file for reading without waiting for the metadata service (docs/LEASES.md, "Cached opens").
+"""Lets a mount open a file for reading without waiting for the metadata service (docs/concepts/leases.md, "Cached opens").
 
 OpenCache knows the files that have not changed since the service last described them. LateHolds tells the service of such an
 open only if it lasts. So a program that reads millions of small files again sends the leader nothing.

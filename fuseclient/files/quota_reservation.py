@@ -5,7 +5,7 @@ service grants room in pieces that last for many writes, into one pool for each 
 If the volume has no limits, `limited` is false, and a write checks nothing else.
 
 Rules
- - Limits are enforced without reservations, too (docs/QUOTAS.md). A fault here only delays the error to fsync or close.
+ - Limits are enforced without reservations, too (docs/concepts/quotas.md). A fault here only delays the error to fsync or close.
  - Growth is data where nothing was stored or dirty before, in units of 4 KiB. Overwriting needs no room, and still works when
    none is left.
  - A write that fits only in part is short, as on a local file system; the next one is refused.

@@ -1,4 +1,4 @@
-"""Sets files aside whose changes the volume has refused, and names them (docs/LEASES.md, "Files that are set aside").
+"""Sets files aside whose changes the volume has refused, and names them (docs/concepts/leases.md, "Files that are set aside").
 
 A copy goes to the first place that takes it: beside the file, a private directory at the mount's root, a private directory
 on this machine. The plain data of an encrypted volume never goes to a disk.

@@ -1,1 +1,1 @@
-"""Cache groups: mounts share their disk caches (docs/CACHE_GROUPS.md). Start with cache_group.py."""
+"""Cache groups: mounts share their disk caches (docs/concepts/cache-groups.md). Start with cache_group.py."""

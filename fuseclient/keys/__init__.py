@@ -1,1 +1,1 @@
-"""The keys of encrypted volumes: where they come from, and which one a block has (docs/ENCRYPTION.md)."""
+"""The keys of encrypted volumes: where they come from, and which one a block has (docs/concepts/encryption.md)."""

@@ -1,4 +1,4 @@
-"""The exclusive leases of a mount: takes them, and returns them when the service has all changes (docs/LEASES.md).
+"""The exclusive leases of a mount: takes them, and returns them when the service has all changes (docs/concepts/leases.md).
 
 When an inode leaves the local state, the service answers for it again. Two things must happen first:
  - The service must have the inode's changes. So reads wait until the journal has reached `gate`.

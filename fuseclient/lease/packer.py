@@ -1,4 +1,4 @@
-"""Stores the data of small files in the background, many files to an object (docs/LEASES.md, "Small files").
+"""Stores the data of small files in the background, many files to an object (docs/concepts/leases.md, "Small files").
 
 Under a lease, the commit of a small file carries its data (`CommitSlices.spills`). The packer collects such commits in a pack,
 uploads the pack as one slice, and rewrites the commits to refer to it. The journal holds them back until then.

@@ -1,4 +1,4 @@
-"""Decides who answers a request: this mount from its local state, or the metadata service (docs/LEASES.md).
+"""Decides who answers a request: this mount from its local state, or the metadata service (docs/concepts/leases.md).
 
 A change is local if the mount holds its whole footprint. It is applied, answered and added to the journal. A local refusal is
 final, because no other mount can have changed anything.

@@ -8,7 +8,7 @@
     footer       FOOTER below; its last field is the CRC32C of the trailer up to that field
 
 Integers are little-endian. The trailer identifies the block, so an object stored under the wrong name is refused. Readers
-refuse unknown flags. Writing a plain object does not copy the payload: `encode` returns parts. docs/OBJECTS.md describes the
+refuse unknown flags. Writing a plain object does not copy the payload: `encode` returns parts. docs/internals/objects.md describes the
 format, too.
 
 Code that only moves objects needs no key: it uses `check`, `object_bytes_max` and `is_length`. Code that needs the payload uses

@@ -1,7 +1,7 @@
 """Signs S3 URLs (Signature Version 4, in the query string).
 
 botocore finds the keys, the endpoint and the region. Its own signer is too slow for a server's event loop
-(docs/decisions/0051-presigned-urls.md). A test compares the two.
+(docs/internals/decisions/0051-presigned-urls.md). A test compares the two.
 """
 
 from __future__ import annotations

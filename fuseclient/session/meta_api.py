@@ -3,7 +3,7 @@
 MetaClient (meta_client.py) implements it. Requests and responses are messages of protos/meta.proto. The caller fills in only
 the operation; the client sets `id` and `seq`.
 
-Coherence (docs/WIRE.md): if another client changes something that was read through the live stream, a notification follows.
+Coherence (docs/internals/client-protocol.md): if another client changes something that was read through the live stream, a notification follows.
 `on_reset` is called before the first request of a new stream is answered. So cached data is current until a notification or a
 reset. An answer may be handled after a notification that came with or after it; staleness.py handles that.
 """

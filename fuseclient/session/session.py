@@ -53,7 +53,7 @@ NEVER: Final = float("inf")
 
 @dataclass(frozen=True, slots=True)
 class Limits:
-    """Limits for requests and frames, lower than those of the service (docs/WIRE.md)."""
+    """Limits for requests and frames, lower than those of the service (docs/internals/client-protocol.md)."""
 
     in_flight_requests: int = 4096
     in_flight_bytes: int = 32 << 20

@@ -25,7 +25,7 @@ if TYPE_CHECKING:
     from fuseclient.files.quota_reservation import QuotaReservation
     from fuseclient.session.meta_client import MetaClient
 
-#: Below docs/WIRE.md's limits for one request.
+#: Below docs/internals/client-protocol.md's limits for one request.
 COMMIT_SLICES_MAX: Final = 1024
 COMMIT_BYTES_MAX: Final = 64 << 10
 

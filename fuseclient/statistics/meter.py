@@ -1,4 +1,4 @@
-"""Counts and times the kernel's requests, at a cost that the fastest of them do not notice (docs/decisions/0053).
+"""Counts and times the kernel's requests, at a cost that the fastest of them do not notice (docs/internals/decisions/0053).
 
 Every request is counted and timed. It is *recorded* (in a histogram and among the recent samples) only if it is slow, or if
 its lane's countdown ends. The fast requests that follow a sample in its lane add to that sample's weight. So counts are exact,

@@ -1,1 +1,1 @@
-"""Lets another process take over a live mount (docs/TAKEOVER.md). Start with holder.py and worker.py."""
+"""Lets another process take over a live mount (docs/concepts/takeover.md). Start with holder.py and worker.py."""

@@ -1,4 +1,4 @@
-"""The holder: the process that keeps a mount's FUSE descriptor, and forks a new worker when one dies (docs/TAKEOVER.md).
+"""The holder: the process that keeps a mount's FUSE descriptor, and forks a new worker when one dies (docs/concepts/takeover.md).
 
 It has no threads and no event loop, so it can fork, and it never accesses the mount. A forked worker needs no imports, and runs
 the holder's release even if another one has been installed since.

@@ -4,7 +4,7 @@
     writes.py     written data that is not committed                  here         open files and locks
     notes.py      what other parts leave for the successor
 
-The invariants are T1 to T6 in docs/INVARIANTS.md.
+The invariants are T1 to T6 in docs/internals/invariants.md.
 """
 
 from __future__ import annotations

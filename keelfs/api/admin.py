@@ -43,7 +43,7 @@ class Quota:
 
 @dataclass(frozen=True, slots=True)
 class Change:
-    """One change that took effect (docs/CHANGELOG_FEED.md). Paths are those of the volume object at that time; None: unknown,
+    """One change that took effect (docs/reference/changelog.md). Paths are those of the volume object at that time; None: unknown,
     outside, or the operation has none. `path2`: the target of a rename. `position`: for `watch(after=)`."""
 
     op: str

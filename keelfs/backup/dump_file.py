@@ -90,7 +90,7 @@ def checked(file: Readable, name: str, advance: Callable[[int], None] = lambda s
 
 
 def describe(name: str, *, verify: bool, advance: Callable[[int], None] = lambda size: None) -> dict[str, Any]:
-    """Describe a dump as JSON (schema in docs/DUMPS.md). Verifies every checksum; `verify` also loads the dump as a test.
+    """Describe a dump as JSON (schema in docs/operations/dumps.md). Verifies every checksum; `verify` also loads the dump as a test.
     Raises ClientError."""
     header, end, size, batches = Header(), End(), 0, 0
 

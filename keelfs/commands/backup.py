@@ -37,7 +37,7 @@ def _opened(url: str) -> Iterator[ObjectStore]:
 
 
 def describe(one: backups.Backup) -> dict[str, Any]:
-    """A backup as JSON (schema in docs/DUMPS.md)."""
+    """A backup as JSON (schema in docs/operations/dumps.md)."""
     return asdict(one)
 
 

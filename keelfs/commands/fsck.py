@@ -1,4 +1,4 @@
-"""`keelfs fsck`: check a volume, and repair it. docs/FSCK.md."""
+"""`keelfs fsck`: check a volume, and repair it. docs/operations/fsck.md."""
 
 from __future__ import annotations
 

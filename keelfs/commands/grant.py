@@ -1,4 +1,4 @@
-"""`keelfs grant add|list|show|revoke`: who may do what (docs/GRANTS.md)."""
+"""`keelfs grant add|list|show|revoke`: who may do what (docs/concepts/grants.md)."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""`keelfs quota set|get|list|unset|check`: what directories, users and groups hold and may hold (docs/QUOTAS.md)."""
+"""`keelfs quota set|get|list|unset|check`: what directories, users and groups hold and may hold (docs/concepts/quotas.md)."""
 
 from __future__ import annotations
 
@@ -209,7 +209,7 @@ def _change(request: admin_pb2.SetQuotaRequest, cluster: AbstractContextManager[
     else:
         _show([changed])
         if not request.unset and (why := _why_no_leases(changed)):
-            say(f"note: {why}, so work on many small files is slower (docs/QUOTAS.md)")
+            say(f"note: {why}, so work on many small files is slower (docs/concepts/quotas.md)")
 
 
 def _why_no_leases(quota: admin_pb2.Quota) -> str:

@@ -1,4 +1,4 @@
-"""`keelfs token create|login|show`: short-lived credentials for programs that have no certificate (docs/GRANTS.md)."""
+"""`keelfs token create|login|show`: short-lived credentials for programs that have no certificate (docs/concepts/grants.md)."""
 
 from __future__ import annotations
 

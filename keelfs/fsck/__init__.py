@@ -1,1 +1,1 @@
-"""Checking and repairing a volume: docs/FSCK.md."""
+"""Checking and repairing a volume: docs/operations/fsck.md."""

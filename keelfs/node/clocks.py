@@ -1,4 +1,4 @@
-"""What the health of a cluster says about its nodes' clocks (docs/CLOCKS.md)."""
+"""What the health of a cluster says about its nodes' clocks (docs/concepts/clocks.md)."""
 
 from __future__ import annotations
 

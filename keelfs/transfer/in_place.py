@@ -1,4 +1,4 @@
-"""Decides whether an object can be used in place, and makes a file refer to it (docs/OBJECTS.md, Objects in place)."""
+"""Decides whether an object can be used in place, and makes a file refer to it (docs/internals/objects.md, Objects in place)."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Stores small files together, so that a thousand need a few objects (docs/OBJECTS.md, Packs).
+"""Stores small files together, so that a thousand need a few objects (docs/internals/objects.md, Packs).
 
 A mount's packs need leased directories, where a crash can leave empty files. Here the data of several files is written to one
 more unnamed file, and each file shares its range of that.

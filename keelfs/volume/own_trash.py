@@ -1,4 +1,4 @@
-"""The part of the trash that a mount grant or a token may restore, through a session at the client port (docs/TRASH.md)."""
+"""The part of the trash that a mount grant or a token may restore, through a session at the client port (docs/concepts/trash.md)."""
 
 from __future__ import annotations
 

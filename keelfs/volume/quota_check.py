@@ -1,4 +1,4 @@
-"""Compares every account with a recount: the rules of docs/INVARIANTS.md about accounts, on the state at one index.
+"""Compares every account with a recount: the rules of docs/internals/invariants.md about accounts, on the state at one index.
 
 Works on its own copy of the state, like `keelfs fsck`, so the server is not affected.
 """

@@ -1,4 +1,4 @@
-"""The administrative calls that add, list and revoke grants (docs/GRANTS.md)."""
+"""The administrative calls that add, list and revoke grants (docs/concepts/grants.md)."""
 
 from __future__ import annotations
 

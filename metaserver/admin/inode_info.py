@@ -94,7 +94,7 @@ async def _add_chunks(txn: ReadTxn, reply: admin_pb2.InodeInfoReply, inode: Inod
 
 
 def named(volume: Volume, extent: Extent) -> tuple[str, Extent]:
-    """The prefix of an extent's objects, and the extent with the slice's number there (DUMPS.md)."""
+    """The prefix of an extent's objects, and the extent with the slice's number there (docs/operations/dumps.md)."""
     settings = json.loads(volume.settings_json or "{}")
     origin, number = extent.slice >> ORIGIN_SHIFT, extent.slice & (1 << ORIGIN_SHIFT) - 1
     prefix = settings["origins"][str(origin)]["prefix"] if origin else settings.get("prefix", volume.name)

@@ -1,4 +1,4 @@
-"""Administration of accounts and limits: quotas and summaries (docs/QUOTAS.md).
+"""Administration of accounts and limits: quotas and summaries (docs/concepts/quotas.md).
 
 Answers are collected in steps that let other requests run in between, because a volume has as many accounts as users, and a
 directory any number of entries. So the figures in one answer may be from different moments; each one is exact.

@@ -1,1 +1,1 @@
-"""The changelog: what every applied entry did, kept for a while and streamed to followers (docs/CHANGELOG_FEED.md)."""
+"""The changelog: what every applied entry did, kept for a while and streamed to followers (docs/reference/changelog.md)."""

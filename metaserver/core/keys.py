@@ -1,7 +1,7 @@
 """The keyspace: all keys of the state, in one table.
 
 The first byte of a key is its type. Numbers in keys are big-endian, so that keys sort by number and related keys are adjacent.
-codec.py encodes the values. docs/KEYSPACE.md describes the same in prose, and a test compares the two.
+codec.py encodes the values. docs/internals/keyspace.md describes the same in prose, and a test compares the two.
 """
 
 from __future__ import annotations

@@ -1,1 +1,1 @@
-"""What the leader does for mounts without keys of the bucket (docs/OBJECTS.md, "Presigned URLs")."""
+"""What the leader does for mounts without keys of the bucket (docs/internals/objects.md, "Presigned URLs")."""

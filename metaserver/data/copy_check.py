@@ -1,4 +1,4 @@
-"""Checks that a compaction keeps the bytes, for a session that may only append to the file (docs/OBJECTS.md, "Compaction").
+"""Checks that a compaction keeps the bytes, for a session that may only append to the file (docs/internals/objects.md, "Compaction").
 
 The leader reads the old extents and the new slice from the store, and compares them. The result stays true: slices are
 immutable, an upload replaces no object, and the core refuses the compaction if the extents have changed.

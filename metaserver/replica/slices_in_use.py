@@ -1,4 +1,4 @@
-"""Lists the slices that the state needs at one index, for garbage collection (docs/OBJECTS.md).
+"""Lists the slices that the state needs at one index, for garbage collection (docs/internals/objects.md).
 
 `keelfs gc` deletes every slice that is missing here. If anything other than a chunk's extents ever refers to slices, it must be
 added to this list.

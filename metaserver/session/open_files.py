@@ -1,6 +1,6 @@
 """Which inodes each session holds open. Kept in memory only: clients report them again when they reconnect after a restart.
 
-Opens are not counted: a session either holds an inode or does not (docs/WIRE.md says when it may release it). Each entry takes
+Opens are not counted: a session either holds an inode or does not (docs/internals/client-protocol.md says when it may release it). Each entry takes
 about 200 bytes of the leader's memory, so a session has at most HELD_MAX.
 
 A mount may open a cached file before it says so. So a file that loses a name is *presumed* open in the sessions that had it

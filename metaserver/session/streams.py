@@ -32,7 +32,7 @@ _NOTIFICATION_BYTES: Final = 24
 
 
 class Ending(NamedTuple):
-    """How a stream ends. `reason` is one of those in docs/WIRE.md; `leader` is the leader's address (host:port), if known."""
+    """How a stream ends. `reason` is one of those in docs/internals/client-protocol.md; `leader` is the leader's address (host:port), if known."""
 
     code: End.Code.ValueType
     reason: str

@@ -21,7 +21,7 @@ ENGINE: Final = 0
 
 
 def environment(data: Path, map_bytes: int, readonly: bool) -> lmdb.Environment:
-    """Why each of these settings: docs/decisions/0001-overlay-over-lmdb.md."""
+    """Why each of these settings: docs/internals/decisions/0001-overlay-over-lmdb.md."""
     return lmdb.open(
         str(data.parent),
         map_size=whole_pages(max(map_bytes, data.stat().st_size)),

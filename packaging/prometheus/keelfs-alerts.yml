@@ -1,5 +1,5 @@
-# Alerts for KeelFS. Each has a page in docs/runbook/. They need the labels that prometheus.yml describes, and a scrape at least
-# every 30 s. If you change them, keep these rules (docs/decisions/0055-one-cause-one-alert.md):
+# Alerts for KeelFS. Each has a page in docs/operations/runbook/. They need the labels that prometheus.yml describes, and a scrape at least
+# every 30 s. If you change them, keep these rules (docs/internals/decisions/0055-one-cause-one-alert.md):
 # - Series of the leader move to another instance in a failover. `last_over_time` bridges the gap, and `by` drops the instance.
 #   So one bad sample lasts two minutes, and `for` must be longer.
 # - `unless ... ALERTS` hides a consequence while its cause fires. The cause comes first in the group, and has the shorter `for`.
@@ -20,7 +20,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "Cluster {{ $labels.cluster }} has no leader, or none of its nodes answers."
-          runbook: docs/runbook/no-leader.md
+          runbook: docs/operations/runbook/no-leader.md
 
       # A leader refuses changes below 64 MiB, and below 256 MiB if its log cannot grow.
       - alert: KeelFSDiskFull
@@ -33,7 +33,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "The disk of node {{ $labels.node }} in cluster {{ $labels.cluster }} is full."
-          runbook: docs/runbook/disk-full.md
+          runbook: docs/operations/runbook/disk-full.md
 
       - alert: KeelFSReadOnly
         expr: |
@@ -43,7 +43,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "Cluster {{ $labels.cluster }} refuses changes, although its disks have space."
-          runbook: docs/runbook/read-only.md
+          runbook: docs/operations/runbook/read-only.md
 
       # A voter is missing, and the others would lose their majority with one more. The current leader's count comes first, so
       # that the short absences of a rolling restart do not add up.
@@ -60,7 +60,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "Cluster {{ $labels.cluster }} has only {{ $value }} voters left, and stops if one more fails."
-          runbook: docs/runbook/quorum-at-risk.md
+          runbook: docs/operations/runbook/quorum-at-risk.md
 
       # Prometheus or the leader cannot reach it.
       - alert: KeelFSNodeDown
@@ -74,7 +74,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "Node {{ $labels.node }} in cluster {{ $labels.cluster }} cannot be reached."
-          runbook: docs/runbook/node-down.md
+          runbook: docs/operations/runbook/node-down.md
 
       # The same limit as that of `keelfs cluster health`.
       - alert: KeelFSReplicaBehind
@@ -90,7 +90,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "Node {{ $labels.node }} in cluster {{ $labels.cluster }} is {{ $value | humanize }} log entries behind."
-          runbook: docs/runbook/replica-behind.md
+          runbook: docs/operations/runbook/replica-behind.md
 
       # A rolling restart of five nodes can cause five elections.
       - alert: KeelFSLeaderFlapping
@@ -101,7 +101,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "Cluster {{ $labels.cluster }} keeps changing its leader."
-          runbook: docs/runbook/leader-flapping.md
+          runbook: docs/operations/runbook/leader-flapping.md
 
       # The trend of a few hours says little about a disk that is still half empty.
       - alert: KeelFSDiskFillingUp
@@ -115,7 +115,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "The disk of node {{ $labels.node }} in cluster {{ $labels.cluster }} will be full within 4 days."
-          runbook: docs/runbook/disk-filling-up.md
+          runbook: docs/operations/runbook/disk-filling-up.md
 
       # ---- Volumes
 
@@ -126,7 +126,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "Volume {{ $labels.volume }} in cluster {{ $labels.cluster }} is damaged and read-only."
-          runbook: docs/runbook/volume-quarantined.md
+          runbook: docs/operations/runbook/volume-quarantined.md
 
       # A share, because a busy S3 service always refuses some requests.
       - alert: KeelFSStoreErrors
@@ -140,7 +140,7 @@ groups:
           summary: >-
             {{ $value | humanizePercentage }} of the requests to the object store of volume {{ $labels.volume }}
             in cluster {{ $labels.cluster }} fail.
-          runbook: docs/runbook/store-errors.md
+          runbook: docs/operations/runbook/store-errors.md
 
       - alert: KeelFSIOErrors
         expr: |
@@ -150,7 +150,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "Programs keep getting I/O errors on volume {{ $labels.volume }} in cluster {{ $labels.cluster }}."
-          runbook: docs/runbook/io-errors.md
+          runbook: docs/operations/runbook/io-errors.md
 
       - alert: KeelFSFilesSetAside
         expr: |
@@ -158,7 +158,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "A mount has set files aside that volume {{ $labels.volume }} in cluster {{ $labels.cluster }} refused."
-          runbook: docs/runbook/files-set-aside.md
+          runbook: docs/operations/runbook/files-set-aside.md
 
       - alert: KeelFSBackupTooOld
         expr: |
@@ -171,7 +171,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "The backup of volume {{ $labels.volume }} in cluster {{ $labels.cluster }} is late or fails."
-          runbook: docs/runbook/backup-too-old.md
+          runbook: docs/operations/runbook/backup-too-old.md
 
       - alert: KeelFSQuotaNearlyFull
         expr: |
@@ -183,7 +183,7 @@ groups:
           summary: >-
             A {{ $labels.kind }} limit of volume {{ $labels.volume }} in cluster {{ $labels.cluster }}
             is {{ $value | humanizePercentage }} full.
-          runbook: docs/runbook/quota-nearly-full.md
+          runbook: docs/operations/runbook/quota-nearly-full.md
 
       # ---- Clients
 
@@ -194,7 +194,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "Cluster {{ $labels.cluster }} keeps refusing mounts: {{ $labels.reason }}."
-          runbook: docs/runbook/sessions-refused.md
+          runbook: docs/operations/runbook/sessions-refused.md
 
       # One alert for a cluster: its certificates are often made on the same day, and all end with their CA.
       - alert: KeelFSCertificateExpiring
@@ -206,7 +206,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "A certificate of cluster {{ $labels.cluster }} or of one of its mounts expires within a week."
-          runbook: docs/runbook/certificate-expiring.md
+          runbook: docs/operations/runbook/certificate-expiring.md
 
       - alert: KeelFSClockJumped
         expr: max by (cluster) (abs(last_over_time(keelfs_clock_jump_seconds[2m]))) > 60
@@ -214,7 +214,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "A node's clock in cluster {{ $labels.cluster }} has jumped."
-          runbook: docs/runbook/clock-jumped.md
+          runbook: docs/operations/runbook/clock-jumped.md
 
       # ---- Mirrors
 
@@ -224,7 +224,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "Mirror {{ $labels.cluster }} has stopped following its source."
-          runbook: docs/runbook/mirror-halted.md
+          runbook: docs/operations/runbook/mirror-halted.md
 
       # A new leader counts the source's silence from zero. So the limit on the lag must stay well below two minutes.
       - alert: KeelFSMirrorBehind
@@ -239,7 +239,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "Mirror {{ $labels.cluster }} does not keep up with its source."
-          runbook: docs/runbook/mirror-behind.md
+          runbook: docs/operations/runbook/mirror-behind.md
 
       - alert: KeelFSMirrorLapsed
         expr: max by (cluster) (last_over_time(keelfs_mirrors_lapsed[2m])) > 0
@@ -247,4 +247,4 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "Cluster {{ $labels.cluster }} no longer keeps deleted data for one of its mirrors."
-          runbook: docs/runbook/mirror-lapsed.md
+          runbook: docs/operations/runbook/mirror-lapsed.md

@@ -1,4 +1,4 @@
-# An example configuration of Prometheus for KeelFS (docs/guides/monitor.md). The alerts and the board rely on the job name
+# An example configuration of Prometheus for KeelFS (docs/operations/monitor.md). The alerts and the board rely on the job name
 # `keelfs`, and on two labels of each node:
 #   cluster   a name of your choice. A mirror is a cluster of its own
 #   node      the node's name, as `keelfs cluster status` shows it

@@ -3,7 +3,7 @@
 The version of the package is pinned. The node also relies on private parts of it, and its safety on others never running. So
 each row has a hash of the upstream source that it was written against. tests/raft/test_private.py compares the hashes with the
 installed package, the rows with the overrides in upstream.py, and the code that really runs with the rows marked kept.
-docs/RAFT.md shows the table; `python -m raft.consensus.private` prints it.
+docs/internals/raft.md shows the table; `python -m raft.consensus.private` prints it.
 
     kept       runs as upstream wrote it: it moves fields and decides nothing
     replaced   calls arrive in our own code
@@ -25,7 +25,7 @@ class Private(NamedTuple):
     name: str  # Class.method; a name with two underscores is private to the class, `_Class__method` outside of it
     use: str  # "kept", "replaced" or "shut"
     by: str  # where in our code it is used, replaced or shut
-    hazards: tuple[str, ...]  # the RAFT_HAZARDS that it causes or contributes to as shipped (docs/RAFT.md)
+    hazards: tuple[str, ...]  # the RAFT_HAZARDS that it causes or contributes to as shipped (docs/internals/raft.md)
     paper: str  # the related section of the Raft paper (extended version) or the thesis
     source: str  # the first 16 hexadecimal digits of the SHA-256 of its source
 
@@ -187,7 +187,7 @@ HARMLESS: Final = frozenset(
 
 
 def table() -> str:
-    """The rows as docs/RAFT.md shows them."""
+    """The rows as docs/internals/raft.md shows them."""
     head = ("| pysyncobj | here | where | hazards | paper | source |", "|---|---|---|---|---|---|")
     rows = (
         f"| `{row.name}` | {row.use} | `{row.where}` | {' '.join(row.hazards) or '-'} | {row.paper or '-'} | {row.source} |"

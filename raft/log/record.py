@@ -1,4 +1,4 @@
-"""The byte format of a log record, without I/O. docs/WAL.md draws it.
+"""The byte format of a log record, without I/O. docs/internals/wal.md draws it.
 
 A record is a 32-byte header, the payload, and zeros up to a multiple of 8. Rules:
 - `tag` belongs to the segment (segment.py derives it from the segment's unique fields). It opens every record and seeds its

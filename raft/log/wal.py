@@ -1,7 +1,7 @@
 """The write-ahead log: entries with consecutive indexes, durable when `sync` returns. Damage is detected when the log is
 opened.
 
-docs/WAL.md has the file format, docs/decisions/0002-write-ahead-log.md the reasons. Rules:
+docs/internals/wal.md has the file format, docs/internals/decisions/0002-write-ahead-log.md the reasons. Rules:
 - `append` takes entries into memory; `sync` writes all of them with one durable write into one segment. All of them become
   durable or, after Refused, none of them is there, now or after any crash.
 - Only bytes after the last durable record are ever written. Durable entries change only by making a new segment or by removing

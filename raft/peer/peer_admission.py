@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 
 
 class Reason:
-    """The values of Refusal.reason; docs/PEERS.md says what to do about each."""
+    """The values of Refusal.reason; docs/internals/peer-protocol.md says what to do about each."""
 
     PROTOCOL: Final = "protocol"  # it broke the protocol, or speaks another version
     CLUSTER: Final = "cluster"  # it belongs to another cluster

@@ -35,7 +35,7 @@ def test_a_figure_is_judged_in_the_direction_of_its_unit(figure, row):
 
 
 def test_a_recorded_part_replaces_only_its_own_figures(tmp_path):
-    document = tmp_path / "BENCHMARKS.md"
+    document = tmp_path / "benchmarks.md"
     document.write_text(f"before\n{record.BEGIN}\n{record.END}\nafter\n")
     add = partial(record.add, file=tmp_path / "recorded.json", docs=tmp_path)
     add({"warm": [Figure("old", "s", 1, 2, "x", 1)], "cold": [Figure("kept <", "s", 1, 2, "x", 1)]}, "first run")
@@ -50,7 +50,7 @@ def test_a_recorded_part_replaces_only_its_own_figures(tmp_path):
 
 def test_every_part_is_described_and_drawn():
     assert [part for _, parts in record.PICTURES.values() for part in parts] == list(PARTS)
-    text = (record.DOCS / "BENCHMARKS.md").read_text().partition("## Model data")[2]
+    text = (record.DOCS / "benchmarks.md").read_text().partition("## Model data")[2]
     assert re.findall(r"^\| `(\w+)` \|", text.partition(record.BEGIN)[0], re.MULTILINE) == list(PARTS)
 
 

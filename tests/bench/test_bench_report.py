@@ -77,14 +77,14 @@ def test_errors_are_counted():
 
 
 def test_the_report_replaces_what_stands_between_its_marks(tmp_path):
-    document = tmp_path / "BENCHMARKS.md"
+    document = tmp_path / "benchmarks.md"
     document.write_text(f"before\n{report.BEGIN}\n### A\n\nold\n{report.END}\nafter\n")
     report.write(document, "### A\n\nnew\n")
     assert document.read_text() == f"before\n{report.BEGIN}\n### A\n\nnew\n{report.END}\nafter\n"
 
 
 def test_a_part_that_was_not_run_keeps_its_tables(tmp_path):
-    document = tmp_path / "BENCHMARKS.md"
+    document = tmp_path / "benchmarks.md"
     document.write_text(report.BEGIN + report.END)
     for rows in ([engine("keelfs3", 0, 9500.0)], [metadata("keelfs", 0, 111.0)], [metadata("keelfs", 0, 222.0)]):
         report.write(document, report.render(rows))

@@ -107,7 +107,7 @@ def facts(txn: ReadTxn, name: str, path: bytes = b"", *, has_trash: bool = True)
             account = quotas.of_directory(txn, inode.ino)
             if kept is not None and not has_trash and inode is root:
                 account = account._replace(dirs=account.dirs - 1 - quotas.of_directory(txn, kept.ino).dirs)
-            # Whether a soft limit is exceeded, not since when: its time of grace begins anew (docs/DUMPS.md).
+            # Whether a soft limit is exceeded, not since when: its time of grace begins anew (docs/operations/dumps.md).
             yield where, *account._replace(parent=0, height=0, since_ns=min(account.since_ns, 1))
             entries = reads.readdir(txn, inode.ino, 0, 10**6, attrs=True).entries
             names = [one.name for one in entries]

@@ -262,13 +262,13 @@ def test_every_invariant_is_damaged_once() -> None:
 
 
 def test_the_document_has_every_invariant_in_the_words_of_the_code() -> None:
-    text = (DOCS / "INVARIANTS.md").read_text()
+    text = (DOCS / "internals/invariants.md").read_text()
     documented = dict(re.findall(r"^\| I(\d+) \| (.+?) \|", text, re.MULTILINE))
     words = {str(number): rule for number, rule in invariants.RULES.items()}
     assert documented == words
 
 
 def test_the_document_has_every_key() -> None:
-    text = (DOCS / "KEYSPACE.md").read_text()
+    text = (DOCS / "internals/keyspace.md").read_text()
     documented = re.findall(r"^\| `(.)` \| (.+?) \| (.+?) \| (.+?) \|$", text, re.MULTILINE)
     assert documented == [(kind.prefix.decode(), kind.name, kind.key, kind.value) for kind in keys.TABLE]

@@ -1,4 +1,4 @@
-"""Tests the argument of docs/OBJECTS.md: a slice that `keelfs gc` considers leaked is never needed again, whatever clients do.
+"""Tests the argument of docs/internals/objects.md: a slice that `keelfs gc` considers leaked is never needed again, whatever clients do.
 
 Several sessions come and go on one state. They commit numbers of their own and of others, old ones and ones that they have
 returned; they share, cut, overwrite and compact. After each step every slice number is judged as the command would judge it.

@@ -1,4 +1,4 @@
-"""The command line of `keelfs fsck`: exit codes, refusals, and what docs/FSCK.md says of them."""
+"""The command line of `keelfs fsck`: exit codes, refusals, and what docs/operations/fsck.md says of them."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from tests.fsck.scene import Editor, Scene, build
 if TYPE_CHECKING:
     from click.testing import Result
 
-TEXT = (Path(__file__).parents[2] / "docs/FSCK.md").read_text()
+TEXT = (Path(__file__).parents[2] / "docs/operations/fsck.md").read_text()
 
 
 def fsck(*arguments: object) -> Result:

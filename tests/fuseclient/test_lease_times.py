@@ -1,4 +1,4 @@
-"""Files get the leader's time, also where a mount answers by itself (docs/CLOCKS.md)."""
+"""Files get the leader's time, also where a mount answers by itself (docs/concepts/clocks.md)."""
 
 from __future__ import annotations
 

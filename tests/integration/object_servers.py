@@ -32,7 +32,7 @@ CREDENTIALS = {"AWS_ACCESS_KEY_ID": KEY, "AWS_SECRET_ACCESS_KEY": SECRET, "AWS_E
 
 
 class Store(Protocol):
-    """A store as a test sees it: keys are as in docs/OBJECTS.md."""
+    """A store as a test sees it: keys are as in docs/internals/objects.md."""
 
     url: str
     env: Mapping[str, str]

@@ -1,4 +1,4 @@
-"""The CA and all certificates of a running cluster are replaced as docs/guides/replace-the-ca.md says. Programs on two mounts
+"""The CA and all certificates of a running cluster are replaced as docs/operations/replace-the-ca.md says. Programs on two mounts
 notice nothing, and a thief with the old files is locked out."""
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""What is recorded of runs: once each, in lines that the tables of docs/JEPSEN.md are made of."""
+"""What is recorded of runs: once each, in lines that the tables of docs/internals/jepsen.md are made of."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from jepsen.nemeses import NEMESES
 from jepsen.record import BEGIN, END
 from jepsen.workloads import WORKLOADS
 
-DOCS = Path(__file__).resolve().parents[2] / "docs" / "JEPSEN.md"
+DOCS = Path(__file__).resolve().parents[2] / "docs" / "internals/jepsen.md"
 
 
 def summary(**other: Any) -> dict[str, Any]:

@@ -1,4 +1,4 @@
-"""What the tables of the harness refer to exists, and docs/JEPSEN.md describes all of it."""
+"""What the tables of the harness refer to exists, and docs/internals/jepsen.md describes all of it."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from jepsen.nemeses import NEMESES
 from jepsen.run import suits
 from jepsen.workloads import WORKLOADS
 
-DOCS = Path(__file__).resolve().parents[2] / "docs" / "JEPSEN.md"
+DOCS = Path(__file__).resolve().parents[2] / "docs" / "internals/jepsen.md"
 
 
 def test_matrices_and_defects_name_what_there_is() -> None:

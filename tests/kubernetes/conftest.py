@@ -1,4 +1,4 @@
-"""One real cluster for all tests of this folder: see docs/TESTING.md."""
+"""One real cluster for all tests of this folder: see docs/internals/testing.md."""
 
 from __future__ import annotations
 

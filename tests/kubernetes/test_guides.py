@@ -21,7 +21,7 @@ from tests.test_docs_examples import Block, unmatched
 if TYPE_CHECKING:
     from tests.kubernetes.harness.cluster import Kubernetes
 
-GUIDES = ("docs/guides/kubernetes.md", "docs/guides/kubernetes-for-administrators.md")
+GUIDES = ("docs/guides/kubernetes.md", "docs/operations/kubernetes-for-administrators.md")
 _BLOCK = re.compile(r"^```sh kubernetes\n(.*?)^```$", re.MULTILINE | re.DOTALL)
 _MARK = "######## "
 _READERS_OWN = {

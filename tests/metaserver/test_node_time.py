@@ -1,4 +1,4 @@
-"""A wrong clock destroys nothing, and does not outlast its correction (docs/CLOCKS.md)."""
+"""A wrong clock destroys nothing, and does not outlast its correction (docs/concepts/clocks.md)."""
 
 from __future__ import annotations
 

@@ -12,7 +12,7 @@ import yaml
 ROOT: Final = Path(__file__).resolve().parents[2]
 CONFIG: Final = ROOT / "packaging/prometheus/prometheus.yml"
 RULES: Final = ROOT / "packaging/prometheus/keelfs-alerts.yml"
-RUNBOOK: Final = ROOT / "docs/runbook"
+RUNBOOK: Final = ROOT / "docs/operations/runbook"
 
 ALERTS: Final[dict[str, Any]] = {
     rule["alert"]: rule for group in yaml.safe_load(RULES.read_text())["groups"] for rule in group["rules"] if "alert" in rule

@@ -564,7 +564,7 @@ FEATURES: Final[tuple[Feature, ...]] = (
     s3_gateway,  # it needs no lease
 )
 
-#: Of these the second, after the first, does not give back what was there before, as docs/TRASH.md says.
+#: Of these the second, after the first, does not give back what was there before, as docs/concepts/trash.md says.
 NO_PAIRS: Final[dict[tuple[Feature, Feature], str]] = {
     (hard_links, restore): "rm -r takes names one by one, and the trash keeps the last one",
     (special_renames, restore): "whiteouts are not kept",

@@ -1,4 +1,4 @@
-"""What a descriptor shows while the mount cannot update its copy: what docs/PASSTHROUGH.md says, and nothing worse."""
+"""What a descriptor shows while the mount cannot update its copy: what docs/concepts/passthrough.md says, and nothing worse."""
 
 from __future__ import annotations
 

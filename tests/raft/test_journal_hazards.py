@@ -1,4 +1,4 @@
-"""Hazards E4 to E9 of stock pysyncobj, as they were found there, on this journal (docs/RAFT.md lists them all)."""
+"""Hazards E4 to E9 of stock pysyncobj, as they were found there, on this journal (docs/internals/raft.md lists them all)."""
 
 from __future__ import annotations
 

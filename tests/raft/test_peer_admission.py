@@ -414,6 +414,6 @@ def test_who_belongs() -> None:
 
 
 def test_the_document_explains_every_refusal() -> None:
-    text = (Path(__file__).parents[2] / "docs" / "PEERS.md").read_text()
+    text = (Path(__file__).parents[2] / "docs" / "internals/peer-protocol.md").read_text()
     words = {value for name, value in vars(Reason).items() if name.isupper()}
     assert set(re.findall(r"^\| `([a-z-]+)` \| ", text, re.MULTILINE)) == words

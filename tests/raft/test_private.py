@@ -170,13 +170,13 @@ def _a_full_life() -> None:
 
 
 def test_the_document_shows_the_table() -> None:
-    text = (ROOT / "docs" / "RAFT.md").read_text()
-    assert table() in text, "docs/RAFT.md: put in what `python -m raft.consensus.private` prints"
+    text = (ROOT / "docs" / "internals/raft.md").read_text()
+    assert table() in text, "docs/internals/raft.md: put in what `python -m raft.consensus.private` prints"
 
 
 def test_the_document_has_every_hazard_with_its_tests() -> None:
     """A row for each number; and it names the schedule that the simulator runs, where there is one."""
-    text = (ROOT / "docs" / "RAFT.md").read_text()
+    text = (ROOT / "docs" / "internals/raft.md").read_text()
     rows = {number: next(line for line in text.splitlines() if line.startswith(f"| E{number} |")) for number in range(1, 23)}
     schedules = (ROOT / "tests" / "sim" / "test_sim_hazards.py").read_text()
     for number in {int(found) for found in re.findall(r"^def test_e(\d+)_", schedules, re.MULTILINE)}:

@@ -1,7 +1,7 @@
 """The schedules in which pysyncobj as shipped loses or invents acknowledgements, run on our node: it does neither.
 
 The laws (laws.py) are checked in every one of them beside what the test asserts; `heal_and_settle` ends most: a write succeeds,
-all members agree, and what clients saw has an explanation. docs/RAFT.md lists the numbers.
+all members agree, and what clients saw has an explanation. docs/internals/raft.md lists the numbers.
 """
 
 from __future__ import annotations

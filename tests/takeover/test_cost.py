@@ -1,4 +1,4 @@
-"""What the journal costs, for docs/TAKEOVER.md. It measures CPU time, which a busy machine changes least."""
+"""What the journal costs, for docs/concepts/takeover.md. It measures CPU time, which a busy machine changes least."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A grant gives an identity a role. A mount grant also says where, how and as which users (docs/GRANTS.md).
+"""A grant gives an identity a role. A mount grant also says where, how and as which users (docs/concepts/grants.md).
 
 A grant has one encoding, a JSON object with the fields that differ from their defaults. The state, the log, the admin port and
 tokens all use it.

@@ -1,7 +1,7 @@
 """The digests of a slice's blocks, with which readers verify what other members of a cache group send them.
 
 The writer commits them together with the slice, and they never change. They are deleted with the slice's last owner. A slice
-may have none: then no group shares it. The servers do not interpret them (docs/OBJECTS.md, "Digests").
+may have none: then no group shares it. The servers do not interpret them (docs/internals/objects.md, "Digests").
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""The rules for a volume's settings `compression` and `encryption` (docs/ENCRYPTION.md). The service sees only wrapped keys.
+"""The rules for a volume's settings `compression` and `encryption` (docs/concepts/encryption.md). The service sees only wrapped keys.
 
 A lost data key means lost data. So data keys can only be added or wrapped anew, and each change must build on the last one.
 """

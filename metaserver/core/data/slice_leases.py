@@ -2,7 +2,7 @@
 
 Only a number leased to the session can enter an extent map, from LeaseIds until the session ends or returns the range. After
 that it never can, because numbers are not reused. Garbage collection relies on this: an object whose slice is neither in use,
-nor queued for deletion, nor leased will never be needed (docs/OBJECTS.md).
+nor queued for deletion, nor leased will never be needed (docs/internals/objects.md).
 
 Each session has one small value. Clients return a range when they have nothing left to commit from it, so a session has only a
 few. If a client never returns any, its oldest ranges are revoked.

@@ -1,4 +1,4 @@
-"""The rules for a volume's setting `sources`: the prefixes whose objects its files may refer to (docs/OBJECTS.md)."""
+"""The rules for a volume's setting `sources`: the prefixes whose objects its files may refer to (docs/internals/objects.md)."""
 
 from __future__ import annotations
 

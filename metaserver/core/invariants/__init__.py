@@ -1,4 +1,4 @@
-"""The invariants of the state, and their check. docs/INVARIANTS.md lists the same in prose, by number.
+"""The invariants of the state, and their check. docs/internals/invariants.md lists the same in prose, by number.
 
 `check` is used by tests and by `keelfs fsck`, which gives it the state of a volume in use at one index. It reads the state in
 key order and keeps little of each inode in memory, so that it can check many millions. Each group of rules is in one file. It
@@ -31,7 +31,7 @@ if TYPE_CHECKING:
 
 __all__ = ["RULES", "State", "Violation", "check", "violations"]
 
-#: The numbers are those of docs/INVARIANTS.md and are never reused.
+#: The numbers are those of docs/internals/invariants.md and are never reused.
 RULES: Final[dict[int, str]] = {
     1: "Every key has a known prefix, and every value decodes.",
     2: "An entry is in a directory that was not removed, and names an existing inode of the same volume, with its type.",

@@ -23,7 +23,7 @@ if TYPE_CHECKING:
 
 
 class Violation(NamedTuple):
-    """`number` is the invariant's in docs/INVARIANTS.md. `ino` or `volume` identify what it concerns, if known."""
+    """`number` is the invariant's in docs/internals/invariants.md. `ino` or `volume` identify what it concerns, if known."""
 
     number: int
     text: str

@@ -3,7 +3,7 @@ number), count (the batches already loaded: not 0 if this dump was begun before)
 
 EEXIST if another volume has the name. Numbers are reserved for all nodes at once, so that a node's inode number follows from
 its position in the dump. Slices keep the lower part of their numbers and get an origin of this load's own in the upper part. So
-no two volumes share a slice, and the number still identifies the object (docs/DUMPS.md).
+no two volumes share a slice, and the number still identifies the object (docs/operations/dumps.md).
 """
 
 from __future__ import annotations

@@ -380,7 +380,7 @@ class _Batch:
         return next(self._txn.scan(keys.chunks(ino), after), None) is not None
 
     def _extents(self, chunk: LoadedChunk, room: int) -> list[Extent]:
-        """The chunk's extents with the slice numbers of this cluster. EINVAL if they violate I11 of INVARIANTS.md. `room`:
+        """The chunk's extents with the slice numbers of this cluster. EINVAL if they violate I11 of docs/internals/invariants.md. `room`:
         bytes up to the end of the file."""
         row, before = [], 0
         if not chunk.extents or len(chunk.extents) % extents.RECORD_BYTES:
