@@ -5,7 +5,7 @@ BIN    := $(VENV)/bin
 LIBRARIES := .venv-ecosystem
 PROTOS := $(sort $(wildcard protos/*.proto))
 
-.PHONY: help setup setup-dev demo test test-sync lint protos protos-check lock soak upgrade-test image kubernetes manifests posix-suite bench bench-goals bench-models bench-urls bench-worst ecosystem jepsen jepsen-defects jepsen-long clean
+.PHONY: help setup setup-dev demo test test-sync lint docs protos protos-check lock soak upgrade-test image kubernetes manifests posix-suite bench bench-goals bench-models bench-urls bench-worst ecosystem jepsen jepsen-defects jepsen-long clean
 
 help:            ## this list
 	@grep -hE '^[a-z-]+:.*##' $(MAKEFILE_LIST) | sed -E 's/:.*##/\t/' | expand -t 16
@@ -33,7 +33,10 @@ lint: setup-dev  ## style, types, generated code
 	$(BIN)/python -m mypy
 	$(MAKE) protos-check
 
-test: lint       ## everything that must pass, in under 25 minutes on 2 cores
+docs: setup-dev  ## the documentation site, in site/; a broken link fails it
+	NO_MKDOCS_2_WARNING=1 $(BIN)/python -m mkdocs build
+
+test: lint docs  ## everything that must pass, in under 25 minutes on 2 cores
 	.ci/test
 
 test-sync: setup-dev ## the tests with real mounts again, in volumes without exclusive leases

@@ -1,0 +1,137 @@
+# The documentation site. `make docs` builds it into site/; `mkdocs serve` shows it while you edit.
+site_name: KeelFS
+site_description: A POSIX file system for clusters, with replicated metadata and data in object storage
+strict: true
+
+validation:
+  omitted_files: warn
+  absolute_links: warn
+  unrecognized_links: warn
+  anchors: warn
+
+theme:
+  name: material
+  font: false  # no requests to a font server
+  icon:
+    logo: material/sail-boat
+  features:
+    - content.code.copy
+    - navigation.footer
+    - navigation.sections
+    - navigation.tabs
+    - search.highlight
+  palette:
+    - media: "(prefers-color-scheme: light)"
+      scheme: default
+    - media: "(prefers-color-scheme: dark)"
+      scheme: slate
+
+extra_css:
+  - site.css
+
+plugins:
+  - search
+
+# The pages must read the same on a code host, so these follow GitHub's dialect.
+markdown_extensions:
+  - md_in_html
+  - mdx_breakless_lists
+  - mdx_truly_sane_lists
+  - pymdownx.highlight
+  - pymdownx.superfences:
+      relaxed_headers: true  # "```sh run" marks the examples that the tests execute
+  - toc:
+      permalink: true
+      slugify: !!python/object/apply:pymdownx.slugs.slugify {kwds: {case: lower}}
+
+# Their index pages link to these.
+not_in_nav: |
+  /internals/decisions/0*.md
+  /operations/runbook/*.md
+
+nav:
+  - Home:
+      - index.md
+      - benchmarks.md
+  - Guides:
+      - First steps:
+          - guides/install.md
+          - guides/share-a-directory.md
+          - guides/three-nodes.md
+          - guides/mount-at-boot.md
+          - guides/kubernetes.md
+      - Access:
+          - guides/give-access.md
+          - guides/encrypt-a-volume.md
+      - Machine learning:
+          - guides/train-a-model.md
+          - guides/load-models.md
+      - Without a mount:
+          - guides/python.md
+          - guides/fsspec.md
+          - guides/gateway.md
+      - Moving data:
+          - guides/import-and-export.md
+          - guides/from-juicefs.md
+  - Concepts:
+      - Consistency:
+          - concepts/guarantees.md
+          - concepts/leases.md
+          - concepts/takeover.md
+          - concepts/clocks.md
+      - Data:
+          - concepts/quotas.md
+          - concepts/trash.md
+          - concepts/clones.md
+          - concepts/mirrors.md
+      - Security:
+          - concepts/grants.md
+          - concepts/encryption.md
+      - Speed:
+          - concepts/cache-groups.md
+          - concepts/passthrough.md
+      - Platforms:
+          - concepts/kubernetes.md
+  - Operations:
+      - Run:
+          - operations/clusters.md
+          - operations/upgrade.md
+          - operations/replace-the-ca.md
+          - operations/kubernetes-for-administrators.md
+      - Watch:
+          - operations/monitor.md
+          - operations/dashboard.md
+          - operations/find-what-is-slow.md
+      - Recover:
+          - operations/runbook/README.md
+          - operations/back-up-and-restore.md
+          - operations/dumps.md
+          - operations/fsck.md
+  - Reference:
+      - reference/commands.md
+      - reference/filesystem.md
+      - reference/python.md
+      - reference/kubernetes.md
+      - reference/gateway.md
+      - reference/changelog.md
+      - reference/json.md
+      - reference/metrics.md
+      - reference/glossary.md
+  - Internals:
+      - Design:
+          - ARCHITECTURE.md
+          - internals/raft.md
+          - internals/invariants.md
+          - internals/decisions/README.md
+          - PLAN.md
+      - Formats:
+          - internals/client-protocol.md
+          - internals/peer-protocol.md
+          - internals/keyspace.md
+          - internals/wal.md
+          - internals/state-images.md
+          - internals/objects.md
+      - Tests:
+          - internals/testing.md
+          - internals/simulator.md
+          - internals/jepsen.md
