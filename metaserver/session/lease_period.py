@@ -1,4 +1,4 @@
-"""The lease period of a session: longer if it is opened in a crowd, so that renewals do not use up the leader (decision 0064).
+"""The lease period of a session: longer if it is opened in a crowd, so that renewals do not use up the leader (decision 0043).
 
 A new leader must wait for each session as long as the old one has promised. So the period is fixed when the session is opened,
 and logged with it: as one more byte of its secret, which mounts and the state treat as opaque.

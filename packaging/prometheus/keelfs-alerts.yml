@@ -1,5 +1,5 @@
 # Alerts for KeelFS. Each has a page in docs/operations/runbook/. They need the labels that prometheus.yml describes, and a scrape at least
-# every 30 s. If you change them, keep these rules (docs/internals/decisions/0055-one-cause-one-alert.md):
+# every 30 s. If you change them, keep these rules (docs/internals/decisions/0053-observation.md):
 # - Series of the leader move to another instance in a failover. `last_over_time` bridges the gap, and `by` drops the instance.
 #   So one bad sample lasts two minutes, and `for` must be longer.
 # - `unless ... ALERTS` hides a consequence while its cause fires. The cause comes first in the group, and has the shorter `for`.

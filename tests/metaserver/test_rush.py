@@ -1,4 +1,4 @@
-"""The rush after a failover: while a crowd comes back, the new leader saves work (decision 0064)."""
+"""The rush after a failover: while a crowd comes back, the new leader saves work (decision 0043)."""
 
 from __future__ import annotations
 
