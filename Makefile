@@ -3,6 +3,8 @@ PYTHON ?=
 VENV   := .venv
 BIN    := $(VENV)/bin
 LIBRARIES := .venv-ecosystem
+# The tests that create volumes and mount them. The durability does not matter to the others.
+MOUNTING := keelfs integration fuse pairs fsck jepsen monitoring dashboard activity ecosystem api gateway transfer test_docs_examples.py
 PROTOS := $(sort $(wildcard protos/*.proto))
 
 .PHONY: help setup setup-dev demo test test-sync lint docs protos protos-check lock soak upgrade-test image kubernetes manifests posix-suite bench bench-goals bench-models bench-urls bench-worst ecosystem jepsen jepsen-defects jepsen-long clean
@@ -40,7 +42,7 @@ test: lint docs  ## everything that must pass, in under 25 minutes on 2 cores
 	.ci/test
 
 test-sync: setup-dev ## the tests with real mounts again, in volumes without exclusive leases
-	KEELFS_TEST_MODE=dirsync .ci/test
+	KEELFS_TEST_MODE=dirsync .ci/test $(addprefix tests/,$(MOUNTING))
 
 soak: setup-dev  ## long runs: more rounds, more steps, radosgw
 	$(BIN)/python -m pytest -m soak

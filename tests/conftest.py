@@ -9,17 +9,18 @@ import subprocess
 import tempfile
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
+from unittest import mock
 
 import pytest
 from hypothesis import HealthCheck, settings
 
+from tests import groups
 from tests.cluster import DURABILITY, Cluster
 from tests.zygote import zygote
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-ROOT: Final = Path(__file__).parent
 #: What mounts for real: every test whose file begins so.
 REAL: Final = (
     "api/",
@@ -66,13 +67,28 @@ def privileges(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("fuseclient.permission.capabilities_of", lambda pid: -1 if pid == 2 else 0)
 
 
-def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
+@pytest.fixture(scope="module", autouse=True)
+def _own_environment() -> Iterator[None]:
+    """A worker runs files in no fixed order, so one file's variables must not reach the next."""
+    with mock.patch.dict(os.environ):
+        yield
+
+
+def _path_of(item: pytest.Item) -> str:
+    return item.nodeid.partition("::")[0].removeprefix("tests/")
+
+
+@pytest.hookimpl(tryfirst=True)  # before -m selects by these marks
+def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
+    if hasattr(config, "workerinput"):  # of xdist
+        items.sort(key=lambda item: groups.rank_of(_path_of(item)))
     for item in items:
+        item.add_marker(pytest.mark.xdist_group(groups.group_of(_path_of(item), item.name)))
         if item.get_closest_marker("soak") and not item.get_closest_marker("timeout"):
             item.add_marker(pytest.mark.timeout(SOAK_S))
         if item.get_closest_marker("leases") and DURABILITY != "async":
             item.add_marker(pytest.mark.skip(reason="needs exclusive leases"))
-        if item.path.is_relative_to(ROOT) and str(item.path.relative_to(ROOT)).startswith(REAL):
+        if _path_of(item).startswith(REAL):
             item.add_marker(pytest.mark.fuse)
         if WHY_NOT and item.get_closest_marker("fuse"):
             item.add_marker(pytest.mark.skip(reason=f"a real mount {WHY_NOT}"))
@@ -108,6 +124,15 @@ def home(scratch: Path) -> Path:
 def module_home(scratch: Path) -> Path:
     """A folder there that the tests of a module share."""
     return Path(tempfile.mkdtemp(dir=scratch))
+
+
+@pytest.fixture(scope="session")
+def moto(scratch: Path) -> Iterator[int]:
+    """The port of an S3 server that all tests share; each takes a bucket of its own."""
+    from tests.integration.object_servers import Processes, start_moto  # boto3 is slow to import
+
+    with Processes(Path(tempfile.mkdtemp(dir=scratch))) as servers:
+        yield start_moto(servers)
 
 
 @pytest.fixture(scope="module")

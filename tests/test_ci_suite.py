@@ -1,18 +1,18 @@
-"""`.ci/test` itself: its counts, its output, and that it leaves no processes behind."""
+"""`.ci/test` itself: its exit code, and that it leaves no processes behind."""
 
 from __future__ import annotations
 
-import importlib
 import os
 import shutil
 import signal
 import subprocess
 import sys
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 import pytest
 
+from tests import groups
 from tests.waiting import wait_for
 
 if TYPE_CHECKING:
@@ -45,25 +45,24 @@ def has_ended(pid: str) -> bool:
 
 @pytest.fixture
 def suite(tmp_path: Path) -> Callable[..., subprocess.Popen[str]]:
-    """Starts it with one group for each text."""
+    """Starts it with one file for each text."""
 
     def start(*texts: str) -> subprocess.Popen[str]:
         paths = [tmp_path / f"test_made_{number}.py" for number in range(len(texts))]
         for path, text in zip(paths, texts, strict=True):
             path.write_text(text)
         env = {**os.environ, "KEELFS_TEST_DIR": str(tmp_path)}
-        return subprocess.Popen([sys.executable, SUITE, *paths], stdout=subprocess.PIPE, text=True, env=env)
+        return subprocess.Popen([sys.executable, SUITE, "-n1", *paths], stdout=subprocess.PIPE, text=True, env=env)
 
     return start
 
 
-def test_everything_is_counted(suite: Callable[..., subprocess.Popen[str]]) -> None:
-    running = suite(GOOD, BAD, BROKEN, GOOD)
+def test_a_failure_fails_the_run(suite: Callable[..., subprocess.Popen[str]]) -> None:
+    running = suite(GOOD, BAD, BROKEN)
     said, _ = running.communicate(timeout=120)
     assert running.returncode == 1
-    assert said.splitlines()[-1].startswith("4 passed, 1 failed, 1 error, 1 skipped in "), said
+    assert "1 failed, 2 passed, 1 skipped, 1 error in " in said
     assert "as it should be" in said
-    assert said.count("########") == 4
 
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="needs root")
@@ -89,19 +88,12 @@ def test_mount():
 def test_without_the_right_to_a_namespace_it_says_so_and_goes_on(tmp_path: Path) -> None:
     path = tmp_path / "test_good.py"
     path.write_text(GOOD)
-    command = ["setpriv", "--bounding-set", "-sys_admin", sys.executable, SUITE, path]
+    command = ["setpriv", "--bounding-set", "-sys_admin", sys.executable, SUITE, "-n1", path]
     env = {**os.environ, "KEELFS_TEST_DIR": str(tmp_path)}
     done = subprocess.run(command, capture_output=True, text=True, env=env, timeout=120, check=False)
     assert done.returncode == 0, done.stdout
     assert "no mount namespace of our own (Operation not permitted)" in done.stdout
-    assert done.stdout.splitlines()[-1].startswith("2 passed, 0 failed in ")
-
-
-def test_all_good(suite: Callable[..., subprocess.Popen[str]]) -> None:
-    running = suite(GOOD)
-    said, _ = running.communicate(timeout=120)
-    assert running.returncode == 0
-    assert said.splitlines()[-1].startswith("2 passed, 0 failed in ")
+    assert " 2 passed in " in done.stdout
 
 
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
@@ -109,41 +101,26 @@ def test_an_interrupt_ends_what_was_started(
     suite: Callable[..., subprocess.Popen[str]], tmp_path: Path, number: signal.Signals
 ) -> None:
     told = tmp_path / "told"
-    running = suite(ENDLESS.format(told=str(told)), GOOD)
+    running = suite(ENDLESS.format(told=str(told)))
     wait_for(lambda: told.exists() and told.read_text(), "the endless test")
     running.send_signal(number)
     said, _ = running.communicate(timeout=120)
-    assert running.returncode == 128 + number
-    assert "left behind, and ended: sleep 1000" in said
+    assert running.returncode == pytest.ExitCode.INTERRUPTED
+    assert "left behind, killed: sleep 1000" in said
     wait_for(lambda: has_ended(told.read_text()), "the end of what was started")
 
 
-def test_a_group_that_does_not_end_is_ended(module: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    endless, told = tmp_path / "test_endless.py", tmp_path / "told"
-    endless.write_text(ENDLESS.format(told=str(told)))
-    monkeypatch.setattr(module, "LIMIT_S", 10.0)
-    one = module.Suite(tmp_path, [[str(endless)]])
-    one.work()
-    assert one.counts == {"error": 1}
-    if told.exists():
-        wait_for(lambda: has_ended(told.read_text()), "the end of what was started")
+def test_a_stuck_run_is_ended_and_its_test_is_named(suite: Callable[..., subprocess.Popen[str]], tmp_path: Path) -> None:
+    told = tmp_path / "told"
+    running = suite(ENDLESS.format(told=str(told)))
+    wait_for(lambda: told.exists() and told.read_text(), "the endless test")
+    running.send_signal(signal.SIGALRM)  # the watchdog's timer
+    said, _ = running.communicate(timeout=120)
+    assert running.returncode == pytest.ExitCode.TESTS_FAILED
+    assert "crashed while running" in said
+    assert "::test_endless" in said
+    wait_for(lambda: has_ended(told.read_text()), "the end of what was started")
 
 
-@pytest.fixture
-def module(monkeypatch: pytest.MonkeyPatch) -> Any:
-    monkeypatch.syspath_prepend(SUITE.parent)
-    return importlib.import_module("suite")
-
-
-def test_the_groups_exist_and_none_is_empty(module: Any) -> None:
-    GROUPS, arguments = module.WAITING + module.GROUPS, module.arguments
-    for group in GROUPS:
-        for path in group:
-            assert (ROOT / path).exists(), path
-    assert ("tests",) in GROUPS
-    assert arguments((("tests/a",), ("tests/a/b.py",), ("tests",), ("tests/c",))) == [
-        ["tests/a", "--ignore=tests/a/b.py"],
-        ["tests/a/b.py"],
-        ["tests", "--ignore=tests/a", "--ignore=tests/a/b.py", "--ignore=tests/c"],
-        ["tests/c"],
-    ]
+def test_the_groups_name_tests_that_exist() -> None:
+    assert [path for path in (*groups.SHARED, *groups.SPLIT, *groups.FIRST) if not (ROOT / "tests" / path).exists()] == []

@@ -20,23 +20,10 @@ if TYPE_CHECKING:
 
 _buckets = itertools.count()
 
-# moto and what it is made of, not our code.
-pytestmark = [
-    pytest.mark.filterwarnings("ignore::DeprecationWarning:moto.*"),
-    pytest.mark.filterwarnings("ignore::DeprecationWarning:werkzeug.*"),
-    pytest.mark.filterwarnings("ignore::DeprecationWarning:botocore.*"),
-]
 
-
-@pytest.fixture(scope="session")
-def s3_endpoint() -> Iterator[str]:
-    from moto.server import ThreadedMotoServer
-
-    server = ThreadedMotoServer(ip_address="127.0.0.1", port=0, verbose=False)
-    server.start()
-    host, port = server.get_host_and_port()
-    yield f"http://{host}:{port}"
-    server.stop()
+@pytest.fixture(scope="module")
+def s3_endpoint(moto: int) -> str:
+    return f"http://127.0.0.1:{moto}"
 
 
 @pytest.fixture(params=["memory", "local", "s3", "tiered"])

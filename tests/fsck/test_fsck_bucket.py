@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+from contextlib import closing
 from typing import TYPE_CHECKING
 
 import pytest
@@ -12,7 +13,7 @@ from keelfs.fsck.run import FsckOptions
 from metaserver.core import codec, keys
 from tests.fsck.scene import Editor, Scene, build
 from tests.fsck.test_fsck_objects import flip, fsck, path_of
-from tests.integration.object_servers import Bucket, Processes, start_moto
+from tests.integration.object_servers import Bucket
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -20,13 +21,11 @@ if TYPE_CHECKING:
 
 
 @pytest.fixture
-def bucket(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Bucket]:
-    with Processes(tmp_path) as servers:
-        made = Bucket(start_moto(servers))
+def bucket(moto: int, monkeypatch: pytest.MonkeyPatch) -> Iterator[Bucket]:
+    with closing(Bucket(moto)) as made:
         for name, value in made.env.items():
             monkeypatch.setenv(name, value)
         yield made
-        made.close()
 
 
 def move(scene: Scene, bucket: Bucket) -> None:

@@ -26,7 +26,7 @@ from keelfs.node.embedded import free_port_pair
 from keelfs.target import Mount
 from tests.activity.scraping import documented, scrape_at
 from tests.cluster import Cluster, keelfs
-from tests.integration.object_servers import Bucket, Processes, start_moto
+from tests.integration.object_servers import Bucket
 from tests.integration.tcp_proxy import Proxy
 from tests.integration.test_cluster_certificates import scrape
 from tests.waiting import DEADLINE_S, wait_for
@@ -180,11 +180,10 @@ def test_a_mount_that_waits_for_its_server_says_so(cluster: Cluster, here: Path,
         cluster.thaw("n1")
 
 
-def test_a_failing_store_shows_while_the_mount_still_retries(cluster: Cluster, home: Path) -> None:
+def test_a_failing_store_shows_while_the_mount_still_retries(cluster: Cluster, moto: int) -> None:
     with contextlib.ExitStack() as stack:
-        port = start_moto(stack.enter_context(Processes(home)))
-        proxy = stack.enter_context(Proxy(port))
-        bucket = stack.enter_context(contextlib.closing(Bucket(port, proxy.port)))
+        proxy = stack.enter_context(Proxy(moto))
+        bucket = stack.enter_context(contextlib.closing(Bucket(moto, proxy.port)))
         cluster.env |= bucket.env
         cluster.keelfs("format", cluster.url_of("s3"), "--store", bucket.url)
         path = cluster.mount("s3", url=cluster.url_of("s3"))

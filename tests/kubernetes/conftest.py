@@ -42,7 +42,7 @@ def machine() -> None:
         (pytest.fail if os.environ.get("KEELFS_TEST_KUBERNETES") == "required" else pytest.skip)(f"Kubernetes needs {lacking}")
 
 
-@pytest.fixture(scope="session")
+@pytest.fixture(scope="package")
 def kubernetes(machine: None) -> Iterator[Kubernetes]:
     """The shared cluster. A test leaves it as it has found it. KEELFS_TEST_CLUSTER names one that runs already."""
     yield from _kept_or_new()
@@ -61,7 +61,7 @@ def own_kubernetes(machine: None) -> Iterator[Kubernetes]:
         yield from _reported(cluster)
 
 
-@pytest.fixture(scope="session")
+@pytest.fixture(scope="package")
 def release(kubernetes: Kubernetes) -> Release:
     """KeelFS in the shared cluster: three metadata pods, the driver, and the StorageClass `keelfs`."""
     installed = Release(kubernetes)

@@ -12,7 +12,7 @@ import pytest
 
 from tests.cluster import VOLUME, reach_through
 from tests.fuse.test_fuse_grants import error_of
-from tests.integration.object_servers import Bucket, Processes, start_moto
+from tests.integration.object_servers import Bucket
 from tests.integration.tcp_proxy import Proxy
 from tests.passthrough.backed import MIB, SIZE, contents, is_backed, open_backed
 from tests.waiting import wait_for
@@ -73,11 +73,10 @@ def test_a_mount_that_is_cut_off_delays_a_change_but_cannot_stop_it_and_then_cat
 
 
 def test_without_the_store_a_copy_follows_what_needs_no_data_and_no_new_descriptor_gets_old_bytes(
-    cluster: Cluster, home: Path, monkeypatch: pytest.MonkeyPatch
+    cluster: Cluster, moto: int, monkeypatch: pytest.MonkeyPatch
 ):
     url, old, new = cluster.url_of("remote"), os.urandom(SIZE), os.urandom(MIB)
     with contextlib.ExitStack() as stack:
-        moto = start_moto(stack.enter_context(Processes(home)))
         proxy = stack.enter_context(Proxy(moto))
         bucket = stack.enter_context(contextlib.closing(Bucket(moto, proxy.port)))
         monkeypatch.setattr(cluster, "env", {**cluster.env, **bucket.env})

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from tests.integration.object_servers import CREDENTIALS, KEY, SECRET, Processes, free_port, start_moto
+from tests.integration.object_servers import CREDENTIALS, KEY, SECRET, Processes, free_port
 from tests.integration.test_store_credentials import Gate
 from tests.kubernetes.harness import programs
 from tests.transfer.lake import Lake
@@ -21,10 +21,10 @@ if TYPE_CHECKING:
 @pytest.fixture(scope="session", params=["moto", pytest.param("minio", marks=pytest.mark.soak)])
 def server(scratch: Path, request: pytest.FixtureRequest) -> Iterator[int]:
     """Its port."""
+    if request.param == "moto":
+        yield request.getfixturevalue("moto")
+        return
     with Processes(Path(tempfile.mkdtemp(dir=scratch))) as servers:
-        if request.param == "moto":
-            yield start_moto(servers)
-            return
         programs.install()
         port, keys = free_port(), (f"MINIO_ROOT_USER={KEY}", f"MINIO_ROOT_PASSWORD={SECRET}", "MINIO_BROWSER=off")
         servers.spawn(

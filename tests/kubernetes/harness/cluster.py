@@ -112,7 +112,7 @@ def start_keeper(*, outlives_us: bool) -> tuple[Kubernetes, subprocess.Popen[byt
         keeper = subprocess.Popen(
             [sys.executable, "-m", "tests.kubernetes.harness.keeper", directory, programs.CACHE],
             cwd=ROOT,
-            env={},  # .ci/suite.py kills the processes that have a group's variables, before this one could clean up
+            env={},  # .ci/suite.py kills the processes that have the run's variables, before this one could clean up
             stdin=subprocess.DEVNULL if outlives_us else subprocess.PIPE,
             stdout=subprocess.PIPE,
             stderr=log,
