@@ -5,7 +5,7 @@ BIN    := $(VENV)/bin
 LIBRARIES := .venv-ecosystem
 # The tests that create volumes and mount them. The durability does not matter to the others.
 MOUNTING := keelfs integration fuse pairs fsck jepsen monitoring dashboard activity ecosystem api gateway transfer test_docs_examples.py
-PROTOS := $(sort $(wildcard protos/*.proto))
+PROTOS := $(sort $(wildcard keelfs/protos/*.proto))
 
 .PHONY: help setup setup-dev demo test test-sync lint docs protos protos-check lock soak upgrade-test image kubernetes manifests posix-suite bench bench-goals bench-models bench-urls bench-worst ecosystem jepsen jepsen-defects jepsen-long clean
 

@@ -10,17 +10,15 @@ import datetime
 import json
 import os
 import sys
+from collections.abc import Callable, Iterable, Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Protocol
+from typing import Any, Protocol
 
 from bench import capacity, data, engine, etcd, fairness, metadata, modes, presigned, profile, report, scenario
 from bench.nodes import OneNode, ThreeNodes
 from bench.programs import BenchError
 from bench.systems import SYSTEMS, KeelFS, KeelFSAccess, Setup, System, with_juicefs
-from fuseclient.errors import ClientError
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Sequence
+from keelfs.base.errors import ClientError
 
 HERE = Path(__file__).resolve().parent
 #: The parts that use mounts, and their systems.

@@ -6,28 +6,26 @@ time; the cost of one create is taken with one at a time, around the 1,000th and
 
 from __future__ import annotations
 
+import argparse
 import asyncio
 import os
 import shutil
 import statistics
 import time
-from typing import TYPE_CHECKING, Any
+from collections.abc import Iterator
+from typing import Any
 
 import uvloop
 
 from bench.processes import memory_bytes
-from fuseclient.session.meta_client import MetaClient
-from fuseclient.volume_url import VolumeUrl
+from keelfs.admin.node.embedded import VOLUME, Embedded
+from keelfs.admin.volume.formatting import create_volume
 from keelfs.admin_client import admin
-from keelfs.node.embedded import VOLUME, Embedded
-from keelfs.settings import settings
-from keelfs.target import admin_address
-from keelfs.volume.formatting import create_volume
-from protos import meta_pb2 as pb
-
-if TYPE_CHECKING:
-    import argparse
-    from collections.abc import Iterator
+from keelfs.client.session.meta_client import MetaClient
+from keelfs.client.volume_url import VolumeUrl
+from keelfs.config.settings import settings
+from keelfs.config.target import admin_address
+from keelfs.protos import meta_pb2 as pb
 
 IN_FLIGHT = 256
 SAMPLE = 2000

@@ -16,9 +16,10 @@ import shutil
 import statistics
 import sys
 import tempfile
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import uvloop
 
@@ -27,9 +28,6 @@ from bench.load import OPS, Session, create, mkdir
 from bench.nodes import Nodes, OneNode, ThreeNodes, make_volume
 from bench.processes import Usage
 from bench.programs import BenchError
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator, Sequence
 
 VOLUME = "bench"
 DIRS = 16

@@ -12,20 +12,18 @@ from __future__ import annotations
 import json
 import resource
 import shutil
+import subprocess
 import urllib.request
-from typing import TYPE_CHECKING, Any, NamedTuple
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any, NamedTuple
 
 from bench.engine import LOADS, Load, scaled
 from bench.limits import percentiles
 from bench.nodes import LEADER
 from bench.processes import Usage
 from bench.programs import BenchError, run, spawn, stop, wait_until
-from keelfs.node.embedded import free_ports
-
-if TYPE_CHECKING:
-    import subprocess
-    from collections.abc import Iterator
-    from pathlib import Path
+from keelfs.admin.node.embedded import free_ports
 
 KEY, VALUE_BYTES = b"bench", 128
 _PACKAGES = {"etcd": "etcd-server", "h2load": "nghttp2-client"}

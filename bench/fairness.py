@@ -7,27 +7,23 @@ import contextlib
 import itertools
 import multiprocessing
 import time
-from typing import TYPE_CHECKING, Any, NamedTuple
+from collections.abc import Callable, Iterator
+from multiprocessing.synchronize import Event
+from pathlib import Path
+from typing import Any, NamedTuple
 
 import uvloop
 
 from bench.engine import made, scaled
 from bench.limits import percentiles
 from bench.load import Session, create, lookup
-from bench.nodes import make_volume
+from bench.nodes import ThreeNodes, make_volume
 from bench.programs import BenchError
-from fuseclient.tls import TlsFiles
-from metaserver.core.access import grant as grants
-from protos import meta_pb2 as pb
-from protos.framing import MAGIC, PING, framed
-from raft.peer.certificates import make_missing
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
-    from multiprocessing.synchronize import Event
-    from pathlib import Path
-
-    from bench.nodes import ThreeNodes
+from keelfs.client.tls import TlsFiles
+from keelfs.core.access import grant as grants
+from keelfs.protos import meta_pb2 as pb
+from keelfs.protos.framing import MAGIC, PING, framed
+from keelfs.tls.certificates import make_missing
 
 VOLUME, FLOODER = "fairness", "flooder"
 SECONDS, FILES, STREAMS, BATCH = 3.0, 4096, 4, 256

@@ -7,12 +7,9 @@ kept in a repository; pointing at a box shows its whole name and share.
 from __future__ import annotations
 
 import zlib
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING
 from xml.sax.saxutils import escape
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator, Sequence
 
 WIDTH, ROW, CHAR_WIDTH, HEAD = 1200, 16, 6.5, 24  # pixels
 _NARROWEST_SHARE = 0.0005

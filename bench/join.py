@@ -17,36 +17,34 @@ import socket
 import subprocess
 import sys
 import time
+from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, closing, suppress
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 import structlog
 import uvloop
 
 from bench.__main__ import HERE, keep
 from bench.programs import BenchError
-from fuseclient.errors import ClientError
-from fuseclient.session.meta_client import MetaClient
-from fuseclient.volume_url import VolumeUrl
+from keelfs.admin.node import joining, node_directory
+from keelfs.admin.node.node_settings import NodeSettings
 from keelfs.admin_client import AdminClient
-from keelfs.node import joining, node_directory
-from keelfs.node.node_settings import NodeSettings
-from metaserver import settings
-from metaserver.core import codec, keys, machine, reads
-from metaserver.core import entry as ops
-from metaserver.core.space.accounts import UsageAccounting
-from metaserver.core.space.usage import Cost
-from metaserver.core.tree import directory
-from metaserver.replica.applier import Applier
-from metaserver.store import state_stream
-from metaserver.store.layered import LayeredStore
-from metaserver.store.memory_store import MemoryStore
-from protos import meta_pb2 as pb
-from raft.offline.founding import STATE_NAME
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator, Sequence
+from keelfs.base.errors import ClientError
+from keelfs.client.session.meta_client import MetaClient
+from keelfs.client.volume_url import VolumeUrl
+from keelfs.core import codec, keys, machine, reads
+from keelfs.core import entry as ops
+from keelfs.core.space.accounts import UsageAccounting
+from keelfs.core.space.usage import Cost
+from keelfs.core.tree import directory
+from keelfs.metaserver import settings
+from keelfs.metaserver.replica.applier import Applier
+from keelfs.metaserver.store import state_stream
+from keelfs.metaserver.store.layered import LayeredStore
+from keelfs.metaserver.store.memory_store import MemoryStore
+from keelfs.protos import meta_pb2 as pb
+from keelfs.raft.offline.founding import STATE_NAME
 
 VOLUME: Final = "big"
 VALUE_BYTES: Final = 8 << 10

@@ -7,16 +7,14 @@ from __future__ import annotations
 
 import os
 import time
-from typing import TYPE_CHECKING, Any
+from collections.abc import Iterator, Sequence
+from pathlib import Path
+from typing import Any
 
 import uvloop
 
 from bench.load import Session
 from bench.nodes import Nodes, make_volume
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator, Sequence
-    from pathlib import Path
 
 APPENDS, APPEND_BYTES, PINGS = 1000, 256, 2000
 _VOLUME = "limits"

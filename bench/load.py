@@ -11,16 +11,14 @@ from __future__ import annotations
 
 import asyncio
 import os
+import ssl
 import time
-from typing import TYPE_CHECKING, NamedTuple
+from collections.abc import Callable, Sequence
+from typing import NamedTuple
 
 from bench.programs import BenchError
-from protos import meta_pb2 as pb
-from protos.framing import MAGIC, PING, SERVER_FRAME_BYTES_MAX, Deframer, framed
-
-if TYPE_CHECKING:
-    import ssl
-    from collections.abc import Callable, Sequence
+from keelfs.protos import meta_pb2 as pb
+from keelfs.protos.framing import MAGIC, PING, SERVER_FRAME_BYTES_MAX, Deframer, framed
 
 _REQUESTS_TAG = 0x12  # ClientFrame.requests: field 2, length-delimited
 _INO_BYTES = 8  # attributes begin with the inode's number, little-endian (protos/attr_layout.py)

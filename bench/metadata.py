@@ -3,16 +3,13 @@
 from __future__ import annotations
 
 import json
+from collections.abc import Container, Iterator
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from bench.processes import busy_s, cpu_s
 from bench.programs import run
-
-if TYPE_CHECKING:
-    from collections.abc import Container, Iterator
-
-    from bench.systems import System
+from bench.systems import System
 
 #: In an order in which each phase finds what it needs.
 PHASES = (

@@ -13,13 +13,15 @@ import argparse
 import asyncio
 import shutil
 import statistics
+import subprocess
 import sys
 import tempfile
 import threading
 import time
 from bisect import bisect_right
+from collections.abc import Callable
 from pathlib import Path
-from typing import TYPE_CHECKING, Self
+from typing import Self
 
 import uvloop
 
@@ -28,13 +30,9 @@ from bench.load import Session, create
 from bench.nodes import OneNode, make_volume
 from bench.processes import cpu_s
 from bench.programs import BenchError, run
+from keelfs.admin.node.embedded import free_port_pair, stop_child
 from keelfs.admin_client import AdminClient
-from keelfs.background import spawn
-from keelfs.node.embedded import free_port_pair, stop_child
-
-if TYPE_CHECKING:
-    import subprocess
-    from collections.abc import Callable
+from keelfs.base.background import spawn
 
 _LOOK_S = 0.005
 _TICK_S = 0.01

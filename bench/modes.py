@@ -8,15 +8,12 @@ from __future__ import annotations
 import itertools
 import os
 import time
-from typing import TYPE_CHECKING, Any, Final
+from collections.abc import Iterator, Sequence
+from pathlib import Path
+from typing import Any, Final
 
 from bench.processes import cpu_s
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator, Sequence
-    from pathlib import Path
-
-    from bench.systems import KeelFS
+from bench.systems import KeelFS
 
 SECONDS: Final = 2.0
 WARM_UP: Final = 30  # creates before each phase

@@ -7,20 +7,16 @@ import shutil
 import subprocess
 import sys
 from contextlib import closing
-from typing import TYPE_CHECKING
+from pathlib import Path
 
 from bench.programs import BenchError
-from fuseclient.errors import ClientError
-from fuseclient.volume_url import parse_address
+from keelfs.admin.node import local_plan
+from keelfs.admin.node.cluster_up import LocalCluster
+from keelfs.admin.volume.formatting import create_volume
 from keelfs.admin_client import AdminClient
-from keelfs.node import local_plan
-from keelfs.node.cluster_up import LocalCluster
-from keelfs.volume.formatting import create_volume
-
-if TYPE_CHECKING:
-    from pathlib import Path
-
-    from fuseclient.tls import TlsFiles
+from keelfs.base.errors import ClientError
+from keelfs.client.tls import TlsFiles
+from keelfs.client.volume_url import parse_address
 
 LEADER = "leader"
 
@@ -52,7 +48,7 @@ class OneNode:
         self._home.mkdir(parents=True)
         read_fd, write_fd = os.pipe()
         runner = ["-m", "cProfile", "-o", str(self._profile)] if self._profile else []
-        command = [sys.executable, *runner, "-m", "metaserver.server", "--data", str(self._home / "meta")]
+        command = [sys.executable, *runner, "-m", "keelfs.metaserver.server", "--data", str(self._home / "meta")]
         command += ["--ready-fd", str(write_fd), "--listen", "127.0.0.1:0", "--admin", "127.0.0.1:0"]
         command += [] if self._changelog else ["--changelog-size", "0"]
         with open(self._home / "server.log", "ab") as log:

@@ -11,17 +11,14 @@ import shutil
 import statistics
 import time
 from collections import defaultdict
+from collections.abc import Callable, Iterable, Iterator
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final
+from pathlib import Path
+from typing import Any, Final
 
 from bench.processes import cpu_s
 from bench.programs import BenchError
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Iterator
-    from pathlib import Path
-
-    from bench.systems import KeelFSAccess
+from bench.systems import KeelFSAccess
 
 BIG_MIB: Final = 192
 PACKED_FILES: Final = 1500

@@ -5,14 +5,11 @@ from __future__ import annotations
 import os
 import re
 import time
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 from bench.programs import run
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Mapping
 
 _TICK_S = 1 / os.sysconf("SC_CLK_TCK")
 _SECTORS_WRITTEN, _SECTOR_BYTES = 6, 512  # Linux's Documentation/block/stat.rst

@@ -8,30 +8,26 @@ from __future__ import annotations
 
 import subprocess
 import sys
-from typing import TYPE_CHECKING, Any
+from collections.abc import Iterator, Sequence
+from pathlib import Path
+from typing import Any
 
 import uvloop
 
 from bench import engine, flame
 from bench.engine import Load, scaled
-from bench.nodes import LEADER
+from bench.flame import Stack
+from bench.nodes import LEADER, Nodes
 from bench.programs import BenchError, run
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator, Sequence
-    from pathlib import Path
-
-    from bench.flame import Stack
-    from bench.nodes import Nodes
 
 RATE, SECONDS = 250, 8
 CREATES = 80_000
 
 #: Stage by the file of the innermost frame that belongs to one; the first match from the inside counts.
 STAGES = {
-    "metaserver/core/": "state machine",
+    "keelfs/core/": "state machine",
     "metaserver/store/": "store",
-    "metaserver/wire.py": "wire",
+    "keelfs/protocol/wire.py": "wire",
     "metaserver/port/client_port.py": "session stream",
     "metaserver/": "server",
     "raft/log/wal.py": "log",

@@ -5,11 +5,8 @@ from __future__ import annotations
 import socket
 import subprocess
 import time
-from typing import TYPE_CHECKING
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Sequence
-    from pathlib import Path
+from collections.abc import Callable, Sequence
+from pathlib import Path
 
 _START_TIMEOUT_S = 60.0
 _STOP_TIMEOUT_S = 10.0

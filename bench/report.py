@@ -9,11 +9,9 @@ from __future__ import annotations
 import json
 import statistics
 from collections import defaultdict
-from typing import TYPE_CHECKING, Any, NamedTuple
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-    from pathlib import Path
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any, NamedTuple
 
 BEGIN, END = "<!-- bench: begin -->", "<!-- bench: end -->"
 NOT_RECORDED = "Not recorded."

@@ -10,17 +10,14 @@ import random
 import shutil
 import subprocess
 import time
-from typing import TYPE_CHECKING, Any
+from collections.abc import Container, Iterator
+from pathlib import Path
+from typing import Any
 
 from bench.data import drop_kernel_caches
 from bench.processes import cpu_s
 from bench.programs import run
-
-if TYPE_CHECKING:
-    from collections.abc import Container, Iterator
-    from pathlib import Path
-
-    from bench.systems import System
+from bench.systems import System
 
 FILES, FOLDERS, SEED = 2000, 120, 20260101
 

@@ -15,15 +15,13 @@ import sys
 import tempfile
 import time
 from collections import defaultdict
+from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
 
 from bench.programs import answers, run, spawn, stop, wait_until
-from keelfs.node.embedded import free_port_pair
-from raft.peer.certificates import make_missing
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator, Mapping, Sequence
+from keelfs.admin.node.embedded import free_port_pair
+from keelfs.tls.certificates import make_missing
 
 HERE = Path(__file__).resolve().parent.parent
 BATCHES, FILES = 30, 40

@@ -7,13 +7,13 @@ import gc
 import signal
 from typing import Final
 
-from fuseclient.kernel.loop import KernelDriver
-from fuseclient.session.session import Session
-from keelfs.main import main
-from metaserver.activity import leader_activity, sampler
-from metaserver.activity.directories import Directories
-from metaserver.replica.observers import Observers
-from metaserver.session.session_streams import SessionStreams
+from keelfs.cli.main import main
+from keelfs.client.session.session import Session
+from keelfs.fuseclient.kernel.loop import KernelDriver
+from keelfs.metaserver.activity import leader_activity, sampler
+from keelfs.metaserver.activity.directories import Directories
+from keelfs.metaserver.replica.observers import Observers
+from keelfs.metaserver.session.session_streams import SessionStreams
 
 OFF: Final = signal.SIGRTMIN
 ON: Final = signal.SIGRTMIN + 1

@@ -18,25 +18,23 @@ import http.client
 import os
 import re
 import shutil
+import subprocess
 import sys
 import zipfile
 from abc import ABC, abstractmethod
+from collections.abc import Callable
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import Final, NamedTuple
 
 from bench.nodes import ThreeNodes
 from bench.processes import with_descendants
 from bench.programs import BenchError, answers, run, spawn, stop, wait_until
-from keelfs import own_certificates
+from keelfs.admin.node.embedded import Embedded, free_ports
+from keelfs.admin.volume.formatting import create_volume
 from keelfs.admin_client import asked
-from keelfs.node.embedded import Embedded, free_ports
-from keelfs.volume.formatting import create_volume
-from raft.peer.certificates import make_missing
-
-if TYPE_CHECKING:
-    import subprocess
-    from collections.abc import Callable
+from keelfs.config import own_certificates
+from keelfs.tls.certificates import make_missing
 
 _EXAMPLE: Final = "/usr/share/doc/libfuse3-dev/examples/passthrough_ll.c"
 

@@ -23,7 +23,8 @@ from urllib.parse import unquote, urlsplit
 import structlog
 import uvloop
 
-from fuseclient.assembly import (
+from keelfs.base.errors import ClientError
+from keelfs.client.assembly import (
     CONSISTENCY,
     ClientConfig,
     follow_settings,
@@ -32,37 +33,36 @@ from fuseclient.assembly import (
     start_background,
     start_data_path,
 )
-from fuseclient.errors import ClientError
-from fuseclient.files.access_times import NOATIME, RELATIME, STRICTATIME
-from fuseclient.filesystem import FileSystem, Options
-from fuseclient.kernel import mount as kernel_mount
-from fuseclient.kernel.loop import KernelDriver
-from fuseclient.kernel.negotiation import WANTED, DriverOptions
-from fuseclient.kernel.protocol import InitFlag
-from fuseclient.kernel.watchdog import watchdog
-from fuseclient.lease.leasing_client import LeasingClient
-from fuseclient.objects.stores import is_local
-from fuseclient.passthrough.copies import Limits
-from fuseclient.passthrough.lifetime import passing_through
-from fuseclient.session.meta_client import MetaClient
-from fuseclient.session.slice_service import MetaSliceService
-from fuseclient.squash import Squash, SquashedFileSystem
-from fuseclient.statistics import endpoint
-from fuseclient.statistics.durations import StoreMeter
-from fuseclient.statistics.reports import Reporter, Statistics
-from fuseclient.storing_status import listing_of, storing_status
+from keelfs.client.files.access_times import NOATIME, RELATIME, STRICTATIME
+from keelfs.client.filesystem import FileSystem, Options
+from keelfs.client.lease.leasing_client import LeasingClient
+from keelfs.client.session.meta_client import MetaClient
+from keelfs.client.session.slice_service import MetaSliceService
+from keelfs.client.squash import Squash, SquashedFileSystem
+from keelfs.client.statistics import endpoint
+from keelfs.client.statistics.reports import Reporter, Statistics
+from keelfs.fuseclient.kernel import mount as kernel_mount
+from keelfs.fuseclient.kernel.loop import KernelDriver
+from keelfs.fuseclient.kernel.negotiation import WANTED, DriverOptions
+from keelfs.fuseclient.kernel.protocol import InitFlag
+from keelfs.fuseclient.kernel.watchdog import watchdog
+from keelfs.fuseclient.passthrough.copies import Limits
+from keelfs.fuseclient.passthrough.lifetime import passing_through
+from keelfs.fuseclient.storing_status import listing_of, storing_status
+from keelfs.objects.durations import StoreMeter
+from keelfs.objects.stores import is_local
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Callable
     from pathlib import Path
 
-    from fuseclient.data.data_path import StoreDataPath
-    from fuseclient.files.quota_reservation import QuotaReservation
-    from fuseclient.objects.volume_store import VolumeStore
-    from fuseclient.session.terms import Terms
-    from fuseclient.statistics.meter import RequestMeter
-    from fuseclient.takeover.worker import Worker
-    from fuseclient.volume_settings import VolumeSettings
+    from keelfs.client.data.data_path import StoreDataPath
+    from keelfs.client.files.quota_reservation import QuotaReservation
+    from keelfs.client.session.terms import Terms
+    from keelfs.client.statistics.meter import RequestMeter
+    from keelfs.fuseclient.takeover.worker import Worker
+    from keelfs.objects.volume_settings import VolumeSettings
+    from keelfs.objects.volume_store import VolumeStore
 
     #: Publishes the statistics, if there are any, while the mount lasts.
     Exporter = Callable[[MetaClient, Statistics | None], contextlib.AbstractAsyncContextManager[object]]
@@ -87,7 +87,7 @@ OPTIONS: Final = {
     "nonempty": ("nonempty", True),
 }
 
-#: The exit code if not everything could be stored (keelfs/exit_codes.py).
+#: The exit code if not everything could be stored (keelfs/base/exit_codes.py).
 EXIT_LOST: Final = 3
 
 log = structlog.get_logger(__name__)
@@ -351,7 +351,7 @@ async def _read_ahead(driver: KernelDriver, mounted: kernel_mount.Mount) -> None
 async def _pyfuse3_driver(
     config: MountConfig, options: kernel_mount.MountOptions, files: FileSystem, meter: RequestMeter | None
 ) -> AsyncIterator[Driver]:
-    from fuseclient.pyfuse3_driver import Pyfuse3Driver
+    from keelfs.fuseclient.pyfuse3_driver import Pyfuse3Driver
 
     yield Pyfuse3Driver(config.mountpoint, files, options, meter)
 

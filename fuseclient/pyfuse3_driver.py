@@ -28,17 +28,17 @@ from collections import Counter
 from concurrent.futures import Future, ThreadPoolExecutor
 from time import monotonic
 from types import SimpleNamespace
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
-from fuseclient import eager
-from fuseclient import operations as o
-from fuseclient.errors import ClientError, FsError
-from fuseclient.kernel.mount import MountError, MountOptions, check_mountpoint
-from fuseclient.kernel.nodes import NodeTable
-from fuseclient.kernel.replies import is_set_id
-from fuseclient.operations import Caller, Changes
-from fuseclient.statistics.meter import Totals
-from protos.lease_times import CACHED_S
+from keelfs.base import eager
+from keelfs.base.errors import ClientError, FsError
+from keelfs.client import operations as o
+from keelfs.client.operations import Caller, Changes
+from keelfs.client.statistics.meter import Totals
+from keelfs.fuseclient.kernel.mount import MountError, MountOptions, check_mountpoint
+from keelfs.fuseclient.kernel.nodes import NodeTable
+from keelfs.fuseclient.kernel.replies import is_set_id
+from keelfs.protos.lease_times import CACHED_S
 
 try:
     import pyfuse3
@@ -49,13 +49,12 @@ except ImportError as missing:
         "(it is built from source and needs gcc, pkg-config and libfuse3-dev), or use the default driver"
     ) from missing
 
-if TYPE_CHECKING:
-    import os
-    from collections.abc import Callable, Sequence
+import os
+from collections.abc import Callable, Sequence
 
-    from fuseclient.cache.attr import Attr
-    from fuseclient.operations import Operations
-    from fuseclient.statistics.meter import Call, Lane, RequestMeter
+from keelfs.client.cache.attr import Attr
+from keelfs.client.operations import Operations
+from keelfs.client.statistics.meter import Call, Lane, RequestMeter
 
 log = logging.getLogger(__name__)
 

@@ -16,16 +16,16 @@ import asyncio
 import json
 from typing import TYPE_CHECKING, Final
 
-from fuseclient.errors import FsError
-from fuseclient.local_socket import listening
-from protos.lease_times import LEASE_S
+from keelfs.base.errors import FsError
+from keelfs.base.local_socket import listening
+from keelfs.protos.lease_times import LEASE_S
 
 if TYPE_CHECKING:
     from contextlib import AbstractAsyncContextManager
     from pathlib import Path
 
-    from fuseclient.data.data_path import StoreDataPath
-    from fuseclient.session.meta_api import MetaApi
+    from keelfs.client.data.data_path import StoreDataPath
+    from keelfs.client.session.meta_api import MetaApi
 
 INTERVAL_S: Final = 1.0
 

@@ -6,16 +6,12 @@ import io
 import json
 import platform
 import tarfile
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, Final
+from pathlib import Path
+from typing import Any, Final
 
-from images.layers import digest_of
-
-if TYPE_CHECKING:
-    from collections.abc import Collection, Mapping, Sequence
-    from pathlib import Path
-
-    from images.layers import Layer
+from images.layers import Layer, digest_of
 
 _ARCHITECTURES: Final = {"x86_64": "amd64", "aarch64": "arm64"}
 _MEDIA: Final = "application/vnd.oci.image"

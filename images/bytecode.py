@@ -8,14 +8,10 @@ import marshal
 import os
 import sys
 import warnings
-from typing import TYPE_CHECKING, Final
+from pathlib import Path
+from typing import Final
 
-from images.layers import File
-
-if TYPE_CHECKING:
-    from pathlib import Path
-
-    from images.layers import Tree
+from images.layers import File, Tree
 
 _UNCHECKED_HASH: Final = (1).to_bytes(4, "little")  # PEP 552: no time stamp, and no look at the source
 

@@ -7,15 +7,11 @@ import subprocess
 import sys
 import tarfile
 import tempfile
+from collections.abc import Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
-from images.layers import File
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
-
-    from images.layers import Tree
+from images.layers import File, Tree
 
 #: Links into /usr in the image, as on a Debian machine.
 MERGED: Final = ("bin", "sbin", "lib", "lib64")

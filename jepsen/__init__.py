@@ -1,1 +1,2 @@
-"""A real cluster, real mounts, real faults, and a judge: every promise of docs/internals/jepsen.md, tried. `python -m jepsen --help`."""
+"""A real cluster, real mounts, real faults, and a judge: every promise of docs/internals/jepsen.md, tried.
+`python -m jepsen --help`."""

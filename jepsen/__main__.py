@@ -13,11 +13,11 @@ import json
 import math
 import signal
 import sys
+from collections.abc import Sequence
 from dataclasses import fields
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
-from fuseclient.errors import ClientError
 from jepsen import history, matrix, record, report
 from jepsen.defects import DEFECTS
 from jepsen.errors import HarnessError
@@ -26,9 +26,7 @@ from jepsen.nemeses import NEMESES
 from jepsen.run import HISTORY, Plan, run, why_not
 from jepsen.summary import summarize
 from jepsen.workloads import WORKLOADS
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
+from keelfs.base.errors import ClientError
 
 RESULTS: Final = Path(__file__).resolve().parent / "results"
 CODES: Final = {PASS: 0, VIOLATION: 1, UNDECIDED: 3}
@@ -72,7 +70,8 @@ def options_from(argv: Sequence[str] | None) -> argparse.Namespace:
         command = commands.add_parser(name, help=what)
         command.add_argument("file", type=Path, help="history.jsonl, or the folder of a run")
     table = commands.add_parser(
-        "table", help="add the runs to jepsen/recorded.jsonl, and write what all recorded runs have found into docs/internals/jepsen.md"
+        "table",
+        help="add the runs to jepsen/recorded.jsonl, and write what all recorded runs have found into docs/internals/jepsen.md",
     )
     table.add_argument("--docs", type=Path, default=RESULTS.parent.parent / "docs" / "internals/jepsen.md")
     for command in (one, many, table):

@@ -15,11 +15,9 @@ import runpy
 import struct
 import sys
 import time
-from typing import TYPE_CHECKING, Final
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
-    from pathlib import Path
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Final
 
 _SET: Final = struct.Struct("4d")  # jump, rate; since when, and how far it was off by its rate then
 _TOLD: Final = struct.Struct("d")

@@ -18,10 +18,6 @@ import time
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final, Self, TypeVar
 
-from fuseclient.errors import ClientError
-from fuseclient.session.meta_client import MetaClient
-from fuseclient.tls import Access
-from fuseclient.volume_url import VolumeUrl
 from jepsen import membership
 from jepsen.clock import Clock
 from jepsen.disk import Disk
@@ -31,15 +27,19 @@ from jepsen.group import BLOCK_BYTES, Group
 from jepsen.mirror import Mirror
 from jepsen.object_server import ObjectServer
 from jepsen.programs import KEELFS, Program, start_all
+from keelfs.admin.node import cluster_view, state_comparison
+from keelfs.admin.node.cluster_view import Level
+from keelfs.admin.node.embedded import VOLUME
+from keelfs.admin.node.local_plan import LocalNode, LocalPlan
+from keelfs.admin.volume.formatting import create_volume
 from keelfs.admin_client import AdminClient
-from keelfs.node import cluster_view, state_comparison
-from keelfs.node.cluster_view import Level
-from keelfs.node.embedded import VOLUME
-from keelfs.node.local_plan import LocalNode, LocalPlan
-from keelfs.volume.formatting import create_volume
-from metaserver.core.access import grant as grants
-from protos import meta_pb2 as pb
-from raft.peer.certificates import make_client
+from keelfs.base.errors import ClientError
+from keelfs.client.session.meta_client import MetaClient
+from keelfs.client.tls import Access
+from keelfs.client.volume_url import VolumeUrl
+from keelfs.core.access import grant as grants
+from keelfs.protos import meta_pb2 as pb
+from keelfs.tls.certificates import make_client
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Sequence
@@ -48,8 +48,8 @@ if TYPE_CHECKING:
 
     from jepsen.nemeses import Equipment
     from jepsen.network import Lab
-    from keelfs.node.cluster_view import ClusterView
-    from keelfs.node.state_comparison import Comparison
+    from keelfs.admin.node.cluster_view import ClusterView
+    from keelfs.admin.node.state_comparison import Comparison
 
 PORTS: Final = (7420, 7421, 7422)  # clients, administration, other nodes
 STORE: Final = "store"  # a host

@@ -3,20 +3,18 @@
 from __future__ import annotations
 
 import os
+import random
 from pathlib import Path
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from jepsen.cluster import ClusterError
 from jepsen.faults.fault import NoEffect
-from metaserver.store.lmdb_store import LmdbStore
-from raft.log.disk import RealDisk
-from raft.log.identity import load_identity
-from raft.log.record import Entry, encode_batch
-from raft.log.recovery import recover
-from raft.log.segment import FIRST_RECORD
-
-if TYPE_CHECKING:
-    import random
+from keelfs.metaserver.store.lmdb_store import LmdbStore
+from keelfs.raft.log.disk import RealDisk
+from keelfs.raft.log.identity import load_identity
+from keelfs.raft.log.record import Entry, encode_batch
+from keelfs.raft.log.recovery import recover
+from keelfs.raft.log.segment import FIRST_RECORD
 
 _BIT: Final = 0x10
 _SECTOR: Final = 512

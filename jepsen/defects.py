@@ -12,12 +12,10 @@ import hmac
 import os
 import sys
 import time
+from collections.abc import AsyncIterator, Callable
 from dataclasses import dataclass, replace
 from types import SimpleNamespace
-from typing import TYPE_CHECKING, Any, Final
-
-if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Callable
+from typing import Any, Final
 
 SERVER: Final = "server"
 MOUNT: Final = "mount"
@@ -32,14 +30,14 @@ def patch(owner: Any, **parts: Any) -> None:
 
 def never_syncs() -> None:
     """The log says that everything is durable, and keeps it in memory: what a power loss does to a node that forgot fsync."""
-    from raft.log.journal import Journal
+    from keelfs.raft.log.journal import Journal
 
     patch(Journal, durable_index=property(lambda journal: journal.last_index), dirty=property(lambda journal: False))
 
 
 def writes_to_memory() -> None:
     """The log is written without waiting for the disk, which only a power loss shows."""
-    from raft.log.disk import RealDisk
+    from keelfs.raft.log.disk import RealDisk
 
     def write(disk: Any, fd: int, data: bytes, offset: int) -> None:
         while data:
@@ -51,7 +49,7 @@ def writes_to_memory() -> None:
 
 def reads_alone() -> None:
     """A leader answers reads without asking whether it still leads, and never steps down by itself."""
-    from raft.consensus.node import RaftNode
+    from keelfs.raft.consensus.node import RaftNode
 
     patch(
         RaftNode,
@@ -62,7 +60,7 @@ def reads_alone() -> None:
 
 def commits_alone() -> None:
     """A leader takes for committed what it has on its own disk, and never steps down by itself."""
-    from raft.consensus.node import RaftNode
+    from keelfs.raft.consensus.node import RaftNode
 
     def advance(node: Any) -> None:
         node.commit_index = max(node.commit_index, node.journal.durable_index)
@@ -72,7 +70,7 @@ def commits_alone() -> None:
 
 def forgets_answers() -> None:
     """What is sent again is done again."""
-    from metaserver.core import keys, machine
+    from keelfs.core import keys, machine
 
     original = machine._apply_item
 
@@ -86,14 +84,14 @@ def forgets_answers() -> None:
 
 def locks_for_all() -> None:
     """No lock is in the way of another one."""
-    from metaserver.core.lock.locks import Lock
+    from keelfs.core.lock.locks import Lock
 
     patch(Lock, blocks=lambda lock, wanted: False)
 
 
 def reaps_too_early() -> None:
     """A new leader removes files without a name before clients have said what they hold open."""
-    from metaserver.leader.orphans import Orphans
+    from keelfs.metaserver.leader.orphans import Orphans
 
     original = Orphans.load
 
@@ -106,7 +104,7 @@ def reaps_too_early() -> None:
 
 def trusts_the_clock() -> None:
     """Things expire by the leader's clock, and the cluster's time never runs back."""
-    from metaserver.node_time import NodeTime
+    from keelfs.metaserver.node_time import NodeTime
 
     def now_ns(node: Any) -> int:
         return int(max(node.clock_ns(), node._logged_ns()))
@@ -116,15 +114,15 @@ def trusts_the_clock() -> None:
 
 def no_quotas() -> None:
     """Accounts are kept and never looked at."""
-    from metaserver.core.space.accounts import UsageAccounting
+    from keelfs.core.space.accounts import UsageAccounting
 
     patch(UsageAccounting, _require=lambda *_: None)
 
 
 def numbers_again() -> None:
     """The number of the youngest file is given once more when that file is gone."""
-    from metaserver.core import keys
-    from metaserver.core.inode import inode_creation
+    from keelfs.core import keys
+    from keelfs.core.inode import inode_creation
 
     original = inode_creation.counter
 
@@ -147,7 +145,7 @@ class _Forgetful:
 
 def drops_writes() -> None:
     """One attribute of fifty is acknowledged and not stored."""
-    from metaserver.core import entry, machine
+    from keelfs.core import entry, machine
 
     original = machine.OPS[entry.SetXattr]
 
@@ -159,7 +157,7 @@ def drops_writes() -> None:
 
 def skips_changes() -> None:
     """One entry of fifty is not told to those who follow the changelog."""
-    from metaserver.changelog.describe import Describer
+    from keelfs.metaserver.changelog.describe import Describer
 
     original = Describer.changes
 
@@ -173,7 +171,7 @@ def skips_changes() -> None:
 
 def answers_behind() -> None:
     """A mirror answers a mount that wants `strong` reads without asking how far its source is."""
-    from metaserver.mirror.forwarded_session import ForwardedSession
+    from keelfs.metaserver.mirror.forwarded_session import ForwardedSession
 
     original = ForwardedSession.__init__
 
@@ -185,7 +183,7 @@ def answers_behind() -> None:
 
 def hears_nothing() -> None:
     """A mount does not listen when it is told that others have changed something."""
-    from fuseclient.cache.metadata_cache import MetadataCache
+    from keelfs.client.cache.metadata_cache import MetadataCache
 
     original = MetadataCache.notified
 
@@ -198,7 +196,7 @@ def hears_nothing() -> None:
 
 def closes_too_early() -> None:
     """A mount answers fsync and close before the data is stored; that is done a moment later."""
-    from fuseclient.files.file_io import FileIo
+    from keelfs.client.files.file_io import FileIo
 
     original = FileIo._store_behind
 
@@ -211,8 +209,8 @@ def closes_too_early() -> None:
 
 def acknowledges_too_early() -> None:
     """A mount acknowledges the changes of others before its kernel has dropped the old state."""
-    from fuseclient.kernel.notify import KernelNotifier
-    from fuseclient.session.acknowledger import Acknowledger
+    from keelfs.client.session.acknowledger import Acknowledger
+    from keelfs.fuseclient.kernel.notify import KernelNotifier
 
     write = KernelNotifier._write
 
@@ -231,8 +229,8 @@ def acknowledges_too_early() -> None:
 
 def returns_too_early() -> None:
     """A mount returns a leased directory, and answers fsync, and only sends its changes a moment later."""
-    from fuseclient.lease.journal import Journal
-    from fuseclient.session.meta_client import MetaClient
+    from keelfs.client.lease.journal import Journal
+    from keelfs.client.session.meta_client import MetaClient
 
     original = MetaClient.change_behind
 
@@ -246,14 +244,14 @@ def returns_too_early() -> None:
 
 def ignores_recalls() -> None:
     """A mount answers a recall, and goes on using the directory as its own."""
-    from fuseclient.lease.held_directories import HeldDirectories
+    from keelfs.client.lease.held_directories import HeldDirectories
 
     patch(HeldDirectories, recall=HeldDirectories._give_back)
 
 
 def sends_backwards() -> None:
     """A mount sends the changes in its leased directories in the wrong order."""
-    from fuseclient.session.session import Session
+    from keelfs.client.session.session import Session
 
     original = Session._next_requests
 
@@ -266,7 +264,7 @@ def sends_backwards() -> None:
 
 def trusts_strangers() -> None:
     """A member of a cache group does not check the proof of the other side, nor the digests that would reveal its blocks."""
-    from fuseclient.group import protocol
+    from keelfs.client.group import protocol
 
     patch(protocol, hmac=SimpleNamespace(digest=hmac.digest, compare_digest=lambda one, other: True))
     trusts_members()
@@ -274,8 +272,8 @@ def trusts_strangers() -> None:
 
 def trusts_members() -> None:
     """A mount verifies the blocks of its cache group only against themselves, and not against their digests."""
-    from fuseclient.group.cache_group import CacheGroup
-    from fuseclient.objects import block
+    from keelfs.client.group.cache_group import CacheGroup
+    from keelfs.objects import block
 
     original = CacheGroup._proven_trailer
 
@@ -288,7 +286,7 @@ def trusts_members() -> None:
 
 def waits_for_members() -> None:
     """A mount waits a minute for a silent member of its cache group."""
-    from fuseclient.group.peers import Peers
+    from keelfs.client.group.peers import Peers
 
     original = Peers.__init__
 
@@ -343,7 +341,7 @@ DEFECTS: Final = {defect.name: defect for defect in _ALL}
 
 def main() -> None:
     """`keelfs` with its own arguments, after the patch."""
-    from keelfs.main import main as keelfs
+    from keelfs.cli.main import main as keelfs
 
     name, *words = sys.argv[1:]
     defect = DEFECTS[name]

@@ -13,11 +13,11 @@ import random
 import sys
 from typing import Any, Final
 
-from fuseclient.group import answers, protocol
-from fuseclient.group.membership import Membership
-from fuseclient.objects import block
 from jepsen.defects import patch, trusts_strangers
-from keelfs.main import main as keelfs
+from keelfs.cli.main import main as keelfs
+from keelfs.client.group import answers, protocol
+from keelfs.client.group.membership import Membership
+from keelfs.objects import block
 
 IMPOSTOR: Final = "impostor"
 LIAR: Final = "liar"

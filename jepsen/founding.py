@@ -3,22 +3,18 @@
 from __future__ import annotations
 
 import time
-from typing import TYPE_CHECKING, Final
+from collections.abc import Callable, Iterable, Mapping
+from contextlib import AbstractContextManager
+from pathlib import Path
+from typing import Final
 
-from fuseclient.volume_url import parse_address
-from jepsen.programs import ProgramError, start_all
-from keelfs.node import joining
-from keelfs.node.node_directory import found
-from raft.peer.certificates import make_ca, make_client, make_node
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Mapping
-    from contextlib import AbstractContextManager
-    from pathlib import Path
-
-    from jepsen.programs import Program
-    from keelfs.admin_client import AdminClient
-    from keelfs.node.local_plan import LocalNode, LocalPlan
+from jepsen.programs import Program, ProgramError, start_all
+from keelfs.admin.node import joining
+from keelfs.admin.node.local_plan import LocalNode, LocalPlan
+from keelfs.admin.node.node_directory import found
+from keelfs.admin_client import AdminClient
+from keelfs.client.volume_url import parse_address
+from keelfs.tls.certificates import make_ca, make_client, make_node
 
 PATIENCE_S: Final = 120.0  # on a machine that has other work
 _LOOK_S: Final = 0.05

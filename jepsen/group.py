@@ -9,17 +9,14 @@ import os
 import signal
 import subprocess
 import sys
-from typing import TYPE_CHECKING, Final
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Final
 
 from jepsen.disk import Disk
+from jepsen.network import Lab
 from jepsen.programs import KEELFS, Program, ProgramError, start_all
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
-    from pathlib import Path
-
-    from jepsen.network import Lab
-    from keelfs.node.local_plan import LocalPlan
+from keelfs.admin.node.local_plan import LocalPlan
 
 HOSTS: Final = ("cache1", "cache2")
 #: Small, so that a run moves many blocks, and large enough for members to relay them.

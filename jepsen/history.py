@@ -17,15 +17,13 @@ The first line of a file says what was run: workload, nemesis, seed, versions.
 from __future__ import annotations
 
 import json
+from collections.abc import Iterable
 from dataclasses import asdict, dataclass
 from math import inf
-from typing import TYPE_CHECKING, Any, Final, Literal
+from pathlib import Path
+from typing import Any, Final, Literal
 
 from jepsen.errors import HarnessError
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable
-    from pathlib import Path
 
 INVOKE: Final = "invoke"
 OK: Final = "ok"

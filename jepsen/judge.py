@@ -8,15 +8,12 @@ from __future__ import annotations
 
 import time
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from jepsen.checkers.verdict import Undecided, Violation
-from jepsen.history import FAIL, OK
+from jepsen.history import FAIL, OK, History
 from jepsen.nemeses import NEMESES
 from jepsen.workloads import WORKLOADS
-
-if TYPE_CHECKING:
-    from jepsen.history import History
 
 PASS: Final = "pass"
 VIOLATION: Final = "violation"

@@ -12,16 +12,14 @@ from __future__ import annotations
 
 import errno
 import heapq
+import random
 import select
 import socket
 import struct
 import threading
 import time
-from typing import TYPE_CHECKING, Final
-
-if TYPE_CHECKING:
-    import random
-    from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Sequence
+from typing import Final
 
 QUEUE: Final = 1
 _NETLINK_NETFILTER: Final = 12

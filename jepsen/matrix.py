@@ -12,20 +12,18 @@ import subprocess
 import sys
 import time
 from collections import Counter
+from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from functools import partial
-from typing import TYPE_CHECKING, Final
+from pathlib import Path
+from typing import Final
 
 from jepsen import record
 from jepsen.defects import DEFECTS
 from jepsen.nemeses import NEMESES
 from jepsen.run import suits
 from jepsen.workloads import MOUNTS, WORKLOADS
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Sequence
-    from pathlib import Path
 
 _SEEDS: Final = 10**6
 ATTEMPTS: Final = 3  # in which a planted defect must be found

@@ -8,9 +8,9 @@ from __future__ import annotations
 import shutil
 from typing import TYPE_CHECKING, Final
 
-from fuseclient.errors import ClientError
-from keelfs.exit_codes import ExitCode
-from keelfs.node import joining
+from keelfs.admin.node import joining
+from keelfs.base.errors import ClientError
+from keelfs.base.exit_codes import ExitCode
 
 if TYPE_CHECKING:
     from jepsen.cluster import Cluster

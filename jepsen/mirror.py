@@ -4,19 +4,14 @@ from __future__ import annotations
 
 import shutil
 import sys
-from typing import TYPE_CHECKING
+from collections.abc import Sequence
+from pathlib import Path
 
-from jepsen.network import run
+from jepsen.network import Lab, run
 from jepsen.programs import Program
-from keelfs.node.embedded import VOLUME
-from raft.peer.certificates import make_node
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
-    from pathlib import Path
-
-    from jepsen.network import Lab
-    from keelfs.node.local_plan import LocalNode, LocalPlan
+from keelfs.admin.node.embedded import VOLUME
+from keelfs.admin.node.local_plan import LocalNode, LocalPlan
+from keelfs.tls.certificates import make_node
 
 
 class Mirror:

@@ -9,13 +9,11 @@ from __future__ import annotations
 import math
 from dataclasses import dataclass
 from importlib.util import find_spec
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from jepsen import disk
 from jepsen.faults import absences, clocks, disks, groups, members, mirrors, networks, nodes, stores
-
-if TYPE_CHECKING:
-    from jepsen.faults.fault import Begin
+from jepsen.faults.fault import Begin
 
 
 @dataclass(frozen=True, slots=True)

@@ -16,20 +16,18 @@ import contextlib
 import ctypes
 import itertools
 import os
+import random
 import re
 import shutil
 import signal
+import socket
 import subprocess
+from collections.abc import Iterable, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from typing import TYPE_CHECKING, Final, Self
+from typing import Final, Self
 
 from jepsen.errors import HarnessError
 from jepsen.late_packets import QUEUE, LatePackets, open_queue
-
-if TYPE_CHECKING:
-    import random
-    import socket
-    from collections.abc import Iterable, Sequence
 
 PREFIX: Final = "keelnet"
 CLIENT: Final = "client"

@@ -13,16 +13,14 @@ import random
 import socket
 import time
 import urllib.request
+from collections.abc import Callable, Iterable, Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 from jepsen.programs import Program
 
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Sequence
-
-    #: A WSGI application.
-    App = Callable[[dict[str, Any], Any], Iterable[bytes]]
+#: A WSGI application.
+App = Callable[[dict[str, Any], Any], Iterable[bytes]]
 
 ERRORS: Final = "errors"
 LATE: Final = "late"

@@ -7,14 +7,12 @@ import os
 import signal
 import subprocess
 import sys
+from collections.abc import Collection, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from jepsen.errors import HarnessError
-
-if TYPE_CHECKING:
-    from collections.abc import Collection, Mapping, Sequence
 
 KEELFS: Final = ("-m", "keelfs")
 END_S: Final = 60.0

@@ -11,14 +11,12 @@ from __future__ import annotations
 import json
 import statistics
 from collections import defaultdict
+from collections.abc import Iterable, Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 from jepsen.judge import PASS, UNDECIDED, VIOLATION
 from jepsen.nemeses import NEMESES
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Sequence
 
 FILE: Final = Path(__file__).with_name("recorded.jsonl")
 BEGIN: Final = "<!-- recorded runs: begin -->"

@@ -5,17 +5,13 @@ from __future__ import annotations
 import json
 import math
 from collections import Counter
+from collections.abc import Iterable, Sequence
 from html import escape
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
-from jepsen.history import OK
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Sequence
-
-    from jepsen.checkers.verdict import Violation
-    from jepsen.history import History, Operation
-    from jepsen.judge import Judgement
+from jepsen.checkers.verdict import Violation
+from jepsen.history import OK, History, Operation
+from jepsen.judge import Judgement
 
 _WIDTH: Final = 1000
 _LEFT: Final = 60

@@ -19,26 +19,22 @@ import subprocess
 import sys
 import tempfile
 import time
+from collections.abc import Callable, Iterator
 from dataclasses import asdict, dataclass, field
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
-from fuseclient.errors import ClientError
 from jepsen import disk, group, network, worker
 from jepsen.cluster import STORE, Cluster, ClusterError, Hosts, wait_for
 from jepsen.faults.fault import NoEffect, told
-from jepsen.history import FAIL, INVOKE, NEMESIS, OK, Event, read_events, write
+from jepsen.history import FAIL, INVOKE, NEMESIS, OK, Event, Kind, read_events, write
 from jepsen.janitor import Janitor, clean
 from jepsen.nemeses import NEMESES
 from jepsen.programs import KEELFS, ProgramError
 from jepsen.workloads import CONSISTENCY, WITH_ABSENCES, WITH_DATA, WITH_GROUP, WITH_TRASH
 from keelfs import __version__
-from protos.lease_times import CLOCK_RATE_MAX
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
-
-    from jepsen.history import Kind
+from keelfs.base.errors import ClientError
+from keelfs.protos.lease_times import CLOCK_RATE_MAX
 
 HISTORY: Final = "history.jsonl"
 _FOLDER: Final = "jepsen"

@@ -4,17 +4,13 @@ from __future__ import annotations
 
 from bisect import bisect_left, bisect_right
 from collections import Counter
+from collections.abc import Sequence
 from dataclasses import asdict, dataclass
 from itertools import pairwise
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
-from jepsen.history import FAIL, OK
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
-
-    from jepsen.history import History, Operation
-    from jepsen.judge import Judgement
+from jepsen.history import FAIL, OK, History, Operation
+from jepsen.judge import Judgement
 
 _AFTER_S: Final = 3.0  # of a mended fault: so long its effects are looked at
 

@@ -13,15 +13,13 @@ import random
 import sys
 import threading
 import time
+from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from jepsen.workloads import WORKLOADS
 from jepsen.workloads.workload import Hands
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
 
 PREPARE: Final = "prepare"
 WORK: Final = "work"

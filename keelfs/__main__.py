@@ -1,5 +1,5 @@
 """`python -m keelfs` is the `keelfs` command."""
 
-from keelfs.main import main
+from keelfs.cli.main import main
 
 main()

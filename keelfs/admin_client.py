@@ -13,24 +13,26 @@ import os
 import re
 import socket
 import time
-from contextlib import contextmanager
-from typing import TYPE_CHECKING, Any, Final
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import AbstractContextManager, contextmanager
+from typing import Any, Final
 
 import grpc
 
-from fuseclient.errors import ClientError
-from fuseclient.tls import TLS_ADVICE, Access
-from fuseclient.volume_url import parse_address
-from keelfs.exit_codes import ExitCode
-from keelfs.target import server_admin_addresses, settings_for
-from protos import activity_pb2, activity_pb2_grpc, admin_pb2, admin_pb2_grpc, changelog_pb2, changelog_pb2_grpc
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator, Sequence
-    from contextlib import AbstractContextManager
-
-    from fuseclient.tls import TlsFiles
-    from protos import raft_pb2
+from keelfs.base.errors import ClientError
+from keelfs.base.exit_codes import ExitCode
+from keelfs.client.tls import TLS_ADVICE, Access, TlsFiles
+from keelfs.client.volume_url import parse_address
+from keelfs.config.target import server_admin_addresses, settings_for
+from keelfs.protos import (
+    activity_pb2,
+    activity_pb2_grpc,
+    admin_pb2,
+    admin_pb2_grpc,
+    changelog_pb2,
+    changelog_pb2_grpc,
+    raft_pb2,
+)
 
 ELECTION_S: Final = 10.0
 _TIMEOUT_S: Final = 30.0

@@ -17,20 +17,16 @@ import json
 import os
 import re
 import time
+from collections.abc import Generator, Iterator
 from dataclasses import dataclass, replace
-from typing import TYPE_CHECKING, Any, Final, NamedTuple, Self
+from typing import Any, Final, NamedTuple, Self
 
-from fuseclient.errors import ClientError
-from keelfs.admin_client import client_for
-from keelfs.exit_codes import ExitCode
-from keelfs.target import server_admin_addresses, volume_path
-from protos import changelog_pb2
-
-if TYPE_CHECKING:
-    from collections.abc import Generator, Iterator
-
-    from fuseclient.volume_url import VolumeUrl
-    from keelfs.admin_client import AdminClient
+from keelfs.admin_client import AdminClient, client_for
+from keelfs.base.errors import ClientError
+from keelfs.base.exit_codes import ExitCode
+from keelfs.client.volume_url import VolumeUrl
+from keelfs.config.target import server_admin_addresses, volume_path
+from keelfs.protos import changelog_pb2
 
 PATIENCE_S: Final = 60.0
 _AGAIN_S: Final = 0.3

@@ -1,4 +1,4 @@
-"""The metadata service: the pure state machine, its stores, and the gRPC services around them."""
+"""The metadata server: stores and replicates the state machine (keelfs/core), and serves it to clients."""
 
 import os
 

@@ -13,12 +13,12 @@ import os
 import subprocess
 from typing import TYPE_CHECKING
 
-from metaserver.pidfd import pidfd_open
+from keelfs.base.pidfd import pidfd_open
 
 if TYPE_CHECKING:
     from collections.abc import AsyncGenerator, Mapping, Sequence
 
-    from metaserver.config import ServerConfig
+    from keelfs.metaserver.config import ServerConfig
 
 
 class ChildProcess:

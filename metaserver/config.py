@@ -6,13 +6,13 @@ import ipaddress
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final
 
-from metaserver.errors import MetaserverError
+from keelfs.metaserver.errors import MetaserverError
 
 if TYPE_CHECKING:
     from pathlib import Path
 
-    from metaserver.data.buckets import Buckets
-    from raft.peer.tls import TlsFiles
+    from keelfs.metaserver.data.buckets import Buckets
+    from keelfs.tls.contexts import TlsFiles
 
 EXIT_FAILURE: Final = 1
 EXIT_CONFIG: Final = 2

@@ -8,7 +8,8 @@ class MetaserverError(Exception):
 
 
 class AdminError(MetaserverError):
-    """An administrative call was refused. The message is complete. `reason`: for programs, see docs/internals/client-protocol.md. `trailers`: data
+    """An administrative call was refused. The message is complete.
+    `reason`: for programs, see docs/internals/client-protocol.md. `trailers`: data
     for programs beyond errno and reason."""
 
     def __init__(self, errno: int, reason: str, message: str, trailers: tuple[tuple[str, str], ...] = ()) -> None:

@@ -13,14 +13,12 @@ from __future__ import annotations
 
 import asyncio
 import time
-from typing import TYPE_CHECKING, Final
+from collections.abc import Callable
+from typing import Final
 
 import structlog
 
-from protos.time_of_day import JUMP_NS, following
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
+from keelfs.base.time_of_day import JUMP_NS, following
 
 _log = structlog.get_logger(__name__)
 

@@ -34,46 +34,46 @@ from typing import TYPE_CHECKING, Final
 import structlog
 import uvloop
 
-from metaserver.access.permits import REVIEW_S
-from metaserver.access.policy import Policy
-from metaserver.access.trust import Trust
-from metaserver.activity.activity_service import ActivityService
-from metaserver.activity.history import UsageHistory
-from metaserver.admin.admin_service import AdminService
-from metaserver.admin.gate import Gate
-from metaserver.admin.status import next_slice
-from metaserver.changelog.block import Point
-from metaserver.changelog.feed import ChangelogService
-from metaserver.changelog.log import Changelog
-from metaserver.config import EXIT_ADDRESS, EXIT_CONFIG, EXIT_CORRUPT, EXIT_DATA, EXIT_FAILURE, ServerConfig, ServerError
-from metaserver.core import machine, reads
-from metaserver.core.errors import CorruptState
-from metaserver.leader.leader_state import ServerResources
-from metaserver.leader.leadership import Leadership
-from metaserver.limits.watchdog import WATCHDOG
-from metaserver.mirror.mirror_service import MirrorService
-from metaserver.node_time import NodeTime
-from metaserver.port import dashboard_process, descriptors, health
-from metaserver.port.health import Health
-from metaserver.port.ports import Ports, Ready
-from metaserver.replica import waivers
-from metaserver.replica.applier import Applier, EntryFailed
-from metaserver.replica.replication import NodeState, Replication, replication_for
-from metaserver.replica.self_verification import SelfVerification
-from metaserver.store.checkpointer import Checkpointer
-from metaserver.store.errors import StoreBusy, StoreCorrupt, StoreError, StoreVersion
-from metaserver.store.layered import LayeredStore
-from protos.latency import Durations
-from raft.consensus.membership import Member
-from raft.errors import Diverged, LogCorrupt, ReplicationError
-from raft.log.disk import RealDisk
+from keelfs.core import machine, reads
+from keelfs.core.errors import CorruptState
+from keelfs.metaserver.access.permits import REVIEW_S
+from keelfs.metaserver.access.policy import Policy
+from keelfs.metaserver.access.trust import Trust
+from keelfs.metaserver.activity.activity_service import ActivityService
+from keelfs.metaserver.activity.history import UsageHistory
+from keelfs.metaserver.admin.admin_service import AdminService
+from keelfs.metaserver.admin.gate import Gate
+from keelfs.metaserver.admin.status import next_slice
+from keelfs.metaserver.changelog.block import Point
+from keelfs.metaserver.changelog.feed import ChangelogService
+from keelfs.metaserver.changelog.log import Changelog
+from keelfs.metaserver.config import EXIT_ADDRESS, EXIT_CONFIG, EXIT_CORRUPT, EXIT_DATA, EXIT_FAILURE, ServerConfig, ServerError
+from keelfs.metaserver.leader.leader_state import ServerResources
+from keelfs.metaserver.leader.leadership import Leadership
+from keelfs.metaserver.limits.watchdog import WATCHDOG
+from keelfs.metaserver.mirror.mirror_service import MirrorService
+from keelfs.metaserver.node_time import NodeTime
+from keelfs.metaserver.port import dashboard_process, descriptors, health
+from keelfs.metaserver.port.health import Health
+from keelfs.metaserver.port.ports import Ports, Ready
+from keelfs.metaserver.replica import waivers
+from keelfs.metaserver.replica.applier import Applier, EntryFailed
+from keelfs.metaserver.replica.replication import NodeState, Replication, replication_for
+from keelfs.metaserver.replica.self_verification import SelfVerification
+from keelfs.metaserver.store.checkpointer import Checkpointer
+from keelfs.metaserver.store.errors import StoreBusy, StoreCorrupt, StoreError, StoreVersion
+from keelfs.metaserver.store.layered import LayeredStore
+from keelfs.protos.latency import Durations
+from keelfs.raft.consensus.membership import Member
+from keelfs.raft.errors import Diverged, LogCorrupt, ReplicationError
+from keelfs.raft.log.disk import RealDisk
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Sequence
 
-    from metaserver.leader.leader_state import LeaderState
-    from raft.api import ClusterControl, StateMachine
-    from raft.peer.tls import TlsFiles
+    from keelfs.metaserver.leader.leader_state import LeaderState
+    from keelfs.raft.api import ClusterControl, StateMachine
+    from keelfs.tls.contexts import TlsFiles
 
     #: Serves the metrics of a server while the context lasts.
     Metrics = Callable[["Server"], contextlib.AbstractAsyncContextManager[object]]
@@ -350,7 +350,7 @@ class Server:
         names = [member.name for member in members]
         if self.config.tls is None:
             return names
-        from raft.peer.tls import contexts_of
+        from keelfs.tls.contexts import contexts_of
 
         return names + [one.name for one in contexts_of(self.config.tls).speaks_for]
 
@@ -452,7 +452,8 @@ def _announce(ready_fd: int | None, addresses: Ready) -> None:
 
 
 def parse(argv: Sequence[str] | None) -> tuple[ServerConfig, int | None]:
-    """The options of `python -m metaserver.server`, for tests and service managers; people use `keelfs server`. Returns the
+    """The options of `python -m keelfs.metaserver.server`, for tests and service managers; people use `keelfs server`.
+    Returns the
     config, and the file descriptor that gets a line when the server answers. Raises ServerError, SystemExit."""
     parser = argparse.ArgumentParser(
         prog="metaserver", description="KeelFS metadata server", argument_default=argparse.SUPPRESS
@@ -486,7 +487,7 @@ def parse(argv: Sequence[str] | None) -> tuple[ServerConfig, int | None]:
 def tls_files(ca: str | None, cert: str | None, key: str | None) -> TlsFiles | None:
     """All three or none. Raises ServerError."""
     if ca and cert and key:
-        from raft.peer.tls import TlsFiles
+        from keelfs.tls.contexts import TlsFiles
 
         return TlsFiles(ca, cert, key)
     missing = [option for option, path in (("--tls-ca", ca), ("--tls-cert", cert), ("--tls-key", key)) if not path]

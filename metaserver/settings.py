@@ -25,16 +25,14 @@ import errno
 import functools
 import json
 import re
-from typing import TYPE_CHECKING, Any, Final
+from collections.abc import Callable
+from typing import Any, Final
 from urllib.parse import parse_qsl, urlsplit
 
-from metaserver.core.data import sealing, sources
-from metaserver.core.errors import FsError
-from metaserver.core.model import BLOCK_BYTES, CHUNK_BYTES, DURABILITIES, INLINE_MAX, TRASH_DAYS_MAX
-from metaserver.errors import AdminError
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
+from keelfs.core.data import sealing, sources
+from keelfs.core.errors import FsError
+from keelfs.core.model import BLOCK_BYTES, CHUNK_BYTES, DURABILITIES, INLINE_MAX, TRASH_DAYS_MAX
+from keelfs.metaserver.errors import AdminError
 
 SETTINGS_BYTES_MAX: Final = 64 << 10
 STORE_URL_MAX: Final = 4096

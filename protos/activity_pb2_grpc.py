@@ -3,7 +3,7 @@
 import grpc
 import warnings
 
-from protos import activity_pb2 as protos_dot_activity__pb2
+from keelfs.protos import activity_pb2 as keelfs_dot_protos_dot_activity__pb2
 
 GRPC_GENERATED_VERSION = '1.85.1'
 GRPC_VERSION = grpc.__version__
@@ -18,7 +18,7 @@ except ImportError:
 if _version_not_supported:
     raise RuntimeError(
         f'The grpc package installed is at version {GRPC_VERSION},'
-        + ' but the generated code in protos/activity_pb2_grpc.py depends on'
+        + ' but the generated code in keelfs/protos/activity_pb2_grpc.py depends on'
         + f' grpcio>={GRPC_GENERATED_VERSION}.'
         + f' Please upgrade your grpc module to grpcio>={GRPC_GENERATED_VERSION}'
         + f' or downgrade your generated code using grpcio-tools<={GRPC_VERSION}.'
@@ -36,18 +36,18 @@ class ActivityStub:
         """
         self.Overview = channel.unary_unary(
                 '/keelfs.activity.v1.Activity/Overview',
-                request_serializer=protos_dot_activity__pb2.OverviewRequest.SerializeToString,
-                response_deserializer=protos_dot_activity__pb2.OverviewReply.FromString,
+                request_serializer=keelfs_dot_protos_dot_activity__pb2.OverviewRequest.SerializeToString,
+                response_deserializer=keelfs_dot_protos_dot_activity__pb2.OverviewReply.FromString,
                 _registered_method=True)
         self.Mounts = channel.unary_unary(
                 '/keelfs.activity.v1.Activity/Mounts',
-                request_serializer=protos_dot_activity__pb2.MountsRequest.SerializeToString,
-                response_deserializer=protos_dot_activity__pb2.MountsReply.FromString,
+                request_serializer=keelfs_dot_protos_dot_activity__pb2.MountsRequest.SerializeToString,
+                response_deserializer=keelfs_dot_protos_dot_activity__pb2.MountsReply.FromString,
                 _registered_method=True)
         self.History = channel.unary_unary(
                 '/keelfs.activity.v1.Activity/History',
-                request_serializer=protos_dot_activity__pb2.HistoryRequest.SerializeToString,
-                response_deserializer=protos_dot_activity__pb2.HistoryReply.FromString,
+                request_serializer=keelfs_dot_protos_dot_activity__pb2.HistoryRequest.SerializeToString,
+                response_deserializer=keelfs_dot_protos_dot_activity__pb2.HistoryReply.FromString,
                 _registered_method=True)
 
 
@@ -77,18 +77,18 @@ def add_ActivityServicer_to_server(servicer, server):
     rpc_method_handlers = {
             'Overview': grpc.unary_unary_rpc_method_handler(
                     servicer.Overview,
-                    request_deserializer=protos_dot_activity__pb2.OverviewRequest.FromString,
-                    response_serializer=protos_dot_activity__pb2.OverviewReply.SerializeToString,
+                    request_deserializer=keelfs_dot_protos_dot_activity__pb2.OverviewRequest.FromString,
+                    response_serializer=keelfs_dot_protos_dot_activity__pb2.OverviewReply.SerializeToString,
             ),
             'Mounts': grpc.unary_unary_rpc_method_handler(
                     servicer.Mounts,
-                    request_deserializer=protos_dot_activity__pb2.MountsRequest.FromString,
-                    response_serializer=protos_dot_activity__pb2.MountsReply.SerializeToString,
+                    request_deserializer=keelfs_dot_protos_dot_activity__pb2.MountsRequest.FromString,
+                    response_serializer=keelfs_dot_protos_dot_activity__pb2.MountsReply.SerializeToString,
             ),
             'History': grpc.unary_unary_rpc_method_handler(
                     servicer.History,
-                    request_deserializer=protos_dot_activity__pb2.HistoryRequest.FromString,
-                    response_serializer=protos_dot_activity__pb2.HistoryReply.SerializeToString,
+                    request_deserializer=keelfs_dot_protos_dot_activity__pb2.HistoryRequest.FromString,
+                    response_serializer=keelfs_dot_protos_dot_activity__pb2.HistoryReply.SerializeToString,
             ),
     }
     generic_handler = grpc.method_handlers_generic_handler(
@@ -116,8 +116,8 @@ class Activity:
             request,
             target,
             '/keelfs.activity.v1.Activity/Overview',
-            protos_dot_activity__pb2.OverviewRequest.SerializeToString,
-            protos_dot_activity__pb2.OverviewReply.FromString,
+            keelfs_dot_protos_dot_activity__pb2.OverviewRequest.SerializeToString,
+            keelfs_dot_protos_dot_activity__pb2.OverviewReply.FromString,
             options,
             channel_credentials,
             insecure,
@@ -143,8 +143,8 @@ class Activity:
             request,
             target,
             '/keelfs.activity.v1.Activity/Mounts',
-            protos_dot_activity__pb2.MountsRequest.SerializeToString,
-            protos_dot_activity__pb2.MountsReply.FromString,
+            keelfs_dot_protos_dot_activity__pb2.MountsRequest.SerializeToString,
+            keelfs_dot_protos_dot_activity__pb2.MountsReply.FromString,
             options,
             channel_credentials,
             insecure,
@@ -170,8 +170,8 @@ class Activity:
             request,
             target,
             '/keelfs.activity.v1.Activity/History',
-            protos_dot_activity__pb2.HistoryRequest.SerializeToString,
-            protos_dot_activity__pb2.HistoryReply.FromString,
+            keelfs_dot_protos_dot_activity__pb2.HistoryRequest.SerializeToString,
+            keelfs_dot_protos_dot_activity__pb2.HistoryReply.FromString,
             options,
             channel_credentials,
             insecure,

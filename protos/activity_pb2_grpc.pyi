@@ -8,7 +8,7 @@ Rates and latencies cover the last `window_ms`. The leader keeps them in memory,
 
 from collections import abc as _abc
 from grpc import aio as _aio
-from protos import activity_pb2 as _activity_pb2
+from keelfs.protos import activity_pb2 as _activity_pb2
 import abc as _abc_1
 import grpc as _grpc
 import sys

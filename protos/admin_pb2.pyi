@@ -240,7 +240,7 @@ Global___Volume: _TypeAlias = Volume  # noqa: Y015
 
 @_typing.final
 class Quarantine(_message.Message):
-    """a damaged volume is read-only (docs/FSCK.md)"""
+    """a damaged volume is read-only (docs/operations/fsck.md)"""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -292,7 +292,7 @@ class RemoveTreeRequest(_message.Message):
     """not 0: ESTALE if the path leads to another inode"""
     @_builtins.property
     def groups(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
-        """who asks: docs/TRASH.md says who may"""
+        """who asks: docs/concepts/trash.md says who may"""
 
     def __init__(
         self,
@@ -986,7 +986,7 @@ Global___VolumeBackup: _TypeAlias = VolumeBackup  # noqa: Y015
 
 @_typing.final
 class Quota(_message.Message):
-    """Accounts and limits (docs/QUOTAS.md). `kind`: 0 directory, 1 user, 2 group. `number`: inode, uid or gid; 2^32-1 stands for users or
+    """Accounts and limits (docs/concepts/quotas.md). `kind`: 0 directory, 1 user, 2 group. `number`: inode, uid or gid; 2^32-1 stands for users or
     groups that are new. A directory may be named by its path below the volume's root instead.
     """
 

@@ -3,8 +3,8 @@
 import grpc
 import warnings
 
-from protos import admin_pb2 as protos_dot_admin__pb2
-from protos import raft_pb2 as protos_dot_raft__pb2
+from keelfs.protos import admin_pb2 as keelfs_dot_protos_dot_admin__pb2
+from keelfs.protos import raft_pb2 as keelfs_dot_protos_dot_raft__pb2
 
 GRPC_GENERATED_VERSION = '1.85.1'
 GRPC_VERSION = grpc.__version__
@@ -19,7 +19,7 @@ except ImportError:
 if _version_not_supported:
     raise RuntimeError(
         f'The grpc package installed is at version {GRPC_VERSION},'
-        + ' but the generated code in protos/admin_pb2_grpc.py depends on'
+        + ' but the generated code in keelfs/protos/admin_pb2_grpc.py depends on'
         + f' grpcio>={GRPC_GENERATED_VERSION}.'
         + f' Please upgrade your grpc module to grpcio>={GRPC_GENERATED_VERSION}'
         + f' or downgrade your generated code using grpcio-tools<={GRPC_VERSION}.'
@@ -37,188 +37,188 @@ class AdminStub:
         """
         self.CreateVolume = channel.unary_unary(
                 '/keelfs.admin.v1.Admin/CreateVolume',
-                request_serializer=protos_dot_admin__pb2.CreateVolumeRequest.SerializeToString,
-                response_deserializer=protos_dot_admin__pb2.Volume.FromString,
+                request_serializer=keelfs_dot_protos_dot_admin__pb2.CreateVolumeRequest.SerializeToString,
+                response_deserializer=keelfs_dot_protos_dot_admin__pb2.Volume.FromString,
                 _registered_method=True)
         self.ListVolumes = channel.unary_unary(
                 '/keelfs.admin.v1.Admin/ListVolumes',
-                request_serializer=protos_dot_admin__pb2.ListVolumesRequest.SerializeToString,
-                response_deserializer=protos_dot_admin__pb2.ListVolumesReply.FromString,
+                request_serializer=keelfs_dot_protos_dot_admin__pb2.ListVolumesRequest.SerializeToString,
+                response_deserializer=keelfs_dot_protos_dot_admin__pb2.ListVolumesReply.FromString,
                 _registered_method=True)
         self.GetVolume = channel.unary_unary(
                 '/keelfs.admin.v1.Admin/GetVolume',
-                request_serializer=protos_dot_admin__pb2.GetVolumeRequest.SerializeToString,
-                response_deserializer=protos_dot_admin__pb2.Volume.FromString,
+                request_serializer=keelfs_dot_protos_dot_admin__pb2.GetVolumeRequest.SerializeToString,
+                response_deserializer=keelfs_dot_protos_dot_admin__pb2.Volume.FromString,
                 _registered_method=True)
         self.DestroyVolume = channel.unary_unary(
                 '/keelfs.admin.v1.Admin/DestroyVolume',
-                request_serializer=protos_dot_admin__pb2.DestroyVolumeRequest.SerializeToString,
-                response_deserializer=protos_dot_admin__pb2.DestroyVolumeReply.FromString,
+                request_serializer=keelfs_dot_protos_dot_admin__pb2.DestroyVolumeRequest.SerializeToString,
+                response_deserializer=keelfs_dot_protos_dot_admin__pb2.DestroyVolumeReply.FromString,
                 _registered_method=True)
         self.SetVolume = channel.unary_unary(
                 '/keelfs.admin.v1.Admin/SetVolume',
-                request_serializer=protos_dot_admin__pb2.SetVolumeRequest.SerializeToString,
-                response_deserializer=protos_dot_admin__pb2.Volume.FromString,
+                request_serializer=keelfs_dot_protos_dot_admin__pb2.SetVolumeRequest.SerializeToString,
+                response_deserializer=keelfs_dot_protos_dot_admin__pb2.Volume.FromString,
                 _registered_method=True)
         self.RemoveTree = channel.unary_unary(
                 '/keelfs.admin.v1.Admin/RemoveTree',
-                request_serializer=protos_dot_admin__pb2.RemoveTreeRequest.SerializeToString,
-                response_deserializer=protos_dot_admin__pb2.RemoveTreeReply.FromString,
+                request_serializer=keelfs_dot_protos_dot_admin__pb2.RemoveTreeRequest.SerializeToString,
+                response_deserializer=keelfs_dot_protos_dot_admin__pb2.RemoveTreeReply.FromString,
                 _registered_method=True)
         self.ListTrash = channel.unary_stream(
                 '/keelfs.admin.v1.Admin/ListTrash',
-                request_serializer=protos_dot_admin__pb2.ListTrashRequest.SerializeToString,
-                response_deserializer=protos_dot_admin__pb2.TrashPage.FromString,
+                request_serializer=keelfs_dot_protos_dot_admin__pb2.ListTrashRequest.SerializeToString,
+                response_deserializer=keelfs_dot_protos_dot_admin__pb2.TrashPage.FromString,
                 _registered_method=True)
         self.RecentTrash = channel.unary_unary(
                 '/keelfs.admin.v1.Admin/RecentTrash',
-                request_serializer=protos_dot_admin__pb2.RecentTrashRequest.SerializeToString,
-                response_deserializer=protos_dot_admin__pb2.RecentTrashReply.FromString,
+                request_serializer=keelfs_dot_protos_dot_admin__pb2.RecentTrashRequest.SerializeToString,
+                response_deserializer=keelfs_dot_protos_dot_admin__pb2.RecentTrashReply.FromString,
                 _registered_method=True)
         self.Restore = channel.unary_unary(
                 '/keelfs.admin.v1.Admin/Restore',
-                request_serializer=protos_dot_admin__pb2.RestoreRequest.SerializeToString,
-                response_deserializer=protos_dot_admin__pb2.RestoreReply.FromString,
+                request_serializer=keelfs_dot_protos_dot_admin__pb2.RestoreRequest.SerializeToString,
+                response_deserializer=keelfs_dot_protos_dot_admin__pb2.RestoreReply.FromString,
                 _registered_method=True)
         self.Status = channel.unary_unary(
                 '/keelfs.admin.v1.Admin/Status',
-                request_serializer=protos_dot_admin__pb2.StatusRequest.SerializeToString,
-                response_deserializer=protos_dot_admin__pb2.StatusReply.FromString,
+                request_serializer=keelfs_dot_protos_dot_admin__pb2.StatusRequest.SerializeToString,
+                response_deserializer=keelfs_dot_protos_dot_admin__pb2.StatusReply.FromString,
                 _registered_method=True)
         self.InodeInfo = channel.unary_unary(
                 '/keelfs.admin.v1.Admin/InodeInfo',
-                request_serializer=protos_dot_admin__pb2.InodeInfoRequest.SerializeToString,
-                response_deserializer=protos_dot_admin__pb2.InodeInfoReply.FromString,
+                request_serializer=keelfs_dot_protos_dot_admin__pb2.InodeInfoRequest.SerializeToString,
+                response_deserializer=keelfs_dot_protos_dot_admin__pb2.InodeInfoReply.FromString,
                 _registered_method=True)
         self.SetQuota = channel.unary_unary(
                 '/keelfs.admin.v1.Admin/SetQuota',
-                request_serializer=protos_dot_admin__pb2.SetQuotaRequest.SerializeToString,
-                response_deserializer=protos_dot_admin__pb2.Quota.FromString,
+                request_serializer=keelfs_dot_protos_dot_admin__pb2.SetQuotaRequest.SerializeToString,
+                response_deserializer=keelfs_dot_protos_dot_admin__pb2.Quota.FromString,
                 _registered_method=True)
         self.GetQuota = channel.unary_unary(
                 '/keelfs.admin.v1.Admin/GetQuota',
-                request_serializer=protos_dot_admin__pb2.QuotaRequest.SerializeToString,
-                response_deserializer=protos_dot_admin__pb2.Quota.FromString,
+                request_serializer=keelfs_dot_protos_dot_admin__pb2.QuotaRequest.SerializeToString,
+                response_deserializer=keelfs_dot_protos_dot_admin__pb2.Quota.FromString,
                 _registered_method=True)
         self.ListQuotas = channel.unary_stream(
                 '/keelfs.admin.v1.Admin/ListQuotas',
-                request_serializer=protos_dot_admin__pb2.ListQuotasRequest.SerializeToString,
-                response_deserializer=protos_dot_admin__pb2.QuotaPage.FromString,
+                request_serializer=keelfs_dot_protos_dot_admin__pb2.ListQuotasRequest.SerializeToString,
+                response_deserializer=keelfs_dot_protos_dot_admin__pb2.QuotaPage.FromString,
                 _registered_method=True)
         self.Summary = channel.unary_unary(
                 '/keelfs.admin.v1.Admin/Summary',
-                request_serializer=protos_dot_admin__pb2.SummaryRequest.SerializeToString,
-                response_deserializer=protos_dot_admin__pb2.SummaryReply.FromString,
+                request_serializer=keelfs_dot_protos_dot_admin__pb2.SummaryRequest.SerializeToString,
+                response_deserializer=keelfs_dot_protos_dot_admin__pb2.SummaryReply.FromString,
                 _registered_method=True)
         self.Checkpoint = channel.unary_unary(
                 '/keelfs.admin.v1.Admin/Checkpoint',
-                request_serializer=protos_dot_admin__pb2.CheckpointRequest.SerializeToString,
-                response_deserializer=protos_dot_admin__pb2.CheckpointReply.FromString,
+                request_serializer=keelfs_dot_protos_dot_admin__pb2.CheckpointRequest.SerializeToString,
+                response_deserializer=keelfs_dot_protos_dot_admin__pb2.CheckpointReply.FromString,
                 _registered_method=True)
         self.NoteStall = channel.unary_unary(
                 '/keelfs.admin.v1.Admin/NoteStall',
-                request_serializer=protos_dot_admin__pb2.Stall.SerializeToString,
-                response_deserializer=protos_dot_admin__pb2.NoteStallReply.FromString,
+                request_serializer=keelfs_dot_protos_dot_admin__pb2.Stall.SerializeToString,
+                response_deserializer=keelfs_dot_protos_dot_admin__pb2.NoteStallReply.FromString,
                 _registered_method=True)
         self.SlicesInUse = channel.unary_stream(
                 '/keelfs.admin.v1.Admin/SlicesInUse',
-                request_serializer=protos_dot_admin__pb2.SlicesInUseRequest.SerializeToString,
-                response_deserializer=protos_dot_admin__pb2.SlicesInUsePiece.FromString,
+                request_serializer=keelfs_dot_protos_dot_admin__pb2.SlicesInUseRequest.SerializeToString,
+                response_deserializer=keelfs_dot_protos_dot_admin__pb2.SlicesInUsePiece.FromString,
                 _registered_method=True)
         self.AddGrant = channel.unary_unary(
                 '/keelfs.admin.v1.Admin/AddGrant',
-                request_serializer=protos_dot_admin__pb2.AddGrantRequest.SerializeToString,
-                response_deserializer=protos_dot_admin__pb2.AddGrantReply.FromString,
+                request_serializer=keelfs_dot_protos_dot_admin__pb2.AddGrantRequest.SerializeToString,
+                response_deserializer=keelfs_dot_protos_dot_admin__pb2.AddGrantReply.FromString,
                 _registered_method=True)
         self.ListGrants = channel.unary_unary(
                 '/keelfs.admin.v1.Admin/ListGrants',
-                request_serializer=protos_dot_admin__pb2.ListGrantsRequest.SerializeToString,
-                response_deserializer=protos_dot_admin__pb2.ListGrantsReply.FromString,
+                request_serializer=keelfs_dot_protos_dot_admin__pb2.ListGrantsRequest.SerializeToString,
+                response_deserializer=keelfs_dot_protos_dot_admin__pb2.ListGrantsReply.FromString,
                 _registered_method=True)
         self.RevokeGrant = channel.unary_unary(
                 '/keelfs.admin.v1.Admin/RevokeGrant',
-                request_serializer=protos_dot_admin__pb2.RevokeGrantRequest.SerializeToString,
-                response_deserializer=protos_dot_admin__pb2.RevokeGrantReply.FromString,
+                request_serializer=keelfs_dot_protos_dot_admin__pb2.RevokeGrantRequest.SerializeToString,
+                response_deserializer=keelfs_dot_protos_dot_admin__pb2.RevokeGrantReply.FromString,
                 _registered_method=True)
         self.OwnGrants = channel.unary_unary(
                 '/keelfs.admin.v1.Admin/OwnGrants',
-                request_serializer=protos_dot_admin__pb2.OwnGrantsRequest.SerializeToString,
-                response_deserializer=protos_dot_admin__pb2.ListGrantsReply.FromString,
+                request_serializer=keelfs_dot_protos_dot_admin__pb2.OwnGrantsRequest.SerializeToString,
+                response_deserializer=keelfs_dot_protos_dot_admin__pb2.ListGrantsReply.FromString,
                 _registered_method=True)
         self.Dump = channel.unary_stream(
                 '/keelfs.admin.v1.Admin/Dump',
-                request_serializer=protos_dot_admin__pb2.DumpRequest.SerializeToString,
-                response_deserializer=protos_dot_admin__pb2.DumpPiece.FromString,
+                request_serializer=keelfs_dot_protos_dot_admin__pb2.DumpRequest.SerializeToString,
+                response_deserializer=keelfs_dot_protos_dot_admin__pb2.DumpPiece.FromString,
                 _registered_method=True)
         self.RunBackup = channel.unary_unary(
                 '/keelfs.admin.v1.Admin/RunBackup',
-                request_serializer=protos_dot_admin__pb2.RunBackupRequest.SerializeToString,
-                response_deserializer=protos_dot_admin__pb2.RunBackupReply.FromString,
+                request_serializer=keelfs_dot_protos_dot_admin__pb2.RunBackupRequest.SerializeToString,
+                response_deserializer=keelfs_dot_protos_dot_admin__pb2.RunBackupReply.FromString,
                 _registered_method=True)
         self.BeginLoad = channel.unary_unary(
                 '/keelfs.admin.v1.Admin/BeginLoad',
-                request_serializer=protos_dot_admin__pb2.BeginLoadRequest.SerializeToString,
-                response_deserializer=protos_dot_admin__pb2.LoadProgress.FromString,
+                request_serializer=keelfs_dot_protos_dot_admin__pb2.BeginLoadRequest.SerializeToString,
+                response_deserializer=keelfs_dot_protos_dot_admin__pb2.LoadProgress.FromString,
                 _registered_method=True)
         self.LoadNodes = channel.unary_unary(
                 '/keelfs.admin.v1.Admin/LoadNodes',
-                request_serializer=protos_dot_admin__pb2.LoadNodesRequest.SerializeToString,
-                response_deserializer=protos_dot_admin__pb2.LoadProgress.FromString,
+                request_serializer=keelfs_dot_protos_dot_admin__pb2.LoadNodesRequest.SerializeToString,
+                response_deserializer=keelfs_dot_protos_dot_admin__pb2.LoadProgress.FromString,
                 _registered_method=True)
         self.FinishLoad = channel.unary_unary(
                 '/keelfs.admin.v1.Admin/FinishLoad',
-                request_serializer=protos_dot_admin__pb2.FinishLoadRequest.SerializeToString,
-                response_deserializer=protos_dot_admin__pb2.Volume.FromString,
+                request_serializer=keelfs_dot_protos_dot_admin__pb2.FinishLoadRequest.SerializeToString,
+                response_deserializer=keelfs_dot_protos_dot_admin__pb2.Volume.FromString,
                 _registered_method=True)
         self.Members = channel.unary_unary(
                 '/keelfs.admin.v1.Admin/Members',
-                request_serializer=protos_dot_admin__pb2.MembersRequest.SerializeToString,
-                response_deserializer=protos_dot_admin__pb2.MembersReply.FromString,
+                request_serializer=keelfs_dot_protos_dot_admin__pb2.MembersRequest.SerializeToString,
+                response_deserializer=keelfs_dot_protos_dot_admin__pb2.MembersReply.FromString,
                 _registered_method=True)
         self.AddMember = channel.unary_unary(
                 '/keelfs.admin.v1.Admin/AddMember',
-                request_serializer=protos_dot_admin__pb2.AddMemberRequest.SerializeToString,
-                response_deserializer=protos_dot_admin__pb2.MembersReply.FromString,
+                request_serializer=keelfs_dot_protos_dot_admin__pb2.AddMemberRequest.SerializeToString,
+                response_deserializer=keelfs_dot_protos_dot_admin__pb2.MembersReply.FromString,
                 _registered_method=True)
         self.PromoteMember = channel.unary_unary(
                 '/keelfs.admin.v1.Admin/PromoteMember',
-                request_serializer=protos_dot_admin__pb2.MemberRequest.SerializeToString,
-                response_deserializer=protos_dot_admin__pb2.MembersReply.FromString,
+                request_serializer=keelfs_dot_protos_dot_admin__pb2.MemberRequest.SerializeToString,
+                response_deserializer=keelfs_dot_protos_dot_admin__pb2.MembersReply.FromString,
                 _registered_method=True)
         self.RemoveMember = channel.unary_unary(
                 '/keelfs.admin.v1.Admin/RemoveMember',
-                request_serializer=protos_dot_admin__pb2.MemberRequest.SerializeToString,
-                response_deserializer=protos_dot_admin__pb2.MembersReply.FromString,
+                request_serializer=keelfs_dot_protos_dot_admin__pb2.MemberRequest.SerializeToString,
+                response_deserializer=keelfs_dot_protos_dot_admin__pb2.MembersReply.FromString,
                 _registered_method=True)
         self.Finalize = channel.unary_unary(
                 '/keelfs.admin.v1.Admin/Finalize',
-                request_serializer=protos_dot_admin__pb2.FinalizeRequest.SerializeToString,
-                response_deserializer=protos_dot_admin__pb2.FinalizeReply.FromString,
+                request_serializer=keelfs_dot_protos_dot_admin__pb2.FinalizeRequest.SerializeToString,
+                response_deserializer=keelfs_dot_protos_dot_admin__pb2.FinalizeReply.FromString,
                 _registered_method=True)
         self.TransferLeadership = channel.unary_unary(
                 '/keelfs.admin.v1.Admin/TransferLeadership',
-                request_serializer=protos_dot_admin__pb2.MemberRequest.SerializeToString,
-                response_deserializer=protos_dot_admin__pb2.MembersReply.FromString,
+                request_serializer=keelfs_dot_protos_dot_admin__pb2.MemberRequest.SerializeToString,
+                response_deserializer=keelfs_dot_protos_dot_admin__pb2.MembersReply.FromString,
                 _registered_method=True)
         self.MarkDigest = channel.unary_unary(
                 '/keelfs.admin.v1.Admin/MarkDigest',
-                request_serializer=protos_dot_admin__pb2.MarkDigestRequest.SerializeToString,
-                response_deserializer=protos_dot_admin__pb2.MarkDigestReply.FromString,
+                request_serializer=keelfs_dot_protos_dot_admin__pb2.MarkDigestRequest.SerializeToString,
+                response_deserializer=keelfs_dot_protos_dot_admin__pb2.MarkDigestReply.FromString,
                 _registered_method=True)
         self.Digest = channel.unary_unary(
                 '/keelfs.admin.v1.Admin/Digest',
-                request_serializer=protos_dot_admin__pb2.DigestRequest.SerializeToString,
-                response_deserializer=protos_dot_admin__pb2.DigestReply.FromString,
+                request_serializer=keelfs_dot_protos_dot_admin__pb2.DigestRequest.SerializeToString,
+                response_deserializer=keelfs_dot_protos_dot_admin__pb2.DigestReply.FromString,
                 _registered_method=True)
         self.SaveSnapshot = channel.unary_stream(
                 '/keelfs.admin.v1.Admin/SaveSnapshot',
-                request_serializer=protos_dot_admin__pb2.SaveSnapshotRequest.SerializeToString,
-                response_deserializer=protos_dot_admin__pb2.SnapshotPiece.FromString,
+                request_serializer=keelfs_dot_protos_dot_admin__pb2.SaveSnapshotRequest.SerializeToString,
+                response_deserializer=keelfs_dot_protos_dot_admin__pb2.SnapshotPiece.FromString,
                 _registered_method=True)
         self.Repair = channel.unary_unary(
                 '/keelfs.admin.v1.Admin/Repair',
-                request_serializer=protos_dot_raft__pb2.Repair.SerializeToString,
-                response_deserializer=protos_dot_admin__pb2.RepairReply.FromString,
+                request_serializer=keelfs_dot_protos_dot_raft__pb2.Repair.SerializeToString,
+                response_deserializer=keelfs_dot_protos_dot_admin__pb2.RepairReply.FromString,
                 _registered_method=True)
 
 
@@ -337,7 +337,7 @@ class AdminServicer:
         raise NotImplementedError('Method not implemented!')
 
     def AddGrant(self, request, context):
-        """Grants (docs/GRANTS.md). `grant_json` is as in metaserver/core/access/grant.py.
+        """Grants (docs/concepts/grants.md). `grant_json` is as in keelfs/core/access/grant.py.
         replaces a grant with the same name, role, volume and path
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
@@ -364,7 +364,7 @@ class AdminServicer:
         raise NotImplementedError('Method not implemented!')
 
     def Dump(self, request, context):
-        """Dumps (protos/dump.proto, docs/DUMPS.md). Any node dumps, the leader loads.
+        """Dumps (protos/dump.proto, docs/operations/dumps.md). Any node dumps, the leader loads.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -470,188 +470,188 @@ def add_AdminServicer_to_server(servicer, server):
     rpc_method_handlers = {
             'CreateVolume': grpc.unary_unary_rpc_method_handler(
                     servicer.CreateVolume,
-                    request_deserializer=protos_dot_admin__pb2.CreateVolumeRequest.FromString,
-                    response_serializer=protos_dot_admin__pb2.Volume.SerializeToString,
+                    request_deserializer=keelfs_dot_protos_dot_admin__pb2.CreateVolumeRequest.FromString,
+                    response_serializer=keelfs_dot_protos_dot_admin__pb2.Volume.SerializeToString,
             ),
             'ListVolumes': grpc.unary_unary_rpc_method_handler(
                     servicer.ListVolumes,
-                    request_deserializer=protos_dot_admin__pb2.ListVolumesRequest.FromString,
-                    response_serializer=protos_dot_admin__pb2.ListVolumesReply.SerializeToString,
+                    request_deserializer=keelfs_dot_protos_dot_admin__pb2.ListVolumesRequest.FromString,
+                    response_serializer=keelfs_dot_protos_dot_admin__pb2.ListVolumesReply.SerializeToString,
             ),
             'GetVolume': grpc.unary_unary_rpc_method_handler(
                     servicer.GetVolume,
-                    request_deserializer=protos_dot_admin__pb2.GetVolumeRequest.FromString,
-                    response_serializer=protos_dot_admin__pb2.Volume.SerializeToString,
+                    request_deserializer=keelfs_dot_protos_dot_admin__pb2.GetVolumeRequest.FromString,
+                    response_serializer=keelfs_dot_protos_dot_admin__pb2.Volume.SerializeToString,
             ),
             'DestroyVolume': grpc.unary_unary_rpc_method_handler(
                     servicer.DestroyVolume,
-                    request_deserializer=protos_dot_admin__pb2.DestroyVolumeRequest.FromString,
-                    response_serializer=protos_dot_admin__pb2.DestroyVolumeReply.SerializeToString,
+                    request_deserializer=keelfs_dot_protos_dot_admin__pb2.DestroyVolumeRequest.FromString,
+                    response_serializer=keelfs_dot_protos_dot_admin__pb2.DestroyVolumeReply.SerializeToString,
             ),
             'SetVolume': grpc.unary_unary_rpc_method_handler(
                     servicer.SetVolume,
-                    request_deserializer=protos_dot_admin__pb2.SetVolumeRequest.FromString,
-                    response_serializer=protos_dot_admin__pb2.Volume.SerializeToString,
+                    request_deserializer=keelfs_dot_protos_dot_admin__pb2.SetVolumeRequest.FromString,
+                    response_serializer=keelfs_dot_protos_dot_admin__pb2.Volume.SerializeToString,
             ),
             'RemoveTree': grpc.unary_unary_rpc_method_handler(
                     servicer.RemoveTree,
-                    request_deserializer=protos_dot_admin__pb2.RemoveTreeRequest.FromString,
-                    response_serializer=protos_dot_admin__pb2.RemoveTreeReply.SerializeToString,
+                    request_deserializer=keelfs_dot_protos_dot_admin__pb2.RemoveTreeRequest.FromString,
+                    response_serializer=keelfs_dot_protos_dot_admin__pb2.RemoveTreeReply.SerializeToString,
             ),
             'ListTrash': grpc.unary_stream_rpc_method_handler(
                     servicer.ListTrash,
-                    request_deserializer=protos_dot_admin__pb2.ListTrashRequest.FromString,
-                    response_serializer=protos_dot_admin__pb2.TrashPage.SerializeToString,
+                    request_deserializer=keelfs_dot_protos_dot_admin__pb2.ListTrashRequest.FromString,
+                    response_serializer=keelfs_dot_protos_dot_admin__pb2.TrashPage.SerializeToString,
             ),
             'RecentTrash': grpc.unary_unary_rpc_method_handler(
                     servicer.RecentTrash,
-                    request_deserializer=protos_dot_admin__pb2.RecentTrashRequest.FromString,
-                    response_serializer=protos_dot_admin__pb2.RecentTrashReply.SerializeToString,
+                    request_deserializer=keelfs_dot_protos_dot_admin__pb2.RecentTrashRequest.FromString,
+                    response_serializer=keelfs_dot_protos_dot_admin__pb2.RecentTrashReply.SerializeToString,
             ),
             'Restore': grpc.unary_unary_rpc_method_handler(
                     servicer.Restore,
-                    request_deserializer=protos_dot_admin__pb2.RestoreRequest.FromString,
-                    response_serializer=protos_dot_admin__pb2.RestoreReply.SerializeToString,
+                    request_deserializer=keelfs_dot_protos_dot_admin__pb2.RestoreRequest.FromString,
+                    response_serializer=keelfs_dot_protos_dot_admin__pb2.RestoreReply.SerializeToString,
             ),
             'Status': grpc.unary_unary_rpc_method_handler(
                     servicer.Status,
-                    request_deserializer=protos_dot_admin__pb2.StatusRequest.FromString,
-                    response_serializer=protos_dot_admin__pb2.StatusReply.SerializeToString,
+                    request_deserializer=keelfs_dot_protos_dot_admin__pb2.StatusRequest.FromString,
+                    response_serializer=keelfs_dot_protos_dot_admin__pb2.StatusReply.SerializeToString,
             ),
             'InodeInfo': grpc.unary_unary_rpc_method_handler(
                     servicer.InodeInfo,
-                    request_deserializer=protos_dot_admin__pb2.InodeInfoRequest.FromString,
-                    response_serializer=protos_dot_admin__pb2.InodeInfoReply.SerializeToString,
+                    request_deserializer=keelfs_dot_protos_dot_admin__pb2.InodeInfoRequest.FromString,
+                    response_serializer=keelfs_dot_protos_dot_admin__pb2.InodeInfoReply.SerializeToString,
             ),
             'SetQuota': grpc.unary_unary_rpc_method_handler(
                     servicer.SetQuota,
-                    request_deserializer=protos_dot_admin__pb2.SetQuotaRequest.FromString,
-                    response_serializer=protos_dot_admin__pb2.Quota.SerializeToString,
+                    request_deserializer=keelfs_dot_protos_dot_admin__pb2.SetQuotaRequest.FromString,
+                    response_serializer=keelfs_dot_protos_dot_admin__pb2.Quota.SerializeToString,
             ),
             'GetQuota': grpc.unary_unary_rpc_method_handler(
                     servicer.GetQuota,
-                    request_deserializer=protos_dot_admin__pb2.QuotaRequest.FromString,
-                    response_serializer=protos_dot_admin__pb2.Quota.SerializeToString,
+                    request_deserializer=keelfs_dot_protos_dot_admin__pb2.QuotaRequest.FromString,
+                    response_serializer=keelfs_dot_protos_dot_admin__pb2.Quota.SerializeToString,
             ),
             'ListQuotas': grpc.unary_stream_rpc_method_handler(
                     servicer.ListQuotas,
-                    request_deserializer=protos_dot_admin__pb2.ListQuotasRequest.FromString,
-                    response_serializer=protos_dot_admin__pb2.QuotaPage.SerializeToString,
+                    request_deserializer=keelfs_dot_protos_dot_admin__pb2.ListQuotasRequest.FromString,
+                    response_serializer=keelfs_dot_protos_dot_admin__pb2.QuotaPage.SerializeToString,
             ),
             'Summary': grpc.unary_unary_rpc_method_handler(
                     servicer.Summary,
-                    request_deserializer=protos_dot_admin__pb2.SummaryRequest.FromString,
-                    response_serializer=protos_dot_admin__pb2.SummaryReply.SerializeToString,
+                    request_deserializer=keelfs_dot_protos_dot_admin__pb2.SummaryRequest.FromString,
+                    response_serializer=keelfs_dot_protos_dot_admin__pb2.SummaryReply.SerializeToString,
             ),
             'Checkpoint': grpc.unary_unary_rpc_method_handler(
                     servicer.Checkpoint,
-                    request_deserializer=protos_dot_admin__pb2.CheckpointRequest.FromString,
-                    response_serializer=protos_dot_admin__pb2.CheckpointReply.SerializeToString,
+                    request_deserializer=keelfs_dot_protos_dot_admin__pb2.CheckpointRequest.FromString,
+                    response_serializer=keelfs_dot_protos_dot_admin__pb2.CheckpointReply.SerializeToString,
             ),
             'NoteStall': grpc.unary_unary_rpc_method_handler(
                     servicer.NoteStall,
-                    request_deserializer=protos_dot_admin__pb2.Stall.FromString,
-                    response_serializer=protos_dot_admin__pb2.NoteStallReply.SerializeToString,
+                    request_deserializer=keelfs_dot_protos_dot_admin__pb2.Stall.FromString,
+                    response_serializer=keelfs_dot_protos_dot_admin__pb2.NoteStallReply.SerializeToString,
             ),
             'SlicesInUse': grpc.unary_stream_rpc_method_handler(
                     servicer.SlicesInUse,
-                    request_deserializer=protos_dot_admin__pb2.SlicesInUseRequest.FromString,
-                    response_serializer=protos_dot_admin__pb2.SlicesInUsePiece.SerializeToString,
+                    request_deserializer=keelfs_dot_protos_dot_admin__pb2.SlicesInUseRequest.FromString,
+                    response_serializer=keelfs_dot_protos_dot_admin__pb2.SlicesInUsePiece.SerializeToString,
             ),
             'AddGrant': grpc.unary_unary_rpc_method_handler(
                     servicer.AddGrant,
-                    request_deserializer=protos_dot_admin__pb2.AddGrantRequest.FromString,
-                    response_serializer=protos_dot_admin__pb2.AddGrantReply.SerializeToString,
+                    request_deserializer=keelfs_dot_protos_dot_admin__pb2.AddGrantRequest.FromString,
+                    response_serializer=keelfs_dot_protos_dot_admin__pb2.AddGrantReply.SerializeToString,
             ),
             'ListGrants': grpc.unary_unary_rpc_method_handler(
                     servicer.ListGrants,
-                    request_deserializer=protos_dot_admin__pb2.ListGrantsRequest.FromString,
-                    response_serializer=protos_dot_admin__pb2.ListGrantsReply.SerializeToString,
+                    request_deserializer=keelfs_dot_protos_dot_admin__pb2.ListGrantsRequest.FromString,
+                    response_serializer=keelfs_dot_protos_dot_admin__pb2.ListGrantsReply.SerializeToString,
             ),
             'RevokeGrant': grpc.unary_unary_rpc_method_handler(
                     servicer.RevokeGrant,
-                    request_deserializer=protos_dot_admin__pb2.RevokeGrantRequest.FromString,
-                    response_serializer=protos_dot_admin__pb2.RevokeGrantReply.SerializeToString,
+                    request_deserializer=keelfs_dot_protos_dot_admin__pb2.RevokeGrantRequest.FromString,
+                    response_serializer=keelfs_dot_protos_dot_admin__pb2.RevokeGrantReply.SerializeToString,
             ),
             'OwnGrants': grpc.unary_unary_rpc_method_handler(
                     servicer.OwnGrants,
-                    request_deserializer=protos_dot_admin__pb2.OwnGrantsRequest.FromString,
-                    response_serializer=protos_dot_admin__pb2.ListGrantsReply.SerializeToString,
+                    request_deserializer=keelfs_dot_protos_dot_admin__pb2.OwnGrantsRequest.FromString,
+                    response_serializer=keelfs_dot_protos_dot_admin__pb2.ListGrantsReply.SerializeToString,
             ),
             'Dump': grpc.unary_stream_rpc_method_handler(
                     servicer.Dump,
-                    request_deserializer=protos_dot_admin__pb2.DumpRequest.FromString,
-                    response_serializer=protos_dot_admin__pb2.DumpPiece.SerializeToString,
+                    request_deserializer=keelfs_dot_protos_dot_admin__pb2.DumpRequest.FromString,
+                    response_serializer=keelfs_dot_protos_dot_admin__pb2.DumpPiece.SerializeToString,
             ),
             'RunBackup': grpc.unary_unary_rpc_method_handler(
                     servicer.RunBackup,
-                    request_deserializer=protos_dot_admin__pb2.RunBackupRequest.FromString,
-                    response_serializer=protos_dot_admin__pb2.RunBackupReply.SerializeToString,
+                    request_deserializer=keelfs_dot_protos_dot_admin__pb2.RunBackupRequest.FromString,
+                    response_serializer=keelfs_dot_protos_dot_admin__pb2.RunBackupReply.SerializeToString,
             ),
             'BeginLoad': grpc.unary_unary_rpc_method_handler(
                     servicer.BeginLoad,
-                    request_deserializer=protos_dot_admin__pb2.BeginLoadRequest.FromString,
-                    response_serializer=protos_dot_admin__pb2.LoadProgress.SerializeToString,
+                    request_deserializer=keelfs_dot_protos_dot_admin__pb2.BeginLoadRequest.FromString,
+                    response_serializer=keelfs_dot_protos_dot_admin__pb2.LoadProgress.SerializeToString,
             ),
             'LoadNodes': grpc.unary_unary_rpc_method_handler(
                     servicer.LoadNodes,
-                    request_deserializer=protos_dot_admin__pb2.LoadNodesRequest.FromString,
-                    response_serializer=protos_dot_admin__pb2.LoadProgress.SerializeToString,
+                    request_deserializer=keelfs_dot_protos_dot_admin__pb2.LoadNodesRequest.FromString,
+                    response_serializer=keelfs_dot_protos_dot_admin__pb2.LoadProgress.SerializeToString,
             ),
             'FinishLoad': grpc.unary_unary_rpc_method_handler(
                     servicer.FinishLoad,
-                    request_deserializer=protos_dot_admin__pb2.FinishLoadRequest.FromString,
-                    response_serializer=protos_dot_admin__pb2.Volume.SerializeToString,
+                    request_deserializer=keelfs_dot_protos_dot_admin__pb2.FinishLoadRequest.FromString,
+                    response_serializer=keelfs_dot_protos_dot_admin__pb2.Volume.SerializeToString,
             ),
             'Members': grpc.unary_unary_rpc_method_handler(
                     servicer.Members,
-                    request_deserializer=protos_dot_admin__pb2.MembersRequest.FromString,
-                    response_serializer=protos_dot_admin__pb2.MembersReply.SerializeToString,
+                    request_deserializer=keelfs_dot_protos_dot_admin__pb2.MembersRequest.FromString,
+                    response_serializer=keelfs_dot_protos_dot_admin__pb2.MembersReply.SerializeToString,
             ),
             'AddMember': grpc.unary_unary_rpc_method_handler(
                     servicer.AddMember,
-                    request_deserializer=protos_dot_admin__pb2.AddMemberRequest.FromString,
-                    response_serializer=protos_dot_admin__pb2.MembersReply.SerializeToString,
+                    request_deserializer=keelfs_dot_protos_dot_admin__pb2.AddMemberRequest.FromString,
+                    response_serializer=keelfs_dot_protos_dot_admin__pb2.MembersReply.SerializeToString,
             ),
             'PromoteMember': grpc.unary_unary_rpc_method_handler(
                     servicer.PromoteMember,
-                    request_deserializer=protos_dot_admin__pb2.MemberRequest.FromString,
-                    response_serializer=protos_dot_admin__pb2.MembersReply.SerializeToString,
+                    request_deserializer=keelfs_dot_protos_dot_admin__pb2.MemberRequest.FromString,
+                    response_serializer=keelfs_dot_protos_dot_admin__pb2.MembersReply.SerializeToString,
             ),
             'RemoveMember': grpc.unary_unary_rpc_method_handler(
                     servicer.RemoveMember,
-                    request_deserializer=protos_dot_admin__pb2.MemberRequest.FromString,
-                    response_serializer=protos_dot_admin__pb2.MembersReply.SerializeToString,
+                    request_deserializer=keelfs_dot_protos_dot_admin__pb2.MemberRequest.FromString,
+                    response_serializer=keelfs_dot_protos_dot_admin__pb2.MembersReply.SerializeToString,
             ),
             'Finalize': grpc.unary_unary_rpc_method_handler(
                     servicer.Finalize,
-                    request_deserializer=protos_dot_admin__pb2.FinalizeRequest.FromString,
-                    response_serializer=protos_dot_admin__pb2.FinalizeReply.SerializeToString,
+                    request_deserializer=keelfs_dot_protos_dot_admin__pb2.FinalizeRequest.FromString,
+                    response_serializer=keelfs_dot_protos_dot_admin__pb2.FinalizeReply.SerializeToString,
             ),
             'TransferLeadership': grpc.unary_unary_rpc_method_handler(
                     servicer.TransferLeadership,
-                    request_deserializer=protos_dot_admin__pb2.MemberRequest.FromString,
-                    response_serializer=protos_dot_admin__pb2.MembersReply.SerializeToString,
+                    request_deserializer=keelfs_dot_protos_dot_admin__pb2.MemberRequest.FromString,
+                    response_serializer=keelfs_dot_protos_dot_admin__pb2.MembersReply.SerializeToString,
             ),
             'MarkDigest': grpc.unary_unary_rpc_method_handler(
                     servicer.MarkDigest,
-                    request_deserializer=protos_dot_admin__pb2.MarkDigestRequest.FromString,
-                    response_serializer=protos_dot_admin__pb2.MarkDigestReply.SerializeToString,
+                    request_deserializer=keelfs_dot_protos_dot_admin__pb2.MarkDigestRequest.FromString,
+                    response_serializer=keelfs_dot_protos_dot_admin__pb2.MarkDigestReply.SerializeToString,
             ),
             'Digest': grpc.unary_unary_rpc_method_handler(
                     servicer.Digest,
-                    request_deserializer=protos_dot_admin__pb2.DigestRequest.FromString,
-                    response_serializer=protos_dot_admin__pb2.DigestReply.SerializeToString,
+                    request_deserializer=keelfs_dot_protos_dot_admin__pb2.DigestRequest.FromString,
+                    response_serializer=keelfs_dot_protos_dot_admin__pb2.DigestReply.SerializeToString,
             ),
             'SaveSnapshot': grpc.unary_stream_rpc_method_handler(
                     servicer.SaveSnapshot,
-                    request_deserializer=protos_dot_admin__pb2.SaveSnapshotRequest.FromString,
-                    response_serializer=protos_dot_admin__pb2.SnapshotPiece.SerializeToString,
+                    request_deserializer=keelfs_dot_protos_dot_admin__pb2.SaveSnapshotRequest.FromString,
+                    response_serializer=keelfs_dot_protos_dot_admin__pb2.SnapshotPiece.SerializeToString,
             ),
             'Repair': grpc.unary_unary_rpc_method_handler(
                     servicer.Repair,
-                    request_deserializer=protos_dot_raft__pb2.Repair.FromString,
-                    response_serializer=protos_dot_admin__pb2.RepairReply.SerializeToString,
+                    request_deserializer=keelfs_dot_protos_dot_raft__pb2.Repair.FromString,
+                    response_serializer=keelfs_dot_protos_dot_admin__pb2.RepairReply.SerializeToString,
             ),
     }
     generic_handler = grpc.method_handlers_generic_handler(
@@ -679,8 +679,8 @@ class Admin:
             request,
             target,
             '/keelfs.admin.v1.Admin/CreateVolume',
-            protos_dot_admin__pb2.CreateVolumeRequest.SerializeToString,
-            protos_dot_admin__pb2.Volume.FromString,
+            keelfs_dot_protos_dot_admin__pb2.CreateVolumeRequest.SerializeToString,
+            keelfs_dot_protos_dot_admin__pb2.Volume.FromString,
             options,
             channel_credentials,
             insecure,
@@ -706,8 +706,8 @@ class Admin:
             request,
             target,
             '/keelfs.admin.v1.Admin/ListVolumes',
-            protos_dot_admin__pb2.ListVolumesRequest.SerializeToString,
-            protos_dot_admin__pb2.ListVolumesReply.FromString,
+            keelfs_dot_protos_dot_admin__pb2.ListVolumesRequest.SerializeToString,
+            keelfs_dot_protos_dot_admin__pb2.ListVolumesReply.FromString,
             options,
             channel_credentials,
             insecure,
@@ -733,8 +733,8 @@ class Admin:
             request,
             target,
             '/keelfs.admin.v1.Admin/GetVolume',
-            protos_dot_admin__pb2.GetVolumeRequest.SerializeToString,
-            protos_dot_admin__pb2.Volume.FromString,
+            keelfs_dot_protos_dot_admin__pb2.GetVolumeRequest.SerializeToString,
+            keelfs_dot_protos_dot_admin__pb2.Volume.FromString,
             options,
             channel_credentials,
             insecure,
@@ -760,8 +760,8 @@ class Admin:
             request,
             target,
             '/keelfs.admin.v1.Admin/DestroyVolume',
-            protos_dot_admin__pb2.DestroyVolumeRequest.SerializeToString,
-            protos_dot_admin__pb2.DestroyVolumeReply.FromString,
+            keelfs_dot_protos_dot_admin__pb2.DestroyVolumeRequest.SerializeToString,
+            keelfs_dot_protos_dot_admin__pb2.DestroyVolumeReply.FromString,
             options,
             channel_credentials,
             insecure,
@@ -787,8 +787,8 @@ class Admin:
             request,
             target,
             '/keelfs.admin.v1.Admin/SetVolume',
-            protos_dot_admin__pb2.SetVolumeRequest.SerializeToString,
-            protos_dot_admin__pb2.Volume.FromString,
+            keelfs_dot_protos_dot_admin__pb2.SetVolumeRequest.SerializeToString,
+            keelfs_dot_protos_dot_admin__pb2.Volume.FromString,
             options,
             channel_credentials,
             insecure,
@@ -814,8 +814,8 @@ class Admin:
             request,
             target,
             '/keelfs.admin.v1.Admin/RemoveTree',
-            protos_dot_admin__pb2.RemoveTreeRequest.SerializeToString,
-            protos_dot_admin__pb2.RemoveTreeReply.FromString,
+            keelfs_dot_protos_dot_admin__pb2.RemoveTreeRequest.SerializeToString,
+            keelfs_dot_protos_dot_admin__pb2.RemoveTreeReply.FromString,
             options,
             channel_credentials,
             insecure,
@@ -841,8 +841,8 @@ class Admin:
             request,
             target,
             '/keelfs.admin.v1.Admin/ListTrash',
-            protos_dot_admin__pb2.ListTrashRequest.SerializeToString,
-            protos_dot_admin__pb2.TrashPage.FromString,
+            keelfs_dot_protos_dot_admin__pb2.ListTrashRequest.SerializeToString,
+            keelfs_dot_protos_dot_admin__pb2.TrashPage.FromString,
             options,
             channel_credentials,
             insecure,
@@ -868,8 +868,8 @@ class Admin:
             request,
             target,
             '/keelfs.admin.v1.Admin/RecentTrash',
-            protos_dot_admin__pb2.RecentTrashRequest.SerializeToString,
-            protos_dot_admin__pb2.RecentTrashReply.FromString,
+            keelfs_dot_protos_dot_admin__pb2.RecentTrashRequest.SerializeToString,
+            keelfs_dot_protos_dot_admin__pb2.RecentTrashReply.FromString,
             options,
             channel_credentials,
             insecure,
@@ -895,8 +895,8 @@ class Admin:
             request,
             target,
             '/keelfs.admin.v1.Admin/Restore',
-            protos_dot_admin__pb2.RestoreRequest.SerializeToString,
-            protos_dot_admin__pb2.RestoreReply.FromString,
+            keelfs_dot_protos_dot_admin__pb2.RestoreRequest.SerializeToString,
+            keelfs_dot_protos_dot_admin__pb2.RestoreReply.FromString,
             options,
             channel_credentials,
             insecure,
@@ -922,8 +922,8 @@ class Admin:
             request,
             target,
             '/keelfs.admin.v1.Admin/Status',
-            protos_dot_admin__pb2.StatusRequest.SerializeToString,
-            protos_dot_admin__pb2.StatusReply.FromString,
+            keelfs_dot_protos_dot_admin__pb2.StatusRequest.SerializeToString,
+            keelfs_dot_protos_dot_admin__pb2.StatusReply.FromString,
             options,
             channel_credentials,
             insecure,
@@ -949,8 +949,8 @@ class Admin:
             request,
             target,
             '/keelfs.admin.v1.Admin/InodeInfo',
-            protos_dot_admin__pb2.InodeInfoRequest.SerializeToString,
-            protos_dot_admin__pb2.InodeInfoReply.FromString,
+            keelfs_dot_protos_dot_admin__pb2.InodeInfoRequest.SerializeToString,
+            keelfs_dot_protos_dot_admin__pb2.InodeInfoReply.FromString,
             options,
             channel_credentials,
             insecure,
@@ -976,8 +976,8 @@ class Admin:
             request,
             target,
             '/keelfs.admin.v1.Admin/SetQuota',
-            protos_dot_admin__pb2.SetQuotaRequest.SerializeToString,
-            protos_dot_admin__pb2.Quota.FromString,
+            keelfs_dot_protos_dot_admin__pb2.SetQuotaRequest.SerializeToString,
+            keelfs_dot_protos_dot_admin__pb2.Quota.FromString,
             options,
             channel_credentials,
             insecure,
@@ -1003,8 +1003,8 @@ class Admin:
             request,
             target,
             '/keelfs.admin.v1.Admin/GetQuota',
-            protos_dot_admin__pb2.QuotaRequest.SerializeToString,
-            protos_dot_admin__pb2.Quota.FromString,
+            keelfs_dot_protos_dot_admin__pb2.QuotaRequest.SerializeToString,
+            keelfs_dot_protos_dot_admin__pb2.Quota.FromString,
             options,
             channel_credentials,
             insecure,
@@ -1030,8 +1030,8 @@ class Admin:
             request,
             target,
             '/keelfs.admin.v1.Admin/ListQuotas',
-            protos_dot_admin__pb2.ListQuotasRequest.SerializeToString,
-            protos_dot_admin__pb2.QuotaPage.FromString,
+            keelfs_dot_protos_dot_admin__pb2.ListQuotasRequest.SerializeToString,
+            keelfs_dot_protos_dot_admin__pb2.QuotaPage.FromString,
             options,
             channel_credentials,
             insecure,
@@ -1057,8 +1057,8 @@ class Admin:
             request,
             target,
             '/keelfs.admin.v1.Admin/Summary',
-            protos_dot_admin__pb2.SummaryRequest.SerializeToString,
-            protos_dot_admin__pb2.SummaryReply.FromString,
+            keelfs_dot_protos_dot_admin__pb2.SummaryRequest.SerializeToString,
+            keelfs_dot_protos_dot_admin__pb2.SummaryReply.FromString,
             options,
             channel_credentials,
             insecure,
@@ -1084,8 +1084,8 @@ class Admin:
             request,
             target,
             '/keelfs.admin.v1.Admin/Checkpoint',
-            protos_dot_admin__pb2.CheckpointRequest.SerializeToString,
-            protos_dot_admin__pb2.CheckpointReply.FromString,
+            keelfs_dot_protos_dot_admin__pb2.CheckpointRequest.SerializeToString,
+            keelfs_dot_protos_dot_admin__pb2.CheckpointReply.FromString,
             options,
             channel_credentials,
             insecure,
@@ -1111,8 +1111,8 @@ class Admin:
             request,
             target,
             '/keelfs.admin.v1.Admin/NoteStall',
-            protos_dot_admin__pb2.Stall.SerializeToString,
-            protos_dot_admin__pb2.NoteStallReply.FromString,
+            keelfs_dot_protos_dot_admin__pb2.Stall.SerializeToString,
+            keelfs_dot_protos_dot_admin__pb2.NoteStallReply.FromString,
             options,
             channel_credentials,
             insecure,
@@ -1138,8 +1138,8 @@ class Admin:
             request,
             target,
             '/keelfs.admin.v1.Admin/SlicesInUse',
-            protos_dot_admin__pb2.SlicesInUseRequest.SerializeToString,
-            protos_dot_admin__pb2.SlicesInUsePiece.FromString,
+            keelfs_dot_protos_dot_admin__pb2.SlicesInUseRequest.SerializeToString,
+            keelfs_dot_protos_dot_admin__pb2.SlicesInUsePiece.FromString,
             options,
             channel_credentials,
             insecure,
@@ -1165,8 +1165,8 @@ class Admin:
             request,
             target,
             '/keelfs.admin.v1.Admin/AddGrant',
-            protos_dot_admin__pb2.AddGrantRequest.SerializeToString,
-            protos_dot_admin__pb2.AddGrantReply.FromString,
+            keelfs_dot_protos_dot_admin__pb2.AddGrantRequest.SerializeToString,
+            keelfs_dot_protos_dot_admin__pb2.AddGrantReply.FromString,
             options,
             channel_credentials,
             insecure,
@@ -1192,8 +1192,8 @@ class Admin:
             request,
             target,
             '/keelfs.admin.v1.Admin/ListGrants',
-            protos_dot_admin__pb2.ListGrantsRequest.SerializeToString,
-            protos_dot_admin__pb2.ListGrantsReply.FromString,
+            keelfs_dot_protos_dot_admin__pb2.ListGrantsRequest.SerializeToString,
+            keelfs_dot_protos_dot_admin__pb2.ListGrantsReply.FromString,
             options,
             channel_credentials,
             insecure,
@@ -1219,8 +1219,8 @@ class Admin:
             request,
             target,
             '/keelfs.admin.v1.Admin/RevokeGrant',
-            protos_dot_admin__pb2.RevokeGrantRequest.SerializeToString,
-            protos_dot_admin__pb2.RevokeGrantReply.FromString,
+            keelfs_dot_protos_dot_admin__pb2.RevokeGrantRequest.SerializeToString,
+            keelfs_dot_protos_dot_admin__pb2.RevokeGrantReply.FromString,
             options,
             channel_credentials,
             insecure,
@@ -1246,8 +1246,8 @@ class Admin:
             request,
             target,
             '/keelfs.admin.v1.Admin/OwnGrants',
-            protos_dot_admin__pb2.OwnGrantsRequest.SerializeToString,
-            protos_dot_admin__pb2.ListGrantsReply.FromString,
+            keelfs_dot_protos_dot_admin__pb2.OwnGrantsRequest.SerializeToString,
+            keelfs_dot_protos_dot_admin__pb2.ListGrantsReply.FromString,
             options,
             channel_credentials,
             insecure,
@@ -1273,8 +1273,8 @@ class Admin:
             request,
             target,
             '/keelfs.admin.v1.Admin/Dump',
-            protos_dot_admin__pb2.DumpRequest.SerializeToString,
-            protos_dot_admin__pb2.DumpPiece.FromString,
+            keelfs_dot_protos_dot_admin__pb2.DumpRequest.SerializeToString,
+            keelfs_dot_protos_dot_admin__pb2.DumpPiece.FromString,
             options,
             channel_credentials,
             insecure,
@@ -1300,8 +1300,8 @@ class Admin:
             request,
             target,
             '/keelfs.admin.v1.Admin/RunBackup',
-            protos_dot_admin__pb2.RunBackupRequest.SerializeToString,
-            protos_dot_admin__pb2.RunBackupReply.FromString,
+            keelfs_dot_protos_dot_admin__pb2.RunBackupRequest.SerializeToString,
+            keelfs_dot_protos_dot_admin__pb2.RunBackupReply.FromString,
             options,
             channel_credentials,
             insecure,
@@ -1327,8 +1327,8 @@ class Admin:
             request,
             target,
             '/keelfs.admin.v1.Admin/BeginLoad',
-            protos_dot_admin__pb2.BeginLoadRequest.SerializeToString,
-            protos_dot_admin__pb2.LoadProgress.FromString,
+            keelfs_dot_protos_dot_admin__pb2.BeginLoadRequest.SerializeToString,
+            keelfs_dot_protos_dot_admin__pb2.LoadProgress.FromString,
             options,
             channel_credentials,
             insecure,
@@ -1354,8 +1354,8 @@ class Admin:
             request,
             target,
             '/keelfs.admin.v1.Admin/LoadNodes',
-            protos_dot_admin__pb2.LoadNodesRequest.SerializeToString,
-            protos_dot_admin__pb2.LoadProgress.FromString,
+            keelfs_dot_protos_dot_admin__pb2.LoadNodesRequest.SerializeToString,
+            keelfs_dot_protos_dot_admin__pb2.LoadProgress.FromString,
             options,
             channel_credentials,
             insecure,
@@ -1381,8 +1381,8 @@ class Admin:
             request,
             target,
             '/keelfs.admin.v1.Admin/FinishLoad',
-            protos_dot_admin__pb2.FinishLoadRequest.SerializeToString,
-            protos_dot_admin__pb2.Volume.FromString,
+            keelfs_dot_protos_dot_admin__pb2.FinishLoadRequest.SerializeToString,
+            keelfs_dot_protos_dot_admin__pb2.Volume.FromString,
             options,
             channel_credentials,
             insecure,
@@ -1408,8 +1408,8 @@ class Admin:
             request,
             target,
             '/keelfs.admin.v1.Admin/Members',
-            protos_dot_admin__pb2.MembersRequest.SerializeToString,
-            protos_dot_admin__pb2.MembersReply.FromString,
+            keelfs_dot_protos_dot_admin__pb2.MembersRequest.SerializeToString,
+            keelfs_dot_protos_dot_admin__pb2.MembersReply.FromString,
             options,
             channel_credentials,
             insecure,
@@ -1435,8 +1435,8 @@ class Admin:
             request,
             target,
             '/keelfs.admin.v1.Admin/AddMember',
-            protos_dot_admin__pb2.AddMemberRequest.SerializeToString,
-            protos_dot_admin__pb2.MembersReply.FromString,
+            keelfs_dot_protos_dot_admin__pb2.AddMemberRequest.SerializeToString,
+            keelfs_dot_protos_dot_admin__pb2.MembersReply.FromString,
             options,
             channel_credentials,
             insecure,
@@ -1462,8 +1462,8 @@ class Admin:
             request,
             target,
             '/keelfs.admin.v1.Admin/PromoteMember',
-            protos_dot_admin__pb2.MemberRequest.SerializeToString,
-            protos_dot_admin__pb2.MembersReply.FromString,
+            keelfs_dot_protos_dot_admin__pb2.MemberRequest.SerializeToString,
+            keelfs_dot_protos_dot_admin__pb2.MembersReply.FromString,
             options,
             channel_credentials,
             insecure,
@@ -1489,8 +1489,8 @@ class Admin:
             request,
             target,
             '/keelfs.admin.v1.Admin/RemoveMember',
-            protos_dot_admin__pb2.MemberRequest.SerializeToString,
-            protos_dot_admin__pb2.MembersReply.FromString,
+            keelfs_dot_protos_dot_admin__pb2.MemberRequest.SerializeToString,
+            keelfs_dot_protos_dot_admin__pb2.MembersReply.FromString,
             options,
             channel_credentials,
             insecure,
@@ -1516,8 +1516,8 @@ class Admin:
             request,
             target,
             '/keelfs.admin.v1.Admin/Finalize',
-            protos_dot_admin__pb2.FinalizeRequest.SerializeToString,
-            protos_dot_admin__pb2.FinalizeReply.FromString,
+            keelfs_dot_protos_dot_admin__pb2.FinalizeRequest.SerializeToString,
+            keelfs_dot_protos_dot_admin__pb2.FinalizeReply.FromString,
             options,
             channel_credentials,
             insecure,
@@ -1543,8 +1543,8 @@ class Admin:
             request,
             target,
             '/keelfs.admin.v1.Admin/TransferLeadership',
-            protos_dot_admin__pb2.MemberRequest.SerializeToString,
-            protos_dot_admin__pb2.MembersReply.FromString,
+            keelfs_dot_protos_dot_admin__pb2.MemberRequest.SerializeToString,
+            keelfs_dot_protos_dot_admin__pb2.MembersReply.FromString,
             options,
             channel_credentials,
             insecure,
@@ -1570,8 +1570,8 @@ class Admin:
             request,
             target,
             '/keelfs.admin.v1.Admin/MarkDigest',
-            protos_dot_admin__pb2.MarkDigestRequest.SerializeToString,
-            protos_dot_admin__pb2.MarkDigestReply.FromString,
+            keelfs_dot_protos_dot_admin__pb2.MarkDigestRequest.SerializeToString,
+            keelfs_dot_protos_dot_admin__pb2.MarkDigestReply.FromString,
             options,
             channel_credentials,
             insecure,
@@ -1597,8 +1597,8 @@ class Admin:
             request,
             target,
             '/keelfs.admin.v1.Admin/Digest',
-            protos_dot_admin__pb2.DigestRequest.SerializeToString,
-            protos_dot_admin__pb2.DigestReply.FromString,
+            keelfs_dot_protos_dot_admin__pb2.DigestRequest.SerializeToString,
+            keelfs_dot_protos_dot_admin__pb2.DigestReply.FromString,
             options,
             channel_credentials,
             insecure,
@@ -1624,8 +1624,8 @@ class Admin:
             request,
             target,
             '/keelfs.admin.v1.Admin/SaveSnapshot',
-            protos_dot_admin__pb2.SaveSnapshotRequest.SerializeToString,
-            protos_dot_admin__pb2.SnapshotPiece.FromString,
+            keelfs_dot_protos_dot_admin__pb2.SaveSnapshotRequest.SerializeToString,
+            keelfs_dot_protos_dot_admin__pb2.SnapshotPiece.FromString,
             options,
             channel_credentials,
             insecure,
@@ -1651,8 +1651,8 @@ class Admin:
             request,
             target,
             '/keelfs.admin.v1.Admin/Repair',
-            protos_dot_raft__pb2.Repair.SerializeToString,
-            protos_dot_admin__pb2.RepairReply.FromString,
+            keelfs_dot_protos_dot_raft__pb2.Repair.SerializeToString,
+            keelfs_dot_protos_dot_admin__pb2.RepairReply.FromString,
             options,
             channel_credentials,
             insecure,

@@ -5,8 +5,8 @@ Administration: unary calls, on the admin port. Errors: gRPC status + google.rpc
 
 from collections import abc as _abc
 from grpc import aio as _aio
-from protos import admin_pb2 as _admin_pb2
-from protos import raft_pb2 as _raft_pb2
+from keelfs.protos import admin_pb2 as _admin_pb2
+from keelfs.protos import raft_pb2 as _raft_pb2
 import abc as _abc_1
 import grpc as _grpc
 import sys
@@ -54,7 +54,7 @@ class AdminStub:
     SlicesInUse: _grpc.UnaryStreamMultiCallable[_admin_pb2.SlicesInUseRequest, _admin_pb2.SlicesInUsePiece]
     """of all volumes, as of one moment after the call"""
     AddGrant: _grpc.UnaryUnaryMultiCallable[_admin_pb2.AddGrantRequest, _admin_pb2.AddGrantReply]
-    """Grants (docs/GRANTS.md). `grant_json` is as in metaserver/core/access/grant.py.
+    """Grants (docs/concepts/grants.md). `grant_json` is as in keelfs/core/access/grant.py.
     replaces a grant with the same name, role, volume and path
     """
     ListGrants: _grpc.UnaryUnaryMultiCallable[_admin_pb2.ListGrantsRequest, _admin_pb2.ListGrantsReply]
@@ -62,7 +62,7 @@ class AdminStub:
     OwnGrants: _grpc.UnaryUnaryMultiCallable[_admin_pb2.OwnGrantsRequest, _admin_pb2.ListGrantsReply]
     """those that the caller can use now; from any node, without a majority"""
     Dump: _grpc.UnaryStreamMultiCallable[_admin_pb2.DumpRequest, _admin_pb2.DumpPiece]
-    """Dumps (protos/dump.proto, docs/DUMPS.md). Any node dumps, the leader loads."""
+    """Dumps (protos/dump.proto, docs/operations/dumps.md). Any node dumps, the leader loads."""
     RunBackup: _grpc.UnaryUnaryMultiCallable[_admin_pb2.RunBackupRequest, _admin_pb2.RunBackupReply]
     """the leader writes a dump to the volume's store"""
     BeginLoad: _grpc.UnaryUnaryMultiCallable[_admin_pb2.BeginLoadRequest, _admin_pb2.LoadProgress]
@@ -115,7 +115,7 @@ class AdminAsyncStub(AdminStub):
     SlicesInUse: _aio.UnaryStreamMultiCallable[_admin_pb2.SlicesInUseRequest, _admin_pb2.SlicesInUsePiece]  # type: ignore[assignment]
     """of all volumes, as of one moment after the call"""
     AddGrant: _aio.UnaryUnaryMultiCallable[_admin_pb2.AddGrantRequest, _admin_pb2.AddGrantReply]  # type: ignore[assignment]
-    """Grants (docs/GRANTS.md). `grant_json` is as in metaserver/core/access/grant.py.
+    """Grants (docs/concepts/grants.md). `grant_json` is as in keelfs/core/access/grant.py.
     replaces a grant with the same name, role, volume and path
     """
     ListGrants: _aio.UnaryUnaryMultiCallable[_admin_pb2.ListGrantsRequest, _admin_pb2.ListGrantsReply]  # type: ignore[assignment]
@@ -123,7 +123,7 @@ class AdminAsyncStub(AdminStub):
     OwnGrants: _aio.UnaryUnaryMultiCallable[_admin_pb2.OwnGrantsRequest, _admin_pb2.ListGrantsReply]  # type: ignore[assignment]
     """those that the caller can use now; from any node, without a majority"""
     Dump: _aio.UnaryStreamMultiCallable[_admin_pb2.DumpRequest, _admin_pb2.DumpPiece]  # type: ignore[assignment]
-    """Dumps (protos/dump.proto, docs/DUMPS.md). Any node dumps, the leader loads."""
+    """Dumps (protos/dump.proto, docs/operations/dumps.md). Any node dumps, the leader loads."""
     RunBackup: _aio.UnaryUnaryMultiCallable[_admin_pb2.RunBackupRequest, _admin_pb2.RunBackupReply]  # type: ignore[assignment]
     """the leader writes a dump to the volume's store"""
     BeginLoad: _aio.UnaryUnaryMultiCallable[_admin_pb2.BeginLoadRequest, _admin_pb2.LoadProgress]  # type: ignore[assignment]
@@ -287,7 +287,7 @@ class AdminServicer(metaclass=_abc_1.ABCMeta):
         request: _admin_pb2.AddGrantRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_admin_pb2.AddGrantReply, _abc.Awaitable[_admin_pb2.AddGrantReply]]:
-        """Grants (docs/GRANTS.md). `grant_json` is as in metaserver/core/access/grant.py.
+        """Grants (docs/concepts/grants.md). `grant_json` is as in keelfs/core/access/grant.py.
         replaces a grant with the same name, role, volume and path
         """
 
@@ -319,7 +319,7 @@ class AdminServicer(metaclass=_abc_1.ABCMeta):
         request: _admin_pb2.DumpRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_abc.Iterator[_admin_pb2.DumpPiece], _abc.AsyncIterator[_admin_pb2.DumpPiece]]:
-        """Dumps (protos/dump.proto, docs/DUMPS.md). Any node dumps, the leader loads."""
+        """Dumps (protos/dump.proto, docs/operations/dumps.md). Any node dumps, the leader loads."""
 
     @_abc_1.abstractmethod
     def RunBackup(

@@ -3,7 +3,7 @@
 import grpc
 import warnings
 
-from protos import changelog_pb2 as protos_dot_changelog__pb2
+from keelfs.protos import changelog_pb2 as keelfs_dot_protos_dot_changelog__pb2
 
 GRPC_GENERATED_VERSION = '1.85.1'
 GRPC_VERSION = grpc.__version__
@@ -18,7 +18,7 @@ except ImportError:
 if _version_not_supported:
     raise RuntimeError(
         f'The grpc package installed is at version {GRPC_VERSION},'
-        + ' but the generated code in protos/changelog_pb2_grpc.py depends on'
+        + ' but the generated code in keelfs/protos/changelog_pb2_grpc.py depends on'
         + f' grpcio>={GRPC_GENERATED_VERSION}.'
         + f' Please upgrade your grpc module to grpcio>={GRPC_GENERATED_VERSION}'
         + f' or downgrade your generated code using grpcio-tools<={GRPC_VERSION}.'
@@ -36,18 +36,18 @@ class ChangelogStub:
         """
         self.Follow = channel.unary_stream(
                 '/keelfs.changelog.v1.Changelog/Follow',
-                request_serializer=protos_dot_changelog__pb2.FollowRequest.SerializeToString,
-                response_deserializer=protos_dot_changelog__pb2.Batch.FromString,
+                request_serializer=keelfs_dot_protos_dot_changelog__pb2.FollowRequest.SerializeToString,
+                response_deserializer=keelfs_dot_protos_dot_changelog__pb2.Batch.FromString,
                 _registered_method=True)
         self.Watch = channel.unary_stream(
                 '/keelfs.changelog.v1.Changelog/Watch',
-                request_serializer=protos_dot_changelog__pb2.WatchRequest.SerializeToString,
-                response_deserializer=protos_dot_changelog__pb2.Changes.FromString,
+                request_serializer=keelfs_dot_protos_dot_changelog__pb2.WatchRequest.SerializeToString,
+                response_deserializer=keelfs_dot_protos_dot_changelog__pb2.Changes.FromString,
                 _registered_method=True)
         self.Stat = channel.unary_unary(
                 '/keelfs.changelog.v1.Changelog/Stat',
-                request_serializer=protos_dot_changelog__pb2.StatRequest.SerializeToString,
-                response_deserializer=protos_dot_changelog__pb2.StatReply.FromString,
+                request_serializer=keelfs_dot_protos_dot_changelog__pb2.StatRequest.SerializeToString,
+                response_deserializer=keelfs_dot_protos_dot_changelog__pb2.StatReply.FromString,
                 _registered_method=True)
 
 
@@ -77,18 +77,18 @@ def add_ChangelogServicer_to_server(servicer, server):
     rpc_method_handlers = {
             'Follow': grpc.unary_stream_rpc_method_handler(
                     servicer.Follow,
-                    request_deserializer=protos_dot_changelog__pb2.FollowRequest.FromString,
-                    response_serializer=protos_dot_changelog__pb2.Batch.SerializeToString,
+                    request_deserializer=keelfs_dot_protos_dot_changelog__pb2.FollowRequest.FromString,
+                    response_serializer=keelfs_dot_protos_dot_changelog__pb2.Batch.SerializeToString,
             ),
             'Watch': grpc.unary_stream_rpc_method_handler(
                     servicer.Watch,
-                    request_deserializer=protos_dot_changelog__pb2.WatchRequest.FromString,
-                    response_serializer=protos_dot_changelog__pb2.Changes.SerializeToString,
+                    request_deserializer=keelfs_dot_protos_dot_changelog__pb2.WatchRequest.FromString,
+                    response_serializer=keelfs_dot_protos_dot_changelog__pb2.Changes.SerializeToString,
             ),
             'Stat': grpc.unary_unary_rpc_method_handler(
                     servicer.Stat,
-                    request_deserializer=protos_dot_changelog__pb2.StatRequest.FromString,
-                    response_serializer=protos_dot_changelog__pb2.StatReply.SerializeToString,
+                    request_deserializer=keelfs_dot_protos_dot_changelog__pb2.StatRequest.FromString,
+                    response_serializer=keelfs_dot_protos_dot_changelog__pb2.StatReply.SerializeToString,
             ),
     }
     generic_handler = grpc.method_handlers_generic_handler(
@@ -116,8 +116,8 @@ class Changelog:
             request,
             target,
             '/keelfs.changelog.v1.Changelog/Follow',
-            protos_dot_changelog__pb2.FollowRequest.SerializeToString,
-            protos_dot_changelog__pb2.Batch.FromString,
+            keelfs_dot_protos_dot_changelog__pb2.FollowRequest.SerializeToString,
+            keelfs_dot_protos_dot_changelog__pb2.Batch.FromString,
             options,
             channel_credentials,
             insecure,
@@ -143,8 +143,8 @@ class Changelog:
             request,
             target,
             '/keelfs.changelog.v1.Changelog/Watch',
-            protos_dot_changelog__pb2.WatchRequest.SerializeToString,
-            protos_dot_changelog__pb2.Changes.FromString,
+            keelfs_dot_protos_dot_changelog__pb2.WatchRequest.SerializeToString,
+            keelfs_dot_protos_dot_changelog__pb2.Changes.FromString,
             options,
             channel_credentials,
             insecure,
@@ -170,8 +170,8 @@ class Changelog:
             request,
             target,
             '/keelfs.changelog.v1.Changelog/Stat',
-            protos_dot_changelog__pb2.StatRequest.SerializeToString,
-            protos_dot_changelog__pb2.StatReply.FromString,
+            keelfs_dot_protos_dot_changelog__pb2.StatRequest.SerializeToString,
+            keelfs_dot_protos_dot_changelog__pb2.StatReply.FromString,
             options,
             channel_credentials,
             insecure,
@@ -184,7 +184,7 @@ class Changelog:
 
 
 class MirrorStub:
-    """Mirrors and what they follow: docs/MIRRORS.md. Answered by the leader, as in admin.proto, but Standing: any node says what it knows.
+    """Mirrors and what they follow: docs/concepts/mirrors.md. Answered by the leader, as in admin.proto, but Standing: any node says what it knows.
     The first part is for a mirror's operator, the second for its source's, the third for clusters among themselves.
     """
 
@@ -196,63 +196,63 @@ class MirrorStub:
         """
         self.Status = channel.unary_unary(
                 '/keelfs.changelog.v1.Mirror/Status',
-                request_serializer=protos_dot_changelog__pb2.MirrorStatusRequest.SerializeToString,
-                response_deserializer=protos_dot_changelog__pb2.MirrorStatusReply.FromString,
+                request_serializer=keelfs_dot_protos_dot_changelog__pb2.MirrorStatusRequest.SerializeToString,
+                response_deserializer=keelfs_dot_protos_dot_changelog__pb2.MirrorStatusReply.FromString,
                 _registered_method=True)
         self.Promote = channel.unary_unary(
                 '/keelfs.changelog.v1.Mirror/Promote',
-                request_serializer=protos_dot_changelog__pb2.PromoteRequest.SerializeToString,
-                response_deserializer=protos_dot_changelog__pb2.PromoteReply.FromString,
+                request_serializer=keelfs_dot_protos_dot_changelog__pb2.PromoteRequest.SerializeToString,
+                response_deserializer=keelfs_dot_protos_dot_changelog__pb2.PromoteReply.FromString,
                 _registered_method=True)
         self.SetStore = channel.unary_unary(
                 '/keelfs.changelog.v1.Mirror/SetStore',
-                request_serializer=protos_dot_changelog__pb2.SetStoreRequest.SerializeToString,
-                response_deserializer=protos_dot_changelog__pb2.SetStoreReply.FromString,
+                request_serializer=keelfs_dot_protos_dot_changelog__pb2.SetStoreRequest.SerializeToString,
+                response_deserializer=keelfs_dot_protos_dot_changelog__pb2.SetStoreReply.FromString,
                 _registered_method=True)
         self.Arrived = channel.unary_unary(
                 '/keelfs.changelog.v1.Mirror/Arrived',
-                request_serializer=protos_dot_changelog__pb2.ArrivedRequest.SerializeToString,
-                response_deserializer=protos_dot_changelog__pb2.ArrivedReply.FromString,
+                request_serializer=keelfs_dot_protos_dot_changelog__pb2.ArrivedRequest.SerializeToString,
+                response_deserializer=keelfs_dot_protos_dot_changelog__pb2.ArrivedReply.FromString,
                 _registered_method=True)
         self.Copied = channel.unary_unary(
                 '/keelfs.changelog.v1.Mirror/Copied',
-                request_serializer=protos_dot_changelog__pb2.CopyReport.SerializeToString,
-                response_deserializer=protos_dot_changelog__pb2.CopyReportReply.FromString,
+                request_serializer=keelfs_dot_protos_dot_changelog__pb2.CopyReport.SerializeToString,
+                response_deserializer=keelfs_dot_protos_dot_changelog__pb2.CopyReportReply.FromString,
                 _registered_method=True)
         self.Follow = channel.unary_unary(
                 '/keelfs.changelog.v1.Mirror/Follow',
-                request_serializer=protos_dot_changelog__pb2.FollowOwnerRequest.SerializeToString,
-                response_deserializer=protos_dot_changelog__pb2.FollowOwnerReply.FromString,
+                request_serializer=keelfs_dot_protos_dot_changelog__pb2.FollowOwnerRequest.SerializeToString,
+                response_deserializer=keelfs_dot_protos_dot_changelog__pb2.FollowOwnerReply.FromString,
                 _registered_method=True)
         self.List = channel.unary_unary(
                 '/keelfs.changelog.v1.Mirror/List',
-                request_serializer=protos_dot_changelog__pb2.ListMirrorsRequest.SerializeToString,
-                response_deserializer=protos_dot_changelog__pb2.ListMirrorsReply.FromString,
+                request_serializer=keelfs_dot_protos_dot_changelog__pb2.ListMirrorsRequest.SerializeToString,
+                response_deserializer=keelfs_dot_protos_dot_changelog__pb2.ListMirrorsReply.FromString,
                 _registered_method=True)
         self.Forget = channel.unary_unary(
                 '/keelfs.changelog.v1.Mirror/Forget',
-                request_serializer=protos_dot_changelog__pb2.ForgetMirrorRequest.SerializeToString,
-                response_deserializer=protos_dot_changelog__pb2.ForgetMirrorReply.FromString,
+                request_serializer=keelfs_dot_protos_dot_changelog__pb2.ForgetMirrorRequest.SerializeToString,
+                response_deserializer=keelfs_dot_protos_dot_changelog__pb2.ForgetMirrorReply.FromString,
                 _registered_method=True)
         self.Report = channel.unary_unary(
                 '/keelfs.changelog.v1.Mirror/Report',
-                request_serializer=protos_dot_changelog__pb2.ReportRequest.SerializeToString,
-                response_deserializer=protos_dot_changelog__pb2.ReportReply.FromString,
+                request_serializer=keelfs_dot_protos_dot_changelog__pb2.ReportRequest.SerializeToString,
+                response_deserializer=keelfs_dot_protos_dot_changelog__pb2.ReportReply.FromString,
                 _registered_method=True)
         self.Standing = channel.unary_unary(
                 '/keelfs.changelog.v1.Mirror/Standing',
-                request_serializer=protos_dot_changelog__pb2.StandingRequest.SerializeToString,
-                response_deserializer=protos_dot_changelog__pb2.StandingReply.FromString,
+                request_serializer=keelfs_dot_protos_dot_changelog__pb2.StandingRequest.SerializeToString,
+                response_deserializer=keelfs_dot_protos_dot_changelog__pb2.StandingReply.FromString,
                 _registered_method=True)
         self.Replace = channel.unary_unary(
                 '/keelfs.changelog.v1.Mirror/Replace',
-                request_serializer=protos_dot_changelog__pb2.ReplaceRequest.SerializeToString,
-                response_deserializer=protos_dot_changelog__pb2.ReplaceReply.FromString,
+                request_serializer=keelfs_dot_protos_dot_changelog__pb2.ReplaceRequest.SerializeToString,
+                response_deserializer=keelfs_dot_protos_dot_changelog__pb2.ReplaceReply.FromString,
                 _registered_method=True)
 
 
 class MirrorServicer:
-    """Mirrors and what they follow: docs/MIRRORS.md. Answered by the leader, as in admin.proto, but Standing: any node says what it knows.
+    """Mirrors and what they follow: docs/concepts/mirrors.md. Answered by the leader, as in admin.proto, but Standing: any node says what it knows.
     The first part is for a mirror's operator, the second for its source's, the third for clusters among themselves.
     """
 
@@ -328,58 +328,58 @@ def add_MirrorServicer_to_server(servicer, server):
     rpc_method_handlers = {
             'Status': grpc.unary_unary_rpc_method_handler(
                     servicer.Status,
-                    request_deserializer=protos_dot_changelog__pb2.MirrorStatusRequest.FromString,
-                    response_serializer=protos_dot_changelog__pb2.MirrorStatusReply.SerializeToString,
+                    request_deserializer=keelfs_dot_protos_dot_changelog__pb2.MirrorStatusRequest.FromString,
+                    response_serializer=keelfs_dot_protos_dot_changelog__pb2.MirrorStatusReply.SerializeToString,
             ),
             'Promote': grpc.unary_unary_rpc_method_handler(
                     servicer.Promote,
-                    request_deserializer=protos_dot_changelog__pb2.PromoteRequest.FromString,
-                    response_serializer=protos_dot_changelog__pb2.PromoteReply.SerializeToString,
+                    request_deserializer=keelfs_dot_protos_dot_changelog__pb2.PromoteRequest.FromString,
+                    response_serializer=keelfs_dot_protos_dot_changelog__pb2.PromoteReply.SerializeToString,
             ),
             'SetStore': grpc.unary_unary_rpc_method_handler(
                     servicer.SetStore,
-                    request_deserializer=protos_dot_changelog__pb2.SetStoreRequest.FromString,
-                    response_serializer=protos_dot_changelog__pb2.SetStoreReply.SerializeToString,
+                    request_deserializer=keelfs_dot_protos_dot_changelog__pb2.SetStoreRequest.FromString,
+                    response_serializer=keelfs_dot_protos_dot_changelog__pb2.SetStoreReply.SerializeToString,
             ),
             'Arrived': grpc.unary_unary_rpc_method_handler(
                     servicer.Arrived,
-                    request_deserializer=protos_dot_changelog__pb2.ArrivedRequest.FromString,
-                    response_serializer=protos_dot_changelog__pb2.ArrivedReply.SerializeToString,
+                    request_deserializer=keelfs_dot_protos_dot_changelog__pb2.ArrivedRequest.FromString,
+                    response_serializer=keelfs_dot_protos_dot_changelog__pb2.ArrivedReply.SerializeToString,
             ),
             'Copied': grpc.unary_unary_rpc_method_handler(
                     servicer.Copied,
-                    request_deserializer=protos_dot_changelog__pb2.CopyReport.FromString,
-                    response_serializer=protos_dot_changelog__pb2.CopyReportReply.SerializeToString,
+                    request_deserializer=keelfs_dot_protos_dot_changelog__pb2.CopyReport.FromString,
+                    response_serializer=keelfs_dot_protos_dot_changelog__pb2.CopyReportReply.SerializeToString,
             ),
             'Follow': grpc.unary_unary_rpc_method_handler(
                     servicer.Follow,
-                    request_deserializer=protos_dot_changelog__pb2.FollowOwnerRequest.FromString,
-                    response_serializer=protos_dot_changelog__pb2.FollowOwnerReply.SerializeToString,
+                    request_deserializer=keelfs_dot_protos_dot_changelog__pb2.FollowOwnerRequest.FromString,
+                    response_serializer=keelfs_dot_protos_dot_changelog__pb2.FollowOwnerReply.SerializeToString,
             ),
             'List': grpc.unary_unary_rpc_method_handler(
                     servicer.List,
-                    request_deserializer=protos_dot_changelog__pb2.ListMirrorsRequest.FromString,
-                    response_serializer=protos_dot_changelog__pb2.ListMirrorsReply.SerializeToString,
+                    request_deserializer=keelfs_dot_protos_dot_changelog__pb2.ListMirrorsRequest.FromString,
+                    response_serializer=keelfs_dot_protos_dot_changelog__pb2.ListMirrorsReply.SerializeToString,
             ),
             'Forget': grpc.unary_unary_rpc_method_handler(
                     servicer.Forget,
-                    request_deserializer=protos_dot_changelog__pb2.ForgetMirrorRequest.FromString,
-                    response_serializer=protos_dot_changelog__pb2.ForgetMirrorReply.SerializeToString,
+                    request_deserializer=keelfs_dot_protos_dot_changelog__pb2.ForgetMirrorRequest.FromString,
+                    response_serializer=keelfs_dot_protos_dot_changelog__pb2.ForgetMirrorReply.SerializeToString,
             ),
             'Report': grpc.unary_unary_rpc_method_handler(
                     servicer.Report,
-                    request_deserializer=protos_dot_changelog__pb2.ReportRequest.FromString,
-                    response_serializer=protos_dot_changelog__pb2.ReportReply.SerializeToString,
+                    request_deserializer=keelfs_dot_protos_dot_changelog__pb2.ReportRequest.FromString,
+                    response_serializer=keelfs_dot_protos_dot_changelog__pb2.ReportReply.SerializeToString,
             ),
             'Standing': grpc.unary_unary_rpc_method_handler(
                     servicer.Standing,
-                    request_deserializer=protos_dot_changelog__pb2.StandingRequest.FromString,
-                    response_serializer=protos_dot_changelog__pb2.StandingReply.SerializeToString,
+                    request_deserializer=keelfs_dot_protos_dot_changelog__pb2.StandingRequest.FromString,
+                    response_serializer=keelfs_dot_protos_dot_changelog__pb2.StandingReply.SerializeToString,
             ),
             'Replace': grpc.unary_unary_rpc_method_handler(
                     servicer.Replace,
-                    request_deserializer=protos_dot_changelog__pb2.ReplaceRequest.FromString,
-                    response_serializer=protos_dot_changelog__pb2.ReplaceReply.SerializeToString,
+                    request_deserializer=keelfs_dot_protos_dot_changelog__pb2.ReplaceRequest.FromString,
+                    response_serializer=keelfs_dot_protos_dot_changelog__pb2.ReplaceReply.SerializeToString,
             ),
     }
     generic_handler = grpc.method_handlers_generic_handler(
@@ -390,7 +390,7 @@ def add_MirrorServicer_to_server(servicer, server):
 
  # This class is part of an EXPERIMENTAL API.
 class Mirror:
-    """Mirrors and what they follow: docs/MIRRORS.md. Answered by the leader, as in admin.proto, but Standing: any node says what it knows.
+    """Mirrors and what they follow: docs/concepts/mirrors.md. Answered by the leader, as in admin.proto, but Standing: any node says what it knows.
     The first part is for a mirror's operator, the second for its source's, the third for clusters among themselves.
     """
 
@@ -409,8 +409,8 @@ class Mirror:
             request,
             target,
             '/keelfs.changelog.v1.Mirror/Status',
-            protos_dot_changelog__pb2.MirrorStatusRequest.SerializeToString,
-            protos_dot_changelog__pb2.MirrorStatusReply.FromString,
+            keelfs_dot_protos_dot_changelog__pb2.MirrorStatusRequest.SerializeToString,
+            keelfs_dot_protos_dot_changelog__pb2.MirrorStatusReply.FromString,
             options,
             channel_credentials,
             insecure,
@@ -436,8 +436,8 @@ class Mirror:
             request,
             target,
             '/keelfs.changelog.v1.Mirror/Promote',
-            protos_dot_changelog__pb2.PromoteRequest.SerializeToString,
-            protos_dot_changelog__pb2.PromoteReply.FromString,
+            keelfs_dot_protos_dot_changelog__pb2.PromoteRequest.SerializeToString,
+            keelfs_dot_protos_dot_changelog__pb2.PromoteReply.FromString,
             options,
             channel_credentials,
             insecure,
@@ -463,8 +463,8 @@ class Mirror:
             request,
             target,
             '/keelfs.changelog.v1.Mirror/SetStore',
-            protos_dot_changelog__pb2.SetStoreRequest.SerializeToString,
-            protos_dot_changelog__pb2.SetStoreReply.FromString,
+            keelfs_dot_protos_dot_changelog__pb2.SetStoreRequest.SerializeToString,
+            keelfs_dot_protos_dot_changelog__pb2.SetStoreReply.FromString,
             options,
             channel_credentials,
             insecure,
@@ -490,8 +490,8 @@ class Mirror:
             request,
             target,
             '/keelfs.changelog.v1.Mirror/Arrived',
-            protos_dot_changelog__pb2.ArrivedRequest.SerializeToString,
-            protos_dot_changelog__pb2.ArrivedReply.FromString,
+            keelfs_dot_protos_dot_changelog__pb2.ArrivedRequest.SerializeToString,
+            keelfs_dot_protos_dot_changelog__pb2.ArrivedReply.FromString,
             options,
             channel_credentials,
             insecure,
@@ -517,8 +517,8 @@ class Mirror:
             request,
             target,
             '/keelfs.changelog.v1.Mirror/Copied',
-            protos_dot_changelog__pb2.CopyReport.SerializeToString,
-            protos_dot_changelog__pb2.CopyReportReply.FromString,
+            keelfs_dot_protos_dot_changelog__pb2.CopyReport.SerializeToString,
+            keelfs_dot_protos_dot_changelog__pb2.CopyReportReply.FromString,
             options,
             channel_credentials,
             insecure,
@@ -544,8 +544,8 @@ class Mirror:
             request,
             target,
             '/keelfs.changelog.v1.Mirror/Follow',
-            protos_dot_changelog__pb2.FollowOwnerRequest.SerializeToString,
-            protos_dot_changelog__pb2.FollowOwnerReply.FromString,
+            keelfs_dot_protos_dot_changelog__pb2.FollowOwnerRequest.SerializeToString,
+            keelfs_dot_protos_dot_changelog__pb2.FollowOwnerReply.FromString,
             options,
             channel_credentials,
             insecure,
@@ -571,8 +571,8 @@ class Mirror:
             request,
             target,
             '/keelfs.changelog.v1.Mirror/List',
-            protos_dot_changelog__pb2.ListMirrorsRequest.SerializeToString,
-            protos_dot_changelog__pb2.ListMirrorsReply.FromString,
+            keelfs_dot_protos_dot_changelog__pb2.ListMirrorsRequest.SerializeToString,
+            keelfs_dot_protos_dot_changelog__pb2.ListMirrorsReply.FromString,
             options,
             channel_credentials,
             insecure,
@@ -598,8 +598,8 @@ class Mirror:
             request,
             target,
             '/keelfs.changelog.v1.Mirror/Forget',
-            protos_dot_changelog__pb2.ForgetMirrorRequest.SerializeToString,
-            protos_dot_changelog__pb2.ForgetMirrorReply.FromString,
+            keelfs_dot_protos_dot_changelog__pb2.ForgetMirrorRequest.SerializeToString,
+            keelfs_dot_protos_dot_changelog__pb2.ForgetMirrorReply.FromString,
             options,
             channel_credentials,
             insecure,
@@ -625,8 +625,8 @@ class Mirror:
             request,
             target,
             '/keelfs.changelog.v1.Mirror/Report',
-            protos_dot_changelog__pb2.ReportRequest.SerializeToString,
-            protos_dot_changelog__pb2.ReportReply.FromString,
+            keelfs_dot_protos_dot_changelog__pb2.ReportRequest.SerializeToString,
+            keelfs_dot_protos_dot_changelog__pb2.ReportReply.FromString,
             options,
             channel_credentials,
             insecure,
@@ -652,8 +652,8 @@ class Mirror:
             request,
             target,
             '/keelfs.changelog.v1.Mirror/Standing',
-            protos_dot_changelog__pb2.StandingRequest.SerializeToString,
-            protos_dot_changelog__pb2.StandingReply.FromString,
+            keelfs_dot_protos_dot_changelog__pb2.StandingRequest.SerializeToString,
+            keelfs_dot_protos_dot_changelog__pb2.StandingReply.FromString,
             options,
             channel_credentials,
             insecure,
@@ -679,8 +679,8 @@ class Mirror:
             request,
             target,
             '/keelfs.changelog.v1.Mirror/Replace',
-            protos_dot_changelog__pb2.ReplaceRequest.SerializeToString,
-            protos_dot_changelog__pb2.ReplaceReply.FromString,
+            keelfs_dot_protos_dot_changelog__pb2.ReplaceRequest.SerializeToString,
+            keelfs_dot_protos_dot_changelog__pb2.ReplaceReply.FromString,
             options,
             channel_credentials,
             insecure,

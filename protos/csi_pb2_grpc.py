@@ -3,7 +3,7 @@
 import grpc
 import warnings
 
-from protos import csi_pb2 as protos_dot_csi__pb2
+from keelfs.protos import csi_pb2 as keelfs_dot_protos_dot_csi__pb2
 
 GRPC_GENERATED_VERSION = '1.85.1'
 GRPC_VERSION = grpc.__version__
@@ -18,7 +18,7 @@ except ImportError:
 if _version_not_supported:
     raise RuntimeError(
         f'The grpc package installed is at version {GRPC_VERSION},'
-        + ' but the generated code in protos/csi_pb2_grpc.py depends on'
+        + ' but the generated code in keelfs/protos/csi_pb2_grpc.py depends on'
         + f' grpcio>={GRPC_GENERATED_VERSION}.'
         + f' Please upgrade your grpc module to grpcio>={GRPC_GENERATED_VERSION}'
         + f' or downgrade your generated code using grpcio-tools<={GRPC_VERSION}.'
@@ -36,18 +36,18 @@ class IdentityStub:
         """
         self.GetPluginInfo = channel.unary_unary(
                 '/csi.v1.Identity/GetPluginInfo',
-                request_serializer=protos_dot_csi__pb2.GetPluginInfoRequest.SerializeToString,
-                response_deserializer=protos_dot_csi__pb2.GetPluginInfoResponse.FromString,
+                request_serializer=keelfs_dot_protos_dot_csi__pb2.GetPluginInfoRequest.SerializeToString,
+                response_deserializer=keelfs_dot_protos_dot_csi__pb2.GetPluginInfoResponse.FromString,
                 _registered_method=True)
         self.GetPluginCapabilities = channel.unary_unary(
                 '/csi.v1.Identity/GetPluginCapabilities',
-                request_serializer=protos_dot_csi__pb2.GetPluginCapabilitiesRequest.SerializeToString,
-                response_deserializer=protos_dot_csi__pb2.GetPluginCapabilitiesResponse.FromString,
+                request_serializer=keelfs_dot_protos_dot_csi__pb2.GetPluginCapabilitiesRequest.SerializeToString,
+                response_deserializer=keelfs_dot_protos_dot_csi__pb2.GetPluginCapabilitiesResponse.FromString,
                 _registered_method=True)
         self.Probe = channel.unary_unary(
                 '/csi.v1.Identity/Probe',
-                request_serializer=protos_dot_csi__pb2.ProbeRequest.SerializeToString,
-                response_deserializer=protos_dot_csi__pb2.ProbeResponse.FromString,
+                request_serializer=keelfs_dot_protos_dot_csi__pb2.ProbeRequest.SerializeToString,
+                response_deserializer=keelfs_dot_protos_dot_csi__pb2.ProbeResponse.FromString,
                 _registered_method=True)
 
 
@@ -77,18 +77,18 @@ def add_IdentityServicer_to_server(servicer, server):
     rpc_method_handlers = {
             'GetPluginInfo': grpc.unary_unary_rpc_method_handler(
                     servicer.GetPluginInfo,
-                    request_deserializer=protos_dot_csi__pb2.GetPluginInfoRequest.FromString,
-                    response_serializer=protos_dot_csi__pb2.GetPluginInfoResponse.SerializeToString,
+                    request_deserializer=keelfs_dot_protos_dot_csi__pb2.GetPluginInfoRequest.FromString,
+                    response_serializer=keelfs_dot_protos_dot_csi__pb2.GetPluginInfoResponse.SerializeToString,
             ),
             'GetPluginCapabilities': grpc.unary_unary_rpc_method_handler(
                     servicer.GetPluginCapabilities,
-                    request_deserializer=protos_dot_csi__pb2.GetPluginCapabilitiesRequest.FromString,
-                    response_serializer=protos_dot_csi__pb2.GetPluginCapabilitiesResponse.SerializeToString,
+                    request_deserializer=keelfs_dot_protos_dot_csi__pb2.GetPluginCapabilitiesRequest.FromString,
+                    response_serializer=keelfs_dot_protos_dot_csi__pb2.GetPluginCapabilitiesResponse.SerializeToString,
             ),
             'Probe': grpc.unary_unary_rpc_method_handler(
                     servicer.Probe,
-                    request_deserializer=protos_dot_csi__pb2.ProbeRequest.FromString,
-                    response_serializer=protos_dot_csi__pb2.ProbeResponse.SerializeToString,
+                    request_deserializer=keelfs_dot_protos_dot_csi__pb2.ProbeRequest.FromString,
+                    response_serializer=keelfs_dot_protos_dot_csi__pb2.ProbeResponse.SerializeToString,
             ),
     }
     generic_handler = grpc.method_handlers_generic_handler(
@@ -116,8 +116,8 @@ class Identity:
             request,
             target,
             '/csi.v1.Identity/GetPluginInfo',
-            protos_dot_csi__pb2.GetPluginInfoRequest.SerializeToString,
-            protos_dot_csi__pb2.GetPluginInfoResponse.FromString,
+            keelfs_dot_protos_dot_csi__pb2.GetPluginInfoRequest.SerializeToString,
+            keelfs_dot_protos_dot_csi__pb2.GetPluginInfoResponse.FromString,
             options,
             channel_credentials,
             insecure,
@@ -143,8 +143,8 @@ class Identity:
             request,
             target,
             '/csi.v1.Identity/GetPluginCapabilities',
-            protos_dot_csi__pb2.GetPluginCapabilitiesRequest.SerializeToString,
-            protos_dot_csi__pb2.GetPluginCapabilitiesResponse.FromString,
+            keelfs_dot_protos_dot_csi__pb2.GetPluginCapabilitiesRequest.SerializeToString,
+            keelfs_dot_protos_dot_csi__pb2.GetPluginCapabilitiesResponse.FromString,
             options,
             channel_credentials,
             insecure,
@@ -170,8 +170,8 @@ class Identity:
             request,
             target,
             '/csi.v1.Identity/Probe',
-            protos_dot_csi__pb2.ProbeRequest.SerializeToString,
-            protos_dot_csi__pb2.ProbeResponse.FromString,
+            keelfs_dot_protos_dot_csi__pb2.ProbeRequest.SerializeToString,
+            keelfs_dot_protos_dot_csi__pb2.ProbeResponse.FromString,
             options,
             channel_credentials,
             insecure,
@@ -194,43 +194,43 @@ class ControllerStub:
         """
         self.ControllerGetCapabilities = channel.unary_unary(
                 '/csi.v1.Controller/ControllerGetCapabilities',
-                request_serializer=protos_dot_csi__pb2.ControllerGetCapabilitiesRequest.SerializeToString,
-                response_deserializer=protos_dot_csi__pb2.ControllerGetCapabilitiesResponse.FromString,
+                request_serializer=keelfs_dot_protos_dot_csi__pb2.ControllerGetCapabilitiesRequest.SerializeToString,
+                response_deserializer=keelfs_dot_protos_dot_csi__pb2.ControllerGetCapabilitiesResponse.FromString,
                 _registered_method=True)
         self.CreateVolume = channel.unary_unary(
                 '/csi.v1.Controller/CreateVolume',
-                request_serializer=protos_dot_csi__pb2.CreateVolumeRequest.SerializeToString,
-                response_deserializer=protos_dot_csi__pb2.CreateVolumeResponse.FromString,
+                request_serializer=keelfs_dot_protos_dot_csi__pb2.CreateVolumeRequest.SerializeToString,
+                response_deserializer=keelfs_dot_protos_dot_csi__pb2.CreateVolumeResponse.FromString,
                 _registered_method=True)
         self.DeleteVolume = channel.unary_unary(
                 '/csi.v1.Controller/DeleteVolume',
-                request_serializer=protos_dot_csi__pb2.DeleteVolumeRequest.SerializeToString,
-                response_deserializer=protos_dot_csi__pb2.DeleteVolumeResponse.FromString,
+                request_serializer=keelfs_dot_protos_dot_csi__pb2.DeleteVolumeRequest.SerializeToString,
+                response_deserializer=keelfs_dot_protos_dot_csi__pb2.DeleteVolumeResponse.FromString,
                 _registered_method=True)
         self.ControllerExpandVolume = channel.unary_unary(
                 '/csi.v1.Controller/ControllerExpandVolume',
-                request_serializer=protos_dot_csi__pb2.ControllerExpandVolumeRequest.SerializeToString,
-                response_deserializer=protos_dot_csi__pb2.ControllerExpandVolumeResponse.FromString,
+                request_serializer=keelfs_dot_protos_dot_csi__pb2.ControllerExpandVolumeRequest.SerializeToString,
+                response_deserializer=keelfs_dot_protos_dot_csi__pb2.ControllerExpandVolumeResponse.FromString,
                 _registered_method=True)
         self.ValidateVolumeCapabilities = channel.unary_unary(
                 '/csi.v1.Controller/ValidateVolumeCapabilities',
-                request_serializer=protos_dot_csi__pb2.ValidateVolumeCapabilitiesRequest.SerializeToString,
-                response_deserializer=protos_dot_csi__pb2.ValidateVolumeCapabilitiesResponse.FromString,
+                request_serializer=keelfs_dot_protos_dot_csi__pb2.ValidateVolumeCapabilitiesRequest.SerializeToString,
+                response_deserializer=keelfs_dot_protos_dot_csi__pb2.ValidateVolumeCapabilitiesResponse.FromString,
                 _registered_method=True)
         self.CreateSnapshot = channel.unary_unary(
                 '/csi.v1.Controller/CreateSnapshot',
-                request_serializer=protos_dot_csi__pb2.CreateSnapshotRequest.SerializeToString,
-                response_deserializer=protos_dot_csi__pb2.CreateSnapshotResponse.FromString,
+                request_serializer=keelfs_dot_protos_dot_csi__pb2.CreateSnapshotRequest.SerializeToString,
+                response_deserializer=keelfs_dot_protos_dot_csi__pb2.CreateSnapshotResponse.FromString,
                 _registered_method=True)
         self.DeleteSnapshot = channel.unary_unary(
                 '/csi.v1.Controller/DeleteSnapshot',
-                request_serializer=protos_dot_csi__pb2.DeleteSnapshotRequest.SerializeToString,
-                response_deserializer=protos_dot_csi__pb2.DeleteSnapshotResponse.FromString,
+                request_serializer=keelfs_dot_protos_dot_csi__pb2.DeleteSnapshotRequest.SerializeToString,
+                response_deserializer=keelfs_dot_protos_dot_csi__pb2.DeleteSnapshotResponse.FromString,
                 _registered_method=True)
         self.GetSnapshot = channel.unary_unary(
                 '/csi.v1.Controller/GetSnapshot',
-                request_serializer=protos_dot_csi__pb2.GetSnapshotRequest.SerializeToString,
-                response_deserializer=protos_dot_csi__pb2.GetSnapshotResponse.FromString,
+                request_serializer=keelfs_dot_protos_dot_csi__pb2.GetSnapshotRequest.SerializeToString,
+                response_deserializer=keelfs_dot_protos_dot_csi__pb2.GetSnapshotResponse.FromString,
                 _registered_method=True)
 
 
@@ -290,43 +290,43 @@ def add_ControllerServicer_to_server(servicer, server):
     rpc_method_handlers = {
             'ControllerGetCapabilities': grpc.unary_unary_rpc_method_handler(
                     servicer.ControllerGetCapabilities,
-                    request_deserializer=protos_dot_csi__pb2.ControllerGetCapabilitiesRequest.FromString,
-                    response_serializer=protos_dot_csi__pb2.ControllerGetCapabilitiesResponse.SerializeToString,
+                    request_deserializer=keelfs_dot_protos_dot_csi__pb2.ControllerGetCapabilitiesRequest.FromString,
+                    response_serializer=keelfs_dot_protos_dot_csi__pb2.ControllerGetCapabilitiesResponse.SerializeToString,
             ),
             'CreateVolume': grpc.unary_unary_rpc_method_handler(
                     servicer.CreateVolume,
-                    request_deserializer=protos_dot_csi__pb2.CreateVolumeRequest.FromString,
-                    response_serializer=protos_dot_csi__pb2.CreateVolumeResponse.SerializeToString,
+                    request_deserializer=keelfs_dot_protos_dot_csi__pb2.CreateVolumeRequest.FromString,
+                    response_serializer=keelfs_dot_protos_dot_csi__pb2.CreateVolumeResponse.SerializeToString,
             ),
             'DeleteVolume': grpc.unary_unary_rpc_method_handler(
                     servicer.DeleteVolume,
-                    request_deserializer=protos_dot_csi__pb2.DeleteVolumeRequest.FromString,
-                    response_serializer=protos_dot_csi__pb2.DeleteVolumeResponse.SerializeToString,
+                    request_deserializer=keelfs_dot_protos_dot_csi__pb2.DeleteVolumeRequest.FromString,
+                    response_serializer=keelfs_dot_protos_dot_csi__pb2.DeleteVolumeResponse.SerializeToString,
             ),
             'ControllerExpandVolume': grpc.unary_unary_rpc_method_handler(
                     servicer.ControllerExpandVolume,
-                    request_deserializer=protos_dot_csi__pb2.ControllerExpandVolumeRequest.FromString,
-                    response_serializer=protos_dot_csi__pb2.ControllerExpandVolumeResponse.SerializeToString,
+                    request_deserializer=keelfs_dot_protos_dot_csi__pb2.ControllerExpandVolumeRequest.FromString,
+                    response_serializer=keelfs_dot_protos_dot_csi__pb2.ControllerExpandVolumeResponse.SerializeToString,
             ),
             'ValidateVolumeCapabilities': grpc.unary_unary_rpc_method_handler(
                     servicer.ValidateVolumeCapabilities,
-                    request_deserializer=protos_dot_csi__pb2.ValidateVolumeCapabilitiesRequest.FromString,
-                    response_serializer=protos_dot_csi__pb2.ValidateVolumeCapabilitiesResponse.SerializeToString,
+                    request_deserializer=keelfs_dot_protos_dot_csi__pb2.ValidateVolumeCapabilitiesRequest.FromString,
+                    response_serializer=keelfs_dot_protos_dot_csi__pb2.ValidateVolumeCapabilitiesResponse.SerializeToString,
             ),
             'CreateSnapshot': grpc.unary_unary_rpc_method_handler(
                     servicer.CreateSnapshot,
-                    request_deserializer=protos_dot_csi__pb2.CreateSnapshotRequest.FromString,
-                    response_serializer=protos_dot_csi__pb2.CreateSnapshotResponse.SerializeToString,
+                    request_deserializer=keelfs_dot_protos_dot_csi__pb2.CreateSnapshotRequest.FromString,
+                    response_serializer=keelfs_dot_protos_dot_csi__pb2.CreateSnapshotResponse.SerializeToString,
             ),
             'DeleteSnapshot': grpc.unary_unary_rpc_method_handler(
                     servicer.DeleteSnapshot,
-                    request_deserializer=protos_dot_csi__pb2.DeleteSnapshotRequest.FromString,
-                    response_serializer=protos_dot_csi__pb2.DeleteSnapshotResponse.SerializeToString,
+                    request_deserializer=keelfs_dot_protos_dot_csi__pb2.DeleteSnapshotRequest.FromString,
+                    response_serializer=keelfs_dot_protos_dot_csi__pb2.DeleteSnapshotResponse.SerializeToString,
             ),
             'GetSnapshot': grpc.unary_unary_rpc_method_handler(
                     servicer.GetSnapshot,
-                    request_deserializer=protos_dot_csi__pb2.GetSnapshotRequest.FromString,
-                    response_serializer=protos_dot_csi__pb2.GetSnapshotResponse.SerializeToString,
+                    request_deserializer=keelfs_dot_protos_dot_csi__pb2.GetSnapshotRequest.FromString,
+                    response_serializer=keelfs_dot_protos_dot_csi__pb2.GetSnapshotResponse.SerializeToString,
             ),
     }
     generic_handler = grpc.method_handlers_generic_handler(
@@ -354,8 +354,8 @@ class Controller:
             request,
             target,
             '/csi.v1.Controller/ControllerGetCapabilities',
-            protos_dot_csi__pb2.ControllerGetCapabilitiesRequest.SerializeToString,
-            protos_dot_csi__pb2.ControllerGetCapabilitiesResponse.FromString,
+            keelfs_dot_protos_dot_csi__pb2.ControllerGetCapabilitiesRequest.SerializeToString,
+            keelfs_dot_protos_dot_csi__pb2.ControllerGetCapabilitiesResponse.FromString,
             options,
             channel_credentials,
             insecure,
@@ -381,8 +381,8 @@ class Controller:
             request,
             target,
             '/csi.v1.Controller/CreateVolume',
-            protos_dot_csi__pb2.CreateVolumeRequest.SerializeToString,
-            protos_dot_csi__pb2.CreateVolumeResponse.FromString,
+            keelfs_dot_protos_dot_csi__pb2.CreateVolumeRequest.SerializeToString,
+            keelfs_dot_protos_dot_csi__pb2.CreateVolumeResponse.FromString,
             options,
             channel_credentials,
             insecure,
@@ -408,8 +408,8 @@ class Controller:
             request,
             target,
             '/csi.v1.Controller/DeleteVolume',
-            protos_dot_csi__pb2.DeleteVolumeRequest.SerializeToString,
-            protos_dot_csi__pb2.DeleteVolumeResponse.FromString,
+            keelfs_dot_protos_dot_csi__pb2.DeleteVolumeRequest.SerializeToString,
+            keelfs_dot_protos_dot_csi__pb2.DeleteVolumeResponse.FromString,
             options,
             channel_credentials,
             insecure,
@@ -435,8 +435,8 @@ class Controller:
             request,
             target,
             '/csi.v1.Controller/ControllerExpandVolume',
-            protos_dot_csi__pb2.ControllerExpandVolumeRequest.SerializeToString,
-            protos_dot_csi__pb2.ControllerExpandVolumeResponse.FromString,
+            keelfs_dot_protos_dot_csi__pb2.ControllerExpandVolumeRequest.SerializeToString,
+            keelfs_dot_protos_dot_csi__pb2.ControllerExpandVolumeResponse.FromString,
             options,
             channel_credentials,
             insecure,
@@ -462,8 +462,8 @@ class Controller:
             request,
             target,
             '/csi.v1.Controller/ValidateVolumeCapabilities',
-            protos_dot_csi__pb2.ValidateVolumeCapabilitiesRequest.SerializeToString,
-            protos_dot_csi__pb2.ValidateVolumeCapabilitiesResponse.FromString,
+            keelfs_dot_protos_dot_csi__pb2.ValidateVolumeCapabilitiesRequest.SerializeToString,
+            keelfs_dot_protos_dot_csi__pb2.ValidateVolumeCapabilitiesResponse.FromString,
             options,
             channel_credentials,
             insecure,
@@ -489,8 +489,8 @@ class Controller:
             request,
             target,
             '/csi.v1.Controller/CreateSnapshot',
-            protos_dot_csi__pb2.CreateSnapshotRequest.SerializeToString,
-            protos_dot_csi__pb2.CreateSnapshotResponse.FromString,
+            keelfs_dot_protos_dot_csi__pb2.CreateSnapshotRequest.SerializeToString,
+            keelfs_dot_protos_dot_csi__pb2.CreateSnapshotResponse.FromString,
             options,
             channel_credentials,
             insecure,
@@ -516,8 +516,8 @@ class Controller:
             request,
             target,
             '/csi.v1.Controller/DeleteSnapshot',
-            protos_dot_csi__pb2.DeleteSnapshotRequest.SerializeToString,
-            protos_dot_csi__pb2.DeleteSnapshotResponse.FromString,
+            keelfs_dot_protos_dot_csi__pb2.DeleteSnapshotRequest.SerializeToString,
+            keelfs_dot_protos_dot_csi__pb2.DeleteSnapshotResponse.FromString,
             options,
             channel_credentials,
             insecure,
@@ -543,8 +543,8 @@ class Controller:
             request,
             target,
             '/csi.v1.Controller/GetSnapshot',
-            protos_dot_csi__pb2.GetSnapshotRequest.SerializeToString,
-            protos_dot_csi__pb2.GetSnapshotResponse.FromString,
+            keelfs_dot_protos_dot_csi__pb2.GetSnapshotRequest.SerializeToString,
+            keelfs_dot_protos_dot_csi__pb2.GetSnapshotResponse.FromString,
             options,
             channel_credentials,
             insecure,
@@ -567,38 +567,38 @@ class NodeStub:
         """
         self.NodeGetCapabilities = channel.unary_unary(
                 '/csi.v1.Node/NodeGetCapabilities',
-                request_serializer=protos_dot_csi__pb2.NodeGetCapabilitiesRequest.SerializeToString,
-                response_deserializer=protos_dot_csi__pb2.NodeGetCapabilitiesResponse.FromString,
+                request_serializer=keelfs_dot_protos_dot_csi__pb2.NodeGetCapabilitiesRequest.SerializeToString,
+                response_deserializer=keelfs_dot_protos_dot_csi__pb2.NodeGetCapabilitiesResponse.FromString,
                 _registered_method=True)
         self.NodeGetInfo = channel.unary_unary(
                 '/csi.v1.Node/NodeGetInfo',
-                request_serializer=protos_dot_csi__pb2.NodeGetInfoRequest.SerializeToString,
-                response_deserializer=protos_dot_csi__pb2.NodeGetInfoResponse.FromString,
+                request_serializer=keelfs_dot_protos_dot_csi__pb2.NodeGetInfoRequest.SerializeToString,
+                response_deserializer=keelfs_dot_protos_dot_csi__pb2.NodeGetInfoResponse.FromString,
                 _registered_method=True)
         self.NodeStageVolume = channel.unary_unary(
                 '/csi.v1.Node/NodeStageVolume',
-                request_serializer=protos_dot_csi__pb2.NodeStageVolumeRequest.SerializeToString,
-                response_deserializer=protos_dot_csi__pb2.NodeStageVolumeResponse.FromString,
+                request_serializer=keelfs_dot_protos_dot_csi__pb2.NodeStageVolumeRequest.SerializeToString,
+                response_deserializer=keelfs_dot_protos_dot_csi__pb2.NodeStageVolumeResponse.FromString,
                 _registered_method=True)
         self.NodeUnstageVolume = channel.unary_unary(
                 '/csi.v1.Node/NodeUnstageVolume',
-                request_serializer=protos_dot_csi__pb2.NodeUnstageVolumeRequest.SerializeToString,
-                response_deserializer=protos_dot_csi__pb2.NodeUnstageVolumeResponse.FromString,
+                request_serializer=keelfs_dot_protos_dot_csi__pb2.NodeUnstageVolumeRequest.SerializeToString,
+                response_deserializer=keelfs_dot_protos_dot_csi__pb2.NodeUnstageVolumeResponse.FromString,
                 _registered_method=True)
         self.NodePublishVolume = channel.unary_unary(
                 '/csi.v1.Node/NodePublishVolume',
-                request_serializer=protos_dot_csi__pb2.NodePublishVolumeRequest.SerializeToString,
-                response_deserializer=protos_dot_csi__pb2.NodePublishVolumeResponse.FromString,
+                request_serializer=keelfs_dot_protos_dot_csi__pb2.NodePublishVolumeRequest.SerializeToString,
+                response_deserializer=keelfs_dot_protos_dot_csi__pb2.NodePublishVolumeResponse.FromString,
                 _registered_method=True)
         self.NodeUnpublishVolume = channel.unary_unary(
                 '/csi.v1.Node/NodeUnpublishVolume',
-                request_serializer=protos_dot_csi__pb2.NodeUnpublishVolumeRequest.SerializeToString,
-                response_deserializer=protos_dot_csi__pb2.NodeUnpublishVolumeResponse.FromString,
+                request_serializer=keelfs_dot_protos_dot_csi__pb2.NodeUnpublishVolumeRequest.SerializeToString,
+                response_deserializer=keelfs_dot_protos_dot_csi__pb2.NodeUnpublishVolumeResponse.FromString,
                 _registered_method=True)
         self.NodeGetVolumeStats = channel.unary_unary(
                 '/csi.v1.Node/NodeGetVolumeStats',
-                request_serializer=protos_dot_csi__pb2.NodeGetVolumeStatsRequest.SerializeToString,
-                response_deserializer=protos_dot_csi__pb2.NodeGetVolumeStatsResponse.FromString,
+                request_serializer=keelfs_dot_protos_dot_csi__pb2.NodeGetVolumeStatsRequest.SerializeToString,
+                response_deserializer=keelfs_dot_protos_dot_csi__pb2.NodeGetVolumeStatsResponse.FromString,
                 _registered_method=True)
 
 
@@ -652,38 +652,38 @@ def add_NodeServicer_to_server(servicer, server):
     rpc_method_handlers = {
             'NodeGetCapabilities': grpc.unary_unary_rpc_method_handler(
                     servicer.NodeGetCapabilities,
-                    request_deserializer=protos_dot_csi__pb2.NodeGetCapabilitiesRequest.FromString,
-                    response_serializer=protos_dot_csi__pb2.NodeGetCapabilitiesResponse.SerializeToString,
+                    request_deserializer=keelfs_dot_protos_dot_csi__pb2.NodeGetCapabilitiesRequest.FromString,
+                    response_serializer=keelfs_dot_protos_dot_csi__pb2.NodeGetCapabilitiesResponse.SerializeToString,
             ),
             'NodeGetInfo': grpc.unary_unary_rpc_method_handler(
                     servicer.NodeGetInfo,
-                    request_deserializer=protos_dot_csi__pb2.NodeGetInfoRequest.FromString,
-                    response_serializer=protos_dot_csi__pb2.NodeGetInfoResponse.SerializeToString,
+                    request_deserializer=keelfs_dot_protos_dot_csi__pb2.NodeGetInfoRequest.FromString,
+                    response_serializer=keelfs_dot_protos_dot_csi__pb2.NodeGetInfoResponse.SerializeToString,
             ),
             'NodeStageVolume': grpc.unary_unary_rpc_method_handler(
                     servicer.NodeStageVolume,
-                    request_deserializer=protos_dot_csi__pb2.NodeStageVolumeRequest.FromString,
-                    response_serializer=protos_dot_csi__pb2.NodeStageVolumeResponse.SerializeToString,
+                    request_deserializer=keelfs_dot_protos_dot_csi__pb2.NodeStageVolumeRequest.FromString,
+                    response_serializer=keelfs_dot_protos_dot_csi__pb2.NodeStageVolumeResponse.SerializeToString,
             ),
             'NodeUnstageVolume': grpc.unary_unary_rpc_method_handler(
                     servicer.NodeUnstageVolume,
-                    request_deserializer=protos_dot_csi__pb2.NodeUnstageVolumeRequest.FromString,
-                    response_serializer=protos_dot_csi__pb2.NodeUnstageVolumeResponse.SerializeToString,
+                    request_deserializer=keelfs_dot_protos_dot_csi__pb2.NodeUnstageVolumeRequest.FromString,
+                    response_serializer=keelfs_dot_protos_dot_csi__pb2.NodeUnstageVolumeResponse.SerializeToString,
             ),
             'NodePublishVolume': grpc.unary_unary_rpc_method_handler(
                     servicer.NodePublishVolume,
-                    request_deserializer=protos_dot_csi__pb2.NodePublishVolumeRequest.FromString,
-                    response_serializer=protos_dot_csi__pb2.NodePublishVolumeResponse.SerializeToString,
+                    request_deserializer=keelfs_dot_protos_dot_csi__pb2.NodePublishVolumeRequest.FromString,
+                    response_serializer=keelfs_dot_protos_dot_csi__pb2.NodePublishVolumeResponse.SerializeToString,
             ),
             'NodeUnpublishVolume': grpc.unary_unary_rpc_method_handler(
                     servicer.NodeUnpublishVolume,
-                    request_deserializer=protos_dot_csi__pb2.NodeUnpublishVolumeRequest.FromString,
-                    response_serializer=protos_dot_csi__pb2.NodeUnpublishVolumeResponse.SerializeToString,
+                    request_deserializer=keelfs_dot_protos_dot_csi__pb2.NodeUnpublishVolumeRequest.FromString,
+                    response_serializer=keelfs_dot_protos_dot_csi__pb2.NodeUnpublishVolumeResponse.SerializeToString,
             ),
             'NodeGetVolumeStats': grpc.unary_unary_rpc_method_handler(
                     servicer.NodeGetVolumeStats,
-                    request_deserializer=protos_dot_csi__pb2.NodeGetVolumeStatsRequest.FromString,
-                    response_serializer=protos_dot_csi__pb2.NodeGetVolumeStatsResponse.SerializeToString,
+                    request_deserializer=keelfs_dot_protos_dot_csi__pb2.NodeGetVolumeStatsRequest.FromString,
+                    response_serializer=keelfs_dot_protos_dot_csi__pb2.NodeGetVolumeStatsResponse.SerializeToString,
             ),
     }
     generic_handler = grpc.method_handlers_generic_handler(
@@ -711,8 +711,8 @@ class Node:
             request,
             target,
             '/csi.v1.Node/NodeGetCapabilities',
-            protos_dot_csi__pb2.NodeGetCapabilitiesRequest.SerializeToString,
-            protos_dot_csi__pb2.NodeGetCapabilitiesResponse.FromString,
+            keelfs_dot_protos_dot_csi__pb2.NodeGetCapabilitiesRequest.SerializeToString,
+            keelfs_dot_protos_dot_csi__pb2.NodeGetCapabilitiesResponse.FromString,
             options,
             channel_credentials,
             insecure,
@@ -738,8 +738,8 @@ class Node:
             request,
             target,
             '/csi.v1.Node/NodeGetInfo',
-            protos_dot_csi__pb2.NodeGetInfoRequest.SerializeToString,
-            protos_dot_csi__pb2.NodeGetInfoResponse.FromString,
+            keelfs_dot_protos_dot_csi__pb2.NodeGetInfoRequest.SerializeToString,
+            keelfs_dot_protos_dot_csi__pb2.NodeGetInfoResponse.FromString,
             options,
             channel_credentials,
             insecure,
@@ -765,8 +765,8 @@ class Node:
             request,
             target,
             '/csi.v1.Node/NodeStageVolume',
-            protos_dot_csi__pb2.NodeStageVolumeRequest.SerializeToString,
-            protos_dot_csi__pb2.NodeStageVolumeResponse.FromString,
+            keelfs_dot_protos_dot_csi__pb2.NodeStageVolumeRequest.SerializeToString,
+            keelfs_dot_protos_dot_csi__pb2.NodeStageVolumeResponse.FromString,
             options,
             channel_credentials,
             insecure,
@@ -792,8 +792,8 @@ class Node:
             request,
             target,
             '/csi.v1.Node/NodeUnstageVolume',
-            protos_dot_csi__pb2.NodeUnstageVolumeRequest.SerializeToString,
-            protos_dot_csi__pb2.NodeUnstageVolumeResponse.FromString,
+            keelfs_dot_protos_dot_csi__pb2.NodeUnstageVolumeRequest.SerializeToString,
+            keelfs_dot_protos_dot_csi__pb2.NodeUnstageVolumeResponse.FromString,
             options,
             channel_credentials,
             insecure,
@@ -819,8 +819,8 @@ class Node:
             request,
             target,
             '/csi.v1.Node/NodePublishVolume',
-            protos_dot_csi__pb2.NodePublishVolumeRequest.SerializeToString,
-            protos_dot_csi__pb2.NodePublishVolumeResponse.FromString,
+            keelfs_dot_protos_dot_csi__pb2.NodePublishVolumeRequest.SerializeToString,
+            keelfs_dot_protos_dot_csi__pb2.NodePublishVolumeResponse.FromString,
             options,
             channel_credentials,
             insecure,
@@ -846,8 +846,8 @@ class Node:
             request,
             target,
             '/csi.v1.Node/NodeUnpublishVolume',
-            protos_dot_csi__pb2.NodeUnpublishVolumeRequest.SerializeToString,
-            protos_dot_csi__pb2.NodeUnpublishVolumeResponse.FromString,
+            keelfs_dot_protos_dot_csi__pb2.NodeUnpublishVolumeRequest.SerializeToString,
+            keelfs_dot_protos_dot_csi__pb2.NodeUnpublishVolumeResponse.FromString,
             options,
             channel_credentials,
             insecure,
@@ -873,8 +873,8 @@ class Node:
             request,
             target,
             '/csi.v1.Node/NodeGetVolumeStats',
-            protos_dot_csi__pb2.NodeGetVolumeStatsRequest.SerializeToString,
-            protos_dot_csi__pb2.NodeGetVolumeStatsResponse.FromString,
+            keelfs_dot_protos_dot_csi__pb2.NodeGetVolumeStatsRequest.SerializeToString,
+            keelfs_dot_protos_dot_csi__pb2.NodeGetVolumeStatsResponse.FromString,
             options,
             channel_credentials,
             insecure,

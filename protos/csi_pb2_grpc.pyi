@@ -8,7 +8,7 @@ Calls that are missing here get UNIMPLEMENTED. Never log a field named `secrets`
 
 from collections import abc as _abc
 from grpc import aio as _aio
-from protos import csi_pb2 as _csi_pb2
+from keelfs.protos import csi_pb2 as _csi_pb2
 import abc as _abc_1
 import grpc as _grpc
 import sys

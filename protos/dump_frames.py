@@ -14,12 +14,10 @@ from __future__ import annotations
 
 import struct
 import zlib
-from typing import TYPE_CHECKING, Final, NamedTuple
+from collections.abc import Callable, Iterator
+from typing import Final, NamedTuple
 
-from protos.errors import FormatError
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
+from keelfs.protos.errors import FormatError
 
 MAGIC: Final = b"KEELDUMP"
 VERSION: Final = 1

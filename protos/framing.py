@@ -4,7 +4,8 @@
     frame   = length message        length: 4 bytes, big-endian, of the message alone
 
 The message is a ClientFrame or a ServerFrame of meta.proto. A frame of length 0 is a ping of the client, and the server's
-answer to it. docs/internals/client-protocol.md tells the rest. A length is judged before anything is allocated for it, and what is held of an
+answer to it. docs/internals/client-protocol.md tells the rest.
+A length is judged before anything is allocated for it, and what is held of an
 unfinished frame is never more than what has arrived.
 """
 
@@ -12,7 +13,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from protos.errors import FormatError
+from keelfs.protos.errors import FormatError
 
 MAGIC: Final = b"KEELFS1\n"
 LENGTH_BYTES: Final = 4

@@ -15,7 +15,7 @@ Rules
  - ClientFrame.acked_seq = n promises that every seq <= n was answered; the server may forget those results.
  - Names are raw bytes, 1..255 of them, without '/' and NUL. Times are nanoseconds since the epoch, signed.
  - Attributes travel as the fixed layout of protos/attr_layout.py (bytes), because a listing holds thousands of them.
- - Unknown fields are ignored; an unknown operation is answered with ENOSYS; limits are in docs/WIRE.md.
+ - Unknown fields are ignored; an unknown operation is answered with ENOSYS; limits are in docs/internals/client-protocol.md.
 """
 
 from collections import abc as _abc
@@ -48,7 +48,7 @@ class _ConsistencyEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_Consisten
     """what the source has when it is asked"""
 
 class Consistency(_Consistency, metaclass=_ConsistencyEnumTypeWrapper):
-    """What a mount at a mirror wants (docs/MIRRORS.md). Elsewhere it makes no difference."""
+    """What a mount at a mirror wants (docs/concepts/mirrors.md). Elsewhere it makes no difference."""
 
 SESSION: Consistency.ValueType  # 0
 """the mirror's state, which has all that this session has changed; changes go to the source"""
@@ -166,11 +166,11 @@ class Attach(_message.Message):
     acknowledges: _builtins.bool
     """this client sends `heard`: the answers to others' changes wait for it"""
     leases: _builtins.bool
-    """this client may hold directories exclusively (docs/WIRE.md, "Leases")"""
+    """this client may hold directories exclusively (docs/internals/client-protocol.md, "Leases")"""
     new_secret: _builtins.bytes
     """for a new session: 32 random bytes, its secret. Sent again, they give the same session again"""
     token: _builtins.str
-    """counts instead of the connection's certificate (docs/GRANTS.md)"""
+    """counts instead of the connection's certificate (docs/concepts/grants.md)"""
     unseals: _builtins.int
     """1: this client knows compressed and encrypted objects; 2: encrypted spills too"""
     wakes: _builtins.bool
@@ -300,7 +300,7 @@ class Attached(_message.Message):
     cluster: _builtins.str
     """the id of the cluster that owns the data; at a mirror its source's"""
     grant_json: _builtins.str
-    """what this stream may do (metaserver/core/access/grant.py)"""
+    """what this stream may do (keelfs/core/access/grant.py)"""
     @_builtins.property
     def addresses(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """where the cluster's nodes serve clients, host:port each, this node's own among them"""
@@ -389,7 +389,7 @@ Global___ServerFrame: _TypeAlias = ServerFrame  # noqa: Y015
 
 @_typing.final
 class End(_message.Message):
-    """How a stream ends; the table in docs/WIRE.md."""
+    """How a stream ends; the table in docs/internals/client-protocol.md."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -1034,7 +1034,7 @@ Global___Access: _TypeAlias = Access  # noqa: Y015
 
 @_typing.final
 class ReserveRoom(_message.Message):
-    """Room below limits on bytes, for what is written and not committed yet (docs/QUOTAS.md). -> first: the pool that it is in, 0 = the
+    """Room below limits on bytes, for what is written and not committed yet (docs/concepts/quotas.md). -> first: the pool that it is in, 0 = the
     file is under no such limit; count: bytes granted, fewer than `least` when there are no more. EDQUOT, ENOSPC: none is left.
     EAGAIN: others were asked to return what they do not use; ask again.
     """
@@ -1165,7 +1165,7 @@ Global___ResolvePath: _TypeAlias = ResolvePath  # noqa: Y015
 
 @_typing.final
 class StoreOwner(_message.Message):
-    """For volumes with presigned URLs (docs/WIRE.md). `offset` is any byte of the file's extent of `slice`.
+    """For volumes with presigned URLs (docs/internals/client-protocol.md). `offset` is any byte of the file's extent of `slice`.
     the client has found this foreign record in the volume's store; empty: no longer
     """
 
@@ -1318,7 +1318,7 @@ class BlockUrls(_message.Message):
     GET_FIELD_NUMBER: _builtins.int
     PUT_FIELD_NUMBER: _builtins.int
     key: _builtins.str
-    """the object's name (docs/OBJECTS.md)"""
+    """the object's name (docs/internals/objects.md)"""
     @_builtins.property
     def get(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """one for each store of the volume, nearest first"""
@@ -1344,7 +1344,7 @@ Global___BlockUrls: _TypeAlias = BlockUrls  # noqa: Y015
 
 @_typing.final
 class JoinGroup(_message.Message):
-    """Cache groups (docs/CACHE_GROUPS.md). A member joins on each stream; Notification.group_changed follows unless it knows the list."""
+    """Cache groups (docs/concepts/cache-groups.md). A member joins on each stream; Notification.group_changed follows unless it knows the list."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -1821,7 +1821,7 @@ class NewSlice(_message.Message):
     a pack: an earlier commit of this session gave the slice an owner, and it still has one
     """
     digests: _builtins.bytes
-    """32 bytes for each block of a new slice, or none (docs/OBJECTS.md)"""
+    """32 bytes for each block of a new slice, or none (docs/internals/objects.md)"""
     def __init__(
         self,
         *,
@@ -2716,7 +2716,7 @@ Global___Response: _TypeAlias = Response  # noqa: Y015
 
 @_typing.final
 class Lease(_message.Message):
-    """An exclusive lease on a directory (docs/WIRE.md, "Leases")."""
+    """An exclusive lease on a directory (docs/internals/client-protocol.md, "Leases")."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -2727,7 +2727,7 @@ class Lease(_message.Message):
     LIMIT_FIELD_NUMBER: _builtins.int
     ino: _builtins.int
     format: _builtins.int
-    """of the records (docs/KEYSPACE.md); a client that has another one returns the lease"""
+    """of the records (docs/internals/keyspace.md); a client that has another one returns the lease"""
     limit: _builtins.bytes
     """identifies the innermost quota that applies; empty: none does"""
     @_builtins.property

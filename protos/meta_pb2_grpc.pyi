@@ -15,7 +15,7 @@ Rules
  - ClientFrame.acked_seq = n promises that every seq <= n was answered; the server may forget those results.
  - Names are raw bytes, 1..255 of them, without '/' and NUL. Times are nanoseconds since the epoch, signed.
  - Attributes travel as the fixed layout of protos/attr_layout.py (bytes), because a listing holds thousands of them.
- - Unknown fields are ignored; an unknown operation is answered with ENOSYS; limits are in docs/WIRE.md.
+ - Unknown fields are ignored; an unknown operation is answered with ENOSYS; limits are in docs/internals/client-protocol.md.
 """
 
 from collections import abc as _abc

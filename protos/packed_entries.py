@@ -4,14 +4,12 @@ from __future__ import annotations
 
 import errno
 import zlib
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from google.protobuf.message import DecodeError
 
-from protos.framing import SERVER_FRAME_BYTES_MAX
-
-if TYPE_CHECKING:
-    from protos import meta_pb2
+from keelfs.protos import meta_pb2
+from keelfs.protos.framing import SERVER_FRAME_BYTES_MAX
 
 _LEVEL: Final = 1  # higher ones take several times as long, and save little
 

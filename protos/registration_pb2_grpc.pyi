@@ -7,7 +7,7 @@ Kubernetes defines the package, the names and the numbers.
 
 from collections import abc as _abc
 from grpc import aio as _aio
-from protos import registration_pb2 as _registration_pb2
+from keelfs.protos import registration_pb2 as _registration_pb2
 import abc as _abc_1
 import grpc as _grpc
 import sys

@@ -2,16 +2,14 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any
+import asyncio
+from collections.abc import Callable
+from typing import Any
 
-from raft.errors import NotLeader, Refused, ReplicationError, Stopped
+from keelfs.raft.errors import NotLeader, Refused, ReplicationError, Stopped
 
-if TYPE_CHECKING:
-    import asyncio
-    from collections.abc import Callable
-
-    #: Receives the result of StateMachine.apply, or a ReplicationError.
-    Done = Callable[[Any], None]
+#: Receives the result of StateMachine.apply, or a ReplicationError.
+Done = Callable[[Any], None]
 
 
 def settle(future: asyncio.Future[Any], outcome: object) -> None:

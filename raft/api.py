@@ -19,8 +19,8 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Mapping
     from pathlib import Path
 
-    from raft.answers import Done
-    from raft.consensus.membership import Member, Membership
+    from keelfs.raft.answers import Done
+    from keelfs.raft.consensus.membership import Member, Membership
 
 #: See StateMachine.apply.
 UNFINISHED: Final = object()

@@ -30,39 +30,32 @@ import random
 import shutil
 import time
 from collections import deque
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final, TypeVar, TypeVarTuple
+from pathlib import Path
+from typing import Any, Final, TypeVar, TypeVarTuple
 
-from raft.answers import settle
-from raft.api import UNFINISHED, PeerProgress, ReplicatorStatus
-from raft.consensus.node import RaftNode
-from raft.consensus.timing import Flow, Timing
-from raft.consensus.upstream import LEADER
-from raft.errors import LogCorrupt, Refused, ReplicationError, StateWrong, Stopped
-from raft.log.base import FILE_NAME as BASE_NAME
-from raft.log.disk import Disk, RealDisk
-from raft.log.identity import Identity, load_identity
-from raft.log.journal import Journal, JournalOptions
-from raft.log.record import DATA, MARKER, NOOP, PAYLOAD_MAX
-from raft.log.syncer import Syncer
-from raft.offline import quarantine
-from raft.peer.peer_book import PeerBook
-from raft.peer.peer_transport import HelloState, PeerTransport
-from raft.snapshot.snapshots import Snapshots
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping, Sequence
-    from pathlib import Path
-
-    from raft.answers import Done
-    from raft.api import StateMachine
-    from raft.consensus.membership import Member, Membership
-    from raft.consensus.messages import Message, SnapshotMeta
-    from raft.log.record import Entry
-    from raft.log.sync_policy import SyncPolicy
-    from raft.log.syncer import SyncCounters
-    from raft.peer.tls import TlsFiles
+from keelfs.raft.answers import Done, settle
+from keelfs.raft.api import UNFINISHED, PeerProgress, ReplicatorStatus, StateMachine
+from keelfs.raft.consensus.membership import Member, Membership
+from keelfs.raft.consensus.messages import Message, SnapshotMeta
+from keelfs.raft.consensus.node import RaftNode
+from keelfs.raft.consensus.timing import Flow, Timing
+from keelfs.raft.consensus.upstream import LEADER
+from keelfs.raft.errors import LogCorrupt, Refused, ReplicationError, StateWrong, Stopped
+from keelfs.raft.log.base import FILE_NAME as BASE_NAME
+from keelfs.raft.log.disk import Disk, RealDisk
+from keelfs.raft.log.identity import Identity, load_identity
+from keelfs.raft.log.journal import Journal, JournalOptions
+from keelfs.raft.log.record import DATA, MARKER, NOOP, PAYLOAD_MAX, Entry
+from keelfs.raft.log.sync_policy import SyncPolicy
+from keelfs.raft.log.syncer import SyncCounters, Syncer
+from keelfs.raft.offline import quarantine
+from keelfs.raft.peer.peer_book import PeerBook
+from keelfs.raft.peer.peer_transport import HelloState, PeerTransport
+from keelfs.raft.snapshot.snapshots import Snapshots
+from keelfs.tls.contexts import TlsFiles
 
 log = logging.getLogger(__name__)
 T = TypeVar("T")

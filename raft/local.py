@@ -17,27 +17,21 @@ import logging
 import os
 import time
 from collections import deque
+from collections.abc import Callable
 from dataclasses import dataclass, field
 from functools import partial
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import Any, NamedTuple
 
-from raft.answers import settle
-from raft.api import UNFINISHED, ReplicatorStatus
-from raft.errors import LogCorrupt, Refused, ReplicationError, Stopped
-from raft.log.disk import Disk, RealDisk
-from raft.log.identity import Identity, load_or_create
-from raft.log.record import DATA, MARKER, PAYLOAD_MAX, Entry, record_size
-from raft.log.syncer import Syncer
-from raft.log.wal import Wal, WalOptions
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from raft.answers import Done
-    from raft.api import StateMachine
-    from raft.log.spares import Housekeeper
-    from raft.log.sync_policy import SyncPolicy
-    from raft.log.syncer import SyncCounters
+from keelfs.raft.answers import Done, settle
+from keelfs.raft.api import UNFINISHED, ReplicatorStatus, StateMachine
+from keelfs.raft.errors import LogCorrupt, Refused, ReplicationError, Stopped
+from keelfs.raft.log.disk import Disk, RealDisk
+from keelfs.raft.log.identity import Identity, load_or_create
+from keelfs.raft.log.record import DATA, MARKER, PAYLOAD_MAX, Entry, record_size
+from keelfs.raft.log.spares import Housekeeper
+from keelfs.raft.log.sync_policy import SyncPolicy
+from keelfs.raft.log.syncer import SyncCounters, Syncer
+from keelfs.raft.log.wal import Wal, WalOptions
 
 TERM = 1
 log = logging.getLogger(__name__)
@@ -61,7 +55,8 @@ class _Proposal(NamedTuple):
 
 
 class LocalReplicator:
-    """Implements raft.api.Replicator on one directory. `failed` resolves to the reason when the replicator stops by itself."""
+    """Implements keelfs.raft.api.Replicator on one directory.
+    `failed` resolves to the reason when the replicator stops by itself."""
 
     failed: asyncio.Future[ReplicationError]
     identity: Identity

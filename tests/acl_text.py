@@ -1,6 +1,6 @@
 """Access control lists as people write them, `u::rwx,u:1000:rw-,g::r-x,m::rwx,o::---`, to and from an attribute's bytes.
 
-Written from linux/posix_acl_xattr.h without a look at metaserver/core/inode/acl.py, which it is compared with.
+Written from linux/posix_acl_xattr.h without a look at keelfs/core/inode/acl.py, which it is compared with.
 """
 
 from __future__ import annotations

@@ -21,36 +21,31 @@ A server inside the test's own process is in tests/metaserver/stream_peer.py (`s
 
 from __future__ import annotations
 
+import contextlib
 import fnmatch
 import json
 import os
 import signal
 import subprocess
+from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final, Self
+from types import TracebackType
+from typing import Any, Final, Self
 
-from fuseclient.errors import ClientError
-from fuseclient.session.meta_client import MetaClient
-from fuseclient.volume_url import VolumeUrl
 from jepsen.founding import found_cluster, make_certificates
 from jepsen.programs import Program, start_all
-from keelfs import own_certificates
-from keelfs.admin_client import admin
-from keelfs.node import cluster_view, local_plan, state_comparison
-from keelfs.node.cluster_view import Level
-from keelfs.node.embedded import free_port_pair
-from keelfs.node.local_plan import LocalNode, LocalPlan
-from keelfs.settings import settings
+from keelfs.admin.node import cluster_view, local_plan, state_comparison
+from keelfs.admin.node.cluster_view import ClusterView, Level
+from keelfs.admin.node.embedded import free_port_pair
+from keelfs.admin.node.local_plan import LocalNode, LocalPlan
+from keelfs.admin_client import AdminClient, admin
+from keelfs.base.errors import ClientError
+from keelfs.client.session.meta_client import MetaClient
+from keelfs.client.volume_url import VolumeUrl
+from keelfs.config import own_certificates
+from keelfs.config.settings import settings
 from tests.waiting import DEADLINE_S, wait_for
 from tests.zygote import zygote
-
-if TYPE_CHECKING:
-    import contextlib
-    from collections.abc import Iterable, Mapping, Sequence
-    from types import TracebackType
-
-    from keelfs.admin_client import AdminClient
-    from keelfs.node.cluster_view import ClusterView
 
 VOLUME: Final = "test"
 #: Of volumes whose test chooses none. KEELFS_TEST_MODE is `leases`, `dirsync` or `sync` (docs/internals/testing.md).

@@ -7,8 +7,9 @@ import os
 import signal
 import subprocess
 import tempfile
+from collections.abc import Iterator
 from pathlib import Path
-from typing import TYPE_CHECKING, Final
+from typing import Final
 from unittest import mock
 
 import pytest
@@ -17,9 +18,6 @@ from hypothesis import HealthCheck, settings
 from tests import groups
 from tests.cluster import DURABILITY, Cluster
 from tests.zygote import zygote
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
 
 #: What mounts for real: every test whose file begins so.
 REAL: Final = (
@@ -64,7 +62,7 @@ settings.load_profile("patient")
 def privileges(monkeypatch: pytest.MonkeyPatch) -> None:
     """Process 2 has every capability and no other one has any, whoever runs the tests. Real processes are asked in
     tests/fuse/test_fuse_privileges.py."""
-    monkeypatch.setattr("fuseclient.permission.capabilities_of", lambda pid: -1 if pid == 2 else 0)
+    monkeypatch.setattr("keelfs.client.permission.capabilities_of", lambda pid: -1 if pid == 2 else 0)
 
 
 @pytest.fixture(scope="module", autouse=True)

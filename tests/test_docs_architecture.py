@@ -10,25 +10,23 @@ import socket
 import struct
 import sys
 import threading
+from collections.abc import Callable
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from types import FrameType
+from typing import Any
 
 import pytest
 
-from fuseclient.data.data_path import StoreDataPath
-from fuseclient.data.settings import DataSettings
-from fuseclient.filesystem import FileSystem
-from fuseclient.kernel import protocol as p
-from fuseclient.kernel.loop import KernelDriver
-from fuseclient.objects.stores import open_store
-from fuseclient.session.meta_client import MetaClient
-from fuseclient.session.slice_service import MetaSliceService
-from fuseclient.volume_url import VolumeUrl
+from keelfs.client.data.data_path import StoreDataPath
+from keelfs.client.data.settings import DataSettings
+from keelfs.client.filesystem import FileSystem
+from keelfs.client.session.meta_client import MetaClient
+from keelfs.client.session.slice_service import MetaSliceService
+from keelfs.client.volume_url import VolumeUrl
+from keelfs.fuseclient.kernel import protocol as p
+from keelfs.fuseclient.kernel.loop import KernelDriver
+from keelfs.objects.stores import open_store
 from tests.metaserver.stream_peer import serving
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-    from types import FrameType
 
 ROOT = Path(__file__).resolve().parent.parent
 ARCHITECTURE = ROOT / "docs" / "ARCHITECTURE.md"

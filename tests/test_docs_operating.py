@@ -1,4 +1,5 @@
-"""docs/reference/ and docs/operations/clusters.md say what the program does: their tables are compared with the command line, the
+"""docs/reference/ and docs/operations/clusters.md say what the program does: their tables are compared with the command line,
+the
 settings, the exit codes and the JSON documents. Nothing may be missing and nothing invented, and options are described in the
 same words as in `--help`."""
 
@@ -14,29 +15,29 @@ import pytest
 import typer
 from typer.testing import CliRunner
 
-from fuseclient.mount import OPTIONS as MOUNT_OPTIONS
-from fuseclient.objects import garbage
-from fuseclient.statistics.operation_log import Batch, Operation
+from keelfs.admin.node import cluster_view, node_directory, node_settings, state_comparison
+from keelfs.admin.volume.cloning import Cloned
+from keelfs.admin.volume.compaction import Report
+from keelfs.admin.volume.quota_check import Recount
+from keelfs.base.exit_codes import ExitCode
 from keelfs.changes import Change
-from keelfs.commands import certs, changelog, clone, compact, gc, info, mirror, quota, status, summary, volume
-from keelfs.commands.bench import Row
-from keelfs.commands.cluster import snapshot, state, verify
-from keelfs.commands.observe import requests
-from keelfs.exit_codes import ExitCode
-from keelfs.main import make_app
-from keelfs.node import cluster_view, node_directory, node_settings, state_comparison
-from keelfs.settings import Settings
-from keelfs.volume.cloning import Cloned
-from keelfs.volume.compaction import Report
-from keelfs.volume.quota_check import Recount
-from metaserver import config
-from metaserver.settings import fill
-from protos import admin_pb2, changelog_pb2
-from protos.attr_layout import ATTR_BYTES
-from raft.consensus.membership import Member, initial
-from raft.log.disk import RealDisk
-from raft.peer.certificates import make_ca
-from raft.snapshot.snapshot_file import SnapshotHeader, write
+from keelfs.cli.commands import certs, changelog, clone, compact, gc, info, mirror, quota, status, summary, volume
+from keelfs.cli.commands.bench import Row
+from keelfs.cli.commands.cluster import snapshot, state, verify
+from keelfs.cli.commands.observe import requests
+from keelfs.cli.main import make_app
+from keelfs.client.statistics.operation_log import Batch, Operation
+from keelfs.config.settings import Settings
+from keelfs.fuseclient.mount import OPTIONS as MOUNT_OPTIONS
+from keelfs.metaserver import config
+from keelfs.metaserver.settings import fill
+from keelfs.objects import garbage
+from keelfs.protos import admin_pb2, changelog_pb2
+from keelfs.protos.attr_layout import ATTR_BYTES
+from keelfs.raft.consensus.membership import Member, initial
+from keelfs.raft.log.disk import RealDisk
+from keelfs.raft.snapshot.snapshot_file import SnapshotHeader, write
+from keelfs.tls.certificates import make_ca
 from tests.keelfs.fake_admin import FakeCluster, FakeNode, admin_of
 
 DOCS = Path(__file__).resolve().parent.parent / "docs"

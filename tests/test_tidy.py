@@ -22,11 +22,11 @@ MODULES = sorted(
 MAY_IMPORT = {
     "protos": set(),
     "raft": {"protos"},
-    "metaserver/core": {"protos.errors"},
-    "metaserver/store": {"metaserver.core"},
+    "metaserver/core": {"keelfs.protos.errors"},
+    "metaserver/store": {"keelfs.core"},
     "metaserver": {"raft", "protos"},
     "fuseclient": {"protos"},
-    "fuseclient/lease": {"fuseclient", "protos", "metaserver.core", "metaserver.wire", "metaserver.lease"},
+    "fuseclient/lease": {"fuseclient", "protos", "keelfs.core", "keelfs.protocol.wire", "keelfs.metaserver.lease"},
     "keelfs": {"metaserver", "fuseclient", "protos", "raft"},
     "bench": {"fuseclient", "protos", "metaserver", "raft", "keelfs"},
     "bench/models": {"bench", "jepsen.errors", "jepsen.network", "jepsen.late_packets", "raft"},
@@ -40,22 +40,22 @@ MAY_IMPORT = {
 ONLY_IN = {
     "pysyncobj": ("raft/",),
     "lmdb": ("metaserver/store/lmdb_store.py", "metaserver/store/"),
-    "boto3": ("fuseclient/objects/", "keelfs/transfer/uploads.py"),
-    "botocore": ("fuseclient/objects/",),
-    "urllib3": ("fuseclient/objects/url_client.py",),
-    "lz4": ("fuseclient/objects/compression.py",),
-    "zstandard": ("fuseclient/objects/compression.py",),
+    "boto3": ("keelfs/objects/", "keelfs/transfer/uploads.py"),
+    "botocore": ("keelfs/objects/",),
+    "urllib3": ("keelfs/objects/url_client.py",),
+    "lz4": ("keelfs/objects/compression.py",),
+    "zstandard": ("keelfs/objects/compression.py",),
     "pyfuse3": ("fuseclient/pyfuse3_driver.py",),
     "prometheus_client": ("keelfs/metrics/",),
     "opentelemetry": ("keelfs/metrics/tracing.py",),
-    "starlette": ("keelfs/dashboard/", "keelfs/gateway/", "keelfs/kubernetes/sidecar/webhook.py"),
+    "starlette": ("keelfs/dashboard/", "keelfs/gateway/", "keelfs/csi/sidecar/webhook.py"),
     "wsgidav": ("keelfs/gateway/webdav/",),
     "a2wsgi": ("keelfs/gateway/webdav/",),
-    "uvicorn": ("keelfs/dashboard/", "keelfs/gateway/serving.py", "keelfs/kubernetes/sidecar/webhook.py"),
+    "uvicorn": ("keelfs/dashboard/", "keelfs/gateway/serving.py", "keelfs/csi/sidecar/webhook.py"),
     "jinja2": ("keelfs/dashboard/",),
     "jwt": ("metaserver/access/tokens.py",),
-    "lightkube": ("keelfs/kubernetes/api.py",),
-    "httpx2": ("keelfs/kubernetes/api.py",),
+    "lightkube": ("keelfs/csi/api.py",),
+    "httpx2": ("keelfs/csi/api.py",),
     "typer": ("keelfs/",),
     "rich": ("keelfs/", "bench/"),
 }
@@ -133,11 +133,11 @@ def test_imports_follow_the_arrows(path: Path) -> None:
         assert top != "pickle", f"{name}: no pickle"
 
 
-@pytest.mark.parametrize("path", [p for p in MODULES if relative(p).startswith("metaserver/core/")], ids=relative)
+@pytest.mark.parametrize("path", [p for p in MODULES if relative(p).startswith("keelfs/core/")], ids=relative)
 def test_the_state_machine_is_pure(path: Path) -> None:
     for module in imports(ast.parse(path.read_text())):
         top = module.split(".")[0]
-        assert top in sys.stdlib_module_names or module.startswith(("metaserver.core", "protos.errors")), module
+        assert top in sys.stdlib_module_names or module.startswith(("keelfs.core", "keelfs.protos.errors")), module
         assert top not in IMPURE, f"the state machine may not import {top}"
 
 

@@ -24,20 +24,26 @@ import subprocess
 import sys
 import tempfile
 import traceback
+from collections.abc import Mapping, Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final, NoReturn
+from typing import Any, Final, NoReturn
 
 from jepsen.network import enter
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping, Sequence
 
 COMMAND_S: Final = 600.0
 _REQUEST_BYTES: Final = 128 << 10
 _NUMBER: Final = struct.Struct("i")
 #: Modules and packages that most commands, servers or mounts import only when they run.
 _ON_DEMAND: Final = (
-    *("raft.cluster", "keelfs.volume", "keelfs.fsck", "keelfs.backup", "keelfs.node", "fuseclient.group", "fuseclient.objects"),
+    *(
+        "keelfs.raft.cluster",
+        "keelfs.admin.volume",
+        "keelfs.admin.fsck",
+        "keelfs.admin.backup",
+        "keelfs.admin.node",
+        "keelfs.client.group",
+        "keelfs.objects",
+    ),
     *("encodings.idna", "grpc._channel", "rich.status"),
 )
 
@@ -131,12 +137,12 @@ def zygote() -> Zygote:
 
 def serve(requests: socket.socket) -> None:
     """The helper, until the test's end of the socket is closed."""
-    import fuseclient.mount
-    import fuseclient.objects.s3
-    import keelfs.main
-    import metaserver.server
+    import keelfs.cli.main
+    import keelfs.fuseclient.mount
+    import keelfs.metaserver.server
+    import keelfs.objects.s3
 
-    assert all((fuseclient.objects.s3, fuseclient.mount, metaserver.server, keelfs.main.make_app()))
+    assert all((keelfs.objects.s3, keelfs.fuseclient.mount, keelfs.metaserver.server, keelfs.cli.main.make_app()))
     for package in map(importlib.import_module, _ON_DEMAND):
         for found in pkgutil.iter_modules(getattr(package, "__path__", ()), f"{package.__name__}."):
             importlib.import_module(found.name)
@@ -192,11 +198,11 @@ def become(request: dict[str, Any], *fds: int) -> None:
 
 def run_main() -> NoReturn:
     """Run the command and exit as Python would, but without taking the program apart, which takes longer than most commands."""
-    import keelfs.main
+    import keelfs.cli.main
 
     code: object = 1
     try:
-        keelfs.main.main()
+        keelfs.cli.main.main()
     except SystemExit as done:
         code = done.code
     except BaseException:

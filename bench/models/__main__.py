@@ -10,19 +10,15 @@ import os
 import shlex
 import signal
 import sys
+from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from bench.models import crowd, figures, large_files, record, samples
-from bench.models.site import Settings, running
+from bench.models.site import Settings, Site, running
 from bench.programs import BenchError
 from jepsen.errors import HarnessError
 from jepsen.network import why_not
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator, Sequence
-
-    from bench.models.site import Site
 
 PARTS: Final[dict[str, Callable[[Site], Iterator[figures.Figure]]]] = {
     "group": crowd.bandwidth,

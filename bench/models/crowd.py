@@ -3,17 +3,14 @@
 from __future__ import annotations
 
 import random
+from collections.abc import Iterator
 from functools import partial
-from typing import TYPE_CHECKING, Final
+from pathlib import Path
+from typing import Final
 
 from bench.models import jobs
 from bench.models.figures import Figure, mb_per_s
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-    from pathlib import Path
-
-    from bench.models.site import Site
+from bench.models.site import Site
 
 ALONE: Final = "without a group"
 _MODEL_MIB: Final = 256

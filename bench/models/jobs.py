@@ -8,16 +8,14 @@ import os
 import random
 import struct
 import time
-from typing import TYPE_CHECKING, Final
+from collections.abc import Callable, Iterable, Sequence
+from multiprocessing.connection import Connection
+from pathlib import Path
+from typing import Final
 
 from bench.programs import BenchError
 
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Sequence
-    from multiprocessing.connection import Connection
-    from pathlib import Path
-
-    Job = Callable[[], None]
+Job = Callable[[], None]
 
 MIB: Final = 1 << 20
 PAGE_BYTES: Final = 4096

@@ -4,19 +4,16 @@ from __future__ import annotations
 
 import statistics
 from collections import defaultdict
+from collections.abc import Callable, Iterator, Mapping
 from functools import partial
 from itertools import product
-from typing import TYPE_CHECKING, Final
+from pathlib import Path
+from typing import Final
 
 from bench.models import jobs
 from bench.models.figures import Figure, mb_per_s
 from bench.models.link import STORE
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator, Mapping
-    from pathlib import Path
-
-    from bench.models.site import Site
+from bench.models.site import Site
 
 _WARM_MIB: Final = 512
 _COLD_MIB: Final = 768

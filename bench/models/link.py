@@ -12,14 +12,11 @@ import statistics
 import sys
 import time
 from concurrent.futures import ThreadPoolExecutor
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from bench.programs import run
 from jepsen.late_packets import QUEUE
-from jepsen.network import enter
-
-if TYPE_CHECKING:
-    from jepsen.network import Lab
+from jepsen.network import Lab, enter
 
 STORE: Final = "store"  # a host
 META: Final = "meta"  # the host of the metadata

@@ -2,15 +2,11 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Final
+from collections.abc import Iterator, Sequence
+from typing import Final
 from xml.sax.saxutils import escape
 
-from bench.models.figures import number
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator, Sequence
-
-    from bench.models.figures import Figure
+from bench.models.figures import Figure, number
 
 _WIDTH, _MARGIN, _TOP, _ROW, _BAR_MAX, _BAR_HEIGHT = 860, 16, 44, 74, 470, 16
 _OWN, _BASELINE, _REACHED, _MISSED = "#1f6fb5", "#a9b1ba", "#1a7f37", "#c62828"

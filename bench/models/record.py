@@ -3,15 +3,13 @@
 from __future__ import annotations
 
 import json
+from collections.abc import Mapping, Sequence
 from dataclasses import asdict
 from pathlib import Path
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from bench.models import pictures
 from bench.models.figures import Figure, table
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping, Sequence
 
 FILE: Final = Path(__file__).with_name("recorded.json")
 DOCS: Final = Path(__file__).resolve().parents[2] / "docs"

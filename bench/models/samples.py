@@ -8,22 +8,18 @@ from __future__ import annotations
 
 import os
 import random
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from bench.models import jobs
 from bench.models.figures import Figure
 from bench.models.link import META, STORE
-from bench.models.site import CACHE_MIB, KEY
+from bench.models.site import CACHE_MIB, KEY, Site
 from bench.processes import with_descendants
 from bench.programs import BenchError, run
 from bench.systems import with_juicefs
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Iterator, Sequence
-
-    from bench.models.site import Site
 
 NO_JUICEFS: Final = "none"
 _FILES: Final = 50_000

@@ -8,23 +8,21 @@ from __future__ import annotations
 import contextlib
 import os
 import shutil
+import subprocess
 import sys
 import tempfile
 from collections import defaultdict
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from pathlib import Path
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import Final, NamedTuple
 
 from bench.models import jobs
 from bench.models.link import DELAY_COMMAND, META, STORE, Link
 from bench.processes import busy_s, cpu_s
 from bench.programs import BenchError, run, spawn, stop, wait_until
 from jepsen.network import Lab
-from raft.peer.certificates import make_missing
-
-if TYPE_CHECKING:
-    import subprocess
-    from collections.abc import Callable, Iterator, Sequence
+from keelfs.tls.certificates import make_missing
 
 VOLUME: Final = "models"
 KEY: Final = "benchmark"  # MinIO's user and password, in a network that nothing else reaches

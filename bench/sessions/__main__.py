@@ -15,25 +15,23 @@ import sys
 import tempfile
 import threading
 import time
+from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from bench import load, processes, programs
 from bench.nodes import LEADER, ThreeNodes, make_volume
 from bench.programs import BenchError
 from bench.sessions.crowd import DIRECTORY, Crowd
-from fuseclient.cache.attr import Attr
-from fuseclient.errors import ClientError
-from fuseclient.session.meta_client import MetaClient
-from fuseclient.tls import Access
-from fuseclient.volume_url import VolumeUrl
-from keelfs.background import spawn
-from metaserver.core.access import grant as grants
-from raft.peer.certificates import make_client
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
+from keelfs.base.background import spawn
+from keelfs.base.errors import ClientError
+from keelfs.client.cache.attr import Attr
+from keelfs.client.session.meta_client import MetaClient
+from keelfs.client.tls import Access
+from keelfs.client.volume_url import VolumeUrl
+from keelfs.core.access import grant as grants
+from keelfs.tls.certificates import make_client
 
 VOLUME, CLASS, CLAIM = "jobs", "storage-class", "claim"
 LISTING_S: Final = 60.0

@@ -27,15 +27,15 @@ from bench.programs import BenchError
 from bench.sessions import reports
 from bench.sessions.shared_time import SharedTime
 from bench.sessions.simulated import SimulatedMount
-from fuseclient.session.token_source import TokenSource
-from fuseclient.tls import Access, TlsFiles
-from fuseclient.volume_url import VolumeUrl
-from keelfs.settings import settings
-from metaserver.access import tokens
-from metaserver.core.access.grant import Grant, Role
-from metaserver.port import descriptors
-from protos import meta_pb2 as pb
-from raft.peer.certificates import load_certificates
+from keelfs.client.session.token_source import TokenSource
+from keelfs.client.tls import Access, TlsFiles
+from keelfs.client.volume_url import VolumeUrl
+from keelfs.config.settings import settings
+from keelfs.core.access.grant import Grant, Role
+from keelfs.metaserver.access import tokens
+from keelfs.metaserver.port import descriptors
+from keelfs.protos import meta_pb2 as pb
+from keelfs.tls.certificates import load_certificates
 
 DIRECTORY: Final = b"data"
 _TOKEN_S: Final = 3600

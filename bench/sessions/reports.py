@@ -6,8 +6,8 @@ import bisect
 import functools
 from typing import Final
 
-from protos.latency import BOUNDS_S, BUCKETS
-from protos.report_pb2 import Latency, MountReport
+from keelfs.protos.latency import BOUNDS_S, BUCKETS
+from keelfs.protos.report_pb2 import Latency, MountReport
 
 #: Requests a second, and their duration.
 _OPERATIONS: Final = {

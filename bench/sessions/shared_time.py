@@ -2,16 +2,14 @@
 
 from __future__ import annotations
 
+import asyncio
 import math
 from collections import deque
+from collections.abc import Callable
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
-from fuseclient.clock import LoopClock
-
-if TYPE_CHECKING:
-    import asyncio
-    from collections.abc import Callable
+from keelfs.base.clock import LoopClock
 
 _SLOT_S: Final = 0.02
 _TURNS: Final = 4  # in one iteration of the loop

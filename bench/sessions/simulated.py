@@ -6,29 +6,26 @@ what the other parts of a mount send: reports, polls of the delete queue, answer
 
 from __future__ import annotations
 
+import asyncio
 import functools
 import random
 import time
-from typing import TYPE_CHECKING, Any, Final, cast
+from typing import Any, Final, cast
 
 from bench.sessions import reports
-from fuseclient.cache.attr import Attr
-from fuseclient.data.delete_worker import CLAIM_SLICES, POLL_S
-from fuseclient.files.listings import page_request
-from fuseclient.session.meta_client import MetaClient
-from fuseclient.statistics.reports import INTERVAL_S
+from bench.sessions.shared_time import SharedTime
 from keelfs import __version__
-from protos import meta_pb2 as pb
-from protos import packed_entries
-from protos.report_pb2 import MountReport
-
-if TYPE_CHECKING:
-    import asyncio
-
-    from bench.sessions.shared_time import SharedTime
-    from fuseclient.clock import Timer
-    from fuseclient.session.meta_stream import StreamEnded
-    from protos.client_stream import ClientStream
+from keelfs.base.clock import Timer
+from keelfs.client.cache.attr import Attr
+from keelfs.client.data.delete_worker import CLAIM_SLICES, POLL_S
+from keelfs.client.files.listings import page_request
+from keelfs.client.session.meta_client import MetaClient
+from keelfs.client.session.meta_stream import StreamEnded
+from keelfs.client.statistics.reports import INTERVAL_S
+from keelfs.protocol.client_stream import ClientStream
+from keelfs.protos import meta_pb2 as pb
+from keelfs.protos import packed_entries
+from keelfs.protos.report_pb2 import MountReport
 
 _LOADS: Final = 4
 

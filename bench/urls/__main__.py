@@ -13,26 +13,22 @@ import signal
 import statistics
 import sys
 from collections import defaultdict
+from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 import fsspec
 
 from bench.models import jobs
 from bench.models.figures import Figure, mb_per_s, table
 from bench.models.link import STORE
-from bench.models.site import VOLUME, Settings, running
+from bench.models.site import VOLUME, Settings, Site, running
 from bench.programs import BenchError, run
 from bench.recording import record
 from bench.urls import readers
 from jepsen.errors import HarnessError
 from jepsen.network import why_not
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator, Sequence
-
-    from bench.models.site import Site
 
 _MIB: Final = 192  # of the data set, and of the model
 #: In a virtual machine, memory that was free for some seconds is slow to use again. That slows the first warm reader.

@@ -8,23 +8,20 @@ import multiprocessing
 import struct
 import time
 import zlib
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from collections.abc import Callable, Mapping
+from multiprocessing.connection import Connection
+from pathlib import Path
+from typing import Any, Final, NamedTuple
 
 import numpy
 import pyarrow
 import pyarrow.parquet
 import safetensors.numpy
+from fsspec import AbstractFileSystem
 
 from bench.programs import BenchError
 from jepsen.network import enter
 from keelfs.fsspec.tensors import safe_open
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping
-    from multiprocessing.connection import Connection
-    from pathlib import Path
-
-    from fsspec import AbstractFileSystem
 
 PARQUET_FILES: Final = 8
 _ROW_BYTES: Final = 43  # in a file, about

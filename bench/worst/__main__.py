@@ -7,19 +7,17 @@ import argparse
 import os
 import sys
 import tempfile
+from collections.abc import Iterator, Sequence
 from contextlib import closing
 from pathlib import Path
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from bench.programs import BenchError
 from bench.recording import record
 from bench.worst.inputs import VOLUME, Inputs
 from bench.worst.leader import Steps, leading
 from bench.worst.table import WITHOUT_ROW, WORST, names
-from metaserver.core import model
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator, Sequence
+from keelfs.core import model
 
 STEP_MAX_S: Final = 0.050
 

@@ -4,21 +4,18 @@ from __future__ import annotations
 
 import os
 import socket
-from typing import TYPE_CHECKING, Any, Final
+from collections.abc import Iterable, Iterator
+from typing import Any, Final
 
 import grpc
 from google.protobuf import message_factory
 
 from bench.programs import BenchError
-from metaserver import wire
-from protos import activity_pb2, admin_pb2, changelog_pb2
-from protos import meta_pb2 as pb
-from protos.framing import MAGIC, SERVER_FRAME_BYTES_MAX, Deframer, framed
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator
-
-    from fuseclient.tls import TlsFiles
+from keelfs.client.tls import TlsFiles
+from keelfs.protocol import wire
+from keelfs.protos import activity_pb2, admin_pb2, changelog_pb2
+from keelfs.protos import meta_pb2 as pb
+from keelfs.protos.framing import MAGIC, SERVER_FRAME_BYTES_MAX, Deframer, framed
 
 #: A request: the name of its operation, and the operation's fields.
 Ask = tuple[str, dict[str, Any]]

@@ -7,25 +7,22 @@ import itertools
 import json
 import os
 import struct
+from collections.abc import Callable, Iterator
 from functools import cached_property
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 from bench.programs import BenchError
 from bench.worst.client import Admin, Ask, Session, ino_of
-from fuseclient.tls import TlsFiles
-from metaserver import wire
-from metaserver.core import entry as ops
-from metaserver.core import model
-from metaserver.core.access import grant as grants
-from metaserver.core.inode import acl
-from metaserver.core.lock import locks
-from raft.peer.certificates import make_missing
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
-
-    from bench.worst.leader import Leader
-    from protos import meta_pb2 as pb
+from bench.worst.leader import Leader
+from keelfs.client.tls import TlsFiles
+from keelfs.core import entry as ops
+from keelfs.core import model
+from keelfs.core.access import grant as grants
+from keelfs.core.inode import acl
+from keelfs.core.lock import locks
+from keelfs.protocol import wire
+from keelfs.protos import meta_pb2 as pb
+from keelfs.tls.certificates import make_missing
 
 VOLUME: Final = "worst"
 TENANT: Final = "tenant"

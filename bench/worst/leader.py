@@ -14,18 +14,16 @@ import multiprocessing
 import os
 import sys
 import time
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any, Final, NamedTuple
 from unittest import mock
 
 from bench.programs import BenchError, run, wait_until
-from keelfs.main import main
-from keelfs.node import local_plan
-from keelfs.node.cluster_up import LocalCluster
-from metaserver.server import Server
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-    from pathlib import Path
+from keelfs.admin.node import local_plan
+from keelfs.admin.node.cluster_up import LocalCluster
+from keelfs.cli.main import main
+from keelfs.metaserver.server import Server
 
 _LONGEST, _UNPAUSED, _TOTAL, _PAUSES = range(4)
 _PAUSE_S: Final = 0.015

@@ -14,16 +14,16 @@ from typing import Any, Final
 
 from bench.worst.client import CALLS, ino_of
 from bench.worst.inputs import CRED, QUOTA, SPARSE_CHUNKS, TENANT, VOLUME, Inputs, largest_acl, long_name
-from metaserver import wire
-from metaserver.admin import quota_admin, trash_admin
-from metaserver.core import entry as ops
-from metaserver.core import keys, machine, model
-from metaserver.core.access import grant as grants
-from metaserver.core.inode import acl
-from metaserver.core.lock import locks
-from metaserver.core.ops import compact_chunk, repair
-from metaserver.core.repair.planned_changes import digest
-from protos import meta_pb2 as pb
+from keelfs.core import entry as ops
+from keelfs.core import keys, machine, model
+from keelfs.core.access import grant as grants
+from keelfs.core.inode import acl
+from keelfs.core.lock import locks
+from keelfs.core.ops import compact_chunk, repair
+from keelfs.core.repair.planned_changes import digest
+from keelfs.metaserver.admin import quota_admin, trash_admin
+from keelfs.protocol import wire
+from keelfs.protos import meta_pb2 as pb
 
 Row = Callable[[Inputs], Iterator[None]]
 Fields = dict[str, Any]

@@ -10,12 +10,10 @@ The kernel drops pages in order, and stops at each one that a request holds:
 from __future__ import annotations
 
 import asyncio
-from typing import TYPE_CHECKING, Final, NamedTuple
+from collections.abc import Callable, Iterable, Sequence
+from typing import Final, NamedTuple
 
-from fuseclient.kernel.negotiation import PAGE_BYTES
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Sequence
+from keelfs.fuseclient.kernel.negotiation import PAGE_BYTES
 
 #: A notification that takes longer counts as blocked.
 BLOCKED_S: Final = 0.25

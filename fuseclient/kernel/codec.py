@@ -11,15 +11,13 @@ without a decoder, or handles them without a body.
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeAlias
+import struct
+from collections.abc import Callable
+from typing import Any, Final, NamedTuple, TypeAlias
 
-from fuseclient.errors import ClientError
-from fuseclient.kernel import protocol as p
-from fuseclient.kernel.protocol import InitFlag, Opcode
-
-if TYPE_CHECKING:
-    import struct
-    from collections.abc import Callable
+from keelfs.base.errors import ClientError
+from keelfs.fuseclient.kernel import protocol as p
+from keelfs.fuseclient.kernel.protocol import InitFlag, Opcode
 
 Frame: TypeAlias = memoryview
 Decoder: TypeAlias = "Callable[[Frame, int], Any]"

@@ -9,15 +9,12 @@ from __future__ import annotations
 
 import errno
 import struct
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
-from fuseclient.errors import FsError
-from fuseclient.kernel import protocol as p
-from fuseclient.operations import APPEND_FL, IMMUTABLE_FL, NOATIME_FL, NODUMP_FL, SYNC_FL
-
-if TYPE_CHECKING:
-    from fuseclient.kernel.codec import Ioctl
-    from fuseclient.operations import Caller, Operations
+from keelfs.base.errors import FsError
+from keelfs.client.operations import APPEND_FL, IMMUTABLE_FL, NOATIME_FL, NODUMP_FL, SYNC_FL, Caller, Operations
+from keelfs.fuseclient.kernel import protocol as p
+from keelfs.fuseclient.kernel.codec import Ioctl
 
 # The ioctls of 64-bit and 32-bit programs: the argument is a long or an int, but only 32 bits matter in either case.
 _GETFLAGS: Final = (0x80086601, 0x80046601)

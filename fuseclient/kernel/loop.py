@@ -25,18 +25,22 @@ import inspect
 import io
 import logging
 import os
+from collections.abc import Awaitable, Callable
+from mmap import mmap
 from time import monotonic
 from types import CoroutineType
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
-from fuseclient import eager
-from fuseclient.errors import ClientError, FsError
-from fuseclient.kernel import codec, replies, unseen
-from fuseclient.kernel import protocol as p
-from fuseclient.kernel.blocked_drops import Blockers
-from fuseclient.kernel.callers import is_dying, is_exiting
-from fuseclient.kernel.codec import ProtocolError
-from fuseclient.kernel.negotiation import (
+from keelfs.base import eager
+from keelfs.base.errors import ClientError, FsError
+from keelfs.client.operations import FATTR_SIZE, Caller, Operations
+from keelfs.client.statistics.meter import Lane, RequestMeter
+from keelfs.fuseclient.kernel import codec, replies, unseen
+from keelfs.fuseclient.kernel import protocol as p
+from keelfs.fuseclient.kernel.blocked_drops import Blockers
+from keelfs.fuseclient.kernel.callers import is_dying, is_exiting
+from keelfs.fuseclient.kernel.codec import ProtocolError
+from keelfs.fuseclient.kernel.negotiation import (
     MAX_WRITE_BYTES,
     DriverOptions,
     Negotiated,
@@ -45,17 +49,9 @@ from fuseclient.kernel.negotiation import (
     needs_another_round,
     negotiate,
 )
-from fuseclient.kernel.polling import Poller
-from fuseclient.kernel.protocol import Opcode
-from fuseclient.kernel.routes import AFTER_PAGES, DESCRIBED, GONE, OnSignal, Port, Reply, Route, routes
-from fuseclient.operations import FATTR_SIZE, Caller
-
-if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable
-    from mmap import mmap
-
-    from fuseclient.operations import Operations
-    from fuseclient.statistics.meter import Lane, RequestMeter
+from keelfs.fuseclient.kernel.polling import Poller
+from keelfs.fuseclient.kernel.protocol import Opcode
+from keelfs.fuseclient.kernel.routes import AFTER_PAGES, DESCRIBED, GONE, OnSignal, Port, Reply, Route, routes
 
 log = logging.getLogger(__name__)
 

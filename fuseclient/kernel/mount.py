@@ -20,7 +20,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from fuseclient.errors import ClientError
+from keelfs.base.errors import ClientError
 
 log = logging.getLogger(__name__)
 

@@ -1,19 +1,18 @@
 """INIT: negotiates the protocol version and capabilities with the kernel. Pure logic: no I/O.
 
-WANTED lists all capabilities that the driver requests. docs/internals/decisions/0003-speak-the-kernel-protocol.md gives the reasons, and
+WANTED lists all capabilities that the driver requests. docs/internals/decisions/0003-speak-the-kernel-protocol.md gives the
+reasons, and
 those that were left out.
 """
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import Final, NamedTuple
 
-from fuseclient.errors import ClientError
-from fuseclient.kernel import protocol as p
-from fuseclient.kernel.protocol import InitFlag
-
-if TYPE_CHECKING:
-    from fuseclient.kernel.codec import Init
+from keelfs.base.errors import ClientError
+from keelfs.fuseclient.kernel import protocol as p
+from keelfs.fuseclient.kernel.codec import Init
+from keelfs.fuseclient.kernel.protocol import InitFlag
 
 MAX_WRITE_BYTES: Final = 1 << 20
 PAGE_BYTES: Final = 4096

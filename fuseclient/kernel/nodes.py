@@ -6,10 +6,7 @@ never counted. Inode numbers here are the file system's own.
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable
+from collections.abc import Iterable
 
 
 class NodeTable:

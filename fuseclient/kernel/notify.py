@@ -27,20 +27,17 @@ import logging
 import os
 import threading
 import time
+from collections.abc import Awaitable, Callable, Hashable, Sequence
 from functools import partial
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import Final, NamedTuple
 
-from fuseclient.cache.staleness import Overtakes
-from fuseclient.kernel import protocol as p
-from fuseclient.kernel.blocked_drops import Blockers, without_old_pages
-from fuseclient.kernel.page_drops import PageDrops, tell
-from fuseclient.kernel.protocol import InitFlag, Notify
-from protos.lease_times import CACHED_S
-
-if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable, Hashable, Sequence
-
-    from fuseclient.kernel.negotiation import Negotiated
+from keelfs.client.cache.staleness import Overtakes
+from keelfs.fuseclient.kernel import protocol as p
+from keelfs.fuseclient.kernel.blocked_drops import Blockers, without_old_pages
+from keelfs.fuseclient.kernel.negotiation import Negotiated
+from keelfs.fuseclient.kernel.page_drops import PageDrops, tell
+from keelfs.fuseclient.kernel.protocol import InitFlag, Notify
+from keelfs.protos.lease_times import CACHED_S
 
 ENTRIES_MAX: Final = 65_536
 #: How long an acknowledgement waits for names whose directory a request in the kernel holds.

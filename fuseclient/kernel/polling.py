@@ -8,10 +8,8 @@ every miss doubles the number of polls that are skipped, and every hit halves it
 from __future__ import annotations
 
 import time
-from typing import TYPE_CHECKING, Final
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
+from collections.abc import Callable
+from typing import Final
 
 SKIPS_MAX: Final = 64
 

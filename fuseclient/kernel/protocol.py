@@ -112,7 +112,7 @@ class InitFlag(enum.IntFlag):
     HAS_SYNCFS = 1 << 44  # 7.47
 
 
-# setattr: bits of `valid` that describe the request. Those for the attributes are in fuseclient/operations.py.
+# setattr: bits of `valid` that describe the request. Those for the attributes are in keelfs/client/operations.py.
 FATTR_FH: Final = 1 << 6
 FATTR_LOCKOWNER: Final = 1 << 9
 

@@ -9,18 +9,13 @@ from __future__ import annotations
 import errno
 import stat
 import struct
+from collections.abc import Callable, Sequence
 from functools import partial
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import Final, NamedTuple
 
-from fuseclient.cache.attr import inode_flags_of
-from fuseclient.kernel import protocol as p
-from fuseclient.operations import APPEND_FL, IMMUTABLE_FL, NODUMP_FL
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Sequence
-
-    from fuseclient.cache.attr import Attr
-    from fuseclient.operations import Buffer, DirItem, LockRange, Opened, StatFs
+from keelfs.client.cache.attr import Attr, inode_flags_of
+from keelfs.client.operations import APPEND_FL, IMMUTABLE_FL, NODUMP_FL, Buffer, DirItem, LockRange, Opened, StatFs
+from keelfs.fuseclient.kernel import protocol as p
 
 _HEADER = p.OUT_HEADER.pack
 _OPEN = p.OPEN_OUT.pack

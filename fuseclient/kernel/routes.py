@@ -14,27 +14,33 @@ import copy
 import enum
 import errno
 import os
-from collections.abc import Awaitable
+from collections.abc import Awaitable, Callable, Iterable, Sequence
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, Final, TypeAlias
+from typing import Any, Final, TypeAlias
 
-from fuseclient.errors import FsError
-from fuseclient.kernel import codec, file_attributes, replies
-from fuseclient.kernel import protocol as p
-from fuseclient.kernel.callers import locks_open_file
-from fuseclient.kernel.nodes import NodeTable
-from fuseclient.kernel.notify import KernelNotifier
-from fuseclient.kernel.programs import Programs
-from fuseclient.kernel.protocol import Opcode
-from fuseclient.operations import FATTR_KILL_SUIDGID, FATTR_SIZE, OPEN_KILL_PRIV, Changes, LockRange
-from fuseclient.permission import keeps_set_id
-from fuseclient.statistics.meter import Totals
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Sequence
-
-    from fuseclient.cache.attr import Attr
-    from fuseclient.operations import Buffer, Caller, DirItem, Opened, Operations
+from keelfs.base.errors import FsError
+from keelfs.client.cache.attr import Attr
+from keelfs.client.operations import (
+    FATTR_KILL_SUIDGID,
+    FATTR_SIZE,
+    OPEN_KILL_PRIV,
+    Buffer,
+    Caller,
+    Changes,
+    DirItem,
+    LockRange,
+    Opened,
+    Operations,
+)
+from keelfs.client.permission import keeps_set_id
+from keelfs.client.statistics.meter import Totals
+from keelfs.fuseclient.kernel import codec, file_attributes, replies
+from keelfs.fuseclient.kernel import protocol as p
+from keelfs.fuseclient.kernel.callers import locks_open_file
+from keelfs.fuseclient.kernel.nodes import NodeTable
+from keelfs.fuseclient.kernel.notify import KernelNotifier
+from keelfs.fuseclient.kernel.programs import Programs
+from keelfs.fuseclient.kernel.protocol import Opcode
 
 Reply: TypeAlias = "bytes | list[Buffer]"
 

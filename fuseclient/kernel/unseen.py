@@ -7,16 +7,12 @@ is closed.
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any, Final
+from collections.abc import Callable
+from typing import Any, Final
 
-from fuseclient.kernel.protocol import Opcode
-from fuseclient.kernel.routes import close_created, close_directory, close_file
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from fuseclient.kernel import codec
-    from fuseclient.kernel.routes import Port
+from keelfs.fuseclient.kernel import codec
+from keelfs.fuseclient.kernel.protocol import Opcode
+from keelfs.fuseclient.kernel.routes import Port, close_created, close_directory, close_file
 
 _CLOSE: Final[dict[int, Callable[[Port, int, Any], None]]] = {
     Opcode.OPEN: close_file,

@@ -16,12 +16,10 @@ import logging
 import os
 import signal
 import subprocess
-from typing import TYPE_CHECKING, Final
+from collections.abc import Iterator
+from typing import Final
 
-from fuseclient.kernel.mount import mounted_at
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
+from keelfs.fuseclient.kernel.mount import mounted_at
 
 _CONNECTIONS: Final = "/sys/fs/fuse/connections"
 _SCRIPT: Final = "trap 'echo 1; exit' USR1; read _; echo 1"

@@ -9,7 +9,7 @@ import os
 import threading
 from typing import Protocol
 
-from fuseclient.kernel import protocol as p
+from keelfs.fuseclient.kernel import protocol as p
 
 
 class Registrar(Protocol):

@@ -17,15 +17,12 @@ import socket
 import stat
 import struct
 import threading
-from typing import TYPE_CHECKING, Final
+from pathlib import Path
+from typing import Final
 
-from fuseclient.passthrough.copy_file import FOR_KERNEL
-from fuseclient.takeover import descriptors
-
-if TYPE_CHECKING:
-    from pathlib import Path
-
-    from fuseclient.passthrough.backing import Registrar
+from keelfs.fuseclient.passthrough.backing import Registrar
+from keelfs.fuseclient.passthrough.copy_file import FOR_KERNEL
+from keelfs.fuseclient.takeover import descriptors
 
 BROKER_SOCKET: Final = "backing.sock"
 _NUMBER: Final = struct.Struct("<i")

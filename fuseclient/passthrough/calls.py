@@ -16,22 +16,22 @@ import os
 from functools import partial
 from typing import TYPE_CHECKING, Final, TypeVar
 
-from fuseclient.cache.recent import Recent
-from fuseclient.errors import FsError
-from fuseclient.files.open_files import flags_of
-from fuseclient.passthrough.copies import FILE_BYTES_MIN
-from fuseclient.tasks import result_of
-from protos.lease_times import TRUSTED_S
+from keelfs.base.errors import FsError
+from keelfs.base.tasks import result_of
+from keelfs.client.cache.recent import Recent
+from keelfs.client.files.open_files import flags_of
+from keelfs.fuseclient.passthrough.copies import FILE_BYTES_MIN
+from keelfs.protos.lease_times import TRUSTED_S
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Sequence
 
-    from fuseclient.cache.attr import Attr
-    from fuseclient.filesystem import FileSystem
-    from fuseclient.operations import Buffer, Caller, Changes, DirItem, LockRange, Opened
-    from fuseclient.passthrough.copies import Copies
-    from fuseclient.passthrough.copy import Copy
-    from protos import meta_pb2 as pb
+    from keelfs.client.cache.attr import Attr
+    from keelfs.client.filesystem import FileSystem
+    from keelfs.client.operations import Buffer, Caller, Changes, DirItem, LockRange, Opened
+    from keelfs.fuseclient.passthrough.copies import Copies
+    from keelfs.fuseclient.passthrough.copy import Copy
+    from keelfs.protos import meta_pb2 as pb
 
 T = TypeVar("T")
 

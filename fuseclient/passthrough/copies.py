@@ -19,20 +19,20 @@ from typing import TYPE_CHECKING, Final
 
 import structlog
 
-from fuseclient.errors import FsError
-from fuseclient.kernel.replies import is_set_id
-from fuseclient.passthrough.copy import Copy
-from fuseclient.passthrough.copy_file import CopyFile
-from fuseclient.passthrough.handles import KernelHandles
-from fuseclient.passthrough.records import CHANGING, CopyRecord
-from fuseclient.tasks import cancel_all
+from keelfs.base.errors import FsError
+from keelfs.base.tasks import cancel_all
+from keelfs.fuseclient.kernel.replies import is_set_id
+from keelfs.fuseclient.passthrough.copy import Copy
+from keelfs.fuseclient.passthrough.copy_file import CopyFile
+from keelfs.fuseclient.passthrough.handles import KernelHandles
+from keelfs.fuseclient.passthrough.records import CHANGING, CopyRecord
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from fuseclient.passthrough.backing import Registrar
-    from fuseclient.passthrough.copy import Parts
-    from fuseclient.passthrough.directory import CopyDirectory
+    from keelfs.fuseclient.passthrough.backing import Registrar
+    from keelfs.fuseclient.passthrough.copy import Parts
+    from keelfs.fuseclient.passthrough.directory import CopyDirectory
 
 #: Smaller files gain little, and each copy needs a descriptor.
 FILE_BYTES_MIN: Final = 4 << 20

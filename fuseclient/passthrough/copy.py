@@ -32,23 +32,23 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 import structlog
 
-from fuseclient.cache.attr import data_version_of
-from fuseclient.errors import FsError
-from fuseclient.passthrough.layout import Layout, Range, differences, merged, read_layout
-from fuseclient.passthrough.records import CHANGING
-from fuseclient.tasks import result_of
-from protos import meta_pb2 as pb
+from keelfs.base.errors import FsError
+from keelfs.base.tasks import result_of
+from keelfs.client.cache.attr import data_version_of
+from keelfs.fuseclient.passthrough.layout import Layout, Range, differences, merged, read_layout
+from keelfs.fuseclient.passthrough.records import CHANGING
+from keelfs.protos import meta_pb2 as pb
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Coroutine
     from concurrent.futures import Executor
 
-    from fuseclient.cache.metadata_cache import MetadataCache
-    from fuseclient.files.file_io import FileIo
-    from fuseclient.files.open_files import OpenFile
-    from fuseclient.passthrough.copy_file import CopyFile
-    from fuseclient.passthrough.records import CopyRecord, Records
-    from fuseclient.session.slice_service import MetaSliceService
+    from keelfs.client.cache.metadata_cache import MetadataCache
+    from keelfs.client.files.file_io import FileIo
+    from keelfs.client.files.open_files import OpenFile
+    from keelfs.client.session.slice_service import MetaSliceService
+    from keelfs.fuseclient.passthrough.copy_file import CopyFile
+    from keelfs.fuseclient.passthrough.records import CopyRecord, Records
 
 T = TypeVar("T")
 

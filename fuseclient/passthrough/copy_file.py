@@ -14,11 +14,9 @@ import fcntl
 import hashlib
 import os
 import signal
-from typing import TYPE_CHECKING, Final
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-    from pathlib import Path
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Final
 
 SEGMENT_BYTES: Final = 64 << 10
 _DIGEST_BYTES: Final = 16

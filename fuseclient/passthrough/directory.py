@@ -11,10 +11,8 @@ import fcntl
 import os
 import secrets
 import shutil
-from typing import TYPE_CHECKING, Final
-
-if TYPE_CHECKING:
-    from pathlib import Path
+from pathlib import Path
+from typing import Final
 
 ABANDONED_S: Final = 600.0
 _NAME_BYTES: Final = 12

@@ -7,12 +7,9 @@ breaks this rule fails with EIO. A handle counts here from before the reply unti
 from __future__ import annotations
 
 import os
-from typing import TYPE_CHECKING
 
-from fuseclient.files.open_files import flags_of
-
-if TYPE_CHECKING:
-    from fuseclient.passthrough.records import Records
+from keelfs.client.files.open_files import flags_of
+from keelfs.fuseclient.passthrough.records import Records
 
 
 class KernelHandles:

@@ -8,22 +8,22 @@ from typing import TYPE_CHECKING, Final
 
 import structlog
 
-from fuseclient.passthrough.backing import KernelRegistrar
-from fuseclient.passthrough.calls import PassthroughCalls
-from fuseclient.passthrough.copies import Copies
-from fuseclient.passthrough.copy import Parts
-from fuseclient.passthrough.directory import CopyDirectory, new_path
-from fuseclient.passthrough.records import Records
+from keelfs.fuseclient.passthrough.backing import KernelRegistrar
+from keelfs.fuseclient.passthrough.calls import PassthroughCalls
+from keelfs.fuseclient.passthrough.copies import Copies
+from keelfs.fuseclient.passthrough.copy import Parts
+from keelfs.fuseclient.passthrough.directory import CopyDirectory, new_path
+from keelfs.fuseclient.passthrough.records import Records
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator
     from pathlib import Path
 
-    from fuseclient.filesystem import FileSystem
-    from fuseclient.kernel.loop import KernelDriver
-    from fuseclient.passthrough.copies import Limits
-    from fuseclient.session.slice_service import MetaSliceService
-    from fuseclient.takeover.worker import Worker
+    from keelfs.client.filesystem import FileSystem
+    from keelfs.client.session.slice_service import MetaSliceService
+    from keelfs.fuseclient.kernel.loop import KernelDriver
+    from keelfs.fuseclient.passthrough.copies import Limits
+    from keelfs.fuseclient.takeover.worker import Worker
 
 _THREADS: Final = 4
 

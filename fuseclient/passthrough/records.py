@@ -8,10 +8,9 @@ from __future__ import annotations
 import os
 import struct
 from pathlib import Path
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import Final, NamedTuple
 
-if TYPE_CHECKING:
-    from fuseclient.takeover.notes import Notes
+from keelfs.fuseclient.takeover.notes import Notes
 
 _DIRECTORY: Final = b"passthrough"
 _COPY: Final = b"pc"  # then the inode

@@ -17,16 +17,12 @@ import os
 import signal
 import socket
 import time
+from collections.abc import Callable
 from pathlib import Path
-from typing import TYPE_CHECKING, Final, NoReturn
+from typing import Final, NoReturn
 
-from fuseclient.errors import ClientError
-from fuseclient.takeover.worker import exit_after, tell
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from fuseclient.takeover.worker import Worker
+from keelfs.base.errors import ClientError
+from keelfs.fuseclient.takeover.worker import Worker, exit_after, tell
 
 _MESSAGE_BYTES: Final = 200 << 10
 _STOPPING: Final = (signal.SIGTERM, signal.SIGINT)

@@ -9,25 +9,25 @@ import asyncio
 import random
 from typing import TYPE_CHECKING, Final, Self
 
-from fuseclient.cache.attr import Attr
-from fuseclient.clock import LoopClock
-from fuseclient.errors import ClientError, FsError
-from fuseclient.lease.leasing_client import LeasingClient
-from fuseclient.operations import FATTR_CTIME
-from fuseclient.session.meta_client import MetaClient, Timeouts
-from fuseclient.session.meta_stream import StreamEnd
-from fuseclient.session.session import NEVER, Limits, Session
-from fuseclient.takeover.changes import SavedSession
-from fuseclient.takeover.requests import CURRENT
-from protos import meta_pb2 as pb
+from keelfs.base.clock import LoopClock
+from keelfs.base.errors import ClientError, FsError
+from keelfs.client.cache.attr import Attr
+from keelfs.client.lease.leasing_client import LeasingClient
+from keelfs.client.operations import FATTR_CTIME
+from keelfs.client.session.meta_client import MetaClient, Timeouts
+from keelfs.client.session.meta_stream import StreamEnd
+from keelfs.client.session.session import NEVER, Limits, Session
+from keelfs.fuseclient.takeover.changes import SavedSession
+from keelfs.fuseclient.takeover.requests import CURRENT
+from keelfs.protos import meta_pb2 as pb
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
 
-    from fuseclient.session.dialer import Found, NotFound
-    from fuseclient.takeover.journal import Journal
-    from fuseclient.tls import Access
-    from fuseclient.volume_url import VolumeUrl
+    from keelfs.client.session.dialer import Found, NotFound
+    from keelfs.client.tls import Access
+    from keelfs.client.volume_url import VolumeUrl
+    from keelfs.fuseclient.takeover.journal import Journal
 
     _Answer = asyncio.Future[pb.Response]
 
@@ -41,7 +41,7 @@ _ONCE: Final = frozenset(
 )
 #: How long files that an earlier worker has created stay open for the requests that the kernel sends again.
 _CREATED_S: Final = 10.0
-_DENIED: Final = 12  # keelfs/exit_codes.py
+_DENIED: Final = 12  # keelfs/base/exit_codes.py
 
 
 class RecordedSession(Session):

@@ -13,20 +13,16 @@ import json
 import mmap
 import os
 from dataclasses import asdict, dataclass
-from typing import TYPE_CHECKING, Final
+from pathlib import Path
+from typing import Final
 
-from fuseclient.errors import ClientError
-from fuseclient.kernel import codec, replies
-from fuseclient.kernel import protocol as p
-from fuseclient.kernel.loop import BUFFER_BYTES
-from fuseclient.kernel.negotiation import Negotiated, init_reply, negotiate
-from fuseclient.kernel.protocol import InitFlag, Notify, Opcode
-from fuseclient.takeover.status import replace_file
-
-if TYPE_CHECKING:
-    from pathlib import Path
-
-    from fuseclient.kernel.negotiation import DriverOptions
+from keelfs.base.errors import ClientError
+from keelfs.fuseclient.kernel import codec, replies
+from keelfs.fuseclient.kernel import protocol as p
+from keelfs.fuseclient.kernel.loop import BUFFER_BYTES
+from keelfs.fuseclient.kernel.negotiation import DriverOptions, Negotiated, init_reply, negotiate
+from keelfs.fuseclient.kernel.protocol import InitFlag, Notify, Opcode
+from keelfs.fuseclient.takeover.status import replace_file
 
 CONNECTION_FILE: Final = "connection.json"
 REQUEST_FILE: Final = "request"

@@ -11,10 +11,8 @@ import os
 import select
 import socket
 import stat
-from typing import TYPE_CHECKING, Final
-
-if TYPE_CHECKING:
-    from pathlib import Path
+from pathlib import Path
+from typing import Final
 
 HOLDER_SOCKET: Final = "holder.sock"
 SPARE_SOCKET: Final = "spare.sock"

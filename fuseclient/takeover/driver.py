@@ -11,23 +11,23 @@ from typing import TYPE_CHECKING, Any, Final
 
 import structlog
 
-from fuseclient.kernel import protocol as p
-from fuseclient.kernel.loop import KernelDriver
-from fuseclient.kernel.protocol import Opcode
-from fuseclient.kernel.routes import OnSignal
-from fuseclient.takeover.requests import CURRENT, WRITTEN
+from keelfs.fuseclient.kernel import protocol as p
+from keelfs.fuseclient.kernel.loop import KernelDriver
+from keelfs.fuseclient.kernel.protocol import Opcode
+from keelfs.fuseclient.kernel.routes import OnSignal
+from keelfs.fuseclient.takeover.requests import CURRENT, WRITTEN
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
 
-    from fuseclient.filesystem import FileSystem
-    from fuseclient.kernel import codec
-    from fuseclient.kernel.negotiation import DriverOptions, Negotiated
-    from fuseclient.kernel.routes import Port, Reply, Route
-    from fuseclient.operations import Caller
-    from fuseclient.statistics.meter import RequestMeter
-    from fuseclient.takeover.connection import Connection
-    from fuseclient.takeover.journal import Journal
+    from keelfs.client.filesystem import FileSystem
+    from keelfs.client.operations import Caller
+    from keelfs.client.statistics.meter import RequestMeter
+    from keelfs.fuseclient.kernel import codec
+    from keelfs.fuseclient.kernel.negotiation import DriverOptions, Negotiated
+    from keelfs.fuseclient.kernel.routes import Port, Reply, Route
+    from keelfs.fuseclient.takeover.connection import Connection
+    from keelfs.fuseclient.takeover.journal import Journal
 
 #: A request gets EIO when this many workers in a row have died while they ran it.
 TRIES_MAX: Final = 10

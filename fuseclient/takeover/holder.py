@@ -1,4 +1,5 @@
-"""The holder: the process that keeps a mount's FUSE descriptor, and forks a new worker when one dies (docs/concepts/takeover.md).
+"""The holder: the process that keeps a mount's FUSE descriptor, and forks a new worker when one dies
+(docs/concepts/takeover.md).
 
 It has no threads and no event loop, so it can fork, and it never accesses the mount. A forked worker needs no imports, and runs
 the holder's release even if another one has been installed since.
@@ -22,25 +23,22 @@ import socket
 import struct
 import time
 from dataclasses import dataclass, replace
-from typing import TYPE_CHECKING, Final, Protocol
+from pathlib import Path
+from typing import Final, Protocol
 
 import structlog
 
-from fuseclient.errors import ClientError
-from fuseclient.kernel.mount import mounted_at
-from fuseclient.takeover import descriptors
-from fuseclient.takeover.child import Child
-from fuseclient.takeover.connection import CONNECTION_FILE, REQUEST_FILE, load_saved
-from fuseclient.takeover.descriptors import CONTROL_SOCKET, UPGRADE
-from fuseclient.takeover.journal import JOURNAL_FILE
-from fuseclient.takeover.status import State, Status, read_status, write_status
-from fuseclient.takeover.worker import LEAVE_SIGNAL, Worker
-from fuseclient.takeover.worker_lock import try_lock
-
-if TYPE_CHECKING:
-    from pathlib import Path
-
-    from fuseclient.volume_url import VolumeUrl
+from keelfs.base.errors import ClientError
+from keelfs.client.volume_url import VolumeUrl
+from keelfs.fuseclient.kernel.mount import mounted_at
+from keelfs.fuseclient.takeover import descriptors
+from keelfs.fuseclient.takeover.child import Child
+from keelfs.fuseclient.takeover.connection import CONNECTION_FILE, REQUEST_FILE, load_saved
+from keelfs.fuseclient.takeover.descriptors import CONTROL_SOCKET, UPGRADE
+from keelfs.fuseclient.takeover.journal import JOURNAL_FILE
+from keelfs.fuseclient.takeover.status import State, Status, read_status, write_status
+from keelfs.fuseclient.takeover.worker import LEAVE_SIGNAL, Worker
+from keelfs.fuseclient.takeover.worker_lock import try_lock
 
 #: A holder gives up when this many workers in a row have died before they served.
 DEATHS_MAX: Final = 10
@@ -50,7 +48,7 @@ _HAND_OVER, _YOURS, _SERVING = b"hand-over", b"yours", b"serving"
 _TICK_S: Final = 0.1
 _REMINDER_S: Final = 60.0
 _WAIT_MAX_S: Final = 5.0
-_EXIT_LOST: Final = 3  # keelfs/exit_codes.py
+_EXIT_LOST: Final = 3  # keelfs/base/exit_codes.py
 
 _log = structlog.get_logger(__name__)
 

@@ -10,25 +10,21 @@ The invariants are T1 to T6 in docs/internals/invariants.md.
 from __future__ import annotations
 
 import struct
-from typing import TYPE_CHECKING, Final, NamedTuple
+from collections.abc import Callable, Collection
+from pathlib import Path
+from typing import Final, NamedTuple
 
 import structlog
 from google.protobuf.message import DecodeError
 
-from fuseclient.errors import ClientError
-from fuseclient.files.locks import Key
-from fuseclient.takeover import records
-from fuseclient.takeover.changes import Changes
-from fuseclient.takeover.notes import Notes
-from fuseclient.takeover.requests import Requests
-from fuseclient.takeover.slots import Damaged, Slots
-from fuseclient.takeover.writes import Writes
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Collection
-    from pathlib import Path
-
-    from fuseclient.takeover.slots import Record
+from keelfs.base.errors import ClientError
+from keelfs.client.files.locks import Key
+from keelfs.fuseclient.takeover import records
+from keelfs.fuseclient.takeover.changes import Changes
+from keelfs.fuseclient.takeover.notes import Notes
+from keelfs.fuseclient.takeover.requests import Requests
+from keelfs.fuseclient.takeover.slots import Damaged, Record, Slots
+from keelfs.fuseclient.takeover.writes import Writes
 
 JOURNAL_FILE: Final = "journal"
 

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from fuseclient.takeover import records
+from keelfs.fuseclient.takeover import records
 
 if TYPE_CHECKING:
-    from fuseclient.takeover.slots import Record, Slots
+    from keelfs.fuseclient.takeover.slots import Record, Slots
 
 
 class Notes:

@@ -11,17 +11,17 @@ from typing import TYPE_CHECKING
 
 import structlog
 
-from fuseclient.cache.attr import times_of
-from fuseclient.errors import FsError
-from fuseclient.session.meta_api import DORMANT, EXPIRED
-from protos import meta_pb2 as pb
+from keelfs.base.errors import FsError
+from keelfs.client.cache.attr import times_of
+from keelfs.client.session.meta_api import DORMANT, EXPIRED
+from keelfs.protos import meta_pb2 as pb
 
 if TYPE_CHECKING:
-    from fuseclient.files.open_files import OpenFile
-    from fuseclient.filesystem import FileSystem
-    from fuseclient.takeover.client import RecordingClient
-    from fuseclient.takeover.journal import Journal
-    from fuseclient.takeover.writes import Write, Writes
+    from keelfs.client.files.open_files import OpenFile
+    from keelfs.client.filesystem import FileSystem
+    from keelfs.fuseclient.takeover.client import RecordingClient
+    from keelfs.fuseclient.takeover.journal import Journal
+    from keelfs.fuseclient.takeover.writes import Write, Writes
 
 _log = structlog.get_logger(__name__)
 

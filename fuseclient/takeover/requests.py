@@ -9,11 +9,11 @@ from __future__ import annotations
 from contextvars import ContextVar
 from typing import TYPE_CHECKING, Final
 
-from fuseclient.takeover import records
-from protos import meta_pb2 as pb
+from keelfs.fuseclient.takeover import records
+from keelfs.protos import meta_pb2 as pb
 
 if TYPE_CHECKING:
-    from fuseclient.takeover.slots import Record, Slots
+    from keelfs.fuseclient.takeover.slots import Record, Slots
 
 #: The request on whose behalf the code runs. Its tasks inherit the value.
 CURRENT: Final = ContextVar("request", default=0)

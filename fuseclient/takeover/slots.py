@@ -15,15 +15,13 @@ import mmap
 import os
 import struct
 from collections import Counter
-from typing import TYPE_CHECKING, Final, NamedTuple
+from pathlib import Path
+from typing import Final, NamedTuple
 from zlib import crc32
 
 import structlog
 
-from fuseclient.errors import ClientError
-
-if TYPE_CHECKING:
-    from pathlib import Path
+from keelfs.base.errors import ClientError
 
 #: A release that changes the meaning of a record must raise this number, and still read the previous format.
 FORMAT_VERSION: Final = 1

@@ -7,10 +7,8 @@ import json
 import os
 import stat
 from dataclasses import asdict, dataclass
-from typing import TYPE_CHECKING, Final
-
-if TYPE_CHECKING:
-    from pathlib import Path
+from pathlib import Path
+from typing import Final
 
 STATUS_FILE: Final = "status.json"
 _BYTES_MAX: Final = 64 << 10

@@ -18,30 +18,30 @@ from typing import TYPE_CHECKING, Any, Final, NoReturn
 
 import structlog
 
-from fuseclient.errors import ClientError, FsError
-from fuseclient.kernel import mount as kernel_mount
-from fuseclient.kernel.protocol import InitFlag
-from fuseclient.passthrough.backing import KernelRegistrar, Registrar
-from fuseclient.passthrough.broker import BROKER_SOCKET, BrokerClient
-from fuseclient.takeover.client import RecordingClient, RecordingLeasingClient
-from fuseclient.takeover.connection import CONNECTION_FILE, Connection
-from fuseclient.takeover.driver import RecordingDriver
-from fuseclient.takeover.journal import open_journal
-from fuseclient.takeover.recovery import recover
-from fuseclient.takeover.worker_lock import lock_for_life
+from keelfs.base.errors import ClientError, FsError
+from keelfs.fuseclient.kernel import mount as kernel_mount
+from keelfs.fuseclient.kernel.protocol import InitFlag
+from keelfs.fuseclient.passthrough.backing import KernelRegistrar, Registrar
+from keelfs.fuseclient.passthrough.broker import BROKER_SOCKET, BrokerClient
+from keelfs.fuseclient.takeover.client import RecordingClient, RecordingLeasingClient
+from keelfs.fuseclient.takeover.connection import CONNECTION_FILE, Connection
+from keelfs.fuseclient.takeover.driver import RecordingDriver
+from keelfs.fuseclient.takeover.journal import open_journal
+from keelfs.fuseclient.takeover.recovery import recover
+from keelfs.fuseclient.takeover.worker_lock import lock_for_life
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Callable, Iterator
     from pathlib import Path
 
-    from fuseclient.data.data_path import StoreDataPath
-    from fuseclient.filesystem import FileSystem
-    from fuseclient.kernel.negotiation import DriverOptions
-    from fuseclient.statistics.meter import RequestMeter
-    from fuseclient.takeover.connection import Saved
-    from fuseclient.tls import Access
-    from fuseclient.volume_url import VolumeUrl
-    from protos import meta_pb2 as pb
+    from keelfs.client.data.data_path import StoreDataPath
+    from keelfs.client.filesystem import FileSystem
+    from keelfs.client.statistics.meter import RequestMeter
+    from keelfs.client.tls import Access
+    from keelfs.client.volume_url import VolumeUrl
+    from keelfs.fuseclient.kernel.negotiation import DriverOptions
+    from keelfs.fuseclient.takeover.connection import Saved
+    from keelfs.protos import meta_pb2 as pb
 
 LEAVE_SIGNAL: Final = signal.SIGUSR1
 #: How long a leaving worker stores data while it still serves, and how long afterwards.

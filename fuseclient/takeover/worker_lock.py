@@ -13,10 +13,8 @@ import fcntl
 import mmap
 import os
 import time
-from typing import TYPE_CHECKING, Final
-
-if TYPE_CHECKING:
-    from pathlib import Path
+from pathlib import Path
+from typing import Final
 
 _FILE: Final = "worker.lock"
 _BYTES: Final = 128  # more than a mutex or its attributes have on any platform

@@ -10,15 +10,10 @@ number, which must never change. Coins themselves are entries that are renamed: 
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from collections.abc import Iterable, Mapping
 
 from jepsen.checkers.verdict import Violation
-from jepsen.history import OK
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Mapping
-
-    from jepsen.history import Operation
+from jepsen.history import OK, Operation
 
 
 def check(operations: Iterable[Operation], bank: str, total: int, limits: Mapping[str, int]) -> list[Violation]:

@@ -2,15 +2,11 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Final
+from collections.abc import Sequence
+from typing import Final
 
 from jepsen.checkers.verdict import Violation
-from jepsen.history import OK
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
-
-    from jepsen.history import Operation
+from jepsen.history import OK, Operation
 
 RIGHT: Final = "right"
 _SHOWN: Final = 5

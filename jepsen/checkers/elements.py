@@ -11,17 +11,13 @@ every listing; another mount may learn of a name a little later, so there only t
 from __future__ import annotations
 
 from collections import defaultdict
+from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field
 from math import inf
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from jepsen.checkers.verdict import Violation
-from jepsen.history import FAIL, OK
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator
-
-    from jepsen.history import Operation
+from jepsen.history import FAIL, OK, Operation
 
 FINAL: Final = "final"
 

@@ -10,16 +10,12 @@ was none, it is only certain that the lock was held at the moment when it was go
 from __future__ import annotations
 
 from collections import defaultdict
+from collections.abc import Iterable, Iterator
 from itertools import pairwise
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
 
 from jepsen.checkers.verdict import Violation
-from jepsen.history import OK
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator
-
-    from jepsen.history import Operation
+from jepsen.history import OK, Operation
 
 
 class _Hold(NamedTuple):

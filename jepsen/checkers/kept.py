@@ -11,15 +11,11 @@ Of the versions that one mount has closed at a path, the last must be kept. A la
 from __future__ import annotations
 
 from collections import defaultdict
-from typing import TYPE_CHECKING, Final
+from collections.abc import Sequence
+from typing import Final
 
 from jepsen.checkers.verdict import Undecided, Violation
-from jepsen.history import INFO, OK
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
-
-    from jepsen.history import Operation
+from jepsen.history import INFO, OK, Operation
 
 CLOSE: Final = "close"
 LOOK: Final = "look"

@@ -17,17 +17,13 @@ from __future__ import annotations
 
 from bisect import bisect_left
 from collections import defaultdict
+from collections.abc import Hashable, Iterable, Sequence
 from dataclasses import dataclass, replace
 from math import inf
-from typing import TYPE_CHECKING, Any, Final, NamedTuple, Protocol
+from typing import Any, Final, NamedTuple, Protocol
 
 from jepsen.checkers.verdict import Undecided, Violation
-from jepsen.history import FAIL
-
-if TYPE_CHECKING:
-    from collections.abc import Hashable, Iterable, Sequence
-
-    from jepsen.history import Operation
+from jepsen.history import FAIL, Operation
 
 CONFIGURATIONS_MAX: Final = 200_000
 _ROUNDS_MAX: Final = 10  # so many times the memory may be filled, which bounds the time

@@ -2,16 +2,12 @@
 
 from __future__ import annotations
 
+from collections.abc import Hashable, Sequence
 from dataclasses import replace
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 from jepsen.checkers.linearizable import IMPOSSIBLE
-from jepsen.history import OK
-
-if TYPE_CHECKING:
-    from collections.abc import Hashable, Sequence
-
-    from jepsen.history import Operation
+from jepsen.history import OK, Operation
 
 _ANYTHING: Final = "anything"
 _SOMETHING: Final = "something"  # some value, not known which

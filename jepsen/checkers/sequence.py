@@ -10,15 +10,11 @@ What was acknowledged before another one was asked for stands before it.
 from __future__ import annotations
 
 from collections import Counter, defaultdict
-from typing import TYPE_CHECKING, Any
+from collections.abc import Iterable, Iterator, Sequence
+from typing import Any
 
 from jepsen.checkers.verdict import Violation
-from jepsen.history import FAIL, OK
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator, Sequence
-
-    from jepsen.history import Operation
+from jepsen.history import FAIL, OK, Operation
 
 
 def check(operations: Iterable[Operation]) -> list[Violation]:

@@ -12,18 +12,14 @@ begin of the whole: no gap, no duplicate, no other order.
 
 from __future__ import annotations
 
+from collections.abc import Iterable, Iterator
 from dataclasses import replace
 from itertools import pairwise
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from jepsen.checkers import sequence
 from jepsen.checkers.verdict import Violation
-from jepsen.history import OK
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator
-
-    from jepsen.history import Operation
+from jepsen.history import OK, Operation
 
 
 def check(operations: Iterable[Operation]) -> list[Violation]:

@@ -18,15 +18,11 @@ import bisect
 import itertools
 import stat
 from collections import defaultdict
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from collections.abc import Iterable, Iterator, Mapping
+from typing import Any, Final, NamedTuple
 
 from jepsen.checkers.verdict import Violation
-from jepsen.history import FAIL, OK
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator, Mapping
-
-    from jepsen.history import Operation
+from jepsen.history import FAIL, OK, Operation
 
 LOOK: Final = "look"
 SYNC: Final = "sync"

@@ -6,15 +6,11 @@ keep    result: whether what is read is what was written
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any
+from collections.abc import Iterable
+from typing import Any
 
 from jepsen.checkers.verdict import Violation
-from jepsen.history import OK
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable
-
-    from jepsen.history import Operation
+from jepsen.history import OK, Operation
 
 
 def check_numbers(operations: Iterable[Operation]) -> list[Violation]:

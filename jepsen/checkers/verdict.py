@@ -3,12 +3,9 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import TYPE_CHECKING
 
 from jepsen.errors import HarnessError
-
-if TYPE_CHECKING:
-    from jepsen.history import Operation
+from jepsen.history import Operation
 
 
 @dataclass(frozen=True, slots=True)

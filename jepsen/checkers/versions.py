@@ -13,15 +13,11 @@ from __future__ import annotations
 
 import heapq
 from collections import defaultdict
-from typing import TYPE_CHECKING, Final
+from collections.abc import Collection, Iterable, Iterator
+from typing import Final
 
 from jepsen.checkers.verdict import Violation
-from jepsen.history import FAIL, OK
-
-if TYPE_CHECKING:
-    from collections.abc import Collection, Iterable, Iterator
-
-    from jepsen.history import Operation
+from jepsen.history import FAIL, OK, Operation
 
 FINAL: Final = "final"
 TORN: Final = "torn"

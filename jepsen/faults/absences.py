@@ -2,15 +2,11 @@
 
 from __future__ import annotations
 
+import random
 import signal
-from typing import TYPE_CHECKING
 
+from jepsen.cluster import Cluster
 from jepsen.faults.fault import Fault
-
-if TYPE_CHECKING:
-    import random
-
-    from jepsen.cluster import Cluster
 
 
 def _expired(cluster: Cluster, client: str) -> int:

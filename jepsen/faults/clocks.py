@@ -2,16 +2,13 @@
 
 from __future__ import annotations
 
+import random
 import time
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
+from jepsen.cluster import Cluster
 from jepsen.faults import nodes
 from jepsen.faults.fault import Fault
-
-if TYPE_CHECKING:
-    import random
-
-    from jepsen.cluster import Cluster
 
 _JUMPS_S: Final = (-20 * 3600.0, -3600.0, -30.0, -1.0, 1.0, 30.0, 3600.0, 20 * 3600.0)
 _DAY_S: Final = 86400.0

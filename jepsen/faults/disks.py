@@ -5,20 +5,17 @@ A node whose disk is damaged is no use: it has to be found out, and is replaced,
 
 from __future__ import annotations
 
+import random
 import time
+from collections.abc import Sequence
 from concurrent.futures import ThreadPoolExecutor
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from jepsen import damage, membership
+from jepsen.cluster import Cluster
 from jepsen.faults import nodes
 from jepsen.faults.fault import Fault, NoEffect
 from jepsen.programs import ProgramError
-
-if TYPE_CHECKING:
-    import random
-    from collections.abc import Sequence
-
-    from jepsen.cluster import Cluster
 
 _MIB: Final = 1 << 20
 _TRIES: Final = 3

@@ -2,18 +2,15 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, NamedTuple
+import random
+from collections.abc import Callable, Sequence
+from typing import NamedTuple
 
+from jepsen.cluster import Cluster
 from jepsen.errors import HarnessError
 
-if TYPE_CHECKING:
-    import random
-    from collections.abc import Callable, Sequence
-
-    from jepsen.cluster import Cluster
-
-    #: Breaks something. Told who led before the first fault: with several at once nobody may lead any more.
-    Begin = Callable[[Cluster, str, random.Random], "Fault"]
+#: Breaks something. Told who led before the first fault: with several at once nobody may lead any more.
+Begin = Callable[[Cluster, str, random.Random], "Fault"]
 
 
 class NoEffect(HarnessError):

@@ -4,21 +4,17 @@ from __future__ import annotations
 
 import contextlib
 import os
+import random
 import re
 import shutil
 import signal
+from collections.abc import Callable
 from pathlib import Path
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
+from jepsen.cluster import Cluster
 from jepsen.faults.fault import Fault
-from jepsen.group import HOSTS
-
-if TYPE_CHECKING:
-    import random
-    from collections.abc import Callable
-
-    from jepsen.cluster import Cluster
-    from jepsen.group import Group
+from jepsen.group import HOSTS, Group
 
 _FLIPS: Final = 4  # in each block
 

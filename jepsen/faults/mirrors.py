@@ -2,17 +2,13 @@
 
 from __future__ import annotations
 
+import random
 import signal
-from typing import TYPE_CHECKING
 
+from jepsen.cluster import Cluster
 from jepsen.faults.fault import Fault
 from jepsen.faults.networks import caught
-
-if TYPE_CHECKING:
-    import random
-
-    from jepsen.cluster import Cluster
-    from jepsen.mirror import Mirror
+from jepsen.mirror import Mirror
 
 
 def _mirror(cluster: Cluster) -> Mirror:

@@ -2,16 +2,12 @@
 
 from __future__ import annotations
 
+import random
 import time
-from typing import TYPE_CHECKING
 
+from jepsen.cluster import Cluster
 from jepsen.faults.fault import Fault
 from jepsen.faults.nodes import follower
-
-if TYPE_CHECKING:
-    import random
-
-    from jepsen.cluster import Cluster
 
 
 def _others(cluster: Cluster, name: str) -> list[str]:

@@ -2,17 +2,13 @@
 
 from __future__ import annotations
 
+import random
 import signal
 import time
-from typing import TYPE_CHECKING
+from collections.abc import Sequence
 
+from jepsen.cluster import Cluster
 from jepsen.faults.fault import Fault
-
-if TYPE_CHECKING:
-    import random
-    from collections.abc import Sequence
-
-    from jepsen.cluster import Cluster
 
 
 def follower(cluster: Cluster, leader: str, rng: random.Random) -> str:

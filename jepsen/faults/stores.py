@@ -2,15 +2,11 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+import random
 
 from jepsen import object_server
+from jepsen.cluster import Cluster
 from jepsen.faults.fault import Fault
-
-if TYPE_CHECKING:
-    import random
-
-    from jepsen.cluster import Cluster
 
 
 def _trouble(cluster: Cluster, kind: str, what: str) -> Fault:

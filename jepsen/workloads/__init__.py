@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from jepsen.workloads import mirrors
 from jepsen.workloads.appends import AppendsWorkload
@@ -22,9 +22,7 @@ from jepsen.workloads.renames import RenamesWorkload
 from jepsen.workloads.times import TimesWorkload
 from jepsen.workloads.unlinked import UnlinkedWorkload
 from jepsen.workloads.versions import VersionsWorkload
-
-if TYPE_CHECKING:
-    from jepsen.workloads.workload import Workload
+from jepsen.workloads.workload import Workload
 
 _ALL: Final[tuple[Workload, ...]] = (
     RegisterWorkload(),

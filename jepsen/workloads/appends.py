@@ -4,15 +4,12 @@ from __future__ import annotations
 
 import fcntl
 import os
-from typing import TYPE_CHECKING, Final
+from collections.abc import Callable
+from pathlib import Path
+from typing import Final
 
 from jepsen.checkers import sequence
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-    from pathlib import Path
-
-    from jepsen.workloads.workload import Hands
+from jepsen.workloads.workload import Hands
 
 LOG: Final = "log"
 

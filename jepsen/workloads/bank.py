@@ -6,20 +6,17 @@ import errno
 import os
 import subprocess
 import sys
+from collections.abc import Callable, Sequence
 from functools import partial
-from typing import TYPE_CHECKING, Final
+from pathlib import Path
+from typing import Final
 
 from jepsen.checkers import accounts, linearizable
 from jepsen.checkers.models import Place
+from jepsen.checkers.verdict import Violation
+from jepsen.history import Operation
 from jepsen.workloads.renames import move
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Sequence
-    from pathlib import Path
-
-    from jepsen.checkers.verdict import Violation
-    from jepsen.history import Operation
-    from jepsen.workloads.workload import Hands
+from jepsen.workloads.workload import Hands
 
 BANK: Final = "bank"
 ACCOUNTS: Final = ("a", "b", "c", "d")

@@ -11,23 +11,20 @@ import errno
 import functools
 import os
 import threading
-from typing import TYPE_CHECKING, Any, Final
+from collections.abc import Callable, Coroutine, Sequence
+from pathlib import Path
+from typing import Any, Final
 
-from fuseclient.errors import FsError
-from fuseclient.session.meta_client import MetaClient
 from jepsen.checkers import linearizable
 from jepsen.checkers.models import Register
+from jepsen.checkers.verdict import Violation
+from jepsen.history import Operation
+from jepsen.workloads.workload import Hands
+from keelfs.base.errors import FsError
 from keelfs.changes import target_url
-from keelfs.settings import settings
-from protos import meta_pb2 as pb
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Coroutine, Sequence
-    from pathlib import Path
-
-    from jepsen.checkers.verdict import Violation
-    from jepsen.history import Operation
-    from jepsen.workloads.workload import Hands
+from keelfs.client.session.meta_client import MetaClient
+from keelfs.config.settings import settings
+from keelfs.protos import meta_pb2 as pb
 
 FILES: Final = 4
 _NAME: Final = b"user.value"

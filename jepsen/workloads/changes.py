@@ -6,17 +6,14 @@ import contextlib
 import errno
 import os
 import time
-from typing import TYPE_CHECKING, Final
+from collections.abc import Callable
+from pathlib import Path
+from typing import Final
 
-from fuseclient.errors import ClientError
 from jepsen.checkers import stream
+from jepsen.workloads.workload import Hands
+from keelfs.base.errors import ClientError
 from keelfs.changes import Changes, Position, client_of, target_url
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-    from pathlib import Path
-
-    from jepsen.workloads.workload import Hands
 
 STREAM: Final = "changelog"
 _BEGIN: Final = Position(0)

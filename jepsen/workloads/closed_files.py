@@ -7,19 +7,16 @@ import errno
 import os
 import re
 import time
+from collections.abc import Callable, Sequence
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from jepsen.checkers import kept
+from jepsen.checkers.verdict import Violation
+from jepsen.history import Operation
 from jepsen.workloads.trees import mounts, sync_path
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Sequence
-
-    from jepsen.checkers.verdict import Violation
-    from jepsen.history import Operation
-    from jepsen.workloads.workload import Hands
+from jepsen.workloads.workload import Hands
 
 #: Inline, in a pack, and so large that `close` waits for the servers.
 _SIZES: Final = (100, 20_000, 1_200_000)

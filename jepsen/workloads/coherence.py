@@ -2,19 +2,16 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable, Sequence
 from functools import partial
-from typing import TYPE_CHECKING, Final
+from pathlib import Path
+from typing import Final
 
 from jepsen.checkers import trees
+from jepsen.checkers.verdict import Violation
+from jepsen.history import Operation
 from jepsen.workloads.trees import Place, Program, mounts
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Sequence
-    from pathlib import Path
-
-    from jepsen.checkers.verdict import Violation
-    from jepsen.history import Operation
-    from jepsen.workloads.workload import Hands
+from jepsen.workloads.workload import Hands
 
 _SHARED: Final = "shared"
 _LONGEST: Final = 30  # changes in one place

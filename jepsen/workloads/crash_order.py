@@ -3,19 +3,16 @@
 from __future__ import annotations
 
 import os
+from collections.abc import Callable, Sequence
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final
+from pathlib import Path
+from typing import Any, Final
 
 from jepsen.checkers import trees
+from jepsen.checkers.verdict import Violation
+from jepsen.history import Operation
 from jepsen.workloads.trees import Place, Program, mounts
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Sequence
-    from pathlib import Path
-
-    from jepsen.checkers.verdict import Violation
-    from jepsen.history import Operation
-    from jepsen.workloads.workload import Hands
+from jepsen.workloads.workload import Hands
 
 _LONGEST: Final = 400  # changes in one directory
 _BURSTS: Final = (1, 5, 40)

@@ -8,19 +8,15 @@ from __future__ import annotations
 
 import errno
 import os
+from collections.abc import Callable, Sequence
 from functools import partial
-from typing import TYPE_CHECKING, Final
+from pathlib import Path
+from typing import Final
 
 from jepsen.checkers import versions
-from jepsen.history import INFO
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Sequence
-    from pathlib import Path
-
-    from jepsen.checkers.verdict import Violation
-    from jepsen.history import Operation
-    from jepsen.workloads.workload import Hands
+from jepsen.checkers.verdict import Violation
+from jepsen.history import INFO, Operation
+from jepsen.workloads.workload import Hands
 
 #: Of each mount; "": at the source.
 CONSISTENCY: Final = ("", "session", "local", "strong")

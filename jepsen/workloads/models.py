@@ -4,16 +4,13 @@ from __future__ import annotations
 
 import os
 import random
+from collections.abc import Callable
 from functools import lru_cache
-from typing import TYPE_CHECKING, Final
+from pathlib import Path
+from typing import Final
 
 from jepsen.checkers import contents as checker
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-    from pathlib import Path
-
-    from jepsen.workloads.workload import Hands
+from jepsen.workloads.workload import Hands
 
 _PREPARED: Final = tuple(f"model{number}" for number in range(24))  # together more than a mount keeps in memory
 _BYTES: Final = 1_200_000

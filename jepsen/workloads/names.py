@@ -4,16 +4,13 @@ from __future__ import annotations
 
 import errno
 import os
+from collections.abc import Callable
 from functools import partial
-from typing import TYPE_CHECKING, Final
+from pathlib import Path
+from typing import Final
 
 from jepsen.checkers import elements
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-    from pathlib import Path
-
-    from jepsen.workloads.workload import Hands
+from jepsen.workloads.workload import Hands
 
 DIRECTORIES: Final = 4
 _KEPT: Final = 20  # names of a process that are there at a time

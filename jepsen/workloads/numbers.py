@@ -4,15 +4,11 @@ from __future__ import annotations
 
 import contextlib
 import os
-from typing import TYPE_CHECKING
+from collections.abc import Callable
+from pathlib import Path
 
 from jepsen.checkers import unique
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-    from pathlib import Path
-
-    from jepsen.workloads.workload import Hands
+from jepsen.workloads.workload import Hands
 
 
 class NumbersWorkload:

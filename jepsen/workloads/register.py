@@ -8,19 +8,16 @@ from __future__ import annotations
 
 import errno
 import os
+from collections.abc import Callable, Sequence
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final
+from pathlib import Path
+from typing import Any, Final
 
 from jepsen.checkers import linearizable
 from jepsen.checkers.models import Register
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Sequence
-    from pathlib import Path
-
-    from jepsen.checkers.verdict import Violation
-    from jepsen.history import Operation
-    from jepsen.workloads.workload import Hands
+from jepsen.checkers.verdict import Violation
+from jepsen.history import Operation
+from jepsen.workloads.workload import Hands
 
 FILES: Final = 4
 ATTRIBUTES: Final = 2

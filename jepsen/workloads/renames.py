@@ -9,19 +9,16 @@ from __future__ import annotations
 import ctypes
 import errno
 import os
+from collections.abc import Callable, Sequence
 from functools import partial
-from typing import TYPE_CHECKING, Final
+from pathlib import Path
+from typing import Final
 
 from jepsen.checkers import linearizable
 from jepsen.checkers.models import Place
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Sequence
-    from pathlib import Path
-
-    from jepsen.checkers.verdict import Violation
-    from jepsen.history import Operation
-    from jepsen.workloads.workload import Hands
+from jepsen.checkers.verdict import Violation
+from jepsen.history import Operation
+from jepsen.workloads.workload import Hands
 
 ENTRIES: Final = 12
 PLACES: Final = ("a", "b")

@@ -4,18 +4,14 @@ from __future__ import annotations
 
 import os
 import time
-from typing import TYPE_CHECKING, Final
+from collections.abc import Callable, Sequence
+from pathlib import Path
+from typing import Final
 
 from jepsen.checkers.verdict import Violation
-from jepsen.history import OK
+from jepsen.history import OK, Operation
 from jepsen.workloads.trees import sync_path
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Sequence
-    from pathlib import Path
-
-    from jepsen.history import Operation
-    from jepsen.workloads.workload import Hands
+from jepsen.workloads.workload import Hands
 
 #: Far more than a call takes, and far less than clocks jump.
 OFF_MAX_S: Final = 600.0

@@ -5,18 +5,15 @@ from __future__ import annotations
 import contextlib
 import errno
 import os
+import random
 import re
 import stat
-from typing import TYPE_CHECKING, Any, Final
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any, Final
 
 from jepsen.checkers import trees
-
-if TYPE_CHECKING:
-    import random
-    from collections.abc import Callable
-    from pathlib import Path
-
-    from jepsen.workloads.workload import Answer, Hands
+from jepsen.workloads.workload import Answer, Hands
 
 _FILES: Final = ("a", "b", "c", "s/a", "s/b", "t/a")
 _DIRECTORIES: Final = ("s", "t")

@@ -4,17 +4,14 @@ from __future__ import annotations
 
 import contextlib
 import os
-from typing import TYPE_CHECKING, Final
+from collections.abc import Callable, Sequence
+from pathlib import Path
+from typing import Final
 
 from jepsen.checkers import unique
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Sequence
-    from pathlib import Path
-
-    from jepsen.checkers.verdict import Violation
-    from jepsen.history import Operation
-    from jepsen.workloads.workload import Hands
+from jepsen.checkers.verdict import Violation
+from jepsen.history import Operation
+from jepsen.workloads.workload import Hands
 
 _OPEN: Final = 5
 _SIZES: Final = (200, 20_000)

@@ -5,16 +5,13 @@ from __future__ import annotations
 import errno
 import os
 import random
-from typing import TYPE_CHECKING, Final
+from collections.abc import Callable
+from pathlib import Path
+from typing import Final
 
 from jepsen.checkers import versions
 from jepsen.history import INFO
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-    from pathlib import Path
-
-    from jepsen.workloads.workload import Hands
+from jepsen.workloads.workload import Hands
 
 _SIZES: Final = (100, 5_000, 200_000)  # kept in the metadata, an object, an object of several pieces
 

@@ -8,18 +8,14 @@ from __future__ import annotations
 
 import errno
 import os
+import random
 import time
-from typing import TYPE_CHECKING, Any, Final, NamedTuple, Protocol
+from collections.abc import Callable, Collection, Sequence
+from pathlib import Path
+from typing import Any, Final, NamedTuple, Protocol
 
-from jepsen.history import FAIL, INFO, INVOKE, OK, Event, Kind
-
-if TYPE_CHECKING:
-    import random
-    from collections.abc import Callable, Collection, Sequence
-    from pathlib import Path
-
-    from jepsen.checkers.verdict import Violation
-    from jepsen.history import Operation
+from jepsen.checkers.verdict import Violation
+from jepsen.history import FAIL, INFO, INVOKE, OK, Event, Kind, Operation
 
 #: A process whose last operation has no known outcome goes on under its number and this.
 _NEXT_PROCESS: Final = 1000

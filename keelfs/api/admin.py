@@ -12,9 +12,9 @@ import os
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Self
 
-from fuseclient.errors import FsError
 from keelfs.api.errors import OsErrors
 from keelfs.api.runner import in_daemon_thread, on_loop, runner
+from keelfs.base.errors import FsError
 
 if TYPE_CHECKING:
     from keelfs import changes
@@ -43,7 +43,8 @@ class Quota:
 
 @dataclass(frozen=True, slots=True)
 class Change:
-    """One change that took effect (docs/reference/changelog.md). Paths are those of the volume object at that time; None: unknown,
+    """One change that took effect (docs/reference/changelog.md).
+    Paths are those of the volume object at that time; None: unknown,
     outside, or the operation has none. `path2`: the target of a rename. `position`: for `watch(after=)`."""
 
     op: str
@@ -61,7 +62,7 @@ def _connect(config: Config) -> AdminClient:
         raise FsError(errno.EOPNOTSUPP, "gRPC does not work after a fork; make this call in the parent, or use spawn")
     _grpc_process = os.getpid()
     from keelfs.admin_client import AdminClient
-    from keelfs.target import admin_address
+    from keelfs.config.target import admin_address
 
     addresses = config.admin.split(",") if config.admin else [admin_address(one) for one in config.url.addresses]
     tls = config.access.tls
@@ -71,7 +72,7 @@ def _connect(config: Config) -> AdminClient:
 def set_quota(config: Config, ino: int, limits: dict[str, int]) -> None:
     """Blocks. Without any limit, the quota is removed. Raises ClientError or FsError."""
     with contextlib.closing(_connect(config)) as client:
-        from protos import admin_pb2
+        from keelfs.protos import admin_pb2
 
         whose = admin_pb2.QuotaRequest(volume=config.url.volume, number=ino)
         client.set_quota(admin_pb2.SetQuotaRequest(whose=whose, unset=not limits, **limits))

@@ -12,18 +12,18 @@ import os
 from functools import partial
 from typing import TYPE_CHECKING, Final, Self
 
-from fuseclient.cache.attr import size_of
-from fuseclient.data.file_data import FILE_SIZE_MAX
-from fuseclient.eager import shielded
-from fuseclient.errors import FsError
-from fuseclient.operations import FATTR_KILL_SUIDGID, FATTR_SIZE
-from fuseclient.tasks import result_of
 from keelfs.api import names, xattrs
 from keelfs.api.entries import NO_CHANGES, new_times, stat_of
 from keelfs.api.errors import OsErrors
 from keelfs.api.parallel import for_each
 from keelfs.api.paths import Paths
 from keelfs.api.runner import on_loop, runner
+from keelfs.base.eager import shielded
+from keelfs.base.errors import FsError
+from keelfs.base.tasks import result_of
+from keelfs.client.cache.attr import size_of
+from keelfs.client.data.file_data import FILE_SIZE_MAX
+from keelfs.client.operations import FATTR_KILL_SUIDGID, FATTR_SIZE
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Iterable

@@ -11,13 +11,6 @@ from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final, Literal, Self, TypeVar, Unpack, overload
 
-from fuseclient import eager
-from fuseclient.cache.attr import mode_of
-from fuseclient.eager import shielded
-from fuseclient.errors import FsError
-from fuseclient.operations import FATTR_GID, FATTR_MODE, FATTR_SIZE, FATTR_UID
-from fuseclient.tasks import result_of
-from fuseclient.volume_url import VolumeUrl
 from keelfs.api import admin, names, xattrs
 from keelfs.api.admin import Quota, Watch
 from keelfs.api.async_file import RANGES, AsyncFile, flags_of, frozen, require_size
@@ -28,17 +21,24 @@ from keelfs.api.options import config_of
 from keelfs.api.parallel import for_each
 from keelfs.api.paths import DOTS, Paths, encoded, is_directory
 from keelfs.api.runner import in_daemon_thread, on_loop, runner
+from keelfs.base import eager
+from keelfs.base.eager import shielded
+from keelfs.base.errors import FsError
+from keelfs.base.tasks import result_of
+from keelfs.client.cache.attr import mode_of
+from keelfs.client.operations import FATTR_GID, FATTR_MODE, FATTR_SIZE, FATTR_UID
+from keelfs.client.volume_url import VolumeUrl
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Awaitable, Callable, Iterable
 
     from typing_extensions import Buffer
 
-    from fuseclient.cache.attr import Attr
-    from fuseclient.operations import Changes
     from keelfs.api.client import Client
     from keelfs.api.errors import AnyPath
     from keelfs.api.options import Options
+    from keelfs.client.cache.attr import Attr
+    from keelfs.client.operations import Changes
 
 T = TypeVar("T")
 FileRange = tuple["AnyPath", int | None, int | None]

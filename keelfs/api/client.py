@@ -10,23 +10,23 @@ import socket
 from dataclasses import replace
 from typing import TYPE_CHECKING, Final
 
-from fuseclient.assembly import CONSISTENCY, follow_settings, keep_session, open_shelter, start_background, start_data_path
-from fuseclient.cache.recent import Recent
-from fuseclient.errors import ClientError, FsError
-from fuseclient.files.access_times import NOATIME, RELATIME
-from fuseclient.filesystem import FileSystem, Options
-from fuseclient.lease.leasing_client import LeasingClient
-from fuseclient.operations import Caller
-from fuseclient.session.meta_client import MetaClient
 from keelfs.api.errors import OsErrors
 from keelfs.api.runner import runner
-from keelfs.exit_codes import ExitCode
+from keelfs.base.errors import ClientError, FsError
+from keelfs.base.exit_codes import ExitCode
+from keelfs.client.assembly import CONSISTENCY, follow_settings, keep_session, open_shelter, start_background, start_data_path
+from keelfs.client.cache.recent import Recent
+from keelfs.client.files.access_times import NOATIME, RELATIME
+from keelfs.client.filesystem import FileSystem, Options
+from keelfs.client.lease.leasing_client import LeasingClient
+from keelfs.client.operations import Caller
+from keelfs.client.session.meta_client import MetaClient
 
 if TYPE_CHECKING:
-    from fuseclient.assembly import DataParts
-    from fuseclient.volume_url import VolumeUrl
     from keelfs.api.options import Config
-    from protos import meta_pb2 as pb
+    from keelfs.client.assembly import DataParts
+    from keelfs.client.volume_url import VolumeUrl
+    from keelfs.protos import meta_pb2 as pb
 
 _PERMITTED_MAX: Final = 10_000
 

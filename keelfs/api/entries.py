@@ -7,21 +7,15 @@ import errno
 import os
 import posixpath
 import stat
-from typing import TYPE_CHECKING, Final
+from collections.abc import AsyncGenerator
+from typing import Final
 
-from fuseclient.cache.attr import NS, times_of
-from fuseclient.errors import FsError
-from fuseclient.operations import FATTR_ATIME, FATTR_ATIME_NOW, FATTR_MTIME, FATTR_MTIME_NOW, Changes
-from fuseclient.tasks import result_of
 from keelfs.api.parallel import for_each
-from keelfs.api.paths import DOTS, is_directory, is_gone
-
-if TYPE_CHECKING:
-    from collections.abc import AsyncGenerator
-
-    from fuseclient.cache.attr import Attr
-    from fuseclient.operations import DirItem
-    from keelfs.api.paths import Paths
+from keelfs.api.paths import DOTS, Paths, is_directory, is_gone
+from keelfs.base.errors import FsError
+from keelfs.base.tasks import result_of
+from keelfs.client.cache.attr import NS, Attr, times_of
+from keelfs.client.operations import FATTR_ATIME, FATTR_ATIME_NOW, FATTR_MTIME, FATTR_MTIME_NOW, Changes, DirItem
 
 NO_CHANGES: Final = Changes(0, 0, 0, 0, 0, 0, 0, 0)
 _GETATTRS: Final = 64  # at a time

@@ -5,13 +5,11 @@ from __future__ import annotations
 import errno
 import os
 import re
-from typing import TYPE_CHECKING, Final
+from types import TracebackType
+from typing import Final
 
-from fuseclient.errors import ClientError, FsError
-from keelfs.exit_codes import ExitCode
-
-if TYPE_CHECKING:
-    from types import TracebackType
+from keelfs.base.errors import ClientError, FsError
+from keelfs.base.exit_codes import ExitCode
 
 AnyPath = str | bytes | os.PathLike[str] | os.PathLike[bytes]
 

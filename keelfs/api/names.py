@@ -7,28 +7,21 @@ import errno
 import os
 import posixpath
 import stat
+from collections.abc import Coroutine
 from functools import partial
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
-from fuseclient.cache.attr import mode_of
-from fuseclient.eager import shielded
-from fuseclient.errors import FsError
-from fuseclient.files.namespace import RENAME_NOREPLACE
-from fuseclient.operations import OPEN_KILL_PRIV
-from fuseclient.permission import wanted_by
-from fuseclient.tasks import result_of
 from keelfs.api.entries import listing
-from keelfs.api.errors import OsErrors
+from keelfs.api.errors import AnyPath, OsErrors
 from keelfs.api.parallel import for_each
-from keelfs.api.paths import DOTS, is_directory, is_gone, umask
-
-if TYPE_CHECKING:
-    from collections.abc import Coroutine
-
-    from fuseclient.cache.attr import Attr
-    from fuseclient.operations import DirItem
-    from keelfs.api.errors import AnyPath
-    from keelfs.api.paths import Paths, Place
+from keelfs.api.paths import DOTS, Paths, Place, is_directory, is_gone, umask
+from keelfs.base.eager import shielded
+from keelfs.base.errors import FsError
+from keelfs.base.tasks import result_of
+from keelfs.client.cache.attr import Attr, mode_of
+from keelfs.client.files.namespace import RENAME_NOREPLACE
+from keelfs.client.operations import OPEN_KILL_PRIV, DirItem
+from keelfs.client.permission import wanted_by
 
 _OPEN_TRIES: Final = 4
 _REMOVALS: Final = 256  # at a time

@@ -7,16 +7,16 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final, Literal, TypedDict, cast
 
-from fuseclient.assembly import CONSISTENCY, ClientConfig
-from fuseclient.group.settings import GroupSettings
-from fuseclient.keys.key_source import KeySource, forbid_core_dumps
-from fuseclient.session.token_source import TokenSource
-from fuseclient.squash import WHO, Squash
-from fuseclient.tls import Access, TlsFiles
-from fuseclient.volume_url import VolumeUrl
 from keelfs.api.errors import OsErrors
-from keelfs.quantity import parse_duration, parse_size
-from keelfs.settings import Settings, settings
+from keelfs.base.quantity import parse_duration, parse_size
+from keelfs.client.assembly import CONSISTENCY, ClientConfig
+from keelfs.client.group.settings import GroupSettings
+from keelfs.client.session.token_source import TokenSource
+from keelfs.client.squash import WHO, Squash
+from keelfs.client.tls import Access, TlsFiles
+from keelfs.client.volume_url import VolumeUrl
+from keelfs.config.settings import Settings, settings
+from keelfs.objects.key_source import KeySource, forbid_core_dumps
 
 _GROUP_TIMEOUT_S: Final = 2.0
 _TLS: Final = frozenset(("tls_ca", "tls_cert", "tls_key"))

@@ -3,12 +3,10 @@
 from __future__ import annotations
 
 import asyncio
-from typing import TYPE_CHECKING, TypeVar
+from collections.abc import Awaitable, Callable, Collection
+from typing import TypeVar
 
-from fuseclient.tasks import cancel_all
-
-if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable, Collection
+from keelfs.base.tasks import cancel_all
 
 T = TypeVar("T")
 

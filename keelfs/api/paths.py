@@ -12,25 +12,25 @@ import stat
 from functools import cache
 from typing import TYPE_CHECKING, Final, NamedTuple, TypeVar
 
-from fuseclient.cache.attr import Attr, lacks_xattrs, mode_of
-from fuseclient.errors import FsError
-from fuseclient.files.namespace import cred_of
-from fuseclient.tasks import result_of
-from protos import meta_pb2 as pb
+from keelfs.base.errors import FsError
+from keelfs.base.tasks import result_of
+from keelfs.client.cache.attr import Attr, lacks_xattrs, mode_of
+from keelfs.client.files.namespace import cred_of
+from keelfs.protos import meta_pb2 as pb
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
 
-    from fuseclient.operations import Caller
     from keelfs.api.client import Client
     from keelfs.api.errors import AnyPath
+    from keelfs.client.operations import Caller
 
 T = TypeVar("T")
 
 PATH_MAX: Final = 4095
 DOTS: Final = (b".", b"..")
 _LINKS_MAX: Final = 40
-#: The process number of lookups that follow a race (fuseclient/files/second_look.py).
+#: The process number of lookups that follow a race (keelfs/client/files/second_look.py).
 _SECOND_LOOK: Final = -1
 _LEAVES: Final = "the path leads out of the directory that the volume's URL names"
 

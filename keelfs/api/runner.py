@@ -22,14 +22,11 @@ import sys
 import threading
 import time
 import weakref
-from typing import TYPE_CHECKING, Any, Concatenate, Final, Generic, ParamSpec, Protocol, TypeVar, cast
+from collections.abc import Awaitable, Callable, Coroutine
+from typing import IO, Any, Concatenate, Final, Generic, ParamSpec, Protocol, TypeVar, cast
 
-from fuseclient import eager, tasks
-from fuseclient.log import get_logger, log_as_library
-
-if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable, Coroutine
-    from typing import IO
+from keelfs.base import eager, tasks
+from keelfs.base.log import get_logger, log_as_library
 
 T = TypeVar("T")
 P = ParamSpec("P")

@@ -11,16 +11,16 @@ from functools import reduce
 from operator import or_
 from typing import TYPE_CHECKING, Final
 
-from fuseclient.cache.attr import mode_of
-from fuseclient.eager import shielded
-from fuseclient.errors import FsError
-from fuseclient.tasks import result_of
-from metaserver.core.inode import acl
+from keelfs.base.eager import shielded
+from keelfs.base.errors import FsError
+from keelfs.base.tasks import result_of
+from keelfs.client.cache.attr import mode_of
+from keelfs.core.inode import acl
 
 if TYPE_CHECKING:
-    from fuseclient.cache.attr import Attr
     from keelfs.api.errors import AnyPath
     from keelfs.api.paths import Paths
+    from keelfs.client.cache.attr import Attr
 
 _NAME_MAX: Final = 255
 _VALUE_MAX: Final = 65536

@@ -8,24 +8,20 @@ from __future__ import annotations
 import json
 import os
 from collections import defaultdict
-from typing import TYPE_CHECKING, Final, NamedTuple
+from collections.abc import Callable
+from typing import Final, NamedTuple
 
 import typer
 
-from fuseclient.errors import ClientError
-from keelfs.console import counted, size_text
-from keelfs.dashboard.visit import place_text, url
-from keelfs.exit_codes import ExitCode
-from keelfs.quantity import parse_count, parse_size
-from keelfs.volume.trash_view import Removed, TrashView, WholeTrash
-from metaserver.core.access.grant import Role
-from protos import admin_pb2
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from keelfs.admin_client import AdminClient
-    from keelfs.dashboard.visit import Fields, Visit
+from keelfs.admin.volume.trash_view import Removed, TrashView, WholeTrash
+from keelfs.admin_client import AdminClient
+from keelfs.base.console import counted, size_text
+from keelfs.base.errors import ClientError
+from keelfs.base.exit_codes import ExitCode
+from keelfs.base.quantity import parse_count, parse_size
+from keelfs.core.access.grant import Role
+from keelfs.dashboard.visit import Fields, Visit, place_text, url
+from keelfs.protos import admin_pb2
 
 #: To restore a tree, the whole trash has to be read.
 RESTORE_INODES_MAX: Final = 100_000

@@ -3,16 +3,12 @@
 from __future__ import annotations
 
 import re
-from typing import TYPE_CHECKING, Final, NamedTuple
+from collections.abc import Callable
+from typing import Final, NamedTuple
 
-from keelfs.console import age_text
-from keelfs.node.cluster_view import LAG_MAX, MIRROR_LAG_MAX_MS, Level, judge
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from keelfs.node.cluster_view import ClusterView, NodeView
-    from protos import changelog_pb2
+from keelfs.admin.node.cluster_view import LAG_MAX, MIRROR_LAG_MAX_MS, ClusterView, Level, NodeView, judge
+from keelfs.base.console import age_text
+from keelfs.protos import changelog_pb2
 
 #: What is wrong with a voter, and what to do about it. The first row that fits applies.
 _REMEDIES: Final[tuple[tuple[Callable[[NodeView, ClusterView], bool], str], ...]] = (

@@ -14,8 +14,8 @@ from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Final, Generic, NamedTuple, TypeVar
 
-from fuseclient.errors import ClientError
-from keelfs.exit_codes import ExitCode
+from keelfs.base.errors import ClientError
+from keelfs.base.exit_codes import ExitCode
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Hashable

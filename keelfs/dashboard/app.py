@@ -27,23 +27,23 @@ from starlette.requests import ClientDisconnect
 from starlette.responses import HTMLResponse, PlainTextResponse, RedirectResponse, Response
 from starlette.routing import Route
 
-from fuseclient.errors import ClientError
+from keelfs.base.errors import ClientError
+from keelfs.base.exit_codes import ExitCode
 from keelfs.dashboard import actions, pages, questions, rendering
 from keelfs.dashboard.answers import Answers, is_refusal, is_silence
 from keelfs.dashboard.clients import Line
 from keelfs.dashboard.logins import Logins
 from keelfs.dashboard.visit import Fields, Visit, url
-from keelfs.exit_codes import ExitCode
-from protos.framing import TOKEN_BYTES_MAX
+from keelfs.protos.framing import TOKEN_BYTES_MAX
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
 
     from starlette.requests import Request
 
+    from keelfs.csi.view.observer import Observer
     from keelfs.dashboard.clients import Clients
     from keelfs.dashboard.logins import Login
-    from keelfs.kubernetes.view.observer import Observer
 
     Handler = Callable[[Request], Awaitable[Response]]
 

@@ -7,15 +7,12 @@ from the newest on. It widens them while they are cheap, and abandons one that i
 from __future__ import annotations
 
 import os
-from typing import TYPE_CHECKING, Final, NamedTuple
+from collections.abc import Callable
+from typing import Final, NamedTuple
 
+from keelfs.admin_client import AdminClient
 from keelfs.changes import Change, Position
-from protos import changelog_pb2
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from keelfs.admin_client import AdminClient
+from keelfs.protos import changelog_pb2
 
 SHOWN_MAX: Final = 50
 SEARCH_S: Final = 0.5

@@ -4,17 +4,14 @@ from __future__ import annotations
 
 import contextlib
 import threading
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
+from keelfs.admin.node.cluster_view import DEADLINE_S
 from keelfs.admin_client import AdminClient
-from keelfs.node.cluster_view import DEADLINE_S
-from protos.visitor import ADDRESS_KEY, LOGIN_KEY
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator, Sequence
-
-    from fuseclient.tls import TlsFiles
+from keelfs.client.tls import TlsFiles
+from keelfs.protos.visitor import ADDRESS_KEY, LOGIN_KEY
 
 _TIMEOUT_S: Final = 10.0
 _IDLE_MAX: Final = 4  # for each set of addresses

@@ -2,10 +2,8 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Final, NamedTuple
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
+from collections.abc import Sequence
+from typing import Final, NamedTuple
 
 _ASPECT: Final = 2.4  # the treemap's width by its height, on a laptop
 _POWERS: Final = 7  # of 1000 or 1024, for values of 64 bits

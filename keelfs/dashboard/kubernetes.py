@@ -5,16 +5,14 @@ from __future__ import annotations
 import asyncio
 import errno
 import json
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
-from fuseclient.errors import ClientError
+from keelfs.base.errors import ClientError
+from keelfs.base.exit_codes import ExitCode
+from keelfs.core.access.grant import Role
+from keelfs.csi.view.survey import TABLES, Place
 from keelfs.dashboard import questions
-from keelfs.exit_codes import ExitCode
-from keelfs.kubernetes.view.survey import TABLES, Place
-from metaserver.core.access.grant import Role
-
-if TYPE_CHECKING:
-    from keelfs.dashboard.visit import Visit
+from keelfs.dashboard.visit import Visit
 
 ROWS_SHOWN: Final = 50
 _PAGE_MAX: Final = 1_000_000

@@ -10,18 +10,18 @@ from typing import TYPE_CHECKING, Final
 
 from cryptography.hazmat.primitives.serialization import Encoding
 
-from fuseclient.errors import ClientError
-from keelfs.exit_codes import ExitCode
-from keelfs.quantity import parse_duration
-from metaserver.access import tokens
-from metaserver.access.policy import Denied
-from raft.peer.certificates import CertificateError, load_certificates, read_file
+from keelfs.base.errors import ClientError
+from keelfs.base.exit_codes import ExitCode
+from keelfs.base.quantity import parse_duration
+from keelfs.metaserver.access import tokens
+from keelfs.metaserver.access.policy import Denied
+from keelfs.tls.certificates import CertificateError, load_certificates, read_file
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from fuseclient.tls import TlsFiles
-    from metaserver.core.access.grant import Grant
+    from keelfs.client.tls import TlsFiles
+    from keelfs.core.access.grant import Grant
 
 TTL: Final = "12h"
 LINK_S: Final = 600.0

@@ -5,23 +5,20 @@ from __future__ import annotations
 import asyncio
 import json
 import re
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from collections.abc import Awaitable, Callable
+from typing import Any, Final, NamedTuple
 
-from fuseclient.errors import ClientError
+from keelfs.admin.node.cluster_view import MIRROR_LAG_MAX_MS
+from keelfs.base.errors import ClientError
+from keelfs.base.exit_codes import ExitCode
 from keelfs.changes import Position
+from keelfs.core.access.grant import Role, components
+from keelfs.core.tree.trash import NAME as TRASH_NAME
 from keelfs.dashboard import advice, change_search, drawing, questions
 from keelfs.dashboard.answers import is_refusal
 from keelfs.dashboard.kubernetes import kubernetes
-from keelfs.exit_codes import ExitCode
-from keelfs.node.cluster_view import MIRROR_LAG_MAX_MS
-from metaserver.core.access.grant import Role, components
-from metaserver.core.tree.trash import NAME as TRASH_NAME
-
-if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable
-
-    from keelfs.dashboard.visit import Visit
-    from protos import admin_pb2
+from keelfs.dashboard.visit import Visit
+from keelfs.protos import admin_pb2
 
 #: The variables of a template.
 Shown = dict[str, Any]

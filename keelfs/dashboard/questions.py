@@ -4,22 +4,18 @@ from __future__ import annotations
 
 import contextlib
 import time
+from collections.abc import Callable, Iterator
 from itertools import islice
-from typing import TYPE_CHECKING, Concatenate, Final, TypeVar
+from typing import Concatenate, Final, TypeVar
 
-from fuseclient.errors import ClientError
+from keelfs.admin.node import cluster_view
 from keelfs.admin_client import AdminClient
+from keelfs.base.errors import ClientError
+from keelfs.core.access import grant
 from keelfs.dashboard import change_search
 from keelfs.dashboard.answers import Question, is_refusal
-from keelfs.node import cluster_view
-from metaserver.core.access import grant
-from protos import activity_pb2
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
-
-    from keelfs.dashboard.clients import Line
-    from protos import admin_pb2
+from keelfs.dashboard.clients import Line
+from keelfs.protos import activity_pb2, admin_pb2
 
 T = TypeVar("T")
 

@@ -3,19 +3,17 @@
 from __future__ import annotations
 
 import os
-from typing import TYPE_CHECKING, Final
+from collections.abc import Callable
+from typing import Final
 
 import jinja2
 from markupsafe import Markup
 
-from fuseclient.errors import ClientError
 from keelfs import __version__
-from keelfs.console import age_text, duration_text, plain, rate_text, size_text, time_text
+from keelfs.base.console import age_text, duration_text, plain, rate_text, size_text, time_text
+from keelfs.base.errors import ClientError
 from keelfs.dashboard.advice import sentence
 from keelfs.dashboard.visit import place_text, url
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
 
 NOTHING: Final = "\N{EN DASH}"
 

@@ -14,9 +14,9 @@ from typing import TYPE_CHECKING, Final
 import uvicorn
 from uvicorn.protocols.http.h11_impl import H11Protocol
 
-from fuseclient.errors import ClientError
-from keelfs.exit_codes import ExitCode
-from metaserver.pidfd import pidfd_open
+from keelfs.base.errors import ClientError
+from keelfs.base.exit_codes import ExitCode
+from keelfs.base.pidfd import pidfd_open
 
 if TYPE_CHECKING:
     from collections.abc import Callable

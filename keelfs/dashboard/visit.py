@@ -6,18 +6,18 @@ import os
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 from urllib.parse import parse_qsl, urlencode
 
-from fuseclient.errors import ClientError
+from keelfs.base.errors import ClientError
+from keelfs.base.exit_codes import ExitCode
+from keelfs.core.access.grant import ALL_VOLUMES, Role, components
 from keelfs.dashboard import questions
-from keelfs.exit_codes import ExitCode
-from metaserver.core.access.grant import ALL_VOLUMES, Role, components
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Hashable
 
+    from keelfs.csi.view.observer import Observer
     from keelfs.dashboard.answers import Answer, Answers, Question
     from keelfs.dashboard.clients import Line
     from keelfs.dashboard.logins import Login
-    from keelfs.kubernetes.view.observer import Observer
 
 T = TypeVar("T")
 

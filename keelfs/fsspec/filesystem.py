@@ -21,11 +21,11 @@ from fsspec.asyn import AsyncFileSystem, get_loop
 from fsspec.callbacks import DEFAULT_CALLBACK
 from fsspec.utils import isfilelike, stringify_path
 
-from fuseclient.volume_url import SCHEME
 from keelfs.api.files import RawFile, layered
 from keelfs.api.options import Options
 from keelfs.api.parallel import for_each
 from keelfs.api.runner import runner
+from keelfs.client.volume_url import SCHEME
 from keelfs.fsspec import patterns
 from keelfs.fsspec.files import DeferredWriter, Draft, Reader
 from keelfs.fsspec.volumes import volumes_for, with_urls

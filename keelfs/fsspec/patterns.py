@@ -10,15 +10,13 @@ import asyncio
 import os
 import posixpath
 import re
+from collections.abc import Awaitable, Callable
 from functools import partial
 from glob import escape, has_magic
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
 from fsspec.implementations.local import LocalFileSystem, make_path_posix
 from fsspec.utils import glob_translate, other_paths, stringify_path
-
-if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable
 
 
 class Names(NamedTuple):

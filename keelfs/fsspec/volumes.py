@@ -9,19 +9,16 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import os
-from typing import TYPE_CHECKING, Final, NamedTuple
+from collections.abc import AsyncIterator
+from typing import Final, NamedTuple
 from urllib.parse import quote, unquote
 
-from fuseclient.cache.recent import Recent
-from fuseclient.volume_url import SCHEME
 from keelfs.api.async_volume import AsyncVolume
+from keelfs.api.client import Client
+from keelfs.api.options import Options
 from keelfs.api.runner import on_loop
-
-if TYPE_CHECKING:
-    from collections.abc import AsyncIterator
-
-    from keelfs.api.client import Client
-    from keelfs.api.options import Options
+from keelfs.client.cache.recent import Recent
+from keelfs.client.volume_url import SCHEME
 
 _ASKED_MAX: Final = 1024
 

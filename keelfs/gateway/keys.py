@@ -7,13 +7,11 @@ import re
 import stat
 import tomllib
 from dataclasses import dataclass, field, fields
-from typing import TYPE_CHECKING, Final
+from pathlib import Path
+from typing import Final
 
-from fuseclient.errors import ClientError
-from keelfs.exit_codes import ExitCode
-
-if TYPE_CHECKING:
-    from pathlib import Path
+from keelfs.base.errors import ClientError
+from keelfs.base.exit_codes import ExitCode
 
 SECRET_MIN: Final = 16
 _NAME: Final = re.compile(r"[A-Za-z0-9_.-]{3,128}")

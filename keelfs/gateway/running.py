@@ -9,17 +9,17 @@ from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from fuseclient.errors import ClientError, FsError
-from fuseclient.session.token_source import TokenSource
-from fuseclient.tls import Access, TlsFiles
 from keelfs.api.client import Client
 from keelfs.api.options import config_of
-from keelfs.exit_codes import ExitCode
+from keelfs.base.errors import ClientError, FsError
+from keelfs.base.exit_codes import ExitCode
+from keelfs.client.session.token_source import TokenSource
+from keelfs.client.tls import Access, TlsFiles
+from keelfs.config.settings import settings
 from keelfs.gateway import serving
 from keelfs.gateway.tenants import Tenants
 from keelfs.gateway.tree import Tree
-from keelfs.settings import settings
-from metaserver.port import descriptors
+from keelfs.metaserver.port import descriptors
 
 if TYPE_CHECKING:
     import socket

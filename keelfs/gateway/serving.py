@@ -12,8 +12,8 @@ import h11
 import uvicorn
 from uvicorn.protocols.http.h11_impl import H11Protocol
 
-from fuseclient.errors import FsError
-from fuseclient.group.listener import raise_descriptor_limit
+from keelfs.base.errors import FsError
+from keelfs.client.group.listener import raise_descriptor_limit
 from keelfs.dashboard.serving import http_config
 
 if TYPE_CHECKING:

@@ -12,8 +12,8 @@ from typing import TYPE_CHECKING, Final, Generic, Protocol, TypeVar
 
 import structlog
 
-from fuseclient.errors import ClientError, FsError
-from keelfs.exit_codes import ExitCode
+from keelfs.base.errors import ClientError, FsError
+from keelfs.base.exit_codes import ExitCode
 from keelfs.gateway.keys import read_keys
 
 if TYPE_CHECKING:

@@ -19,22 +19,22 @@ import weakref
 from collections.abc import Awaitable, Callable
 from typing import TYPE_CHECKING, Final, Self
 
-from fuseclient.cache.attr import Attr, data_version_of, inode_flags_of, lacks_xattrs, mode_of, parse, size_of
-from fuseclient.errors import FsError
-from fuseclient.files.locks import LAST, LOCK_RECORD
-from fuseclient.files.namespace import NAME_MAX, RENAME_NOREPLACE, STAGED, cred_of
-from fuseclient.operations import FIXED_FL, LockRange
-from fuseclient.tasks import result_of
 from keelfs.api.entries import batches
 from keelfs.api.paths import Paths, is_directory
-from protos import meta_pb2 as pb
+from keelfs.base.errors import FsError
+from keelfs.base.tasks import result_of
+from keelfs.client.cache.attr import Attr, data_version_of, inode_flags_of, lacks_xattrs, mode_of, parse, size_of
+from keelfs.client.files.locks import LAST, LOCK_RECORD
+from keelfs.client.files.namespace import NAME_MAX, RENAME_NOREPLACE, STAGED, cred_of
+from keelfs.client.operations import FIXED_FL, LockRange
+from keelfs.protos import meta_pb2 as pb
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator
 
-    from fuseclient.filesystem import FileSystem
-    from fuseclient.operations import Caller
     from keelfs.api.client import Client
+    from keelfs.client.filesystem import FileSystem
+    from keelfs.client.operations import Caller
 
 #: The names from the key's directory down to a file.
 Names = tuple[bytes, ...]

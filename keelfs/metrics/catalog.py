@@ -12,10 +12,10 @@ from keelfs.metrics.process import PROCESS
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-    from fuseclient.session.meta_client import MetaClient
-    from fuseclient.statistics.reports import Statistics
-    from metaserver.server import Server
-    from protos.report_pb2 import MountReport
+    from keelfs.client.session.meta_client import MetaClient
+    from keelfs.client.statistics.reports import Statistics
+    from keelfs.metaserver.server import Server
+    from keelfs.protos.report_pb2 import MountReport
 
 SERVER: Final[Sequence[Group[Server, Any]]] = (
     *(node.NODE, node.DISK, PROCESS),

@@ -9,19 +9,15 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import time
-from typing import TYPE_CHECKING, Any, Final, cast
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
+from typing import Any, Final, cast
 
 import structlog
 
+from keelfs.metaserver.config import EXIT_ADDRESS, ServerError, split_address
+from keelfs.metaserver.port.listener import Listener, Opening, PortLimits
 from keelfs.metrics import exposition
-from metaserver.config import EXIT_ADDRESS, ServerError, split_address
-from metaserver.port.listener import Listener, PortLimits
-
-if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
-
-    from keelfs.metrics.metric import Group, Source
-    from metaserver.port.listener import Opening
+from keelfs.metrics.metric import Group, Source
 
 _log = structlog.get_logger(__name__)
 

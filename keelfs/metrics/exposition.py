@@ -3,23 +3,18 @@
 from __future__ import annotations
 
 import inspect
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from itertools import accumulate
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
+from prometheus_client import Metric as Family
 from prometheus_client import generate_latest
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, HistogramMetricFamily
 
-from keelfs.metrics.metric import series
-from metaserver.paced import paced
-from protos.latency import BOUNDS_S
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator, Sequence
-
-    from prometheus_client import Metric as Family
-
-    from keelfs.metrics.metric import Group, Metric, Source
+from keelfs.base.paced import paced
+from keelfs.metrics.metric import Group, Metric, Source, series
+from keelfs.protos.latency import BOUNDS_S
 
 _BOUNDS: Final = (*map(str, BOUNDS_S), "+Inf")
 _SERIES_PER_STEP: Final = 10

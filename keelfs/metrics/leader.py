@@ -9,25 +9,25 @@ from collections import Counter, defaultdict
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
+from keelfs.base.paced import paced
+from keelfs.core import keys, reads
+from keelfs.core.cluster import mirror
+from keelfs.core.entry import QUOTA_DIRECTORY, QUOTA_GROUP, QUOTA_USER
+from keelfs.core.errors import CorruptState, FsError
+from keelfs.metaserver.activity.totals import OTHER
+from keelfs.metaserver.admin.status import usage_of
+from keelfs.metaserver.leader.limit_survey import capacity_ratio
+from keelfs.metaserver.replica import backup_state
 from keelfs.metrics import reports
 from keelfs.metrics.metric import Group, Metric
-from metaserver.activity.totals import OTHER
-from metaserver.admin.status import usage_of
-from metaserver.core import keys, reads
-from metaserver.core.cluster import mirror
-from metaserver.core.entry import QUOTA_DIRECTORY, QUOTA_GROUP, QUOTA_USER
-from metaserver.core.errors import CorruptState, FsError
-from metaserver.leader.limit_survey import capacity_ratio
-from metaserver.paced import paced
-from metaserver.replica import backup_state
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Mapping, Sequence
 
-    from metaserver.core.model import Volume
-    from metaserver.leader.leader_state import LeaderState, ServerResources
-    from metaserver.server import Server
-    from protos import admin_pb2, report_pb2
+    from keelfs.core.model import Volume
+    from keelfs.metaserver.leader.leader_state import LeaderState, ServerResources
+    from keelfs.metaserver.server import Server
+    from keelfs.protos import admin_pb2, report_pb2
 
 _KINDS: Final = {QUOTA_DIRECTORY: "directory", QUOTA_USER: "user", QUOTA_GROUP: "group"}
 

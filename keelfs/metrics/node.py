@@ -7,11 +7,11 @@ import os
 from typing import TYPE_CHECKING, Final
 
 from keelfs import __version__
+from keelfs.core.cluster import succession
 from keelfs.metrics.metric import Group, Metric
-from metaserver.core.cluster import succession
 
 if TYPE_CHECKING:
-    from metaserver.server import Server
+    from keelfs.metaserver.server import Server
 
 EXPIRY: Final = "keelfs_certificate_expiry_timestamp_seconds"
 EXPIRY_MEANING: Final = "When the certificate in use, or its CA, expires."

@@ -6,17 +6,17 @@ from collections import Counter, defaultdict
 from dataclasses import replace
 from typing import TYPE_CHECKING, Final
 
+from keelfs.base.paced import paced
 from keelfs.metrics.metric import Metric, series
-from metaserver.paced import paced
-from protos.latency import CACHES, STORE_OPERATIONS
-from protos.report_pb2 import MountReport
+from keelfs.protos.latency import CACHES, STORE_OPERATIONS
+from keelfs.protos.report_pb2 import MountReport
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Mapping, Sequence
 
+    from keelfs.metaserver.activity.tally import Tally
+    from keelfs.metaserver.session.sessions import LiveSession
     from keelfs.metrics.metric import Reading
-    from metaserver.activity.tally import Tally
-    from metaserver.session.sessions import LiveSession
 
 _WRAP: Final = 1 << 64  # sums of lies may exceed a field; Prometheus then sees a reset
 _GAUGES: Final = ("dirty_bytes", "journal_changes", "requests_waiting")

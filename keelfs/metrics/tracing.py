@@ -16,11 +16,11 @@ from typing import TYPE_CHECKING, Final
 
 import structlog
 
-from fuseclient.errors import ClientError
-from fuseclient.statistics.operation_log import Filter, OperationLog
 from keelfs import __version__
-from keelfs.console import plain
-from keelfs.exit_codes import ExitCode
+from keelfs.base.console import plain
+from keelfs.base.errors import ClientError
+from keelfs.base.exit_codes import ExitCode
+from keelfs.client.statistics.operation_log import Filter, OperationLog
 
 try:
     from opentelemetry.exporter.otlp.proto.http.trace_exporter import OTLPSpanExporter
@@ -40,8 +40,8 @@ if TYPE_CHECKING:
     from opentelemetry.sdk.trace import ReadableSpan
     from opentelemetry.trace import Tracer
 
-    from fuseclient.statistics.operation_log import Batch, Operation
-    from fuseclient.statistics.reports import Statistics
+    from keelfs.client.statistics.operation_log import Batch, Operation
+    from keelfs.client.statistics.reports import Statistics
 
 TRACES_PER_S: Final = 10
 _LAST_EXPORT_S: Final = 2.0  # how long the end of a mount waits for the collector

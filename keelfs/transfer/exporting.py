@@ -10,26 +10,19 @@ import asyncio
 import contextlib
 import posixpath
 import stat
+from collections.abc import Callable
 from functools import partial
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
-from fuseclient.objects.foreign.sources import is_of_keelfs
-from fuseclient.objects.object_store import ObjectMissing
+from keelfs.client.cache.attr import Attr
+from keelfs.objects.foreign.bucket import ForeignBucket
+from keelfs.objects.foreign.sources import Sources, is_of_keelfs
+from keelfs.objects.object_store import ObjectMissing
 from keelfs.transfer import uploads
 from keelfs.transfer.keys import key_of, path_text
-from keelfs.transfer.parallel import completed, tasks
-from keelfs.transfer.report import Outcome, Result, Skipped
-from keelfs.transfer.tree import mtime_of
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from fuseclient.cache.attr import Attr
-    from fuseclient.objects.foreign.bucket import ForeignBucket
-    from fuseclient.objects.foreign.sources import Sources
-    from keelfs.transfer.parallel import Start, Threads
-    from keelfs.transfer.report import Report, TransferOptions
-    from keelfs.transfer.tree import Open, Tree
+from keelfs.transfer.parallel import Start, Threads, completed, tasks
+from keelfs.transfer.report import Outcome, Report, Result, Skipped, TransferOptions
+from keelfs.transfer.tree import Open, Tree, mtime_of
 
 #: Each has about a dozen parts in memory.
 _LARGE_AT_ONCE: Final = 2

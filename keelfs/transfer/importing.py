@@ -9,27 +9,19 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import stat
+from collections.abc import AsyncIterator, Sequence
 from functools import partial
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
-from fuseclient.objects.object_store import ObjectMissing
-from keelfs.transfer.in_place import Pinned
+from keelfs.client.cache.attr import Attr
+from keelfs.objects.foreign.bucket import Foreign, ForeignBucket
+from keelfs.objects.object_store import ObjectMissing
+from keelfs.transfer.in_place import InPlace, Pinned
 from keelfs.transfer.keys import Clashes, names_of
-from keelfs.transfer.packs import FILES_MAX
-from keelfs.transfer.parallel import completed, tasks
-from keelfs.transfer.report import Outcome, Result, Skipped
-from keelfs.transfer.tree import mtime_of
-
-if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Sequence
-
-    from fuseclient.cache.attr import Attr
-    from fuseclient.objects.foreign.bucket import Foreign, ForeignBucket
-    from keelfs.transfer.in_place import InPlace
-    from keelfs.transfer.packs import Packs
-    from keelfs.transfer.parallel import Start, Threads
-    from keelfs.transfer.report import Report, TransferOptions
-    from keelfs.transfer.tree import Open, Tree
+from keelfs.transfer.packs import FILES_MAX, Packs
+from keelfs.transfer.parallel import Start, Threads, completed, tasks
+from keelfs.transfer.report import Outcome, Report, Result, Skipped, TransferOptions
+from keelfs.transfer.tree import Open, Tree, mtime_of
 
 PART_BYTES: Final = 8 << 20
 _REPLACED: Final = "the object was replaced during the import; repeat the command"

@@ -1,19 +1,20 @@
-"""Decides whether an object can be used in place, and makes a file refer to it (docs/internals/objects.md, Objects in place)."""
+"""Decides whether an object can be used in place, and makes a file refer to it (docs/internals/objects.md, Objects in
+place)."""
 
 from __future__ import annotations
 
 from functools import partial
 from typing import TYPE_CHECKING, Final, NamedTuple
 
-from fuseclient.data.slices import CHUNK_BYTES, NewSlice
-from fuseclient.objects.block import BlockId
-from fuseclient.objects.foreign import reference
-from fuseclient.objects.foreign.bucket import ObjectChanged
-from fuseclient.objects.foreign.reference import Reference
-from fuseclient.objects.foreign.sources import is_followed
-from fuseclient.objects.layout import block_ranges, object_key
-from fuseclient.objects.object_store import ObjectDenied, ObjectStoreError
-from fuseclient.volume_settings import DataAccess
+from keelfs.objects.block import BlockId
+from keelfs.objects.foreign import reference
+from keelfs.objects.foreign.bucket import ObjectChanged
+from keelfs.objects.foreign.reference import Reference
+from keelfs.objects.foreign.sources import is_followed
+from keelfs.objects.layout import block_ranges, object_key
+from keelfs.objects.object_store import ObjectDenied, ObjectStoreError
+from keelfs.objects.slices import CHUNK_BYTES, NewSlice
+from keelfs.objects.volume_settings import DataAccess
 from keelfs.transfer.parallel import completed, tasks
 from keelfs.transfer.report import NO_SOURCE
 
@@ -21,10 +22,10 @@ if TYPE_CHECKING:
     import asyncio
     from collections.abc import Callable
 
-    from fuseclient.objects.foreign.bucket import Foreign
-    from fuseclient.objects.volume_store import VolumeStore
-    from fuseclient.session.slice_service import MetaSliceService
-    from fuseclient.volume_settings import VolumeSettings
+    from keelfs.client.session.slice_service import MetaSliceService
+    from keelfs.objects.foreign.bucket import Foreign
+    from keelfs.objects.volume_settings import VolumeSettings
+    from keelfs.objects.volume_store import VolumeStore
     from keelfs.transfer.parallel import Threads
 
 #: A smaller object costs about as much to copy as to refer to, and its copy is read with one request instead of two.

@@ -5,16 +5,16 @@ from __future__ import annotations
 import os
 from typing import TYPE_CHECKING, Final
 
-from fuseclient.files.namespace import NAME_MAX
-from fuseclient.objects.s3 import Bucket
-from fuseclient.objects.stores import is_local
+from keelfs.client.files.namespace import NAME_MAX
+from keelfs.objects.s3 import Bucket
+from keelfs.objects.stores import is_local
 from keelfs.transfer.report import Skipped
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
 
-    from fuseclient.objects.foreign.bucket import Foreign
-    from fuseclient.volume_settings import VolumeSettings
+    from keelfs.objects.foreign.bucket import Foreign
+    from keelfs.objects.volume_settings import VolumeSettings
 
 _KEY_BYTES_MAX: Final = 1024
 

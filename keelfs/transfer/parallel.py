@@ -5,15 +5,13 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import time
+from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine
 from concurrent.futures import ThreadPoolExecutor
-from typing import TYPE_CHECKING, Any, Final, TypeVar
+from typing import Any, Final, TypeVar
 
-from fuseclient.objects.object_store import ObjectStoreError
+from keelfs.objects.object_store import ObjectStoreError
 
-if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine
-
-    Start = Callable[[Callable[[], Coroutine[Any, Any, None]]], Awaitable[asyncio.Task[None]]]
+Start = Callable[[Callable[[], Coroutine[Any, Any, None]]], Awaitable[asyncio.Task[None]]]
 
 T = TypeVar("T")
 

@@ -7,14 +7,12 @@ import enum
 import errno
 import os
 from collections import Counter
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import Final, NamedTuple
 
-from fuseclient.errors import ClientError, FsError
-from fuseclient.objects.object_store import ObjectStoreError
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
+from keelfs.base.errors import ClientError, FsError
+from keelfs.objects.object_store import ObjectStoreError
 
 FAILURES_KEPT: Final = 100
 NO_SOURCE: Final = "not in a source of the volume"

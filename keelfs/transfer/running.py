@@ -8,30 +8,27 @@ import errno
 import os
 import signal
 from dataclasses import replace
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
-from fuseclient.errors import ClientError, FsError
-from fuseclient.objects.foreign.bucket import ForeignBucket
-from fuseclient.objects.object_store import ObjectStoreError, store_errors
-from fuseclient.objects.s3 import Bucket
-from fuseclient.session.slice_service import MetaSliceService
-from fuseclient.volume_url import SCHEME
 from keelfs.api.client import Client, top_of_grant
 from keelfs.api.options import Config
 from keelfs.api.paths import Paths
-from keelfs.exit_codes import ExitCode
-from keelfs.target import located, settings_for, volume_path
+from keelfs.base.errors import ClientError, FsError
+from keelfs.base.exit_codes import ExitCode
+from keelfs.client.session.slice_service import MetaSliceService
+from keelfs.client.volume_url import SCHEME
+from keelfs.config.target import located, settings_for, volume_path
+from keelfs.objects.foreign.bucket import ForeignBucket
+from keelfs.objects.object_store import ObjectStoreError, store_errors
+from keelfs.objects.s3 import Bucket
 from keelfs.transfer.exporting import Export
 from keelfs.transfer.importing import Import
 from keelfs.transfer.in_place import InPlace
 from keelfs.transfer.keys import own_prefixes
 from keelfs.transfer.packs import Packs
 from keelfs.transfer.parallel import Threads
-from keelfs.transfer.report import explained
+from keelfs.transfer.report import Report, TransferOptions, explained
 from keelfs.transfer.tree import Tree
-
-if TYPE_CHECKING:
-    from keelfs.transfer.report import Report, TransferOptions
 
 #: Of one request. The parts of an upload have no other retries.
 _ATTEMPTS: Final = 4

@@ -10,22 +10,17 @@ import contextlib
 import errno
 import os
 import stat
-from typing import TYPE_CHECKING, Final, NamedTuple
+from collections.abc import AsyncGenerator, AsyncIterator
+from typing import Final, NamedTuple
 
-from fuseclient.cache.attr import times_of
-from fuseclient.errors import FsError
-from fuseclient.operations import FATTR_MTIME
-from fuseclient.tasks import result_of
 from keelfs.api.entries import NO_CHANGES, batches
-from keelfs.api.paths import is_directory, umask
-from keelfs.target import IS_LINK
+from keelfs.api.paths import Paths, is_directory, umask
+from keelfs.base.errors import FsError
+from keelfs.base.tasks import result_of
+from keelfs.client.cache.attr import Attr, times_of
+from keelfs.client.operations import FATTR_MTIME
+from keelfs.config.target import IS_LINK
 from keelfs.transfer.parallel import completed
-
-if TYPE_CHECKING:
-    from collections.abc import AsyncGenerator, AsyncIterator
-
-    from fuseclient.cache.attr import Attr
-    from keelfs.api.paths import Paths
 
 _PIECE_BYTES: Final = 1 << 20
 

@@ -2,18 +2,14 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any, Final
+from collections.abc import Callable
+from typing import Any, Final
 
 from boto3.s3.transfer import TransferConfig
 
-from fuseclient.objects.foreign.bucket import MTIME, mtime_text
-from fuseclient.objects.object_store import ObjectDenied, ObjectMissing
-from fuseclient.objects.s3 import s3_errors
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from fuseclient.objects.foreign.bucket import ForeignBucket
+from keelfs.objects.foreign.bucket import MTIME, ForeignBucket, mtime_text
+from keelfs.objects.object_store import ObjectDenied, ObjectMissing
+from keelfs.objects.s3 import s3_errors
 
 PART_BYTES: Final = 8 << 20
 _PARTS_MAX: Final = 10_000  # of one upload

@@ -6,13 +6,13 @@ import ssl
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
-from metaserver.core.access.grant import NODE
+from keelfs.core.access.grant import NODE
 
 if TYPE_CHECKING:
     import asyncio
 
-    from metaserver.core.access.grant import Grant
-    from raft.peer.verified import Verified
+    from keelfs.core.access.grant import Grant
+    from keelfs.tls.verified import Verified
 
 
 @dataclass(frozen=True, slots=True)
@@ -45,8 +45,8 @@ def of_connection(transport: asyncio.BaseTransport) -> Caller:
     address = (transport.get_extra_info("peername") or ("",))[0]
     if transport.get_extra_info("ssl_object") is None:
         return Caller("", address, insecure=True)
-    from raft.peer import verified  # slow to import, and a server without TLS does not need it
-    from raft.peer.tls import peer_principal
+    from keelfs.tls import verified  # slow to import, and a server without TLS does not need it
+    from keelfs.tls.contexts import peer_principal
 
     certificate = transport.get_extra_info("peercert")
     principal = peer_principal(certificate)

@@ -12,34 +12,28 @@ from __future__ import annotations
 import errno
 import hmac
 import os
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
-from metaserver import wire
-from metaserver.access.own_trash import OwnTrash
-from metaserver.core import keys, reads
-from metaserver.core.access.grant import Mode, components
-from metaserver.core.context import gone
-from metaserver.core.entry import LOCK_FLOCK, LOCK_RECORD, RENAME_NOREPLACE, SetAttrValid
-from metaserver.core.errors import FsError
-from metaserver.core.inode import inode_creation
-from metaserver.core.inode.inode_flags import APPEND, require_free
-from metaserver.core.inode.permission import EXEC, READ, WRITE
-from metaserver.core.lock.locks import F_UNLCK
-from metaserver.core.model import NAME_MAX
-from metaserver.core.tree import directory
-from metaserver.core.tree.ancestors import REACH
-from metaserver.lease import footprint
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping
-
-    from metaserver.access.subtree import Subtree
-    from metaserver.core.access.grant import Grant
-    from metaserver.core.model import Inode
-    from metaserver.core.txn import ReadTxn
-    from metaserver.session.open_files import OpenFiles
-    from protos import meta_pb2 as pb
+from keelfs.core import footprint, keys, reads
+from keelfs.core.access.grant import Grant, Mode, components
+from keelfs.core.context import gone
+from keelfs.core.entry import LOCK_FLOCK, LOCK_RECORD, RENAME_NOREPLACE, SetAttrValid
+from keelfs.core.errors import FsError
+from keelfs.core.inode import inode_creation
+from keelfs.core.inode.inode_flags import APPEND, require_free
+from keelfs.core.inode.permission import EXEC, READ, WRITE
+from keelfs.core.lock.locks import F_UNLCK
+from keelfs.core.model import NAME_MAX, Inode
+from keelfs.core.tree import directory
+from keelfs.core.tree.ancestors import REACH
+from keelfs.core.txn import ReadTxn
+from keelfs.metaserver.access.own_trash import OwnTrash
+from keelfs.metaserver.access.subtree import Subtree
+from keelfs.metaserver.session.open_files import OpenFiles
+from keelfs.protocol import wire
+from keelfs.protos import meta_pb2 as pb
 
 #: Running a program reads it.
 _CONTENTS: Final = (READ, EXEC)

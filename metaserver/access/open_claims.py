@@ -12,25 +12,24 @@ import contextlib
 from itertools import islice
 from typing import TYPE_CHECKING, Final
 
-from metaserver.core import codec, keys, reads
-from metaserver.core.entry import Create, Op
-from metaserver.core.errors import CorruptState
-from metaserver.core.inode.inode_flags import TRASH
-from metaserver.core.inode.permission import EXEC
-from metaserver.core.space import budgets
-from metaserver.core.tree import directory, orphan_mark, trash
-from metaserver.lease import footprint
-from metaserver.lease.records import DIRECTORY
+from keelfs.core import codec, footprint, keys, reads
+from keelfs.core.entry import Create, Op
+from keelfs.core.errors import CorruptState
+from keelfs.core.inode.inode_flags import TRASH
+from keelfs.core.inode.permission import EXEC
+from keelfs.core.space import budgets
+from keelfs.core.tree import directory, orphan_mark, trash
+from keelfs.metaserver.lease.records import DIRECTORY
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-    from metaserver.access.guard import Guard
-    from metaserver.access.subtree import Subtree
-    from metaserver.core.model import Inode
-    from metaserver.core.txn import ReadTxn
-    from metaserver.limits.turns import Share
-    from metaserver.session.sessions import LiveSession
+    from keelfs.core.model import Inode
+    from keelfs.core.txn import ReadTxn
+    from keelfs.metaserver.access.guard import Guard
+    from keelfs.metaserver.access.subtree import Subtree
+    from keelfs.metaserver.limits.turns import Share
+    from keelfs.metaserver.session.sessions import LiveSession
 
 _STEP: Final = 1024  # records between two pauses: a few milliseconds
 _LEVELS_MAX: Final = 64  # of removed directories above a removed file

@@ -5,23 +5,20 @@ was until it was removed too. With a list of users, only theirs.
 from __future__ import annotations
 
 from itertools import islice
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
-from metaserver import wire
-from metaserver.core import keys
-from metaserver.core.errors import CorruptState
-from metaserver.core.inode.inode_flags import TRASHED
-from metaserver.core.inode.permission import EXEC
-from metaserver.core.model import DEPTH_MAX
-from metaserver.core.space import budgets
-from metaserver.core.tree import trash
-from metaserver.lease.footprint import find
-
-if TYPE_CHECKING:
-    from metaserver.access.subtree import Subtree
-    from metaserver.core.model import Inode
-    from metaserver.core.txn import ReadTxn
-    from protos import meta_pb2
+from keelfs.core import keys
+from keelfs.core.errors import CorruptState
+from keelfs.core.footprint import find
+from keelfs.core.inode.inode_flags import TRASHED
+from keelfs.core.inode.permission import EXEC
+from keelfs.core.model import DEPTH_MAX, Inode
+from keelfs.core.space import budgets
+from keelfs.core.tree import trash
+from keelfs.core.txn import ReadTxn
+from keelfs.metaserver.access.subtree import Subtree
+from keelfs.protocol import wire
+from keelfs.protos import meta_pb2
 
 #: A page ends after this many entries and directories, whoever they belong to: about 10 ms.
 PAGE: Final = 500

@@ -20,27 +20,27 @@ from dataclasses import dataclass, replace
 from functools import cached_property, partial
 from typing import TYPE_CHECKING, Final
 
-from metaserver.access.caller import Caller
-from metaserver.access.guard import Guard
-from metaserver.access.policy import Denied
-from metaserver.access.subtree import Subtree
-from metaserver.core import entry as ops
-from metaserver.core import reads
-from metaserver.core.access import grant as grants
-from metaserver.core.errors import CorruptState, FsError
-from metaserver.session.streams import Ending
-from protos.lease_times import LEASE_S
-from protos.meta_pb2 import End
+from keelfs.core import entry as ops
+from keelfs.core import reads
+from keelfs.core.access import grant as grants
+from keelfs.core.errors import CorruptState, FsError
+from keelfs.metaserver.access.caller import Caller
+from keelfs.metaserver.access.guard import Guard
+from keelfs.metaserver.access.policy import Denied
+from keelfs.metaserver.access.subtree import Subtree
+from keelfs.metaserver.session.streams import Ending
+from keelfs.protos.lease_times import LEASE_S
+from keelfs.protos.meta_pb2 import End
 
 if TYPE_CHECKING:
-    from metaserver.access.policy import Policy
-    from metaserver.core.access.grant import Grant
-    from metaserver.core.model import Inode
-    from metaserver.core.txn import ReadTxn
-    from metaserver.replica.observers import Handlers
-    from metaserver.session.open_files import OpenFiles
-    from metaserver.session.sessions import LiveSession
-    from protos import meta_pb2
+    from keelfs.core.access.grant import Grant
+    from keelfs.core.model import Inode
+    from keelfs.core.txn import ReadTxn
+    from keelfs.metaserver.access.policy import Policy
+    from keelfs.metaserver.replica.observers import Handlers
+    from keelfs.metaserver.session.open_files import OpenFiles
+    from keelfs.metaserver.session.sessions import LiveSession
+    from keelfs.protos import meta_pb2
 
 REVIEW_S: Final = 1.0
 #: For so long after its credential has expired, a session keeps its locks and can be resumed. A longer lease adds its excess:
@@ -113,7 +113,7 @@ class Permits:
             raise Denied("this server runs without TLS, so it cannot verify a token; connect without the token")
         if attach.relayed:
             raise Denied("a token does not allow relaying; a mirror needs a certificate")
-        from metaserver.access import tokens  # slow to import, and many servers never see a token
+        from keelfs.metaserver.access import tokens  # slow to import, and many servers never see a token
 
         return self.policy.verified(tokens.verify, attach.token, connected.address)
 

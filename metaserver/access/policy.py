@@ -16,17 +16,17 @@ from typing import TYPE_CHECKING, Final
 
 import structlog
 
-from metaserver.access.trust import Trust
-from metaserver.core.access import grant_table
-from metaserver.core.access.grant import NODE, Grant, Mode, Role, intersect
-from metaserver.errors import MetaserverError
-from protos.time_of_day import JUMP_NS
+from keelfs.base.time_of_day import JUMP_NS
+from keelfs.core.access import grant_table
+from keelfs.core.access.grant import NODE, Grant, Mode, Role, intersect
+from keelfs.metaserver.access.trust import Trust
+from keelfs.metaserver.errors import MetaserverError
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Sequence
 
-    from metaserver.access.caller import Caller
-    from metaserver.core.txn import ReadTxn
+    from keelfs.core.txn import ReadTxn
+    from keelfs.metaserver.access.caller import Caller
 
 _log = structlog.get_logger(__name__)
 

@@ -7,22 +7,19 @@ are tried: those in directories that the grant's users have entered recently, th
 
 from __future__ import annotations
 
+from collections.abc import Callable, Iterator
 from itertools import chain
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
-from metaserver.core import keys
-from metaserver.core.entry import Cred
-from metaserver.core.errors import CorruptState
-from metaserver.core.inode.permission import EXEC, allowed
-from metaserver.core.tree import ancestors, directory
-from metaserver.lease.footprint import find
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
-
-    from metaserver.core.access.grant import Grant
-    from metaserver.core.model import Inode
-    from metaserver.core.txn import ReadTxn
+from keelfs.core import keys
+from keelfs.core.access.grant import Grant
+from keelfs.core.entry import Cred
+from keelfs.core.errors import CorruptState
+from keelfs.core.footprint import find
+from keelfs.core.inode.permission import EXEC, allowed
+from keelfs.core.model import Inode
+from keelfs.core.tree import ancestors, directory
+from keelfs.core.txn import ReadTxn
 
 #: More than one walk reads.
 _REMEMBERED_MAX: Final = 4096

@@ -10,27 +10,26 @@ import errno
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING
 
-from metaserver import wire
-from metaserver.access.caller import Caller
-from metaserver.access.policy import Denied
-from metaserver.access.subtree import Subtree
-from metaserver.core import reads
-from metaserver.core.access.grant import ALL_VOLUMES, Mode, components
-from metaserver.core.context import gone
-from metaserver.core.entry import QUOTA_DIRECTORY, Cred
-from metaserver.core.errors import FsError
-from metaserver.core.inode.permission import EXEC, READ
-from metaserver.lease import footprint
+from keelfs.core import footprint, reads
+from keelfs.core.access.grant import ALL_VOLUMES, Mode, components
+from keelfs.core.context import gone
+from keelfs.core.entry import QUOTA_DIRECTORY, Cred
+from keelfs.core.errors import FsError
+from keelfs.core.inode.permission import EXEC, READ
+from keelfs.metaserver.access.caller import Caller
+from keelfs.metaserver.access.policy import Denied
+from keelfs.metaserver.access.subtree import Subtree
+from keelfs.protocol import wire
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from metaserver.admin.quota_admin import Account
-    from metaserver.changelog.paths import Trail
-    from metaserver.core.access.grant import Grant
-    from metaserver.core.model import Inode
-    from metaserver.core.txn import ReadTxn
-    from protos import admin_pb2
+    from keelfs.core.access.grant import Grant
+    from keelfs.core.model import Inode
+    from keelfs.core.txn import ReadTxn
+    from keelfs.metaserver.admin.quota_admin import Account
+    from keelfs.metaserver.changelog.paths import Trail
+    from keelfs.protos import admin_pb2
 
 
 @dataclass(frozen=True, slots=True)

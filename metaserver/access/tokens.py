@@ -17,8 +17,9 @@ import datetime
 import functools
 import json
 import re
+from collections.abc import Sequence
 from dataclasses import dataclass, replace
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
 import jwt
 from cryptography import x509
@@ -27,17 +28,14 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.serialization import Encoding
 from cryptography.x509.verification import PolicyBuilder, Store
 
-from metaserver.access.caller import Caller
-from metaserver.access.policy import Denied, DeniedToken
-from metaserver.core.access import grant as grants
-from metaserver.core.access.grant import NODE, Grant, Role
-from metaserver.core.errors import FsError
-from protos.framing import TOKEN_BYTES_MAX
-from raft.peer import verified
-from raft.peer.certificates import Principal, alternative_names, principals
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
+from keelfs.core.access import grant as grants
+from keelfs.core.access.grant import NODE, Grant, Role
+from keelfs.core.errors import FsError
+from keelfs.metaserver.access.caller import Caller
+from keelfs.metaserver.access.policy import Denied, DeniedToken
+from keelfs.protos.framing import TOKEN_BYTES_MAX
+from keelfs.tls import verified
+from keelfs.tls.certificates import Principal, alternative_names, principals
 
 ALGORITHM: Final = "ES256"
 TYPE: Final = "keelfs+jwt"

@@ -7,13 +7,13 @@ from typing import TYPE_CHECKING
 
 import structlog
 
-from protos.certificate_expiry import Reminder
+from keelfs.tls.certificate_expiry import Reminder
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from raft.peer.tls import Standing, TlsFiles
-    from raft.peer.verified import Verified
+    from keelfs.tls.contexts import Standing, TlsFiles
+    from keelfs.tls.verified import Verified
 
 _log = structlog.get_logger(__name__)
 
@@ -31,7 +31,7 @@ class Trust:
         """Notice renewed files, and warn if this node's certificate expires soon."""
         if self._files is None:
             return
-        from raft.peer.tls import contexts_of  # slow to import, and a server without TLS does not need it
+        from keelfs.tls.contexts import contexts_of  # slow to import, and a server without TLS does not need it
 
         self.standing = contexts_of(self._files).standing()
         if warning := self._reminder.due(self.standing.own.expires_s, self.clock()):

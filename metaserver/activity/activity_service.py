@@ -9,32 +9,32 @@ from __future__ import annotations
 import errno
 from typing import TYPE_CHECKING, Any, Final
 
-from metaserver.activity import directories, hints, history
-from metaserver.activity.leader_activity import ALL
-from metaserver.activity.mount_reports import mean_s, without_locks
-from metaserver.activity.tally import LEADER
-from metaserver.admin import status
-from metaserver.admin.directory_paths import DirectoryPaths
-from metaserver.admin.refusals import AdminPortService, answering
-from metaserver.core import reads
-from metaserver.core.access.grant import Role
-from metaserver.core.entry import QUOTA_DIRECTORY
-from metaserver.core.errors import CorruptState, FsError
-from metaserver.core.space.usage import ledger
-from metaserver.errors import AdminError
-from metaserver.leader.limit_survey import capacity_ratio
-from metaserver.paced import paced
-from protos import activity_pb2 as pb
-from protos import activity_pb2_grpc
-from protos.latency import Durations, quantile_s
+from keelfs.base.paced import paced
+from keelfs.core import reads
+from keelfs.core.access.grant import Role
+from keelfs.core.entry import QUOTA_DIRECTORY
+from keelfs.core.errors import CorruptState, FsError
+from keelfs.core.space.usage import ledger
+from keelfs.metaserver.activity import directories, hints, history
+from keelfs.metaserver.activity.leader_activity import ALL
+from keelfs.metaserver.activity.mount_reports import mean_s, without_locks
+from keelfs.metaserver.activity.tally import LEADER
+from keelfs.metaserver.admin import status
+from keelfs.metaserver.admin.directory_paths import DirectoryPaths
+from keelfs.metaserver.admin.refusals import AdminPortService, answering
+from keelfs.metaserver.errors import AdminError
+from keelfs.metaserver.leader.limit_survey import capacity_ratio
+from keelfs.protos import activity_pb2 as pb
+from keelfs.protos import activity_pb2_grpc
+from keelfs.protos.latency import Durations, quantile_s
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Callable, Sequence
 
-    from metaserver.activity.hints import Seen
-    from metaserver.admin.gate import Call
-    from metaserver.leader.leader_state import LeaderState, ServerResources
-    from metaserver.leader.leadership import Leadership
+    from keelfs.metaserver.activity.hints import Seen
+    from keelfs.metaserver.admin.gate import Call
+    from keelfs.metaserver.leader.leader_state import LeaderState, ServerResources
+    from keelfs.metaserver.leader.leadership import Leadership
 
 LISTED_MAX: Final = 20
 PAGE_DEFAULT: Final = 50

@@ -8,22 +8,19 @@ from __future__ import annotations
 
 import contextlib
 from collections import Counter, defaultdict, deque
+from collections.abc import Callable, Iterator, Sequence
 from itertools import islice, takewhile
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import Final, NamedTuple
 
-from metaserver.activity.sampler import Sampler
-from metaserver.core import codec, keys
-from metaserver.core.errors import CorruptState
-from metaserver.core.space import quotas
-from metaserver.core.space.usage import UNIT
-from metaserver.paced import paced
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator, Sequence
-
-    from metaserver.core.codec import KeptAccount
-    from metaserver.core.entry import Item, Result
-    from metaserver.core.txn import ReadTxn
+from keelfs.base.paced import paced
+from keelfs.core import codec, keys
+from keelfs.core.codec import KeptAccount
+from keelfs.core.entry import Item, Result
+from keelfs.core.errors import CorruptState
+from keelfs.core.space import quotas
+from keelfs.core.space.usage import UNIT
+from keelfs.core.txn import ReadTxn
+from keelfs.metaserver.activity.sampler import Sampler
 
 FOLLOWED_MAX: Final = 8192
 FOLLOWED_PER_VOLUME_MAX: Final = 2048

@@ -7,19 +7,19 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final, Generic, NamedTuple, TypeVar
 
-from metaserver.activity.mount_reports import TEXT_CHARS_MAX, WINDOW_S, mean_s
-from metaserver.core.entry import QUOTA_DIRECTORY, QUOTA_GROUP, QUOTA_USER
-from metaserver.lease.table import SLOW_RECALL_S
-from protos.activity_pb2 import Hint
+from keelfs.core.entry import QUOTA_DIRECTORY, QUOTA_GROUP, QUOTA_USER
+from keelfs.metaserver.activity.mount_reports import TEXT_CHARS_MAX, WINDOW_S, mean_s
+from keelfs.metaserver.lease.table import SLOW_RECALL_S
+from keelfs.protos.activity_pb2 import Hint
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Sequence
 
-    from metaserver.activity.leader_activity import Load
-    from metaserver.activity.mount_reports import Moment, Sums
-    from metaserver.leader.limit_survey import Fullest
-    from metaserver.session.sessions import LiveSession
-    from protos.activity_pb2 import Directory
+    from keelfs.metaserver.activity.leader_activity import Load
+    from keelfs.metaserver.activity.mount_reports import Moment, Sums
+    from keelfs.metaserver.leader.limit_survey import Fullest
+    from keelfs.metaserver.session.sessions import LiveSession
+    from keelfs.protos.activity_pb2 import Directory
 
 _T = TypeVar("_T")
 

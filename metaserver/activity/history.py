@@ -13,23 +13,20 @@ import asyncio
 import contextlib
 import struct
 import zlib
-from typing import TYPE_CHECKING, Final, NamedTuple
+from collections.abc import Iterator, Sequence
+from pathlib import Path
+from typing import Final, NamedTuple
 
 import structlog
 
-from metaserver.admin.status import usage_of
-from metaserver.core import reads
-from metaserver.paced import paced
-from raft.log import atomic_file
-from raft.log.disk import RealDisk
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator, Sequence
-    from pathlib import Path
-
-    from metaserver.core.model import Settings, Volume
-    from metaserver.core.txn import ReadTxn
-    from metaserver.node_time import NodeTime
+from keelfs.base.paced import paced
+from keelfs.core import reads
+from keelfs.core.model import Settings, Volume
+from keelfs.core.txn import ReadTxn
+from keelfs.metaserver.admin.status import usage_of
+from keelfs.metaserver.node_time import NodeTime
+from keelfs.raft.log import atomic_file
+from keelfs.raft.log.disk import RealDisk
 
 _log = structlog.get_logger(__name__)
 

@@ -15,18 +15,18 @@ from collections import defaultdict, deque
 from functools import partial
 from typing import TYPE_CHECKING, Final, NamedTuple
 
-from metaserver.activity.directories import Directories
-from metaserver.activity.mount_reports import SLOT_S, WINDOW_S
-from metaserver.activity.sampler import PERIOD_S, Sampler
-from metaserver.activity.tally import LEADER, Tally
+from keelfs.metaserver.activity.directories import Directories
+from keelfs.metaserver.activity.mount_reports import SLOT_S, WINDOW_S
+from keelfs.metaserver.activity.sampler import PERIOD_S, Sampler
+from keelfs.metaserver.activity.tally import LEADER, Tally
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
-    from metaserver.leader.leader_state import ServerResources
-    from metaserver.session.sessions import LiveSession
-    from metaserver.session.streams import Stream
-    from metaserver.wire import Received
+    from keelfs.metaserver.leader.leader_state import ServerResources
+    from keelfs.metaserver.session.sessions import LiveSession
+    from keelfs.metaserver.session.streams import Stream
+    from keelfs.protocol.wire import Received
 
 ALL: Final = 0  # in place of a volume's number
 #: Reports are read at most this often for one session, and for those of one identity. The next has what a skipped one had.

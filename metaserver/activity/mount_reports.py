@@ -9,16 +9,14 @@ from __future__ import annotations
 
 import contextlib
 import operator
-from typing import TYPE_CHECKING, Final, NamedTuple
+from collections.abc import Iterable
+from typing import Final, NamedTuple
 
 from google.protobuf.message import DecodeError
 
-from metaserver.activity.tally import Tally
-from protos.latency import BUCKETS, CACHES, MOUNT_OPERATIONS, STORE_OPERATIONS, Durations
-from protos.report_pb2 import Latency, MountReport
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable
+from keelfs.metaserver.activity.tally import Tally
+from keelfs.protos.latency import BUCKETS, CACHES, MOUNT_OPERATIONS, STORE_OPERATIONS, Durations
+from keelfs.protos.report_pb2 import Latency, MountReport
 
 REPORT_BYTES_MAX: Final = 8 << 10
 TEXT_CHARS_MAX: Final = 255

@@ -2,10 +2,8 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Final
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Sequence
+from collections.abc import Callable, Sequence
+from typing import Final
 
 PERIOD_S: Final = 1.0
 #: The samples of a period that use its first gap. They have no gaps if the last period had fewer than 2 * RUN events.

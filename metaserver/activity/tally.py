@@ -6,7 +6,7 @@ from collections import defaultdict
 from dataclasses import dataclass, field
 from typing import Final
 
-from protos.latency import Durations
+from keelfs.protos.latency import Durations
 
 #: A field of MountReport, or LEADER; and the key in that field's map, or "".
 Key = tuple[str, str]

@@ -5,14 +5,12 @@ from __future__ import annotations
 from collections import defaultdict
 from dataclasses import dataclass, field
 from itertools import islice
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
-from metaserver.activity.tally import Tally
-from metaserver.core import reads
-from protos.latency import Durations
-
-if TYPE_CHECKING:
-    from metaserver.core.txn import ReadTxn
+from keelfs.core import reads
+from keelfs.core.txn import ReadTxn
+from keelfs.metaserver.activity.tally import Tally
+from keelfs.protos.latency import Durations
 
 #: The oldest volumes have their names as labels. The others share OTHER, which is not a valid name of a volume.
 LABELS_MAX: Final = 100

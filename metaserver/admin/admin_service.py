@@ -16,33 +16,33 @@ from typing import TYPE_CHECKING, Final
 
 import structlog
 
-from metaserver import wire
-from metaserver.admin import inode_info, quota_admin, recent_trash, status, trash_admin
-from metaserver.admin.cluster_admin import ClusterAdmin
-from metaserver.admin.dumps import Dumps
-from metaserver.admin.grant_admin import GrantAdmin
-from metaserver.admin.refusals import answering, streaming
-from metaserver.core import entry as ops
-from metaserver.core import quarantine, reads
-from metaserver.core.cluster import mirror, succession
-from metaserver.core.errors import CorruptState, FsError
-from metaserver.core.ops.repair import require_sane
-from metaserver.core.tree import trash
-from metaserver.data import buckets
-from metaserver.errors import AdminError
-from metaserver.replica import log_format, slices_in_use
-from metaserver.settings import check_stores, check_volume_name, fill, sealing_in, store_to_sign_for, without_keys
-from protos import admin_pb2, admin_pb2_grpc, raft_pb2
+from keelfs.core import entry as ops
+from keelfs.core import quarantine, reads
+from keelfs.core.cluster import mirror, succession
+from keelfs.core.errors import CorruptState, FsError
+from keelfs.core.ops.repair import require_sane
+from keelfs.core.tree import trash
+from keelfs.metaserver.admin import inode_info, quota_admin, recent_trash, status, trash_admin
+from keelfs.metaserver.admin.cluster_admin import ClusterAdmin
+from keelfs.metaserver.admin.dumps import Dumps
+from keelfs.metaserver.admin.grant_admin import GrantAdmin
+from keelfs.metaserver.admin.refusals import answering, streaming
+from keelfs.metaserver.data import buckets
+from keelfs.metaserver.errors import AdminError
+from keelfs.metaserver.replica import log_format, slices_in_use
+from keelfs.metaserver.settings import check_stores, check_volume_name, fill, sealing_in, store_to_sign_for, without_keys
+from keelfs.protocol import wire
+from keelfs.protos import admin_pb2, admin_pb2_grpc, raft_pb2
 
 if TYPE_CHECKING:
     from collections.abc import AsyncGenerator
 
-    from metaserver.access.tenant import Scope
-    from metaserver.admin.cluster_admin import Local
-    from metaserver.admin.gate import Call
-    from metaserver.core.model import Inode, Volume
-    from metaserver.leader.leader_state import LeaderState, ServerResources
-    from metaserver.leader.leadership import Leadership
+    from keelfs.core.model import Inode, Volume
+    from keelfs.metaserver.access.tenant import Scope
+    from keelfs.metaserver.admin.cluster_admin import Local
+    from keelfs.metaserver.admin.gate import Call
+    from keelfs.metaserver.leader.leader_state import LeaderState, ServerResources
+    from keelfs.metaserver.leader.leadership import Leadership
 
 _log = structlog.get_logger(__name__)
 

@@ -17,25 +17,25 @@ from typing import TYPE_CHECKING, Final, Protocol
 
 import structlog
 
-from metaserver.admin.refusals import AdminPortService, answering, streaming
-from metaserver.core import entry as ops
-from metaserver.core.access import grant_table
-from metaserver.core.access.grant import NODE
-from metaserver.core.cluster import formats
-from metaserver.errors import AdminError
-from protos import admin_pb2
-from raft.api import PeerProgress
-from raft.consensus import membership
+from keelfs.core import entry as ops
+from keelfs.core.access import grant_table
+from keelfs.core.access.grant import NODE
+from keelfs.core.cluster import formats
+from keelfs.metaserver.admin.refusals import AdminPortService, answering, streaming
+from keelfs.metaserver.errors import AdminError
+from keelfs.protos import admin_pb2
+from keelfs.raft.api import PeerProgress
+from keelfs.raft.consensus import membership
 
 if TYPE_CHECKING:
     from collections.abc import AsyncGenerator, Callable
     from pathlib import Path
 
-    from metaserver.admin.gate import Call
-    from metaserver.leader.leader_state import ServerResources
-    from metaserver.leader.leadership import Leadership
-    from raft.api import ClusterControl
-    from raft.consensus.membership import Membership
+    from keelfs.metaserver.admin.gate import Call
+    from keelfs.metaserver.leader.leader_state import ServerResources
+    from keelfs.metaserver.leader.leadership import Leadership
+    from keelfs.raft.api import ClusterControl
+    from keelfs.raft.consensus.membership import Membership
 
 _log = structlog.get_logger(__name__)
 

@@ -9,17 +9,14 @@ from __future__ import annotations
 
 import asyncio
 import sys
-from typing import TYPE_CHECKING, Final
+from collections.abc import Iterable
+from typing import Final
 
-from metaserver.core import reads
-from metaserver.core.errors import FsError
-from metaserver.core.tree import directory
-from metaserver.paced import paced
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable
-
-    from metaserver.core.txn import ReadTxn
+from keelfs.base.paced import paced
+from keelfs.core import reads
+from keelfs.core.errors import FsError
+from keelfs.core.tree import directory
+from keelfs.core.txn import ReadTxn
 
 PAGE: Final = 1000
 _FEW: Final = 50

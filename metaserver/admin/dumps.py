@@ -17,18 +17,19 @@ from typing import TYPE_CHECKING, Final
 import structlog
 from google.protobuf.message import DecodeError
 
-from metaserver import child_process, wire
-from metaserver.core import entry as ops
-from metaserver.core import reads
-from metaserver.errors import AdminError
-from metaserver.replica import log_format
-from metaserver.settings import check_volume_name, fill
-from protos import admin_pb2, dump_pb2
+from keelfs.core import entry as ops
+from keelfs.core import reads
+from keelfs.metaserver import child_process
+from keelfs.metaserver.errors import AdminError
+from keelfs.metaserver.replica import log_format
+from keelfs.metaserver.settings import check_volume_name, fill
+from keelfs.protocol import wire
+from keelfs.protos import admin_pb2, dump_pb2
 
 if TYPE_CHECKING:
     from collections.abc import AsyncGenerator
 
-    from metaserver.leader.leader_state import LeaderState, ServerResources
+    from keelfs.metaserver.leader.leader_state import LeaderState, ServerResources
 
 _log = structlog.get_logger(__name__)
 
@@ -67,7 +68,7 @@ class Dumps:
         try:
             await resources.pressure.checkpoint_now()  # the process reads the state from disk
             arguments = (str(resources.config.data_dir / "state"), volume.name, request.path.hex(), resources.cluster_id())
-            command = (sys.executable, "-P", "-m", "metaserver.replica.dumper", *arguments)
+            command = (sys.executable, "-P", "-m", "keelfs.metaserver.replica.dumper", *arguments)
             async with asyncio.timeout(DUMP_LIFE_S), child_process.running(command, piped=True) as process:
                 while data := await process.read(PIECE_BYTES):
                     yield admin_pb2.DumpPiece(data=data)

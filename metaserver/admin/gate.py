@@ -21,23 +21,23 @@ from typing import TYPE_CHECKING, Any, Final
 import grpc
 import structlog
 
-from metaserver.access.call_rules import RULES, VISITS, authorize, authorize_visit
-from metaserver.access.policy import Denied, DeniedToken
-from metaserver.access.tenant import Tenant
-from metaserver.admin.refusals import AdminPortService, abort
-from metaserver.core.access.grant import Role
-from metaserver.errors import AdminError
-from protos.visitor import ADDRESS_KEY, LOGIN_KEY
-from raft.errors import ReplicationError
+from keelfs.core.access.grant import Role
+from keelfs.metaserver.access.call_rules import RULES, VISITS, authorize, authorize_visit
+from keelfs.metaserver.access.policy import Denied, DeniedToken
+from keelfs.metaserver.access.tenant import Tenant
+from keelfs.metaserver.admin.refusals import AdminPortService, abort
+from keelfs.metaserver.errors import AdminError
+from keelfs.protos.visitor import ADDRESS_KEY, LOGIN_KEY
+from keelfs.raft.errors import ReplicationError
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Awaitable, Callable
 
-    from metaserver.access.caller import Caller
-    from metaserver.core.access.grant import Grant
-    from metaserver.leader.leader_state import ServerResources
-    from metaserver.leader.leadership import Leadership
-    from metaserver.port.admin_port import Connection
+    from keelfs.core.access.grant import Grant
+    from keelfs.metaserver.access.caller import Caller
+    from keelfs.metaserver.leader.leader_state import ServerResources
+    from keelfs.metaserver.leader.leadership import Leadership
+    from keelfs.metaserver.port.admin_port import Connection
 
 _log = structlog.get_logger(__name__)
 
@@ -154,7 +154,7 @@ class Gate(AdminPortService, grpc.aio.ServerInterceptor):
             raise Denied(
                 f"the dashboard runs as {dashboard.name}, which needs the role operator; add it with `keelfs grant add`"
             )
-        from metaserver.access import tokens  # slow to import, and a server without TLS does not need it
+        from keelfs.metaserver.access import tokens  # slow to import, and a server without TLS does not need it
 
         visitor = self._policy.verified(tokens.verify_login, login, address)
         return replace(visitor, dashboard=dashboard)

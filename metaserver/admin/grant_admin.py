@@ -8,25 +8,25 @@ from typing import TYPE_CHECKING
 
 import structlog
 
-from metaserver.access.caller import Caller
-from metaserver.admin import status
-from metaserver.admin.refusals import AdminPortService, answering
-from metaserver.core import entry as ops
-from metaserver.core import reads
-from metaserver.core.access import grant as grants
-from metaserver.core.access import grant_table
-from metaserver.core.access.grant import ALL_VOLUMES, NODE, Grant, Role
-from metaserver.core.cluster import mirror
-from metaserver.core.errors import FsError
-from metaserver.errors import AdminError
-from protos import admin_pb2
+from keelfs.core import entry as ops
+from keelfs.core import reads
+from keelfs.core.access import grant as grants
+from keelfs.core.access import grant_table
+from keelfs.core.access.grant import ALL_VOLUMES, NODE, Grant, Role
+from keelfs.core.cluster import mirror
+from keelfs.core.errors import FsError
+from keelfs.metaserver.access.caller import Caller
+from keelfs.metaserver.admin import status
+from keelfs.metaserver.admin.refusals import AdminPortService, answering
+from keelfs.metaserver.errors import AdminError
+from keelfs.protos import admin_pb2
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-    from metaserver.admin.gate import Call
-    from metaserver.leader.leader_state import ServerResources
-    from metaserver.leader.leadership import Leadership
+    from keelfs.metaserver.admin.gate import Call
+    from keelfs.metaserver.leader.leader_state import ServerResources
+    from keelfs.metaserver.leader.leadership import Leadership
 
 _log = structlog.get_logger(__name__)
 

@@ -6,20 +6,20 @@ import asyncio
 import json
 from typing import TYPE_CHECKING, Final
 
-from metaserver import wire
-from metaserver.core import reads
-from metaserver.core.inode.permission import READ
-from metaserver.core.model import CHUNK_BYTES, ORIGIN_SHIFT, ZEROS
-from metaserver.core.tree import inode_paths
-from metaserver.paced import paced
-from metaserver.settings import block_bytes, has_sources
-from protos import admin_pb2
+from keelfs.base.paced import paced
+from keelfs.core import reads
+from keelfs.core.inode.permission import READ
+from keelfs.core.model import CHUNK_BYTES, ORIGIN_SHIFT, ZEROS
+from keelfs.core.tree import inode_paths
+from keelfs.metaserver.settings import block_bytes, has_sources
+from keelfs.protocol import wire
+from keelfs.protos import admin_pb2
 
 if TYPE_CHECKING:
-    from metaserver.access.tenant import Scope
-    from metaserver.core.model import Extent, Inode, Volume
-    from metaserver.core.txn import ReadTxn
-    from metaserver.leader.leader_state import LeaderState
+    from keelfs.core.model import Extent, Inode, Volume
+    from keelfs.core.txn import ReadTxn
+    from keelfs.metaserver.access.tenant import Scope
+    from keelfs.metaserver.leader.leader_state import LeaderState
 
 CHUNKS_SHOWN_MAX: Final = 4096
 EXTENTS_SHOWN_MAX: Final = 20_000

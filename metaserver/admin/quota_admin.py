@@ -10,26 +10,22 @@ import asyncio
 import errno
 import heapq
 import sys
+from collections.abc import AsyncGenerator, Iterator
 from itertools import islice
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import Final, NamedTuple
 
-from metaserver.admin.directory_paths import DirectoryPaths
-from metaserver.core import entry as ops
-from metaserver.core import keys, reads
-from metaserver.core.errors import FsError
-from metaserver.core.model import Limits
-from metaserver.core.space import budgets, quotas
-from metaserver.core.space.accounts import DEFAULT_ID
-from metaserver.core.space.usage import cost_of
-from metaserver.errors import AdminError
-from protos import admin_pb2
-
-if TYPE_CHECKING:
-    from collections.abc import AsyncGenerator, Iterator
-
-    from metaserver.core.codec import KeptAccount
-    from metaserver.core.model import Volume
-    from metaserver.core.txn import ReadTxn
+from keelfs.core import entry as ops
+from keelfs.core import keys, reads
+from keelfs.core.codec import KeptAccount
+from keelfs.core.errors import FsError
+from keelfs.core.model import Limits, Volume
+from keelfs.core.space import budgets, quotas
+from keelfs.core.space.accounts import DEFAULT_ID
+from keelfs.core.space.usage import cost_of
+from keelfs.core.txn import ReadTxn
+from keelfs.metaserver.admin.directory_paths import DirectoryPaths
+from keelfs.metaserver.errors import AdminError
+from keelfs.protos import admin_pb2
 
 PAGE: Final = 500
 DEPTH_MAX: Final = 16

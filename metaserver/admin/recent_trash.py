@@ -7,22 +7,18 @@ from __future__ import annotations
 
 import asyncio
 import functools
-from typing import TYPE_CHECKING, Final, NamedTuple
+from collections.abc import Iterator, Sequence
+from typing import Final, NamedTuple
 
-from metaserver.admin.directory_paths import DirectoryPaths
-from metaserver.core import codec, keys
-from metaserver.core.inode.inode_flags import TRASH
-from metaserver.core.model import FIRST_COOKIE
-from metaserver.core.space import quotas
-from metaserver.core.tree import trash
-from metaserver.lease.footprint import find
-from protos import admin_pb2
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator, Sequence
-
-    from metaserver.core.model import Volume
-    from metaserver.core.txn import ReadTxn
+from keelfs.core import codec, keys
+from keelfs.core.footprint import find
+from keelfs.core.inode.inode_flags import TRASH
+from keelfs.core.model import FIRST_COOKIE, Volume
+from keelfs.core.space import quotas
+from keelfs.core.tree import trash
+from keelfs.core.txn import ReadTxn
+from keelfs.metaserver.admin.directory_paths import DirectoryPaths
+from keelfs.protos import admin_pb2
 
 SHOWN_MAX: Final = 50
 READ_MAX: Final = 50_000  # entries of the trash; and as many for the paths

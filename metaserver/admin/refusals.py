@@ -13,22 +13,22 @@ from typing import TYPE_CHECKING, Any, Final, NoReturn
 
 import grpc
 
-from metaserver import wire
-from metaserver.access.policy import Denied
-from metaserver.core import reads
-from metaserver.core.errors import CorruptState, FsError
-from metaserver.errors import AdminError
-from metaserver.session.read_barrier import NoQuorum
-from metaserver.store.errors import StoreError
-from raft.errors import NotLeader, Refused, ReplicationError
+from keelfs.core import reads
+from keelfs.core.errors import CorruptState, FsError
+from keelfs.metaserver.access.policy import Denied
+from keelfs.metaserver.errors import AdminError
+from keelfs.metaserver.session.read_barrier import NoQuorum
+from keelfs.metaserver.store.errors import StoreError
+from keelfs.protocol import wire
+from keelfs.raft.errors import NotLeader, Refused, ReplicationError
 
 if TYPE_CHECKING:
     from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable
 
-    from metaserver.admin.gate import Call
-    from metaserver.core.model import Volume
-    from metaserver.leader.leader_state import LeaderState, ServerResources
-    from metaserver.leader.leadership import Leadership
+    from keelfs.core.model import Volume
+    from keelfs.metaserver.admin.gate import Call
+    from keelfs.metaserver.leader.leader_state import LeaderState, ServerResources
+    from keelfs.metaserver.leader.leadership import Leadership
 
 _CODES: Final = {
     errno.ENOENT: grpc.StatusCode.NOT_FOUND,

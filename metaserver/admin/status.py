@@ -13,27 +13,28 @@ from collections import Counter
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
-from metaserver.core import keys, quarantine, reads
-from metaserver.core.cluster import formats, succession
-from metaserver.core.errors import CorruptState, FsError
-from metaserver.core.inode import inode_creation
-from metaserver.core.space import budgets, quotas
-from metaserver.data.store_watch import lost_text
-from metaserver.paced import paced
-from metaserver.replica import backup_state
-from metaserver.settings import store_lost
-from protos import admin_pb2, certificate_expiry
+from keelfs.base.paced import paced
+from keelfs.core import keys, quarantine, reads
+from keelfs.core.cluster import formats, succession
+from keelfs.core.errors import CorruptState, FsError
+from keelfs.core.inode import inode_creation
+from keelfs.core.space import budgets, quotas
+from keelfs.metaserver.data.store_watch import lost_text
+from keelfs.metaserver.replica import backup_state
+from keelfs.metaserver.settings import store_lost
+from keelfs.protos import admin_pb2
+from keelfs.tls import certificate_expiry
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Sequence
 
-    from metaserver.core.model import Usage, Volume
-    from metaserver.core.txn import ReadTxn
-    from metaserver.leader.leader_state import LeaderState, ServerResources
-    from metaserver.leader.leadership import Leadership
-    from metaserver.lease.table import LeaseTable
-    from metaserver.session.sessions import LiveSession
-    from raft.peer.verified import Verified
+    from keelfs.core.model import Usage, Volume
+    from keelfs.core.txn import ReadTxn
+    from keelfs.metaserver.leader.leader_state import LeaderState, ServerResources
+    from keelfs.metaserver.leader.leadership import Leadership
+    from keelfs.metaserver.lease.table import LeaseTable
+    from keelfs.metaserver.session.sessions import LiveSession
+    from keelfs.tls.verified import Verified
 
 #: The most queue entries counted for a status; a longer queue is reported as at least this.
 _COUNT_MAX: Final = 100_000

@@ -10,26 +10,26 @@ import asyncio
 import errno
 from typing import TYPE_CHECKING, Final
 
-from metaserver import wire
-from metaserver.core import entry as ops
-from metaserver.core import keys, reads
-from metaserver.core.errors import FsError
-from metaserver.core.inode.inode_flags import TRASH, TRASHED
-from metaserver.core.model import NAME_MAX, Ino
-from metaserver.core.space import quotas
-from metaserver.core.tree import trash
-from metaserver.errors import AdminError
-from metaserver.lease.footprint import find
-from protos import admin_pb2
+from keelfs.core import entry as ops
+from keelfs.core import keys, reads
+from keelfs.core.errors import FsError
+from keelfs.core.footprint import find
+from keelfs.core.inode.inode_flags import TRASH, TRASHED
+from keelfs.core.model import NAME_MAX, Ino
+from keelfs.core.space import quotas
+from keelfs.core.tree import trash
+from keelfs.metaserver.errors import AdminError
+from keelfs.protocol import wire
+from keelfs.protos import admin_pb2
 
 if TYPE_CHECKING:
     from collections.abc import AsyncGenerator, Iterator, Sequence
 
-    from metaserver.admin.gate import Call
-    from metaserver.core.model import Volume
-    from metaserver.core.reads import DirEntry
-    from metaserver.core.txn import ReadTxn
-    from metaserver.leader.writes import Writes
+    from keelfs.core.model import Volume
+    from keelfs.core.reads import DirEntry
+    from keelfs.core.txn import ReadTxn
+    from keelfs.metaserver.admin.gate import Call
+    from keelfs.metaserver.leader.writes import Writes
 
 PAGE: Final = 500
 _SPLIT_PAGE: Final = 50

@@ -18,9 +18,9 @@ from typing import Final, NamedTuple
 
 import google_crc32c
 
-from metaserver.core.cluster.chain import DIGEST_BYTES, NO_DIGEST
-from metaserver.errors import MetaserverError
-from raft.errors import LogCorrupt
+from keelfs.core.cluster.chain import DIGEST_BYTES, NO_DIGEST
+from keelfs.metaserver.errors import MetaserverError
+from keelfs.raft.errors import LogCorrupt
 
 VERSION: Final = 1
 

@@ -12,22 +12,22 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from google.protobuf.message import DecodeError
 
-from metaserver.changelog.block import Damaged
-from metaserver.changelog.paths import NOWHERE
-from metaserver.core import reads
-from metaserver.core.entry import QUOTA_DIRECTORY, RENAME_EXCHANGE
-from metaserver.core.errors import FsError
-from protos import changelog_pb2, meta_pb2, raft_pb2, wide_times
+from keelfs.core import reads
+from keelfs.core.entry import QUOTA_DIRECTORY, RENAME_EXCHANGE
+from keelfs.core.errors import FsError
+from keelfs.metaserver.changelog.block import Damaged
+from keelfs.metaserver.changelog.paths import NOWHERE
+from keelfs.protos import changelog_pb2, meta_pb2, raft_pb2, wide_times
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator
 
     from google.protobuf.message import Message
 
-    from metaserver.access.tenant import Scope
-    from metaserver.changelog.former import Formers
-    from metaserver.changelog.paths import Paths, Trail
-    from metaserver.core.txn import ReadTxn
+    from keelfs.core.txn import ReadTxn
+    from keelfs.metaserver.access.tenant import Scope
+    from keelfs.metaserver.changelog.former import Formers
+    from keelfs.metaserver.changelog.paths import Paths, Trail
 
 #: Shown elsewhere in a Change, or internal.
 _HIDDEN: Final = frozenset(

@@ -11,28 +11,28 @@ import asyncio
 import errno
 from typing import TYPE_CHECKING, Final
 
-from metaserver import wire
-from metaserver.access.policy import Denied
-from metaserver.admin.refusals import AdminPortService, answering, streaming
-from metaserver.changelog.block import Damaged
-from metaserver.changelog.describe import Describer, Wanted
-from metaserver.changelog.log import Changelog, OtherHistory
-from metaserver.changelog.paths import Paths
-from metaserver.changelog.segments import Trimmed
-from metaserver.core import machine, reads
-from metaserver.core.cluster import mirror
-from metaserver.errors import AdminError
-from metaserver.mirror.chained_feed import ChainedFeed
-from protos import changelog_pb2, changelog_pb2_grpc
+from keelfs.core import machine, reads
+from keelfs.core.cluster import mirror
+from keelfs.metaserver.access.policy import Denied
+from keelfs.metaserver.admin.refusals import AdminPortService, answering, streaming
+from keelfs.metaserver.changelog.block import Damaged
+from keelfs.metaserver.changelog.describe import Describer, Wanted
+from keelfs.metaserver.changelog.log import Changelog, OtherHistory
+from keelfs.metaserver.changelog.paths import Paths
+from keelfs.metaserver.changelog.segments import Trimmed
+from keelfs.metaserver.errors import AdminError
+from keelfs.metaserver.mirror.chained_feed import ChainedFeed
+from keelfs.protocol import wire
+from keelfs.protos import changelog_pb2, changelog_pb2_grpc
 
 if TYPE_CHECKING:
     from collections.abc import AsyncGenerator
 
-    from metaserver.access.tenant import Tenant
-    from metaserver.admin.gate import Call
-    from metaserver.changelog.log import Piece
-    from metaserver.leader.leader_state import ServerResources
-    from metaserver.leader.leadership import Leadership
+    from keelfs.metaserver.access.tenant import Tenant
+    from keelfs.metaserver.admin.gate import Call
+    from keelfs.metaserver.changelog.log import Piece
+    from keelfs.metaserver.leader.leader_state import ServerResources
+    from keelfs.metaserver.leader.leadership import Leadership
 
 #: The limit on concurrent streams: each takes time on the event loop while there are many changes.
 READERS_MAX: Final = 64

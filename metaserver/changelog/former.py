@@ -12,14 +12,14 @@ from __future__ import annotations
 from collections import deque
 from typing import TYPE_CHECKING, Final, NamedTuple
 
-from metaserver.core import entry as ops
-from protos import changelog_pb2
+from keelfs.core import entry as ops
+from keelfs.protos import changelog_pb2
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Sequence
 
-    from metaserver.core.entry import Item, Result
-    from metaserver.core.model import Session
+    from keelfs.core.entry import Item, Result
+    from keelfs.core.model import Session
 
 FACTS_MAX: Final = 200_000
 

@@ -20,22 +20,22 @@ from contextlib import suppress
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
-from metaserver.changelog import block
-from metaserver.changelog.block import Damaged, Point
-from metaserver.changelog.former import Formers
-from metaserver.changelog.segments import Segments, Trimmed
-from metaserver.core.entry import Result
-from metaserver.core.model import Inode
-from metaserver.errors import MetaserverError
-from metaserver.store.errors import StoreError
-from protos import changelog_pb2
+from keelfs.core.entry import Result
+from keelfs.core.model import Inode
+from keelfs.metaserver.changelog import block
+from keelfs.metaserver.changelog.block import Damaged, Point
+from keelfs.metaserver.changelog.former import Formers
+from keelfs.metaserver.changelog.segments import Segments, Trimmed
+from keelfs.metaserver.errors import MetaserverError
+from keelfs.metaserver.store.errors import StoreError
+from keelfs.protos import changelog_pb2
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator, Sequence
 
-    from metaserver.core.entry import Item
-    from metaserver.core.model import Session
-    from raft.log.disk import Disk
+    from keelfs.core.entry import Item
+    from keelfs.core.model import Session
+    from keelfs.raft.log.disk import Disk
 
 SEGMENT_MAX: Final = 64 << 20
 _PIECE_BYTES: Final = 1 << 20

@@ -14,13 +14,13 @@ import asyncio
 import sys
 from typing import TYPE_CHECKING, Final, NamedTuple
 
-from metaserver.core import reads
-from metaserver.core.errors import FsError
-from metaserver.core.tree import ancestors, directory
+from keelfs.core import reads
+from keelfs.core.errors import FsError
+from keelfs.core.tree import ancestors, directory
 
 if TYPE_CHECKING:
-    from metaserver.changelog.former import Formers
-    from metaserver.core.txn import ReadTxn
+    from keelfs.core.txn import ReadTxn
+    from keelfs.metaserver.changelog.former import Formers
 
 KEPT_MAX: Final = 100_000
 SEARCH_MAX: Final = 100_000

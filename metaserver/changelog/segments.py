@@ -20,16 +20,16 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 import structlog
 
-from metaserver.changelog import block
-from metaserver.changelog.block import Block, Damaged, Point
-from metaserver.errors import MetaserverError
-from protos import changelog_pb2
-from raft.log.atomic_file import replace
+from keelfs.metaserver.changelog import block
+from keelfs.metaserver.changelog.block import Block, Damaged, Point
+from keelfs.metaserver.errors import MetaserverError
+from keelfs.protos import changelog_pb2
+from keelfs.raft.log.atomic_file import replace
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
-    from raft.log.disk import Disk
+    from keelfs.raft.log.disk import Disk
 
 _log = structlog.get_logger(__name__)
 

@@ -1,4 +1,4 @@
-"""The server's interface to object stores. keelfs/node/bucket_keys.py implements it, and `keelfs server` passes that in.
+"""The server's interface to object stores. keelfs/admin/node/bucket_keys.py implements it, and `keelfs server` passes that in.
 
 No call blocks the event loop. All raise FsError: EAGAIN if a retry may succeed, ENODATA if an object is missing, else EIO.
 """
@@ -8,12 +8,12 @@ from __future__ import annotations
 import errno
 from typing import TYPE_CHECKING, NamedTuple, Protocol
 
-from metaserver.core.errors import FsError
+from keelfs.core.errors import FsError
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-    from protos import meta_pb2 as pb
+    from keelfs.protos import meta_pb2 as pb
 
 
 class Block(NamedTuple):

@@ -18,16 +18,16 @@ import ipaddress
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Final
 
-from metaserver.core.access.grant import Mode
-from metaserver.core.errors import FsError
-from protos import meta_pb2 as pb
-from protos.group_limits import KEY_BYTES, MEMBERS_MAX, NAME, WEIGHT_MAX
+from keelfs.core.access.grant import Mode
+from keelfs.core.errors import FsError
+from keelfs.protos import meta_pb2 as pb
+from keelfs.protos.group_limits import KEY_BYTES, MEMBERS_MAX, NAME, WEIGHT_MAX
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Hashable
 
-    from metaserver.access.permits import Permit
-    from metaserver.session.streams import Stream
+    from keelfs.metaserver.access.permits import Permit
+    from keelfs.metaserver.session.streams import Stream
 
 SWEEP_S: Final = 1.0
 GRACE_S: Final = 3.0

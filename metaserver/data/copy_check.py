@@ -1,4 +1,5 @@
-"""Checks that a compaction keeps the bytes, for a session that may only append to the file (docs/internals/objects.md, "Compaction").
+"""Checks that a compaction keeps the bytes, for a session that may only append to the file (docs/internals/objects.md,
+"Compaction").
 
 The leader reads the old extents and the new slice from the store, and compares them. The result stays true: slices are
 immutable, an upload replaces no object, and the core refuses the compaction if the extents have changed.
@@ -12,22 +13,22 @@ from collections import defaultdict
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final
 
-from metaserver.core import keys
-from metaserver.core.data import extents
-from metaserver.core.errors import FsError
-from metaserver.core.model import ZEROS
-from metaserver.data.buckets import Block
-from protos.url_limits import READ_BYTES_MAX
+from keelfs.core import keys
+from keelfs.core.data import extents
+from keelfs.core.errors import FsError
+from keelfs.core.model import ZEROS
+from keelfs.metaserver.data.buckets import Block
+from keelfs.protos.url_limits import READ_BYTES_MAX
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-    from metaserver.core.entry import CompactChunk
-    from metaserver.core.model import Extent
-    from metaserver.core.txn import ReadTxn
-    from metaserver.data.buckets import VolumeObjects
-    from metaserver.limits.owners import Owner
-    from metaserver.limits.turns import Share
+    from keelfs.core.entry import CompactChunk
+    from keelfs.core.model import Extent
+    from keelfs.core.txn import ReadTxn
+    from keelfs.metaserver.data.buckets import VolumeObjects
+    from keelfs.metaserver.limits.owners import Owner
+    from keelfs.metaserver.limits.turns import Share
 
 _READS_AT_ONCE: Final = 8
 #: What one read of the store is charged to the identity's share.

@@ -12,20 +12,20 @@ from typing import TYPE_CHECKING, Final
 
 import structlog
 
-from metaserver.core import reads
-from metaserver.core.entry import FinishDeletes
-from metaserver.core.errors import CorruptState, FsError
-from metaserver.settings import is_presigned
-from raft.errors import ReplicationError
+from keelfs.core import reads
+from keelfs.core.entry import FinishDeletes
+from keelfs.core.errors import CorruptState, FsError
+from keelfs.metaserver.settings import is_presigned
+from keelfs.raft.errors import ReplicationError
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from metaserver.core.model import Volume
-    from metaserver.core.txn import ReadTxn
-    from metaserver.data.buckets import VolumeObjects
-    from metaserver.leader.writes import Writes
-    from metaserver.session.delete_leases import Deletes
+    from keelfs.core.model import Volume
+    from keelfs.core.txn import ReadTxn
+    from keelfs.metaserver.data.buckets import VolumeObjects
+    from keelfs.metaserver.leader.writes import Writes
+    from keelfs.metaserver.session.delete_leases import Deletes
 
 INTERVAL_S: Final = 2.0
 _SERVICE: Final = 0  # in place of a session

@@ -13,31 +13,31 @@ import errno
 from collections import Counter
 from typing import TYPE_CHECKING, Any, Final
 
-from metaserver import settings, wire
-from metaserver.core import reads
-from metaserver.core.cluster import mirror
-from metaserver.core.context import gone
-from metaserver.core.data import extents, slice_leases, slices
-from metaserver.core.data.slice_uses import Use
-from metaserver.core.entry import CompactChunk
-from metaserver.core.errors import CorruptState, FsError
-from metaserver.core.inode import contents
-from metaserver.core.model import CHUNK_BYTES, ZEROS
-from metaserver.core.ops import compact_chunk
-from metaserver.data import buckets, readable
-from metaserver.data.buckets import Block
-from metaserver.data.copy_check import CopyCheck
-from metaserver.lease import footprint
-from protos import meta_pb2 as pb
-from protos.url_limits import BLOCKS_MAX, READ_BYTES_MAX, REQUESTS_MAX
+from keelfs.core import footprint, reads
+from keelfs.core.cluster import mirror
+from keelfs.core.context import gone
+from keelfs.core.data import extents, slice_leases, slices
+from keelfs.core.data.slice_uses import Use
+from keelfs.core.entry import CompactChunk
+from keelfs.core.errors import CorruptState, FsError
+from keelfs.core.inode import contents
+from keelfs.core.model import CHUNK_BYTES, ZEROS
+from keelfs.core.ops import compact_chunk
+from keelfs.metaserver import settings
+from keelfs.metaserver.data import buckets, readable
+from keelfs.metaserver.data.buckets import Block
+from keelfs.metaserver.data.copy_check import CopyCheck
+from keelfs.protocol import wire
+from keelfs.protos import meta_pb2 as pb
+from keelfs.protos.url_limits import BLOCKS_MAX, READ_BYTES_MAX, REQUESTS_MAX
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
 
-    from metaserver.core.model import Extent, Volume
-    from metaserver.data.buckets import VolumeObjects
-    from metaserver.leader.leader_state import ServerResources
-    from metaserver.session.streams import Stream
+    from keelfs.core.model import Extent, Volume
+    from keelfs.metaserver.data.buckets import VolumeObjects
+    from keelfs.metaserver.leader.leader_state import ServerResources
+    from keelfs.metaserver.session.streams import Stream
 
 #: What a request is charged to its identity's share: about the time to sign a full answer.
 _REQUEST_S: Final = 0.0005

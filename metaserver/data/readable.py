@@ -12,15 +12,14 @@ from __future__ import annotations
 from itertools import islice
 from typing import TYPE_CHECKING, Final
 
-from metaserver.core import keys
-from metaserver.core.data import extents, slices
-from metaserver.lease import footprint
+from keelfs.core import footprint, keys
+from keelfs.core.data import extents, slices
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-    from metaserver.access.guard import Guard
-    from metaserver.limits.turns import Share
+    from keelfs.metaserver.access.guard import Guard
+    from keelfs.metaserver.limits.turns import Share
 
 #: A step looks at one inode or one extent.
 STEPS_MAX: Final = 8192

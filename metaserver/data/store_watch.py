@@ -17,25 +17,25 @@ from typing import TYPE_CHECKING, Final
 
 import structlog
 
-from metaserver.core import entry as ops
-from metaserver.core import keys, machine, reads
-from metaserver.core.cluster import succession
-from metaserver.core.errors import CorruptState, FsError
-from metaserver.core.inode import inode_creation
-from metaserver.settings import store_lost
-from raft.errors import ReplicationError
+from keelfs.core import entry as ops
+from keelfs.core import keys, machine, reads
+from keelfs.core.cluster import succession
+from keelfs.core.errors import CorruptState, FsError
+from keelfs.core.inode import inode_creation
+from keelfs.metaserver.settings import store_lost
+from keelfs.raft.errors import ReplicationError
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-    from metaserver.core.entry import Item, Result
-    from metaserver.core.model import Volume
-    from metaserver.data.buckets import Buckets
-    from metaserver.leader.leader_state import ServerResources
-    from metaserver.leader.writes import Writes
-    from metaserver.replica.observers import Handlers
-    from metaserver.session.sessions import LiveSession, Sessions
-    from protos import meta_pb2 as pb
+    from keelfs.core.entry import Item, Result
+    from keelfs.core.model import Volume
+    from keelfs.metaserver.data.buckets import Buckets
+    from keelfs.metaserver.leader.leader_state import ServerResources
+    from keelfs.metaserver.leader.writes import Writes
+    from keelfs.metaserver.replica.observers import Handlers
+    from keelfs.metaserver.session.sessions import LiveSession, Sessions
+    from keelfs.protos import meta_pb2 as pb
 
 INTERVAL_S: Final = 5.0
 _ID_MAX: Final = 64

@@ -25,26 +25,26 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 import structlog
 
-from metaserver.core import entry as ops
-from metaserver.core import keys, machine
-from metaserver.core.entry import Result
-from metaserver.core.errors import CorruptState, FsError
-from metaserver.core.tree import clone_admission, clone_walk
-from metaserver.store.errors import StoreClosed, StoreError
-from metaserver.store.pacing import rest
-from raft.answers import settle
-from raft.errors import NotLeader, ReplicationError, Stopped
+from keelfs.core import entry as ops
+from keelfs.core import keys, machine
+from keelfs.core.entry import Result
+from keelfs.core.errors import CorruptState, FsError
+from keelfs.core.tree import clone_admission, clone_walk
+from keelfs.metaserver.store.errors import StoreClosed, StoreError
+from keelfs.metaserver.store.pacing import rest
+from keelfs.raft.answers import settle
+from keelfs.raft.errors import NotLeader, ReplicationError, Stopped
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Iterator, Sequence
 
-    from metaserver.core.entry import ClonePiece, Item
-    from metaserver.core.tree.clone_admission import Admitted
-    from metaserver.core.txn import ReadTxn
-    from metaserver.leader.writes import Done, Writes
-    from metaserver.session.delete_leases import Deletes
-    from metaserver.session.sessions import LiveSession
-    from metaserver.store.view import View
+    from keelfs.core.entry import ClonePiece, Item
+    from keelfs.core.tree.clone_admission import Admitted
+    from keelfs.core.txn import ReadTxn
+    from keelfs.metaserver.leader.writes import Done, Writes
+    from keelfs.metaserver.session.delete_leases import Deletes
+    from keelfs.metaserver.session.sessions import LiveSession
+    from keelfs.metaserver.store.view import View
 
 _log = structlog.get_logger(__name__)
 

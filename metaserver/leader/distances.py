@@ -3,15 +3,12 @@
 from __future__ import annotations
 
 import secrets
-from typing import TYPE_CHECKING, Final
+from collections.abc import Callable
+from typing import Final
 
-from metaserver.core.cluster.forks import APART
-from metaserver.core.entry import Item, Result, SkipNumbers
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from raft.errors import ReplicationError
+from keelfs.core.cluster.forks import APART
+from keelfs.core.entry import Item, Result, SkipNumbers
+from keelfs.raft.errors import ReplicationError
 
 #: A start skips at least this many slice numbers.
 RESTART: Final = 1 << 26

@@ -10,21 +10,18 @@ import asyncio
 import contextlib
 import math
 from itertools import chain, islice
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import Final, NamedTuple
 
-from metaserver.core import entry as ops
-from metaserver.core import keys
-from metaserver.core.inode.inode_flags import TRASHED
-from metaserver.core.model import Ino
-from metaserver.core.ops.set_quota import OWNERS
-from metaserver.core.space import budgets
-from metaserver.core.space.usage import ledger
-
-if TYPE_CHECKING:
-    from metaserver.core.entry import Item, Result
-    from metaserver.core.model import Usage
-    from metaserver.core.txn import ReadTxn
-    from metaserver.replica.observers import Handlers
+from keelfs.core import entry as ops
+from keelfs.core import keys
+from keelfs.core.entry import Item, Result
+from keelfs.core.inode.inode_flags import TRASHED
+from keelfs.core.model import Ino, Usage
+from keelfs.core.ops.set_quota import OWNERS
+from keelfs.core.space import budgets
+from keelfs.core.space.usage import ledger
+from keelfs.core.txn import ReadTxn
+from keelfs.metaserver.replica.observers import Handlers
 
 #: Per step, which then takes about 10 ms.
 VICTIMS_MAX: Final = 100

@@ -17,72 +17,72 @@ from typing import TYPE_CHECKING, Final
 
 import structlog
 
-from metaserver.access.permits import Permits
-from metaserver.activity.leader_activity import LeaderActivity
-from metaserver.activity.totals import Totals
-from metaserver.core import keys, machine, quarantine, reads, volumes
-from metaserver.core.cluster import formats, mirror, succession
-from metaserver.core.entry import Reap
-from metaserver.core.errors import CorruptState, FsError
-from metaserver.data import cache_groups
-from metaserver.data.deleter import Deleter
-from metaserver.data.object_requests import ObjectRequests
-from metaserver.data.store_watch import StoreWatch
-from metaserver.leader import recharger, space
-from metaserver.leader.clones import Clones
-from metaserver.leader.distances import Restart
-from metaserver.leader.limit_survey import LimitSurvey
-from metaserver.leader.orphans import Orphans
-from metaserver.leader.sweeper import Sweeper
-from metaserver.leader.writes import Writes
-from metaserver.lease.admission import Admission
-from metaserver.lease.lessor import Lessor
-from metaserver.lease.table import LeaseTable
-from metaserver.limits.budgets import Budgets
-from metaserver.limits.stalls import Stalls
-from metaserver.mirror import new_source
-from metaserver.mirror.follower import Follower
-from metaserver.mirror.forwarded_sessions import ForwardedSessions
-from metaserver.mirror.known_mirrors import Mirrors
-from metaserver.mirror.mirror_store import Copying
-from metaserver.mirror.mirror_writes import MirrorWrites
-from metaserver.mirror.other_cluster import OtherCluster
-from metaserver.mirror.progress_reports import Reports
-from metaserver.mirror.takeover import Predecessor, Siblings
-from metaserver.replica.observers import Observers
-from metaserver.session import listing_pages
-from metaserver.session.acknowledgements import Acknowledgements
-from metaserver.session.attachments import Attachments
-from metaserver.session.cache_interest import CacheInterest
-from metaserver.session.delete_leases import Deletes
-from metaserver.session.lock_counts import LockCounts
-from metaserver.session.open_files import OpenFiles
-from metaserver.session.queries import Queries
-from metaserver.session.quota_reservations import Reservations
-from metaserver.session.read_barrier import Barrier, NoQuorum
-from metaserver.session.session_streams import SessionStreams
-from metaserver.session.sessions import Sessions
-from metaserver.session.streams import UNHEARD, Ending, Stream
-from metaserver.settings import is_synchronous
-from protos.latency import Durations
-from protos.lease_times import LEASE_S
-from protos.meta_pb2 import End
-from raft.errors import ReplicationError
+from keelfs.core import keys, machine, quarantine, reads, volumes
+from keelfs.core.cluster import formats, mirror, succession
+from keelfs.core.entry import Reap
+from keelfs.core.errors import CorruptState, FsError
+from keelfs.metaserver.access.permits import Permits
+from keelfs.metaserver.activity.leader_activity import LeaderActivity
+from keelfs.metaserver.activity.totals import Totals
+from keelfs.metaserver.data import cache_groups
+from keelfs.metaserver.data.deleter import Deleter
+from keelfs.metaserver.data.object_requests import ObjectRequests
+from keelfs.metaserver.data.store_watch import StoreWatch
+from keelfs.metaserver.leader import recharger, space
+from keelfs.metaserver.leader.clones import Clones
+from keelfs.metaserver.leader.distances import Restart
+from keelfs.metaserver.leader.limit_survey import LimitSurvey
+from keelfs.metaserver.leader.orphans import Orphans
+from keelfs.metaserver.leader.sweeper import Sweeper
+from keelfs.metaserver.leader.writes import Writes
+from keelfs.metaserver.lease.admission import Admission
+from keelfs.metaserver.lease.lessor import Lessor
+from keelfs.metaserver.lease.table import LeaseTable
+from keelfs.metaserver.limits.budgets import Budgets
+from keelfs.metaserver.limits.stalls import Stalls
+from keelfs.metaserver.mirror import new_source
+from keelfs.metaserver.mirror.follower import Follower
+from keelfs.metaserver.mirror.forwarded_sessions import ForwardedSessions
+from keelfs.metaserver.mirror.known_mirrors import Mirrors
+from keelfs.metaserver.mirror.mirror_store import Copying
+from keelfs.metaserver.mirror.mirror_writes import MirrorWrites
+from keelfs.metaserver.mirror.other_cluster import OtherCluster
+from keelfs.metaserver.mirror.progress_reports import Reports
+from keelfs.metaserver.mirror.takeover import Predecessor, Siblings
+from keelfs.metaserver.replica.observers import Observers
+from keelfs.metaserver.session import listing_pages
+from keelfs.metaserver.session.acknowledgements import Acknowledgements
+from keelfs.metaserver.session.attachments import Attachments
+from keelfs.metaserver.session.cache_interest import CacheInterest
+from keelfs.metaserver.session.delete_leases import Deletes
+from keelfs.metaserver.session.lock_counts import LockCounts
+from keelfs.metaserver.session.open_files import OpenFiles
+from keelfs.metaserver.session.queries import Queries
+from keelfs.metaserver.session.quota_reservations import Reservations
+from keelfs.metaserver.session.read_barrier import Barrier, NoQuorum
+from keelfs.metaserver.session.session_streams import SessionStreams
+from keelfs.metaserver.session.sessions import Sessions
+from keelfs.metaserver.session.streams import UNHEARD, Ending, Stream
+from keelfs.metaserver.settings import is_synchronous
+from keelfs.protos.latency import Durations
+from keelfs.protos.lease_times import LEASE_S
+from keelfs.protos.meta_pb2 import End
+from keelfs.raft.errors import ReplicationError
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Sequence
 
-    from metaserver.access.policy import Policy
-    from metaserver.config import ServerConfig
-    from metaserver.core.entry import Fence
-    from metaserver.core.reads import Doomed
-    from metaserver.node_time import NodeTime
-    from metaserver.replica.replication import NodeReplicator
-    from metaserver.session.sessions import LiveSession
-    from metaserver.store.checkpointer import Checkpointer
-    from metaserver.store.layered import LayeredStore
-    from metaserver.store.view import View
-    from raft.consensus.membership import Member
+    from keelfs.core.entry import Fence
+    from keelfs.core.reads import Doomed
+    from keelfs.metaserver.access.policy import Policy
+    from keelfs.metaserver.config import ServerConfig
+    from keelfs.metaserver.node_time import NodeTime
+    from keelfs.metaserver.replica.replication import NodeReplicator
+    from keelfs.metaserver.session.sessions import LiveSession
+    from keelfs.metaserver.store.checkpointer import Checkpointer
+    from keelfs.metaserver.store.layered import LayeredStore
+    from keelfs.metaserver.store.view import View
+    from keelfs.raft.consensus.membership import Member
 
 _log = structlog.get_logger(__name__)
 

@@ -11,29 +11,24 @@ streams get their handler from `current`.
 from __future__ import annotations
 
 import asyncio
-from typing import TYPE_CHECKING, Final
+from collections.abc import Callable
+from typing import Final
 
 import structlog
 
-from metaserver.core.cluster import claims, mirror, succession
-from metaserver.core.entry import EndMirror, TurnMirror
-from metaserver.leader.leader_state import LeaderState
-from metaserver.mirror import takeover
-from metaserver.session.streams import STARTING, STOPPING, Ending
-from protos.meta_pb2 import End
-from raft.errors import NotLeader, ReplicationError, Stopped
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from metaserver.core.entry import Item, Result
-    from metaserver.leader.leader_state import ServerResources
-    from metaserver.mirror.follower import Heard
-    from metaserver.replica.applier import Applier
-    from metaserver.replica.observers import Handlers
-    from metaserver.session.session_streams import SessionStreams
-    from raft.api import ClusterControl
-    from raft.consensus.membership import Member
+from keelfs.core.cluster import claims, mirror, succession
+from keelfs.core.entry import EndMirror, Item, Result, TurnMirror
+from keelfs.metaserver.leader.leader_state import LeaderState, ServerResources
+from keelfs.metaserver.mirror import takeover
+from keelfs.metaserver.mirror.follower import Heard
+from keelfs.metaserver.replica.applier import Applier
+from keelfs.metaserver.replica.observers import Handlers
+from keelfs.metaserver.session.session_streams import SessionStreams
+from keelfs.metaserver.session.streams import STARTING, STOPPING, Ending
+from keelfs.protos.meta_pb2 import End
+from keelfs.raft.api import ClusterControl
+from keelfs.raft.consensus.membership import Member
+from keelfs.raft.errors import NotLeader, ReplicationError, Stopped
 
 _log = structlog.get_logger(__name__)
 

@@ -14,21 +14,21 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 import structlog
 
-from metaserver.admin import quota_admin
-from metaserver.core import reads
-from metaserver.core.entry import QUOTA_DIRECTORY
-from metaserver.core.errors import CorruptState, FsError
-from metaserver.core.space import quotas
-from metaserver.errors import AdminError
-from metaserver.paced import paced
+from keelfs.base.paced import paced
+from keelfs.core import reads
+from keelfs.core.entry import QUOTA_DIRECTORY
+from keelfs.core.errors import CorruptState, FsError
+from keelfs.core.space import quotas
+from keelfs.metaserver.admin import quota_admin
+from keelfs.metaserver.errors import AdminError
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Sequence
 
-    from metaserver.core.model import Volume
-    from metaserver.core.txn import ReadTxn
-    from metaserver.session.quota_reservations import Reservations
-    from protos import admin_pb2
+    from keelfs.core.model import Volume
+    from keelfs.core.txn import ReadTxn
+    from keelfs.metaserver.session.quota_reservations import Reservations
+    from keelfs.protos import admin_pb2
 
 INTERVAL_S: Final = 20.0
 REST: Final = 50  # the pause, as a multiple of the last survey's duration

@@ -14,16 +14,16 @@ from typing import TYPE_CHECKING, Final
 
 import structlog
 
-from metaserver.core import entry as ops
-from metaserver.core.model import Ino
-from raft.errors import ReplicationError
+from keelfs.core import entry as ops
+from keelfs.core.model import Ino
+from keelfs.raft.errors import ReplicationError
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
 
-    from metaserver.core.entry import Item, Result
-    from metaserver.leader.writes import Writes
-    from metaserver.replica.observers import Handlers
+    from keelfs.core.entry import Item, Result
+    from keelfs.metaserver.leader.writes import Writes
+    from keelfs.metaserver.replica.observers import Handlers
 
 _log = structlog.get_logger(__name__)
 

@@ -10,20 +10,20 @@ from typing import TYPE_CHECKING, Final
 
 import structlog
 
-from metaserver.core import codec, keys
-from metaserver.core import entry as ops
-from metaserver.core.context import load_known
-from metaserver.core.errors import CorruptState
-from metaserver.core.model import Ino
-from metaserver.core.space.usage import bytes_of
-from metaserver.core.tree import directory
-from metaserver.lease.table import EVERYTHING
-from raft.errors import ReplicationError
+from keelfs.core import codec, keys
+from keelfs.core import entry as ops
+from keelfs.core.context import load_known
+from keelfs.core.errors import CorruptState
+from keelfs.core.model import Ino
+from keelfs.core.space.usage import bytes_of
+from keelfs.core.tree import directory
+from keelfs.metaserver.lease.table import EVERYTHING
+from keelfs.raft.errors import ReplicationError
 
 if TYPE_CHECKING:
-    from metaserver.core.txn import ReadTxn
-    from metaserver.leader.writes import Writes
-    from metaserver.lease.table import LeaseTable
+    from keelfs.core.txn import ReadTxn
+    from keelfs.metaserver.leader.writes import Writes
+    from keelfs.metaserver.lease.table import LeaseTable
 
 _log = structlog.get_logger(__name__)
 

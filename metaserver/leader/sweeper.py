@@ -15,24 +15,24 @@ from typing import TYPE_CHECKING, Final
 
 import structlog
 
-from metaserver.core import entry as ops
-from metaserver.core import keys, quarantine, reads
-from metaserver.core.cluster import succession
-from metaserver.core.errors import CorruptState
-from metaserver.core.model import Ino
-from metaserver.core.tree import trash, tree_removal
-from metaserver.leader.evictions import Evictions
-from raft.errors import ReplicationError
+from keelfs.core import entry as ops
+from keelfs.core import keys, quarantine, reads
+from keelfs.core.cluster import succession
+from keelfs.core.errors import CorruptState
+from keelfs.core.model import Ino
+from keelfs.core.tree import trash, tree_removal
+from keelfs.metaserver.leader.evictions import Evictions
+from keelfs.raft.errors import ReplicationError
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
 
-    from metaserver.core.entry import Item, Result
-    from metaserver.core.model import Inode
-    from metaserver.leader.writes import Writes
-    from metaserver.replica.observers import Handlers
-    from metaserver.session.open_files import OpenFiles
-    from metaserver.store.layered import LayeredStore
+    from keelfs.core.entry import Item, Result
+    from keelfs.core.model import Inode
+    from keelfs.metaserver.leader.writes import Writes
+    from keelfs.metaserver.replica.observers import Handlers
+    from keelfs.metaserver.session.open_files import OpenFiles
+    from keelfs.metaserver.store.layered import LayeredStore
 
 _log = structlog.get_logger(__name__)
 

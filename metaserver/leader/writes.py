@@ -26,31 +26,28 @@ import errno
 import itertools
 import time
 from collections import deque
+from collections.abc import Callable, Sequence
 from functools import partial
 from itertools import chain
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
-from metaserver.core import entry as ops
-from metaserver.core import machine, volumes
-from metaserver.core.entry import Item, Result
-from metaserver.core.errors import CorruptState
-from metaserver.core.tree import clone_walk
-from metaserver.leader.distances import Restart
-from metaserver.limits.entry_work import WORK_MAX, EntryWork
-from metaserver.limits.walks import WALKS_S, Walks
-from metaserver.replica import log_format
-from metaserver.replica.applier import Proposal
-from raft.answers import settle
-from raft.errors import NotLeader, Refused, ReplicationError, Stopped
+from keelfs.core import entry as ops
+from keelfs.core import machine, volumes
+from keelfs.core.entry import Item, Result
+from keelfs.core.errors import CorruptState
+from keelfs.core.tree import clone_walk
+from keelfs.core.txn import ReadTxn
+from keelfs.metaserver.leader.distances import Restart
+from keelfs.metaserver.limits.entry_work import WORK_MAX, EntryWork
+from keelfs.metaserver.limits.walks import WALKS_S, Walks
+from keelfs.metaserver.replica import log_format
+from keelfs.metaserver.replica.applier import Proposal
+from keelfs.raft.answers import settle
+from keelfs.raft.api import Replicator
+from keelfs.raft.errors import NotLeader, Refused, ReplicationError, Stopped
 
-if TYPE_CHECKING:
-    from collections.abc import Callable, Sequence
-
-    from metaserver.core.txn import ReadTxn
-    from raft.api import Replicator
-
-    #: Receives an operation's result, or the error because of which there is none. It may still take effect.
-    Done = Callable[[Result | ReplicationError], None]
+#: Receives an operation's result, or the error because of which there is none. It may still take effect.
+Done = Callable[[Result | ReplicationError], None]
 
 #: How long background operations wait for an entry to join.
 DEFER_S: Final = 0.02

@@ -16,36 +16,28 @@ from __future__ import annotations
 import contextlib
 import errno
 from collections import Counter
+from collections.abc import Callable, Container, Iterator
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
-from metaserver import wire
-from metaserver.core import machine, reads
-from metaserver.core.entry import RENAME_EXCHANGE
-from metaserver.core.errors import CorruptState, FsError
-from metaserver.core.inode import inode_creation
-from metaserver.core.model import NAME_MAX
-from metaserver.core.space import quotas
-from metaserver.core.space.accounts import BYTES_MAX
-from metaserver.core.tree import ancestors, directory
-from metaserver.lease import footprint
-from metaserver.lease.conflicts import Conflicts
-from metaserver.lease.growth import Growth
-from metaserver.lease.records import DIRECTORY
-from metaserver.lease.room import adjust
-from metaserver.lease.table import EVERYTHING, REPORT
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Container, Iterator
-
-    from metaserver.access.subtree import Subtree
-    from metaserver.core.entry import Result
-    from metaserver.core.model import Inode, Volume
-    from metaserver.core.txn import ReadTxn
-    from metaserver.lease.room import Scope
-    from metaserver.lease.table import LeaseTable, Wanted
-    from metaserver.session.streams import Stream
-    from protos import meta_pb2
+from keelfs.core import footprint, machine, reads
+from keelfs.core.entry import RENAME_EXCHANGE, Result
+from keelfs.core.errors import CorruptState, FsError
+from keelfs.core.inode import inode_creation
+from keelfs.core.model import NAME_MAX, Inode, Volume
+from keelfs.core.space import quotas
+from keelfs.core.space.accounts import BYTES_MAX
+from keelfs.core.tree import ancestors, directory
+from keelfs.core.txn import ReadTxn
+from keelfs.metaserver.access.subtree import Subtree
+from keelfs.metaserver.lease.conflicts import Conflicts
+from keelfs.metaserver.lease.growth import Growth
+from keelfs.metaserver.lease.records import DIRECTORY
+from keelfs.metaserver.lease.room import Scope, adjust
+from keelfs.metaserver.lease.table import EVERYTHING, REPORT, LeaseTable, Wanted
+from keelfs.metaserver.session.streams import Stream
+from keelfs.protocol import wire
+from keelfs.protos import meta_pb2
 
 _MOVING: Final = frozenset(("rename", "rmdir"))
 

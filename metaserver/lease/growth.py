@@ -12,26 +12,25 @@ from collections import Counter, defaultdict
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, Final
 
-from metaserver.core import keys, machine, reads
-from metaserver.core.errors import CorruptState, FsError
-from metaserver.core.model import FILE_SIZE_MAX
-from metaserver.core.ops import copy_range
-from metaserver.core.ops.fallocate import KEEP_SIZE, ZERO_RANGE
-from metaserver.core.space import quotas
-from metaserver.core.space.accounts import BYTES_MAX
-from metaserver.core.space.usage import bytes_of, ledger
-from metaserver.lease import footprint
-from metaserver.lease.room import adjust
-from metaserver.lease.table import EVERYTHING
+from keelfs.core import footprint, keys, machine, reads
+from keelfs.core.errors import CorruptState, FsError
+from keelfs.core.model import FILE_SIZE_MAX
+from keelfs.core.ops import copy_range
+from keelfs.core.ops.fallocate import KEEP_SIZE, ZERO_RANGE
+from keelfs.core.space import quotas
+from keelfs.core.space.accounts import BYTES_MAX
+from keelfs.core.space.usage import bytes_of, ledger
+from keelfs.metaserver.lease.room import adjust
+from keelfs.metaserver.lease.table import EVERYTHING
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Container
 
-    from metaserver.access.subtree import Subtree
-    from metaserver.core.txn import ReadTxn
-    from metaserver.lease.table import LeaseTable
-    from metaserver.session.sessions import LiveSession
-    from protos import meta_pb2
+    from keelfs.core.txn import ReadTxn
+    from keelfs.metaserver.access.subtree import Subtree
+    from keelfs.metaserver.lease.table import LeaseTable
+    from keelfs.metaserver.session.sessions import LiveSession
+    from keelfs.protos import meta_pb2
 
 #: A volume that holds more has no leases. Beyond twice as much, it grows by at most STEP_BYTES a change. So its holders are
 #: gone long before it reaches BYTES_MAX.

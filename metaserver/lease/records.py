@@ -8,19 +8,15 @@ from __future__ import annotations
 
 import errno
 import stat
+from collections.abc import Callable, Iterator
 from itertools import islice
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
-from metaserver.core import codec, keys
-from metaserver.core.context import load_known
-from metaserver.core.errors import FsError
-from metaserver.core.model import CHUNK_BYTES
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
-
-    from metaserver.core.model import Inode
-    from metaserver.core.txn import ReadTxn
+from keelfs.core import codec, keys
+from keelfs.core.context import load_known
+from keelfs.core.errors import FsError
+from keelfs.core.model import CHUNK_BYTES, Inode
+from keelfs.core.txn import ReadTxn
 
 #: Collecting this many entries keeps the leader busy for about 0.1 s.
 ENTRIES_MAX: Final = 8192

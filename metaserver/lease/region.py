@@ -2,15 +2,11 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from collections.abc import Collection
 
-from metaserver.core.errors import CorruptState
-from metaserver.core.space import quotas
-
-if TYPE_CHECKING:
-    from collections.abc import Collection
-
-    from metaserver.core.txn import ReadTxn
+from keelfs.core.errors import CorruptState
+from keelfs.core.space import quotas
+from keelfs.core.txn import ReadTxn
 
 
 class Region:

@@ -13,17 +13,14 @@ Soft limits count like hard ones.
 from __future__ import annotations
 
 from collections import Counter
-from typing import TYPE_CHECKING, TypeVar
+from collections.abc import Iterable
+from typing import TypeVar
 
-from metaserver.core import keys
-from metaserver.core.errors import CorruptState
-from metaserver.core.space import quotas
-from metaserver.lease.footprint import CHANGE_INODES, WINDOW_BYTES, WINDOW_CHANGES
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable
-
-    from metaserver.core.txn import ReadTxn
+from keelfs.core import keys
+from keelfs.core.errors import CorruptState
+from keelfs.core.footprint import CHANGE_INODES, WINDOW_BYTES, WINDOW_CHANGES
+from keelfs.core.space import quotas
+from keelfs.core.txn import ReadTxn
 
 #: The keys of the accounts whose limits apply in a directory, innermost first.
 Scope = tuple[bytes, ...]

@@ -17,23 +17,23 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 import structlog
 
-from metaserver.core.tree import directory
-from metaserver.lease import footprint
-from metaserver.lease.region import Region
-from metaserver.lease.room import LeaseRoom, adjust
-from metaserver.session.streams import Ending
-from protos import meta_pb2
-from raft.answers import settle
+from keelfs.core import footprint
+from keelfs.core.tree import directory
+from keelfs.metaserver.lease.region import Region
+from keelfs.metaserver.lease.room import LeaseRoom, adjust
+from keelfs.metaserver.session.streams import Ending
+from keelfs.protos import meta_pb2
+from keelfs.raft.answers import settle
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Iterable, Sequence
 
-    from metaserver.access.subtree import Subtree
-    from metaserver.core.entry import Item, Result
-    from metaserver.core.model import Inode, Session
-    from metaserver.core.txn import ReadTxn
-    from metaserver.lease.room import Scope
-    from metaserver.session.sessions import Sessions
+    from keelfs.core.entry import Item, Result
+    from keelfs.core.model import Inode, Session
+    from keelfs.core.txn import ReadTxn
+    from keelfs.metaserver.access.subtree import Subtree
+    from keelfs.metaserver.lease.room import Scope
+    from keelfs.metaserver.session.sessions import Sessions
 
 REPORT: Final[int] = meta_pb2.Recall.REPORT
 EVERYTHING: Final[int] = meta_pb2.Recall.EVERYTHING

@@ -16,24 +16,24 @@ from typing import TYPE_CHECKING, Final
 
 import structlog
 
-from metaserver.core.errors import FsError
-from metaserver.limits.conduct import CHANGES_FIRST, DELAY_MAX_S, Conduct
-from metaserver.limits.owners import CERTIFICATE, Owner, excess, largest, leaves_reserve, owner_of, reserves
-from metaserver.limits.turns import ALONE, SHARED, UNLIMITED, Share
-from metaserver.session import open_files
-from metaserver.session.streams import CACHES_AGAIN, OVERWATCHED, UNCACHED
-from protos.lease_times import LEASE_S
+from keelfs.core.errors import FsError
+from keelfs.metaserver.limits.conduct import CHANGES_FIRST, DELAY_MAX_S, Conduct
+from keelfs.metaserver.limits.owners import CERTIFICATE, Owner, excess, largest, leaves_reserve, owner_of, reserves
+from keelfs.metaserver.limits.turns import ALONE, SHARED, UNLIMITED, Share
+from keelfs.metaserver.session import open_files
+from keelfs.metaserver.session.streams import CACHES_AGAIN, OVERWATCHED, UNCACHED
+from keelfs.protos.lease_times import LEASE_S
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Hashable, Mapping, Sequence
 
-    from metaserver.access.caller import Caller
-    from metaserver.core.entry import Item
-    from metaserver.session.cache_interest import CacheInterest
-    from metaserver.session.lock_counts import LockCounts
-    from metaserver.session.open_files import OpenFiles
-    from metaserver.session.sessions import Sessions
-    from metaserver.session.streams import Stream
+    from keelfs.core.entry import Item
+    from keelfs.metaserver.access.caller import Caller
+    from keelfs.metaserver.session.cache_interest import CacheInterest
+    from keelfs.metaserver.session.lock_counts import LockCounts
+    from keelfs.metaserver.session.open_files import OpenFiles
+    from keelfs.metaserver.session.sessions import Sessions
+    from keelfs.metaserver.session.streams import Stream
 
 _log = structlog.get_logger(__name__)
 

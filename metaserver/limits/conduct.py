@@ -11,7 +11,7 @@ import math
 from dataclasses import dataclass
 from typing import Final
 
-from protos.lease_times import LEASE_S
+from keelfs.protos.lease_times import LEASE_S
 
 _DRAIN: Final = 20.0  # seconds in which one second is forgiven
 #: Above so many seconds of delay, a client loses the right to cache. A mount that dies or freezes once stays below.

@@ -8,23 +8,19 @@ same: one create.
 from __future__ import annotations
 
 from collections import Counter
+from collections.abc import Callable
 from dataclasses import dataclass, field
 from itertools import islice
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
-from metaserver.core import codec, keys
-from metaserver.core import entry as ops
-from metaserver.core.data.extents import RECORD_BYTES
-from metaserver.core.errors import CorruptState
-from metaserver.core.inode.acl import NAMES
-from metaserver.core.lock import lock_table
-from metaserver.core.model import CHUNK_BYTES, CLOSING, FILE_SIZE_MAX
-from metaserver.lease import footprint
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from metaserver.core.txn import ReadTxn
+from keelfs.core import codec, footprint, keys
+from keelfs.core import entry as ops
+from keelfs.core.data.extents import RECORD_BYTES
+from keelfs.core.errors import CorruptState
+from keelfs.core.inode.acl import NAMES
+from keelfs.core.lock import lock_table
+from keelfs.core.model import CHUNK_BYTES, CLOSING, FILE_SIZE_MAX
+from keelfs.core.txn import ReadTxn
 
 #: The work of one entry. An operation with more gets an entry of its own.
 WORK_MAX: Final = 1024

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Final, Generic, NamedTuple, TypeVar
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator
 
-    from metaserver.access.caller import Caller
+    from keelfs.metaserver.access.caller import Caller
 
 _T = TypeVar("_T")
 

@@ -5,15 +5,15 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import TYPE_CHECKING, Final, NamedTuple
 
-from metaserver.access.policy import covering_grant
-from metaserver.core.access.grant import ALL_VOLUMES
-from metaserver.limits.owners import CERTIFICATE, owner_of, reserves
+from keelfs.core.access.grant import ALL_VOLUMES
+from keelfs.metaserver.access.policy import covering_grant
+from keelfs.metaserver.limits.owners import CERTIFICATE, owner_of, reserves
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from metaserver.access.permits import Permit
-    from metaserver.access.policy import Policy
+    from keelfs.metaserver.access.permits import Permit
+    from keelfs.metaserver.access.policy import Policy
 
 #: One name leaves half of the server's sessions to others, but at most this many.
 RESERVE_MAX: Final = 4096

@@ -19,18 +19,18 @@ from typing import TYPE_CHECKING, Final
 
 import structlog
 
-from metaserver.limits.owners import CERTIFICATE, owner_of
-from metaserver.mirror.other_cluster import CallFailed, connected
-from metaserver.session.streams import Ending
-from protos import admin_pb2, admin_pb2_grpc
-from protos.meta_pb2 import End
+from keelfs.metaserver.limits.owners import CERTIFICATE, owner_of
+from keelfs.metaserver.mirror.other_cluster import CallFailed, connected
+from keelfs.metaserver.session.streams import Ending
+from keelfs.protos import admin_pb2, admin_pb2_grpc
+from keelfs.protos.meta_pb2 import End
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
-    from metaserver.access.caller import Caller
-    from metaserver.config import ServerConfig
-    from raft.consensus.membership import Member
+    from keelfs.metaserver.access.caller import Caller
+    from keelfs.metaserver.config import ServerConfig
+    from keelfs.raft.consensus.membership import Member
 
 _log = structlog.get_logger(__name__)
 

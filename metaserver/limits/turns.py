@@ -23,17 +23,13 @@ from __future__ import annotations
 import asyncio
 import math
 from collections import deque
+from collections.abc import AsyncIterator, Callable, Iterable
 from itertools import chain
-from typing import TYPE_CHECKING, Final, NamedTuple, TypeVar
+from typing import Final, NamedTuple, TypeVar
 
-from metaserver.limits.conduct import Conduct
-from metaserver.limits.owners import CERTIFICATE, FairQueue, Owner, excess
-from metaserver.session.streams import BACKLOG_PAUSE_BYTES, OVERFULL
-
-if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Callable, Iterable
-
-    from metaserver.session.streams import Stream
+from keelfs.metaserver.limits.conduct import Conduct
+from keelfs.metaserver.limits.owners import CERTIFICATE, FairQueue, Owner, excess
+from keelfs.metaserver.session.streams import BACKLOG_PAUSE_BYTES, OVERFULL, Stream
 
 _T = TypeVar("_T")
 

@@ -6,21 +6,18 @@ very deep one or for a file with names in many directories. So it limits the siz
 
 from __future__ import annotations
 
+from collections.abc import Callable, Iterable
 from itertools import islice
 from operator import attrgetter
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
-from metaserver.core import codec, keys
-from metaserver.core import entry as ops
-from metaserver.core.errors import CorruptState
-from metaserver.core.model import NAME_MAX
-from metaserver.core.tree import ancestors, directory
-from metaserver.lease.footprint import find
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable
-
-    from metaserver.core.txn import ReadTxn
+from keelfs.core import codec, keys
+from keelfs.core import entry as ops
+from keelfs.core.errors import CorruptState
+from keelfs.core.footprint import find
+from keelfs.core.model import NAME_MAX
+from keelfs.core.tree import ancestors, directory
+from keelfs.core.txn import ReadTxn
 
 #: An entry ends when its walks take this long.
 WALKS_S: Final = 0.01

@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING, Final
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-    from protos import meta_pb2
+    from keelfs.protos import meta_pb2
 
 STALL_S: Final = 0.5  # half of the shortest election time-out
 TICK_S: Final = 0.05

@@ -5,12 +5,10 @@ The real cost is known only when the change is applied (conduct.py). Until then 
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any, Final
+from collections.abc import Callable
+from typing import Any, Final
 
-from metaserver.core import entry as ops
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
+from keelfs.core import entry as ops
 
 UNIT_S: Final = 30e-6
 UNIT_BYTES: Final = 8192

@@ -16,15 +16,15 @@ from __future__ import annotations
 import errno
 from typing import TYPE_CHECKING, Final
 
-from metaserver.changelog.block import deflate
-from metaserver.errors import AdminError
-from protos import changelog_pb2, raft_pb2
+from keelfs.metaserver.changelog.block import deflate
+from keelfs.metaserver.errors import AdminError
+from keelfs.protos import changelog_pb2, raft_pb2
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-    from metaserver.changelog.log import Piece
-    from metaserver.core.cluster.mirror import Mirror
+    from keelfs.core.cluster.mirror import Mirror
+    from keelfs.metaserver.changelog.log import Piece
 
 #: Each takes a second while there are no new records, and less otherwise.
 _VAIN_MAX: Final = 5

@@ -20,24 +20,24 @@ import grpc
 import structlog
 from google.protobuf.message import DecodeError
 
-from metaserver.changelog.block import Damaged, inflate
-from metaserver.core.cluster import mirror
-from metaserver.core.entry import Fence, Item, MirrorRecord
-from metaserver.core.errors import CorruptState, FsError
-from metaserver.limits.walks import WALKS_S, Walks
-from metaserver.mirror.other_cluster import CallFailed, certificates, connected
-from metaserver.replica import log_format
-from metaserver.replica.applier import Proposal
-from metaserver.store.errors import StoreFull
-from protos import changelog_pb2, changelog_pb2_grpc
-from raft.errors import ReplicationError
+from keelfs.core.cluster import mirror
+from keelfs.core.entry import Fence, Item, MirrorRecord
+from keelfs.core.errors import CorruptState, FsError
+from keelfs.metaserver.changelog.block import Damaged, inflate
+from keelfs.metaserver.limits.walks import WALKS_S, Walks
+from keelfs.metaserver.mirror.other_cluster import CallFailed, certificates, connected
+from keelfs.metaserver.replica import log_format
+from keelfs.metaserver.replica.applier import Proposal
+from keelfs.metaserver.store.errors import StoreFull
+from keelfs.protos import changelog_pb2, changelog_pb2_grpc
+from keelfs.raft.errors import ReplicationError
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
 
-    from metaserver.core.entry import Result
-    from metaserver.core.txn import ReadTxn
-    from metaserver.leader.leader_state import ServerResources
+    from keelfs.core.entry import Result
+    from keelfs.core.txn import ReadTxn
+    from keelfs.metaserver.leader.leader_state import ServerResources
 
     _Items = tuple[Item, ...]
 

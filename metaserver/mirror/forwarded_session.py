@@ -23,21 +23,21 @@ import itertools
 from collections import deque
 from typing import TYPE_CHECKING, Final
 
-from metaserver.data import object_requests
-from metaserver.session.streams import DETACHED, SLOW, Ending
-from protos import meta_pb2
-from protos.lease_times import LEASE_S
-from protos.meta_pb2 import End
-from raft.errors import ReplicationError
+from keelfs.metaserver.data import object_requests
+from keelfs.metaserver.session.streams import DETACHED, SLOW, Ending
+from keelfs.protos import meta_pb2
+from keelfs.protos.lease_times import LEASE_S
+from keelfs.protos.meta_pb2 import End
+from keelfs.raft.errors import ReplicationError
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
-    from metaserver.session.read_barrier import Reached
-    from metaserver.session.sessions import LiveSession
-    from metaserver.session.streams import Stream
-    from metaserver.wire import Received
-    from protos.client_stream import ClientStream, Disconnected
+    from keelfs.metaserver.session.read_barrier import Reached
+    from keelfs.metaserver.session.sessions import LiveSession
+    from keelfs.metaserver.session.streams import Stream
+    from keelfs.protocol.client_stream import ClientStream, Disconnected
+    from keelfs.protocol.wire import Received
 
 #: Requests answered here. An `open` is also sent to the source, which must not reap the file.
 HERE: Final = frozenset(

@@ -14,28 +14,28 @@ from typing import TYPE_CHECKING, Final
 
 import structlog
 
-from metaserver.core import reads
-from metaserver.core.access import grant as grants
-from metaserver.core.cluster import mirror
-from metaserver.core.model import Ino, Session
-from metaserver.mirror.forwarded_session import BACK, ForwardedSession, ending_of
-from metaserver.mirror.other_cluster import CallFailed
-from metaserver.session import lease_period
-from metaserver.session.sessions import AttachRefused, LiveSession
-from metaserver.session.streams import Ending
-from protos import meta_pb2
-from protos.client_stream import Disconnected
-from protos.meta_pb2 import End
+from keelfs.core import reads
+from keelfs.core.access import grant as grants
+from keelfs.core.cluster import mirror
+from keelfs.core.model import Ino, Session
+from keelfs.metaserver.mirror.forwarded_session import BACK, ForwardedSession, ending_of
+from keelfs.metaserver.mirror.other_cluster import CallFailed
+from keelfs.metaserver.session import lease_period
+from keelfs.metaserver.session.sessions import AttachRefused, LiveSession
+from keelfs.metaserver.session.streams import Ending
+from keelfs.protocol.client_stream import Disconnected
+from keelfs.protos import meta_pb2
+from keelfs.protos.meta_pb2 import End
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
-    from metaserver.access.permits import Permit
-    from metaserver.core.entry import Item, Result
-    from metaserver.core.txn import ReadTxn
-    from metaserver.mirror.other_cluster import OtherCluster
-    from metaserver.session.sessions import Sessions
-    from protos.client_stream import ClientStream
+    from keelfs.core.entry import Item, Result
+    from keelfs.core.txn import ReadTxn
+    from keelfs.metaserver.access.permits import Permit
+    from keelfs.metaserver.mirror.other_cluster import OtherCluster
+    from keelfs.metaserver.session.sessions import Sessions
+    from keelfs.protocol.client_stream import ClientStream
 
 _log = structlog.get_logger(__name__)
 

@@ -16,17 +16,17 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 import structlog
 
-from metaserver.core import entry as ops
-from metaserver.core import machine
-from metaserver.core.cluster import claims
-from metaserver.core.errors import FsError
+from keelfs.core import entry as ops
+from keelfs.core import machine
+from keelfs.core.cluster import claims
+from keelfs.core.errors import FsError
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Sequence
 
-    from metaserver.core.entry import Item, Result
-    from metaserver.core.txn import ReadTxn
-    from metaserver.leader.writes import Writes
+    from keelfs.core.entry import Item, Result
+    from keelfs.core.txn import ReadTxn
+    from keelfs.metaserver.leader.writes import Writes
 
 _log = structlog.get_logger(__name__)
 

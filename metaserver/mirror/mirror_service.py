@@ -9,29 +9,29 @@ from typing import TYPE_CHECKING, Final
 
 import structlog
 
-from metaserver.admin.refusals import AdminPortService, answering
-from metaserver.changelog.block import Damaged
-from metaserver.core import entry as ops
-from metaserver.core import machine, reads
-from metaserver.core.access.grant import Mode
-from metaserver.core.cluster import chosen, claims, mirror, succession
-from metaserver.errors import AdminError
-from metaserver.leader import distances
-from metaserver.mirror import new_source, node_grants, takeover
-from metaserver.mirror.mirror_store import require_data
-from metaserver.mirror.other_cluster import CallFailed, OtherCluster
-from metaserver.session import lease_period
-from metaserver.session.streams import Ending
-from metaserver.settings import check_store
-from protos import changelog_pb2, changelog_pb2_grpc
-from protos.lease_times import LEASE_S
-from protos.meta_pb2 import End
+from keelfs.core import entry as ops
+from keelfs.core import machine, reads
+from keelfs.core.access.grant import Mode
+from keelfs.core.cluster import chosen, claims, mirror, succession
+from keelfs.metaserver.admin.refusals import AdminPortService, answering
+from keelfs.metaserver.changelog.block import Damaged
+from keelfs.metaserver.errors import AdminError
+from keelfs.metaserver.leader import distances
+from keelfs.metaserver.mirror import new_source, node_grants, takeover
+from keelfs.metaserver.mirror.mirror_store import require_data
+from keelfs.metaserver.mirror.other_cluster import CallFailed, OtherCluster
+from keelfs.metaserver.session import lease_period
+from keelfs.metaserver.session.streams import Ending
+from keelfs.metaserver.settings import check_store
+from keelfs.protos import changelog_pb2, changelog_pb2_grpc
+from keelfs.protos.lease_times import LEASE_S
+from keelfs.protos.meta_pb2 import End
 
 if TYPE_CHECKING:
-    from metaserver.admin.gate import Call
-    from metaserver.leader.leader_state import LeaderState
-    from metaserver.mirror.follower import Follower
-    from metaserver.mirror.known_mirrors import Known
+    from keelfs.metaserver.admin.gate import Call
+    from keelfs.metaserver.leader.leader_state import LeaderState
+    from keelfs.metaserver.mirror.follower import Follower
+    from keelfs.metaserver.mirror.known_mirrors import Known
 
 _log = structlog.get_logger(__name__)
 

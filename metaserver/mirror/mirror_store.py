@@ -1,6 +1,7 @@
 """Tracks the copying of file data to a mirror's own store: which slices are new, and how far the copying has come.
 
-A separate process copies the data (keelfs/mirror/mirror_copying.py). It is started here and ends with the leadership. It asks
+A separate process copies the data (keelfs/admin/mirror/mirror_copying.py). It is started here and ends with the leadership.
+It asks
 first for all slices in use, and then repeatedly for new ones. These are kept in memory, up to a limit. A process that asks too
 late, or asks a new leader, must list everything again. The same applies when a directory is moved to where data is copied.
 
@@ -13,32 +14,29 @@ from __future__ import annotations
 import asyncio
 import errno
 from collections import deque
+from collections.abc import Callable, Sequence
 from itertools import islice
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
 import structlog
 
-from metaserver import child_process
-from metaserver.admin.directory_paths import DirectoryPaths
-from metaserver.core import codec, keys
-from metaserver.core import entry as ops
-from metaserver.core.cluster import chosen, mirror
-from metaserver.core.cluster.chosen import Chosen
-from metaserver.core.data import extents
-from metaserver.core.errors import FsError
-from metaserver.errors import AdminError
-from metaserver.replica import log_format
-from metaserver.replica.applier import Proposal
-from protos import changelog_pb2
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Sequence
-
-    from metaserver.config import ServerConfig
-    from metaserver.core.entry import Item, Result
-    from metaserver.core.model import Inode
-    from metaserver.core.txn import ReadTxn
-    from raft.api import Replicator
+from keelfs.core import codec, keys
+from keelfs.core import entry as ops
+from keelfs.core.cluster import chosen, mirror
+from keelfs.core.cluster.chosen import Chosen
+from keelfs.core.data import extents
+from keelfs.core.entry import Item, Result
+from keelfs.core.errors import FsError
+from keelfs.core.model import Inode
+from keelfs.core.txn import ReadTxn
+from keelfs.metaserver import child_process
+from keelfs.metaserver.admin.directory_paths import DirectoryPaths
+from keelfs.metaserver.config import ServerConfig
+from keelfs.metaserver.errors import AdminError
+from keelfs.metaserver.replica import log_format
+from keelfs.metaserver.replica.applier import Proposal
+from keelfs.protos import changelog_pb2
+from keelfs.raft.api import Replicator
 
 _log = structlog.get_logger(__name__)
 

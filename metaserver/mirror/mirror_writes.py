@@ -9,20 +9,16 @@ from __future__ import annotations
 
 import errno
 import itertools
-from typing import TYPE_CHECKING, Final
+from collections.abc import Callable
+from typing import Final
 
-from metaserver.core import entry as ops
-from metaserver.core.entry import Item, Result
-from metaserver.core.model import Session
-from metaserver.core.volumes import CLUSTER
-from metaserver.leader.writes import Writes
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from metaserver.leader.writes import Done
-    from metaserver.replica.observers import Handlers
-    from raft.api import Replicator
+from keelfs.core import entry as ops
+from keelfs.core.entry import Item, Result
+from keelfs.core.model import Session
+from keelfs.core.volumes import CLUSTER
+from keelfs.metaserver.leader.writes import Done, Writes
+from keelfs.metaserver.replica.observers import Handlers
+from keelfs.raft.api import Replicator
 
 #: Local sessions have numbers that no logged session will ever have.
 FIRST_SESSION: Final = 1 << 62

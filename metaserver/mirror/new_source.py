@@ -13,22 +13,22 @@ from typing import TYPE_CHECKING, Any
 
 import structlog
 
-from metaserver.changelog.block import inflate
-from metaserver.core.cluster import mirror
-from metaserver.core.entry import EndMirror, Item, MirrorRecord, TurnMirror
-from metaserver.core.errors import FsError
-from metaserver.mirror.follower import ANEW
-from metaserver.mirror.other_cluster import OtherCluster, connected
-from metaserver.replica import log_format
-from metaserver.replica.applier import Proposal
-from protos import changelog_pb2, changelog_pb2_grpc
+from keelfs.core.cluster import mirror
+from keelfs.core.entry import EndMirror, Item, MirrorRecord, TurnMirror
+from keelfs.core.errors import FsError
+from keelfs.metaserver.changelog.block import inflate
+from keelfs.metaserver.mirror.follower import ANEW
+from keelfs.metaserver.mirror.other_cluster import OtherCluster, connected
+from keelfs.metaserver.replica import log_format
+from keelfs.metaserver.replica.applier import Proposal
+from keelfs.protos import changelog_pb2, changelog_pb2_grpc
 
 if TYPE_CHECKING:
     import asyncio
     from collections.abc import AsyncIterator
 
-    from metaserver.core.entry import Op
-    from metaserver.leader.leader_state import ServerResources
+    from keelfs.core.entry import Op
+    from keelfs.metaserver.leader.leader_state import ServerResources
 
 _log = structlog.get_logger(__name__)
 

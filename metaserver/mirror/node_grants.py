@@ -8,18 +8,18 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from metaserver.access.policy import Denied
-from metaserver.core import entry as ops
-from metaserver.core.access import grant as grants
-from metaserver.core.access import grant_table
-from metaserver.core.access.grant import NODE, Grant, Mode, Role
-from metaserver.core.cluster import claims, succession
+from keelfs.core import entry as ops
+from keelfs.core.access import grant as grants
+from keelfs.core.access import grant_table
+from keelfs.core.access.grant import NODE, Grant, Mode, Role
+from keelfs.core.cluster import claims, succession
+from keelfs.metaserver.access.policy import Denied
 
 if TYPE_CHECKING:
-    from metaserver.access.policy import Policy
-    from metaserver.core.cluster.claims import Claim
-    from metaserver.leader.leader_state import ServerResources
-    from metaserver.leader.writes import Writes
+    from keelfs.core.cluster.claims import Claim
+    from keelfs.metaserver.access.policy import Policy
+    from keelfs.metaserver.leader.leader_state import ServerResources
+    from keelfs.metaserver.leader.writes import Writes
 
 
 async def add_own(resources: ServerResources, writes: Writes) -> None:

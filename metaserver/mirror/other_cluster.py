@@ -11,16 +11,16 @@ from typing import TYPE_CHECKING, Any, Final
 
 import grpc
 
-from metaserver.config import split_address
-from metaserver.errors import MetaserverError
-from protos import admin_pb2, admin_pb2_grpc, changelog_pb2_grpc
-from protos.client_stream import ClientStream, Disconnected
+from keelfs.metaserver.config import split_address
+from keelfs.metaserver.errors import MetaserverError
+from keelfs.protocol.client_stream import ClientStream, Disconnected
+from keelfs.protos import admin_pb2, admin_pb2_grpc, changelog_pb2_grpc
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator
 
-    from protos import meta_pb2
-    from raft.peer.tls import PemBytes, TlsFiles
+    from keelfs.protos import meta_pb2
+    from keelfs.tls.contexts import PemBytes, TlsFiles
 
 #: Records come in batches of 1 MiB, but a single one may be as large as an entry of the log.
 _BATCH_BYTES_MAX: Final = 96 << 20
@@ -54,7 +54,7 @@ def certificates(tls: TlsFiles | None) -> PemBytes | None:
     """This node's certificates; None: plaintext. A renewal gives another object."""
     if tls is None:
         return None
-    from raft.peer.tls import contexts_of
+    from keelfs.tls.contexts import contexts_of
 
     return contexts_of(tls).pem()
 
@@ -141,7 +141,7 @@ class OtherCluster:
             raise Disconnected(cause=ConnectionError(f"{node} knows no leader"))
         tls = None
         if self._tls is not None:
-            from raft.peer.tls import contexts_of
+            from keelfs.tls.contexts import contexts_of
 
             tls = contexts_of(self._tls).client()
         stream = await ClientStream.connect(*split_address("source", leader.client), tls)

@@ -12,13 +12,13 @@ from typing import TYPE_CHECKING, Final
 
 import structlog
 
-from metaserver.core.cluster import mirror
-from metaserver.errors import AdminError
-from metaserver.mirror.other_cluster import CallFailed, OtherCluster
-from protos import changelog_pb2
+from keelfs.core.cluster import mirror
+from keelfs.metaserver.errors import AdminError
+from keelfs.metaserver.mirror.other_cluster import CallFailed, OtherCluster
+from keelfs.protos import changelog_pb2
 
 if TYPE_CHECKING:
-    from metaserver.leader.leader_state import ServerResources
+    from keelfs.metaserver.leader.leader_state import ServerResources
 
 _log = structlog.get_logger(__name__)
 

@@ -15,19 +15,19 @@ from typing import TYPE_CHECKING, Any, Final
 
 import structlog
 
-from metaserver.core import entry as ops
-from metaserver.core.cluster import claims, succession
-from metaserver.core.errors import FsError
-from metaserver.mirror.node_grants import may_take_over
-from metaserver.mirror.other_cluster import CallFailed, OtherCluster
-from metaserver.replica import log_format
-from metaserver.replica.applier import Proposal
-from protos import changelog_pb2
+from keelfs.core import entry as ops
+from keelfs.core.cluster import claims, succession
+from keelfs.core.errors import FsError
+from keelfs.metaserver.mirror.node_grants import may_take_over
+from keelfs.metaserver.mirror.other_cluster import CallFailed, OtherCluster
+from keelfs.metaserver.replica import log_format
+from keelfs.metaserver.replica.applier import Proposal
+from keelfs.protos import changelog_pb2
 
 if TYPE_CHECKING:
-    from metaserver.core.cluster.succession import Handover
-    from metaserver.core.entry import Result
-    from metaserver.leader.leader_state import ServerResources
+    from keelfs.core.cluster.succession import Handover
+    from keelfs.core.entry import Result
+    from keelfs.metaserver.leader.leader_state import ServerResources
 
 _log = structlog.get_logger(__name__)
 

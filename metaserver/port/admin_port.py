@@ -24,12 +24,12 @@ from typing import TYPE_CHECKING, Final, NamedTuple, cast
 
 import structlog
 
-from metaserver.access.caller import Caller, of_connection
-from metaserver.config import DASHBOARD_SOCKET, ServerError
-from metaserver.port.foreign_protocols import http1
-from metaserver.port.listener import LINGER_S, Listener
-from metaserver.port.request_heads import SETTINGS, BadHead, NotHttp2, RequestHeads
-from raft.consensus.notices import Notices
+from keelfs.metaserver.access.caller import Caller, of_connection
+from keelfs.metaserver.config import DASHBOARD_SOCKET, ServerError
+from keelfs.metaserver.port.foreign_protocols import http1
+from keelfs.metaserver.port.listener import LINGER_S, Listener
+from keelfs.metaserver.port.request_heads import SETTINGS, BadHead, NotHttp2, RequestHeads
+from keelfs.raft.consensus.notices import Notices
 
 if TYPE_CHECKING:
     import ssl
@@ -38,8 +38,8 @@ if TYPE_CHECKING:
 
     import grpc
 
-    from metaserver.port.listener import Opening, PortLimits
-    from raft.peer.verified import Verified
+    from keelfs.metaserver.port.listener import Opening, PortLimits
+    from keelfs.tls.verified import Verified
 
 _log = structlog.get_logger(__name__)
 

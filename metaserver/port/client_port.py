@@ -24,24 +24,24 @@ from typing import TYPE_CHECKING, Final, cast
 
 import structlog
 
-from metaserver import wire
-from metaserver.access import caller
-from metaserver.port import foreign_protocols
-from metaserver.port.listener import LINGER_S, Listener, PortLimits
-from metaserver.session.streams import GONE, Ending, broken
-from protos import meta_pb2
-from protos.framing import CLIENT_FRAME_BYTES_MAX, MAGIC, PING, Deframer, FrameTooLong, NotOurs, framed
-from protos.meta_pb2 import End
-from raft.consensus.notices import Notices
+from keelfs.metaserver.access import caller
+from keelfs.metaserver.port import foreign_protocols
+from keelfs.metaserver.port.listener import LINGER_S, Listener, PortLimits
+from keelfs.metaserver.session.streams import GONE, Ending, broken
+from keelfs.protocol import wire
+from keelfs.protos import meta_pb2
+from keelfs.protos.framing import CLIENT_FRAME_BYTES_MAX, MAGIC, PING, Deframer, FrameTooLong, NotOurs, framed
+from keelfs.protos.meta_pb2 import End
+from keelfs.raft.consensus.notices import Notices
 
 if TYPE_CHECKING:
     import ssl
     from collections.abc import Callable, Coroutine
 
-    from metaserver.port.listener import Opening
-    from metaserver.session.session_streams import SessionStreams
-    from metaserver.session.sessions import LiveSession
-    from metaserver.session.streams import Stream
+    from keelfs.metaserver.port.listener import Opening
+    from keelfs.metaserver.session.session_streams import SessionStreams
+    from keelfs.metaserver.session.sessions import LiveSession
+    from keelfs.metaserver.session.streams import Stream
 
 _log = structlog.get_logger(__name__)
 

@@ -3,15 +3,12 @@
 from __future__ import annotations
 
 import asyncio
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import structlog
 
-from metaserver import child_process
-from metaserver.config import DASHBOARD_SOCKET, SOCKETS
-
-if TYPE_CHECKING:
-    from metaserver.config import ServerConfig
+from keelfs.metaserver import child_process
+from keelfs.metaserver.config import DASHBOARD_SOCKET, SOCKETS, ServerConfig
 
 _log = structlog.get_logger(__name__)
 

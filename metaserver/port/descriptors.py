@@ -12,10 +12,10 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 import structlog
 
-from metaserver.port.listener import PortLimits
+from keelfs.metaserver.port.listener import PortLimits
 
 if TYPE_CHECKING:
-    from metaserver.config import ServerConfig
+    from keelfs.metaserver.config import ServerConfig
 
 _log = structlog.get_logger(__name__)
 

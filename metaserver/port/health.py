@@ -6,14 +6,12 @@ and whose state is nearly as new as the log that it knows of.
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from grpc_health.v1 import health, health_pb2
 
-from metaserver.port.ports import ADMIN_SERVICE
-
-if TYPE_CHECKING:
-    from raft.api import ReplicatorStatus
+from keelfs.metaserver.port.ports import ADMIN_SERVICE
+from keelfs.raft.api import ReplicatorStatus
 
 INTERVAL_S: Final = 0.25
 CLIENTS: Final = "keelfs.meta.v1.Meta"

@@ -24,7 +24,7 @@ from typing import TYPE_CHECKING, Final
 
 import structlog
 
-from raft.consensus.notices import Notices
+from keelfs.raft.consensus.notices import Notices
 
 if TYPE_CHECKING:
     import ssl

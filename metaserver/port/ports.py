@@ -13,26 +13,26 @@ import grpc
 from grpc_health.v1 import health, health_pb2_grpc
 from grpc_reflection.v1alpha import reflection
 
-from metaserver.config import EXIT_ADDRESS, EXIT_CONFIG, SOCKETS, ServerError, split_address
-from metaserver.port import descriptors
-from metaserver.port.admin_port import CALLS_MAX, AdminPort
-from metaserver.port.client_port import FramedListener
-from protos import activity_pb2_grpc, admin_pb2_grpc, changelog_pb2_grpc
-from protos.dump_frames import MESSAGE_BYTES_MAX
+from keelfs.metaserver.config import EXIT_ADDRESS, EXIT_CONFIG, SOCKETS, ServerError, split_address
+from keelfs.metaserver.port import descriptors
+from keelfs.metaserver.port.admin_port import CALLS_MAX, AdminPort
+from keelfs.metaserver.port.client_port import FramedListener
+from keelfs.protos import activity_pb2_grpc, admin_pb2_grpc, changelog_pb2_grpc
+from keelfs.protos.dump_frames import MESSAGE_BYTES_MAX
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
 
-    from metaserver.activity.activity_service import ActivityService
-    from metaserver.admin.admin_service import AdminService
-    from metaserver.admin.gate import Gate
-    from metaserver.changelog.feed import ChangelogService
-    from metaserver.config import ServerConfig
-    from metaserver.mirror.mirror_service import MirrorService
-    from metaserver.session.session_streams import SessionStreams
-    from metaserver.session.streams import Ending
-    from raft.peer.tls import Contexts, TlsFiles
-    from raft.peer.verified import Verified
+    from keelfs.metaserver.activity.activity_service import ActivityService
+    from keelfs.metaserver.admin.admin_service import AdminService
+    from keelfs.metaserver.admin.gate import Gate
+    from keelfs.metaserver.changelog.feed import ChangelogService
+    from keelfs.metaserver.config import ServerConfig
+    from keelfs.metaserver.mirror.mirror_service import MirrorService
+    from keelfs.metaserver.session.session_streams import SessionStreams
+    from keelfs.metaserver.session.streams import Ending
+    from keelfs.tls.contexts import Contexts, TlsFiles
+    from keelfs.tls.verified import Verified
 
 ADMIN_SERVICE: Final = "keelfs.admin.v1.Admin"
 ACTIVITY_SERVICE: Final = "keelfs.activity.v1.Activity"
@@ -137,8 +137,8 @@ def _contexts(files: TlsFiles | None) -> Contexts | None:
     if files is None:
         return None
     # This import takes a tenth of the startup time, which a plaintext node can save.
-    from raft.peer.certificates import CertificateError
-    from raft.peer.tls import contexts_of
+    from keelfs.tls.certificates import CertificateError
+    from keelfs.tls.contexts import contexts_of
 
     try:
         return contexts_of(files)

@@ -14,7 +14,7 @@ from typing import Final
 
 from hpack import Decoder, HPACKError
 
-from metaserver.errors import MetaserverError
+from keelfs.metaserver.errors import MetaserverError
 
 PREFACE: Final = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"
 SETTINGS: Final = b"\0\0\0\4\0\0\0\0\0"  # an empty frame, which a server sends first

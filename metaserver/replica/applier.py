@@ -22,30 +22,30 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 import structlog
 
-from metaserver.changelog.block import Point
-from metaserver.core import keys, machine, reads, volumes
-from metaserver.core.cluster import succession
-from metaserver.core.entry import Entry, Item, Result
-from metaserver.core.errors import DETERMINISTIC, CorruptState
-from metaserver.errors import MetaserverError
-from metaserver.replica import log_format
-from metaserver.replica.stepwise import Application
-from metaserver.store import state_stream
-from metaserver.store.api import check_applied, check_digest
-from metaserver.store.errors import StoreClosed, StoreDenied, StoreError, StoreFull
-from metaserver.store.marks import Marks, StateDigest
-from metaserver.store.memory_store import MemoryStore
-from raft.api import UNFINISHED
+from keelfs.core import keys, machine, reads, volumes
+from keelfs.core.cluster import succession
+from keelfs.core.entry import Entry, Item, Result
+from keelfs.core.errors import DETERMINISTIC, CorruptState
+from keelfs.metaserver.changelog.block import Point
+from keelfs.metaserver.errors import MetaserverError
+from keelfs.metaserver.replica import log_format
+from keelfs.metaserver.replica.stepwise import Application
+from keelfs.metaserver.store import state_stream
+from keelfs.metaserver.store.api import check_applied, check_digest
+from keelfs.metaserver.store.errors import StoreClosed, StoreDenied, StoreError, StoreFull
+from keelfs.metaserver.store.marks import Marks, StateDigest
+from keelfs.metaserver.store.memory_store import MemoryStore
+from keelfs.raft.api import UNFINISHED
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Iterator, Sequence
     from contextlib import AbstractAsyncContextManager
 
-    from metaserver.changelog.log import Changelog
-    from metaserver.replica.observers import Observers
-    from metaserver.replica.stepwise import Steps
-    from metaserver.store.api import Incoming, Store
-    from metaserver.store.view import View
+    from keelfs.metaserver.changelog.log import Changelog
+    from keelfs.metaserver.replica.observers import Observers
+    from keelfs.metaserver.replica.stepwise import Steps
+    from keelfs.metaserver.store.api import Incoming, Store
+    from keelfs.metaserver.store.view import View
 
 _log = structlog.get_logger(__name__)
 
@@ -71,7 +71,7 @@ class Proposal(NamedTuple):
 
 
 class StateCapture:
-    """Implements raft.api.Capture."""
+    """Implements keelfs.raft.api.Capture."""
 
     def __init__(self, view: View) -> None:
         self._view: View | None = view
@@ -102,7 +102,7 @@ class StateCapture:
 
 
 class Applier:
-    """Implements raft.api.StateMachine on a store."""
+    """Implements keelfs.raft.api.StateMachine on a store."""
 
     def __init__(
         self,
@@ -233,7 +233,8 @@ class Applier:
         return capture
 
     async def install(self, index: int, digest: bytes, chunks: Iterator[bytes]) -> None:
-        """See raft.api. Raises ValueError, OSError and whatever `chunks` raises. After these, and after a cancellation, the old
+        """See keelfs.raft.api. Raises ValueError, OSError and whatever `chunks` raises.
+        After these, and after a cancellation, the old
         state stays in use and nothing remains of the new one. After StoreError it is unknown which state is on disk: stop the
         server.
 

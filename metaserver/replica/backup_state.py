@@ -1,23 +1,21 @@
 """The backup status of volumes, read from the replicated state, so that every node can report it.
 
-The process that makes a backup records its time or its error in the volume's settings (keelfs/backup/backup_rounds.py). The
+The process that makes a backup records its time or its error in the volume's settings (keelfs/admin/backup/backup_rounds.py).
+The
 server itself never accesses a store.
 """
 
 from __future__ import annotations
 
 import json
-from typing import TYPE_CHECKING, Final
+from collections.abc import Iterator
+from typing import Final
 
-from metaserver.core import reads
-from metaserver.core.cluster import mirror, succession
-from protos import admin_pb2
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from metaserver.core.model import Volume
-    from metaserver.core.txn import ReadTxn
+from keelfs.core import reads
+from keelfs.core.cluster import mirror, succession
+from keelfs.core.model import Volume
+from keelfs.core.txn import ReadTxn
+from keelfs.protos import admin_pb2
 
 #: A backup is late when two intervals and this much more have passed. Servers check every ten minutes.
 _SLACK_S: Final = 900

@@ -5,7 +5,7 @@ else. It needs nothing from the server: LMDB allows other processes to read, and
 index, regardless of later writes. LMDB cannot reuse the pages of that state until the process ends, so the server limits its
 lifetime.
 
-    python -m metaserver.replica.dumper STATE_DIRECTORY VOLUME PATH_HEX CLUSTER_ID
+    python -m keelfs.metaserver.replica.dumper STATE_DIRECTORY VOLUME PATH_HEX CLUSTER_ID
 
 Exit status 0 means that the dump is complete. Otherwise one line on stderr gives the reason.
 """
@@ -16,17 +16,15 @@ import os
 import sys
 import time
 import uuid
+from collections.abc import Iterator, Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
-from metaserver.core import machine, reads
-from metaserver.core.errors import CorruptState, FsError
-from metaserver.replica import tree_dump
-from metaserver.store.errors import StoreError
-from metaserver.store.lmdb_store import LmdbStore
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator, Sequence
+from keelfs.core import machine, reads
+from keelfs.core.errors import CorruptState, FsError
+from keelfs.metaserver.replica import tree_dump
+from keelfs.metaserver.store.errors import StoreError
+from keelfs.metaserver.store.lmdb_store import LmdbStore
 
 _NICER: Final = 5
 

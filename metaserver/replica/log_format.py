@@ -1,31 +1,29 @@
 """The encoding of log entries, as used in the Raft log, the changelog and a mirror's records.
 
 An entry consists of its time and its items (protos/raft.proto). An item is either a client's request as received, which
-metaserver/wire.py decodes, or one of the service's own operations. Those are encoded and decoded here, with one row of
+keelfs/protocol/wire.py decodes, or one of the service's own operations. Those are encoded and decoded here, with one row of
 SERVICE_OPS for each. Decoding is pure and total: the same bytes give the same operation on every node and on every replay.
 """
 
 from __future__ import annotations
 
 import dataclasses
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from collections.abc import Callable, Iterable
+from typing import Any, Final, NamedTuple
 
 from google.protobuf.message import DecodeError
 
-from metaserver import wire
-from metaserver.core import codec, volumes
-from metaserver.core import entry as ops
-from metaserver.core.cluster import formats
-from metaserver.core.errors import CorruptState
-from metaserver.core.loaded import LoadedChunk, LoadedNode, LoadedOwner
-from metaserver.core.model import Correction, Ino, KeyChange, Limits
-from protos import dump_pb2, meta_pb2, raft_pb2, wide_times
+from keelfs.core import codec, volumes
+from keelfs.core import entry as ops
+from keelfs.core.cluster import formats
+from keelfs.core.errors import CorruptState
+from keelfs.core.loaded import LoadedChunk, LoadedNode, LoadedOwner
+from keelfs.core.model import Correction, Ino, KeyChange, Limits
+from keelfs.protocol import wire
+from keelfs.protos import dump_pb2, meta_pb2, raft_pb2, wide_times
 
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable
-
-    #: An item, the client's request that it was decoded from, and whatever else its owner keeps with it.
-    _Logged = tuple[ops.Item, bytes | None, *tuple[object, ...]]
+#: An item, the client's request that it was decoded from, and whatever else its owner keeps with it.
+_Logged = tuple[ops.Item, bytes | None, *tuple[object, ...]]
 
 _REGULAR: Final = 8
 _new: Final = tuple.__new__  # takes a third of the time of the types' own constructors; a dump has millions of nodes

@@ -8,20 +8,16 @@ observer stops the replicator like one in `apply`, because the tables can no lon
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Protocol
+from collections.abc import Callable, Mapping, Sequence
+from typing import Protocol
 
-from metaserver.core.entry import MirrorRecord
+from keelfs.core.entry import Item, MirrorRecord, Op, Result
 
-if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping, Sequence
-
-    from metaserver.core.entry import Item, Op, Result
-
-    #: Gets a successful operation, with its sender, and its result.
-    Handler = Callable[[Item, Result], None]
-    Handlers = Mapping[type[Op], Handler]
-    #: Gets the operations of an entry and their results, whatever they are.
-    EntryObserver = Callable[[Sequence[Item], Sequence[Result]], None]
+#: Gets a successful operation, with its sender, and its result.
+Handler = Callable[[Item, Result], None]
+Handlers = Mapping[type[Op], Handler]
+#: Gets the operations of an entry and their results, whatever they are.
+EntryObserver = Callable[[Sequence[Item], Sequence[Result]], None]
 
 
 class Observer(Protocol):

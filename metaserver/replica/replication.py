@@ -10,36 +10,36 @@ import asyncio
 import time
 from typing import TYPE_CHECKING, Final, NamedTuple, Protocol
 
-from metaserver.admin.cluster_admin import Snapshot
-from metaserver.config import EXIT_CONFIG, EXIT_CORRUPT, ServerError
-from metaserver.core.cluster import formats
-from raft.api import ClusterControl, Replicator
-from raft.consensus.membership import Membership
-from raft.local import LocalReplicator
-from raft.log.base import FILE_NAME as BASE_NAME
-from raft.log.disk import RealDisk
-from raft.log.matching import SINGLE_TERM
-from raft.snapshot.snapshot_file import SnapshotHeader, SnapshotReader, file_name, sweep, write
+from keelfs.core.cluster import formats
+from keelfs.metaserver.admin.cluster_admin import Snapshot
+from keelfs.metaserver.config import EXIT_CONFIG, EXIT_CORRUPT, ServerError
+from keelfs.raft.api import ClusterControl, Replicator
+from keelfs.raft.consensus.membership import Membership
+from keelfs.raft.local import LocalReplicator
+from keelfs.raft.log.base import FILE_NAME as BASE_NAME
+from keelfs.raft.log.disk import RealDisk
+from keelfs.raft.log.matching import SINGLE_TERM
+from keelfs.raft.snapshot.snapshot_file import SnapshotHeader, SnapshotReader, file_name, sweep, write
 
 if TYPE_CHECKING:
     from collections.abc import Callable
     from pathlib import Path
 
-    from metaserver.admin.cluster_admin import StateDigest
-    from metaserver.config import ServerConfig
-    from metaserver.replica.applier import Applier
-    from raft.api import StateMachine
-    from raft.errors import ReplicationError
-    from raft.log.identity import Identity
-    from raft.log.syncer import SyncCounters
+    from keelfs.metaserver.admin.cluster_admin import StateDigest
+    from keelfs.metaserver.config import ServerConfig
+    from keelfs.metaserver.replica.applier import Applier
+    from keelfs.raft.api import StateMachine
+    from keelfs.raft.errors import ReplicationError
+    from keelfs.raft.log.identity import Identity
+    from keelfs.raft.log.syncer import SyncCounters
 
 
-BOOK_NAME: Final = "peers"  # equals raft.peer.peer_book.FILE_NAME, which a single node need not import
+BOOK_NAME: Final = "peers"  # equals keelfs.raft.peer.peer_book.FILE_NAME, which a single node need not import
 SNAPSHOTS_NAME: Final = "snapshots"  # in the data directory, as on a node of a cluster
 
 
 class NodeReplicator(Replicator, Protocol):
-    """What both replicators provide in addition to raft.api."""
+    """What both replicators provide in addition to keelfs.raft.api."""
 
     identity: Identity
     failed: asyncio.Future[ReplicationError]
@@ -84,9 +84,9 @@ def replication_for(config: ServerConfig, state: StateMachine) -> Replication:
 
 
 def _cluster(config: ServerConfig, state: StateMachine, name: str, peer_listen: str) -> Replication:
-    from raft.cluster import ClusterOptions, ClusterReplicator  # not needed on a single node
-    from raft.log.journal import JournalOptions
-    from raft.log.wal import WalOptions
+    from keelfs.raft.cluster import ClusterOptions, ClusterReplicator  # not needed on a single node
+    from keelfs.raft.log.journal import JournalOptions
+    from keelfs.raft.log.wal import WalOptions
 
     journal = JournalOptions(WalOptions(segment_bytes=config.log_segment_bytes), retain_bytes=config.log_retain_bytes)
     options = ClusterOptions(name=name, peer_listen=peer_listen, tls=config.tls, journal=journal, state_format=formats.NEWEST)

@@ -16,14 +16,14 @@ from typing import TYPE_CHECKING, Final
 
 import structlog
 
-from raft.errors import ReplicationError
+from keelfs.raft.errors import ReplicationError
 
 if TYPE_CHECKING:
     import random
     from collections.abc import Callable, Coroutine
 
-    from metaserver.replica.applier import Applier
-    from raft.api import ClusterControl
+    from keelfs.metaserver.replica.applier import Applier
+    from keelfs.raft.api import ClusterControl
 
 _log = structlog.get_logger(__name__)
 

@@ -12,18 +12,18 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final
 
-from metaserver.core import codec, keys
-from metaserver.core.cluster import mirror
-from metaserver.core.cluster.chosen import Chosen
-from metaserver.core.data import extents
-from metaserver.core.errors import CorruptState
-from protos import admin_pb2
+from keelfs.core import codec, keys
+from keelfs.core.cluster import mirror
+from keelfs.core.cluster.chosen import Chosen
+from keelfs.core.data import extents
+from keelfs.core.errors import CorruptState
+from keelfs.protos import admin_pb2
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-    from metaserver.core.model import Inode
-    from metaserver.store.view import View
+    from keelfs.core.model import Inode
+    from keelfs.metaserver.store.view import View
 
 #: Slices per piece. A piece may exceed this by the slices of one chunk.
 PIECE_SLICES: Final = 1 << 16

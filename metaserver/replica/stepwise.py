@@ -9,15 +9,15 @@ from __future__ import annotations
 from time import perf_counter
 from typing import TYPE_CHECKING, Final
 
-from metaserver.core.write_buffer import RecordingBuffer
-from metaserver.limits.watchdog import WATCHDOG
+from keelfs.core.write_buffer import RecordingBuffer
+from keelfs.metaserver.limits.watchdog import WATCHDOG
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator
 
-    from metaserver.core.entry import Entry, Result
-    from metaserver.core.txn import WriteTxn
-    from metaserver.store.api import Store
+    from keelfs.core.entry import Entry, Result
+    from keelfs.core.txn import WriteTxn
+    from keelfs.metaserver.store.api import Store
 
     Steps = Callable[[WriteTxn, Entry], Iterable[Result]]
 

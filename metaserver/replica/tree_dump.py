@@ -12,26 +12,23 @@ from __future__ import annotations
 
 import json
 from collections import ChainMap
+from collections.abc import Iterator, MutableMapping
 from itertools import islice
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import Final, NamedTuple
 
-from metaserver.core import codec, keys, reads
-from metaserver.core.context import load_known
-from metaserver.core.data import digests, extents
-from metaserver.core.errors import CorruptState
-from metaserver.core.inode import acl
-from metaserver.core.inode.inode_creation import counter
-from metaserver.core.inode.inode_flags import IMMUTABLE, TRASH, TRASHED
-from metaserver.core.space import quotas
-from metaserver.core.tree import trash
-from protos import dump_frames, wide_times
-from protos.dump_pb2 import Batch, Chunk, End, Header, Inline, Limits, Node, Origin, Owner, Xattr
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator, MutableMapping
-
-    from metaserver.core.model import Inode, Volume
-    from metaserver.core.txn import ReadTxn
+from keelfs.core import codec, keys, reads
+from keelfs.core.context import load_known
+from keelfs.core.data import digests, extents
+from keelfs.core.errors import CorruptState
+from keelfs.core.inode import acl
+from keelfs.core.inode.inode_creation import counter
+from keelfs.core.inode.inode_flags import IMMUTABLE, TRASH, TRASHED
+from keelfs.core.model import Inode, Volume
+from keelfs.core.space import quotas
+from keelfs.core.tree import trash
+from keelfs.core.txn import ReadTxn
+from keelfs.protos import dump_frames, wide_times
+from keelfs.protos.dump_pb2 import Batch, Chunk, End, Header, Inline, Limits, Node, Origin, Owner, Xattr
 
 #: A batch is applied as one log entry, which blocks other operations for a few milliseconds.
 BATCH_NODES: Final = 256

@@ -11,14 +11,12 @@ from __future__ import annotations
 import errno
 import json
 import os
-from typing import TYPE_CHECKING, Final
+from pathlib import Path
+from typing import Final
 
-from raft.errors import Refused
-from raft.log import atomic_file
-from raft.log.disk import RealDisk
-
-if TYPE_CHECKING:
-    from pathlib import Path
+from keelfs.raft.errors import Refused
+from keelfs.raft.log import atomic_file
+from keelfs.raft.log.disk import RealDisk
 
 FILE_NAME: Final = "waived"
 WAIVERS_MAX: Final = 1000

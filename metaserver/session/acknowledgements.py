@@ -17,12 +17,12 @@ from collections import deque
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Final
 
-from protos.lease_times import LEASE_S
+from keelfs.protos.lease_times import LEASE_S
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
 
-    from metaserver.session.streams import Stream
+    from keelfs.metaserver.session.streams import Stream
 
 _LOOK_S: Final = LEASE_S / 8
 SLOW_S: Final = 0.5

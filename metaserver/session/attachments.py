@@ -10,36 +10,35 @@ import errno
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final, NamedTuple
 
-from metaserver import wire
-from metaserver.access import open_claims
-from metaserver.access.permits import CHANGED, Permit, denied
-from metaserver.access.policy import Denied, DeniedToken
-from metaserver.core import reads
-from metaserver.core.access.grant import Role, components
-from metaserver.core.errors import FsError
-from metaserver.lease import footprint
-from metaserver.limits import session_limits
-from metaserver.session.sessions import AttachRefused
-from metaserver.session.streams import Ending
-from metaserver.settings import sealing_in
-from protos import meta_pb2
-from protos.meta_pb2 import End
+from keelfs.core import footprint, reads
+from keelfs.core.access.grant import Role, components
+from keelfs.core.errors import FsError
+from keelfs.metaserver.access import open_claims
+from keelfs.metaserver.access.permits import CHANGED, Permit, denied
+from keelfs.metaserver.access.policy import Denied, DeniedToken
+from keelfs.metaserver.limits import session_limits
+from keelfs.metaserver.session.sessions import AttachRefused
+from keelfs.metaserver.session.streams import Ending
+from keelfs.metaserver.settings import sealing_in
+from keelfs.protocol import wire
+from keelfs.protos import meta_pb2
+from keelfs.protos.meta_pb2 import End
 
 if TYPE_CHECKING:
-    from metaserver.access.caller import Caller
-    from metaserver.access.permits import Permits
-    from metaserver.access.subtree import Subtree
-    from metaserver.core.access.grant import Grant
-    from metaserver.core.model import Inode, Volume
-    from metaserver.core.txn import ReadTxn
-    from metaserver.lease.admission import Admission
-    from metaserver.limits.budgets import Budgets
-    from metaserver.limits.stalls import Stalls
-    from metaserver.mirror.forwarded_session import ForwardedSession
-    from metaserver.mirror.forwarded_sessions import ForwardedSessions
-    from metaserver.session.open_files import OpenFiles
-    from metaserver.session.read_barrier import Barrier
-    from metaserver.session.sessions import LiveSession, Sessions
+    from keelfs.core.access.grant import Grant
+    from keelfs.core.model import Inode, Volume
+    from keelfs.core.txn import ReadTxn
+    from keelfs.metaserver.access.caller import Caller
+    from keelfs.metaserver.access.permits import Permits
+    from keelfs.metaserver.access.subtree import Subtree
+    from keelfs.metaserver.lease.admission import Admission
+    from keelfs.metaserver.limits.budgets import Budgets
+    from keelfs.metaserver.limits.stalls import Stalls
+    from keelfs.metaserver.mirror.forwarded_session import ForwardedSession
+    from keelfs.metaserver.mirror.forwarded_sessions import ForwardedSessions
+    from keelfs.metaserver.session.open_files import OpenFiles
+    from keelfs.metaserver.session.read_barrier import Barrier
+    from keelfs.metaserver.session.sessions import LiveSession, Sessions
 
 #: An identity may have two streams for each session that it is allowed, and so many more. Those that have just ended count.
 SPARE_STREAMS: Final = 64

@@ -26,20 +26,20 @@ import itertools
 from functools import partial
 from typing import TYPE_CHECKING, Final
 
-from metaserver.core import entry as ops
-from metaserver.core.errors import CorruptState
-from metaserver.core.inode.permission import READ
-from metaserver.session.streams import OVERWATCHED
+from keelfs.core import entry as ops
+from keelfs.core.errors import CorruptState
+from keelfs.core.inode.permission import READ
+from keelfs.metaserver.session.streams import OVERWATCHED
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
 
-    from metaserver.core.entry import Arrivals, Item, Op, Result
-    from metaserver.core.model import Inode
-    from metaserver.replica.observers import Handlers
-    from metaserver.session.acknowledgements import Acknowledgements
-    from metaserver.session.open_files import OpenFiles
-    from metaserver.session.streams import Stream
+    from keelfs.core.entry import Arrivals, Item, Op, Result
+    from keelfs.core.model import Inode
+    from keelfs.metaserver.replica.observers import Handlers
+    from keelfs.metaserver.session.acknowledgements import Acknowledgements
+    from keelfs.metaserver.session.open_files import OpenFiles
+    from keelfs.metaserver.session.streams import Stream
 
     #: Sends the invalidations of an operation to the streams with these bits.
     _Touch = Callable[["CacheInterest", int, Op, Result], None]

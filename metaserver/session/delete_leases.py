@@ -19,20 +19,20 @@ from collections import Counter, deque
 from itertools import islice
 from typing import TYPE_CHECKING, Final, NamedTuple
 
-from metaserver.core import entry as ops
-from metaserver.core.errors import FsError
-from metaserver.core.reads import statfs
-from metaserver.core.space.usage import UNIT
-from protos.meta_pb2 import DeletesWaiting, Notification
+from keelfs.core import entry as ops
+from keelfs.core.errors import FsError
+from keelfs.core.reads import statfs
+from keelfs.core.space.usage import UNIT
+from keelfs.protos.meta_pb2 import DeletesWaiting, Notification
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator
 
-    from metaserver.core.entry import Item, Result
-    from metaserver.core.reads import Doomed
-    from metaserver.core.txn import ReadTxn
-    from metaserver.replica.observers import Handlers
-    from metaserver.session.sessions import LiveSession
+    from keelfs.core.entry import Item, Result
+    from keelfs.core.reads import Doomed
+    from keelfs.core.txn import ReadTxn
+    from keelfs.metaserver.replica.observers import Handlers
+    from keelfs.metaserver.session.sessions import LiveSession
 
 CLAIM_LIMIT: Final = 1024
 CLAIM_DEFAULT: Final = 256

@@ -8,14 +8,10 @@ cannot push out the sessions of others. Within an identity, the same holds for i
 from __future__ import annotations
 
 from collections import Counter
-from typing import TYPE_CHECKING, Final, NamedTuple
+from collections.abc import Callable, Iterator
+from typing import Final, NamedTuple
 
-from metaserver.core.model import CLOSING
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
-
-    from metaserver.core.model import Session
+from keelfs.core.model import CLOSING, Session
 
 KEPT_S: Final = 14 * 86_400.0
 #: A session weighs SESSION_WEIGHT, and one more for each result that it keeps. So there are at most 8,192.

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from protos.lease_times import LEASE_MAX_S, LEASE_S
+from keelfs.protos.lease_times import LEASE_MAX_S, LEASE_S
 
 #: A client may choose exactly so many bytes of its secret (wire.py). With more, it would choose its period.
 RANDOM_BYTES: Final = 32

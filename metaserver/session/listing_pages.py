@@ -7,22 +7,19 @@ depends on no user.
 
 from __future__ import annotations
 
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from functools import cached_property
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import Final, NamedTuple
 
-from metaserver import wire
-from metaserver.core import keys, reads
-from metaserver.store.overlay import GROUP_BYTES
-from protos import meta_pb2, packed_entries
+from keelfs.core import keys, reads
+from keelfs.core.txn import ReadTxn
+from keelfs.metaserver.store.overlay import GROUP_BYTES
+from keelfs.protocol import wire
+from keelfs.protos import meta_pb2, packed_entries
 
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable
-
-    from metaserver.core.txn import ReadTxn
-
-    #: Returns those of some directories that other sessions hold.
-    _Hidden = Callable[[frozenset[int]], frozenset[int]]
+#: Returns those of some directories that other sessions hold.
+_Hidden = Callable[[frozenset[int]], frozenset[int]]
 
 ENTRIES_MIN: Final = 32  # smaller pages are cheap to read again
 ENTRIES_MAX: Final = 1 << 17  # in all pages; each takes about 600 bytes

@@ -3,15 +3,12 @@
 from __future__ import annotations
 
 import errno
-from typing import TYPE_CHECKING, Final
+from collections.abc import Iterable
+from typing import Final
 
-from metaserver.core.errors import CorruptState, FsError
-from metaserver.core.lock import lock_table
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable
-
-    from metaserver.core.txn import ReadTxn
+from keelfs.core.errors import CorruptState, FsError
+from keelfs.core.lock import lock_table
+from keelfs.core.txn import ReadTxn
 
 #: Per session, waiting requests included. The requests that are being replicated are not counted.
 LOCKED_MAX: Final = 65536

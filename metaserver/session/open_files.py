@@ -1,6 +1,7 @@
 """Which inodes each session holds open. Kept in memory only: clients report them again when they reconnect after a restart.
 
-Opens are not counted: a session either holds an inode or does not (docs/internals/client-protocol.md says when it may release it). Each entry takes
+Opens are not counted: a session either holds an inode or does not (docs/internals/client-protocol.md says when it may release
+it). Each entry takes
 about 200 bytes of the leader's memory, so a session has at most HELD_MAX.
 
 A mount may open a cached file before it says so. So a file that loses a name is *presumed* open in the sessions that had it
@@ -12,14 +13,12 @@ from __future__ import annotations
 import asyncio
 import errno
 from collections import deque
+from collections.abc import Callable, Iterable
 from functools import partial
 from itertools import chain
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
-from metaserver.core.errors import FsError
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable
+from keelfs.core.errors import FsError
 
 HELD_MAX: Final = 1 << 18
 #: What a session may still have while its identity is at its limit.

@@ -13,42 +13,42 @@ from typing import TYPE_CHECKING, Final
 
 import structlog
 
-from metaserver import wire
-from metaserver.access.own_trash import OwnTrash
-from metaserver.core import reads
-from metaserver.core.context import gone
-from metaserver.core.data import digests
-from metaserver.core.errors import CorruptState, FsError
-from metaserver.core.inode.permission import READ, require
-from metaserver.core.lock.locks import F_UNLCK
-from metaserver.core.ops.lock import requested
-from metaserver.core.space import quotas
-from metaserver.data import object_requests
-from metaserver.lease.table import EVERYTHING
-from metaserver.session.listing_pages import PageKey
-from metaserver.session.open_files import too_many_open
-from metaserver.settings import is_presigned
+from keelfs.core import reads
+from keelfs.core.context import gone
+from keelfs.core.data import digests
+from keelfs.core.errors import CorruptState, FsError
+from keelfs.core.inode.permission import READ, require
+from keelfs.core.lock.locks import F_UNLCK
+from keelfs.core.ops.lock import requested
+from keelfs.core.space import quotas
+from keelfs.metaserver.access.own_trash import OwnTrash
+from keelfs.metaserver.data import object_requests
+from keelfs.metaserver.lease.table import EVERYTHING
+from keelfs.metaserver.session.listing_pages import PageKey
+from keelfs.metaserver.session.open_files import too_many_open
+from keelfs.metaserver.settings import is_presigned
+from keelfs.protocol import wire
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from metaserver.core.codec import KeptAccount
-    from metaserver.core.model import Inode
-    from metaserver.core.txn import ReadTxn
-    from metaserver.data.cache_groups import CacheGroups
-    from metaserver.data.store_watch import StoreWatch
-    from metaserver.leader.clones import Clones
-    from metaserver.leader.orphans import Orphans
-    from metaserver.leader.sweeper import Sweeper
-    from metaserver.lease.lessor import Lessor
-    from metaserver.session.cache_interest import CacheInterest
-    from metaserver.session.delete_leases import Deletes
-    from metaserver.session.listing_pages import ListingPages
-    from metaserver.session.open_files import OpenFiles
-    from metaserver.session.quota_reservations import Reservations
-    from metaserver.session.sessions import LiveSession
-    from metaserver.session.streams import Stream
-    from protos import meta_pb2
+    from keelfs.core.codec import KeptAccount
+    from keelfs.core.model import Inode
+    from keelfs.core.txn import ReadTxn
+    from keelfs.metaserver.data.cache_groups import CacheGroups
+    from keelfs.metaserver.data.store_watch import StoreWatch
+    from keelfs.metaserver.leader.clones import Clones
+    from keelfs.metaserver.leader.orphans import Orphans
+    from keelfs.metaserver.leader.sweeper import Sweeper
+    from keelfs.metaserver.lease.lessor import Lessor
+    from keelfs.metaserver.session.cache_interest import CacheInterest
+    from keelfs.metaserver.session.delete_leases import Deletes
+    from keelfs.metaserver.session.listing_pages import ListingPages
+    from keelfs.metaserver.session.open_files import OpenFiles
+    from keelfs.metaserver.session.quota_reservations import Reservations
+    from keelfs.metaserver.session.sessions import LiveSession
+    from keelfs.metaserver.session.streams import Stream
+    from keelfs.protos import meta_pb2
 
 _log = structlog.get_logger(__name__)
 

@@ -19,22 +19,19 @@ from __future__ import annotations
 
 import errno
 import math
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
-from metaserver.core import entry as ops
-from metaserver.core import keys
-from metaserver.core.errors import FsError
-from metaserver.core.space import quotas
-from metaserver.core.space.usage import UNIT, charged
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable
-
-    from metaserver.core.entry import Item, Result
-    from metaserver.core.model import Inode
-    from metaserver.core.txn import ReadTxn
-    from metaserver.replica.observers import Handlers
+from keelfs.core import entry as ops
+from keelfs.core import keys
+from keelfs.core.entry import Item, Result
+from keelfs.core.errors import FsError
+from keelfs.core.model import Inode
+from keelfs.core.space import quotas
+from keelfs.core.space.usage import UNIT, charged
+from keelfs.core.txn import ReadTxn
+from keelfs.metaserver.replica.observers import Handlers
 
 #: Beyond what it needs now, a session gets at most this fraction (1/SHARE) of the free room.
 SHARE: Final = 4

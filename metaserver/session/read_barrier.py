@@ -10,19 +10,15 @@ from __future__ import annotations
 
 import asyncio
 import itertools
+from collections.abc import Callable
 from functools import partial
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
-from raft.answers import settle
-from raft.errors import OutcomeUnknown, ReplicationError
+from keelfs.raft.answers import Done, settle
+from keelfs.raft.errors import OutcomeUnknown, ReplicationError
 
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from raft.answers import Done
-
-    #: Called with None when the state is current, otherwise with the reason why that is unknown.
-    Reached = Callable[[ReplicationError | None], None]
+#: Called with None when the state is current, otherwise with the reason why that is unknown.
+Reached = Callable[[ReplicationError | None], None]
 
 ROUNDS_MAX: Final = 4
 

@@ -13,9 +13,9 @@ from typing import TYPE_CHECKING, Final
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
 
-    from metaserver.session.read_barrier import Barrier
-    from metaserver.session.streams import Ending, Stream
-    from raft.errors import ReplicationError
+    from keelfs.metaserver.session.read_barrier import Barrier
+    from keelfs.metaserver.session.streams import Ending, Stream
+    from keelfs.raft.errors import ReplicationError
 
 GATHER_S: Final = 0.05
 

@@ -14,45 +14,35 @@ import errno
 from functools import partial
 from typing import TYPE_CHECKING, Final, Protocol, TypeVarTuple
 
-from metaserver import wire
-from metaserver.access.guard import Forbidden
-from metaserver.core import machine
-from metaserver.core.entry import (
-    Clone,
-    CommitSlices,
-    CompactChunk,
-    Item,
-    LeaseIds,
-    MkDir,
-    Repack,
-    Result,
-    SetLock,
-)
-from metaserver.core.errors import CorruptState, FsError
-from metaserver.core.lock.locks import F_UNLCK
-from metaserver.limits.walks import seconds_of
-from metaserver.limits.watchdog import WATCHDOG, Stalled
-from metaserver.limits.weights import EXTRA, UNIT_BYTES, UNIT_S
-from metaserver.mirror.forwarded_session import SourceAway
-from metaserver.session.cache_interest import changes_data
-from metaserver.session.lock_counts import too_many_locks
-from metaserver.session.open_files import too_many_open
-from metaserver.session.queries import QUERIES
-from metaserver.session.streams import UNACKNOWLEDGED, Ending, Stream
+from keelfs.core import machine
+from keelfs.core.entry import Clone, CommitSlices, CompactChunk, Item, LeaseIds, MkDir, Repack, Result, SetLock
+from keelfs.core.errors import CorruptState, FsError
+from keelfs.core.lock.locks import F_UNLCK
+from keelfs.metaserver.access.guard import Forbidden
+from keelfs.metaserver.limits.walks import seconds_of
+from keelfs.metaserver.limits.watchdog import WATCHDOG, Stalled
+from keelfs.metaserver.limits.weights import EXTRA, UNIT_BYTES, UNIT_S
+from keelfs.metaserver.mirror.forwarded_session import SourceAway
+from keelfs.metaserver.session.cache_interest import changes_data
+from keelfs.metaserver.session.lock_counts import too_many_locks
+from keelfs.metaserver.session.open_files import too_many_open
+from keelfs.metaserver.session.queries import QUERIES
+from keelfs.metaserver.session.streams import UNACKNOWLEDGED, Ending, Stream
+from keelfs.protocol import wire
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from metaserver.access.policy import Policy
-    from metaserver.access.subtree import Subtree
-    from metaserver.leader.writes import Done, Writes
-    from metaserver.session.acknowledgements import Acknowledgements
-    from metaserver.session.lock_counts import LockCounts
-    from metaserver.session.queries import Queries
-    from metaserver.session.read_barrier import Barrier
-    from metaserver.session.sessions import LiveSession
-    from protos import meta_pb2
-    from raft.errors import ReplicationError
+    from keelfs.metaserver.access.policy import Policy
+    from keelfs.metaserver.access.subtree import Subtree
+    from keelfs.metaserver.leader.writes import Done, Writes
+    from keelfs.metaserver.session.acknowledgements import Acknowledgements
+    from keelfs.metaserver.session.lock_counts import LockCounts
+    from keelfs.metaserver.session.queries import Queries
+    from keelfs.metaserver.session.read_barrier import Barrier
+    from keelfs.metaserver.session.sessions import LiveSession
+    from keelfs.protos import meta_pb2
+    from keelfs.raft.errors import ReplicationError
 
     #: The reads of one frame, each with the name of its operation.
     Reads = list[tuple[meta_pb2.Request, str]]

@@ -20,53 +20,45 @@ from typing import TYPE_CHECKING, Final
 
 import structlog
 
-from metaserver import wire
-from metaserver.access import open_claims
-from metaserver.access.permits import REVIEW_S, Permit
-from metaserver.activity.mount_reports import REPORT_BYTES_MAX
-from metaserver.core import machine, reads
-from metaserver.core.access import grant as grants
-from metaserver.core.cluster import mirror
-from metaserver.core.entry import (
-    AddGrant,
-    CloseSession,
-    Item,
-    Result,
-    RevokeGrant,
-    SetLock,
-    SetVolume,
-)
-from metaserver.core.errors import CorruptState, FsError
-from metaserver.limits import stalls
-from metaserver.limits.owners import owner_of
-from metaserver.limits.turns import Lane
-from metaserver.paced import paced
-from metaserver.session.read_barrier import NoQuorum
-from metaserver.session.renewals import Renewals
-from metaserver.session.requests import WAITING_BYTES, Requests
-from metaserver.session.sessions import AttachRefused
-from metaserver.session.streams import DETACHED, FAILED, FENCED, GONE, MOVED, STOPPING, Ending, Stream, broken
-from metaserver.settings import with_sealing_of
-from metaserver.store.errors import StoreFull
-from protos import admin_pb2, meta_pb2
-from protos.lease_times import CACHED_S
-from protos.meta_pb2 import End, Notification
-from raft.errors import NotLeader, OutcomeUnknown, ReplicationError, Stopped
+from keelfs.base.paced import paced
+from keelfs.core import machine, reads
+from keelfs.core.access import grant as grants
+from keelfs.core.cluster import mirror
+from keelfs.core.entry import AddGrant, CloseSession, Item, Result, RevokeGrant, SetLock, SetVolume
+from keelfs.core.errors import CorruptState, FsError
+from keelfs.metaserver.access import open_claims
+from keelfs.metaserver.access.permits import REVIEW_S, Permit
+from keelfs.metaserver.activity.mount_reports import REPORT_BYTES_MAX
+from keelfs.metaserver.limits import stalls
+from keelfs.metaserver.limits.owners import owner_of
+from keelfs.metaserver.limits.turns import Lane
+from keelfs.metaserver.session.read_barrier import NoQuorum
+from keelfs.metaserver.session.renewals import Renewals
+from keelfs.metaserver.session.requests import WAITING_BYTES, Requests
+from keelfs.metaserver.session.sessions import AttachRefused
+from keelfs.metaserver.session.streams import DETACHED, FAILED, FENCED, GONE, MOVED, STOPPING, Ending, Stream, broken
+from keelfs.metaserver.settings import with_sealing_of
+from keelfs.metaserver.store.errors import StoreFull
+from keelfs.protocol import wire
+from keelfs.protos import admin_pb2, meta_pb2
+from keelfs.protos.lease_times import CACHED_S
+from keelfs.protos.meta_pb2 import End, Notification
+from keelfs.raft.errors import NotLeader, OutcomeUnknown, ReplicationError, Stopped
 
 if TYPE_CHECKING:
     from collections.abc import Coroutine, Mapping, MutableSequence, Sequence
 
-    from metaserver.access.caller import Caller
-    from metaserver.activity.leader_activity import LeaderActivity
-    from metaserver.core.model import Volume
-    from metaserver.leader.leader_state import ServerResources
-    from metaserver.leader.writes import Writes
-    from metaserver.replica.observers import Handlers
-    from metaserver.session.acknowledgements import Acknowledgements
-    from metaserver.session.attachments import Attachments
-    from metaserver.session.lock_counts import LockCounts
-    from metaserver.session.queries import Queries
-    from metaserver.session.sessions import LiveSession
+    from keelfs.core.model import Volume
+    from keelfs.metaserver.access.caller import Caller
+    from keelfs.metaserver.activity.leader_activity import LeaderActivity
+    from keelfs.metaserver.leader.leader_state import ServerResources
+    from keelfs.metaserver.leader.writes import Writes
+    from keelfs.metaserver.replica.observers import Handlers
+    from keelfs.metaserver.session.acknowledgements import Acknowledgements
+    from keelfs.metaserver.session.attachments import Attachments
+    from keelfs.metaserver.session.lock_counts import LockCounts
+    from keelfs.metaserver.session.queries import Queries
+    from keelfs.metaserver.session.sessions import LiveSession
 
 
 _log = structlog.get_logger(__name__)

@@ -25,28 +25,28 @@ from typing import TYPE_CHECKING, Final
 
 import structlog
 
-from metaserver.activity.mount_reports import MountReports
-from metaserver.core import entry as ops
-from metaserver.errors import MetaserverError
-from metaserver.limits.owners import leaves_reserve
-from metaserver.limits.session_limits import Occupant
-from metaserver.session import lease_period
-from metaserver.session.dormant import DormantSessions
-from metaserver.session.streams import DETACHED, EXPIRED, REPLACED, Ending
-from protos.meta_pb2 import End, Notification, SessionExpired
-from raft.errors import ReplicationError
+from keelfs.core import entry as ops
+from keelfs.metaserver.activity.mount_reports import MountReports
+from keelfs.metaserver.errors import MetaserverError
+from keelfs.metaserver.limits.owners import leaves_reserve
+from keelfs.metaserver.limits.session_limits import Occupant
+from keelfs.metaserver.session import lease_period
+from keelfs.metaserver.session.dormant import DormantSessions
+from keelfs.metaserver.session.streams import DETACHED, EXPIRED, REPLACED, Ending
+from keelfs.protos.meta_pb2 import End, Notification, SessionExpired
+from keelfs.raft.errors import ReplicationError
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Sequence
 
-    from metaserver.access.permits import Permit
-    from metaserver.core.entry import Item, Result
-    from metaserver.core.model import Ino, Session
-    from metaserver.leader.writes import Writes
-    from metaserver.limits.session_limits import SessionLimit
-    from metaserver.replica.observers import Handlers
-    from metaserver.session.streams import Stream
-    from raft.peer.verified import Verified
+    from keelfs.core.entry import Item, Result
+    from keelfs.core.model import Ino, Session
+    from keelfs.metaserver.access.permits import Permit
+    from keelfs.metaserver.leader.writes import Writes
+    from keelfs.metaserver.limits.session_limits import SessionLimit
+    from keelfs.metaserver.replica.observers import Handlers
+    from keelfs.metaserver.session.streams import Stream
+    from keelfs.tls.verified import Verified
 
 _log = structlog.get_logger(__name__)
 

@@ -9,16 +9,16 @@ from __future__ import annotations
 import asyncio
 from typing import TYPE_CHECKING, Final, NamedTuple
 
-from protos import meta_pb2
-from protos.meta_pb2 import End
+from keelfs.protos import meta_pb2
+from keelfs.protos.meta_pb2 import End
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from metaserver.access.guard import Guard
-    from metaserver.limits.budgets import Budget
-    from metaserver.limits.turns import Lane
-    from metaserver.mirror.forwarded_session import ForwardedSession
+    from keelfs.metaserver.access.guard import Guard
+    from keelfs.metaserver.limits.budgets import Budget
+    from keelfs.metaserver.limits.turns import Lane
+    from keelfs.metaserver.mirror.forwarded_session import ForwardedSession
 
 FRAME_BYTES_AIM: Final = 1 << 20
 FRAME_RESPONSES_MAX: Final = 2048
@@ -32,7 +32,8 @@ _NOTIFICATION_BYTES: Final = 24
 
 
 class Ending(NamedTuple):
-    """How a stream ends. `reason` is one of those in docs/internals/client-protocol.md; `leader` is the leader's address (host:port), if known."""
+    """How a stream ends. `reason` is one of those in docs/internals/client-protocol.md; `leader` is the leader's address
+    (host:port), if known."""
 
     code: End.Code.ValueType
     reason: str

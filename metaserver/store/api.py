@@ -8,13 +8,13 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final, Protocol
 
-from metaserver.core.cluster.chain import DIGEST_BYTES
-from metaserver.core.txn import WriteTxn
+from keelfs.core.cluster.chain import DIGEST_BYTES
+from keelfs.core.txn import WriteTxn
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-    from metaserver.store.view import View
+    from keelfs.metaserver.store.view import View
 
 KEY_MAX: Final = 511
 

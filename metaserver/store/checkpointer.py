@@ -27,12 +27,12 @@ from contextlib import asynccontextmanager
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final, Protocol
 
-from metaserver.store.errors import StoreError, StoreFull
+from keelfs.metaserver.store.errors import StoreError, StoreFull
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Callable
 
-    from metaserver.store.layered import LayeredStore
+    from keelfs.metaserver.store.layered import LayeredStore
 
 
 #: The share of the memory limits that background work may use. More would make checkpoints long, which slows the event loop.

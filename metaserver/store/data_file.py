@@ -5,16 +5,14 @@ from __future__ import annotations
 import mmap
 import os
 from contextlib import suppress
-from typing import TYPE_CHECKING, Final
+from pathlib import Path
+from typing import Final
 
 import lmdb
 
-from metaserver.store import record
-from metaserver.store.lmdb_errors import translated
-from metaserver.store.page_walk import check_pages
-
-if TYPE_CHECKING:
-    from pathlib import Path
+from keelfs.metaserver.store import record
+from keelfs.metaserver.store.lmdb_errors import translated
+from keelfs.metaserver.store.page_walk import check_pages
 
 #: The 0.9 engine: its files can be read by every LMDB tool there is. An environment variable may not choose another one.
 ENGINE: Final = 0

@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 
     import lmdb
 
-    from metaserver.store.page_walk import PageFile
+    from keelfs.metaserver.store.page_walk import PageFile
 
 #: The number of new keys in one gap that justifies moving up to a page of old ones.
 _GAP_KEYS: Final = 16

@@ -10,20 +10,17 @@ Use it in one worker thread.
 from __future__ import annotations
 
 from contextlib import suppress
-from typing import TYPE_CHECKING, Final
+from pathlib import Path
+from typing import Final
 
 import lmdb
 
-from metaserver.store import data_file, record
-from metaserver.store.errors import StoreError
-from metaserver.store.lmdb_errors import translated
-from metaserver.store.pacing import rest
-
-if TYPE_CHECKING:
-    from pathlib import Path
-
-    from metaserver.store.api import Pair
-    from metaserver.store.record import Record
+from keelfs.metaserver.store import data_file, record
+from keelfs.metaserver.store.api import Pair
+from keelfs.metaserver.store.errors import StoreError
+from keelfs.metaserver.store.lmdb_errors import translated
+from keelfs.metaserver.store.pacing import rest
+from keelfs.metaserver.store.record import Record
 
 _COMMIT_BYTES: Final = 4 << 20
 _SYNC_BYTES: Final = 32 << 20

@@ -18,24 +18,19 @@ Only one thread may use this object, except for `write_frozen`. A `view` may be 
 
 from __future__ import annotations
 
+from collections.abc import Callable, Iterator, Sequence
 from itertools import islice
-from typing import TYPE_CHECKING, Final
+from pathlib import Path
+from typing import Final
 
-from metaserver.core.cluster.chain import fold
-from metaserver.core.write_buffer import merge
-from metaserver.store.api import KEY_MAX, RESERVED_BYTE, check_applied, check_digest
-from metaserver.store.incoming import IncomingFile
-from metaserver.store.lmdb_store import MAP_BYTES, LmdbStore
-from metaserver.store.overlay import ABSENT, Overlay
-from metaserver.store.pacing import STRETCH_KEYS
-from metaserver.store.view import View
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator, Sequence
-    from pathlib import Path
-
-    from metaserver.store.api import Incoming
-    from metaserver.store.lmdb_store import StoreStat
+from keelfs.core.cluster.chain import fold
+from keelfs.core.write_buffer import merge
+from keelfs.metaserver.store.api import KEY_MAX, RESERVED_BYTE, Incoming, check_applied, check_digest
+from keelfs.metaserver.store.incoming import IncomingFile
+from keelfs.metaserver.store.lmdb_store import MAP_BYTES, LmdbStore, StoreStat
+from keelfs.metaserver.store.overlay import ABSENT, Overlay
+from keelfs.metaserver.store.pacing import STRETCH_KEYS
+from keelfs.metaserver.store.view import View
 
 #: Limits of the cache of reads: keys, and bytes of a value. Inodes fit.
 _READS_MAX: Final = 1024

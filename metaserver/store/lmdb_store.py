@@ -23,27 +23,23 @@ import errno
 import fcntl
 import os
 import threading
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
 from itertools import islice, takewhile
-from typing import TYPE_CHECKING, Final, NamedTuple
+from pathlib import Path
+from typing import Final, NamedTuple
 
 import lmdb
 
-from metaserver.store import data_file, record
-from metaserver.store.api import KEY_MAX, RESERVED_BYTE, check_key
-from metaserver.store.dense_writer import DenseWriter
-from metaserver.store.errors import StoreBusy, StoreClosed, StoreCorrupt, StoreError, StoreMissing
-from metaserver.store.incoming import IncomingFile
-from metaserver.store.lmdb_errors import translate, translated
-from metaserver.store.pacing import rest, sorted_runs
-from metaserver.store.page_walk import PageFile
-from metaserver.store.record import Record
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator, Mapping
-    from pathlib import Path
-
-    from metaserver.store.api import Pair
+from keelfs.metaserver.store import data_file, record
+from keelfs.metaserver.store.api import KEY_MAX, RESERVED_BYTE, Pair, check_key
+from keelfs.metaserver.store.dense_writer import DenseWriter
+from keelfs.metaserver.store.errors import StoreBusy, StoreClosed, StoreCorrupt, StoreError, StoreMissing
+from keelfs.metaserver.store.incoming import IncomingFile
+from keelfs.metaserver.store.lmdb_errors import translate, translated
+from keelfs.metaserver.store.pacing import rest, sorted_runs
+from keelfs.metaserver.store.page_walk import PageFile
+from keelfs.metaserver.store.record import Record
 
 MAP_BYTES: Final = 1 << 40
 

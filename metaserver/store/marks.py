@@ -12,13 +12,11 @@ from __future__ import annotations
 import asyncio
 from collections import deque
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
-from metaserver.store import state_stream
-from metaserver.store.errors import StoreError
-
-if TYPE_CHECKING:
-    from metaserver.store.view import View
+from keelfs.metaserver.store import state_stream
+from keelfs.metaserver.store.errors import StoreError
+from keelfs.metaserver.store.view import View
 
 MARKS_MAX: Final = 16
 WAITING_MAX: Final = 3

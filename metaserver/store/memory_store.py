@@ -7,18 +7,13 @@ scan, which the real one leaves to the caller.
 from __future__ import annotations
 
 from bisect import bisect_left, bisect_right, insort
+from collections.abc import Callable, Iterator, Sequence
 from operator import itemgetter
-from typing import TYPE_CHECKING
 
-from metaserver.core.cluster.chain import DELETED, NO_DIGEST, fold
-from metaserver.store.api import KEY_MAX, RESERVED_BYTE, check_applied, check_digest, check_key
-from metaserver.store.errors import StoreClosed
-from metaserver.store.view import View
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator, Sequence
-
-    from metaserver.store.api import Incoming, Pair
+from keelfs.core.cluster.chain import DELETED, NO_DIGEST, fold
+from keelfs.metaserver.store.api import KEY_MAX, RESERVED_BYTE, Incoming, Pair, check_applied, check_digest, check_key
+from keelfs.metaserver.store.errors import StoreClosed
+from keelfs.metaserver.store.view import View
 
 
 class MemoryStore:

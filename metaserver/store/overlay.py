@@ -17,15 +17,13 @@ may read `changes` of a layer that nobody writes to any more.
 from __future__ import annotations
 
 from bisect import bisect_left, bisect_right, insort
+from collections.abc import Callable, Iterator
 from itertools import chain
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
-from metaserver.core.cluster.chain import DELETED
-from metaserver.store.api import KEY_MAX, RESERVED_BYTE, check_key
-from metaserver.store.pacing import STRETCH_KEYS, rest
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
+from keelfs.core.cluster.chain import DELETED
+from keelfs.metaserver.store.api import KEY_MAX, RESERVED_BYTE, check_key
+from keelfs.metaserver.store.pacing import STRETCH_KEYS, rest
 
 #: Bytes that name a group: the prefix byte and an 8-byte id.
 GROUP_BYTES: Final = 9

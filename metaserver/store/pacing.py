@@ -11,11 +11,9 @@ from __future__ import annotations
 
 import time
 from bisect import bisect_right
+from collections.abc import Collection, Iterator
 from itertools import islice
-from typing import TYPE_CHECKING, Final
-
-if TYPE_CHECKING:
-    from collections.abc import Collection, Iterator
+from typing import Final
 
 #: Keys that are handled between two rests where each costs about half a microsecond.
 STRETCH_KEYS: Final = 256

@@ -17,12 +17,10 @@ import os
 import struct
 from bisect import bisect_right
 from functools import partial
-from typing import TYPE_CHECKING, Final, NamedTuple
+from pathlib import Path
+from typing import Final, NamedTuple
 
-from metaserver.store.errors import StoreCorrupt
-
-if TYPE_CHECKING:
-    from pathlib import Path
+from keelfs.metaserver.store.errors import StoreCorrupt
 
 _HEADER: Final = struct.Struct("<QHHHH")  # page number, padding, flags, end of the node offsets, start of the nodes
 _META: Final = struct.Struct("<IIQQ")  # magic, data version, map address, map size; then the two trees, last page, txn id

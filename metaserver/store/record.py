@@ -8,14 +8,12 @@ Releases before the digest wrote the first three; such a store begins its chain 
 from __future__ import annotations
 
 import struct
-from typing import TYPE_CHECKING, Final, NamedTuple
+from pathlib import Path
+from typing import Final, NamedTuple
 
-from metaserver.core.cluster.chain import DIGEST_BYTES, NO_DIGEST
-from metaserver.store.api import RESERVED_BYTE
-from metaserver.store.errors import StoreCorrupt, StoreVersion
-
-if TYPE_CHECKING:
-    from pathlib import Path
+from keelfs.core.cluster.chain import DIGEST_BYTES, NO_DIGEST
+from keelfs.metaserver.store.api import RESERVED_BYTE
+from keelfs.metaserver.store.errors import StoreCorrupt, StoreVersion
 
 FORMAT_VERSION: Final = 1
 KEY: Final = bytes([RESERVED_BYTE]) + b"keelfs"

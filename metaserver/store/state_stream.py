@@ -13,16 +13,12 @@ is bounded by one value. What is in the pairs is the core's business.
 from __future__ import annotations
 
 import struct
+from collections.abc import Iterable, Iterator
 from hashlib import blake2b
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
-from metaserver.store.api import KEY_MAX, RESERVED_BYTE
-from metaserver.store.pacing import RUN_KEYS
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator
-
-    from metaserver.store.api import Pair
+from keelfs.metaserver.store.api import KEY_MAX, RESERVED_BYTE, Pair
+from keelfs.metaserver.store.pacing import RUN_KEYS
 
 CHUNK_BYTES: Final = 256 << 10
 

@@ -11,18 +11,14 @@ Callers must therefore limit a view's lifetime.
 
 from __future__ import annotations
 
+from collections.abc import Iterable, Iterator
 from itertools import chain
-from typing import TYPE_CHECKING, Final, Protocol
+from typing import Final, Protocol
 
-from metaserver.core.write_buffer import merge
-from metaserver.store.overlay import ABSENT, GROUP_BYTES
-from metaserver.store.pacing import STRETCH_KEYS, rest, sorted_runs
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator
-
-    from metaserver.store.api import Pair
-
+from keelfs.core.write_buffer import merge
+from keelfs.metaserver.store.api import Pair
+from keelfs.metaserver.store.overlay import ABSENT, GROUP_BYTES
+from keelfs.metaserver.store.pacing import STRETCH_KEYS, rest, sorted_runs
 
 #: Enough for most directories and files.
 _FIRST_PAGE: Final = 16

@@ -12,14 +12,11 @@ This only delays messages, as a network may. No guarantee depends on it.
 
 from __future__ import annotations
 
+from collections.abc import Mapping, Sequence
 from math import inf
-from typing import TYPE_CHECKING
 
-if TYPE_CHECKING:
-    from collections.abc import Mapping, Sequence
-
-    from raft.consensus.progress import Progress
-    from raft.consensus.timing import Flow, Timing
+from keelfs.raft.consensus.progress import Progress
+from keelfs.raft.consensus.timing import Flow, Timing
 
 
 class Batching:

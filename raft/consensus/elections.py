@@ -20,20 +20,20 @@ import errno
 from operator import attrgetter
 from typing import TYPE_CHECKING, Protocol
 
-from raft.consensus.messages import PreVote, PreVoteReply, TimeoutNow, Vote, VoteReply
-from raft.consensus.timing import steady
-from raft.consensus.upstream import CANDIDATE, FOLLOWER, LEADER, ROLE_NAMES, Upstream
-from raft.errors import LogCorrupt, NotLeader, Refused, ReplicationError
+from keelfs.raft.consensus.messages import PreVote, PreVoteReply, TimeoutNow, Vote, VoteReply
+from keelfs.raft.consensus.timing import steady
+from keelfs.raft.consensus.upstream import CANDIDATE, FOLLOWER, LEADER, ROLE_NAMES, Upstream
+from keelfs.raft.errors import LogCorrupt, NotLeader, Refused, ReplicationError
 
 if TYPE_CHECKING:
     import random
     from collections.abc import Callable, Sequence
 
-    from raft.consensus.membership import Membership
-    from raft.consensus.messages import Message
-    from raft.consensus.timing import Timing
-    from raft.log.journal import Journal
-    from raft.log.record import Entry
+    from keelfs.raft.consensus.membership import Membership
+    from keelfs.raft.consensus.messages import Message
+    from keelfs.raft.consensus.timing import Timing
+    from keelfs.raft.log.journal import Journal
+    from keelfs.raft.log.record import Entry
 
 NEVER = float("inf")
 

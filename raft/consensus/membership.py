@@ -12,14 +12,12 @@ Pure. node.py decides when a change is allowed (one at a time, only on a leader 
 from __future__ import annotations
 
 import re
+from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
-from protos import peer_pb2 as pb
-from raft.errors import Refused
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
+from keelfs.protos import peer_pb2 as pb
+from keelfs.raft.errors import Refused
 
 MEMBERS_MAX: Final = 9
 ADDRESS_MAX: Final = 256

@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
-    from raft.log.record import Entry
+    from keelfs.raft.log.record import Entry
 
 
 @dataclass(frozen=True, slots=True)

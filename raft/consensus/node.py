@@ -19,11 +19,11 @@ import logging
 import math
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, Protocol, TypeVarTuple
 
-from raft.consensus import membership as members
-from raft.consensus.agreement import Agreement
-from raft.consensus.catch_up import CatchUp
-from raft.consensus.elections import NEVER
-from raft.consensus.messages import (
+from keelfs.raft.consensus import membership as members
+from keelfs.raft.consensus.agreement import Agreement
+from keelfs.raft.consensus.catch_up import CatchUp
+from keelfs.raft.consensus.elections import NEVER
+from keelfs.raft.consensus.messages import (
     Append,
     AppendReply,
     Diverged,
@@ -40,24 +40,24 @@ from raft.consensus.messages import (
     Vote,
     VoteReply,
 )
-from raft.consensus.reads import Reads
-from raft.consensus.replication import Replication
-from raft.consensus.state_reports import StateReports
-from raft.consensus.timing import Flow, Timing
-from raft.consensus.upstream import LEADER
-from raft.errors import Diverged as DivergedError
-from raft.errors import NotLeader, OutcomeUnknown, Refused, ReplicationError, StateWrong, Stopped
-from raft.log.record import DATA, MEMBERSHIP, record_size
+from keelfs.raft.consensus.reads import Reads
+from keelfs.raft.consensus.replication import Replication
+from keelfs.raft.consensus.state_reports import StateReports
+from keelfs.raft.consensus.timing import Flow, Timing
+from keelfs.raft.consensus.upstream import LEADER
+from keelfs.raft.errors import Diverged as DivergedError
+from keelfs.raft.errors import NotLeader, OutcomeUnknown, Refused, ReplicationError, StateWrong, Stopped
+from keelfs.raft.log.record import DATA, MEMBERSHIP, record_size
 
 if TYPE_CHECKING:
     import random
     from collections.abc import Callable
 
-    from raft.consensus.elections import NodeEvents
-    from raft.consensus.membership import Membership
-    from raft.consensus.messages import Message
-    from raft.consensus.progress import Progress
-    from raft.log.journal import Journal
+    from keelfs.raft.consensus.elections import NodeEvents
+    from keelfs.raft.consensus.membership import Membership
+    from keelfs.raft.consensus.messages import Message
+    from keelfs.raft.consensus.progress import Progress
+    from keelfs.raft.log.journal import Journal
 
 log = logging.getLogger(__name__)
 Ts = TypeVarTuple("Ts")

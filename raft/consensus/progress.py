@@ -13,11 +13,9 @@ and the answer tells it everything. So nothing is sent twice, and a short discon
 from __future__ import annotations
 
 from collections import deque
-from typing import TYPE_CHECKING
 
-if TYPE_CHECKING:
-    from raft.consensus.catch_up import CatchUp
-    from raft.consensus.timing import Flow
+from keelfs.raft.consensus.catch_up import CatchUp
+from keelfs.raft.consensus.timing import Flow
 
 NEVER = float("-inf")
 

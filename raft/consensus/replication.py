@@ -20,23 +20,23 @@ from __future__ import annotations
 import logging
 from typing import TYPE_CHECKING
 
-from raft.consensus.batching import Batching
-from raft.consensus.elections import Elections
-from raft.consensus.messages import Append, AppendReply
-from raft.consensus.progress import Progress
-from raft.consensus.upstream import FOLLOWER, LEADER
-from raft.errors import LogCorrupt, OutcomeUnknown, Refused
-from raft.log.record import DATA, MEMBERSHIP, NOOP, Entry, record_size
+from keelfs.raft.consensus.batching import Batching
+from keelfs.raft.consensus.elections import Elections
+from keelfs.raft.consensus.messages import Append, AppendReply
+from keelfs.raft.consensus.progress import Progress
+from keelfs.raft.consensus.upstream import FOLLOWER, LEADER
+from keelfs.raft.errors import LogCorrupt, OutcomeUnknown, Refused
+from keelfs.raft.log.record import DATA, MEMBERSHIP, NOOP, Entry, record_size
 
 if TYPE_CHECKING:
     import random
     from collections.abc import Callable
 
-    from raft.consensus.elections import NodeEvents
-    from raft.consensus.messages import Message
-    from raft.consensus.timing import Flow, Timing
-    from raft.errors import ReplicationError
-    from raft.log.journal import Journal
+    from keelfs.raft.consensus.elections import NodeEvents
+    from keelfs.raft.consensus.messages import Message
+    from keelfs.raft.consensus.timing import Flow, Timing
+    from keelfs.raft.errors import ReplicationError
+    from keelfs.raft.log.journal import Journal
 
 log = logging.getLogger(__name__)
 

@@ -7,11 +7,8 @@ while a leader is alive.
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from dataclasses import dataclass
-from typing import TYPE_CHECKING
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
 
 
 def steady(clock: Callable[[], float]) -> Callable[[], float]:

@@ -2,7 +2,8 @@
 
 pysyncobj 0.3.17 provides the frame of a Raft node: roles, term and vote, commit and apply positions, the set of connected
 nodes, and the journal that stores them. Its message handling, ticks, dumps, command queue and pickles lose or falsely
-acknowledge writes (docs/internals/raft.md lists how). elections.py, replication.py and node.py replace all of them, and every other path
+acknowledge writes (docs/internals/raft.md lists how). elections.py, replication.py and node.py replace all of them, and every
+other path
 into the old code ends in `_shut`. private.py lists every upstream method that is replaced, disabled, or used although it is
 private, with the hash of its source. A test compares it with the installed package, so an upgrade cannot silently change a part
 that we rely on or believe disabled.
@@ -22,8 +23,8 @@ from pysyncobj.transport import Transport
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from raft.consensus.messages import Message
-    from raft.log.journal import Journal
+    from keelfs.raft.consensus.messages import Message
+    from keelfs.raft.log.journal import Journal
 
 FOLLOWER: Final = 0  # pysyncobj's _RAFT_STATE
 CANDIDATE: Final = 1

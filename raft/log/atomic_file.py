@@ -6,7 +6,7 @@ import os
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
-    from raft.log.disk import Disk
+    from keelfs.raft.log.disk import Disk
 
 DRAFT_SUFFIX = ".new"
 

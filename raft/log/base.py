@@ -21,14 +21,14 @@ from typing import TYPE_CHECKING
 
 import google_crc32c
 
-from raft.consensus import membership as members
-from raft.consensus.membership import Membership
-from raft.errors import LogCorrupt, Refused, Stopped
-from raft.log.atomic_file import load
-from raft.log.reserve import NO_SPACE, Reserve
+from keelfs.raft.consensus import membership as members
+from keelfs.raft.consensus.membership import Membership
+from keelfs.raft.errors import LogCorrupt, Refused, Stopped
+from keelfs.raft.log.atomic_file import load
+from keelfs.raft.log.reserve import NO_SPACE, Reserve
 
 if TYPE_CHECKING:
-    from raft.log.disk import Disk
+    from keelfs.raft.log.disk import Disk
 
 FILE_NAME = "base"
 

@@ -15,14 +15,14 @@ from typing import TYPE_CHECKING, NamedTuple
 
 import google_crc32c
 
-from raft.errors import LogCorrupt, Stopped
-from raft.log.atomic_file import load
-from raft.log.reserve import Reserve
+from keelfs.raft.errors import LogCorrupt, Stopped
+from keelfs.raft.log.atomic_file import load
+from keelfs.raft.log.reserve import Reserve
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from raft.log.disk import Disk
+    from keelfs.raft.log.disk import Disk
 
 FILE_NAME = "hard_state"
 VOTE_MAX = 64

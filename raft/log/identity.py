@@ -11,13 +11,13 @@ import uuid
 from dataclasses import asdict, dataclass
 from typing import TYPE_CHECKING
 
-from raft.errors import LogCorrupt
-from raft.log.atomic_file import load, replace
+from keelfs.raft.errors import LogCorrupt
+from keelfs.raft.log.atomic_file import load, replace
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from raft.log.disk import Disk
+    from keelfs.raft.log.disk import Disk
 
 FILE_NAME = "identity.json"
 FORMAT = 1

@@ -17,30 +17,27 @@ from __future__ import annotations
 
 import logging
 import os
+from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
 from operator import attrgetter
-from typing import TYPE_CHECKING, overload
+from typing import overload
 
 from pysyncobj.journal import Journal as PySyncObjJournal
 
-from raft.consensus import membership as members
-from raft.errors import LogCorrupt, Refused, Stopped
-from raft.log.base import Base, BaseFile, Installation
-from raft.log.disk import Disk, RealDisk
-from raft.log.hard_state import HardState, HardStateFile
-from raft.log.identity import Identity, load_identity
-from raft.log.matching import Found, match
-from raft.log.record import DATA, MARKER, MEMBERSHIP, NOOP, Entry
-from raft.log.reserve import Reserve
-from raft.log.tail import Tail
-from raft.log.terms import Terms
-from raft.log.wal import Wal, WalOptions
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
-
-    from raft.consensus.membership import Membership
-    from raft.log.spares import Housekeeper
+from keelfs.raft.consensus import membership as members
+from keelfs.raft.consensus.membership import Membership
+from keelfs.raft.errors import LogCorrupt, Refused, Stopped
+from keelfs.raft.log.base import Base, BaseFile, Installation
+from keelfs.raft.log.disk import Disk, RealDisk
+from keelfs.raft.log.hard_state import HardState, HardStateFile
+from keelfs.raft.log.identity import Identity, load_identity
+from keelfs.raft.log.matching import Found, match
+from keelfs.raft.log.record import DATA, MARKER, MEMBERSHIP, NOOP, Entry
+from keelfs.raft.log.reserve import Reserve
+from keelfs.raft.log.spares import Housekeeper
+from keelfs.raft.log.tail import Tail
+from keelfs.raft.log.terms import Terms
+from keelfs.raft.log.wal import Wal, WalOptions
 
 WAL_NAME = "wal"
 #: The first byte of pysyncobj's commands; 4 is ours. Its version command (3) is not used here.

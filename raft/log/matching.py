@@ -13,9 +13,9 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from raft.errors import LogCorrupt
-from raft.log.base import Base
-from raft.log.hard_state import VOTE_UNKNOWN, HardState
+from keelfs.raft.errors import LogCorrupt
+from keelfs.raft.log.base import Base
+from keelfs.raft.log.hard_state import VOTE_UNKNOWN, HardState
 
 SINGLE_TERM = 1  # a single node writes all entries in this term and has no hard state (local.py)
 _ADVICE = "Remove this node from the cluster, and add it again with an empty directory"

@@ -13,12 +13,10 @@ A record is a 32-byte header, the payload, and zeros up to a multiple of 8. Rule
 from __future__ import annotations
 
 import struct
-from typing import TYPE_CHECKING, Final, NamedTuple
+from collections.abc import Sequence
+from typing import Final, NamedTuple
 
 import google_crc32c
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
 
 PAYLOAD_MAX = 16 << 20
 HEADER_SIZE = 32

@@ -17,12 +17,12 @@ import os
 from itertools import pairwise
 from typing import TYPE_CHECKING, NamedTuple
 
-from raft.errors import LogCorrupt
-from raft.log.segment import FIRST_RECORD, Segment, SegmentHeader
+from keelfs.raft.errors import LogCorrupt
+from keelfs.raft.log.segment import FIRST_RECORD, Segment, SegmentHeader
 
 if TYPE_CHECKING:
-    from raft.log.disk import Disk
-    from raft.log.record import Header
+    from keelfs.raft.log.disk import Disk
+    from keelfs.raft.log.record import Header
 
 SEGMENT_SUFFIX = ".wal"
 SPARE_SUFFIX = ".spare"

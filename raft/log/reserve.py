@@ -12,10 +12,10 @@ import logging
 import os
 from typing import TYPE_CHECKING
 
-from raft.log.atomic_file import replace
+from keelfs.raft.log.atomic_file import replace
 
 if TYPE_CHECKING:
-    from raft.log.disk import Disk
+    from keelfs.raft.log.disk import Disk
 
 FILE_NAME = "reserve"
 BLOCK = 4096

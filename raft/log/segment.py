@@ -22,13 +22,13 @@ from typing import TYPE_CHECKING
 
 import google_crc32c
 
-from raft.errors import LogCorrupt
-from raft.log.record import ALIGNMENT, Entry, Header, header_at, payload_at, run_of_records
+from keelfs.raft.errors import LogCorrupt
+from keelfs.raft.log.record import ALIGNMENT, Entry, Header, header_at, payload_at, run_of_records
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-    from raft.log.disk import Disk
+    from keelfs.raft.log.disk import Disk
 
 FIRST_RECORD = 4096
 OWNER_SIZE = 16

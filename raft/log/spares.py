@@ -19,10 +19,10 @@ from collections.abc import Callable
 from concurrent.futures import Future, ThreadPoolExecutor
 from typing import TYPE_CHECKING, NamedTuple, Protocol
 
-from raft.log.recovery import SPARE_SUFFIX
+from keelfs.raft.log.recovery import SPARE_SUFFIX
 
 if TYPE_CHECKING:
-    from raft.log.disk import Disk
+    from keelfs.raft.log.disk import Disk
 
 Job = Callable[[], None]
 _ZERO_STEP = 1 << 20

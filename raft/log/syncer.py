@@ -8,17 +8,14 @@ import contextlib
 import queue
 import threading
 import time
+from collections.abc import Callable
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING
 
-from protos.latency import BOUNDS_S, BUCKETS
-from raft.log.sync_policy import AdaptivePolicy, SyncPolicy
+from keelfs.protos.latency import BOUNDS_S, BUCKETS
+from keelfs.raft.log.sync_policy import AdaptivePolicy, SyncPolicy
 
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    #: Called on the loop when a sync has ended, with the exception that it raised, if any.
-    Synced = Callable[[Exception | None], None]
+#: Called on the loop when a sync has ended, with the exception that it raised, if any.
+Synced = Callable[[Exception | None], None]
 
 
 @dataclass(slots=True)

@@ -6,12 +6,9 @@ drop entries at any time. It may also hold entries that are not durable yet.
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from collections.abc import Iterable
 
-from raft.log.record import Entry, record_size
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable
+from keelfs.raft.log.record import Entry, record_size
 
 #: Memory of an entry besides its payload: the tuple, two integers, the payload's object header.
 _OVERHEAD = 200

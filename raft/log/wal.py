@@ -19,20 +19,17 @@ from __future__ import annotations
 import errno
 import os
 import threading
+from collections.abc import Sequence
 from dataclasses import dataclass
 from itertools import pairwise
 from operator import attrgetter
-from typing import TYPE_CHECKING
 
-from raft.errors import Refused, Stopped
-from raft.log.disk import Disk, RealDisk
-from raft.log.record import KINDS, PAYLOAD_MAX, POSITION_MAX, Entry, encode_batch, record_size
-from raft.log.recovery import Recovered, recover
-from raft.log.segment import FIRST_RECORD, OWNER_SIZE, Segment, SegmentHeader
-from raft.log.spares import Housekeeper, HousekeepingThread, Spare, SparePool
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
+from keelfs.raft.errors import Refused, Stopped
+from keelfs.raft.log.disk import Disk, RealDisk
+from keelfs.raft.log.record import KINDS, PAYLOAD_MAX, POSITION_MAX, Entry, encode_batch, record_size
+from keelfs.raft.log.recovery import Recovered, recover
+from keelfs.raft.log.segment import FIRST_RECORD, OWNER_SIZE, Segment, SegmentHeader
+from keelfs.raft.log.spares import Housekeeper, HousekeepingThread, Spare, SparePool
 
 _NO_SPACE = frozenset((errno.ENOSPC, errno.EDQUOT))
 _NO_LIMIT = 1 << 62

@@ -16,25 +16,21 @@ from __future__ import annotations
 import errno
 import os
 import uuid
-from typing import TYPE_CHECKING
+from collections.abc import Callable
 
-from raft.consensus import membership as members
-from raft.errors import Refused
-from raft.log import identity as identities
-from raft.log.base import Base, BaseFile
-from raft.log.hard_state import HardState, HardStateFile
-from raft.log.journal import WAL_NAME
-from raft.log.matching import SINGLE_TERM
-from raft.log.reserve import Reserve
-from raft.log.wal import Wal, WalOptions
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from raft.consensus.membership import Member, Membership
-    from raft.log.disk import Disk
-    from raft.log.identity import Identity
-    from raft.log.spares import Housekeeper
+from keelfs.raft.consensus import membership as members
+from keelfs.raft.consensus.membership import Member, Membership
+from keelfs.raft.errors import Refused
+from keelfs.raft.log import identity as identities
+from keelfs.raft.log.base import Base, BaseFile
+from keelfs.raft.log.disk import Disk
+from keelfs.raft.log.hard_state import HardState, HardStateFile
+from keelfs.raft.log.identity import Identity
+from keelfs.raft.log.journal import WAL_NAME
+from keelfs.raft.log.matching import SINGLE_TERM
+from keelfs.raft.log.reserve import Reserve
+from keelfs.raft.log.spares import Housekeeper
+from keelfs.raft.log.wal import Wal, WalOptions
 
 STATE_NAME = "state"  # the state machine's directory
 

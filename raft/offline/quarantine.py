@@ -9,11 +9,11 @@ import logging
 import os
 from typing import TYPE_CHECKING, Final
 
-from raft.errors import LogCorrupt
-from raft.log import atomic_file
+from keelfs.raft.errors import LogCorrupt
+from keelfs.raft.log import atomic_file
 
 if TYPE_CHECKING:
-    from raft.log.disk import Disk
+    from keelfs.raft.log.disk import Disk
 
 FILE_NAME: Final = "diverged"
 _SIZE_MAX: Final = 4096

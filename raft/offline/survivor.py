@@ -18,23 +18,19 @@ import errno
 import json
 import os
 import uuid
+from collections.abc import Callable
 from dataclasses import asdict, dataclass, replace
-from typing import TYPE_CHECKING
 
-from raft.consensus import membership as members
-from raft.errors import Refused
-from raft.log import identity as identities
-from raft.log.atomic_file import replace as replace_file
-from raft.log.journal import Journal
-from raft.log.record import DATA, MEMBERSHIP, Entry
-from raft.offline import quarantine
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from raft.consensus.membership import Membership
-    from raft.log.disk import Disk
-    from raft.log.identity import Identity
+from keelfs.raft.consensus import membership as members
+from keelfs.raft.consensus.membership import Membership
+from keelfs.raft.errors import Refused
+from keelfs.raft.log import identity as identities
+from keelfs.raft.log.atomic_file import replace as replace_file
+from keelfs.raft.log.disk import Disk
+from keelfs.raft.log.identity import Identity
+from keelfs.raft.log.journal import Journal
+from keelfs.raft.log.record import DATA, MEMBERSHIP, Entry
+from keelfs.raft.offline import quarantine
 
 
 @dataclass(frozen=True, slots=True)

@@ -10,14 +10,11 @@ Pure, except for the PeerBook. The certificate's identity was checked before (pe
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
-from raft.peer.peer_book import Memory
-from raft.peer.peer_wire import PROTOCOL, Hello, Refusal
-
-if TYPE_CHECKING:
-    from raft.consensus.membership import Membership
-    from raft.peer.peer_book import PeerBook
+from keelfs.raft.consensus.membership import Membership
+from keelfs.raft.peer.peer_book import Memory, PeerBook
+from keelfs.raft.peer.peer_wire import PROTOCOL, Hello, Refusal
 
 
 class Reason:

@@ -24,16 +24,16 @@ from typing import TYPE_CHECKING, Any, Final
 
 import google_crc32c
 
-from raft.consensus.membership import NAME
-from raft.errors import LogCorrupt
-from raft.log import atomic_file
-from raft.log.reserve import Reserve
-from raft.peer.peer_wire import NONCE_SIZE, NUMBER_MAX
+from keelfs.raft.consensus.membership import NAME
+from keelfs.raft.errors import LogCorrupt
+from keelfs.raft.log import atomic_file
+from keelfs.raft.log.reserve import Reserve
+from keelfs.raft.peer.peer_wire import NONCE_SIZE, NUMBER_MAX
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from raft.log.disk import Disk
+    from keelfs.raft.log.disk import Disk
 
 FILE_NAME: Final = "peers"
 PEERS_MAX: Final = 64

@@ -20,12 +20,16 @@ import asyncio
 import contextlib
 import enum
 import socket
+import ssl
+from collections.abc import Callable
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Final, Protocol, cast
+from typing import Final, Protocol, cast
 
-from raft.peer.peer_admission import Reason
-from raft.peer.peer_wire import (
+from keelfs.raft.consensus.messages import Message
+from keelfs.raft.peer.peer_admission import Reason
+from keelfs.raft.peer.peer_wire import (
     FRAME_BYTES_MAX,
+    Control,
     FrameSplitter,
     Hello,
     Ping,
@@ -37,15 +41,8 @@ from raft.peer.peer_wire import (
     encode,
     framed,
 )
-from raft.peer.tls_session import TlsFailed, TlsSession
-
-if TYPE_CHECKING:
-    import ssl
-    from collections.abc import Callable
-
-    from raft.consensus.messages import Message
-    from raft.peer.peer_wire import Control
-    from raft.peer.verified import Verified
+from keelfs.raft.peer.tls_session import TlsFailed, TlsSession
+from keelfs.tls.verified import Verified
 
 LINGER_BYTES_MAX: Final = 64 << 10
 

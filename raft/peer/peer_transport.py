@@ -25,24 +25,24 @@ import logging
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Final
 
-from raft.consensus import messages as m
-from raft.consensus.notices import Notices
-from raft.peer.certificates import CertificateError, Principal
-from raft.peer.peer_admission import Circumstances, Reason, belongs, judge, memory_of
-from raft.peer.peer_connection import ConnectionLimits, PeerConnection, State
-from raft.peer.peer_dialer import DialTiming, PeerDialer
-from raft.peer.peer_wire import Hello, Refusal, encode
-from raft.peer.tls import TlsFiles, contexts_of, own_principal
+from keelfs.raft.consensus import messages as m
+from keelfs.raft.consensus.notices import Notices
+from keelfs.raft.peer.peer_admission import Circumstances, Reason, belongs, judge, memory_of
+from keelfs.raft.peer.peer_connection import ConnectionLimits, PeerConnection, State
+from keelfs.raft.peer.peer_dialer import DialTiming, PeerDialer
+from keelfs.raft.peer.peer_wire import Hello, Refusal, encode
+from keelfs.tls.certificates import CertificateError, Principal
+from keelfs.tls.contexts import TlsFiles, contexts_of, own_principal
 
 if TYPE_CHECKING:
     import random
     import ssl
     from collections.abc import Callable
 
-    from raft.consensus.membership import Membership
-    from raft.consensus.messages import Message
-    from raft.log.identity import Identity
-    from raft.peer.peer_book import PeerBook
+    from keelfs.raft.consensus.membership import Membership
+    from keelfs.raft.consensus.messages import Message
+    from keelfs.raft.log.identity import Identity
+    from keelfs.raft.peer.peer_book import PeerBook
 
 log = logging.getLogger(__name__)
 

@@ -1,4 +1,5 @@
-"""The wire format between nodes: the only translator between protos/peer.proto and messages.py. docs/internals/peer-protocol.md draws it.
+"""The wire format between nodes: the only translator between protos/peer.proto and messages.py.
+docs/internals/peer-protocol.md draws it.
 
 Rules:
 - One table row per kind of frame lists its fields and their bounds. They apply in both directions, so a node never sends what
@@ -20,11 +21,11 @@ from typing import Any, Final, NamedTuple, cast
 
 from google.protobuf.message import DecodeError
 
-from protos import peer_pb2 as pb
-from raft.consensus import messages as m
-from raft.consensus.membership import NAME
-from raft.errors import ReplicationError
-from raft.log.record import KINDS, PAYLOAD_MAX, Entry
+from keelfs.protos import peer_pb2 as pb
+from keelfs.raft.consensus import messages as m
+from keelfs.raft.consensus.membership import NAME
+from keelfs.raft.errors import ReplicationError
+from keelfs.raft.log.record import KINDS, PAYLOAD_MAX, Entry
 
 PROTOCOL: Final = 2
 FRAME_BYTES_MAX: Final = PAYLOAD_MAX + (2 << 20)

@@ -10,14 +10,12 @@ from __future__ import annotations
 
 import re
 import ssl
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
-from raft.errors import ReplicationError
-from raft.peer import verified
-from raft.peer.tls import peer_principal
-
-if TYPE_CHECKING:
-    from raft.peer.certificates import Principal
+from keelfs.raft.errors import ReplicationError
+from keelfs.tls import verified
+from keelfs.tls.certificates import Principal
+from keelfs.tls.contexts import peer_principal
 
 _READ_BYTES: Final = 1 << 14  # a read returns one record at most
 _REASONS: Final = {

@@ -29,16 +29,16 @@ from typing import TYPE_CHECKING, Final
 
 import google_crc32c
 
-from raft.consensus import membership as members
-from raft.consensus.messages import SnapshotMeta
-from raft.errors import ReplicationError
-from raft.log.atomic_file import DRAFT_SUFFIX
+from keelfs.raft.consensus import membership as members
+from keelfs.raft.consensus.messages import SnapshotMeta
+from keelfs.raft.errors import ReplicationError
+from keelfs.raft.log.atomic_file import DRAFT_SUFFIX
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator
 
-    from raft.consensus.membership import Membership
-    from raft.log.disk import Disk
+    from keelfs.raft.consensus.membership import Membership
+    from keelfs.raft.log.disk import Disk
 
 CHUNK_MAX: Final = 1 << 20
 PIECE_MAX: Final = 1 << 20  # the largest piece received at a time

@@ -22,8 +22,8 @@ import time
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, Protocol
 
-from raft.errors import ReplicationError, Stopped
-from raft.snapshot.snapshot_file import (
+from keelfs.raft.errors import ReplicationError, Stopped
+from keelfs.raft.snapshot.snapshot_file import (
     IncomingSnapshot,
     SnapshotDamaged,
     SnapshotHeader,
@@ -36,11 +36,11 @@ from raft.snapshot.snapshot_file import (
 if TYPE_CHECKING:
     from collections.abc import Coroutine
 
-    from raft.api import StateMachine
-    from raft.consensus.membership import Membership
-    from raft.consensus.messages import SnapshotMeta
-    from raft.log.disk import Disk
-    from raft.log.identity import Identity
+    from keelfs.raft.api import StateMachine
+    from keelfs.raft.consensus.membership import Membership
+    from keelfs.raft.consensus.messages import SnapshotMeta
+    from keelfs.raft.log.disk import Disk
+    from keelfs.raft.log.identity import Identity
 
 log = logging.getLogger(__name__)
 

@@ -2,21 +2,17 @@
 
 from __future__ import annotations
 
+from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import Any, NamedTuple
 
 import grpc
 from google.protobuf.message_factory import GetMessageClass
 from grpc_health.v1 import health_pb2
 from grpc_reflection.v1alpha import reflection_pb2
 
-from protos import activity_pb2, admin_pb2, changelog_pb2
-from tests.metaserver.stream_peer import channel
-
-if TYPE_CHECKING:
-    from collections.abc import AsyncIterator
-
-    from tests.metaserver.stream_peer import Harness
+from keelfs.protos import activity_pb2, admin_pb2, changelog_pb2
+from tests.metaserver.stream_peer import Harness, channel
 
 SERVICES = [
     one

@@ -2,21 +2,17 @@
 
 from __future__ import annotations
 
+from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
-from typing import TYPE_CHECKING, Any
+from pathlib import Path
+from typing import Any
 
-from metaserver.core import entry as ops
-from metaserver.core.access import grant as grants
-from metaserver.core.access.grant import Grant, Role
-from raft.peer.certificates import make_missing
-from raft.peer.tls import TlsFiles
-from tests.metaserver.stream_peer import Harness, serving
-
-if TYPE_CHECKING:
-    from collections.abc import AsyncIterator
-    from pathlib import Path
-
-    from tests.metaserver.stream_peer import Peer
+from keelfs.core import entry as ops
+from keelfs.core.access import grant as grants
+from keelfs.core.access.grant import Grant, Role
+from keelfs.tls.certificates import make_missing
+from keelfs.tls.contexts import TlsFiles
+from tests.metaserver.stream_peer import Harness, Peer, serving
 
 
 class Site:

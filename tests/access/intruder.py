@@ -6,16 +6,13 @@ import asyncio
 import contextlib
 import itertools
 import ssl
-from typing import TYPE_CHECKING, Any
+from collections.abc import AsyncIterator
+from typing import Any
 
-from metaserver import wire
-from protos import meta_pb2 as pb
+from keelfs.protocol import wire
+from keelfs.protos import meta_pb2 as pb
+from tests.access.granted import Site
 from tests.waiting import DEADLINE_S
-
-if TYPE_CHECKING:
-    from collections.abc import AsyncIterator
-
-    from tests.access.granted import Site
 
 #: The field of pb.Request for each type of message.
 KINDS = {field.message_type.name: field.name for field in pb.Request.DESCRIPTOR.oneofs_by_name["op"].fields}

@@ -3,16 +3,13 @@
 from __future__ import annotations
 
 import os
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import Any, NamedTuple
 
-from metaserver.core import keys
-from metaserver.core.entry import RENAME_EXCHANGE, SetAttrValid
-from protos import meta_pb2 as pb
-from tests.metaserver.stream_peer import ino_of
-
-if TYPE_CHECKING:
-    from tests.access.granted import Site
-    from tests.metaserver.stream_peer import Peer
+from keelfs.core import keys
+from keelfs.core.entry import RENAME_EXCHANGE, SetAttrValid
+from keelfs.protos import meta_pb2 as pb
+from tests.access.granted import Site
+from tests.metaserver.stream_peer import Peer, ino_of
 
 SECRET = b"secret"
 ROOT = pb.Cred(enforce=True)

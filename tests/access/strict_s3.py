@@ -7,8 +7,8 @@ import calendar
 import contextlib
 import threading
 import time
+from collections.abc import Iterator
 from http import HTTPStatus
-from typing import TYPE_CHECKING
 from urllib.parse import parse_qsl, urlsplit
 
 from botocore.auth import S3SigV4QueryAuth
@@ -17,9 +17,6 @@ from botocore.credentials import Credentials
 
 from bench.s3_server import Answer, Bucket
 from tests.integration.object_servers import KEY, SECRET
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
 
 
 def is_signed(method: str, url: str, headers: dict[str, str], region: str = "us-east-1") -> bool:

@@ -5,23 +5,21 @@ from __future__ import annotations
 import contextlib
 import errno
 import random
-from typing import TYPE_CHECKING, Any
+from pathlib import Path
+from typing import Any
 
 import pytest
 
-from metaserver.core import invariants
-from metaserver.core.access.grant import Mode, Role
-from metaserver.core.cluster import claims
-from protos import meta_pb2 as pb
-from protos.client_stream import Disconnected
+from keelfs.core import invariants
+from keelfs.core.access.grant import Mode, Role
+from keelfs.core.cluster import claims
+from keelfs.protocol.client_stream import Disconnected
+from keelfs.protos import meta_pb2 as pb
 from tests.access.admin_calls import line
 from tests.access.granted import secured
 from tests.access.samples import other_requests, requests_about, sample
 from tests.access.test_tenants import changes
 from tests.access.test_ways_out import AS_USER, Scene
-
-if TYPE_CHECKING:
-    from pathlib import Path
 
 NUMBERS = [0, 1, 2, 3, 4, 8, 16, 32, 255, 4096, -1, *(2**power - less for power in (26, 31, 32, 57, 63, 64) for less in (0, 1))]
 NAMES = [b"", b".", b"..", b"file", b"dir", b"x" * 600, b"\xff" * 255, b"\0", b"system.posix_acl_access", b"keel.rsize"]

@@ -7,33 +7,31 @@ import errno
 import json
 import os
 import random
+from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack, closing
-from typing import TYPE_CHECKING, Any
+from pathlib import Path
+from typing import Any
 
 import pytest
 
-from fuseclient.cache.attr import Attr
-from fuseclient.data import compaction
-from fuseclient.data.data_path import StoreDataPath
-from fuseclient.data.settings import DataSettings
-from fuseclient.objects import block
-from fuseclient.objects.stores import open_store
-from fuseclient.session.meta_client import MetaClient
-from fuseclient.session.slice_service import MetaSliceService
-from fuseclient.tls import Access, TlsFiles
-from fuseclient.volume_url import VolumeUrl
-from keelfs.node.bucket_keys import BucketKeys
-from metaserver.core.access.grant import Mode
-from metaserver.core.inode.inode_flags import APPEND
-from protos import meta_pb2 as pb
+from keelfs.admin.node.bucket_keys import BucketKeys
+from keelfs.client.cache.attr import Attr
+from keelfs.client.data import compaction
+from keelfs.client.data.data_path import StoreDataPath
+from keelfs.client.data.settings import DataSettings
+from keelfs.client.session.meta_client import MetaClient
+from keelfs.client.session.slice_service import MetaSliceService
+from keelfs.client.tls import Access, TlsFiles
+from keelfs.client.volume_url import VolumeUrl
+from keelfs.core.access.grant import Mode
+from keelfs.core.inode.inode_flags import APPEND
+from keelfs.objects import block
+from keelfs.objects.stores import open_store
+from keelfs.protos import meta_pb2 as pb
 from tests.access.granted import Site, secured
 from tests.access.samples import mkdir
 from tests.access.test_presigned_urls import BLOCK, contents, new_slice
 from tests.metaserver.stream_peer import ino_of
-
-if TYPE_CHECKING:
-    from collections.abc import AsyncIterator
-    from pathlib import Path
 
 SLICES_MAX = 16
 
@@ -77,8 +75,8 @@ class Log:
 
 @pytest.fixture(params=["mode", "flag"])
 async def log(tmp_path: Path, request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Log]:
-    monkeypatch.setattr("metaserver.core.data.extents.CHUNK_SLICES_MAX", SLICES_MAX)
-    monkeypatch.setattr("fuseclient.data.compaction._CROWDED_SLICES", SLICES_MAX // 2)
+    monkeypatch.setattr("keelfs.core.data.extents.CHUNK_SLICES_MAX", SLICES_MAX)
+    monkeypatch.setattr("keelfs.client.data.compaction._CROWDED_SLICES", SLICES_MAX // 2)
     async with secured(tmp_path, buckets=BucketKeys()) as site, AsyncExitStack() as stack:
         yield await Log().build(site, f"file://{tmp_path}/store", stack, request.param)
 

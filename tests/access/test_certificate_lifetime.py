@@ -5,34 +5,32 @@ from __future__ import annotations
 import asyncio
 import shutil
 import time
-from typing import TYPE_CHECKING, Any
+from collections.abc import AsyncIterator
+from pathlib import Path
+from typing import Any
 
 import pytest
 from structlog.testing import capture_logs
 
-from fuseclient.errors import FsError
-from fuseclient.session.certificate_watch import CertificateWatch
-from fuseclient.session.meta_client import MetaClient
-from fuseclient.session.token_source import TokenSource
-from fuseclient.tls import Access, TlsFiles
-from fuseclient.volume_url import VolumeUrl
 from keelfs.admin_client import AdminClient
+from keelfs.base.errors import FsError
+from keelfs.client.session.certificate_watch import CertificateWatch
+from keelfs.client.session.meta_client import MetaClient
+from keelfs.client.session.token_source import TokenSource
+from keelfs.client.tls import Access, TlsFiles
+from keelfs.client.volume_url import VolumeUrl
+from keelfs.core.access.grant import Grant, Role
+from keelfs.metaserver.access import tokens
+from keelfs.metaserver.config import ServerError
 from keelfs.metrics import catalog, endpoint
-from metaserver.access import tokens
-from metaserver.config import ServerError
-from metaserver.core.access.grant import Grant, Role
-from protos import admin_pb2, meta_pb2
-from protos.certificate_expiry import REMIND_S
-from protos.client_stream import Disconnected
-from raft.peer.ca_rotation import add_ca, drop_ca, reissue
-from raft.peer.certificates import load_certificates, make_ca, make_client, renew
+from keelfs.protocol.client_stream import Disconnected
+from keelfs.protos import admin_pb2, meta_pb2
+from keelfs.tls.ca_rotation import add_ca, drop_ca, reissue
+from keelfs.tls.certificate_expiry import REMIND_S
+from keelfs.tls.certificates import load_certificates, make_ca, make_client, renew
 from tests.access.granted import Site, secured
 from tests.metaserver.stream_peer import Peer
 from tests.waiting import until
-
-if TYPE_CHECKING:
-    from collections.abc import AsyncIterator
-    from pathlib import Path
 
 Watched = tuple[MetaClient, CertificateWatch]
 
@@ -120,7 +118,7 @@ async def test_connections_end_when_their_certificate_expires(site: Site) -> Non
 
 async def test_requests_fail_from_the_expiry_to_the_renewal(site: Site, ann: Watched, monkeypatch: pytest.MonkeyPatch) -> None:
     meta, _ = ann
-    monkeypatch.setattr("fuseclient.session.meta_client.DENIALS", 1)
+    monkeypatch.setattr("keelfs.client.session.meta_client.DENIALS", 1)
     renew(site.certs / "ann.crt", days=1, clock=lambda: time.time() - 2 * 86400)
     meta.reconnect("the certificate has expired")
     request = meta_pb2.Request(getattr=meta_pb2.GetAttr(ino=meta.root))

@@ -6,35 +6,33 @@ from __future__ import annotations
 
 import itertools
 import time
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import pytest
 
-from keelfs.commands import status
-from keelfs.node.cluster_view import stall_warnings
-from metaserver import wire
-from metaserver.core import entry as ops
-from metaserver.core import machine
-from metaserver.limits import budgets, conduct, stalls, watchdog
-from metaserver.limits.conduct import Conduct
-from metaserver.limits.watchdog import WATCHDOG, Stalled
-from metaserver.replica import stepwise
-from metaserver.replica.applier import Applier, Proposal
-from metaserver.session import acknowledgements
-from metaserver.session.queries import Queries
-from metaserver.session.streams import CACHES_AGAIN, UNCACHED
-from metaserver.store.memory_store import MemoryStore
-from protos import admin_pb2
-from protos import meta_pb2 as pb
-from protos.client_stream import Disconnected
-from raft.api import UNFINISHED
+from keelfs.admin.node.cluster_view import stall_warnings
+from keelfs.cli.commands import status
+from keelfs.core import entry as ops
+from keelfs.core import machine
+from keelfs.metaserver.limits import budgets, conduct, stalls, watchdog
+from keelfs.metaserver.limits.conduct import Conduct
+from keelfs.metaserver.limits.watchdog import WATCHDOG, Stalled
+from keelfs.metaserver.replica import stepwise
+from keelfs.metaserver.replica.applier import Applier, Proposal
+from keelfs.metaserver.session import acknowledgements
+from keelfs.metaserver.session.queries import Queries
+from keelfs.metaserver.session.streams import CACHES_AGAIN, UNCACHED
+from keelfs.metaserver.store.memory_store import MemoryStore
+from keelfs.protocol import wire
+from keelfs.protocol.client_stream import Disconnected
+from keelfs.protos import admin_pb2
+from keelfs.protos import meta_pb2 as pb
+from keelfs.raft.api import UNFINISHED
+from tests.access.granted import Site
 from tests.access.test_limits import live, survey
 from tests.access.test_token_shares import claim, site
 from tests.metaserver.stream_peer import ino_of
 from tests.waiting import until
-
-if TYPE_CHECKING:
-    from tests.access.granted import Site
 
 __all__ = ["site"]
 

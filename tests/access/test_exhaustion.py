@@ -6,28 +6,24 @@ import asyncio
 import contextlib
 import errno
 import ssl
-from typing import TYPE_CHECKING, Any
+from collections.abc import AsyncIterator
+from pathlib import Path
+from typing import Any
 
 import pytest
 
-from metaserver.port.client_port import FramedListener
-from metaserver.port.listener import PortLimits
-from metaserver.session.streams import STARTING
-from protos import meta_pb2 as pb
-from protos.framing import MAGIC, framed
-from raft.errors import Refused
-from raft.peer.certificates import make_missing
+from keelfs.metaserver.port.client_port import FramedListener
+from keelfs.metaserver.port.listener import PortLimits
+from keelfs.metaserver.session.streams import STARTING
+from keelfs.protos import meta_pb2 as pb
+from keelfs.protos.framing import MAGIC, framed
+from keelfs.raft.errors import Refused
+from keelfs.tls.certificates import make_missing
 from tests.access.admin_calls import line
-from tests.access.granted import secured
+from tests.access.granted import Site, secured
 from tests.access.intruder import intrude
 from tests.metaserver.stream_peer import ino_of
 from tests.waiting import until
-
-if TYPE_CHECKING:
-    from collections.abc import AsyncIterator
-    from pathlib import Path
-
-    from tests.access.granted import Site
 
 
 @pytest.fixture

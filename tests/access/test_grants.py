@@ -12,16 +12,16 @@ from hypothesis import given
 from hypothesis import strategies as st
 from structlog.testing import capture_logs
 
-from metaserver.access import policy as policies
-from metaserver.access.caller import Caller
-from metaserver.access.policy import Denied, Policy
-from metaserver.core import entry as ops
-from metaserver.core import keys, machine
-from metaserver.core.access import grant as grants
-from metaserver.core.access import grant_table
-from metaserver.core.access.grant import Grant, Mode, Role
-from metaserver.core.errors import FsError
-from metaserver.store.memory_store import MemoryStore
+from keelfs.core import entry as ops
+from keelfs.core import keys, machine
+from keelfs.core.access import grant as grants
+from keelfs.core.access import grant_table
+from keelfs.core.access.grant import Grant, Mode, Role
+from keelfs.core.errors import FsError
+from keelfs.metaserver.access import policy as policies
+from keelfs.metaserver.access.caller import Caller
+from keelfs.metaserver.access.policy import Denied, Policy
+from keelfs.metaserver.store.memory_store import MemoryStore
 
 IDS = st.lists(st.integers(0, 3), min_size=1, unique=True).map(tuple)
 WHO = (

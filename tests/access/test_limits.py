@@ -6,33 +6,29 @@ import asyncio
 import contextlib
 import errno
 import itertools
+from collections.abc import AsyncIterator, Callable
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from pathlib import Path
+from typing import Any
 
 import grpc
 import pytest
 from grpc_health.v1 import health_pb2, health_pb2_grpc
 
-from metaserver import wire
-from metaserver.core import invariants
-from metaserver.core.lock.locks import F_WRLCK
-from metaserver.limits import budgets, turns
-from metaserver.limits.turns import SHARED, Lane, Share
-from metaserver.port.listener import PortLimits
-from metaserver.session import attachments, lease_period, lock_counts, open_files, sessions
-from metaserver.session.requests import RESULTS_MAX
-from metaserver.session.streams import BACKLOG_PAUSE_BYTES, OVERFULL, OVERWATCHED, SLOW, UNACKNOWLEDGED, Stream
-from protos import meta_pb2 as pb
-from protos.client_stream import Disconnected
-from tests.access.granted import secured
+from keelfs.core import invariants
+from keelfs.core.lock.locks import F_WRLCK
+from keelfs.metaserver.limits import budgets, turns
+from keelfs.metaserver.limits.turns import SHARED, Lane, Share
+from keelfs.metaserver.port.listener import PortLimits
+from keelfs.metaserver.session import attachments, lease_period, lock_counts, open_files, sessions
+from keelfs.metaserver.session.requests import RESULTS_MAX
+from keelfs.metaserver.session.streams import BACKLOG_PAUSE_BYTES, OVERFULL, OVERWATCHED, SLOW, UNACKNOWLEDGED, Stream
+from keelfs.protocol import wire
+from keelfs.protocol.client_stream import Disconnected
+from keelfs.protos import meta_pb2 as pb
+from tests.access.granted import Site, secured
 from tests.access.samples import mkdir
 from tests.metaserver.stream_peer import Peer, channel, ino_of
-
-if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Callable
-    from pathlib import Path
-
-    from tests.access.granted import Site
 
 
 @pytest.fixture
@@ -262,7 +258,7 @@ async def test_an_old_seq_with_another_operation_has_no_effect(site: Site) -> No
 
 
 async def test_a_name_gets_half_of_the_admin_port(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("metaserver.port.descriptors._ADMIN", PortLimits(settled=4))
+    monkeypatch.setattr("keelfs.metaserver.port.descriptors._ADMIN", PortLimits(settled=4))
     async with secured(tmp_path) as site, contextlib.AsyncExitStack() as stack:
         await site.grant("greedy")
 

@@ -7,13 +7,13 @@ from contextlib import asynccontextmanager
 
 import pytest
 
-from metaserver.core.access import grant_table
-from metaserver.core.access.grant import Mode, Role
-from metaserver.core.cluster import succession
-from metaserver.mirror import takeover
-from protos import meta_pb2 as pb
-from raft.peer.certificates import make_node
-from raft.peer.tls import TlsFiles
+from keelfs.core.access import grant_table
+from keelfs.core.access.grant import Mode, Role
+from keelfs.core.cluster import succession
+from keelfs.metaserver.mirror import takeover
+from keelfs.protos import meta_pb2 as pb
+from keelfs.tls.certificates import make_node
+from keelfs.tls.contexts import TlsFiles
 from tests.access.admin_calls import Failure, line
 from tests.access.granted import Site, secured
 from tests.metaserver.mirrored import copied, equal

@@ -3,22 +3,19 @@
 from __future__ import annotations
 
 import errno
-from typing import TYPE_CHECKING
+from pathlib import Path
 
 import pytest
 
-from fuseclient.session.terms import Terms
-from metaserver import wire
-from metaserver.access.guard import RULES
-from metaserver.core.access.grant import Mode, Role
-from protos import meta_pb2 as pb
+from keelfs.client.session.terms import Terms
+from keelfs.core.access.grant import Mode, Role
+from keelfs.metaserver.access.guard import RULES
+from keelfs.protocol import wire
+from keelfs.protos import meta_pb2 as pb
 from tests.access.granted import Site, secured
 from tests.access.intruder import KINDS, Intruder, intrude
 from tests.access.samples import MISSING, mkdir, other_requests, requests_about, sample, state, write
 from tests.metaserver.stream_peer import Peer, ino_of
-
-if TYPE_CHECKING:
-    from pathlib import Path
 
 EVERY = requests_about(MISSING, MISSING, 0) | other_requests(MISSING)
 APPENDS = {

@@ -5,25 +5,23 @@ from __future__ import annotations
 import asyncio
 import errno
 import time
-from typing import TYPE_CHECKING, Any
+from collections.abc import AsyncIterator
+from pathlib import Path
+from typing import Any
 
 import pytest
 
-from metaserver.core import entry as ops
-from metaserver.core import machine, reads
-from metaserver.core.model import Limits
-from metaserver.core.tree import trash
-from metaserver.lease.footprint import CHANGE_BYTES, WINDOW_BYTES
-from protos import meta_pb2 as pb
+from keelfs.core import entry as ops
+from keelfs.core import machine, reads
+from keelfs.core.footprint import CHANGE_BYTES, WINDOW_BYTES
+from keelfs.core.model import Limits
+from keelfs.core.tree import trash
+from keelfs.protos import meta_pb2 as pb
 from tests.access.admin_calls import line
 from tests.access.granted import secured
 from tests.access.intruder import Intruder, intrude
 from tests.access.test_ways_out import Scene
 from tests.metaserver.stream_peer import ino_of
-
-if TYPE_CHECKING:
-    from collections.abc import AsyncIterator
-    from pathlib import Path
 
 LEASES = {"leases": True, "acknowledges": True}
 MIB = 1 << 20

@@ -3,17 +3,14 @@
 from __future__ import annotations
 
 import errno
-from typing import TYPE_CHECKING
+from pathlib import Path
 
-from fuseclient.cache.attr import Attr
-from metaserver.core.entry import RENAME_EXCHANGE, RENAME_NOREPLACE
-from protos import meta_pb2 as pb
+from keelfs.client.cache.attr import Attr
+from keelfs.core.entry import RENAME_EXCHANGE, RENAME_NOREPLACE
+from keelfs.protos import meta_pb2 as pb
 from tests.access.granted import secured
 from tests.access.test_ways_out import Scene
 from tests.metaserver.stream_peer import ino_of
-
-if TYPE_CHECKING:
-    from pathlib import Path
 
 
 async def test_only_own_entries_are_listed_and_restored(tmp_path: Path) -> None:

@@ -12,49 +12,47 @@ import os
 import random
 import time
 import uuid
+from collections.abc import AsyncIterator, Iterator
 from contextlib import AsyncExitStack, closing
-from typing import TYPE_CHECKING, Any
+from pathlib import Path
+from typing import Any
 from urllib.parse import parse_qsl, urlsplit
 
 import grpc
 import pytest
 
-from fuseclient.cache.attr import Attr
-from fuseclient.data import compaction
-from fuseclient.data.data_path import StoreDataPath
-from fuseclient.data.settings import DataSettings
-from fuseclient.data.url_source import UrlSource
-from fuseclient.errors import FsError
-from fuseclient.keys.encryption import Encryption
-from fuseclient.keys.key_source import KeySource
-from fuseclient.keys.keyring import unlocked_keyring
-from fuseclient.objects import block, ownership
-from fuseclient.objects.object_store import ObjectStoreError
-from fuseclient.objects.s3 import Bucket, S3Store
-from fuseclient.objects.signing import put_headers
-from fuseclient.objects.volume_store import VolumeStore
-from fuseclient.session.meta_client import MetaClient
-from fuseclient.session.slice_service import MetaSliceService
-from fuseclient.tls import Access, TlsFiles
-from fuseclient.volume_url import VolumeUrl
-from keelfs.node.bucket_keys import BucketKeys
-from metaserver.admin.dumps import beginning
-from metaserver.core import reads
-from metaserver.core.access.grant import Mode
-from metaserver.core.entry import SetAttrValid
-from protos import admin_pb2, dump_pb2
-from protos import meta_pb2 as pb
-from protos.url_limits import BLOCKS_MAX, REQUESTS_MAX, URL_LIFE_S
+from keelfs.admin.node.bucket_keys import BucketKeys
+from keelfs.base.errors import FsError
+from keelfs.client.cache.attr import Attr
+from keelfs.client.data import compaction
+from keelfs.client.data.data_path import StoreDataPath
+from keelfs.client.data.keyring import unlocked_keyring
+from keelfs.client.data.settings import DataSettings
+from keelfs.client.data.url_source import UrlSource
+from keelfs.client.session.meta_client import MetaClient
+from keelfs.client.session.slice_service import MetaSliceService
+from keelfs.client.tls import Access, TlsFiles
+from keelfs.client.volume_url import VolumeUrl
+from keelfs.core import reads
+from keelfs.core.access.grant import Mode
+from keelfs.core.entry import SetAttrValid
+from keelfs.metaserver.admin.dumps import beginning
+from keelfs.objects import block, ownership
+from keelfs.objects.encryption import Encryption
+from keelfs.objects.key_source import KeySource
+from keelfs.objects.object_store import ObjectStoreError
+from keelfs.objects.s3 import Bucket, S3Store
+from keelfs.objects.signing import put_headers
+from keelfs.objects.volume_store import VolumeStore
+from keelfs.protos import admin_pb2, dump_pb2
+from keelfs.protos import meta_pb2 as pb
+from keelfs.protos.url_limits import BLOCKS_MAX, REQUESTS_MAX, URL_LIFE_S
 from tests.access.granted import Site, secured
 from tests.access.samples import mkdir
 from tests.access.strict_s3 import StrictBucket, is_signed, strict_s3
 from tests.integration.object_servers import CREDENTIALS
 from tests.metaserver.stream_peer import Peer, ino_of
 from tests.waiting import until
-
-if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Iterator
-    from pathlib import Path
 
 BLOCK = 64 << 10
 REAL_PORT = os.environ.get("KEELFS_TEST_S3_PORT")
@@ -133,8 +131,8 @@ def s3(monkeypatch: pytest.MonkeyPatch) -> Iterator[StrictBucket]:
 
 @pytest.fixture
 async def scene(tmp_path: Path, s3: StrictBucket, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Scene]:
-    monkeypatch.setattr("metaserver.data.deleter.INTERVAL_S", 0.02)
-    monkeypatch.setattr("metaserver.session.delete_leases.CLAIM_S", 0.0)
+    monkeypatch.setattr("keelfs.metaserver.data.deleter.INTERVAL_S", 0.02)
+    monkeypatch.setattr("keelfs.metaserver.session.delete_leases.CLAIM_S", 0.0)
     async with secured(tmp_path, buckets=BucketKeys(), delete_delay_s=0.0) as site, AsyncExitStack() as stack:
         yield await Scene().build(site, f"s3://{uuid.uuid4().hex}/a+b?endpoint=http://127.0.0.1:{REAL_PORT or s3.port}", stack)
 

@@ -7,11 +7,11 @@ import json
 import grpc
 import pytest
 
-from metaserver.access import call_rules
-from metaserver.admin import gate
-from metaserver.core.access.grant import Mode, Role
-from protos import meta_pb2
-from protos.admin_pb2 import Quota
+from keelfs.core.access.grant import Mode, Role
+from keelfs.metaserver.access import call_rules
+from keelfs.metaserver.admin import gate
+from keelfs.protos import meta_pb2
+from keelfs.protos.admin_pb2 import Quota
 from tests.access.admin_calls import METHODS, SERVICES, Failure, is_denied, line, outcome_of
 from tests.access.granted import secured
 from tests.waiting import until

@@ -6,8 +6,8 @@ from types import SimpleNamespace
 
 import pytest
 
-from metaserver.core.access.grant import Mode
-from protos import meta_pb2 as pb
+from keelfs.core.access.grant import Mode
+from keelfs.protos import meta_pb2 as pb
 from tests.access.admin_calls import Failure, is_denied, line, outcome_of
 from tests.access.granted import secured
 from tests.metaserver.stream_peer import ino_of

@@ -7,36 +7,30 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import errno
+from collections.abc import AsyncIterator
 from functools import partial
-from typing import TYPE_CHECKING
+from pathlib import Path
 
 import pytest
 from hpack import Encoder
 
-from metaserver import wire
-from metaserver.limits import budgets, turns
-from metaserver.limits.owners import Owner, excess
-from metaserver.limits.turns import ALONE, SHARED, Lane, Share
-from metaserver.port import admin_port
-from metaserver.port.request_heads import PREFACE, SETTINGS
-from metaserver.session import open_files
-from metaserver.session.streams import OVERFULL, Stream
-from protos import meta_pb2 as pb
-from protos.client_stream import Disconnected
-from raft.peer.tls import TlsFiles, contexts_of
-from tests.access.granted import secured
+from keelfs.metaserver.limits import budgets, turns
+from keelfs.metaserver.limits.owners import Owner, excess
+from keelfs.metaserver.limits.turns import ALONE, SHARED, Lane, Share
+from keelfs.metaserver.port import admin_port
+from keelfs.metaserver.port.request_heads import PREFACE, SETTINGS
+from keelfs.metaserver.session import open_files
+from keelfs.metaserver.session.streams import OVERFULL, Stream
+from keelfs.protocol import wire
+from keelfs.protocol.client_stream import Disconnected
+from keelfs.protos import meta_pb2 as pb
+from keelfs.tls.contexts import TlsFiles, contexts_of
+from tests.access.granted import Site, secured
 from tests.access.samples import mkdir
 from tests.access.test_limits import live, survey
 from tests.access.test_tokens import LIMIT, signed
-from tests.metaserver.stream_peer import ino_of
+from tests.metaserver.stream_peer import Peer, ino_of
 from tests.waiting import until
-
-if TYPE_CHECKING:
-    from collections.abc import AsyncIterator
-    from pathlib import Path
-
-    from tests.access.granted import Site
-    from tests.metaserver.stream_peer import Peer
 
 
 @pytest.fixture

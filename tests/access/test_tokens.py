@@ -9,34 +9,30 @@ import json
 import random
 import ssl
 import time
-from typing import TYPE_CHECKING, Any
+from collections.abc import AsyncIterator
+from pathlib import Path
+from typing import Any
 
 import jwt
 import pytest
 from structlog.testing import capture_logs
 
-from fuseclient.errors import ClientError
-from fuseclient.session import terms
-from fuseclient.session.token_source import TokenSource
-from fuseclient.tls import Access, TlsFiles
-from metaserver.access import permits, tokens
-from metaserver.access.guard import RULES
-from metaserver.access.policy import Denied
-from metaserver.core.access.grant import Mode, Role
-from metaserver.session import lease_period
-from protos import meta_pb2 as pb
-from protos.client_stream import Disconnected
-from protos.lease_times import LEASE_MAX_S
-from raft.peer.certificates import make_client, make_missing
-from tests.access.granted import secured
+from keelfs.base.errors import ClientError
+from keelfs.client.session import terms
+from keelfs.client.session.token_source import TokenSource
+from keelfs.client.tls import Access, TlsFiles
+from keelfs.core.access.grant import Mode, Role
+from keelfs.metaserver.access import permits, tokens
+from keelfs.metaserver.access.guard import RULES
+from keelfs.metaserver.access.policy import Denied
+from keelfs.metaserver.session import lease_period
+from keelfs.protocol.client_stream import Disconnected
+from keelfs.protos import meta_pb2 as pb
+from keelfs.protos.lease_times import LEASE_MAX_S
+from keelfs.tls.certificates import make_client, make_missing
+from tests.access.granted import Site, secured
 from tests.metaserver.stream_peer import Peer, ino_of
 from tests.waiting import until
-
-if TYPE_CHECKING:
-    from collections.abc import AsyncIterator
-    from pathlib import Path
-
-    from tests.access.granted import Site
 
 LIMIT = {"name": "team", "role": "mount", "volume": "vol", "path": "team"}
 GARBAGE = (None, True, -1, 10**400, 1.5, float("nan"), "", "\ud800", "a/b", [], [[]], [7], ["AAAA"], {}, {"a": {}})

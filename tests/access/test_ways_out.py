@@ -7,24 +7,22 @@ import errno
 import os
 import re
 import time
-from typing import TYPE_CHECKING, Any
+from collections.abc import AsyncIterator
+from pathlib import Path
+from typing import Any
 
 import pytest
 
-from metaserver.core import entry as ops
-from metaserver.core import keys, reads
-from metaserver.core.access.grant import Mode
-from metaserver.core.entry import SetAttrValid
-from protos import meta_pb2 as pb
+from keelfs.core import entry as ops
+from keelfs.core import keys, reads
+from keelfs.core.access.grant import Mode
+from keelfs.core.entry import SetAttrValid
+from keelfs.protos import meta_pb2 as pb
 from tests.access.granted import Site, secured
 from tests.access.intruder import Intruder, intrude
 from tests.access.samples import MISSING, SECRET, Sample, mkdir, other_requests, requests_about, sample, state, write
 from tests.metaserver.stream_peer import Peer, ino_of
 from tests.waiting import until
-
-if TYPE_CHECKING:
-    from collections.abc import AsyncIterator
-    from pathlib import Path
 
 AS_USER: dict[str, Any] = {"users": (1000,), "groups": (100,), "squash": True}
 

@@ -6,14 +6,12 @@ import asyncio
 import re
 import urllib.request
 from pathlib import Path
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
 
 from prometheus_client.parser import text_string_to_metric_families
 
+from keelfs.metaserver.server import Server
 from keelfs.metrics import catalog, endpoint
-
-if TYPE_CHECKING:
-    from metaserver.server import Server
 
 DOCUMENT = Path(__file__).resolve().parents[2] / "docs" / "reference" / "metrics.md"
 

@@ -9,18 +9,18 @@ import math
 import pytest
 
 from bench.sessions.reports import latency
-from keelfs.node import certificate_use
-from metaserver.activity import hints, history, leader_activity
-from metaserver.activity.leader_activity import Load
-from metaserver.activity.mount_reports import Moment, Sums
-from metaserver.admin.status import version
-from metaserver.core.access.grant import Role
-from metaserver.core.model import Session
-from metaserver.lease import table
-from metaserver.session import lease_period
-from metaserver.session.sessions import LiveSession
-from protos import meta_pb2
-from raft.log import atomic_file
+from keelfs.admin.node import certificate_use
+from keelfs.core.access.grant import Role
+from keelfs.core.model import Session
+from keelfs.metaserver.activity import hints, history, leader_activity
+from keelfs.metaserver.activity.leader_activity import Load
+from keelfs.metaserver.activity.mount_reports import Moment, Sums
+from keelfs.metaserver.admin.status import version
+from keelfs.metaserver.lease import table
+from keelfs.metaserver.session import lease_period
+from keelfs.metaserver.session.sessions import LiveSession
+from keelfs.protos import meta_pb2
+from keelfs.raft.log import atomic_file
 from tests.access.admin_calls import line
 from tests.access.granted import secured
 from tests.activity.scraping import scrape
@@ -36,7 +36,7 @@ def lasting_window(monkeypatch):
     monkeypatch.setattr(leader_activity, "_SLOTS", 100)
     monkeypatch.setattr(leader_activity, "REPORT_GAP_S", 0)
     monkeypatch.setattr(leader_activity, "REPORTS_PER_S", math.inf)
-    monkeypatch.setattr("metaserver.activity.sampler.RUN", 1000)
+    monkeypatch.setattr("keelfs.metaserver.activity.sampler.RUN", 1000)
 
 
 def counts(rates, reply):
@@ -156,7 +156,7 @@ async def test_directories_and_hints_show_an_operator_no_names(tmp_path, monkeyp
 
 async def test_directories_leave_the_window(tmp_path, monkeypatch):
     monkeypatch.setattr(leader_activity, "_SLOTS", 4)
-    monkeypatch.setattr("metaserver.activity.directories.FOLLOWED_PER_VOLUME_MAX", 2)
+    monkeypatch.setattr("keelfs.metaserver.activity.directories.FOLLOWED_PER_VOLUME_MAX", 2)
     async with serving(tmp_path) as harness:
         peer, sampled = await harness.peer(), harness.server.leader_state.activity.directories
         for name in (b"first", b"second"):  # the second has room only if the first is forgotten
@@ -249,7 +249,7 @@ async def test_a_brief_status_counts_sessions_and_lists_only_the_expiring_ones(t
         brief, whole = await call.ok("Admin.Status", brief=True), await call.ok("Admin.Status")
         assert (len(brief.sessions), len(whole.sessions), dict(brief.sessions_by_ca)) == (0, 2, {whole.ca: 2})
         assert certificate_use.of_nodes([brief]) == certificate_use.of_nodes([whole])
-        monkeypatch.setattr("protos.certificate_expiry.is_near", lambda *_: True)
+        monkeypatch.setattr("keelfs.tls.certificate_expiry.is_near", lambda *_: True)
         assert len((await call.ok("Admin.Status", brief=True)).sessions) == 2
 
 

@@ -9,14 +9,14 @@ from collections import Counter
 import pytest
 
 from bench.sessions.reports import latency
-from metaserver.activity import history
-from metaserver.activity.directories import Growth, explaining
-from metaserver.activity.history import Sample
-from metaserver.activity.mount_reports import GAUGE_MAX, REPORT_BYTES_MAX, TEXT_CHARS_MAX, MountReports
-from metaserver.activity.sampler import RUN, Sampler
-from metaserver.core.model import Settings
-from protos.latency import BUCKETS
-from protos.report_pb2 import Latency, MountReport
+from keelfs.core.model import Settings
+from keelfs.metaserver.activity import history
+from keelfs.metaserver.activity.directories import Growth, explaining
+from keelfs.metaserver.activity.history import Sample
+from keelfs.metaserver.activity.mount_reports import GAUGE_MAX, REPORT_BYTES_MAX, TEXT_CHARS_MAX, MountReports
+from keelfs.metaserver.activity.sampler import RUN, Sampler
+from keelfs.protos.latency import BUCKETS
+from keelfs.protos.report_pb2 import Latency, MountReport
 
 
 def test_few_events_are_all_samples() -> None:

@@ -11,15 +11,15 @@ import urllib.error
 import pytest
 
 from bench.sessions.reports import latency
+from keelfs.core import entry as ops
+from keelfs.core.cluster import mirror
+from keelfs.metaserver.activity import totals
+from keelfs.metaserver.activity.tally import Tally
 from keelfs.metrics import catalog, endpoint
 from keelfs.metrics.metric import Group, Metric
-from metaserver.activity import totals
-from metaserver.activity.tally import Tally
-from metaserver.core import entry as ops
-from metaserver.core.cluster import mirror
-from protos import meta_pb2
-from protos.client_stream import Disconnected
-from protos.report_pb2 import Latency
+from keelfs.protocol.client_stream import Disconnected
+from keelfs.protos import meta_pb2
+from keelfs.protos.report_pb2 import Latency
 from tests.access.admin_calls import line
 from tests.access.granted import secured
 from tests.activity.scraping import Row, documented, scrape, scrape_at

@@ -6,13 +6,13 @@ import socket
 
 import pytest
 
-from fuseclient.errors import ClientError
+from keelfs.admin.doctor import facts
+from keelfs.admin.doctor.rules import mount
+from keelfs.admin.doctor.scope import scope_of
 from keelfs.admin_client import client_for
-from keelfs.doctor import facts
-from keelfs.doctor.rules import mount
-from keelfs.doctor.scope import scope_of
-from keelfs.exit_codes import ExitCode
-from raft.peer.certificates import make_client
+from keelfs.base.errors import ClientError
+from keelfs.base.exit_codes import ExitCode
+from keelfs.tls.certificates import make_client
 from tests.cluster import keelfs
 from tests.keelfs.test_cli_grant import authority_in
 

@@ -11,11 +11,11 @@ from pathlib import Path
 import pytest
 
 from bench.sessions.reports import host_of
-from fuseclient.volume_url import VolumeUrl
-from keelfs.node.embedded import free_ports
-from keelfs.settings import settings
-from protos import activity_pb2, meta_pb2
-from protos.framing import MAGIC, PING, framed
+from keelfs.admin.node.embedded import free_ports
+from keelfs.client.volume_url import VolumeUrl
+from keelfs.config.settings import settings
+from keelfs.protos import activity_pb2, meta_pb2
+from keelfs.protos.framing import MAGIC, PING, framed
 from tests.activity.scraping import scrape_at
 from tests.cluster import Cluster
 from tests.many_sessions import many_sessions

@@ -13,27 +13,24 @@ import struct
 import subprocess
 import sys
 import termios
-from typing import TYPE_CHECKING
+from collections.abc import Iterator
 
 import pytest
 
 from bench.sessions.reports import host_of
+from keelfs.admin.node import cluster_view
+from keelfs.admin.node.embedded import free_ports
+from keelfs.base.exit_codes import ExitCode
+from keelfs.cli.top import readings, screen
 from keelfs.dashboard import pages
-from keelfs.exit_codes import ExitCode
-from keelfs.node import cluster_view
-from keelfs.node.embedded import free_ports
-from keelfs.top import readings, screen
-from metaserver.activity import activity_service, hints
-from protos import activity_pb2 as pb
+from keelfs.metaserver.activity import activity_service, hints
+from keelfs.protos import activity_pb2 as pb
 from tests.activity.scraping import documented, scrape_at
 from tests.cluster import Cluster, Process
 from tests.keelfs.fake_admin import FakeCluster, admin_of
 from tests.many_sessions import many_sessions
 from tests.test_docs_operating import documented as json_keys
 from tests.waiting import wait_for
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
 
 HOSTILE = "\x1b[2J\n[bold]名前" * 20
 SESSIONS = 5

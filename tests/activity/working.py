@@ -2,14 +2,11 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
-from protos import meta_pb2
-from protos.report_pb2 import MountReport
-from tests.metaserver.stream_peer import ino_of
-
-if TYPE_CHECKING:
-    from tests.metaserver.stream_peer import Peer
+from keelfs.protos import meta_pb2
+from keelfs.protos.report_pb2 import MountReport
+from tests.metaserver.stream_peer import Peer, ino_of
 
 
 async def report(peer: Peer, *, detach: bool = False, **fields: Any) -> None:

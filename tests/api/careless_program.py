@@ -55,7 +55,7 @@ class Dataset:
 
 
 if __name__ == "__main__":
-    assert not loaded("fuseclient", "asyncio")
+    assert not loaded("keelfs.client", "asyncio")
     before = handlers()
     atexit.register(write_at_exit)
     volume = keelfs.Volume(sys.argv[1])

@@ -7,12 +7,14 @@ import errno
 import os
 import random
 import shutil
-from typing import TYPE_CHECKING, Any
+from pathlib import Path
+from typing import Any
 
 import pytest
 
 import keelfs
-from raft.peer.certificates import make_client
+from keelfs.api.client import Client
+from keelfs.tls.certificates import make_client
 from tests.access.strict_s3 import strict_s3
 from tests.cluster import Cluster
 from tests.fuse.test_fuse_grants import Team, error_of
@@ -21,11 +23,6 @@ from tests.integration.object_servers import CREDENTIALS
 from tests.integration.test_presigned_mounts import NO_KEYS, place
 from tests.keelfs.test_cli_grant import authority_in
 from tests.waiting import wait_for
-
-if TYPE_CHECKING:
-    from pathlib import Path
-
-    from keelfs.api.client import Client
 
 DATA = random.Random(2).randbytes(5 << 20)
 

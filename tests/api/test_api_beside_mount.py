@@ -10,7 +10,9 @@ import errno
 import os
 import random
 import stat
-from typing import TYPE_CHECKING, Any, Final
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any, Final
 
 import pytest
 
@@ -18,10 +20,6 @@ import keelfs
 from keelfs.api.xattrs import acl_name, acl_value
 from tests.fuse.file_calls import rename
 from tests.fuse.users import USERS, User, as_user
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-    from pathlib import Path
 
 ROOT: Final = User(0, 0)
 NOREPLACE: Final = 1

@@ -15,21 +15,19 @@ import subprocess
 import threading
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import pytest
 
 import keelfs
-from fuseclient.objects.object_store import ObjectDenied
 from keelfs.api.admin import Quota
+from keelfs.api.client import Client
 from keelfs.api.options import Options, config_of
 from keelfs.api.runner import runner
-from metaserver.pidfd import pidfd_open
+from keelfs.base.pidfd import pidfd_open
+from keelfs.objects.object_store import ObjectDenied
+from tests.cluster import Cluster
 from tests.waiting import DEADLINE_S, until, wait_for
-
-if TYPE_CHECKING:
-    from keelfs.api.client import Client
-    from tests.cluster import Cluster
 
 LARGE = random.Random(1).randbytes((9 << 20) + 123)  # three parts, and three blocks
 
@@ -227,8 +225,8 @@ def test_a_store_that_refuses_is_explained(url: str, monkeypatch: pytest.MonkeyP
     def refuse(*_: object) -> None:
         raise ObjectDenied("no.")
 
-    monkeypatch.setattr("fuseclient.assembly.VolumeStore.probe", refuse)
-    monkeypatch.setattr("fuseclient.assembly.is_local", lambda _: is_local)
+    monkeypatch.setattr("keelfs.client.assembly.VolumeStore.probe", refuse)
+    monkeypatch.setattr("keelfs.client.assembly.is_local", lambda _: is_local)
     with pytest.raises(PermissionError, match=rf"does not work: no\. .*{advice}"):
         keelfs.Volume(url)
 
@@ -433,7 +431,7 @@ def test_cancelled_calls_leave_nothing_open_and_no_stale_cache(cluster: Cluster,
 
 def test_no_module_that_the_api_may_load_logs_past_the_clients_logger() -> None:
     """structlog's own loggers print, unless the program has configured them."""
-    top = Path(keelfs.__file__).parent.parent / "fuseclient"
+    top = Path(keelfs.__file__).parent / "client"
     only_mounts = ("kernel/", "takeover/", "passthrough/", "mount.py", "pyfuse3_driver.py", "group/standalone.py", "log.py")
     direct = [str(path.relative_to(top)) for path in top.rglob("*.py") if "import structlog" in path.read_text()]
     assert [name for name in direct if not name.startswith(only_mounts)] == []

@@ -15,25 +15,21 @@ import signal
 import subprocess
 import sys
 import threading
+from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
-from typing import TYPE_CHECKING
+from pathlib import Path
 from unittest import mock
 
 import pytest
 
 import keelfs
 from keelfs.api import runner
+from keelfs.api.client import Client
 from tests.api import careless_program
 from tests.api.careless_program import DATA
+from tests.cluster import Cluster
 from tests.fuse.users import User, as_user, refusal_to
 from tests.waiting import DEADLINE_S, wait_for
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-    from pathlib import Path
-
-    from keelfs.api.client import Client
-    from tests.cluster import Cluster
 
 ROOT = User(0, 0)
 

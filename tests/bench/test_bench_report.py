@@ -110,9 +110,9 @@ def test_three_nodes_may_cost_twice_the_cpu_of_one(cpu, verdict):
 
 def test_samples_count_for_the_innermost_stage():
     stacks = flame.parse(
-        "main (keelfs/main.py:1);take (metaserver/port/client_port.py:2);apply (metaserver/core/machine.py:3) 6\n"
+        "main (keelfs/cli/main.py:1);take (metaserver/port/client_port.py:2);apply (keelfs/core/machine.py:3) 6\n"
         "run (threading.py:1);sync (raft/log/wal.py:4) 3\n"
-        "main (keelfs/main.py:1) 1\n"
+        "main (keelfs/cli/main.py:1) 1\n"
     )
     assert profile.shares(stacks) == {"state machine": 0.6, "log": 0.3, "interpreter and loops": 0.1}
 

@@ -10,8 +10,8 @@ from contextlib import closing
 import pytest
 
 from bench import processes, s3_server
-from fuseclient.objects.object_store import ObjectMissing
-from fuseclient.objects.stores import open_store
+from keelfs.objects.object_store import ObjectMissing
+from keelfs.objects.stores import open_store
 
 
 def use_store(port):

@@ -3,12 +3,9 @@
 from __future__ import annotations
 
 import threading
-from typing import TYPE_CHECKING
+from collections.abc import Iterable, Iterator
 
-from fuseclient.objects.object_store import ObjectInfo, ObjectMissing, ObjectStoreError
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator
+from keelfs.objects.object_store import ObjectInfo, ObjectMissing, ObjectStoreError
 
 
 class MemoryStore:

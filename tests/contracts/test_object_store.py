@@ -4,19 +4,16 @@ from __future__ import annotations
 
 import itertools
 import threading
-from typing import TYPE_CHECKING
+from collections.abc import Iterator
+from pathlib import Path
 
 import pytest
 from memory_store import MemoryStore
 
-from fuseclient.objects.layout import ObjectNames
-from fuseclient.objects.local_dir import LocalDir
-from fuseclient.objects.object_store import ObjectMissing, ObjectStore
-from fuseclient.objects.tiered_store import Tier, TieredStore
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-    from pathlib import Path
+from keelfs.objects.layout import ObjectNames
+from keelfs.objects.local_dir import LocalDir
+from keelfs.objects.object_store import ObjectMissing, ObjectStore
+from keelfs.objects.tiered_store import Tier, TieredStore
 
 _buckets = itertools.count()
 
@@ -45,7 +42,7 @@ def store(request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.Mo
 def _s3_store(endpoint: str, monkeypatch: pytest.MonkeyPatch) -> ObjectStore:
     import boto3
 
-    from fuseclient.objects.stores import open_store
+    from keelfs.objects.stores import open_store
 
     monkeypatch.setenv("AWS_ACCESS_KEY_ID", "a test")
     monkeypatch.setenv("AWS_SECRET_ACCESS_KEY", "a secret")

@@ -4,18 +4,15 @@ from __future__ import annotations
 
 import asyncio
 import threading
-from typing import TYPE_CHECKING
+from collections.abc import Callable, Iterator
+from pathlib import Path
 
 import pytest
 
-from metaserver.store.checkpointer import CheckpointBounds, Checkpointer
-from metaserver.store.errors import StoreError, StoreFull
-from metaserver.store.layered import LayeredStore
+from keelfs.metaserver.store.checkpointer import CheckpointBounds, Checkpointer
+from keelfs.metaserver.store.errors import StoreError, StoreFull
+from keelfs.metaserver.store.layered import LayeredStore
 from tests.waiting import until
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
-    from pathlib import Path
 
 DEADLINE_S = 60.0
 

@@ -3,17 +3,14 @@
 from __future__ import annotations
 
 import random
-from typing import TYPE_CHECKING
+from collections.abc import Callable
+from pathlib import Path
 
 import pytest
 
-from metaserver.core.cluster.chain import NO_DIGEST
-from metaserver.store.lmdb_store import LmdbStore
-from metaserver.store.page_walk import PageFile, check_pages
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-    from pathlib import Path
+from keelfs.core.cluster.chain import NO_DIGEST
+from keelfs.metaserver.store.lmdb_store import LmdbStore
+from keelfs.metaserver.store.page_walk import PageFile, check_pages
 
 
 def file_keys(number: int, parent: int) -> list[tuple[bytes, bytes]]:

@@ -3,21 +3,18 @@
 from __future__ import annotations
 
 import struct
-from typing import TYPE_CHECKING
+from pathlib import Path
 
 import lmdb
 import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
-from metaserver.core.cluster.chain import DELETED, NO_DIGEST, fold
-from metaserver.store.errors import StoreCorrupt
-from metaserver.store.layered import LayeredStore
-from metaserver.store.lmdb_store import LmdbStore
-from metaserver.store.memory_store import MemoryStore
-
-if TYPE_CHECKING:
-    from pathlib import Path
+from keelfs.core.cluster.chain import DELETED, NO_DIGEST, fold
+from keelfs.metaserver.store.errors import StoreCorrupt
+from keelfs.metaserver.store.layered import LayeredStore
+from keelfs.metaserver.store.lmdb_store import LmdbStore
+from keelfs.metaserver.store.memory_store import MemoryStore
 
 Write = tuple[bytes, bytes | None]
 Entry = tuple[int, list[Write]]

@@ -7,20 +7,17 @@ import shutil
 import struct
 import subprocess
 import sys
+from collections.abc import Iterator
 from contextlib import contextmanager
-from typing import TYPE_CHECKING
+from pathlib import Path
 
 import lmdb
 import pytest
 
-from metaserver.core.cluster.chain import NO_DIGEST
-from metaserver.store.errors import StoreBusy, StoreCorrupt, StoreError, StoreFull, StoreMissing, StoreVersion
-from metaserver.store.layered import LayeredStore
-from metaserver.store.lmdb_store import LmdbStore
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-    from pathlib import Path
+from keelfs.core.cluster.chain import NO_DIGEST
+from keelfs.metaserver.store.errors import StoreBusy, StoreCorrupt, StoreError, StoreFull, StoreMissing, StoreVersion
+from keelfs.metaserver.store.layered import LayeredStore
+from keelfs.metaserver.store.lmdb_store import LmdbStore
 
 needs_root = pytest.mark.skipif(os.geteuid() != 0, reason="mounts a file system: needs root")
 
@@ -167,7 +164,9 @@ def test_a_second_opening_is_refused_with_the_holder(tmp_path: Path) -> None:
     store = LmdbStore.open(tmp_path)
     with pytest.raises(StoreBusy, match=f"process {os.getpid()}"):
         LmdbStore.open(tmp_path)
-    script = "import sys, pathlib; from metaserver.store.lmdb_store import LmdbStore as S; S.open(pathlib.Path(sys.argv[1]))"
+    script = (
+        "import sys, pathlib; from keelfs.metaserver.store.lmdb_store import LmdbStore as S; S.open(pathlib.Path(sys.argv[1]))"
+    )
     other = subprocess.run([sys.executable, "-c", script, str(tmp_path)], capture_output=True, text=True, check=False)
     assert other.returncode == 1
     assert f"StoreBusy: {tmp_path} is in use by process {os.getpid()}" in other.stderr
@@ -181,13 +180,14 @@ def test_no_permission(filled: Path) -> None:
     (filled / "data.mdb").chmod(0o600)
     filled.chmod(0o700)
     script = (
-        "import os, sys; from pathlib import Path; from metaserver.store import lmdb_store; os.setgroups([]); os.setgid(65534);"
+        "import os, sys; from pathlib import Path; from keelfs.metaserver.store import lmdb_store; "
+        "os.setgroups([]); os.setgid(65534);"
         "os.setuid(65534); lmdb_store.LmdbStore.open(Path(sys.argv[1]))"
     )
     for parent in filled.parents[:2]:
         parent.chmod(0o755)
     other = subprocess.run([sys.executable, "-c", script, str(filled)], capture_output=True, text=True, check=False)
-    assert other.stderr.strip().rpartition("\n")[2].startswith("metaserver.store.errors.StoreDenied:"), other.stderr
+    assert other.stderr.strip().rpartition("\n")[2].startswith("keelfs.metaserver.store.errors.StoreDenied:"), other.stderr
 
 
 def test_a_full_map_loses_nothing_and_growing_it_helps(tmp_path: Path) -> None:

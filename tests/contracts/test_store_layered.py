@@ -15,12 +15,12 @@ from hypothesis import HealthCheck, settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule
 
-from metaserver.store.errors import StoreMissing
-from metaserver.store.layered import LayeredStore
-from metaserver.store.lmdb_store import LmdbStore
-from metaserver.store.memory_store import MemoryStore
-from metaserver.store.overlay import Overlay
-from metaserver.store.pacing import RUN_KEYS, sorted_runs
+from keelfs.metaserver.store.errors import StoreMissing
+from keelfs.metaserver.store.layered import LayeredStore
+from keelfs.metaserver.store.lmdb_store import LmdbStore
+from keelfs.metaserver.store.memory_store import MemoryStore
+from keelfs.metaserver.store.overlay import Overlay
+from keelfs.metaserver.store.pacing import RUN_KEYS, sorted_runs
 
 #: Few enough keys that layers often say different things about the same one; short ones, one group, several groups.
 KEY_LIST = [
@@ -325,7 +325,7 @@ def test_a_reader_beside_the_writer_sees_checkpoints(tmp_path: Path) -> None:
 CRASHER = """
 import random, sys
 from pathlib import Path
-from metaserver.store.layered import LayeredStore
+from keelfs.metaserver.store.layered import LayeredStore
 
 rng = random.Random(int(sys.argv[2]))
 store = LayeredStore.open(Path(sys.argv[1]))

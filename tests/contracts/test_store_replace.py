@@ -9,24 +9,22 @@ import signal
 import subprocess
 import sys
 import threading
+from collections.abc import Callable, Iterator
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from pathlib import Path
+from typing import Any
 
 import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
-from metaserver.core.cluster.chain import NO_DIGEST
-from metaserver.store import state_stream
-from metaserver.store.errors import StoreBusy, StoreError, StoreFull
-from metaserver.store.incoming import IncomingFile
-from metaserver.store.layered import LayeredStore
-from metaserver.store.lmdb_store import LmdbStore
-from metaserver.store.memory_store import MemoryStore
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
-    from pathlib import Path
+from keelfs.core.cluster.chain import NO_DIGEST
+from keelfs.metaserver.store import state_stream
+from keelfs.metaserver.store.errors import StoreBusy, StoreError, StoreFull
+from keelfs.metaserver.store.incoming import IncomingFile
+from keelfs.metaserver.store.layered import LayeredStore
+from keelfs.metaserver.store.lmdb_store import LmdbStore
+from keelfs.metaserver.store.memory_store import MemoryStore
 
 NEW_DIGEST = b"n" * 16
 NEW_INDEX = 900
@@ -149,7 +147,7 @@ def test_a_second_server_is_refused_before_during_and_after(old: LayeredStore, t
 def test_a_reader_from_outside_keeps_what_it_saw_and_the_store_is_not_confused(old: LayeredStore, tmp_path: Path) -> None:
     """LMDB's table of readers belongs to the old file; a new one must not inherit its transaction numbers."""
     script = (
-        "import sys; from pathlib import Path; from metaserver.store.lmdb_store import LmdbStore\n"
+        "import sys; from pathlib import Path; from keelfs.metaserver.store.lmdb_store import LmdbStore\n"
         "store = LmdbStore.open(Path(sys.argv[1]), readonly=True); print(store.index, flush=True); sys.stdin.readline()\n"
         "print(sum(1 for _ in store.snapshot()), store.index)"
     )

@@ -1,4 +1,4 @@
-"""The store contract that the core relies on (metaserver/core/txn.py), for the in-memory and the layered store.
+"""The store contract that the core relies on (keelfs/core/txn.py), for the in-memory and the layered store.
 
 The layered store is put through the suite once per place where data can be: a test writes through `World`, which moves the
 layers between the writes, so that each test also is a test of what masks what. Random histories: test_store_layered.py.
@@ -6,16 +6,13 @@ layers between the writes, so that each test also is a test of what masks what. 
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from collections.abc import Callable, Iterator
+from pathlib import Path
 
 import pytest
 
-from metaserver.store.layered import LayeredStore
-from metaserver.store.memory_store import MemoryStore
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
-    from pathlib import Path
+from keelfs.metaserver.store.layered import LayeredStore
+from keelfs.metaserver.store.memory_store import MemoryStore
 
 
 def checkpoint(store: LayeredStore) -> None:

@@ -10,24 +10,19 @@ from __future__ import annotations
 import errno
 import re
 import stat
-from typing import TYPE_CHECKING
+from collections.abc import Callable
 
 from core_world import SECOND, World
 from staged_clone import StagedClone
 
-from metaserver.core import codec, invariants, keys, reads
-from metaserver.core import entry as e
-from metaserver.core.entry import ROOT, Cred, Item, Result, SetAttrValid
-from metaserver.core.errors import FsError
-from metaserver.core.model import Limits
-from metaserver.core.space import quotas
-from metaserver.core.space.accounts import DEFAULT_ID
+from keelfs.core import codec, invariants, keys, reads
+from keelfs.core import entry as e
+from keelfs.core.entry import ROOT, Cred, Item, Result, SetAttrValid
+from keelfs.core.errors import FsError
+from keelfs.core.model import Inode, Limits
+from keelfs.core.space import quotas
+from keelfs.core.space.accounts import DEFAULT_ID
 from tests import acl_text
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from metaserver.core.model import Inode
 
 #: Inode flags.
 INODE_FLAGS = {"i": 0x10, "a": 0x20, "d": 0x40, "A": 0x80, "S": 0x08, "c": 0x04}

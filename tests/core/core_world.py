@@ -4,16 +4,11 @@ one at a time. The product's store has its own contract suite.
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from collections.abc import Iterator
 
-from metaserver.core import machine, reads
-from metaserver.core.entry import CreateVolume, Entry, Item, OpenSession
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from metaserver.core.entry import Op, Result
-    from metaserver.core.model import Ino, Inode
+from keelfs.core import machine, reads
+from keelfs.core.entry import CreateVolume, Entry, Item, Op, OpenSession, Result
+from keelfs.core.model import Ino, Inode
 
 SECOND = 1_000_000_000
 

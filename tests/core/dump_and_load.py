@@ -4,27 +4,23 @@ from __future__ import annotations
 
 import io
 import json
-from typing import TYPE_CHECKING, Any
+from collections.abc import Iterator
+from typing import Any
 
 from core_world import DictTxn
 
-from metaserver.core import codec, invariants, keys, machine, reads
-from metaserver.core import entry as e
-from metaserver.core.data import extents
-from metaserver.core.inode import acl, acl_change, xattrs
-from metaserver.core.inode.inode_flags import IMMUTABLE, TRASH
-from metaserver.core.model import ORIGIN_SHIFT, ZEROS
-from metaserver.core.space import quotas
-from metaserver.core.tree import trash
-from metaserver.replica import log_format, tree_dump
-from protos import dump_frames
-from protos.dump_pb2 import End, Header
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from metaserver.core.model import Inode, Volume
-    from metaserver.core.txn import ReadTxn
+from keelfs.core import codec, invariants, keys, machine, reads
+from keelfs.core import entry as e
+from keelfs.core.data import extents
+from keelfs.core.inode import acl, acl_change, xattrs
+from keelfs.core.inode.inode_flags import IMMUTABLE, TRASH
+from keelfs.core.model import ORIGIN_SHIFT, ZEROS, Inode, Volume
+from keelfs.core.space import quotas
+from keelfs.core.tree import trash
+from keelfs.core.txn import ReadTxn
+from keelfs.metaserver.replica import log_format, tree_dump
+from keelfs.protos import dump_frames
+from keelfs.protos.dump_pb2 import End, Header
 
 
 def dumped(txn: ReadTxn, name: str = "vol", path: bytes = b"") -> bytes:

@@ -4,20 +4,15 @@ last op."""
 from __future__ import annotations
 
 import errno
+from collections.abc import Iterator
 from itertools import islice
-from typing import TYPE_CHECKING
 
-from core_world import DictTxn
+from core_world import DictTxn, World
 
-from metaserver.core import entry as e
-from metaserver.core.entry import Item, Result
-from metaserver.core.model import Ino
-from metaserver.core.tree import clone_admission, clone_walk
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from core_world import World
+from keelfs.core import entry as e
+from keelfs.core.entry import Item, Result
+from keelfs.core.model import Ino
+from keelfs.core.tree import clone_admission, clone_walk
 
 
 class StagedClone:

@@ -10,9 +10,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from metaserver.core.errors import FsError
-from metaserver.core.inode import acl
-from metaserver.core.inode.acl import GROUP, GROUP_OBJ, MASK, OTHER, USER, USER_OBJ, Acl, Entry
+from keelfs.core.errors import FsError
+from keelfs.core.inode import acl
+from keelfs.core.inode.acl import GROUP, GROUP_OBJ, MASK, OTHER, USER, USER_OBJ, Acl, Entry
 from tests import acl_text
 
 PERM = st.integers(0, 7)

@@ -7,12 +7,12 @@ import errno
 import pytest
 from core_world import World
 
-from metaserver.core import entry as e
-from metaserver.core import invariants, reads
-from metaserver.core.data.ranges import INLINE_CHUNK_MAX
-from metaserver.core.data.slices import further_owners
-from metaserver.core.entry import ROOT
-from metaserver.core.model import CHUNK_BYTES, FILE_SIZE_MAX, INLINE_REACH, Ino
+from keelfs.core import entry as e
+from keelfs.core import invariants, reads
+from keelfs.core.data.ranges import INLINE_CHUNK_MAX
+from keelfs.core.data.slices import further_owners
+from keelfs.core.entry import ROOT
+from keelfs.core.model import CHUNK_BYTES, FILE_SIZE_MAX, INLINE_REACH, Ino
 
 
 class Log:

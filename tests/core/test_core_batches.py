@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from core_world import World
 
-from metaserver.core import codec, keys
-from metaserver.core.entry import LOCK_FLOCK, ROOT, Create, Item, MkDir, Reap, Rename, SetLock, Unlink
-from metaserver.core.lock.locks import F_WRLCK
+from keelfs.core import codec, keys
+from keelfs.core.entry import LOCK_FLOCK, ROOT, Create, Item, MkDir, Reap, Rename, SetLock, Unlink
+from keelfs.core.lock.locks import F_WRLCK
 
 
 def test_a_directory_that_moves_within_an_entry_charges_its_new_parents() -> None:

@@ -9,12 +9,12 @@ from core_world import World
 from dump_and_load import check_reload
 from staged_clone import StagedClone
 
-from metaserver.core import entry as e
-from metaserver.core import invariants, keys, machine, reads
-from metaserver.core.data import extents, ranges
-from metaserver.core.entry import ROOT, Item
-from metaserver.core.lock import locks
-from metaserver.core.model import (
+from keelfs.core import entry as e
+from keelfs.core import invariants, keys, machine, reads
+from keelfs.core.data import extents, ranges
+from keelfs.core.entry import ROOT, Item
+from keelfs.core.lock import locks
+from keelfs.core.model import (
     CHUNK_BYTES,
     CHUNK_SLICES_MAX,
     CLOSING,
@@ -26,10 +26,10 @@ from metaserver.core.model import (
     Ino,
     Limits,
 )
-from metaserver.core.ops.fallocate import KEEP_SIZE
-from metaserver.core.space import quotas
-from metaserver.core.tree import clone_walk
-from metaserver.limits.entry_work import WORK_MAX, EntryWork
+from keelfs.core.ops.fallocate import KEEP_SIZE
+from keelfs.core.space import quotas
+from keelfs.core.tree import clone_walk
+from keelfs.metaserver.limits.entry_work import WORK_MAX, EntryWork
 
 MIB = 1 << 20
 

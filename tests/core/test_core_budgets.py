@@ -3,21 +3,18 @@
 from __future__ import annotations
 
 import errno
-from typing import TYPE_CHECKING
+from collections.abc import Iterator
 
 import pytest
 from core_world import World
 from dump_and_load import check_reload
 
-from metaserver.core import entry as e
-from metaserver.core import invariants, keys, reads
-from metaserver.core.entry import ROOT, Cred
-from metaserver.core.model import Ino, Inode, Limits
-from metaserver.core.repair import plan
-from metaserver.core.space import budgets, quotas
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
+from keelfs.core import entry as e
+from keelfs.core import invariants, keys, reads
+from keelfs.core.entry import ROOT, Cred
+from keelfs.core.model import Ino, Inode, Limits
+from keelfs.core.repair import plan
+from keelfs.core.space import budgets, quotas
 
 MIB = 1 << 20
 

@@ -5,12 +5,12 @@ from __future__ import annotations
 import pytest
 from core_world import SECOND, World
 
-from metaserver.core import entry as e
-from metaserver.core import machine, reads
-from metaserver.core.cluster import claims
-from metaserver.core.entry import ROOT, Entry, Item, Result
-from metaserver.core.model import Inode, Limits
-from metaserver.core.tree import trash
+from keelfs.core import entry as e
+from keelfs.core import machine, reads
+from keelfs.core.cluster import claims
+from keelfs.core.entry import ROOT, Entry, Item, Result
+from keelfs.core.model import Inode, Limits
+from keelfs.core.tree import trash
 
 HOUR = 3600 * SECOND
 DAY = 24 * HOUR

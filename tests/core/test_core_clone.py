@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import errno
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import pytest
 from core_world import DictTxn, World
@@ -12,18 +12,15 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule, run_state_machine_as_test
 from staged_clone import StagedClone
 
-from metaserver.core import codec, invariants, keys, machine, reads
-from metaserver.core import entry as e
-from metaserver.core.data import extents
-from metaserver.core.entry import ROOT, Result
-from metaserver.core.errors import FsError
-from metaserver.core.inode import acl_store
-from metaserver.core.model import CHUNK_BYTES
-from metaserver.core.space import quotas
-from metaserver.core.tree import tree_removal
-
-if TYPE_CHECKING:
-    from metaserver.core.model import Inode
+from keelfs.core import codec, invariants, keys, machine, reads
+from keelfs.core import entry as e
+from keelfs.core.data import extents
+from keelfs.core.entry import ROOT, Result
+from keelfs.core.errors import FsError
+from keelfs.core.inode import acl_store
+from keelfs.core.model import CHUNK_BYTES, Inode
+from keelfs.core.space import quotas
+from keelfs.core.tree import tree_removal
 
 UNIT = 4096
 PICK = st.integers(0, 1000)

@@ -4,21 +4,19 @@ from __future__ import annotations
 
 import contextlib
 import stat
-from typing import TYPE_CHECKING, Any
+from collections.abc import Callable
+from typing import Any
 
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from metaserver.core import codec, keys
-from metaserver.core.codec import Ledger
-from metaserver.core.data import extents
-from metaserver.core.entry import Result
-from metaserver.core.errors import CorruptState
-from metaserver.core.model import Dentry, Inode, Session, Settings, Usage, Volume
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
+from keelfs.core import codec, keys
+from keelfs.core.codec import Ledger
+from keelfs.core.data import extents
+from keelfs.core.entry import Result
+from keelfs.core.errors import CorruptState
+from keelfs.core.model import Dentry, Inode, Session, Settings, Usage, Volume
 
 U32 = st.integers(0, 2**32 - 1)
 U64 = st.integers(0, 2**64 - 1)

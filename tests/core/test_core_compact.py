@@ -9,13 +9,13 @@ from core_world import World
 from hypothesis import given
 from hypothesis import strategies as st
 
-from metaserver.core import entry as e
-from metaserver.core import invariants, keys, reads
-from metaserver.core.data import extents
-from metaserver.core.entry import ROOT
-from metaserver.core.model import CHUNK_BYTES, Extent
-from metaserver.core.ops.compact_chunk import EXTENTS_MAX, digest
-from metaserver.core.ops.fallocate import KEEP_SIZE, ZERO_RANGE
+from keelfs.core import entry as e
+from keelfs.core import invariants, keys, reads
+from keelfs.core.data import extents
+from keelfs.core.entry import ROOT
+from keelfs.core.model import CHUNK_BYTES, Extent
+from keelfs.core.ops.compact_chunk import EXTENTS_MAX, digest
+from keelfs.core.ops.fallocate import KEEP_SIZE, ZERO_RANGE
 
 
 class File:

@@ -4,23 +4,20 @@ from __future__ import annotations
 
 import errno
 from bisect import bisect_right, insort
-from typing import TYPE_CHECKING
+from collections.abc import Iterator
 
 import pytest
 from core_world import DictTxn, World
 from dump_and_load import Loader, dumped
 from staged_clone import StagedClone
 
-from metaserver.core import codec, invariants, keys, reads
-from metaserver.core import entry as e
-from metaserver.core.entry import ROOT, Item
-from metaserver.core.model import DEPTH_MAX, LEASED_LEVELS, NAMES_MAX, Ino, Limits
-from metaserver.core.repair import plan, steps
-from metaserver.core.space import quotas
-from metaserver.core.tree import ancestors, directory
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
+from keelfs.core import codec, invariants, keys, reads
+from keelfs.core import entry as e
+from keelfs.core.entry import ROOT, Item
+from keelfs.core.model import DEPTH_MAX, LEASED_LEVELS, NAMES_MAX, Ino, Limits
+from keelfs.core.repair import plan, steps
+from keelfs.core.space import quotas
+from keelfs.core.tree import ancestors, directory
 
 #: Reads of one operation: a few for each directory that a walk may reach.
 READS_MAX = 4 * (ancestors.REACH + DEPTH_MAX)

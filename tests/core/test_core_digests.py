@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from core_world import World
 
-from metaserver.core import entry as e
-from metaserver.core import invariants, keys
-from metaserver.core.data import digests
-from metaserver.core.entry import ROOT
+from keelfs.core import entry as e
+from keelfs.core import invariants, keys
+from keelfs.core.data import digests
+from keelfs.core.entry import ROOT
 
 BLOCK = 64 << 10
 ONE, TWO = b"1" * 32, b"2" * 64

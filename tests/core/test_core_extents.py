@@ -9,10 +9,10 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from metaserver.core.data import extents
-from metaserver.core.data.extents import Held
-from metaserver.core.errors import CorruptState
-from metaserver.core.model import CHUNK_BYTES, Extent
+from keelfs.core.data import extents
+from keelfs.core.data.extents import Held
+from keelfs.core.errors import CorruptState
+from keelfs.core.model import CHUNK_BYTES, Extent
 
 ROOM = 120
 CHANGES = st.lists(

@@ -3,28 +3,25 @@
 from __future__ import annotations
 
 import re
+from collections.abc import Callable
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 import pytest
 from core_world import DictTxn, World
 from staged_clone import StagedClone
 
-from metaserver.core import codec, invariants, keys, quarantine
-from metaserver.core import entry as e
-from metaserver.core.cluster import claims, succession
-from metaserver.core.codec import Ledger
-from metaserver.core.data import extents
-from metaserver.core.entry import ROOT
-from metaserver.core.inode import acl, acl_store
-from metaserver.core.inode.inode_flags import TRASH
-from metaserver.core.lock import locks
-from metaserver.core.model import Extent, Limits, Settings, Usage
-from metaserver.core.space import budgets
+from keelfs.core import codec, invariants, keys, quarantine
+from keelfs.core import entry as e
+from keelfs.core.cluster import claims, succession
+from keelfs.core.codec import Ledger
+from keelfs.core.data import extents
+from keelfs.core.entry import ROOT
+from keelfs.core.inode import acl, acl_store
+from keelfs.core.inode.inode_flags import TRASH
+from keelfs.core.lock import locks
+from keelfs.core.model import Extent, Limits, Settings, Usage
+from keelfs.core.space import budgets
 from tests.acl_text import to_bytes
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
 
 DOCS = Path(__file__).parents[2] / "docs"
 

@@ -6,9 +6,9 @@ from core_world import DictTxn, World
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from metaserver.core import entry as e
-from metaserver.core import reads
-from metaserver.core.entry import ROOT
+from keelfs.core import entry as e
+from keelfs.core import reads
+from keelfs.core.entry import ROOT
 
 NAMES = [b"n%d" % number for number in range(12)]
 CHANGE = st.tuples(

@@ -9,14 +9,14 @@ import pytest
 from core_world import World
 from dump_and_load import check_reload
 
-from metaserver.core import codec, invariants, keys, reads
-from metaserver.core import entry as e
-from metaserver.core.data import extents
-from metaserver.core.model import ORIGIN_SHIFT, Limits
-from metaserver.core.tree import trash
-from metaserver.replica import log_format
-from protos.dump_pb2 import Batch, Chunk, Inline, Node, Owner, Xattr
-from protos.dump_pb2 import Limits as DumpLimits
+from keelfs.core import codec, invariants, keys, reads
+from keelfs.core import entry as e
+from keelfs.core.data import extents
+from keelfs.core.model import ORIGIN_SHIFT, Limits
+from keelfs.core.tree import trash
+from keelfs.metaserver.replica import log_format
+from keelfs.protos.dump_pb2 import Batch, Chunk, Inline, Node, Owner, Xattr
+from keelfs.protos.dump_pb2 import Limits as DumpLimits
 
 ROOT = Node(mode=0o40755)
 DIR = Node(name=b"d", mode=0o40755)

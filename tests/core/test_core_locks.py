@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import errno
-from typing import TYPE_CHECKING
+from collections.abc import Sequence
 
 import pytest
 from core_world import World
@@ -11,15 +11,12 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, rule
 
-from metaserver.core import entry as e
-from metaserver.core import invariants, keys, reads
-from metaserver.core.entry import LOCK_FLOCK, LOCK_RECORD, ROOT, Item, Result
-from metaserver.core.errors import CorruptState
-from metaserver.core.lock import lock_table, locks
-from metaserver.core.lock.locks import F_RDLCK, F_UNLCK, F_WRLCK, LAST, Lock, LockSet, Owner
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
+from keelfs.core import entry as e
+from keelfs.core import invariants, keys, reads
+from keelfs.core.entry import LOCK_FLOCK, LOCK_RECORD, ROOT, Item, Result
+from keelfs.core.errors import CorruptState
+from keelfs.core.lock import lock_table, locks
+from keelfs.core.lock.locks import F_RDLCK, F_UNLCK, F_WRLCK, LAST, Lock, LockSet, Owner
 
 #: All that a range may name, in parts few enough to list: bytes at the start, bytes at the end, and what is between them.
 PARTS = [*((at, at) for at in range(6)), (6, LAST - 6), *((at, at) for at in range(LAST - 5, LAST + 1))]

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import stat
 from collections import Counter
-from typing import TYPE_CHECKING, Any
+from collections.abc import Callable
+from typing import Any
 from unittest import mock
 
 from core_model import No, Node, Tree, User
@@ -14,16 +15,13 @@ from hypothesis import HealthCheck, settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule
 
-from metaserver.core import entry as e
-from metaserver.core import invariants, machine, reads
-from metaserver.core.entry import Cred, Entry, Item, Result
-from metaserver.core.errors import FsError
-from metaserver.core.model import CHUNK_BYTES, INLINE_REACH, Extent
-from metaserver.replica import tree_dump
+from keelfs.core import entry as e
+from keelfs.core import invariants, machine, reads
+from keelfs.core.entry import Cred, Entry, Item, Result
+from keelfs.core.errors import FsError
+from keelfs.core.model import CHUNK_BYTES, INLINE_REACH, Extent
+from keelfs.metaserver.replica import tree_dump
 from tests import acl_text
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
 
 USERS = [User(0, 0), User(1000, 1000, (3000,)), User(1001, 1001), User(1002, 1000)]
 NAMES = st.one_of(st.sampled_from([b"a", b"b", b"c", b"d"]), st.sampled_from([b".", b"..", b"x" * 255, b"x" * 256]))

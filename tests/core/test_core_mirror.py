@@ -9,12 +9,12 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from metaserver.core import codec, invariants, keys, machine, reads
-from metaserver.core import entry as e
-from metaserver.core.cluster import forks, mirror
-from metaserver.core.entry import ROOT, Entry, Item, MirrorRecord
-from metaserver.core.model import Ino
-from metaserver.store.memory_store import MemoryStore
+from keelfs.core import codec, invariants, keys, machine, reads
+from keelfs.core import entry as e
+from keelfs.core.cluster import forks, mirror
+from keelfs.core.entry import ROOT, Entry, Item, MirrorRecord
+from keelfs.core.model import Ino
+from keelfs.metaserver.store.memory_store import MemoryStore
 
 NAMES = (b"a", b"b", b"c")
 

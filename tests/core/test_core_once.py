@@ -9,11 +9,11 @@ from core_world import DictTxn, StrictTxn, World
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from metaserver.core import codec, invariants, keys, machine, reads
-from metaserver.core import entry as e
-from metaserver.core.cluster import formats
-from metaserver.core.entry import ROOT, Entry, Item
-from metaserver.core.errors import CorruptState, FsError
+from keelfs.core import codec, invariants, keys, machine, reads
+from keelfs.core import entry as e
+from keelfs.core.cluster import formats
+from keelfs.core.entry import ROOT, Entry, Item
+from keelfs.core.errors import CorruptState, FsError
 
 NAMES = st.sampled_from([b"a", b"b", b"c"])
 

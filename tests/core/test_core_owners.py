@@ -10,11 +10,11 @@ from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule
 
-from metaserver.core import entry as e
-from metaserver.core import invariants, keys, machine, reads
-from metaserver.core.cluster import mirror, succession
-from metaserver.core.entry import Entry, Item, MirrorRecord
-from metaserver.store.memory_store import MemoryStore
+from keelfs.core import entry as e
+from keelfs.core import invariants, keys, machine, reads
+from keelfs.core.cluster import mirror, succession
+from keelfs.core.entry import Entry, Item, MirrorRecord
+from keelfs.metaserver.store.memory_store import MemoryStore
 
 
 class Site:

@@ -3,26 +3,23 @@
 from __future__ import annotations
 
 import errno
+from collections.abc import Iterator
 from dataclasses import replace
-from typing import TYPE_CHECKING
 
 import pytest
 from core_world import World
 
-from metaserver.core import entry as e
-from metaserver.core import invariants, keys, reads
-from metaserver.core.data import extents
-from metaserver.core.data.slices import further_owners
-from metaserver.core.entry import ROOT
-from metaserver.core.model import CHUNK_BYTES, SPILL_CHUNK_MAX, SPILL_MAX, Ino
-from metaserver.core.repair.plan import plan
-from metaserver.core.repair.steps import steps
-from metaserver.core.tree import clone_walk
-from metaserver.leader.clones import _next_step
-from raft.log.record import PAYLOAD_MAX
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
+from keelfs.core import entry as e
+from keelfs.core import invariants, keys, reads
+from keelfs.core.data import extents
+from keelfs.core.data.slices import further_owners
+from keelfs.core.entry import ROOT
+from keelfs.core.model import CHUNK_BYTES, SPILL_CHUNK_MAX, SPILL_MAX, Ino
+from keelfs.core.repair.plan import plan
+from keelfs.core.repair.steps import steps
+from keelfs.core.tree import clone_walk
+from keelfs.metaserver.leader.clones import _next_step
+from keelfs.raft.log.record import PAYLOAD_MAX
 
 PACK_BYTES = 1000
 

@@ -15,11 +15,11 @@ from hypothesis import HealthCheck, settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, rule, run_state_machine_as_test
 
-from metaserver.core import codec, invariants, keys, reads
-from metaserver.core import entry as e
-from metaserver.core.entry import ROOT, Cred, Item
-from metaserver.core.errors import CorruptState, FsError
-from metaserver.core.model import FILE_SIZE_MAX, Limits
+from keelfs.core import codec, invariants, keys, reads
+from keelfs.core import entry as e
+from keelfs.core.entry import ROOT, Cred, Item
+from keelfs.core.errors import CorruptState, FsError
+from keelfs.core.model import FILE_SIZE_MAX, Limits
 
 UNIT = 4096
 OWNERS = st.sampled_from([1000, 1001])

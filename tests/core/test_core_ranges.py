@@ -8,7 +8,6 @@ units around the borders of the first chunks, so that a whole file is a few hund
 from __future__ import annotations
 
 import errno
-from typing import TYPE_CHECKING
 from unittest import mock
 
 import pytest
@@ -18,19 +17,16 @@ from hypothesis import HealthCheck, settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, rule
 
-from metaserver.core import codec, invariants, keys, machine, reads
-from metaserver.core import entry as e
-from metaserver.core.data import extents, ranges
-from metaserver.core.entry import ROOT
-from metaserver.core.inode import inode_removal
-from metaserver.core.model import CHUNK_BYTES, FILE_SIZE_MAX, ZEROS, Extent
-from metaserver.core.ops import compact_chunk
-from metaserver.core.ops.fallocate import COLLAPSE_RANGE, INSERT_RANGE, KEEP_SIZE, PUNCH_HOLE, ZERO_RANGE
-from metaserver.core.space import usage
-from metaserver.replica import tree_dump
-
-if TYPE_CHECKING:
-    from metaserver.core.model import Ino
+from keelfs.core import codec, invariants, keys, machine, reads
+from keelfs.core import entry as e
+from keelfs.core.data import extents, ranges
+from keelfs.core.entry import ROOT
+from keelfs.core.inode import inode_removal
+from keelfs.core.model import CHUNK_BYTES, FILE_SIZE_MAX, ZEROS, Extent, Ino
+from keelfs.core.ops import compact_chunk
+from keelfs.core.ops.fallocate import COLLAPSE_RANGE, INSERT_RANGE, KEEP_SIZE, PUNCH_HOLE, ZERO_RANGE
+from keelfs.core.space import usage
+from keelfs.metaserver.replica import tree_dump
 
 UNIT = 2 << 20
 PER_CHUNK = CHUNK_BYTES // UNIT

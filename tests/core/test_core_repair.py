@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import errno
-from typing import TYPE_CHECKING
 
 import pytest
 from core_world import World
@@ -11,21 +10,18 @@ from staged_clone import StagedClone
 from test_core_invariants import DAMAGE
 from test_core_invariants import world as damaged_world
 
-from metaserver.core import codec, invariants, keys, machine, reads
-from metaserver.core import entry as e
-from metaserver.core.cluster.forks import APART
-from metaserver.core.entry import ROOT
-from metaserver.core.errors import FsError
-from metaserver.core.model import Correction, KeyChange
-from metaserver.core.ops.repair import CHANGES_MAX, require_sane
-from metaserver.core.repair.plan import plan
-from metaserver.core.repair.planned_changes import PlannedChanges, digest
-from metaserver.core.repair.steps import steps
-from metaserver.replica import log_format
-from protos import raft_pb2
-
-if TYPE_CHECKING:
-    from metaserver.core.model import Ino
+from keelfs.core import codec, invariants, keys, machine, reads
+from keelfs.core import entry as e
+from keelfs.core.cluster.forks import APART
+from keelfs.core.entry import ROOT
+from keelfs.core.errors import FsError
+from keelfs.core.model import Correction, Ino, KeyChange
+from keelfs.core.ops.repair import CHANGES_MAX, require_sane
+from keelfs.core.repair.plan import plan
+from keelfs.core.repair.planned_changes import PlannedChanges, digest
+from keelfs.core.repair.steps import steps
+from keelfs.metaserver.replica import log_format
+from keelfs.protos import raft_pb2
 
 
 def world() -> World:
@@ -159,7 +155,7 @@ def test_a_large_plan_is_several_steps(monkeypatch: pytest.MonkeyPatch) -> None:
     for number in range(50):
         made = one.inode_of(e.Create(one.root, b"%d" % number, 0o644, 0, True, ROOT))
         break_nlink(one, made.ino, 3)
-    monkeypatch.setattr("metaserver.core.repair.steps.CHANGES_MAX", 20)
+    monkeypatch.setattr("keelfs.core.repair.steps.CHANGES_MAX", 20)
     found = repairs(one)
     assert [len(op.changes) for op in found] == [20, 20, 10]
     for op in found:
@@ -212,7 +208,7 @@ def test_what_there_is_of_a_clone_with_a_damaged_key_is_in_lost_and_found() -> N
 
 @pytest.mark.parametrize(("number", "which"), [(number, which) for number, row in DAMAGE.items() for which in range(len(row))])
 def test_whatever_breaks_an_invariant_can_be_repaired(number: int, which: int) -> None:
-    """A new invariant needs a stage in metaserver/core/repair/plan.py."""
+    """A new invariant needs a stage in keelfs/core/repair/plan.py."""
     one = damaged_world()
     DAMAGE[number][which](one.txn.data)
     found = plan(one.txn)

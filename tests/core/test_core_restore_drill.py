@@ -13,13 +13,13 @@ from core_world import SECOND, DictTxn, World
 from dump_and_load import Loader, copy_of, dumped, facts
 from staged_clone import StagedClone
 
-from metaserver.core import entry as e
-from metaserver.core import invariants, reads
-from metaserver.core.entry import ROOT, Cred
-from metaserver.core.inode import acl
-from metaserver.core.inode.inode_flags import IMMUTABLE
-from metaserver.core.model import Ino, Limits
-from metaserver.core.tree import trash
+from keelfs.core import entry as e
+from keelfs.core import invariants, reads
+from keelfs.core.entry import ROOT, Cred
+from keelfs.core.inode import acl
+from keelfs.core.inode.inode_flags import IMMUTABLE
+from keelfs.core.model import Ino, Limits
+from keelfs.core.tree import trash
 from tests import acl_text
 
 ALICE = Cred(1000, 1000)

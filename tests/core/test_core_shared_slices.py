@@ -8,10 +8,10 @@ import random
 import pytest
 from core_world import World
 
-from metaserver.core import entry as e
-from metaserver.core import invariants, keys, reads
-from metaserver.core.entry import ROOT
-from metaserver.core.model import CHUNK_BYTES, EXTENTS_MAX, Extent
+from keelfs.core import entry as e
+from keelfs.core import invariants, keys, reads
+from keelfs.core.entry import ROOT
+from keelfs.core.model import CHUNK_BYTES, EXTENTS_MAX, Extent
 
 
 def opened(settings: str = "{}") -> tuple[World, int, int]:
@@ -112,7 +112,7 @@ def test_against_a_map_of_bytes(seed: int) -> None:
 
 def test_a_chunk_has_a_largest_number_of_extents() -> None:
     """The value of a chunk, and the answer that holds it, stay bounded."""
-    from metaserver.core.data import extents
+    from keelfs.core.data import extents
 
     world, ino, first = opened()
     full = extents.encode([Extent(4 * n, 1, first, 0, 1, False) for n in range(EXTENTS_MAX)])

@@ -6,10 +6,10 @@ import errno
 
 from core_world import World
 
-from metaserver.core import entry as e
-from metaserver.core import invariants, keys
-from metaserver.core.data import slice_leases
-from metaserver.core.entry import ROOT
+from keelfs.core import entry as e
+from keelfs.core import invariants, keys
+from keelfs.core.data import slice_leases
+from keelfs.core.entry import ROOT
 
 
 def opened() -> tuple[World, int]:

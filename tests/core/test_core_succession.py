@@ -11,10 +11,10 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from test_core_mirror import NUMBERS, Copy, Source, change
 
-from metaserver.core import entry as e
-from metaserver.core import invariants, keys, machine, reads
-from metaserver.core.cluster import forks, succession
-from metaserver.core.entry import ROOT, Entry, Item, MirrorRecord
+from keelfs.core import entry as e
+from keelfs.core import invariants, keys, machine, reads
+from keelfs.core.cluster import forks, succession
+from keelfs.core.entry import ROOT, Entry, Item, MirrorRecord
 
 FENCE = e.Fence(1, "new", "there:1", 7, b"d" * 16)
 

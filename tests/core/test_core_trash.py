@@ -16,15 +16,15 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, rule
 from test_core_invariants import DAMAGE, world
 
-from metaserver.core import codec, invariants, keys, reads
-from metaserver.core import entry as e
-from metaserver.core.entry import ROOT, Cred, Item
-from metaserver.core.errors import FsError
-from metaserver.core.inode.inode_flags import KNOWN
-from metaserver.core.model import Ino, Inode, Limits
-from metaserver.core.repair.plan import plan
-from metaserver.core.space import budgets
-from metaserver.core.tree import trash
+from keelfs.core import codec, invariants, keys, reads
+from keelfs.core import entry as e
+from keelfs.core.entry import ROOT, Cred, Item
+from keelfs.core.errors import FsError
+from keelfs.core.inode.inode_flags import KNOWN
+from keelfs.core.model import Ino, Inode, Limits
+from keelfs.core.repair.plan import plan
+from keelfs.core.space import budgets
+from keelfs.core.tree import trash
 
 NAMES = st.sampled_from([b"a", b"b", b"c"])
 PATHS = st.lists(NAMES, max_size=2).map(b"/".join)

@@ -13,13 +13,13 @@ from typing import Any
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from metaserver.core import entry as e
-from metaserver.core import invariants, keys, machine, reads, volumes
-from metaserver.core.cluster import mirror
-from metaserver.core.entry import ROOT, Cred, Entry, Item, MirrorRecord
-from metaserver.core.errors import FsError
-from metaserver.core.model import Ino, KeyChange, Limits, Volume
-from metaserver.store.memory_store import MemoryStore
+from keelfs.core import entry as e
+from keelfs.core import invariants, keys, machine, reads, volumes
+from keelfs.core.cluster import mirror
+from keelfs.core.entry import ROOT, Cred, Entry, Item, MirrorRecord
+from keelfs.core.errors import FsError
+from keelfs.core.model import Ino, KeyChange, Limits, Volume
+from keelfs.metaserver.store.memory_store import MemoryStore
 from tests import acl_text
 
 NAMES = (b"a", b"b", b"c")

@@ -5,28 +5,24 @@ from __future__ import annotations
 
 import contextlib
 import stat
-from typing import TYPE_CHECKING, Any, Final
+from collections.abc import AsyncIterator
+from pathlib import Path
+from typing import Any, Final
 
 import grpc
 
-from fuseclient.cache.attr import Attr
-from keelfs.kubernetes import names
-from keelfs.kubernetes.controller.service import Controller
-from keelfs.kubernetes.serving import Mode, serving
-from keelfs.node.embedded import free_port_pair
-from protos import admin_pb2, csi_pb2_grpc
-from protos import csi_pb2 as csi
-from protos import meta_pb2 as pb
-from raft.peer.tls import TlsFiles
+from keelfs.admin.node.embedded import free_port_pair
+from keelfs.client.cache.attr import Attr, AttrFields
+from keelfs.csi import names
+from keelfs.csi.controller.service import Controller
+from keelfs.csi.serving import Mode, serving
+from keelfs.protos import admin_pb2, csi_pb2_grpc
+from keelfs.protos import csi_pb2 as csi
+from keelfs.protos import meta_pb2 as pb
+from keelfs.tls.contexts import TlsFiles
 from tests.access.granted import Site, secured
+from tests.metaserver.stream_peer import Peer
 from tests.waiting import DEADLINE_S, until
-
-if TYPE_CHECKING:
-    from collections.abc import AsyncIterator
-    from pathlib import Path
-
-    from fuseclient.cache.attr import AttrFields
-    from tests.metaserver.stream_peer import Peer
 
 MIB: Final = 1 << 20
 CLASS: Final = {"volume": "vol", "directory": "k8s"}

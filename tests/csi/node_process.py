@@ -18,15 +18,13 @@ import signal
 import subprocess
 import sys
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final, cast
+from typing import Any, Final, cast
 
-from keelfs.kubernetes.api import ApiError
-from keelfs.kubernetes.node.daemon import running
-from keelfs.kubernetes.node.host import Host, Times
-from keelfs.kubernetes.serving import until_stopped
-
-if TYPE_CHECKING:
-    from keelfs.kubernetes.node.cluster import Cluster
+from keelfs.csi.api import ApiError
+from keelfs.csi.node.cluster import Cluster
+from keelfs.csi.node.daemon import running
+from keelfs.csi.node.host import Host, Times
+from keelfs.csi.serving import until_stopped
 
 Json = dict[str, Any]
 

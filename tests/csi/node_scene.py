@@ -9,26 +9,23 @@ import secrets
 import signal
 import subprocess
 import sys
-from typing import TYPE_CHECKING, Any, Final
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any, Final
 
 import grpc
 import pytest
 
-from fuseclient.kernel.mount import mount_lines
-from keelfs import own_certificates
-from keelfs.kubernetes import names
-from keelfs.kubernetes.serving import Mode
-from protos import csi_pb2 as csi
-from protos import csi_pb2_grpc
-from raft.peer.certificates import make_missing
+from keelfs.config import own_certificates
+from keelfs.csi import names
+from keelfs.csi.serving import Mode
+from keelfs.fuseclient.kernel.mount import mount_lines
+from keelfs.protos import csi_pb2 as csi
+from keelfs.protos import csi_pb2_grpc
+from keelfs.tls.certificates import make_missing
+from tests.cluster import Cluster
 from tests.csi.node_process import IMAGE, runs
 from tests.waiting import wait_for
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-    from pathlib import Path
-
-    from tests.cluster import Cluster
 
 _RECONNECT: Final = [(f"grpc.{name}_reconnect_backoff_ms", 100) for name in ("initial", "max")]
 

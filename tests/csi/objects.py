@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from typing import Any
 
-from keelfs.kubernetes.api import timestamp
-from keelfs.kubernetes.names import DRIVER
+from keelfs.csi.api import timestamp
+from keelfs.csi.names import DRIVER
 
 Json = dict[str, Any]
 

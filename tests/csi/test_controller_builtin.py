@@ -8,10 +8,10 @@ from unittest.mock import AsyncMock
 
 import pytest
 
-from fuseclient.errors import ClientError
-from keelfs.kubernetes.api import CLAIM, CSI_NODE, NODE, ApiError, Json, Kind
-from keelfs.kubernetes.controller.builtin import claims, health, secret_names
-from keelfs.kubernetes.controller.builtin.work_queue import WorkQueue
+from keelfs.base.errors import ClientError
+from keelfs.csi.api import CLAIM, CSI_NODE, NODE, ApiError, Json, Kind
+from keelfs.csi.controller.builtin import claims, health, secret_names
+from keelfs.csi.controller.builtin.work_queue import WorkQueue
 from tests.csi.objects import bound
 from tests.waiting import until
 

@@ -6,7 +6,9 @@ import asyncio
 import itertools
 import os
 from collections import Counter
-from typing import TYPE_CHECKING, Any, NamedTuple
+from collections.abc import AsyncIterator, Awaitable, Callable
+from pathlib import Path
+from typing import Any, NamedTuple
 
 import grpc
 import pytest
@@ -14,19 +16,15 @@ from grpc import StatusCode as Code
 
 from keelfs import __version__
 from keelfs.admin_client import AdminClient
-from keelfs.kubernetes import names
-from keelfs.kubernetes.controller import own_volumes
-from keelfs.kubernetes.controller.service import Controller
-from keelfs.kubernetes.controller.tree import Tree
-from keelfs.kubernetes.serving import Mode
-from protos import csi_pb2 as csi
-from protos import csi_pb2_grpc
+from keelfs.csi import names
+from keelfs.csi.controller import own_volumes
+from keelfs.csi.controller.service import Controller
+from keelfs.csi.controller.tree import Tree
+from keelfs.csi.serving import Mode
+from keelfs.protos import csi_pb2 as csi
+from keelfs.protos import csi_pb2_grpc
 from tests.csi.controller_scene import MIB, OWN_VOLUME, Scene, capability, scene_in, source
 from tests.waiting import until
-
-if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Awaitable, Callable
-    from pathlib import Path
 
 VOLUME, SNAPSHOT = "vol/k8s:pvc-a", "vol/k8s@snapshot-a"
 BLOCK = csi.VolumeCapability(block=csi.VolumeCapability.BlockVolume(), access_mode=Mode(mode=Mode.SINGLE_NODE_WRITER))

@@ -4,26 +4,24 @@ from __future__ import annotations
 
 import errno
 import stat
-from typing import TYPE_CHECKING, Any
+from collections.abc import AsyncIterator
+from pathlib import Path
+from typing import Any
 
 import grpc
 import pytest
 
-from fuseclient.volume_settings import VolumeSettings
-from keelfs.kubernetes import names
-from keelfs.kubernetes.controller import ledger
-from keelfs.kubernetes.controller.tree import Tree
-from keelfs.kubernetes.parameters import VolumeAttributes, quantity
-from keelfs.kubernetes.secret import VOLUME_KEY
-from keelfs.kubernetes.serving import Mode
-from protos import admin_pb2
-from protos import csi_pb2 as csi
-from protos import meta_pb2 as pb
+from keelfs.csi import names
+from keelfs.csi.controller import ledger
+from keelfs.csi.controller.tree import Tree
+from keelfs.csi.parameters import VolumeAttributes, quantity
+from keelfs.csi.secret import VOLUME_KEY
+from keelfs.csi.serving import Mode
+from keelfs.objects.volume_settings import VolumeSettings
+from keelfs.protos import admin_pb2
+from keelfs.protos import csi_pb2 as csi
+from keelfs.protos import meta_pb2 as pb
 from tests.csi.controller_scene import MIB, OWN_VOLUME, Scene, capability, scene_in, source
-
-if TYPE_CHECKING:
-    from collections.abc import AsyncIterator
-    from pathlib import Path
 
 
 @pytest.fixture

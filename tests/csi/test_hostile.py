@@ -13,16 +13,16 @@ from typing import Any
 
 import pytest
 
-from fuseclient.errors import ClientError
-from keelfs.kubernetes.controller.builtin import health, secret_names
-from keelfs.kubernetes.controller.builtin.work_queue import WORKERS, WorkQueue
-from keelfs.kubernetes.node import child, mount
-from keelfs.kubernetes.node.credentials import Credentials
-from keelfs.kubernetes.node.record import Record
-from keelfs.kubernetes.node.state_dir import CA, StateDir
-from keelfs.kubernetes.secret import Secret
-from keelfs.kubernetes.sidecar.tokens import Need, Renewer, User
-from raft.peer.certificates import make_missing
+from keelfs.base.errors import ClientError
+from keelfs.csi.controller.builtin import health, secret_names
+from keelfs.csi.controller.builtin.work_queue import WORKERS, WorkQueue
+from keelfs.csi.node import child, mount
+from keelfs.csi.node.credentials import Credentials
+from keelfs.csi.node.record import Record
+from keelfs.csi.node.state_dir import CA, StateDir
+from keelfs.csi.secret import Secret
+from keelfs.csi.sidecar.tokens import Need, Renewer, User
+from keelfs.tls.certificates import make_missing
 from tests.csi.objects import Json, bound, claim
 from tests.waiting import until
 

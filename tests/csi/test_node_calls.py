@@ -8,25 +8,22 @@ import random
 import shutil
 import subprocess
 import time
-from typing import TYPE_CHECKING, Any, Final
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any, Final
 
 import grpc
 import pytest
 from grpc import StatusCode
 
-from keelfs.kubernetes.names import DRIVER
-from keelfs.kubernetes.serving import Mode
-from protos import csi_pb2 as csi
-from protos import registration_pb2, registration_pb2_grpc
+from keelfs.csi.names import DRIVER
+from keelfs.csi.serving import Mode
+from keelfs.protos import csi_pb2 as csi
+from keelfs.protos import registration_pb2, registration_pb2_grpc
+from tests.cluster import Cluster
 from tests.csi.controller_scene import capability
 from tests.csi.node_scene import Scene, refused, staging
 from tests.waiting import wait_for
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-    from pathlib import Path
-
-    from tests.cluster import Cluster
 
 CYCLE: Final = ("StageVolume", "PublishVolume", "UnpublishVolume", "UnstageVolume")
 REQUIRED: Final = {

@@ -6,27 +6,22 @@ import json
 import os
 import signal
 import subprocess
-from typing import TYPE_CHECKING
+from collections.abc import Iterator
+from pathlib import Path
 
 import pytest
 from grpc import StatusCode
 
-from fuseclient.passthrough.broker import BROKER_SOCKET
-from keelfs.kubernetes.secret import VOLUME_KEY
-from keelfs.kubernetes.serving import Mode
-from metaserver.access import tokens
-from tests.cluster import keelfs
+from keelfs.csi.secret import VOLUME_KEY
+from keelfs.csi.serving import Mode
+from keelfs.fuseclient.passthrough.broker import BROKER_SOCKET
+from keelfs.metaserver.access import tokens
+from tests.cluster import Cluster, keelfs
 from tests.csi.controller_scene import capability
 from tests.csi.node_process import MISSING_IMAGE
 from tests.csi.node_scene import Scene, refused, staging
 from tests.passthrough.backed import SIZE, require_kernel
 from tests.waiting import wait_for
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-    from pathlib import Path
-
-    from tests.cluster import Cluster
 
 
 @pytest.fixture

@@ -5,26 +5,24 @@ from __future__ import annotations
 import asyncio
 import os
 import time
-from typing import TYPE_CHECKING, Any
+from pathlib import Path
+from typing import Any
 from unittest.mock import AsyncMock, Mock
 
 import pytest
 
-from fuseclient.kernel import mount as kernel_mount
-from fuseclient.takeover import descriptors
-from fuseclient.takeover.status import State, Status, write_status
-from keelfs.kubernetes import api
-from keelfs.kubernetes.node import mount as node_mount
-from keelfs.kubernetes.node.cluster import Cluster
-from keelfs.kubernetes.node.credentials import Credentials
-from keelfs.kubernetes.node.host import Host, Times
-from keelfs.kubernetes.node.record import Record, Staged
-from keelfs.kubernetes.node.settings import NodeSettings
-from keelfs.kubernetes.node.state_dir import StateDir
+from keelfs.csi import api
+from keelfs.csi.node import mount as node_mount
+from keelfs.csi.node.cluster import Cluster
+from keelfs.csi.node.credentials import Credentials
+from keelfs.csi.node.host import Host, Times
+from keelfs.csi.node.record import Record, Staged
+from keelfs.csi.node.settings import NodeSettings
+from keelfs.csi.node.state_dir import StateDir
+from keelfs.fuseclient.kernel import mount as kernel_mount
+from keelfs.fuseclient.takeover import descriptors
+from keelfs.fuseclient.takeover.status import State, Status, write_status
 from tests.waiting import until
-
-if TYPE_CHECKING:
-    from pathlib import Path
 
 
 @pytest.fixture

@@ -13,14 +13,14 @@ from concurrent.futures import ThreadPoolExecutor
 import httpx2
 import pytest
 
-from fuseclient.kernel.mount import mount_lines
-from keelfs.kubernetes.api import Api
-from keelfs.kubernetes.secret import KEY_NAMESPACES, VOLUME_KEY, values
-from keelfs.kubernetes.sidecar import admission, certificate, layout, mounter, webhook
-from keelfs.kubernetes.sidecar.injection import Template
-from keelfs.kubernetes.sidecar.tokens import Renewer, User
-from metaserver.access import tokens
-from raft.peer.certificates import make_missing
+from keelfs.csi.api import Api
+from keelfs.csi.secret import KEY_NAMESPACES, VOLUME_KEY, values
+from keelfs.csi.sidecar import admission, certificate, layout, mounter, webhook
+from keelfs.csi.sidecar.injection import Template
+from keelfs.csi.sidecar.tokens import Renewer, User
+from keelfs.fuseclient.kernel.mount import mount_lines
+from keelfs.metaserver.access import tokens
+from keelfs.tls.certificates import make_missing
 from tests.conftest import WHY_NOT
 from tests.csi.objects import bound, claim, made, pod, storage_class
 from tests.csi.stored_api import stored_api

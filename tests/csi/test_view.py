@@ -6,11 +6,11 @@ import asyncio
 
 import pytest
 
-from fuseclient.errors import ClientError
-from keelfs.kubernetes.api import Api, timestamp
-from keelfs.kubernetes.view import observer, records
-from keelfs.kubernetes.view.rules import RECENT_S, RULES
-from keelfs.kubernetes.view.survey import Records, Survey
+from keelfs.base.errors import ClientError
+from keelfs.csi.api import Api, timestamp
+from keelfs.csi.view import observer, records
+from keelfs.csi.view.rules import RECENT_S, RULES
+from keelfs.csi.view.survey import Records, Survey
 from tests.csi.objects import LONG_AGO, RUNNING, WAITING, bound, claim, event, mount_pod, node, pod, storage_class
 from tests.csi.stored_api import stored_api
 from tests.waiting import until

@@ -8,10 +8,12 @@ import shutil
 import subprocess
 import threading
 import time
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Final
+from pathlib import Path
+from typing import Final
 
-from playwright.sync_api import sync_playwright
+from playwright.sync_api import Browser, sync_playwright
 
 from tests.access.strict_s3 import strict_s3
 from tests.cluster import Cluster, keelfs
@@ -19,12 +21,6 @@ from tests.csi.objects import busy_cluster
 from tests.csi.stored_api import StoredApi, stored_api
 from tests.dashboard.served import Served, dashboard, options_of
 from tests.integration.object_servers import KEY, SECRET
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
-    from pathlib import Path
-
-    from playwright.sync_api import Browser
 
 MIB: Final = 1 << 20
 #: In MiB. The files are preallocated, so they cost nothing.

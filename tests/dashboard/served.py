@@ -6,20 +6,18 @@ import contextlib
 import html
 import http.client
 import re
+import ssl
 import time
-from typing import TYPE_CHECKING, Any, NamedTuple
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any, NamedTuple
 from urllib.parse import urlencode, urlsplit
 
-from fuseclient.tls import TlsFiles
+from keelfs.client.tls import TlsFiles
 from keelfs.dashboard.logins import sign_login
-from raft.peer.certificates import make_missing
+from keelfs.tls.certificates import make_missing
 from tests.cluster import Process
 from tests.waiting import DEADLINE_S
-
-if TYPE_CHECKING:
-    import ssl
-    from collections.abc import Iterator
-    from pathlib import Path
 
 
 def files_of(certs: Path, name: str) -> TlsFiles:

@@ -12,11 +12,11 @@ import time
 import pytest
 
 from bench.sessions.reports import host_of
-from keelfs import own_certificates
+from keelfs.admin.volume.trash_view import WholeTrash
 from keelfs.admin_client import asked
-from keelfs.volume.trash_view import WholeTrash
-from protos import meta_pb2 as pb
-from protos.activity_pb2 import MountsRequest
+from keelfs.config import own_certificates
+from keelfs.protos import meta_pb2 as pb
+from keelfs.protos.activity_pb2 import MountsRequest
 from tests.cluster import VOLUME, Cluster, connect
 from tests.dashboard.scene import chromium
 from tests.dashboard.served import dashboard, token_of

@@ -14,12 +14,12 @@ from pathlib import Path
 import grpc
 import pytest
 
-from keelfs import own_certificates
+from keelfs.config import own_certificates
 from keelfs.dashboard.pages import PAGES
-from protos import admin_pb2, admin_pb2_grpc
-from protos import meta_pb2 as pb
-from protos.report_pb2 import MountReport
-from raft.peer.certificates import make_ca
+from keelfs.protos import admin_pb2, admin_pb2_grpc
+from keelfs.protos import meta_pb2 as pb
+from keelfs.protos.report_pb2 import MountReport
+from keelfs.tls.certificates import make_ca
 from tests.cluster import VOLUME, Cluster, connect, keelfs
 from tests.dashboard.served import Visitor, dashboard, options_of, token_of
 from tests.waiting import DEADLINE_S, wait_for

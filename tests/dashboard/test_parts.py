@@ -17,14 +17,14 @@ from hypothesis import example, given
 from hypothesis import strategies as st
 from uvicorn.server import ServerState
 
-from fuseclient.errors import ClientError
+from keelfs.admin.node import cluster_view
+from keelfs.base.errors import ClientError
+from keelfs.base.exit_codes import ExitCode
 from keelfs.dashboard import advice, answers, change_search, drawing, logins, pages, serving
 from keelfs.dashboard.answers import Answers, Pace, Question
 from keelfs.dashboard.clients import Line
 from keelfs.dashboard.visit import Fields
-from keelfs.exit_codes import ExitCode
-from keelfs.node import cluster_view
-from protos import changelog_pb2
+from keelfs.protos import changelog_pb2
 from tests.keelfs.fake_admin import FakeCluster, admin_of
 from tests.waiting import until
 

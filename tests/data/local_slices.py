@@ -3,21 +3,16 @@
 from __future__ import annotations
 
 import errno
-from typing import TYPE_CHECKING
+from collections.abc import Sequence
 
-from fuseclient.cache.attr import Attr
-from fuseclient.data.slices import ZEROS
-from fuseclient.errors import FsError, Refusal
-from fuseclient.session.slice_service import MetaSliceService
-from metaserver.core import reads
-from protos import meta_pb2 as pb
+from keelfs.base.errors import FsError, Refusal
+from keelfs.client.cache.attr import Attr
+from keelfs.client.session.slice_service import MetaSliceService
+from keelfs.core import reads
+from keelfs.core.data.extents import Extent
+from keelfs.objects.slices import ZEROS, NewSlice
+from keelfs.protos import meta_pb2 as pb
 from tests.fuseclient.local_meta import ROOT, LocalMeta
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
-
-    from fuseclient.data.slices import NewSlice
-    from metaserver.core.data.extents import Extent
 
 INO = ROOT + 1
 

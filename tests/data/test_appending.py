@@ -3,22 +3,20 @@
 from __future__ import annotations
 
 import errno
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import pytest
 from local_slices import INO, LocalSlices
 from manual_threads import ManualClock, ManualThreads, pump, read
 
-from fuseclient.data.data_path import StoreDataPath
-from fuseclient.data.settings import DataSettings
-from fuseclient.data.slices import CHUNK_BYTES
-from fuseclient.errors import FsError
-from fuseclient.objects.block import SEGMENT_BYTES
+from keelfs.base.errors import FsError
+from keelfs.client.cache.attr import Attr
+from keelfs.client.data.data_path import StoreDataPath
+from keelfs.client.data.file_data import StoredFile
+from keelfs.client.data.settings import DataSettings
+from keelfs.objects.block import SEGMENT_BYTES
+from keelfs.objects.slices import CHUNK_BYTES
 from tests.contracts.memory_store import MemoryStore
-
-if TYPE_CHECKING:
-    from fuseclient.cache.attr import Attr
-    from fuseclient.data.file_data import StoredFile
 
 BLOCK = SEGMENT_BYTES
 INLINE = 512

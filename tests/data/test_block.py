@@ -9,8 +9,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from fuseclient.objects import block
-from fuseclient.objects.block import SEGMENT_BYTES, BlockCorrupt, BlockId
+from keelfs.objects import block
+from keelfs.objects.block import SEGMENT_BYTES, BlockCorrupt, BlockId
 
 sizes = st.one_of(
     st.integers(1, 300), st.sampled_from([SEGMENT_BYTES - 1, SEGMENT_BYTES, SEGMENT_BYTES + 1, 3 * SEGMENT_BYTES + 7])

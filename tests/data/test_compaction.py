@@ -11,18 +11,18 @@ from hypothesis import strategies as st
 from local_slices import INO, LocalSlices
 from manual_threads import ManualClock, ManualThreads, pump, read
 
-from fuseclient.data import compaction
-from fuseclient.data.background_compaction import EXTENTS_CLOSED
-from fuseclient.data.compaction import ASKED, BY_ITSELF, Range, plan
-from fuseclient.data.data_path import StoreDataPath
-from fuseclient.data.settings import DataSettings
-from fuseclient.data.slices import CHUNK_BYTES, ZEROS, Extent
-from fuseclient.errors import FsError
-from fuseclient.objects.block import SEGMENT_BYTES
-from fuseclient.objects.object_store import ObjectStoreError
-from metaserver.core.model import CHUNK_SLICES_MAX, EXTENTS_MAX
-from metaserver.core.model import Extent as StateExtent
-from metaserver.core.ops import compact_chunk
+from keelfs.base.errors import FsError
+from keelfs.client.data import compaction
+from keelfs.client.data.background_compaction import EXTENTS_CLOSED
+from keelfs.client.data.compaction import ASKED, BY_ITSELF, Range, plan
+from keelfs.client.data.data_path import StoreDataPath
+from keelfs.client.data.settings import DataSettings
+from keelfs.core.model import CHUNK_SLICES_MAX, EXTENTS_MAX
+from keelfs.core.model import Extent as StateExtent
+from keelfs.core.ops import compact_chunk
+from keelfs.objects.block import SEGMENT_BYTES
+from keelfs.objects.object_store import ObjectStoreError
+from keelfs.objects.slices import CHUNK_BYTES, ZEROS, Extent
 from tests.contracts.memory_store import MemoryStore
 
 BLOCK = SEGMENT_BYTES

@@ -7,11 +7,11 @@ import threading
 
 import pytest
 
-from fuseclient.objects import block
-from fuseclient.objects.copying import Outcome, Pace, copy_block
-from fuseclient.objects.inventory import Inventory
-from fuseclient.objects.layout import ObjectNames, block_size, object_key
-from fuseclient.objects.object_store import ObjectStoreError
+from keelfs.objects import block
+from keelfs.objects.copying import Outcome, Pace, copy_block
+from keelfs.objects.inventory import Inventory
+from keelfs.objects.layout import ObjectNames, block_size, object_key
+from keelfs.objects.object_store import ObjectStoreError
 from tests.contracts.memory_store import MemoryStore
 
 BLOCK = 64 << 10

@@ -9,12 +9,12 @@ from pathlib import Path
 
 import pytest
 
-from fuseclient.objects import directory_syncs
-from fuseclient.objects.local_dir import LocalDir
-from fuseclient.objects.object_store import ObjectStoreError
-from keelfs.commands import token
-from metaserver.store.layered import LayeredStore
-from raft.peer.certificates import make_ca
+from keelfs.base import directory_syncs
+from keelfs.cli.commands import token
+from keelfs.metaserver.store.layered import LayeredStore
+from keelfs.objects.local_dir import LocalDir
+from keelfs.objects.object_store import ObjectStoreError
+from keelfs.tls.certificates import make_ca
 from tests.waiting import DEADLINE_S, wait_for
 
 

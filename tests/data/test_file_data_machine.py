@@ -14,14 +14,14 @@ from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, 
 from local_slices import INO, LocalSlices
 from manual_threads import ManualClock, ManualThreads, pump, read
 
-from fuseclient.data.compaction import ASKED
-from fuseclient.data.data_path import StoreDataPath
-from fuseclient.data.settings import DataSettings
-from fuseclient.data.slices import CHUNK_BYTES
-from fuseclient.errors import FsError
-from fuseclient.objects.block import SEGMENT_BYTES
-from fuseclient.objects.layout import object_keys
-from fuseclient.objects.object_store import ObjectStoreError, ObjectStoreFull
+from keelfs.base.errors import FsError
+from keelfs.client.data.compaction import ASKED
+from keelfs.client.data.data_path import StoreDataPath
+from keelfs.client.data.settings import DataSettings
+from keelfs.objects.block import SEGMENT_BYTES
+from keelfs.objects.layout import object_keys
+from keelfs.objects.object_store import ObjectStoreError, ObjectStoreFull
+from keelfs.objects.slices import CHUNK_BYTES
 from tests.contracts.memory_store import MemoryStore
 
 BLOCK = SEGMENT_BYTES

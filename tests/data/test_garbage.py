@@ -2,28 +2,23 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from itertools import chain
-from typing import TYPE_CHECKING
+from pathlib import Path
 
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from fuseclient.errors import ClientError
-from fuseclient.objects import garbage, sharing
-from fuseclient.objects.garbage import Kind, Needed, SliceSet, slice_of
-from fuseclient.objects.layout import object_key
-from fuseclient.objects.local_dir import LocalDir
-from fuseclient.objects.object_store import ObjectStoreError
-from keelfs.volume.garbage import needed
-from protos import admin_pb2
+from keelfs.admin.volume.garbage import needed
+from keelfs.base.errors import ClientError
+from keelfs.objects import garbage, sharing
+from keelfs.objects.garbage import Kind, Needed, SliceSet, slice_of
+from keelfs.objects.layout import object_key
+from keelfs.objects.local_dir import LocalDir
+from keelfs.objects.object_store import ObjectInfo, ObjectStoreError
+from keelfs.protos import admin_pb2
 from tests.contracts.memory_store import MemoryStore
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-    from pathlib import Path
-
-    from fuseclient.objects.object_store import ObjectInfo
 
 NOW_S = 10_000.0
 

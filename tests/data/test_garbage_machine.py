@@ -1,4 +1,5 @@
-"""Tests the argument of docs/internals/objects.md: a slice that `keelfs gc` considers leaked is never needed again, whatever clients do.
+"""Tests the argument of docs/internals/objects.md: a slice that `keelfs gc` considers leaked is never needed again, whatever
+clients do.
 
 Several sessions come and go on one state. They commit numbers of their own and of others, old ones and ones that they have
 returned; they share, cut, overwrite and compact. After each step every slice number is judged as the command would judge it.
@@ -6,23 +7,20 @@ returned; they share, cut, overwrite and compact. After each step every slice nu
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from collections.abc import Iterator
 
 from hypothesis import HealthCheck, settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, rule
 
-from fuseclient.objects.garbage import Kind, Needed
-from keelfs.volume.garbage import needed
-from metaserver.core import entry as e
-from metaserver.core import invariants, reads
-from metaserver.core.entry import ROOT, Item
-from metaserver.core.ops.compact_chunk import digest
-from metaserver.replica import slices_in_use
+from keelfs.admin.volume.garbage import needed
+from keelfs.core import entry as e
+from keelfs.core import invariants, reads
+from keelfs.core.entry import ROOT, Item
+from keelfs.core.ops.compact_chunk import digest
+from keelfs.metaserver.replica import slices_in_use
+from keelfs.objects.garbage import Kind, Needed
 from tests.core.core_world import World
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
 
 RANGE = 6
 FILES = 3

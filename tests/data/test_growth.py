@@ -8,7 +8,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from test_writer import BLOCK, World
 
-from fuseclient.data.slices import CHUNK_BYTES
+from keelfs.objects.slices import CHUNK_BYTES
 
 STEP = BLOCK // 4
 START = CHUNK_BYTES - 20 * STEP  # a chunk ends in the middle

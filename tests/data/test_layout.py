@@ -6,8 +6,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from fuseclient.data.slices import CHUNK_BYTES, Extent
-from fuseclient.objects.layout import block_ranges, block_size, chunk_ranges, extent_ranges, object_key, object_keys
+from keelfs.objects.layout import block_ranges, block_size, chunk_ranges, extent_ranges, object_key, object_keys
+from keelfs.objects.slices import CHUNK_BYTES, Extent
 
 
 @given(st.integers(0, 5 * CHUNK_BYTES), st.integers(0, 3 * CHUNK_BYTES))

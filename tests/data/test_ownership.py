@@ -2,19 +2,14 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from pathlib import Path
 
 import pytest
 
-from fuseclient.objects import ownership, sharing
-from fuseclient.objects.object_store import ObjectStoreError
-from fuseclient.objects.ownership import Holder, NotOwner, Owner
-from fuseclient.objects.stores import open_store
-
-if TYPE_CHECKING:
-    from pathlib import Path
-
-    from fuseclient.objects.object_store import ObjectStore
+from keelfs.objects import ownership, sharing
+from keelfs.objects.object_store import ObjectStore, ObjectStoreError
+from keelfs.objects.ownership import Holder, NotOwner, Owner
+from keelfs.objects.stores import open_store
 
 OWNER = Owner("c1", "u1", "docs", "127.0.0.1:1", "here", 5)
 

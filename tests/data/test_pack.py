@@ -10,14 +10,14 @@ import pytest
 from local_slices import LocalSlices
 from manual_threads import ManualClock, ManualThreads, pump, read
 
-from fuseclient.data.data_path import StoreDataPath
-from fuseclient.data.dirty import DirtyExtent, DirtyFile
-from fuseclient.data.pack import PACK_EXTENTS_MAX, Pack
-from fuseclient.data.settings import DataSettings
-from fuseclient.data.slices import CHUNK_BYTES, INLINE_REACH
-from fuseclient.errors import FsError
-from fuseclient.objects.block import SEGMENT_BYTES
-from fuseclient.objects.object_store import ObjectStoreFull
+from keelfs.base.errors import FsError
+from keelfs.client.data.data_path import StoreDataPath
+from keelfs.client.data.dirty import DirtyExtent, DirtyFile
+from keelfs.client.data.pack import PACK_EXTENTS_MAX, Pack
+from keelfs.client.data.settings import DataSettings
+from keelfs.objects.block import SEGMENT_BYTES
+from keelfs.objects.object_store import ObjectStoreFull
+from keelfs.objects.slices import CHUNK_BYTES, INLINE_REACH
 from tests.contracts.memory_store import MemoryStore
 
 BLOCK = 4 * SEGMENT_BYTES

@@ -6,31 +6,29 @@ import asyncio
 import dataclasses
 import errno
 import os
-from typing import TYPE_CHECKING, Any
+from collections.abc import AsyncIterator, Iterable, Sequence
+from typing import Any
 
 import pytest
 from local_slices import INO, LocalSlices
 
-from fuseclient.data.compaction import ASKED
-from fuseclient.data.data_path import StoreDataPath
-from fuseclient.data.settings import DataSettings
-from fuseclient.data.slices import ChunkMap, Extent
-from fuseclient.errors import FsError
-from fuseclient.objects import block
-from fuseclient.objects.block import SEGMENT_BYTES
-from fuseclient.objects.layout import ORIGIN_SHIFT, Origin, object_keys
-from fuseclient.volume_url import VolumeUrl
-from keelfs.volume import pack_survey
-from keelfs.volume.compaction import Compaction, Report, Start
-from metaserver.core import entry as ops
-from metaserver.core import invariants, reads
-from metaserver.core.ops.repack import CHUNKS_MAX
-from protos import meta_pb2 as pb
+from keelfs.admin.volume import pack_survey
+from keelfs.admin.volume.compaction import Compaction, Report, Start
+from keelfs.base.errors import FsError
+from keelfs.client.data.compaction import ASKED
+from keelfs.client.data.data_path import StoreDataPath
+from keelfs.client.data.settings import DataSettings
+from keelfs.client.volume_url import VolumeUrl
+from keelfs.core import entry as ops
+from keelfs.core import invariants, reads
+from keelfs.core.ops.repack import CHUNKS_MAX
+from keelfs.objects import block
+from keelfs.objects.block import SEGMENT_BYTES
+from keelfs.objects.layout import ORIGIN_SHIFT, Origin, object_keys
+from keelfs.objects.slices import ChunkMap, Extent
+from keelfs.protos import meta_pb2 as pb
 from tests.contracts.memory_store import MemoryStore
 from tests.fuseclient.local_meta import ROOT
-
-if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Iterable, Sequence
 
 BLOCK = 16 * SEGMENT_BYTES
 SETTINGS = DataSettings("vol", block_bytes=BLOCK, inline_bytes=512)

@@ -5,28 +5,24 @@ from __future__ import annotations
 import asyncio
 import errno
 import os
-from typing import TYPE_CHECKING, Any
+from collections.abc import AsyncIterator
+from pathlib import Path
+from typing import Any
 
 import pytest
 from local_slices import INO, LocalSlices
 from manual_threads import ManualClock
 
-from fuseclient.data.block_cache import BlockCache
-from fuseclient.data.data_path import StoreDataPath
-from fuseclient.data.settings import DataSettings
-from fuseclient.errors import FsError
-from fuseclient.objects import block
-from fuseclient.objects.block import SEGMENT_BYTES
-from fuseclient.objects.local_dir import LocalDir
-from fuseclient.objects.object_store import ObjectStoreError
+from keelfs.base.errors import FsError
+from keelfs.client.data.block_cache import BlockCache
+from keelfs.client.data.data_path import StoreDataPath
+from keelfs.client.data.file_data import StoredFile
+from keelfs.client.data.settings import DataSettings
+from keelfs.objects import block
+from keelfs.objects.block import SEGMENT_BYTES
+from keelfs.objects.local_dir import LocalDir
+from keelfs.objects.object_store import ObjectStore, ObjectStoreError
 from tests.contracts.memory_store import MemoryStore
-
-if TYPE_CHECKING:
-    from collections.abc import AsyncIterator
-    from pathlib import Path
-
-    from fuseclient.data.file_data import StoredFile
-    from fuseclient.objects.object_store import ObjectStore
 
 BLOCK = 16 * SEGMENT_BYTES
 CONTENT = b"".join(number.to_bytes(4, "big") for number in range(6 * BLOCK // 4))

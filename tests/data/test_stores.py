@@ -4,15 +4,16 @@ from __future__ import annotations
 
 import errno
 import os
+from pathlib import Path
 from types import SimpleNamespace
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import boto3
 import pytest
 from botocore.exceptions import ClientError, EndpointConnectionError, NoCredentialsError
 
-from fuseclient.objects.local_dir import LocalDir
-from fuseclient.objects.object_store import (
+from keelfs.objects.local_dir import LocalDir
+from keelfs.objects.object_store import (
     NoCredentials,
     ObjectDenied,
     ObjectMissing,
@@ -20,11 +21,8 @@ from fuseclient.objects.object_store import (
     ObjectStoreFull,
     StoreUrlError,
 )
-from fuseclient.objects.s3 import Bucket, S3Store
-from fuseclient.objects.stores import is_local, open_store
-
-if TYPE_CHECKING:
-    from pathlib import Path
+from keelfs.objects.s3 import Bucket, S3Store
+from keelfs.objects.stores import is_local, open_store
 
 
 def test_bucket_of_url() -> None:

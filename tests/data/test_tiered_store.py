@@ -3,27 +3,24 @@
 from __future__ import annotations
 
 import asyncio
-from typing import TYPE_CHECKING
+from pathlib import Path
 
 import pytest
 
-from fuseclient.clock import LoopClock
-from fuseclient.data.block_source import BlockSource
-from fuseclient.data.memory import BlockMemory, BlockRef
-from fuseclient.data.settings import DataSettings
-from fuseclient.errors import FsError
-from fuseclient.objects import block
-from fuseclient.objects.layout import ObjectNames, object_key
-from fuseclient.objects.object_store import ObjectMissing, ObjectStoreError
-from fuseclient.objects.stores import open_volume
-from fuseclient.objects.tiered_store import Tier, TieredStore
-from fuseclient.objects.volume_store import VolumeStore
-from fuseclient.volume_settings import VolumeSettings
+from keelfs.base.clock import LoopClock
+from keelfs.base.errors import FsError
+from keelfs.client.data.block_source import BlockSource
+from keelfs.client.data.memory import BlockMemory, BlockRef
+from keelfs.client.data.settings import DataSettings
+from keelfs.objects import block
+from keelfs.objects.layout import ObjectNames, object_key
+from keelfs.objects.object_store import ObjectMissing, ObjectStoreError
+from keelfs.objects.stores import open_volume
+from keelfs.objects.tiered_store import Tier, TieredStore
+from keelfs.objects.volume_settings import VolumeSettings
+from keelfs.objects.volume_store import VolumeStore
 from tests.contracts.memory_store import MemoryStore
 from tests.waiting import wait_for
-
-if TYPE_CHECKING:
-    from pathlib import Path
 
 PAYLOAD = bytes(range(256)) * 600
 KEY = object_key("v", 7, 0, len(PAYLOAD))

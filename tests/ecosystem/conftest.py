@@ -3,17 +3,12 @@
 from __future__ import annotations
 
 import os
-from typing import TYPE_CHECKING
+from collections.abc import Iterator
+from pathlib import Path
 
 import pytest
 
-from tests.ecosystem.container import running
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-    from pathlib import Path
-
-    from tests.ecosystem.container import Team
+from tests.ecosystem.container import Team, running
 
 collect_ignore = [] if "KEELFS_TEST_ECOSYSTEM" in os.environ else ["test_libraries.py"]
 

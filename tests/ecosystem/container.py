@@ -13,16 +13,14 @@ import shlex
 import shutil
 import subprocess
 import sys
+from collections.abc import Iterator
 from pathlib import Path
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
-from raft.peer.certificates import make_client
+from keelfs.tls.certificates import make_client
 from tests.cluster import Cluster
 from tests.ecosystem.programs import VALUES, summary
 from tests.integration.object_servers import CREDENTIALS, Bucket, Processes, start_moto
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
 
 ROOT: Final = Path(__file__).resolve().parents[2]
 GUIDE: Final = ROOT / "docs/guides/fsspec.md"

@@ -7,7 +7,7 @@ import contextlib
 import fsspec
 import pytest
 
-from raft.peer.certificates import make_client
+from keelfs.tls.certificates import make_client
 from tests.ecosystem.container import UID
 from tests.integration.object_servers import CREDENTIALS
 from tests.waiting import wait_for

@@ -23,10 +23,10 @@ import pytest
 import safetensors.numpy
 from fsspec.tests import abstract
 
-from fuseclient.files.namespace import Namespace
+from keelfs.client.files.namespace import Namespace
+from keelfs.config.settings import settings
 from keelfs.fsspec.tensors import safe_open
-from keelfs.settings import settings
-from raft.peer.certificates import make_client
+from keelfs.tls.certificates import make_client
 from tests.cluster import keelfs
 from tests.keelfs.test_cli_grant import authority_in
 from tests.waiting import DEADLINE_S, wait_for

@@ -6,22 +6,17 @@ lost+found. Everything else must be where it was, with what it held.
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from dataclasses import dataclass
-from typing import TYPE_CHECKING
 
-from metaserver.core import codec, keys
-from metaserver.core.codec import KeptAccount, Ledger
-from metaserver.core.data import extents
-from metaserver.core.inode import acl_store
-from metaserver.core.lock import locks
-from metaserver.core.model import Settings, Usage
-from metaserver.core.tree import orphan_mark
-from tests.fsck.scene import ACL
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from tests.fsck.scene import Editor
+from keelfs.core import codec, keys
+from keelfs.core.codec import KeptAccount, Ledger
+from keelfs.core.data import extents
+from keelfs.core.inode import acl_store
+from keelfs.core.lock import locks
+from keelfs.core.model import Settings, Usage
+from keelfs.core.tree import orphan_mark
+from tests.fsck.scene import ACL, Editor
 
 
 @dataclass(frozen=True)

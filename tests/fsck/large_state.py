@@ -2,21 +2,18 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable, Iterator
 from itertools import chain
-from typing import TYPE_CHECKING
+from pathlib import Path
 
-from metaserver.core import codec, keys
-from metaserver.core.codec import KeptAccount, Ledger
-from metaserver.core.data import extents
-from metaserver.core.model import Extent, Usage
-from metaserver.store.layered import LayeredStore
+from keelfs.core import codec, keys
+from keelfs.core.codec import KeptAccount, Ledger
+from keelfs.core.data import extents
+from keelfs.core.model import Extent, Usage
+from keelfs.metaserver.store.layered import LayeredStore
 from tests.core.core_world import DictTxn, World
 
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
-    from pathlib import Path
-
-    Pair = tuple[bytes, bytes]
+Pair = tuple[bytes, bytes]
 
 PER_DIRECTORY = 10_000
 DATA = b"x" * 100

@@ -3,28 +3,25 @@
 from __future__ import annotations
 
 import json
-from typing import TYPE_CHECKING, NamedTuple
+from collections.abc import Iterator
+from pathlib import Path
+from typing import NamedTuple
 
-from fuseclient.objects import block
-from fuseclient.objects.layout import ObjectNames, object_keys
-from fuseclient.objects.local_dir import LocalDir
-from metaserver.core import codec, keys
-from metaserver.core import entry as e
-from metaserver.core.data import extents
-from metaserver.core.entry import ROOT
-from metaserver.core.inode import acl
-from metaserver.core.lock import locks
-from metaserver.core.model import Ino, Inode, Limits
-from metaserver.store.layered import LayeredStore
-from metaserver.store.lmdb_store import LmdbStore
+from keelfs.core import codec, keys
+from keelfs.core import entry as e
+from keelfs.core.data import extents
+from keelfs.core.entry import ROOT
+from keelfs.core.inode import acl
+from keelfs.core.lock import locks
+from keelfs.core.model import Ino, Inode, Limits
+from keelfs.core.txn import ReadTxn
+from keelfs.metaserver.store.layered import LayeredStore
+from keelfs.metaserver.store.lmdb_store import LmdbStore
+from keelfs.objects import block
+from keelfs.objects.layout import ObjectNames, object_keys
+from keelfs.objects.local_dir import LocalDir
 from tests.acl_text import to_bytes
 from tests.core.core_world import World
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-    from pathlib import Path
-
-    from metaserver.core.txn import ReadTxn
 
 BLOCK = 64 << 10
 BIG = bytes(range(256)) * 600  # 150 KiB: three objects

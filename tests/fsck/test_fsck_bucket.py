@@ -3,21 +3,18 @@
 from __future__ import annotations
 
 import json
+from collections.abc import Iterator
 from contextlib import closing
-from typing import TYPE_CHECKING
+from pathlib import Path
 
 import pytest
 
-from keelfs.fsck.findings import ExitCode
-from keelfs.fsck.run import FsckOptions
-from metaserver.core import codec, keys
+from keelfs.admin.fsck.findings import ExitCode
+from keelfs.admin.fsck.run import FsckOptions
+from keelfs.core import codec, keys
 from tests.fsck.scene import Editor, Scene, build
 from tests.fsck.test_fsck_objects import flip, fsck, path_of
 from tests.integration.object_servers import Bucket
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-    from pathlib import Path
 
 
 @pytest.fixture

@@ -6,20 +6,17 @@ import contextlib
 import json
 import re
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 import pytest
+from click.testing import Result
 from typer.testing import CliRunner
 
-from keelfs.commands import fsck as command
-from keelfs.fsck.findings import OBJECT_FAULTS, ExitCode, Findings
-from keelfs.main import make_app
-from keelfs.target import Mount
-from metaserver.core import keys
+from keelfs.admin.fsck.findings import OBJECT_FAULTS, ExitCode, Findings
+from keelfs.cli.commands import fsck as command
+from keelfs.cli.main import make_app
+from keelfs.config.target import Mount
+from keelfs.core import keys
 from tests.fsck.scene import Editor, Scene, build
-
-if TYPE_CHECKING:
-    from click.testing import Result
 
 TEXT = (Path(__file__).parents[2] / "docs/operations/fsck.md").read_text()
 
@@ -92,12 +89,12 @@ def test_ctrl_c(scene: Scene, monkeypatch: pytest.MonkeyPatch) -> None:
     def interrupted(*_: object) -> None:
         raise KeyboardInterrupt
 
-    monkeypatch.setattr("keelfs.fsck.run.run", interrupted)
+    monkeypatch.setattr("keelfs.admin.fsck.run.run", interrupted)
     assert fsck("--data", scene.data).exit_code == 32
 
 
 def test_a_bug_is_not_taken_for_a_repair(scene: Scene, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("keelfs.fsck.run.run", lambda *_: 1 // 0)
+    monkeypatch.setattr("keelfs.admin.fsck.run.run", lambda *_: 1 // 0)
     failed = fsck("--data", scene.data)
     assert (failed.exit_code, "this is a bug in KeelFS: ZeroDivisionError" in failed.stderr) == (8, True)
 

@@ -5,23 +5,18 @@ from __future__ import annotations
 import contextlib
 import random
 import shutil
-from typing import TYPE_CHECKING
+from collections.abc import Callable, Iterator
+from pathlib import Path
 
 import pytest
 
-from keelfs.fsck.findings import ExitCode
-from keelfs.fsck.run import FsckOptions, run
-from keelfs.fsck.source import StoppedNode
-from metaserver.core import invariants
-from metaserver.core.errors import CorruptState
+from keelfs.admin.fsck.findings import ExitCode, Findings
+from keelfs.admin.fsck.run import FsckOptions, run
+from keelfs.admin.fsck.source import StoppedNode
+from keelfs.core import invariants
+from keelfs.core.errors import CorruptState
 from tests.fsck.corruptions import ALL, Corruption
 from tests.fsck.scene import Editor, Gone, Scene, build, contents
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
-    from pathlib import Path
-
-    from keelfs.fsck.findings import Findings
 
 LOST = "lost+found/"
 

@@ -5,28 +5,25 @@ from __future__ import annotations
 import contextlib
 import json
 import shutil
+from collections.abc import Callable
 from pathlib import Path
-from typing import TYPE_CHECKING
 from unittest import mock
 
 import pytest
 
-from fuseclient.objects import block
-from fuseclient.objects.foreign import reference
-from fuseclient.objects.layout import ObjectNames, object_key, object_keys
-from fuseclient.objects.object_store import ObjectStoreError
-from fuseclient.volume_settings import VolumeSettings
-from keelfs.fsck import cached_blocks, objects
-from keelfs.fsck.findings import ExitCode, Findings
-from keelfs.fsck.run import FsckOptions, run
-from keelfs.fsck.source import StoppedNode
-from metaserver.core import codec, keys
-from metaserver.core.cluster import mirror
+from keelfs.admin.fsck import cached_blocks, objects
+from keelfs.admin.fsck.findings import ExitCode, Findings
+from keelfs.admin.fsck.run import FsckOptions, run
+from keelfs.admin.fsck.source import StoppedNode
+from keelfs.core import codec, keys
+from keelfs.core.cluster import mirror
+from keelfs.objects import block
+from keelfs.objects.foreign import reference
+from keelfs.objects.layout import ObjectNames, object_key, object_keys
+from keelfs.objects.object_store import ObjectStoreError
+from keelfs.objects.volume_settings import VolumeSettings
 from tests.fsck.scene import BIG, BLOCK, Editor, Scene, build
 from tests.fsck.test_fsck_corruptions import silent
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
 
 
 @pytest.fixture
@@ -99,7 +96,7 @@ def test_an_object_that_does_not_match_its_digest_is_found(scene: Scene, tmp_pat
     else:
         paths[1].write_bytes(b"".join(block.encode(bytes(BLOCK), ids[1])))
         shutil.copytree(scene.objects / "vol", cache_of(scene, tmp_path / "cache") / "vol")  # it repairs nothing
-    with mock.patch("keelfs.fsck.references.followed", return_value=()):  # the volume has no such source
+    with mock.patch("keelfs.admin.fsck.references.followed", return_value=()):  # the volume has no such source
         found = fsck(scene, FsckOptions(deep=True, cache=tmp_path / "cache", repair=True, carry_out=True))
     assert (found.exit_code, [(one.number, one.paths) for one in found.found]) == (ExitCode.LEFT, [("O6", ("/e/x/y/deep",))])
     assert paths[1].name in found.found[0].text

@@ -5,25 +5,21 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import shutil
-from typing import TYPE_CHECKING, Any
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
 
 import pytest
 
-from keelfs.fsck.findings import ExitCode
-from keelfs.fsck.source import StoppedNode
-from metaserver.core import quarantine, reads
-from protos import admin_pb2, meta_pb2
-from protos.client_stream import Disconnected
+from keelfs.admin.fsck.findings import ExitCode
+from keelfs.admin.fsck.source import StoppedNode
+from keelfs.core import quarantine, reads
+from keelfs.protocol.client_stream import Disconnected
+from keelfs.protos import admin_pb2, meta_pb2
 from tests.fsck.corruptions import ALL
 from tests.fsck.scene import Scene, build
 from tests.fsck.test_fsck_corruptions import edit, fsck
-from tests.metaserver.stream_peer import serving
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-    from pathlib import Path
-
-    from tests.metaserver.stream_peer import Harness, Peer
+from tests.metaserver.stream_peer import Harness, Peer, serving
 
 ANSWER_S = 20
 

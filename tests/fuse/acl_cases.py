@@ -11,16 +11,14 @@ import os
 import socket
 import stat
 import struct
+from collections.abc import Callable, Iterator
 from functools import partial
 from itertools import product
-from typing import TYPE_CHECKING, Any, NamedTuple
+from pathlib import Path
+from typing import Any, NamedTuple
 
 from tests.acl_text import ACCESS, DEFAULT, to_bytes
 from tests.fuse.users import ALICE, BOB, CAROL, User, as_user
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
-    from pathlib import Path
 
 
 class Case(NamedTuple):

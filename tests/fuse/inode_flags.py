@@ -5,10 +5,8 @@ from __future__ import annotations
 import fcntl
 import os
 import struct
-from typing import TYPE_CHECKING, Final
-
-if TYPE_CHECKING:
-    from pathlib import Path
+from pathlib import Path
+from typing import Final
 
 IMMUTABLE: Final = 0x10
 APPEND: Final = 0x20

@@ -10,14 +10,11 @@ import signal
 import subprocess
 import sys
 import time
+from collections.abc import Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any, Self
 
 from tests.waiting import DEADLINE_S
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
-    from typing import Self
 
 ACTOR = Path(__file__).with_name("lock_actor.py")
 SIZE = 100

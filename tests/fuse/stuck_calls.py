@@ -12,11 +12,9 @@ import mmap
 import os
 import struct
 import sys
+from collections.abc import Callable
 from pathlib import Path
-from typing import TYPE_CHECKING, Final
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
+from typing import Final
 
 _FS_IOC_SETFLAGS: Final = 0x40086602
 _FS_NODUMP_FL: Final = 0x40

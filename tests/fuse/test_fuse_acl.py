@@ -10,20 +10,17 @@ import errno
 import os
 import stat
 import tempfile
+from collections.abc import Iterator
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import pytest
 
 from tests.acl_text import ACCESS, DEFAULT, to_bytes, to_text
+from tests.cluster import Cluster
 from tests.fuse.acl_cases import CASES, LISTS, Case, has_lists
 from tests.fuse.test_fuse_programs import needs, sh
 from tests.fuse.users import USERS, as_user
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from tests.cluster import Cluster
 
 GROUPS = sorted({case.name.split()[0] for case in CASES})
 

@@ -7,17 +7,13 @@ import json
 import os
 import struct
 import time
-from typing import TYPE_CHECKING, NamedTuple
+from pathlib import Path
+from typing import NamedTuple
 
 import pytest
 
-from tests.cluster import keelfs
+from tests.cluster import Cluster, keelfs
 from tests.fuse.inode_flags import IMMUTABLE, set_flags
-
-if TYPE_CHECKING:
-    from pathlib import Path
-
-    from tests.cluster import Cluster
 
 _SYS_STATX = 332
 _AT_FDCWD = -100

@@ -10,21 +10,16 @@ import os
 import random
 import stat
 import subprocess
-from typing import TYPE_CHECKING
+from pathlib import Path
 
-from fuseclient.errors import ClientError
-from fuseclient.volume_url import VolumeUrl
-from keelfs.exit_codes import ExitCode
-from keelfs.settings import settings
-from keelfs.volume import cloning
-from tests.cluster import keelfs
+from keelfs.admin.volume import cloning
+from keelfs.base.errors import ClientError
+from keelfs.base.exit_codes import ExitCode
+from keelfs.client.volume_url import VolumeUrl
+from keelfs.config.settings import settings
+from tests.cluster import Cluster, keelfs
 from tests.fuse.users import ALICE, as_user
 from tests.waiting import wait_for
-
-if TYPE_CHECKING:
-    from pathlib import Path
-
-    from tests.cluster import Cluster
 
 
 def facts(top: Path) -> list[tuple[object, ...]]:

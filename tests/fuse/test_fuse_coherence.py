@@ -13,17 +13,13 @@ import signal
 import subprocess
 import sys
 import threading
-from typing import TYPE_CHECKING
+from collections.abc import Callable, Iterator
+from pathlib import Path
 
 import pytest
 
+from tests.cluster import Cluster, Process
 from tests.waiting import wait_for
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
-    from pathlib import Path
-
-    from tests.cluster import Cluster, Process
 
 #: Far below what the kernel was told to keep things for, far above what a loaded machine needs.
 SOON_S = 20.0

@@ -10,10 +10,12 @@ import mmap
 import os
 import stat
 import subprocess
-from typing import TYPE_CHECKING
+from collections.abc import Callable, Iterator
+from pathlib import Path
 
 import pytest
 
+from tests.cluster import Cluster
 from tests.fuse.file_calls import (
     COLLAPSE_RANGE,
     INSERT_RANGE,
@@ -25,12 +27,6 @@ from tests.fuse.file_calls import (
     name_file,
 )
 from tests.waiting import wait_for
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
-    from pathlib import Path
-
-    from tests.cluster import Cluster
 
 PAGE = 4096
 

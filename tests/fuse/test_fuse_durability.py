@@ -7,18 +7,13 @@ import itertools
 import json
 import os
 import subprocess
-from typing import TYPE_CHECKING
+from pathlib import Path
 
 import pytest
 
-from fuseclient.errors import ClientError
-from tests.cluster import DURABILITY, VOLUME, keelfs
+from keelfs.base.errors import ClientError
+from tests.cluster import DURABILITY, VOLUME, Cluster, keelfs
 from tests.waiting import wait_for
-
-if TYPE_CHECKING:
-    from pathlib import Path
-
-    from tests.cluster import Cluster
 
 
 def durability_of(target: object) -> str:

@@ -11,19 +11,15 @@ import fcntl
 import os
 import struct
 import subprocess
+from collections.abc import Callable, Iterator
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 import pytest
 
+from tests.cluster import Cluster
 from tests.fuse.inode_flags import APPEND, FSGETXATTR, FSSETXATTR, IMMUTABLE, NODUMP, OURS, SETFLAGS, SYNC, get_flags, set_flags
 from tests.fuse.users import User, refusal_to
 from tests.waiting import wait_for
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
-
-    from tests.cluster import Cluster
 
 
 class Subject:

@@ -13,18 +13,14 @@ from __future__ import annotations
 import mmap
 import os
 import random
-from typing import TYPE_CHECKING
+from collections.abc import Iterator
+from pathlib import Path
 
 import pytest
 
+from tests.cluster import Cluster
 from tests.fuse.file_calls import KEEP_SIZE, PUNCH_HOLE, ZERO_RANGE, fallocate
 from tests.waiting import wait_for
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-    from pathlib import Path
-
-    from tests.cluster import Cluster
 
 ROOM = 300_000
 AWAY = 64 << 20  # added to every offset of half of the runs, less half the room: the calls lie around a chunk's end

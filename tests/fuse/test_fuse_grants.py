@@ -7,23 +7,20 @@ import errno
 import json
 import os
 import subprocess
-from typing import TYPE_CHECKING
+from collections.abc import Callable, Iterator
+from pathlib import Path
 
 import pytest
 
-from keelfs.mounting.mount_helper import translate
-from keelfs.target import is_path
-from metaserver.core.model import CHUNK_SLICES_MAX
-from raft.peer.certificates import make_client
+from keelfs.cli.mount_helper import translate
+from keelfs.config.target import is_path
+from keelfs.core.model import CHUNK_SLICES_MAX
+from keelfs.tls.certificates import make_client
 from tests.cluster import DURABILITY, Cluster, keelfs
 from tests.fuse.file_calls import name_file
 from tests.fuse.users import User, refusal_to
 from tests.keelfs.test_cli_grant import authority_in
 from tests.waiting import wait_for
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
-    from pathlib import Path
 
 
 class Team:

@@ -7,17 +7,14 @@ import os
 import signal
 import subprocess
 import sys
+from collections.abc import Iterator
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 import pytest
 
 from tests.cluster import Cluster
 from tests.fuse import stuck_calls
 from tests.waiting import DEADLINE_S, wait_for
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
 
 #: Exits by itself and waits in its last close, where no signal reaches it.
 EXITS = "write_and_exit"

@@ -8,19 +8,16 @@ import signal
 import subprocess
 import sys
 import time
-from typing import TYPE_CHECKING, Final, NamedTuple
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Final, NamedTuple
 
 import pytest
 
+from tests.cluster import Cluster
 from tests.fuse.lock_cases import CASES
 from tests.fuse.lock_stage import SIZE, Actor, Stage
 from tests.waiting import wait_for
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-    from pathlib import Path
-
-    from tests.cluster import Cluster
 
 
 class Stages(NamedTuple):

@@ -8,18 +8,14 @@ import shutil
 import stat
 import subprocess
 import time
+from collections.abc import Callable, Iterator
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 import pytest
 
+from tests.cluster import Cluster
 from tests.fuse.users import User, refusal_to
 from tests.waiting import wait_for
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
-
-    from tests.cluster import Cluster
 
 PAST_NS = 10**18
 

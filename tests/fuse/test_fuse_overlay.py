@@ -6,15 +6,12 @@ import contextlib
 import os
 import stat
 import subprocess
+from collections.abc import Iterator
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 import pytest
 
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from tests.cluster import Cluster
+from tests.cluster import Cluster
 
 WORK = """
 set -e

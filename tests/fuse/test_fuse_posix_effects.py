@@ -7,16 +7,14 @@ from __future__ import annotations
 
 import os
 import stat
+from collections.abc import Callable
 from functools import partial
-from typing import TYPE_CHECKING, NamedTuple
+from pathlib import Path
+from typing import NamedTuple
 
 import pytest
 
 from tests.fuse.posix_cases import MEMBER, OTHER, OWNER, ROOT, Actor, Case, Entry, differences, observe
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-    from pathlib import Path
 
 NOW = (1_700_000_000_000_000_001, 1_700_000_000_000_000_002)
 

@@ -10,15 +10,13 @@ import os
 import shutil
 import stat
 import subprocess
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from functools import partial
-from typing import TYPE_CHECKING, NamedTuple
+from pathlib import Path
+from typing import NamedTuple
 
 from tests.fuse.posix_cases import MEMBER, OTHER, OWNER, ROOT, Actor, Case, Entry, Outcome, differences, observe, outcome_of
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Iterator, Sequence
-    from pathlib import Path
 
 ACTORS = (ROOT, OWNER, MEMBER, OTHER)
 NAME = "n" * 255

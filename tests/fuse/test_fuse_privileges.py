@@ -1,4 +1,4 @@
-"""Privileges are capabilities in the mount's user namespace, whatever a process claims (fuseclient/permission.py).
+"""Privileges are capabilities in the mount's user namespace, whatever a process claims (keelfs/client/permission.py).
 
 The kernel checks most calls. The ioctls that 32-bit programs set inode flags with are passed on unchecked when a 64-bit program
 uses them, and so an ordinary user could make root's files immutable.
@@ -15,18 +15,15 @@ import stat
 import struct
 import subprocess
 import sys
-from typing import TYPE_CHECKING, Any, Final
+from collections.abc import Callable, Iterator
+from pathlib import Path
+from typing import Any, Final
 
 import pytest
 
+from tests.cluster import Cluster
 from tests.fuse.inode_flags import APPEND, IMMUTABLE, NODUMP, get_flags, set_flags
 from tests.fuse.users import BOB, as_user
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
-    from pathlib import Path
-
-    from tests.cluster import Cluster
 
 SETFLAGS: Final = {"64-bit": 0x40086602, "32-bit": 0x40046602}
 NEW_USER: Final = 0x10000000

@@ -11,19 +11,14 @@ import subprocess
 import sys
 import threading
 import zipfile
-from typing import TYPE_CHECKING
+from collections.abc import Callable
+from pathlib import Path
 
 import pytest
 
-from protos import meta_pb2 as pb
-from tests.cluster import connect
+from keelfs.protos import meta_pb2 as pb
+from tests.cluster import Cluster, connect
 from tests.waiting import wait_for
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-    from pathlib import Path
-
-    from tests.cluster import Cluster
 
 
 def sh(script: str, cwd: Path, **env: str) -> str:

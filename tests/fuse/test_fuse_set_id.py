@@ -11,8 +11,9 @@ import os
 import shutil
 import struct
 import subprocess
+from collections.abc import Callable, Iterator
 from pathlib import Path
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import Final, NamedTuple
 
 import pytest
 
@@ -20,9 +21,6 @@ import keelfs
 from tests.cluster import Cluster
 from tests.fuse.file_calls import fallocate, name_file
 from tests.fuse.users import BOB, as_user
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
 
 PROGRAM: Final = Path("/usr/bin/cat")
 #: cap_setuid and cap_dac_override, permitted and effective (VFS_CAP_REVISION_2).

@@ -12,17 +12,13 @@ import stat
 import struct
 import subprocess
 import threading
+from collections.abc import Callable
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 import pytest
 
+from tests.cluster import Cluster
 from tests.waiting import wait_for
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from tests.cluster import Cluster
 
 LIBC = ctypes.CDLL(None, use_errno=True)
 AT_FDCWD = -100

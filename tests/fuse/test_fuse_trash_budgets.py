@@ -7,21 +7,19 @@ import errno
 import json
 import os
 import shutil
-from typing import TYPE_CHECKING, Any
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
 
 import pytest
 
-from raft.peer.certificates import make_client
+from keelfs.tls.certificates import make_client
 from tests.cluster import Cluster, keelfs
 from tests.fuse.file_calls import name_file
 from tests.fuse.test_fuse_grants import Team, error_of
 from tests.fuse.users import ALICE
 from tests.keelfs.test_cli_grant import authority_in
 from tests.waiting import wait_for
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-    from pathlib import Path
 
 MIB = 1 << 20
 

@@ -2,14 +2,11 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
-
 import pytest
 from local_meta import LocalMeta
 from local_mount import mount
 
-if TYPE_CHECKING:
-    from fuseclient.filesystem import FileSystem
+from keelfs.client.filesystem import FileSystem
 
 
 @pytest.fixture

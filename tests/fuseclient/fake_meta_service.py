@@ -8,14 +8,12 @@ cluster, whose leader is the one that does not refuse.
 from __future__ import annotations
 
 import asyncio
-from typing import TYPE_CHECKING, NamedTuple
+import ssl
+from collections.abc import Callable
+from typing import NamedTuple
 
-from protos import meta_pb2 as pb
-from protos.framing import CLIENT_FRAME_BYTES_MAX, MAGIC, PING, Deframer, framed
-
-if TYPE_CHECKING:
-    import ssl
-    from collections.abc import Callable
+from keelfs.protos import meta_pb2 as pb
+from keelfs.protos.framing import CLIENT_FRAME_BYTES_MAX, MAGIC, PING, Deframer, framed
 
 TTL_MS = 30_000
 ROOT = 2

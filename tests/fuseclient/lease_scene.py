@@ -6,35 +6,32 @@ import asyncio
 import contextlib
 import os
 import threading
+from collections.abc import AsyncIterator
 from dataclasses import dataclass, replace
-from typing import TYPE_CHECKING, Any
+from pathlib import Path
+from typing import Any
 
 import pytest
 from local_mount import USER
 from test_filesystem_files import close, read, write
 from test_filesystem_names import answer
 
-from fuseclient.assembly import open_shelter
-from fuseclient.clock import LoopClock
-from fuseclient.data.data_path import StoreDataPath
-from fuseclient.data.settings import DataSettings
-from fuseclient.filesystem import FileSystem
-from fuseclient.lease.leasing_client import LeasingClient
-from fuseclient.lease.packer import Packer
-from fuseclient.session.slice_service import MetaSliceService
-from fuseclient.volume_url import VolumeUrl
-from metaserver.core import invariants, reads
-from protos import admin_pb2
+from keelfs.base.clock import LoopClock
+from keelfs.client.assembly import open_shelter
+from keelfs.client.cache.attr import Attr
+from keelfs.client.data.data_path import StoreDataPath
+from keelfs.client.data.settings import DataSettings
+from keelfs.client.filesystem import FileSystem
+from keelfs.client.lease.leasing_client import LeasingClient
+from keelfs.client.lease.packer import Packer
+from keelfs.client.session.slice_service import MetaSliceService
+from keelfs.client.volume_url import VolumeUrl
+from keelfs.core import invariants, reads
+from keelfs.objects.codec import Codec
+from keelfs.protos import admin_pb2
 from tests.contracts.memory_store import MemoryStore
 from tests.metaserver.stream_peer import Harness, serving
 from tests.waiting import until
-
-if TYPE_CHECKING:
-    from collections.abc import AsyncIterator
-    from pathlib import Path
-
-    from fuseclient.cache.attr import Attr
-    from fuseclient.objects.codec import Codec
 
 
 class Store(MemoryStore):

@@ -11,34 +11,31 @@ import errno
 import json
 import time
 from collections import Counter
+from collections.abc import Callable, Coroutine
 from pathlib import Path
 from types import SimpleNamespace
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import Any, TypeVar
 
-from fuseclient.errors import FsError
-from fuseclient.lease.router import Router
-from fuseclient.session.id_ranges import INODES, SLICES, IdRanges
-from fuseclient.session.meta_api import EXPIRED
-from fuseclient.session.server_time import ServerTime
-from fuseclient.session.session import Limits, Session
-from metaserver import wire
-from metaserver.access.caller import Caller
-from metaserver.access.policy import Policy
-from metaserver.config import ServerConfig
-from metaserver.core import entry as ops
-from metaserver.core import keys, machine, reads
-from metaserver.leader.leader_state import LeaderState, ServerResources
-from metaserver.leader.writes import Writes
-from metaserver.node_time import NodeTime
-from metaserver.replica.applier import Applier, Proposal
-from metaserver.session.streams import DETACHED
-from metaserver.store.memory_store import MemoryStore
-from protos import meta_pb2 as pb
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Coroutine
-
-    from metaserver.core.model import Inode
+from keelfs.base.errors import FsError
+from keelfs.client.lease.router import Router
+from keelfs.client.session.id_ranges import INODES, SLICES, IdRanges
+from keelfs.client.session.meta_api import EXPIRED
+from keelfs.client.session.server_time import ServerTime
+from keelfs.client.session.session import Limits, Session
+from keelfs.core import entry as ops
+from keelfs.core import keys, machine, reads
+from keelfs.core.model import Inode
+from keelfs.metaserver.access.caller import Caller
+from keelfs.metaserver.access.policy import Policy
+from keelfs.metaserver.config import ServerConfig
+from keelfs.metaserver.leader.leader_state import LeaderState, ServerResources
+from keelfs.metaserver.leader.writes import Writes
+from keelfs.metaserver.node_time import NodeTime
+from keelfs.metaserver.replica.applier import Applier, Proposal
+from keelfs.metaserver.session.streams import DETACHED
+from keelfs.metaserver.store.memory_store import MemoryStore
+from keelfs.protocol import wire
+from keelfs.protos import meta_pb2 as pb
 
 T = TypeVar("T")
 

@@ -3,22 +3,18 @@
 from __future__ import annotations
 
 import time
+from collections.abc import Callable, Sequence
 from concurrent.futures import Executor, Future
-from typing import TYPE_CHECKING
 
-from fuseclient.data.data_path import StoreDataPath
-from fuseclient.data.settings import DataSettings
-from fuseclient.filesystem import FileSystem, Options
-from fuseclient.operations import Caller
-from fuseclient.session.slice_service import MetaSliceService
+from local_meta import LocalMeta
+
+from keelfs.client.data.data_path import StoreDataPath
+from keelfs.client.data.settings import DataSettings
+from keelfs.client.files.quota_reservation import QuotaReservation
+from keelfs.client.filesystem import FileSystem, Options
+from keelfs.client.operations import Caller
+from keelfs.client.session.slice_service import MetaSliceService
 from tests.contracts.memory_store import MemoryStore
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Sequence
-
-    from local_meta import LocalMeta
-
-    from fuseclient.files.quota_reservation import QuotaReservation
 
 USER = Caller(1000, 1000, 1)
 SUPERUSER = Caller(0, 0, 2)  # with the fixture `privileges`

@@ -4,23 +4,21 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from typing import TYPE_CHECKING, Any
+from collections.abc import AsyncIterator
+from pathlib import Path
+from typing import Any
 
 import pytest
 from fake_meta_service import until
 
-from fuseclient.session import meta_client, meta_stream
-from fuseclient.session.cache_lease import CacheLease
-from fuseclient.session.meta_client import LOST, MetaClient
-from fuseclient.volume_url import VolumeUrl
-from metaserver.session import lease_period
-from protos import meta_pb2 as pb
-from protos.lease_times import CACHED_S, CLOCK_RATE_MAX, LEASE_MAX_S, LEASE_S, TRUSTED_S
+from keelfs.client.session import meta_client, meta_stream
+from keelfs.client.session.cache_lease import CacheLease
+from keelfs.client.session.meta_client import LOST, MetaClient
+from keelfs.client.volume_url import VolumeUrl
+from keelfs.metaserver.session import lease_period
+from keelfs.protos import meta_pb2 as pb
+from keelfs.protos.lease_times import CACHED_S, CLOCK_RATE_MAX, LEASE_MAX_S, LEASE_S, TRUSTED_S
 from tests.metaserver.stream_peer import serving
-
-if TYPE_CHECKING:
-    from collections.abc import AsyncIterator
-    from pathlib import Path
 
 
 class Time:

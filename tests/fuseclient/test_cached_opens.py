@@ -5,7 +5,8 @@ from __future__ import annotations
 import asyncio
 import errno
 import os
-from typing import TYPE_CHECKING
+from collections.abc import AsyncIterator
+from pathlib import Path
 from unittest import mock
 
 import pytest
@@ -14,21 +15,16 @@ from local_mount import USER
 from test_filesystem_files import close, read
 from test_filesystem_names import answer
 
-from fuseclient.errors import FsError
-from fuseclient.files.namespace import Namespace
-from fuseclient.lease import demand
-from fuseclient.warmup.blocks import Blocks
-from metaserver.lease import footprint
-from metaserver.session.open_files import OpenFiles
-from metaserver.session.streams import MOVED
-from protos import admin_pb2
+from keelfs.base.errors import FsError
+from keelfs.client.files.namespace import Namespace
+from keelfs.client.lease import demand
+from keelfs.client.warmup.blocks import Blocks
+from keelfs.core import footprint
+from keelfs.metaserver.session.open_files import OpenFiles
+from keelfs.metaserver.session.streams import MOVED
+from keelfs.protos import admin_pb2
+from keelfs.protos import meta_pb2 as pb
 from tests.waiting import until
-
-if TYPE_CHECKING:
-    from collections.abc import AsyncIterator
-    from pathlib import Path
-
-    from protos import meta_pb2 as pb
 
 OLD, NEW = b"old" * 4000, b"new" * 4000  # too large for the metadata
 

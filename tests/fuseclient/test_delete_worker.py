@@ -5,22 +5,18 @@ from __future__ import annotations
 import asyncio
 import errno
 import random
-from typing import TYPE_CHECKING
+from collections.abc import AsyncIterator, Callable, Iterable, Iterator
 
 import pytest
 from fake_meta_service import until
 
-from fuseclient.data.delete_worker import CLAIM_SLICES, DeleteWorker
-from fuseclient.errors import FsError
-from fuseclient.objects.layout import ObjectNames, Origin
-from fuseclient.objects.object_store import ObjectDenied, ObjectInfo, ObjectStoreError
-from fuseclient.objects.ownership import Holder
-from protos import meta_pb2 as pb
-
-if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Callable, Iterable, Iterator
-
-    from fuseclient.clock import Timer
+from keelfs.base.clock import Timer
+from keelfs.base.errors import FsError
+from keelfs.client.data.delete_worker import CLAIM_SLICES, DeleteWorker
+from keelfs.objects.layout import ObjectNames, Origin
+from keelfs.objects.object_store import ObjectDenied, ObjectInfo, ObjectStoreError
+from keelfs.objects.ownership import Holder
+from keelfs.protos import meta_pb2 as pb
 
 BLOCK = 1 << 20
 HOLDER = Holder("cluster", "uuid")

@@ -7,15 +7,15 @@ import stat
 from hypothesis import given
 from hypothesis import strategies as st
 
-from fuseclient.cache.attr import Attr, version_of, with_local_writes
-from fuseclient.cache.attr_cache import AttrCache
-from fuseclient.cache.dir_cache import DirCache
-from fuseclient.cache.directory import END, Directory
-from fuseclient.cache.name_filter import NameFilter
-from fuseclient.cache.recent import Recent
-from fuseclient.cache.staleness import MARKS_MAX, Overtakes
-from fuseclient.operations import DirItem
-from protos.attr_layout import ATTR
+from keelfs.client.cache.attr import Attr, version_of, with_local_writes
+from keelfs.client.cache.attr_cache import AttrCache
+from keelfs.client.cache.dir_cache import DirCache
+from keelfs.client.cache.directory import END, Directory
+from keelfs.client.cache.name_filter import NameFilter
+from keelfs.client.cache.recent import Recent
+from keelfs.client.cache.staleness import MARKS_MAX, Overtakes
+from keelfs.client.operations import DirItem
+from keelfs.protos.attr_layout import ATTR
 
 
 def item(name: bytes, cookie: int, ino: int = 0) -> DirItem:

@@ -4,34 +4,31 @@ from __future__ import annotations
 
 import contextlib
 import os
-from typing import TYPE_CHECKING, Final
+from collections.abc import AsyncIterator, Awaitable, Callable
+from pathlib import Path
+from typing import Final
 
 import pytest
 from local_mount import USER
 from test_filesystem_files import write
 from test_filesystem_names import answer
 
-from fuseclient.data.data_path import StoreDataPath
-from fuseclient.data.settings import DataSettings
-from fuseclient.filesystem import FileSystem
-from fuseclient.lease.leasing_client import LeasingClient
-from fuseclient.objects.stores import open_store
-from fuseclient.operations import LockRange
-from fuseclient.session.meta_client import MetaClient
-from fuseclient.session.slice_service import MetaSliceService
-from fuseclient.volume_url import VolumeUrl
-from metaserver.core import reads
-from metaserver.core.entry import SetVolume
-from metaserver.core.errors import FsError
+from keelfs.client.data.data_path import StoreDataPath
+from keelfs.client.data.settings import DataSettings
+from keelfs.client.filesystem import FileSystem
+from keelfs.client.lease.leasing_client import LeasingClient
+from keelfs.client.operations import LockRange
+from keelfs.client.session.meta_client import MetaClient
+from keelfs.client.session.slice_service import MetaSliceService
+from keelfs.client.volume_url import VolumeUrl
+from keelfs.core import reads
+from keelfs.core.entry import SetVolume
+from keelfs.core.errors import FsError
+from keelfs.core.txn import ReadTxn
+from keelfs.objects.stores import open_store
 from tests.metaserver.stream_peer import serving
 
-if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Awaitable, Callable
-    from pathlib import Path
-
-    from metaserver.core.txn import ReadTxn
-
-    Call = Callable[[FileSystem, int, int, int], Awaitable[object]]  # file system, directory, file, handle
+Call = Callable[[FileSystem, int, int, int], Awaitable[object]]  # file system, directory, file, handle
 
 LOCK: Final = LockRange(7, 1, 1, 0, 2**63 - 1, 0)
 

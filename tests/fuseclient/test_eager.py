@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from fuseclient import eager
+from keelfs.base import eager
 
 
 async def value_of(future: asyncio.Future[int]) -> int:

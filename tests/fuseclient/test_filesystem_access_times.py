@@ -4,20 +4,17 @@ from __future__ import annotations
 
 import asyncio
 import os
-from typing import TYPE_CHECKING
 
 import pytest
 from local_meta import ROOT, LocalMeta
 from local_mount import NS, USER, mount
 from test_filesystem_names import answer
 
-from fuseclient.files import access_times
-from fuseclient.files.access_times import BATCH_MAX, NOATIME, RELATIME, STRICTATIME
-from protos import meta_pb2 as pb
+from keelfs.client.files import access_times
+from keelfs.client.files.access_times import BATCH_MAX, NOATIME, RELATIME, STRICTATIME
+from keelfs.client.filesystem import FileSystem
+from keelfs.protos import meta_pb2 as pb
 from tests.waiting import until
-
-if TYPE_CHECKING:
-    from fuseclient.filesystem import FileSystem
 
 DAY_S = 86_400
 

@@ -10,8 +10,8 @@ from local_meta import ROOT, LocalMeta
 from local_mount import USER, mount
 from test_filesystem_names import answer, refusal
 
-from fuseclient import permission
-from protos import meta_pb2 as pb
+from keelfs.client import permission
+from keelfs.protos import meta_pb2 as pb
 from tests.acl_text import to_bytes
 
 ACCESS = b"system.posix_acl_access"

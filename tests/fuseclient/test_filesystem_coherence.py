@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import os
-from typing import TYPE_CHECKING
 
 import pytest
 from local_meta import ROOT, LocalMeta
@@ -12,13 +11,11 @@ from local_mount import USER, Kernel, mount
 from test_filesystem_listing import walk
 from test_filesystem_names import answer, at_once, lookup, make
 
-from fuseclient.cache.staleness import MARKS_MAX
-from fuseclient.errors import FsError
-from fuseclient.operations import Changes
-from protos import meta_pb2 as pb
-
-if TYPE_CHECKING:
-    from fuseclient.filesystem import FileSystem
+from keelfs.base.errors import FsError
+from keelfs.client.cache.staleness import MARKS_MAX
+from keelfs.client.filesystem import FileSystem
+from keelfs.client.operations import Changes
+from keelfs.protos import meta_pb2 as pb
 
 
 async def sent(meta: LocalMeta, awaitable) -> asyncio.Task:

@@ -5,20 +5,17 @@ from __future__ import annotations
 import asyncio
 import errno
 import os
-from typing import TYPE_CHECKING
 
 import pytest
 from local_meta import ROOT, LocalMeta
 from local_mount import NS, USER, Kernel, mount
 from test_filesystem_names import answer, at_once, make
 
-from fuseclient.errors import FsError
-from fuseclient.operations import OPEN_KILL_PRIV, Caller, Changes
-from protos import meta_pb2 as pb
-
-if TYPE_CHECKING:
-    from fuseclient.cache.attr import Attr
-    from fuseclient.filesystem import FileSystem
+from keelfs.base.errors import FsError
+from keelfs.client.cache.attr import Attr
+from keelfs.client.filesystem import FileSystem
+from keelfs.client.operations import OPEN_KILL_PRIV, Caller, Changes
+from keelfs.protos import meta_pb2 as pb
 
 OTHER = Caller(7, 7, 1)
 

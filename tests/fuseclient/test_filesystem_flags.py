@@ -4,21 +4,18 @@ from __future__ import annotations
 
 import errno
 import os
-from typing import TYPE_CHECKING
 
 import pytest
 from local_meta import ROOT, LocalMeta
 from local_mount import SUPERUSER, USER
 from test_filesystem_names import answer, at_once, refusal
 
-from fuseclient.cache.attr import Attr
-from fuseclient.operations import APPEND_FL, IMMUTABLE_FL, NODUMP_FL, Caller, Changes
-from fuseclient.permission import flags_allow
-from protos import meta_pb2 as pb
-from protos.attr_layout import ATTR_BYTES
-
-if TYPE_CHECKING:
-    from fuseclient.filesystem import FileSystem
+from keelfs.client.cache.attr import Attr
+from keelfs.client.filesystem import FileSystem
+from keelfs.client.operations import APPEND_FL, IMMUTABLE_FL, NODUMP_FL, Caller, Changes
+from keelfs.client.permission import flags_allow
+from keelfs.protos import meta_pb2 as pb
+from keelfs.protos.attr_layout import ATTR_BYTES
 
 pytestmark = pytest.mark.usefixtures("privileges")
 

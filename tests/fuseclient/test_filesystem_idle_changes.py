@@ -6,7 +6,7 @@ import asyncio
 import errno
 import os
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import pytest
 from local_meta import ROOT, LocalMeta
@@ -14,14 +14,12 @@ from local_mount import NS, SUPERUSER, mount
 from structlog.testing import capture_logs
 from test_filesystem_names import answer, at_once
 
-from fuseclient.cache.attr import times_of
-from fuseclient.errors import FsError
-from fuseclient.files.idle_changes import UNTOLD_MAX
-from fuseclient.operations import IMMUTABLE_FL, Caller, Changes
-from protos import meta_pb2 as pb
-
-if TYPE_CHECKING:
-    from fuseclient.filesystem import FileSystem
+from keelfs.base.errors import FsError
+from keelfs.client.cache.attr import times_of
+from keelfs.client.files.idle_changes import UNTOLD_MAX
+from keelfs.client.filesystem import FileSystem
+from keelfs.client.operations import IMMUTABLE_FL, Caller, Changes
+from keelfs.protos import meta_pb2 as pb
 
 pytestmark = pytest.mark.usefixtures("privileges")
 

@@ -4,17 +4,14 @@ from __future__ import annotations
 
 import asyncio
 import time
-from typing import TYPE_CHECKING
 
 import pytest
 from local_meta import ROOT, LocalMeta
 from local_mount import USER, mount
 from test_filesystem_names import answer, at_once, make
 
-from protos import meta_pb2 as pb
-
-if TYPE_CHECKING:
-    from fuseclient.filesystem import FileSystem
+from keelfs.client.filesystem import FileSystem
+from keelfs.protos import meta_pb2 as pb
 
 
 async def walk(fs: FileSystem, ino: int, *, take: int = 25, plus: bool = True, between=None) -> list:
@@ -179,7 +176,7 @@ async def test_a_hundred_thousand_entries_are_listed_and_removed_in_linear_time(
     fs = mount(meta, page_entries=4096)
     top = (await fs.mkdir(ROOT, b"d", 0o755, 0, USER)).ino
     directory = fs.known.dirs.at(top)
-    from fuseclient.operations import DirItem
+    from keelfs.client.operations import DirItem
 
     for n in range(100_000):
         directory.set(DirItem(b"n%d" % n, 10_000 + n, 8, n + 3, None))

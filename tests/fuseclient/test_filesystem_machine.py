@@ -14,10 +14,10 @@ from local_mount import USER, mount
 from test_filesystem_listing import walk
 from test_filesystem_names import answer
 
-from fuseclient.errors import FsError
-from fuseclient.files.access_times import NOATIME
-from fuseclient.operations import Changes
-from protos import meta_pb2 as pb
+from keelfs.base.errors import FsError
+from keelfs.client.files.access_times import NOATIME
+from keelfs.client.operations import Changes
+from keelfs.protos import meta_pb2 as pb
 
 NAMES = [b"a", b"b", b"c", b"d", b"e", b"f"]
 name = st.sampled_from(NAMES)

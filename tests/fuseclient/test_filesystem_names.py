@@ -3,17 +3,14 @@
 from __future__ import annotations
 
 import os
-from typing import TYPE_CHECKING
 
 import pytest
 from local_meta import ROOT, LocalMeta
 from local_mount import USER, mount
 
-from fuseclient.errors import FsError
-from protos import meta_pb2 as pb
-
-if TYPE_CHECKING:
-    from fuseclient.filesystem import FileSystem
+from keelfs.base.errors import FsError
+from keelfs.client.filesystem import FileSystem
+from keelfs.protos import meta_pb2 as pb
 
 
 async def answer(value):

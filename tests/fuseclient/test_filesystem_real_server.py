@@ -6,7 +6,8 @@ import asyncio
 import contextlib
 import errno
 import os
-from typing import TYPE_CHECKING
+from collections.abc import AsyncIterator
+from pathlib import Path
 
 import pytest
 from fake_meta_service import until
@@ -16,19 +17,15 @@ from test_filesystem_listing import names, walk
 from test_filesystem_names import answer, lookup
 from test_meta_client_real_server import Server
 
-from fuseclient.data.data_path import StoreDataPath
-from fuseclient.data.settings import DataSettings
-from fuseclient.errors import FsError
-from fuseclient.filesystem import FileSystem
-from fuseclient.objects.stores import open_store
-from fuseclient.operations import Changes
-from fuseclient.session.meta_client import MetaClient
-from fuseclient.session.slice_service import MetaSliceService
-from fuseclient.volume_url import VolumeUrl
-
-if TYPE_CHECKING:
-    from collections.abc import AsyncIterator
-    from pathlib import Path
+from keelfs.base.errors import FsError
+from keelfs.client.data.data_path import StoreDataPath
+from keelfs.client.data.settings import DataSettings
+from keelfs.client.filesystem import FileSystem
+from keelfs.client.operations import Changes
+from keelfs.client.session.meta_client import MetaClient
+from keelfs.client.session.slice_service import MetaSliceService
+from keelfs.client.volume_url import VolumeUrl
+from keelfs.objects.stores import open_store
 
 
 @contextlib.asynccontextmanager

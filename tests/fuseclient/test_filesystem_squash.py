@@ -9,10 +9,10 @@ from local_meta import ROOT, LocalMeta
 from local_mount import SUPERUSER, USER, data_path
 from test_filesystem_names import answer
 
-from fuseclient.errors import FsError
-from fuseclient.operations import Caller, Changes
-from fuseclient.squash import Squash, SquashedFileSystem
-from protos import meta_pb2 as pb
+from keelfs.base.errors import FsError
+from keelfs.client.operations import Caller, Changes
+from keelfs.client.squash import Squash, SquashedFileSystem
+from keelfs.protos import meta_pb2 as pb
 
 pytestmark = pytest.mark.usefixtures("privileges")
 

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import os
-from typing import TYPE_CHECKING
+from collections.abc import AsyncIterator
+from pathlib import Path
 
 import pytest
 from lease_scene import Scene, scene
@@ -12,17 +13,13 @@ from local_mount import USER
 from test_filesystem_files import close, write
 from test_filesystem_names import answer
 
-from fuseclient.errors import FsError
-from fuseclient.operations import LockRange
-from metaserver.core import reads
-from metaserver.core.data import slice_leases
-from metaserver.core.model import Ino, Session
-from metaserver.session import dormant
+from keelfs.base.errors import FsError
+from keelfs.client.operations import LockRange
+from keelfs.core import reads
+from keelfs.core.data import slice_leases
+from keelfs.core.model import Ino, Session
+from keelfs.metaserver.session import dormant
 from tests.waiting import until
-
-if TYPE_CHECKING:
-    from collections.abc import AsyncIterator
-    from pathlib import Path
 
 DATA = bytes(range(256)) * 40
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import errno
 import os
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import pytest
 from local_meta import ROOT, LocalMeta
@@ -14,16 +14,14 @@ from structlog.testing import capture_logs
 from test_filesystem_files import read, write
 from test_filesystem_names import answer, make
 
-from fuseclient.assembly import open_shelter
-from fuseclient.cache.attr import Attr, times_of
-from fuseclient.errors import FsError
-from fuseclient.lease import journal
-from fuseclient.operations import Changes
-from protos import meta_pb2 as pb
+from keelfs.base.errors import FsError
+from keelfs.client.assembly import open_shelter
+from keelfs.client.cache.attr import Attr, times_of
+from keelfs.client.filesystem import FileSystem
+from keelfs.client.lease import journal
+from keelfs.client.operations import Changes
+from keelfs.protos import meta_pb2 as pb
 from tests import acl_text
-
-if TYPE_CHECKING:
-    from fuseclient.filesystem import FileSystem
 
 ACL = acl_text.ACCESS.encode()
 

@@ -9,8 +9,8 @@ import json
 import os
 import stat
 import time
+from collections.abc import AsyncIterator
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 import pytest
 from lease_scene import Mount, Scene, scene
@@ -19,20 +19,17 @@ from structlog.testing import capture_logs
 from test_filesystem_files import close, write
 from test_filesystem_names import answer
 
-from fuseclient.data.draft import Draft, Piece
-from fuseclient.errors import FsError
-from fuseclient.objects.object_store import ObjectMissing
-from fuseclient.objects.volume_store import VolumeStore
-from fuseclient.operations import FATTR_MODE
-from fuseclient.volume_settings import VolumeSettings
-from metaserver.core.entry import RENAME_EXCHANGE
-from metaserver.session import dormant
-from protos import admin_pb2
-from protos import meta_pb2 as pb
+from keelfs.base.errors import FsError
+from keelfs.client.data.draft import Draft, Piece
+from keelfs.client.operations import FATTR_MODE
+from keelfs.core.entry import RENAME_EXCHANGE
+from keelfs.metaserver.session import dormant
+from keelfs.objects.object_store import ObjectMissing
+from keelfs.objects.volume_settings import VolumeSettings
+from keelfs.objects.volume_store import VolumeStore
+from keelfs.protos import admin_pb2
+from keelfs.protos import meta_pb2 as pb
 from tests.waiting import until
-
-if TYPE_CHECKING:
-    from collections.abc import AsyncIterator
 
 OLD, MINE, THEIRS, OTHER = (letter * 9000 for letter in (b"o", b"m", b"t", b"x"))
 
@@ -40,7 +37,7 @@ OLD, MINE, THEIRS, OTHER = (letter * 9000 for letter in (b"o", b"m", b"t", b"x")
 @pytest.fixture
 async def both(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Scene]:
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "state"))
-    monkeypatch.setattr("fuseclient.files.shelter._SHARED", tmp_path / "shared")
+    monkeypatch.setattr("keelfs.client.files.shelter._SHARED", tmp_path / "shared")
     async with scene(tmp_path / "server", sets_aside=True) as made:
         for path in ("d", "e"):
             await made.one.mkdir(path)

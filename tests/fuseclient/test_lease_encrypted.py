@@ -5,36 +5,33 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import json
+from collections.abc import AsyncIterator
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, Final
+from pathlib import Path
+from typing import Any, Final
 
 import pytest
 from lease_scene import Mount, Store
 
-from fuseclient.keys.encryption import Encryption
-from fuseclient.keys.key_source import KeySource
-from fuseclient.keys.keyring import unlocked_keyring
-from fuseclient.lease import packer
-from fuseclient.lease.leasing_client import LeasingClient
-from fuseclient.objects.object_store import ObjectStoreFull
-from fuseclient.session.slice_service import MetaSliceService
-from fuseclient.volume_settings import VolumeSettings
-from fuseclient.volume_url import VolumeUrl
-from metaserver.core import invariants
-from metaserver.core.model import SPILL_MAX
-from metaserver.mirror.follower import Follower
-from protos import admin_pb2
-from protos import meta_pb2 as pb
+from keelfs.client.data.keyring import unlocked_keyring
+from keelfs.client.lease import packer
+from keelfs.client.lease.leasing_client import LeasingClient
+from keelfs.client.session.slice_service import MetaSliceService
+from keelfs.client.volume_url import VolumeUrl
+from keelfs.core import invariants
+from keelfs.core.model import SPILL_MAX
+from keelfs.metaserver.mirror.follower import Follower
+from keelfs.objects.encryption import Encryption
+from keelfs.objects.key_source import KeySource
+from keelfs.objects.object_store import ObjectStoreFull
+from keelfs.objects.slices import Extent
+from keelfs.objects.volume_settings import VolumeSettings
+from keelfs.protos import admin_pb2
+from keelfs.protos import meta_pb2 as pb
 from tests.metaserver.mirrored import copied, equal, promote
 from tests.metaserver.stream_peer import Harness, serving
 from tests.sealing.test_live_volumes import MARKER, any_has, marked
 from tests.waiting import until
-
-if TYPE_CHECKING:
-    from collections.abc import AsyncIterator
-    from pathlib import Path
-
-    from fuseclient.data.slices import Extent
 
 KEYS: Final = KeySource(text=b"1" * 64)
 DATA: Final = marked(10_000)

@@ -7,25 +7,21 @@ from __future__ import annotations
 
 import asyncio
 import stat
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from collections.abc import Callable
+from typing import Any, Final, NamedTuple
 from unittest import mock
 
 from hypothesis import HealthCheck, example, given, settings
 from hypothesis import strategies as st
 from local_meta import ROOT, LocalMeta
 
-from fuseclient.cache.attr import Attr
-from fuseclient.errors import FsError
-from metaserver.core import reads
-from metaserver.core.model import CHUNK_BYTES
-from metaserver.core.ops.compact_chunk import digest
-from protos import meta_pb2 as pb
+from keelfs.base.errors import FsError
+from keelfs.client.cache.attr import Attr
+from keelfs.core import reads
+from keelfs.core.model import CHUNK_BYTES, Inode
+from keelfs.core.ops.compact_chunk import digest
+from keelfs.protos import meta_pb2 as pb
 from tests import acl_text
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from metaserver.core.model import Inode
 
 NS: Final = 1_000_000_000
 BEGIN_NS: Final = 1_800_000_000 * NS
@@ -334,7 +330,7 @@ STEPS = st.builds(
 
 async def run(steps: list[Step]) -> None:
     clock = Clock()
-    with mock.patch("time.time_ns", clock.read), mock.patch("fuseclient.session.server_time.ServerTime.now_ns", clock.read):
+    with mock.patch("time.time_ns", clock.read), mock.patch("keelfs.client.session.server_time.ServerTime.now_ns", clock.read):
         beside = Beside(clock)
         await beside.begin()
         for step in steps:

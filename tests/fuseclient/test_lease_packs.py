@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import asyncio
 import os
-from typing import TYPE_CHECKING, Final
+from collections.abc import AsyncIterator
+from pathlib import Path
+from typing import Final
 from unittest import mock
 
 import pytest
@@ -12,18 +14,14 @@ from lease_scene import Scene, scene
 from local_mount import USER
 from test_filesystem_files import close, write
 
-from fuseclient.cache.attr import times_of
-from fuseclient.errors import FsError
-from fuseclient.lease import local_state, packer
-from fuseclient.objects.object_store import ObjectStoreFull
-from fuseclient.operations import FATTR_MTIME, Changes
-from fuseclient.session.slice_service import MetaSliceService
-from metaserver.core import reads
+from keelfs.base.errors import FsError
+from keelfs.client.cache.attr import times_of
+from keelfs.client.lease import local_state, packer
+from keelfs.client.operations import FATTR_MTIME, Changes
+from keelfs.client.session.slice_service import MetaSliceService
+from keelfs.core import reads
+from keelfs.objects.object_store import ObjectStoreFull
 from tests.waiting import until
-
-if TYPE_CHECKING:
-    from collections.abc import AsyncIterator
-    from pathlib import Path
 
 DATA: Final = bytes(range(256)) * 40
 

@@ -4,16 +4,13 @@ from __future__ import annotations
 
 import contextlib
 import time
-from typing import TYPE_CHECKING
+from pathlib import Path
 
 import pytest
 from lease_scene import scene
 
-from fuseclient.cache.attr import times_of
-from fuseclient.errors import FsError
-
-if TYPE_CHECKING:
-    from pathlib import Path
+from keelfs.base.errors import FsError
+from keelfs.client.cache.attr import times_of
 
 DAY_NS = 86400 * 10**9
 

@@ -7,7 +7,9 @@ import errno
 import os
 import random
 import time
-from typing import TYPE_CHECKING, Final
+from collections.abc import AsyncIterator
+from pathlib import Path
+from typing import Final
 from unittest import mock
 
 import pytest
@@ -16,21 +18,17 @@ from local_mount import USER
 from test_filesystem_files import close, read
 from test_filesystem_names import answer
 
-from fuseclient.errors import FsError
-from fuseclient.lease import demand, local_state
-from fuseclient.operations import FATTR_CTIME, FATTR_MODE, LockRange
-from fuseclient.session.meta_api import RECONNECTED
-from metaserver.core import reads
-from metaserver.core.inode import inode_creation
-from metaserver.lease import footprint, room
-from metaserver.session.streams import MOVED
-from protos import meta_pb2 as pb
+from keelfs.base.errors import FsError
+from keelfs.client.lease import demand, local_state
+from keelfs.client.operations import FATTR_CTIME, FATTR_MODE, LockRange
+from keelfs.client.session.meta_api import RECONNECTED
+from keelfs.core import footprint, reads
+from keelfs.core.inode import inode_creation
+from keelfs.metaserver.lease import room
+from keelfs.metaserver.session.streams import MOVED
+from keelfs.protos import meta_pb2 as pb
 from tests import acl_text
 from tests.waiting import until
-
-if TYPE_CHECKING:
-    from collections.abc import AsyncIterator
-    from pathlib import Path
 
 MIB: Final = 1 << 20
 
@@ -215,7 +213,7 @@ async def fill(mount: Mount, directory: str, data: bytes) -> int:
 
 @pytest.mark.parametrize(("limits", "fit"), [({"inodes": 502}, 500), ({"bytes": 300 << 14}, 300)])
 async def test_holders_fill_a_quota_exactly(both: Scene, monkeypatch: pytest.MonkeyPatch, limits: dict, fit: int) -> None:
-    for module in ("metaserver.lease.footprint", "metaserver.lease.room"):
+    for module in ("keelfs.core.footprint", "keelfs.metaserver.lease.room"):
         monkeypatch.setattr(f"{module}.WINDOW_BYTES", 16 * footprint.CHANGE_BYTES)
     monkeypatch.setattr(room, "WINDOW_CHANGES", 16)
     await both.one.mkdir("q")

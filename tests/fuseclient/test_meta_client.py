@@ -6,25 +6,23 @@ import asyncio
 import errno
 import random
 import socket
-from typing import TYPE_CHECKING, Any
+from collections.abc import AsyncIterator
+from typing import Any
 
 import pytest
 from fake_meta_service import ROOT, FakeMeta, Stream, attr, getattr_of, mkdir, silent, until
 
-from fuseclient.data.slices import ChunkMap, Extent, NewSlice
-from fuseclient.errors import ClientError, FsError, Refusal
-from fuseclient.session.id_ranges import IdRanges
-from fuseclient.session.meta_client import HOLD_BACK_S, MetaClient, Timeouts
-from fuseclient.session.redial import GROWTH, Backoff
-from fuseclient.session.session import Limits
-from fuseclient.session.slice_service import MetaSliceService
-from fuseclient.volume_url import Address, VolumeUrl
-from protos import meta_pb2 as pb
-from protos.client_stream import ClientStream
+from keelfs.base.errors import ClientError, FsError, Refusal
+from keelfs.client.session.id_ranges import IdRanges
+from keelfs.client.session.meta_client import HOLD_BACK_S, MetaClient, Timeouts
+from keelfs.client.session.redial import GROWTH, Backoff
+from keelfs.client.session.session import Limits
+from keelfs.client.session.slice_service import MetaSliceService
+from keelfs.client.volume_url import Address, VolumeUrl
+from keelfs.objects.slices import ChunkMap, Extent, NewSlice
+from keelfs.protocol.client_stream import ClientStream
+from keelfs.protos import meta_pb2 as pb
 from tests.data.manual_threads import ManualClock
-
-if TYPE_CHECKING:
-    from collections.abc import AsyncIterator
 
 QUICK = Timeouts(attach_s=5.0, close_s=0.5)
 

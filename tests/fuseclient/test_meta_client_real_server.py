@@ -8,22 +8,18 @@ import os
 import random
 import signal
 import sys
-from typing import TYPE_CHECKING
+from collections.abc import AsyncIterator
+from pathlib import Path
 
+import grpc.aio
 import pytest
 from fake_meta_service import until
 
-from fuseclient.errors import FsError
-from fuseclient.session.meta_client import MetaClient
-from fuseclient.volume_url import VolumeUrl
-from protos import admin_pb2, admin_pb2_grpc
-from protos import meta_pb2 as pb
-
-if TYPE_CHECKING:
-    from collections.abc import AsyncIterator
-    from pathlib import Path
-
-import grpc.aio
+from keelfs.base.errors import FsError
+from keelfs.client.session.meta_client import MetaClient
+from keelfs.client.volume_url import VolumeUrl
+from keelfs.protos import admin_pb2, admin_pb2_grpc
+from keelfs.protos import meta_pb2 as pb
 
 ROUNDS = 3
 WORKERS = 24
@@ -43,7 +39,7 @@ class Server:
         self._process = await asyncio.create_subprocess_exec(
             sys.executable,
             "-m",
-            "metaserver.server",
+            "keelfs.metaserver.server",
             *("--data", str(self._data), "--listen", self.listen, "--admin", self.admin, "--ready-fd", str(write)),
             pass_fds=[write],
             stderr=asyncio.subprocess.DEVNULL,

@@ -4,22 +4,19 @@ from __future__ import annotations
 
 import asyncio
 import errno
-from typing import TYPE_CHECKING
+from collections.abc import Sequence
 
 import pytest
 from fake_meta_service import attr, getattr_of, mkdir, requests_of
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from fuseclient.data.slices import NewSlice
-from fuseclient.errors import FsError
-from fuseclient.session.acknowledger import Acknowledger
-from fuseclient.session.session import Limits, Session
-from fuseclient.session.slice_service import COMMIT_BYTES_MAX, COMMIT_SLICES_MAX, _parts
-from protos import meta_pb2 as pb
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
+from keelfs.base.errors import FsError
+from keelfs.client.session.acknowledger import Acknowledger
+from keelfs.client.session.session import Limits, Session
+from keelfs.client.session.slice_service import COMMIT_BYTES_MAX, COMMIT_SLICES_MAX, _parts
+from keelfs.objects.slices import NewSlice
+from keelfs.protos import meta_pb2 as pb
 
 
 def create(name: bytes = b"f") -> pb.Request:

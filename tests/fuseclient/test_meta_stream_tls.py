@@ -8,25 +8,22 @@ import socket
 import ssl
 import struct
 import time
+from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
-from typing import TYPE_CHECKING
+from pathlib import Path
 
 import pytest
 from fake_meta_service import FakeMeta, until
 from structlog.testing import capture_logs
 
-from fuseclient.errors import ClientError
-from fuseclient.session.meta_client import MetaClient, Timeouts
-from fuseclient.tls import TLS_ADVICE, Access, TlsFiles
-from fuseclient.volume_url import VolumeUrl
-from protos import meta_pb2 as pb
-from protos.client_stream import names_a_node
-from protos.framing import MAGIC, framed
-from raft.peer.certificates import make_ca, make_client, make_node, renew
-
-if TYPE_CHECKING:
-    from collections.abc import AsyncIterator
-    from pathlib import Path
+from keelfs.base.errors import ClientError
+from keelfs.client.session.meta_client import MetaClient, Timeouts
+from keelfs.client.tls import TLS_ADVICE, Access, TlsFiles
+from keelfs.client.volume_url import VolumeUrl
+from keelfs.protocol.client_stream import names_a_node
+from keelfs.protos import meta_pb2 as pb
+from keelfs.protos.framing import MAGIC, framed
+from keelfs.tls.certificates import make_ca, make_client, make_node, renew
 
 QUICK = Timeouts(attach_s=5.0, close_s=0.5)
 

@@ -13,14 +13,14 @@ from local_meta import ROOT, LocalMeta
 from local_mount import USER, mount
 from test_filesystem_names import answer
 
-from fuseclient.data.slices import NewSlice
-from fuseclient.errors import FsError
-from fuseclient.files.quota_reservation import IDLE_S, UNIT, Cover, Pool, QuotaReservation, units
-from fuseclient.session.slice_service import MetaSliceService
-from metaserver.core.entry import QUOTA_DIRECTORY, SetQuota
-from metaserver.core.errors import FsError as Refused
-from metaserver.core.model import Limits
-from protos import meta_pb2 as pb
+from keelfs.base.errors import FsError
+from keelfs.client.files.quota_reservation import IDLE_S, UNIT, Cover, Pool, QuotaReservation, units
+from keelfs.client.session.slice_service import MetaSliceService
+from keelfs.core.entry import QUOTA_DIRECTORY, SetQuota
+from keelfs.core.errors import FsError as Refused
+from keelfs.core.model import Limits
+from keelfs.objects.slices import NewSlice
+from keelfs.protos import meta_pb2 as pb
 from tests.data.manual_threads import ManualClock
 
 

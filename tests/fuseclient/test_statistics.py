@@ -9,41 +9,39 @@ import os
 import random
 import threading
 import time
+from collections.abc import Callable
 from pathlib import Path
 from types import SimpleNamespace
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import pytest
 
-from fuseclient.cache.dir_cache import DirCache
-from fuseclient.data.data_path import StoreDataPath
-from fuseclient.data.settings import DataSettings
-from fuseclient.kernel.loop import request_name
-from fuseclient.kernel.routes import routes
-from fuseclient.lease.leasing_client import LeasingClient
-from fuseclient.objects.object_store import ObjectDenied, ObjectMissing, ObjectStoreError, UrlNeeded
-from fuseclient.operations import DirItem
-from fuseclient.session.session import Limits, Session
-from fuseclient.session.slice_service import MetaSliceService
-from fuseclient.statistics import endpoint, operation_log
-from fuseclient.statistics.durations import StoreMeter, Waits
-from fuseclient.statistics.meter import GROUPS, SAMPLES_MAX, SLOW_S, RequestMeter
-from fuseclient.statistics.operation_log import Batch, Filter, Operation, OperationLog
-from fuseclient.statistics.paths import Paths
-from fuseclient.statistics.processes import Process, Processes, read_process
-from fuseclient.statistics.reports import Reporter, Statistics
-from fuseclient.volume_url import VolumeUrl
-from keelfs.mounting.time_profile import Usage, usage_of
-from protos import meta_pb2 as pb
-from protos.latency import MOUNT_OPERATIONS, Durations
-from protos.report_pb2 import MountReport
+from keelfs.admin.mounting.time_profile import Usage, usage_of
+from keelfs.client.cache.dir_cache import DirCache
+from keelfs.client.data.data_path import StoreDataPath
+from keelfs.client.data.settings import DataSettings
+from keelfs.client.lease.leasing_client import LeasingClient
+from keelfs.client.operations import DirItem
+from keelfs.client.session.session import Limits, Session
+from keelfs.client.session.slice_service import MetaSliceService
+from keelfs.client.statistics import endpoint, operation_log
+from keelfs.client.statistics.meter import GROUPS, SAMPLES_MAX, SLOW_S, RequestMeter
+from keelfs.client.statistics.operation_log import Batch, Filter, Operation, OperationLog
+from keelfs.client.statistics.paths import Paths
+from keelfs.client.statistics.processes import Process, Processes, read_process
+from keelfs.client.statistics.reports import Reporter, Statistics
+from keelfs.client.volume_url import VolumeUrl
+from keelfs.fuseclient.kernel.loop import request_name
+from keelfs.fuseclient.kernel.routes import routes
+from keelfs.objects.durations import StoreMeter, Waits
+from keelfs.objects.object_store import ObjectDenied, ObjectMissing, ObjectStoreError, UrlNeeded
+from keelfs.protos import meta_pb2 as pb
+from keelfs.protos.latency import MOUNT_OPERATIONS, Durations
+from keelfs.protos.report_pb2 import MountReport
 from tests.contracts.memory_store import MemoryStore
 from tests.data.manual_threads import ManualClock
 from tests.fuseclient.fake_meta_service import FakeMeta
 from tests.waiting import until
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
 
 ROOT, FILE, DIRECTORY = 1, 8, 4
 

@@ -4,16 +4,14 @@ from __future__ import annotations
 
 import asyncio
 import json
+from pathlib import Path
 from types import SimpleNamespace
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
-from fuseclient import storing_status
-from keelfs.mounting.unmounting import Status
+import pytest
 
-if TYPE_CHECKING:
-    from pathlib import Path
-
-    import pytest
+from keelfs.admin.mounting.unmounting import Status
+from keelfs.fuseclient import storing_status
 
 
 async def test_all_is_stored_only_when_the_servers_have_every_change(home: Path, monkeypatch: pytest.MonkeyPatch) -> None:

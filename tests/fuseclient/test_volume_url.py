@@ -8,9 +8,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from fuseclient.errors import ClientError
-from fuseclient.volume_settings import VolumeSettings
-from fuseclient.volume_url import Address, VolumeUrl
+from keelfs.base.errors import ClientError
+from keelfs.client.volume_url import Address, VolumeUrl
+from keelfs.objects.volume_settings import VolumeSettings
 
 UNDERSTOOD = [
     ("keel://h/v", VolumeUrl((Address("h", 7420),), "v")),

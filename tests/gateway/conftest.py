@@ -4,17 +4,15 @@ from __future__ import annotations
 
 import itertools
 import tempfile
+from collections.abc import Iterator
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import pytest
 
-from raft.peer import certificates
+from keelfs.tls import certificates
 from tests.cluster import Cluster
 from tests.gateway.site import Gateway, Keys
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
 
 _NUMBERS = itertools.count(1)
 

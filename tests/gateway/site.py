@@ -10,7 +10,9 @@ import json
 import os
 import shutil
 import socket
-from typing import TYPE_CHECKING, Any, Final
+from collections.abc import Iterator, Mapping
+from pathlib import Path
+from typing import Any, Final
 
 import boto3
 import pytest
@@ -20,15 +22,9 @@ from botocore.config import Config
 from botocore.credentials import Credentials
 from botocore.exceptions import ClientError
 
-from keelfs import own_certificates
-from keelfs.node.embedded import free_port_pair
-from tests.cluster import Process
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator, Mapping
-    from pathlib import Path
-
-    from tests.cluster import Cluster
+from keelfs.admin.node.embedded import free_port_pair
+from keelfs.config import own_certificates
+from tests.cluster import Cluster, Process
 
 SECRET: Final = "a-secret-of-the-tests"
 PART: Final = 5 << 20

@@ -3,17 +3,13 @@
 from __future__ import annotations
 
 import os
-from typing import TYPE_CHECKING, Any
+from pathlib import Path
+from typing import Any
 
 import pytest
 
-from tests.gateway.site import SECRET, Keys, everything_in, keys_of, refused, upload_parts
+from tests.gateway.site import SECRET, Gateway, Keys, everything_in, keys_of, refused, upload_parts
 from tests.waiting import wait_for
-
-if TYPE_CHECKING:
-    from pathlib import Path
-
-    from tests.gateway.site import Gateway
 
 pytestmark = pytest.mark.fuse
 

@@ -5,23 +5,20 @@ from __future__ import annotations
 import asyncio
 import json
 import os
-from typing import TYPE_CHECKING, Any
+from pathlib import Path
+from typing import Any
 
 import pytest
 
-from fuseclient.files.namespace import STAGED
 from keelfs.api.client import Client
 from keelfs.api.options import config_of
+from keelfs.client.files.namespace import STAGED
 from keelfs.gateway import tree as tree_module
 from keelfs.gateway.webdav.changes import always
+from keelfs.protos import meta_pb2 as pb
 from tests.cluster import Cluster
 from tests.gateway.site import PART, Gateway, Keys, everything_in, refused, upload_parts
 from tests.waiting import wait_for
-
-if TYPE_CHECKING:
-    from pathlib import Path
-
-    from protos import meta_pb2 as pb
 
 pytestmark = pytest.mark.fuse
 

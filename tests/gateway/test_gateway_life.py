@@ -10,8 +10,9 @@ import shutil
 import signal
 import subprocess
 import time
+from collections.abc import Iterator
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 from urllib.parse import quote
 
 import pytest
@@ -19,16 +20,13 @@ import yaml
 
 from images.recipe import ENVIRONMENT, NAME, USER, keelfs_image
 from keelfs.gateway.serving import HEALTH
-from protos import meta_pb2 as pb
+from keelfs.protos import meta_pb2 as pb
 from tests.access.strict_s3 import strict_s3
 from tests.cluster import Cluster, connect
 from tests.gateway.site import PART, SECRET, Gateway, Keys, everything_in, login, refused, upload_parts
 from tests.integration.object_servers import CREDENTIALS
 from tests.kubernetes.harness.containers import LAYERS
 from tests.waiting import wait_for
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
 
 ROOT = Path(__file__).resolve().parents[2]
 DEPLOYMENT, SERVICE = yaml.safe_load_all((ROOT / "packaging/kubernetes/gateway.yaml").read_text())

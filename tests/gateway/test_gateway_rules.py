@@ -7,15 +7,17 @@ import calendar
 import contextlib
 import resource
 import socket
+from collections.abc import AsyncIterator
 from dataclasses import replace
-from typing import TYPE_CHECKING, Any
+from pathlib import Path
+from typing import Any
 from unittest.mock import AsyncMock, Mock
 
 import h11
 import pytest
 import uvicorn
 
-from fuseclient.errors import ClientError, FsError
+from keelfs.base.errors import ClientError, FsError
 from keelfs.gateway import serving, tenants
 from keelfs.gateway.keys import read_keys
 from keelfs.gateway.s3 import listing, uploads
@@ -25,10 +27,6 @@ from keelfs.gateway.s3.request import Request, parsed
 from keelfs.gateway.s3.signature import Claim, Signer, claim_of
 from tests.gateway.site import SECRET
 from tests.waiting import until
-
-if TYPE_CHECKING:
-    from collections.abc import AsyncIterator
-    from pathlib import Path
 
 GOOD = f'[key]\nsecret = "{SECRET}"\n'
 DATE, SCOPE = "20130524T000000Z", "20130524/us-east-1/s3/aws4_request"

@@ -7,8 +7,8 @@ import os
 import re
 import subprocess
 import sys
+from collections.abc import Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING
 from xml.etree import ElementTree
 
 import pytest
@@ -16,9 +16,6 @@ import pytest
 from images.sources import debian_files
 from tests.gateway.site import SECRET, Gateway, Keys, everything_in
 from tests.kubernetes.harness.programs import CACHE
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
 
 pytestmark = [pytest.mark.fuse, pytest.mark.soak, pytest.mark.timeout(1800)]
 

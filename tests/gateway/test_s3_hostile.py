@@ -6,17 +6,13 @@ import contextlib
 import os
 import random
 import socket
-from typing import TYPE_CHECKING, Any
+from pathlib import Path
+from typing import Any
 
 import pytest
 
 from keelfs.gateway.serving import HEALTH
-from tests.gateway.site import everything_in, keys_of, refused
-
-if TYPE_CHECKING:
-    from pathlib import Path
-
-    from tests.gateway.site import Gateway
+from tests.gateway.site import Gateway, everything_in, keys_of, refused
 
 pytestmark = pytest.mark.fuse
 

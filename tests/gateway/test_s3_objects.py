@@ -9,7 +9,8 @@ import io
 import os
 import random
 from concurrent.futures import ThreadPoolExecutor
-from typing import TYPE_CHECKING, Any
+from pathlib import Path
+from typing import Any
 
 import pytest
 from boto3.s3.transfer import TransferConfig
@@ -18,13 +19,8 @@ from botocore.awsrequest import AWSRequest
 from botocore.credentials import Credentials
 from botocore.exceptions import ClientError, IncompleteReadError, ResponseStreamingError
 
-from tests.gateway.site import PART, SECRET, everything_in, keys_of, refused, upload_parts
+from tests.gateway.site import PART, SECRET, Gateway, Keys, everything_in, keys_of, refused, upload_parts
 from tests.waiting import wait_for
-
-if TYPE_CHECKING:
-    from pathlib import Path
-
-    from tests.gateway.site import Gateway, Keys
 
 pytestmark = pytest.mark.fuse
 

@@ -8,8 +8,10 @@ import json
 import os
 import re
 import socket
+from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
-from typing import TYPE_CHECKING, Any
+from pathlib import Path
+from typing import Any
 from unittest.mock import Mock
 from xml.etree import ElementTree
 
@@ -18,10 +20,6 @@ from wsgidav.dav_error import DAVError
 
 from keelfs.gateway.webdav import provider
 from tests.gateway.site import Gateway, Keys, everything_in, login
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-    from pathlib import Path
 
 pytestmark = pytest.mark.fuse
 

@@ -2,21 +2,18 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from collections.abc import AsyncIterator
+from pathlib import Path
 
 import pytest
 
 from tests.group.group_scene import Scene, staged
 
-if TYPE_CHECKING:
-    from collections.abc import AsyncIterator
-    from pathlib import Path
-
 
 @pytest.fixture
 async def scene(home: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Scene]:
-    monkeypatch.setattr("fuseclient.group.relay.LINGER_S", 0)
+    monkeypatch.setattr("keelfs.client.group.relay.LINGER_S", 0)
     for name in ("PAUSE_S", "UNFIT_PAUSE_S"):  # no ping comes between a failure and the test's look at it
-        monkeypatch.setattr(f"fuseclient.group.peers.{name}", 300)
+        monkeypatch.setattr(f"keelfs.client.group.peers.{name}", 300)
     async with staged(home) as made:
         yield made

@@ -5,34 +5,29 @@ from __future__ import annotations
 import asyncio
 import json
 import random
+from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import AsyncExitStack, asynccontextmanager, closing
 from dataclasses import replace
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
-from fuseclient.data.block_cache import UNVERIFIED
-from fuseclient.data.memory import BlockRef
-from fuseclient.group.answers import Answers
-from fuseclient.group.settings import GroupSettings
-from fuseclient.group.standalone import CacheConfig, join
-from fuseclient.objects import block
-from fuseclient.objects.layout import ObjectNames
-from fuseclient.objects.stores import open_store
-from fuseclient.tls import Access, TlsFiles
-from fuseclient.volume_url import VolumeUrl
-from keelfs.node.bucket_keys import BucketKeys
-from tests.access.granted import secured
-from tests.metaserver.stream_peer import serving
+from keelfs.admin.node.bucket_keys import BucketKeys
+from keelfs.client.data.block_cache import UNVERIFIED
+from keelfs.client.data.memory import BlockRef
+from keelfs.client.group.answers import Answers
+from keelfs.client.group.cache_group import CacheGroup
+from keelfs.client.group.channel import Channel
+from keelfs.client.group.protocol import Request
+from keelfs.client.group.settings import GroupSettings
+from keelfs.client.group.standalone import CacheConfig, join
+from keelfs.client.tls import Access, TlsFiles
+from keelfs.client.volume_url import VolumeUrl
+from keelfs.objects import block
+from keelfs.objects.layout import ObjectNames
+from keelfs.objects.stores import open_store
+from tests.access.granted import Site, secured
+from tests.metaserver.stream_peer import Harness, serving
 from tests.waiting import until
-
-if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Awaitable, Callable
-
-    from fuseclient.group.cache_group import CacheGroup
-    from fuseclient.group.channel import Channel
-    from fuseclient.group.protocol import Request
-    from tests.access.granted import Site
-    from tests.metaserver.stream_peer import Harness
 
 BLOCK: Final = 512 << 10
 PATIENT: Final = GroupSettings("g", 1, None, silence_s=60, deadline_s=240, peek_s=60)

@@ -6,29 +6,26 @@ import asyncio
 import os
 import random
 import secrets
+from collections.abc import Callable
+from pathlib import Path
 from types import SimpleNamespace
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import pytest
 
-from fuseclient.data.memory import BlockRef
-from fuseclient.data.url_source import Place
-from fuseclient.errors import FsError
-from fuseclient.group import protocol
-from fuseclient.group.answers import getter, parts_for
-from fuseclient.group.channel import Channel, MemberFailed, MemberSilent
-from fuseclient.group.protocol import FRAME, WAIT, YES, Kind, Op, Request, data_frame
-from fuseclient.group.relay import Transfer
-from fuseclient.objects.block import MAGIC, hashes_bytes
-from fuseclient.objects.compression import Compression
+from keelfs.base.errors import FsError
+from keelfs.client.data.memory import BlockRef
+from keelfs.client.data.url_source import Place
+from keelfs.client.group import protocol
+from keelfs.client.group.answers import getter, parts_for
+from keelfs.client.group.cache_group import CacheGroup
+from keelfs.client.group.channel import Channel, MemberFailed, MemberSilent
+from keelfs.client.group.protocol import FRAME, WAIT, YES, Kind, Op, Request, data_frame
+from keelfs.client.group.relay import Transfer
+from keelfs.objects.block import MAGIC, hashes_bytes
+from keelfs.objects.compression import Compression
 from tests.group.group_scene import BLOCK, Scene, forever, impatient, intercept
 from tests.waiting import until
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-    from pathlib import Path
-
-    from fuseclient.group.cache_group import CacheGroup
 
 
 def flip(path: Path, at: int) -> None:
@@ -95,8 +92,8 @@ async def test_damage_in_the_store_is_not_kept_and_counts_against_nobody(scene: 
 async def test_a_member_with_a_full_disk_passes_blocks_on_but_fetches_none_for_small_reads(
     scene: Scene, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("fuseclient.group.holdings._FULL_S", 600)
-    monkeypatch.setattr("fuseclient.data.block_cache.BlockCache._free_bytes", lambda _: 0)
+    monkeypatch.setattr("keelfs.client.group.holdings._FULL_S", 600)
+    monkeypatch.setattr("keelfs.client.data.block_cache.BlockCache._free_bytes", lambda _: 0)
     owner, reader = await scene.group(1, 0)
     ref = scene.stored()
     assert await scene.reads(reader, ref)
@@ -175,7 +172,7 @@ async def test_a_faulty_member_costs_one_timeout_and_the_next_one_stands_in(scen
 
 
 async def test_a_member_that_answers_again_is_used_again(scene: Scene, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("fuseclient.group.peers.PAUSE_S", 0.001)
+    monkeypatch.setattr("keelfs.client.group.peers.PAUSE_S", 0.001)
     owner, reader = await scene.group(1, 0)
     thawed, ref = asyncio.Event(), scene.stored()
 
@@ -335,7 +332,7 @@ async def test_a_reader_refuses_a_process_at_a_member_s_address_that_has_another
 
 
 async def test_strangers_cannot_crowd_members_out(scene: Scene, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("fuseclient.group.listener._STRANGERS_MAX", 3)
+    monkeypatch.setattr("keelfs.client.group.listener._STRANGERS_MAX", 3)
     owner, reader = await scene.group(1, 0)
     strangers = [await connected(owner) for _ in range(10)]
     assert await scene.reads(reader, scene.stored())
@@ -362,7 +359,7 @@ async def test_no_request_of_a_member_harms_the_owner(scene: Scene, caplog: pyte
 
 
 async def test_answers_that_nobody_reads_take_limited_memory(scene: Scene, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("fuseclient.group.answers._SENDING_BYTES_MAX", BLOCK)
+    monkeypatch.setattr("keelfs.client.group.answers._SENDING_BYTES_MAX", BLOCK)
     owner, reader = await scene.group(1, 0)
     ref, unread = scene.stored(), asyncio.Event()
     assert await scene.reads(reader, ref)

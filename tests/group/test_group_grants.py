@@ -4,27 +4,23 @@ from __future__ import annotations
 
 import os
 from contextlib import closing
-from typing import TYPE_CHECKING
+from pathlib import Path
 
 import pytest
 
-from fuseclient.data.url_source import Place
-from fuseclient.group.protocol import Op, Request
-from fuseclient.group.relay import Transfer
-from fuseclient.objects.s3 import Bucket, S3Store
-from metaserver.core.access.grant import Mode
-from protos import meta_pb2 as pb
+from keelfs.client.data.memory import BlockRef
+from keelfs.client.data.url_source import Place
+from keelfs.client.group.protocol import Op, Request
+from keelfs.client.group.relay import Transfer
+from keelfs.core.access.grant import Mode
+from keelfs.objects.s3 import Bucket, S3Store
+from keelfs.protos import meta_pb2 as pb
 from tests.access.samples import mkdir
 from tests.access.strict_s3 import strict_s3
 from tests.group.group_scene import BLOCK, Scene, impatient, staged
 from tests.integration.object_servers import CREDENTIALS
 from tests.metaserver.stream_peer import Peer, ino_of
 from tests.waiting import until
-
-if TYPE_CHECKING:
-    from pathlib import Path
-
-    from fuseclient.data.memory import BlockRef
 
 
 async def files(scene: Scene, admin: Peer, *parents: int) -> tuple[BlockRef, Place]:

@@ -11,18 +11,16 @@ import re
 import signal
 import subprocess
 import time
-from typing import TYPE_CHECKING, Any
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
 
 import pytest
 
-from fuseclient.data.uploader import Uploader
 from keelfs import Volume
+from keelfs.client.data.uploader import Uploader
 from tests.cluster import Cluster, Process
 from tests.waiting import wait_for
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-    from pathlib import Path
 
 BLOCK = 512 << 10
 BLOCKS = 24

@@ -8,11 +8,11 @@ from typing import Any
 
 import pytest
 
-from metaserver.core.access.grant import Grant, Mode, Role
-from metaserver.core.errors import FsError
-from metaserver.data.cache_groups import GRACE_S, SETTLING_S, CacheGroups
-from metaserver.session.streams import GONE, Stream
-from protos import meta_pb2 as pb
+from keelfs.core.access.grant import Grant, Mode, Role
+from keelfs.core.errors import FsError
+from keelfs.metaserver.data.cache_groups import GRACE_S, SETTLING_S, CacheGroups
+from keelfs.metaserver.session.streams import GONE, Stream
+from keelfs.protos import meta_pb2 as pb
 
 
 def entry(number: int) -> pb.GroupMember:

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import pytest
 
-from fuseclient.data.memory import BlockRef
-from fuseclient.group.patience import Patience
-from fuseclient.group.placement import Member
-from fuseclient.group.settings import GroupSettings
+from keelfs.client.data.memory import BlockRef
+from keelfs.client.group.patience import Patience
+from keelfs.client.group.placement import Member
+from keelfs.client.group.settings import GroupSettings
 
 REF, OWNER = BlockRef(1, 0, 1), Member(b"", "", 0, 1, 0)
 

@@ -4,19 +4,16 @@ from __future__ import annotations
 
 import random
 from collections import Counter
-from typing import TYPE_CHECKING
+from pathlib import Path
 
 import pytest
 
-from fuseclient.data.memory import BlockRef
-from fuseclient.errors import ClientError
-from fuseclient.group.placement import Member, Placement
-from fuseclient.group.relay import FANOUT, LINGER_BYTES, Lingering, Wave
-from fuseclient.group.settings import GroupSettings, seed_of
-from fuseclient.volume_url import Address
-
-if TYPE_CHECKING:
-    from pathlib import Path
+from keelfs.base.errors import ClientError
+from keelfs.client.data.memory import BlockRef
+from keelfs.client.group.placement import Member, Placement
+from keelfs.client.group.relay import FANOUT, LINGER_BYTES, Lingering, Wave
+from keelfs.client.group.settings import GroupSettings, seed_of
+from keelfs.client.volume_url import Address
 
 BLOCKS = [BlockRef(number // 16 + 1, number % 16, 1) for number in range(6000)]
 

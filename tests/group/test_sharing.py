@@ -9,20 +9,20 @@ from typing import Any
 
 import pytest
 
-from fuseclient.data.memory import BlockRef
-from fuseclient.data.settings import DataSettings
-from fuseclient.data.url_source import Place
-from fuseclient.errors import FsError
-from fuseclient.group.cache_group import CacheGroup
-from fuseclient.group.channel import Channel
-from fuseclient.group.holdings import Load
-from fuseclient.group.protocol import WAIT, Op, Request
-from fuseclient.group.relay import FANOUT
-from fuseclient.objects.block import SEGMENT_BYTES, hashes_bytes
-from fuseclient.objects.compression import Compression
-from fuseclient.session.meta_client import MetaClient
-from fuseclient.volume_settings import VolumeSettings
-from fuseclient.volume_url import VolumeUrl
+from keelfs.base.errors import FsError
+from keelfs.client.data.memory import BlockRef
+from keelfs.client.data.settings import DataSettings
+from keelfs.client.data.url_source import Place
+from keelfs.client.group.cache_group import CacheGroup
+from keelfs.client.group.channel import Channel
+from keelfs.client.group.holdings import Load
+from keelfs.client.group.protocol import WAIT, Op, Request
+from keelfs.client.group.relay import FANOUT
+from keelfs.client.session.meta_client import MetaClient
+from keelfs.client.volume_url import VolumeUrl
+from keelfs.objects.block import SEGMENT_BYTES, hashes_bytes
+from keelfs.objects.compression import Compression
+from keelfs.objects.volume_settings import VolumeSettings
 from tests.group.group_scene import BLOCK, PATIENT, Scene, forever, impatient, intercept
 from tests.metaserver.mirrored import copied, equal
 from tests.metaserver.stream_peer import serving
@@ -86,8 +86,8 @@ async def test_members_pass_on_a_block_while_they_receive_it(scene: Scene, monke
         await rest_may_follow.wait()
         await channel.send(data[1000:])
 
-    monkeypatch.setattr("fuseclient.group.channel.Channel.send_file", in_two_parts)
-    monkeypatch.setattr("fuseclient.group.answers._WAVE_S", 600)
+    monkeypatch.setattr("keelfs.client.group.channel.Channel.send_file", in_two_parts)
+    monkeypatch.setattr("keelfs.client.group.answers._WAVE_S", 600)
     reads = asyncio.gather(*(scene.reads(reader, ref) for reader in readers))
     await until(lambda: all(getattr(reader.receiving.get(ref), "filled", 0) == 1000 for reader in readers))
     rest_may_follow.set()
@@ -216,9 +216,9 @@ async def test_a_mirror_has_groups_of_its_own(scene: Scene) -> None:
 
 @pytest.mark.soak
 async def test_two_hundred_members_ask_for_one_block_at_once(scene: Scene, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("fuseclient.group.relay.LINGER_S", 60)  # one process does the work of all
-    monkeypatch.setattr("fuseclient.group.answers._WAVE_S", 60)
-    monkeypatch.setattr("fuseclient.group.answers._DRAIN_S", 60)
+    monkeypatch.setattr("keelfs.client.group.relay.LINGER_S", 60)  # one process does the work of all
+    monkeypatch.setattr("keelfs.client.group.answers._WAVE_S", 60)
+    monkeypatch.setattr("keelfs.client.group.answers._DRAIN_S", 60)
     [owner], ref = await scene.group(1), scene.stored(300_000)
     url, data = VolumeUrl.parse(f"keel://{scene.served.listen}/vol"), DataSettings("vol", BLOCK, uuid=scene.objects.uuid)
     metas = [await MetaClient.connect(url, "member") for _ in range(200)]

@@ -9,22 +9,18 @@ from __future__ import annotations
 import asyncio
 import re
 import shutil
+import subprocess
 import threading
-from typing import TYPE_CHECKING, Any, Final, Self
+from collections.abc import Coroutine
+from pathlib import Path
+from types import TracebackType
+from typing import Any, Final, Self
 
-from fuseclient.cache.attr import Attr
-from keelfs.node import joining
-from protos import meta_pb2 as pb
-from tests.cluster import connect, keelfs
+from keelfs.admin.node import joining
+from keelfs.client.cache.attr import Attr
+from keelfs.protos import meta_pb2 as pb
+from tests.cluster import Cluster, connect, keelfs
 from tests.waiting import wait_for
-
-if TYPE_CHECKING:
-    import subprocess
-    from collections.abc import Coroutine
-    from pathlib import Path
-    from types import TracebackType
-
-    from tests.cluster import Cluster
 
 ROOT: Final = pb.Cred(uid=0, gid=0)
 PAUSE_S: Final = 0.01  # between two changes: the machine is shared

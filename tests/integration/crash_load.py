@@ -15,14 +15,12 @@ import signal
 import stat
 import sys
 import threading
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from tests.integration.crash_model import Node, Tree, content
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
 
 _SIZES = (0, 1, 100, 1000, 4000, 4096, 4097, 20_000, 65_536, 70_001, 300_000, 1_200_000)
 _SIZE_WEIGHTS = (2, 4, 8, 8, 6, 4, 4, 6, 3, 3, 2, 1)

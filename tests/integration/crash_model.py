@@ -15,12 +15,10 @@ import json
 import os
 import random
 import stat
+from collections.abc import Iterator
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Any, NamedTuple
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-    from pathlib import Path
+from pathlib import Path
+from typing import Any, NamedTuple
 
 
 def content(tag: str, size: int) -> bytes:

@@ -9,17 +9,14 @@ import asyncio
 import errno
 import threading
 import time
-from typing import TYPE_CHECKING, Self
+from types import TracebackType
+from typing import Self
 
-from protos.client_stream import Disconnected
+from keelfs.client.tls import TlsFiles
+from keelfs.protocol.client_stream import Disconnected
+from tests.integration.steady_writer import SteadyWriter
 from tests.metaserver.stream_peer import Peer, ino_of
 from tests.waiting import DEADLINE_S, wait_for
-
-if TYPE_CHECKING:
-    from types import TracebackType
-
-    from fuseclient.tls import TlsFiles
-    from tests.integration.steady_writer import SteadyWriter
 
 
 class DirectReader:

@@ -7,14 +7,11 @@ repair of POISON, which no volume owns.
 from __future__ import annotations
 
 import sys
-from typing import TYPE_CHECKING, Any, Final
+from collections.abc import Callable
+from typing import Any, Final
 
-from keelfs.main import main
-from metaserver.core import entry, keys, machine
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
+from keelfs.cli.main import main
+from keelfs.core import entry, keys, machine
 
 POISON: Final = keys.NEXT_ORIGIN
 

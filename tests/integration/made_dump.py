@@ -5,14 +5,11 @@ from __future__ import annotations
 import json
 import random
 import struct
-from typing import TYPE_CHECKING
+from collections.abc import Iterator
+from pathlib import Path
 
-from protos import dump_frames
-from protos.dump_pb2 import Batch, Chunk, End, Header, Node, Origin
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-    from pathlib import Path
+from keelfs.protos import dump_frames
+from keelfs.protos.dump_pb2 import Batch, Chunk, End, Header, Node, Origin
 
 _THEN_NS = 1_766_000_000 * 10**9
 _PER_DIRECTORY = 1000

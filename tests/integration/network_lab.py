@@ -7,20 +7,17 @@ from __future__ import annotations
 
 import contextlib
 import signal
-from typing import TYPE_CHECKING
+from collections.abc import Iterable, Sequence
+from contextlib import AbstractContextManager
+from pathlib import Path
+from types import TracebackType
 
-from fuseclient.volume_url import parse_address
 from jepsen.network import CLIENT, Lab, why_not
+from keelfs.admin.node.local_plan import LocalNode, LocalPlan
 from keelfs.admin_client import AdminClient
-from keelfs.node.local_plan import LocalNode, LocalPlan
+from keelfs.client.volume_url import parse_address
 from tests.cluster import Cluster, Process
 from tests.integration.tcp_proxy import Proxy
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Sequence
-    from contextlib import AbstractContextManager
-    from pathlib import Path
-    from types import TracebackType
 
 __all__ = ["CLIENT", "Lab", "NetworkCluster", "why_not"]
 

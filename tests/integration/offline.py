@@ -3,15 +3,12 @@
 from __future__ import annotations
 
 import asyncio
-from typing import TYPE_CHECKING
+from pathlib import Path
 
-from metaserver.core import invariants
-from metaserver.replica.applier import Applier
-from metaserver.store.layered import LayeredStore
-from raft.local import LocalReplicator
-
-if TYPE_CHECKING:
-    from pathlib import Path
+from keelfs.core import invariants
+from keelfs.metaserver.replica.applier import Applier
+from keelfs.metaserver.store.layered import LayeredStore
+from keelfs.raft.local import LocalReplicator
 
 
 def violations(data: Path) -> list[str]:

@@ -9,16 +9,14 @@ from __future__ import annotations
 import asyncio
 import sys
 import time
-from typing import TYPE_CHECKING, Any, Final
+from collections.abc import Callable
+from typing import Any, Final
 
-from fuseclient.kernel import notify
-from fuseclient.lease.held_directories import HeldDirectories
-from fuseclient.lease.leasing_client import LeasingClient
-from fuseclient.session import acknowledger
-from keelfs.main import main
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
+from keelfs.cli.main import main
+from keelfs.client.lease.held_directories import HeldDirectories
+from keelfs.client.lease.leasing_client import LeasingClient
+from keelfs.client.session import acknowledger
+from keelfs.fuseclient.kernel import notify
 
 DELAY_S: Final = 0.02
 

@@ -4,16 +4,13 @@ from __future__ import annotations
 
 import asyncio
 import os
-from typing import TYPE_CHECKING
+from collections.abc import Mapping
+from pathlib import Path
 
-from fuseclient.keys.key_source import KeySource
-from fuseclient.keys.keyring import unlocked_keyring
-from protos import meta_pb2 as pb
+from keelfs.client.data.keyring import unlocked_keyring
+from keelfs.objects.key_source import KeySource
+from keelfs.protos import meta_pb2 as pb
 from tests.cluster import connect
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping
-    from pathlib import Path
 
 
 def spill(url: str, contents: Mapping[Path, bytes]) -> None:

@@ -10,13 +10,11 @@ import itertools
 import os
 import threading
 import time
-from typing import TYPE_CHECKING, Self
+from pathlib import Path
+from types import TracebackType
+from typing import Self
 
 from tests.waiting import DEADLINE_S, wait_for
-
-if TYPE_CHECKING:
-    from pathlib import Path
-    from types import TracebackType
 
 
 class SteadyWriter:

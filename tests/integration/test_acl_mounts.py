@@ -8,7 +8,9 @@ from __future__ import annotations
 import errno
 import json
 import os
-from typing import TYPE_CHECKING, Any
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
 
 import pytest
 
@@ -16,10 +18,6 @@ from tests.acl_text import ACCESS, DEFAULT, to_bytes, to_text
 from tests.cluster import Cluster, keelfs
 from tests.fuse.users import ALICE, BOB, CAROL, as_user
 from tests.waiting import wait_for
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-    from pathlib import Path
 
 #: Far below the kernel's minute, far above what a loaded machine needs.
 SOON_S = 5.0

@@ -5,21 +5,18 @@ from __future__ import annotations
 import asyncio
 import os
 import time
-from typing import TYPE_CHECKING
+from pathlib import Path
 
 import pytest
 
-from fuseclient.errors import ClientError
-from fuseclient.volume_url import VolumeUrl
 from keelfs.admin_client import admin
-from keelfs.target import server_admin_addresses
-from protos import meta_pb2 as pb
+from keelfs.base.errors import ClientError
+from keelfs.client.volume_url import VolumeUrl
+from keelfs.config.target import server_admin_addresses
+from keelfs.protos import meta_pb2 as pb
 from tests.cluster import Cluster, connect, keelfs
 from tests.integration.offline import violations
 from tests.integration.test_many_inodes import make_files
-
-if TYPE_CHECKING:
-    from pathlib import Path
 
 COUNT = int(os.environ.get("KEELFS_TREE", "1000000"))
 PER_SECOND = 20_000

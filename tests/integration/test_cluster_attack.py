@@ -9,20 +9,17 @@ import random
 import socket
 import ssl
 import struct
+from collections.abc import Iterator
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 import pytest
 
-from raft.peer.certificates import CA_NAME, make_all, make_ca, make_node
-from raft.peer.tls import TlsFiles
+from keelfs.tls.certificates import CA_NAME, make_all, make_ca, make_node
+from keelfs.tls.contexts import TlsFiles
 from tests.cluster import Cluster, keelfs
 from tests.integration import cluster_bench as bench
 from tests.integration.cluster_bench import Log, Worker
 from tests.waiting import wait_for
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
 
 pytestmark = pytest.mark.timeout(300)
 

@@ -1,4 +1,5 @@
-"""The CA and all certificates of a running cluster are replaced as docs/operations/replace-the-ca.md says. Programs on two mounts
+"""The CA and all certificates of a running cluster are replaced as docs/operations/replace-the-ca.md says.
+Programs on two mounts
 notice nothing, and a thief with the old files is locked out."""
 
 from __future__ import annotations
@@ -11,26 +12,24 @@ import shutil
 import socket
 import ssl
 import threading
+from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
-from typing import TYPE_CHECKING, Any
+from pathlib import Path
+from typing import Any
 
 import grpc
 import pytest
 
 from keelfs import changes
-from keelfs.node import local_plan
-from keelfs.node.embedded import free_port_pair
-from protos import changelog_pb2, changelog_pb2_grpc, meta_pb2
-from protos.framing import MAGIC, framed
-from raft.peer.certificates import describe
-from raft.peer.tls import TlsFiles, client_context, pem_bytes
+from keelfs.admin.node import local_plan
+from keelfs.admin.node.embedded import free_port_pair
+from keelfs.protos import changelog_pb2, changelog_pb2_grpc, meta_pb2
+from keelfs.protos.framing import MAGIC, framed
+from keelfs.tls.certificates import describe
+from keelfs.tls.contexts import TlsFiles, client_context, pem_bytes
 from tests.cluster import VOLUME, Cluster, Process
 from tests.integration.steady_writer import SteadyWriter
 from tests.waiting import DEADLINE_S, wait_for
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-    from pathlib import Path
 
 EXPIRY = "keelfs_certificate_expiry_timestamp_seconds"
 

@@ -3,14 +3,11 @@
 from __future__ import annotations
 
 import threading
-from typing import TYPE_CHECKING
+from pathlib import Path
 
 from keelfs.admin_client import AdminClient
 from keelfs.changes import Changes, Position
 from tests.cluster import VOLUME, Cluster
-
-if TYPE_CHECKING:
-    from pathlib import Path
 
 FILES = 120
 

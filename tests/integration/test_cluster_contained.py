@@ -6,26 +6,22 @@ import errno
 import re
 import sys
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 import pytest
 
-from fuseclient.errors import ClientError
-from keelfs.node import cluster_view
-from keelfs.node.cluster_view import Level
-from metaserver.config import EXIT_CORRUPT
-from metaserver.core.codec import encode_counter
-from metaserver.core.entry import Repair
-from metaserver.core.model import KeyChange
-from metaserver.replica import log_format
-from protos import raft_pb2
+from keelfs.admin.node import cluster_view
+from keelfs.admin.node.cluster_view import Level
+from keelfs.admin.node.local_plan import LocalNode
+from keelfs.base.errors import ClientError
+from keelfs.core.codec import encode_counter
+from keelfs.core.entry import Repair
+from keelfs.core.model import KeyChange
+from keelfs.metaserver.config import EXIT_CORRUPT
+from keelfs.metaserver.replica import log_format
+from keelfs.protos import raft_pb2
 from tests.cluster import Cluster, Process
 from tests.integration import failing_apply
 from tests.waiting import wait_for
-
-if TYPE_CHECKING:
-    from keelfs.node.local_plan import LocalNode
-
 
 WAIVE = "keelfs cluster waive ([0-9]+) --data"
 

@@ -7,7 +7,7 @@ import os
 import random
 import statistics
 import time
-from typing import TYPE_CHECKING
+from pathlib import Path
 
 import pytest
 
@@ -16,9 +16,6 @@ from tests.integration.crash_model import Seen, look
 from tests.integration.offline import state_violations
 from tests.integration.steady_writer import SteadyWriter
 from tests.integration.test_crash_rounds import Load
-
-if TYPE_CHECKING:
-    from pathlib import Path
 
 
 class Rounds:

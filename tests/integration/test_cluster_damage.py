@@ -1,31 +1,29 @@
 """Disks that were wiped, put back as they once were, or changed by themselves, under real nodes with a client at work: each is
 refused with a reason or repaired, the cluster goes on, and nothing that was acknowledged is lost.
 
-docs/operations/clusters.md has the exit codes. The tests share a cluster; n3 is the node that is hurt, and each test heals it."""
+docs/operations/clusters.md has the exit codes. The tests share a cluster; n3 is the node that is hurt, and each test heals
+it."""
 
 from __future__ import annotations
 
 import os
 import re
 import shutil
+from collections.abc import Iterator
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 import pytest
 
-from keelfs.node import node_directory
-from keelfs.node.cluster_view import Level, judge
-from raft.log.disk import RealDisk
-from raft.log.identity import load_identity
-from raft.log.record import Entry, encode_batch
-from raft.log.recovery import recover
+from keelfs.admin.node import node_directory
+from keelfs.admin.node.cluster_view import Level, judge
+from keelfs.raft.log.disk import RealDisk
+from keelfs.raft.log.identity import load_identity
+from keelfs.raft.log.record import Entry, encode_batch
+from keelfs.raft.log.recovery import recover
 from tests.cluster import Cluster
 from tests.integration import cluster_bench as bench
 from tests.integration.cluster_bench import Log, Worker, refused_start, replace
 from tests.waiting import wait_for
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
 
 pytestmark = pytest.mark.timeout(600)
 

@@ -3,13 +3,10 @@
 from __future__ import annotations
 
 import os
-from typing import TYPE_CHECKING
+from pathlib import Path
 
 from tests.cluster import Cluster
 from tests.fuse.lock_stage import Actor
-
-if TYPE_CHECKING:
-    from pathlib import Path
 
 
 def test_locks_and_waits_survive_the_loss_of_leaders(home: Path) -> None:

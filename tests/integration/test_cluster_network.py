@@ -10,24 +10,22 @@ from __future__ import annotations
 import os
 import random
 import time
+from collections.abc import Iterator
 from contextlib import contextmanager
-from typing import TYPE_CHECKING, Any
+from pathlib import Path
+from typing import Any
 
 import grpc
 import pytest
 
-from protos import admin_pb2, admin_pb2_grpc
-from protos.lease_times import LEASE_S
+from keelfs.protos import admin_pb2, admin_pb2_grpc
+from keelfs.protos.lease_times import LEASE_S
 from tests.cluster import VOLUME
 from tests.integration.direct_reader import DirectReader
 from tests.integration.network_lab import CLIENT, Lab, NetworkCluster, why_not
 from tests.integration.steady_writer import SteadyWriter
 from tests.integration.test_crash_rounds import Load
 from tests.waiting import wait_for
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-    from pathlib import Path
 
 GAP_S = 5.0  # of the promise, for the death of a leader; a partition must not be worse
 

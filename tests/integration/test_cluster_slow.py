@@ -4,20 +4,17 @@ from __future__ import annotations
 
 import asyncio
 import time
-from typing import TYPE_CHECKING, Final
+from collections.abc import Callable
+from pathlib import Path
+from typing import Final
 
 import pytest
 
+from keelfs.client.session.meta_client import MetaClient
 from tests.cluster import Cluster
 from tests.integration.cluster_bench import Worker, connect, index_of, mkdir, run
 from tests.integration.steady_writer import SteadyWriter
 from tests.waiting import wait_for
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-    from pathlib import Path
-
-    from fuseclient.session.meta_client import MetaClient
 
 #: Of an acknowledged change: what the loss of a follower may add to the time of the slowest hundredth.
 P99_RATIO: Final = 1.5

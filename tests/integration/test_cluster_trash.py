@@ -3,15 +3,12 @@
 from __future__ import annotations
 
 import asyncio
-from typing import TYPE_CHECKING
+from pathlib import Path
 
-from fuseclient.volume_url import VolumeUrl
+from keelfs.client.volume_url import VolumeUrl
 from tests.cluster import Cluster
 from tests.integration.test_many_inodes import PER_DIRECTORY, make_files
 from tests.waiting import wait_for
-
-if TYPE_CHECKING:
-    from pathlib import Path
 
 
 def inodes(cluster: Cluster) -> int:

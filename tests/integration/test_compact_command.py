@@ -9,17 +9,15 @@ import subprocess
 import sys
 import threading
 from contextlib import closing
-from typing import TYPE_CHECKING, Any
+from pathlib import Path
+from typing import Any
 
 import pytest
 
-from fuseclient.objects.sharing import is_note
+from keelfs.objects.sharing import is_note
 from tests.cluster import Cluster
 from tests.integration.object_servers import Bucket, Folder
 from tests.waiting import wait_for
-
-if TYPE_CHECKING:
-    from pathlib import Path
 
 
 def answer(cluster: Cluster, verb: str, *arguments: object) -> dict[str, Any]:

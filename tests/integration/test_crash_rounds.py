@@ -11,7 +11,7 @@ import random
 import subprocess
 import sys
 import time
-from typing import TYPE_CHECKING
+from pathlib import Path
 
 import pytest
 
@@ -21,9 +21,6 @@ from tests.integration.crash_model import Seen, check, look, read_journal
 from tests.integration.offline import violations
 from tests.integration.tcp_proxy import Proxy
 from tests.waiting import DEADLINE_S, wait_for
-
-if TYPE_CHECKING:
-    from pathlib import Path
 
 THREADS = 5
 

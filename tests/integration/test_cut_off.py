@@ -13,20 +13,17 @@ import random
 import signal
 import threading
 import time
+from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
-from typing import TYPE_CHECKING
+from pathlib import Path
 
-from fuseclient.volume_url import parse_address
 from keelfs.admin_client import admin
-from keelfs.target import admin_address
+from keelfs.client.volume_url import parse_address
+from keelfs.config.target import admin_address
 from tests.cluster import VOLUME, Cluster, Process, reach_through
 from tests.integration.tcp_proxy import Proxy
 from tests.waiting import wait_for
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
-    from pathlib import Path
 
 TTL_S = 4.0
 

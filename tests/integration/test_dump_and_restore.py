@@ -13,10 +13,10 @@ from typing import Any
 
 import pytest
 
+from keelfs.admin.backup import dump_file
+from keelfs.admin.backup.volume_load import load
 from keelfs.admin_client import client_for
-from keelfs.backup import dump_file
-from keelfs.backup.volume_load import load
-from keelfs.target import server_admin_addresses
+from keelfs.config.target import server_admin_addresses
 from tests.cluster import VOLUME, Cluster, keelfs
 from tests.integration import made_dump
 from tests.waiting import wait_for

@@ -7,18 +7,15 @@ import os
 import random
 import shutil
 import subprocess
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
-from typing import TYPE_CHECKING
+from pathlib import Path
 
 import pytest
 
 from tests.cluster import Cluster
 from tests.integration.offline import violations
 from tests.waiting import wait_for
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
-    from pathlib import Path
 
 MIB = 1 << 20
 

@@ -9,23 +9,19 @@ import json
 import os
 import random
 import threading
+from collections.abc import Iterator
 from contextlib import AbstractContextManager, closing, contextmanager, nullcontext
-from typing import TYPE_CHECKING, Any, Self
+from pathlib import Path
+from types import TracebackType
+from typing import Any, Self
 
 import pytest
 
 from tests.cluster import Cluster
-from tests.integration.object_servers import Bucket
+from tests.integration.object_servers import Bucket, Store
 from tests.integration.tcp_proxy import Proxy
 from tests.integration.test_crash_rounds import Rounds
 from tests.waiting import wait_for
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-    from pathlib import Path
-    from types import TracebackType
-
-    from tests.integration.object_servers import Store
 
 
 class Janitor:

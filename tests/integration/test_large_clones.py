@@ -4,18 +4,14 @@ from __future__ import annotations
 
 import asyncio
 import time
-from typing import TYPE_CHECKING
+from pathlib import Path
 
 import pytest
 
-from fuseclient.cache.attr import Attr
-from protos import meta_pb2 as pb
+from keelfs.client.cache.attr import Attr
+from keelfs.client.session.meta_client import MetaClient
+from keelfs.protos import meta_pb2 as pb
 from tests.cluster import Cluster, connect
-
-if TYPE_CHECKING:
-    from pathlib import Path
-
-    from fuseclient.session.meta_client import MetaClient
 
 FILES = 100_000
 PER_DIRECTORY = 1000

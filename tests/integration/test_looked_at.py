@@ -10,19 +10,17 @@ import contextlib
 import os
 import random
 import sys
+from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import pytest
 
-from metaserver.session.streams import UNHEARD
+from keelfs.metaserver.session.streams import UNHEARD
 from tests.cluster import Cluster
 from tests.integration import slow_steps
 from tests.waiting import wait_for
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
 
 SIZES: Final = (1, 100, 5000, 200_000)
 WORKERS: Final = 40  # each spends most of its time in the delays

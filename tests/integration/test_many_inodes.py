@@ -6,17 +6,14 @@ import asyncio
 import os
 import stat
 import time
-from typing import TYPE_CHECKING
+from pathlib import Path
 
 import pytest
 
-from fuseclient.errors import FsError
-from protos import meta_pb2 as pb
+from keelfs.base.errors import FsError
+from keelfs.protos import meta_pb2 as pb
 from tests.cluster import Cluster, connect
 from tests.integration.offline import violations
-
-if TYPE_CHECKING:
-    from pathlib import Path
 
 PER_DIRECTORY = 10_000
 IN_FLIGHT = 2000

@@ -6,14 +6,11 @@ from __future__ import annotations
 import json
 import random
 from contextlib import ExitStack
-from typing import TYPE_CHECKING
+from pathlib import Path
 
 from tests.cluster import VOLUME, Cluster, keelfs
 from tests.integration.test_mirror_store import sums
 from tests.waiting import wait_for
-
-if TYPE_CHECKING:
-    from pathlib import Path
 
 
 def status(mirror: Cluster) -> dict[str, object]:

@@ -15,21 +15,18 @@ import os
 import random
 import shutil
 import time
-from typing import TYPE_CHECKING
+from collections.abc import Iterator, Sequence
+from pathlib import Path
 
 import pytest
 
 from jepsen.founding import start_and_join
 from jepsen.network import Lab, why_not
-from raft.peer.certificates import make_node
+from keelfs.tls.certificates import make_node
 from tests.cluster import keelfs
 from tests.integration.network_lab import NetworkCluster
 from tests.integration.steady_writer import SteadyWriter
 from tests.waiting import wait_for
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator, Sequence
-    from pathlib import Path
 
 CATCH_UP_S = 5.0
 PROMOTION_S = 10.0

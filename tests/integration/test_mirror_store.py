@@ -8,17 +8,14 @@ import os
 import random
 import signal
 import threading
+from collections.abc import Iterable
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 import pytest
 
 from tests.cluster import Cluster, keelfs
 from tests.waiting import wait_for
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable
 
 
 def sums(top: Path) -> dict[str, str]:

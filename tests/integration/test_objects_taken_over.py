@@ -6,13 +6,10 @@ from __future__ import annotations
 
 import os
 import shutil
-from typing import TYPE_CHECKING
+from pathlib import Path
 
 from tests.cluster import Cluster, keelfs
 from tests.waiting import wait_for
-
-if TYPE_CHECKING:
-    from pathlib import Path
 
 
 def cluster_at(home: Path, store: str) -> Cluster:

@@ -7,20 +7,17 @@ import os
 import subprocess
 import time
 from contextlib import ExitStack
-from typing import TYPE_CHECKING
+from pathlib import Path
 
 import pytest
 
-from fuseclient.lease.packer import OPEN_S
-from metaserver.core.model import SPILL_MAX
-from raft.log.record import PAYLOAD_MAX
+from keelfs.client.lease.packer import OPEN_S
+from keelfs.core.model import SPILL_MAX
+from keelfs.raft.log.record import PAYLOAD_MAX
 from tests.cluster import Cluster
 from tests.integration.spills import spill
 from tests.integration.test_compact_command import answer
 from tests.waiting import wait_for
-
-if TYPE_CHECKING:
-    from pathlib import Path
 
 BLOCKS = "*_0_*"
 

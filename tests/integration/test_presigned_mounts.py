@@ -4,24 +4,21 @@ from __future__ import annotations
 
 import os
 import random
+from collections.abc import Iterator
 from contextlib import closing
-from typing import TYPE_CHECKING
+from pathlib import Path
 
 import pytest
 
-from fuseclient.objects import ownership
-from fuseclient.objects.stores import open_store
 from jepsen.programs import ProgramError
-from keelfs.volume.moving import move
-from metaserver.core.cluster.forks import APART
+from keelfs.admin.volume.moving import move
+from keelfs.core.cluster.forks import APART
+from keelfs.objects import ownership
+from keelfs.objects.stores import open_store
 from tests.access.strict_s3 import StrictBucket, strict_s3
 from tests.cluster import VOLUME, Cluster, keelfs
 from tests.integration.object_servers import CREDENTIALS
 from tests.waiting import wait_for
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-    from pathlib import Path
 
 NO_KEYS = {"AWS_ACCESS_KEY_ID": "", "AWS_SECRET_ACCESS_KEY": "", "AWS_SHARED_CREDENTIALS_FILE": os.devnull}
 FILES = {str(at): random.Random(at).randbytes(size) for at, size in enumerate([*[20_000] * 30, 5 << 20])}

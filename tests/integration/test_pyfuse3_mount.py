@@ -7,16 +7,13 @@ import os
 import random
 import signal
 import stat
-from typing import TYPE_CHECKING
+from collections.abc import Iterator
+from pathlib import Path
 
 import pytest
 
 from tests.cluster import Cluster
 from tests.waiting import wait_for
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-    from pathlib import Path
 
 pytest.importorskip("pyfuse3", reason="pyfuse3 is not installed (extra keelfs[pyfuse3])")
 

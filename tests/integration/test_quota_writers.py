@@ -8,23 +8,19 @@ import os
 import random
 import threading
 import time
+from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
-from typing import TYPE_CHECKING, NamedTuple
+from pathlib import Path
+from typing import NamedTuple
 
 import pytest
 
-from fuseclient.volume_url import VolumeUrl
-from keelfs.admin_client import client_for
-from keelfs.target import server_admin_addresses
-from protos import admin_pb2
+from keelfs.admin_client import AdminClient, client_for
+from keelfs.client.volume_url import VolumeUrl
+from keelfs.config.target import server_admin_addresses
+from keelfs.protos import admin_pb2
 from tests.cluster import VOLUME, Cluster, keelfs
 from tests.waiting import wait_for
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
-    from pathlib import Path
-
-    from keelfs.admin_client import AdminClient
 
 WRITERS = 16
 MIB = 1 << 20

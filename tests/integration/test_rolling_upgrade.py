@@ -12,18 +12,15 @@ import subprocess
 import sys
 import threading
 import time
+from collections.abc import Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 import pytest
 
 from jepsen.programs import Program
-from metaserver.core.cluster import formats
+from keelfs.core.cluster import formats
 from tests.cluster import Cluster
 from tests.waiting import wait_for
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
 
 ROOT = Path(__file__).parents[2]
 SIZES = (100, 50_000, 300, 1_500_000)  # inline, in a pack, inline, in a block of its own

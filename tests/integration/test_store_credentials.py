@@ -7,22 +7,20 @@ import json
 import os
 import threading
 import uuid
+from collections.abc import Callable, Iterator
 from contextlib import closing, contextmanager, suppress
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
-from typing import TYPE_CHECKING, Any
+from pathlib import Path
+from typing import Any
 
 import pytest
 
-from fuseclient.objects import ownership
-from fuseclient.objects.stores import open_store
 from jepsen.programs import ProgramError
+from keelfs.objects import ownership
+from keelfs.objects.stores import open_store
 from tests.cluster import Cluster, keelfs
 from tests.integration.object_servers import CREDENTIALS, Bucket
 from tests.waiting import wait_for
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
-    from pathlib import Path
 
 _DENIED = b"<?xml version='1.0'?><Error><Code>AccessDenied</Code><Message>these keys only read</Message></Error>"
 

@@ -7,21 +7,16 @@ import os
 import random
 import threading
 import time
+from collections.abc import Callable, Iterator
 from contextlib import closing, contextmanager
-from typing import TYPE_CHECKING
+from pathlib import Path
 
 import pytest
 
 from tests.cluster import Cluster, keelfs
-from tests.integration.object_servers import CREDENTIALS, Bucket, Folder
+from tests.integration.object_servers import CREDENTIALS, Bucket, Folder, Store
 from tests.integration.tcp_proxy import Proxy
 from tests.waiting import wait_for
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
-    from pathlib import Path
-
-    from tests.integration.object_servers import Store
 
 BLOCK = 1 << 20
 

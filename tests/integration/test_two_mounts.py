@@ -6,6 +6,7 @@ always); names, attributes and the contents of files that stay open follow withi
 
 from __future__ import annotations
 
+import io
 import os
 import random
 import stat
@@ -13,19 +14,15 @@ import statistics
 import subprocess
 import threading
 import time
+from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
-from typing import TYPE_CHECKING
+from pathlib import Path
 
 import pytest
 
 from tests.cluster import Cluster
 from tests.waiting import wait_for
-
-if TYPE_CHECKING:
-    import io
-    from collections.abc import Callable, Iterator
-    from pathlib import Path
 
 #: Far below the kernel's minute, far above what a loaded machine needs.
 SOON_S = 20.0

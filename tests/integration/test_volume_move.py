@@ -6,12 +6,9 @@ import os
 import random
 import shutil
 import threading
-from typing import TYPE_CHECKING
+from pathlib import Path
 
 from tests.cluster import Cluster, keelfs
-
-if TYPE_CHECKING:
-    from pathlib import Path
 
 
 def test_a_volume_moves_while_it_is_written_to(home: Path) -> None:

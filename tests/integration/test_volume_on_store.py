@@ -7,19 +7,15 @@ import mmap
 import os
 import random
 import tempfile
+from collections.abc import Iterator
 from pathlib import Path
-from typing import TYPE_CHECKING, cast
+from typing import cast
 
 import pytest
 
 from tests.cluster import Cluster
-from tests.integration.object_servers import Bucket, Folder, Processes, radosgw_missing, start_moto, start_radosgw
+from tests.integration.object_servers import Bucket, Folder, Processes, Store, radosgw_missing, start_moto, start_radosgw
 from tests.waiting import wait_for
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from tests.integration.object_servers import Store
 
 BLOCK = 1 << 20
 

@@ -7,21 +7,19 @@ import json
 import os
 import random
 import subprocess
+from collections.abc import Iterator
 from contextlib import closing
-from typing import TYPE_CHECKING, Any
+from pathlib import Path
+from typing import Any
 
 import pytest
 
-from fuseclient.warmup.requests import PIECE_BYTES, Action, name_of
-from fuseclient.warmup.samples import MISSES_MIN
-from keelfs.kubernetes.node import child
+from keelfs.client.warmup.requests import PIECE_BYTES, Action, name_of
+from keelfs.client.warmup.samples import MISSES_MIN
+from keelfs.csi.node import child
 from tests.cluster import Cluster, keelfs
 from tests.integration.object_servers import Bucket
 from tests.waiting import wait_for
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-    from pathlib import Path
 
 MIB = 1 << 20
 SIZES = {"models/large": 9 * MIB, "models/deep/small": 100_000, "models/inline": 10, "other": 9 * MIB, "pinned": 6 * MIB}

@@ -7,18 +7,16 @@ Some are given up: those have no known outcome, and take effect before that, muc
 from __future__ import annotations
 
 import random
+from collections.abc import Callable
 from dataclasses import dataclass, field, replace
 from math import inf
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from jepsen.history import FAIL, INFO, OK, Operation
 
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    #: What a process asks next: op, key, value. And what the object answers: a result, or Refused.
-    Choose = Callable[[random.Random, int], tuple[str, str, Any]]
-    Apply = Callable[[Operation], Any]
+#: What a process asks next: op, key, value. And what the object answers: a result, or Refused.
+Choose = Callable[[random.Random, int], tuple[str, str, Any]]
+Apply = Callable[[Operation], Any]
 
 
 class Refused(Exception):

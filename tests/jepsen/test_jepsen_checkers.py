@@ -3,21 +3,18 @@
 from __future__ import annotations
 
 import random
+from collections.abc import Callable
 from dataclasses import replace
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from jepsen.checkers import accounts, elements, exclusion, sequence, stream, unique, versions
+from jepsen.checkers.verdict import Violation
 from jepsen.history import OK, Operation
 from tests.jepsen.correct_object import Refused, Run
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from jepsen.checkers.verdict import Violation
 
 SEEDS = st.integers(0, 2**32)
 MANY = settings(max_examples=20)

@@ -5,14 +5,11 @@ from __future__ import annotations
 import subprocess
 import sys
 import time
-from typing import TYPE_CHECKING
+from pathlib import Path
 
 import pytest
 
 from jepsen.clock import Clock, off_s
-
-if TYPE_CHECKING:
-    from pathlib import Path
 
 #: The true monotonic clock is the machine's, also for this process: what is off is what is seen.
 READER = """

@@ -3,22 +3,19 @@
 from __future__ import annotations
 
 import random
-from typing import TYPE_CHECKING
+from pathlib import Path
 
 import pytest
 
 from jepsen import damage
 from jepsen.faults.fault import NoEffect
-from metaserver.store.lmdb_store import LmdbStore
-from raft.errors import LogCorrupt
-from raft.log.disk import RealDisk
-from raft.log.identity import load_or_create
-from raft.log.journal import Journal
-from raft.log.record import DATA, Entry
-from raft.log.recovery import recover
-
-if TYPE_CHECKING:
-    from pathlib import Path
+from keelfs.metaserver.store.lmdb_store import LmdbStore
+from keelfs.raft.errors import LogCorrupt
+from keelfs.raft.log.disk import RealDisk
+from keelfs.raft.log.identity import load_or_create
+from keelfs.raft.log.journal import Journal
+from keelfs.raft.log.record import DATA, Entry
+from keelfs.raft.log.recovery import recover
 
 
 def log_of(data: Path, count: int) -> bytes:

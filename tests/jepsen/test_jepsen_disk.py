@@ -4,18 +4,14 @@ from __future__ import annotations
 
 import os
 import threading
-from typing import TYPE_CHECKING
+from collections.abc import Iterator
+from pathlib import Path
 
 import pytest
 
 from jepsen import disk
 from jepsen.disk import Disk
 from jepsen.janitor import unmount
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-    from pathlib import Path
-
 
 pytestmark = pytest.mark.skipif(os.geteuid() != 0, reason="needs root")
 

@@ -6,7 +6,8 @@ import os
 import random
 import re
 import signal
-from typing import TYPE_CHECKING, Any
+from pathlib import Path
+from typing import Any
 
 import pytest
 
@@ -18,9 +19,6 @@ from jepsen.janitor import unmount
 from jepsen.nemeses import NEMESES, Equipment
 from jepsen.programs import Program
 from jepsen.run import Plan, hosts, suits
-
-if TYPE_CHECKING:
-    from pathlib import Path
 
 
 def test_a_fault_is_told_with_its_evidence() -> None:

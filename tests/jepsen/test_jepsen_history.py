@@ -6,7 +6,7 @@ import errno
 import json
 import os
 import random
-from typing import TYPE_CHECKING
+from pathlib import Path
 
 import pytest
 
@@ -16,9 +16,6 @@ from jepsen.history import FAIL, INFO, NEMESIS, OK, Event, HistoryError
 from jepsen.run import Plan
 from jepsen.summary import longest_gap
 from jepsen.workloads.workload import Hands
-
-if TYPE_CHECKING:
-    from pathlib import Path
 
 ABOUT = {
     "workload": "numbers",

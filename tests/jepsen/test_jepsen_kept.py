@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any
+from pathlib import Path
+from typing import Any
 
 import pytest
 
@@ -10,9 +11,6 @@ from jepsen.checkers import kept
 from jepsen.checkers.verdict import Undecided
 from jepsen.history import FAIL, INFO, OK, Kind, Operation
 from jepsen.workloads import closed_files
-
-if TYPE_CHECKING:
-    from pathlib import Path
 
 LOST = "a closed file is in place, or was set aside and named"
 

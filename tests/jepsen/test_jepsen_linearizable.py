@@ -5,9 +5,10 @@ from __future__ import annotations
 import itertools
 import random
 import time
+from collections.abc import Hashable, Sequence
 from dataclasses import replace
 from math import inf
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import pytest
 from hypothesis import given, settings
@@ -19,9 +20,6 @@ from jepsen.checkers.models import Place, Register
 from jepsen.checkers.verdict import Undecided
 from jepsen.history import INFO, OK, Operation
 from tests.jepsen.correct_object import Refused, Run
-
-if TYPE_CHECKING:
-    from collections.abc import Hashable, Sequence
 
 OPS = ("get", "get", "set", "create", "replace", "remove")
 

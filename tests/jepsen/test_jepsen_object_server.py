@@ -3,15 +3,13 @@
 from __future__ import annotations
 
 import threading
-from typing import TYPE_CHECKING, Any
+from pathlib import Path
+from typing import Any
 
 import pytest
 
 from jepsen import object_server
 from jepsen.object_server import Troubled
-
-if TYPE_CHECKING:
-    from pathlib import Path
 
 TIMES = 60
 

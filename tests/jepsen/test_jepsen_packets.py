@@ -9,15 +9,12 @@ import struct
 import subprocess
 import sys
 import time
-from typing import TYPE_CHECKING
+from collections.abc import Iterator
 
 import pytest
 
 from jepsen import late_packets, network
 from jepsen.network import Lab
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
 
 #: Answers what it is sent, and tells its sender how many packets have arrived, doubled ones too.
 ECHO = """

@@ -7,17 +7,13 @@ import os
 import signal
 import subprocess
 import sys
+from collections.abc import Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 import pytest
 
 from jepsen.run import Plan, why_not
 from tests.waiting import wait_for
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
-
 
 pytestmark = [pytest.mark.fuse, pytest.mark.skipif(os.geteuid() != 0 or not os.path.exists("/dev/fuse"), reason="needs mounts")]
 

@@ -7,7 +7,8 @@ import os
 import random
 from dataclasses import replace
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from pathlib import Path
+from typing import Any
 
 import pytest
 from hypothesis import given, settings
@@ -19,9 +20,6 @@ from jepsen.history import FAIL, INFO, OK, Operation
 from jepsen.workloads.crash_order import snapshot
 from jepsen.workloads.trees import Place, Program, mounts
 from jepsen.workloads.workload import Hands
-
-if TYPE_CHECKING:
-    from pathlib import Path
 
 Change = tuple[str, list[Any]]
 MADE: list[Change] = [("mkdir", [""]), ("create", ["a"]), ("write", ["a", "x", 5]), ("rename", ["a", "b"])]

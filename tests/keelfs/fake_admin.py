@@ -4,17 +4,14 @@ from __future__ import annotations
 
 import contextlib
 import errno
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING
 
-from fuseclient.errors import ClientError
-from protos import admin_pb2
-from raft.consensus import membership
-from raft.consensus.membership import Member, Membership
-from raft.errors import Refused
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
+from keelfs.base.errors import ClientError
+from keelfs.protos import admin_pb2
+from keelfs.raft.consensus import membership
+from keelfs.raft.consensus.membership import Member, Membership
+from keelfs.raft.errors import Refused
 
 CLUSTER = "11111111-1111-1111-1111-111111111111"
 

@@ -7,14 +7,12 @@ import os
 import signal
 import subprocess
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any
+from pathlib import Path
+from typing import Any
 
-from keelfs.node import local_plan
+from keelfs.admin.node import local_plan
 from tests.cluster import DURABILITY, keelfs
 from tests.waiting import wait_for
-
-if TYPE_CHECKING:
-    from pathlib import Path
 
 
 class LocalCluster:

@@ -5,24 +5,22 @@ from __future__ import annotations
 import errno
 import socket
 import threading
+from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, suppress
-from typing import TYPE_CHECKING, Any
+from pathlib import Path
+from typing import Any
 
 import grpc
 import pytest
 
-from fuseclient.errors import ClientError
-from fuseclient.tls import TlsFiles
 from keelfs import admin_client
 from keelfs.admin_client import AdminClient
-from keelfs.exit_codes import ExitCode
-from protos import admin_pb2, admin_pb2_grpc, changelog_pb2, changelog_pb2_grpc
-from raft.peer.certificates import make_ca, make_client, make_node
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-    from pathlib import Path
+from keelfs.base.errors import ClientError
+from keelfs.base.exit_codes import ExitCode
+from keelfs.client.tls import TlsFiles
+from keelfs.protos import admin_pb2, admin_pb2_grpc, changelog_pb2, changelog_pb2_grpc
+from keelfs.tls.certificates import make_ca, make_client, make_node
 
 
 class Feed(changelog_pb2_grpc.ChangelogServicer):

@@ -5,26 +5,24 @@ from __future__ import annotations
 import io
 import json
 import os
-from typing import TYPE_CHECKING, Any
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
 
 import pytest
 from structlog.testing import capture_logs
 
-from fuseclient.errors import ClientError
-from fuseclient.objects import ownership, sharing
-from fuseclient.objects.layout import ObjectNames, Origin, object_key
-from fuseclient.objects.local_dir import LocalDir
-from fuseclient.objects.object_store import ObjectDenied
-from fuseclient.objects.purge import purge_volume
-from keelfs.backup import backup_rounds, backups, dump_file
-from keelfs.backup.backup_rounds import Rounds
-from protos import admin_pb2, changelog_pb2, dump_frames
-from protos.dump_pb2 import Batch, End, Header, Node
+from keelfs.admin.backup import backup_rounds, backups, dump_file
+from keelfs.admin.backup.backup_rounds import Rounds
+from keelfs.base.errors import ClientError
+from keelfs.objects import ownership, sharing
+from keelfs.objects.layout import ObjectNames, Origin, object_key
+from keelfs.objects.local_dir import LocalDir
+from keelfs.objects.object_store import ObjectDenied
+from keelfs.objects.purge import purge_volume
+from keelfs.protos import admin_pb2, changelog_pb2, dump_frames
+from keelfs.protos.dump_pb2 import Batch, End, Header, Node
 from tests.waiting import wait_for
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-    from pathlib import Path
 
 HOUR = 3600.0
 
@@ -204,7 +202,7 @@ def test_every_flipped_bit_and_every_missing_frame_is_noticed() -> None:
 
 
 def test_a_round_that_fails_is_repeated_soon(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("keelfs.backup.backup_rounds.FIRST_S", 0.01)
+    monkeypatch.setattr("keelfs.admin.backup.backup_rounds.FIRST_S", 0.01)
     monkeypatch.setattr("sys.executable", "/bin/false")
     with capture_logs() as logs:
         rounds = Rounds(3600, "", {})

@@ -3,20 +3,18 @@
 from __future__ import annotations
 
 import itertools
-from typing import TYPE_CHECKING, Any
+from collections.abc import Iterator
+from typing import Any
 
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from fuseclient.errors import ClientError
 from keelfs import changes
+from keelfs.base.errors import ClientError
+from keelfs.base.exit_codes import ExitCode
 from keelfs.changes import Changes, Position
-from keelfs.exit_codes import ExitCode
-from protos import changelog_pb2
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
+from keelfs.protos import changelog_pb2
 
 
 class Node:

@@ -5,14 +5,10 @@ from __future__ import annotations
 import json
 import os
 import time
-from typing import TYPE_CHECKING
+from pathlib import Path
 
-from raft.peer.tls import TlsFiles, client_context, own_principal
+from keelfs.tls.contexts import TlsFiles, client_context, own_principal
 from tests.cluster import keelfs
-
-if TYPE_CHECKING:
-    from pathlib import Path
-
 
 CERTIFICATE = {
     "path": str,

@@ -6,17 +6,14 @@ from __future__ import annotations
 import json
 import os
 import shutil
-from typing import TYPE_CHECKING
+from collections.abc import Iterator
+from pathlib import Path
 
 import pytest
 
-from keelfs.node.embedded import free_ports
+from keelfs.admin.node.embedded import free_ports
 from tests.keelfs.local_cluster import LocalCluster
 from tests.waiting import wait_for
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-    from pathlib import Path
 
 
 @pytest.fixture(scope="module")

@@ -7,18 +7,15 @@ import os
 import signal
 import subprocess
 import sys
-from typing import TYPE_CHECKING
+from collections.abc import Iterator
+from pathlib import Path
 
 import pytest
 
-from keelfs.node.embedded import free_ports
+from keelfs.admin.node.embedded import free_ports
 from tests.activity.scraping import scrape_at
 from tests.keelfs.local_cluster import LocalCluster
 from tests.waiting import DEADLINE_S, wait_for
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-    from pathlib import Path
 
 
 @pytest.fixture

@@ -18,12 +18,12 @@ import time
 
 import pytest
 
-from fuseclient.kernel import mount as kernel_mount
-from fuseclient.kernel import protocol
 from jepsen.clock import Clock
 from jepsen.network import run
-from keelfs.doctor.scope import scope_of
-from raft.peer.certificates import make_client, renew
+from keelfs.admin.doctor.scope import scope_of
+from keelfs.fuseclient.kernel import mount as kernel_mount
+from keelfs.fuseclient.kernel import protocol
+from keelfs.tls.certificates import make_client, renew
 from tests.access.strict_s3 import strict_s3
 from tests.cluster import Cluster, keelfs
 from tests.integration.network_lab import CLIENT, Lab, NetworkCluster, why_not

@@ -5,18 +5,13 @@ from __future__ import annotations
 import os
 import shutil
 import subprocess
-from typing import TYPE_CHECKING
+from pathlib import Path
 
 import pytest
 
-from fuseclient.tls import TlsFiles
-from keelfs import own_certificates
-from tests.cluster import keelfs
-
-if TYPE_CHECKING:
-    from pathlib import Path
-
-    from tests.cluster import Cluster
+from keelfs.client.tls import TlsFiles
+from keelfs.config import own_certificates
+from tests.cluster import Cluster, keelfs
 
 pytestmark = pytest.mark.skipif(shutil.which("unshare") is None, reason="needs unshare")
 

@@ -9,10 +9,10 @@ import shutil
 import pytest
 import typer
 
-from keelfs import own_certificates
-from keelfs.commands.grant import expiry
-from keelfs.node.embedded import free_ports
-from raft.peer.certificates import make_client, make_node
+from keelfs.admin.node.embedded import free_ports
+from keelfs.cli.commands.grant import expiry
+from keelfs.config import own_certificates
+from keelfs.tls.certificates import make_client, make_node
 from tests.cluster import Cluster, keelfs
 
 

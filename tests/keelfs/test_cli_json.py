@@ -5,21 +5,17 @@ from __future__ import annotations
 import json
 import os
 import subprocess
-from typing import TYPE_CHECKING, Any
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
 
 import pytest
 
-from keelfs.commands import status
-from keelfs.console import emit_json
-from keelfs.target import volume_path
-from protos import admin_pb2
-from tests.cluster import keelfs
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-    from pathlib import Path
-
-    from tests.cluster import Cluster
+from keelfs.base.console import emit_json
+from keelfs.cli.commands import status
+from keelfs.config.target import volume_path
+from keelfs.protos import admin_pb2
+from tests.cluster import Cluster, keelfs
 
 VOLUME = {
     "name": str,

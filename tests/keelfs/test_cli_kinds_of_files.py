@@ -5,21 +5,17 @@ from __future__ import annotations
 import os
 import socket
 import stat
-from typing import TYPE_CHECKING, Final
+from collections.abc import Callable
+from pathlib import Path
+from typing import Final
 
 import pytest
 
-from fuseclient.errors import ClientError
-from fuseclient.warmup.requests import Action
-from keelfs import target
-from keelfs.mounting import warming
-from tests.cluster import keelfs
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-    from pathlib import Path
-
-    from tests.cluster import Cluster
+from keelfs.admin.mounting import warming
+from keelfs.base.errors import ClientError
+from keelfs.client.warmup.requests import Action
+from keelfs.config import target
+from tests.cluster import Cluster, keelfs
 
 MIB: Final = 1 << 20
 ODD: Final = os.fsdecode(b"-a [b]*\n\xff\\%2F [red]")

@@ -4,18 +4,16 @@ from __future__ import annotations
 
 import json
 import os
-from typing import TYPE_CHECKING, Any
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
 
 import pytest
 
-from keelfs.node.embedded import free_ports
+from keelfs.admin.node.embedded import free_ports
 from tests.cluster import Process
 from tests.keelfs.local_cluster import LocalCluster
 from tests.waiting import wait_for
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-    from pathlib import Path
 
 
 class Sites(LocalCluster):

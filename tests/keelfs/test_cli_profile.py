@@ -11,19 +11,20 @@ import socket
 import subprocess
 import sys
 import threading
+from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import pytest
 
-from fuseclient.errors import ClientError
 from keelfs import __version__
-from keelfs.mounting import live_statistics
-from keelfs.mounting.live_statistics import report_of
-from keelfs.mounting.mounted import statistics_socket_path
-from keelfs.node.embedded import free_port_pair
-from keelfs.target import Mount
+from keelfs.admin.mounting import live_statistics
+from keelfs.admin.mounting.live_statistics import report_of
+from keelfs.admin.node.embedded import free_port_pair
+from keelfs.base.errors import ClientError
+from keelfs.config.mounted import statistics_socket_path
+from keelfs.config.target import Mount
 from tests.activity.scraping import documented, scrape_at
 from tests.cluster import Cluster, keelfs
 from tests.integration.object_servers import Bucket
@@ -31,9 +32,6 @@ from tests.integration.tcp_proxy import Proxy
 from tests.integration.test_cluster_certificates import scrape
 from tests.waiting import DEADLINE_S, wait_for
 from tests.zygote import zygote
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
 
 NOBODY = 65534
 
@@ -320,7 +318,7 @@ async def test_only_the_slowest_of_many_operations_are_traced() -> None:
     from opentelemetry.sdk.trace.export import SimpleSpanProcessor
     from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanExporter
 
-    from fuseclient.statistics.operation_log import Batch, Operation
+    from keelfs.client.statistics.operation_log import Batch, Operation
     from keelfs.metrics.tracing import Spans
 
     provider, exported, times = TracerProvider(shutdown_on_exit=False), InMemorySpanExporter(), iter((1.1, 1.9, 2.0))

@@ -7,19 +7,15 @@ import json
 import mmap
 import os
 import re
-from typing import TYPE_CHECKING, Any
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
 
 import pytest
 
-from keelfs.exit_codes import ExitCode
-from tests.cluster import keelfs
+from keelfs.base.exit_codes import ExitCode
+from tests.cluster import Cluster, keelfs
 from tests.waiting import wait_for
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-    from pathlib import Path
-
-    from tests.cluster import Cluster
 
 MIB = 1 << 20
 QUOTA = {

@@ -7,18 +7,16 @@ import os
 import shutil
 import subprocess
 import sys
-from typing import TYPE_CHECKING, Protocol
+from collections.abc import Callable, Iterator, Mapping
+from pathlib import Path
+from typing import Protocol
 
 import pytest
 
-from keelfs import own_certificates
-from keelfs.node.embedded import free_port_pair
+from keelfs.admin.node.embedded import free_port_pair
+from keelfs.config import own_certificates
 from tests.cluster import Cluster, Process, keelfs
 from tests.waiting import wait_for
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator, Mapping
-    from pathlib import Path
 
 
 @pytest.fixture(scope="module", autouse=True)

@@ -4,15 +4,12 @@ from __future__ import annotations
 
 import os
 import signal
-from typing import TYPE_CHECKING
+from pathlib import Path
 
-from keelfs.node.embedded import free_port_pair
-from keelfs.node.local_plan import holder
+from keelfs.admin.node.embedded import free_port_pair
+from keelfs.admin.node.local_plan import holder
 from tests.cluster import keelfs
 from tests.waiting import wait_for
-
-if TYPE_CHECKING:
-    from pathlib import Path
 
 
 def test_up(home: Path) -> None:

@@ -13,14 +13,14 @@ from typing import Any
 import pytest
 from typer.testing import CliRunner
 
-from fuseclient.mount import MountConfig
-from fuseclient.volume_url import VolumeUrl
-from keelfs import main
-from keelfs.commands import info, quota, status
-from keelfs.exit_codes import ExitCode
-from metaserver.lease import footprint
-from protos import admin_pb2
-from protos.attr_layout import ATTR
+from keelfs.base.exit_codes import ExitCode
+from keelfs.cli import main
+from keelfs.cli.commands import info, quota, status
+from keelfs.client.volume_url import VolumeUrl
+from keelfs.core import footprint
+from keelfs.fuseclient.mount import MountConfig
+from keelfs.protos import admin_pb2
+from keelfs.protos.attr_layout import ATTR
 
 
 def test_a_missing_permission_is_no_bug(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> None:

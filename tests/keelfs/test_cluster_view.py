@@ -7,9 +7,9 @@ from typing import Any
 
 import pytest
 
-from fuseclient.errors import ClientError
-from keelfs.exit_codes import ExitCode
-from keelfs.node.cluster_view import LAG_MAX, ClusterView, Level, Verdict, VolumeBackup, judge, look
+from keelfs.admin.node.cluster_view import LAG_MAX, ClusterView, Level, Verdict, VolumeBackup, judge, look
+from keelfs.base.errors import ClientError
+from keelfs.base.exit_codes import ExitCode
 from tests.keelfs.fake_admin import CLUSTER, FakeCluster, admin_of
 
 OTHER_DISK = "n2 at h:201 does not have this member's data; remove it, and add it again with an empty directory"

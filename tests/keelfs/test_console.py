@@ -15,8 +15,8 @@ import pytest
 import structlog
 from rich.console import Console
 
-from keelfs import console
-from keelfs.logs import configure_logs
+from keelfs.base import console
+from keelfs.base.logs import configure_logs
 
 #: Sets the window's title, clears the screen, changes the direction, is no UTF-8, and is markup, an emoji and a format to rich.
 HOSTILE = "a\x1b]0;x\x07\x1b[2J\u202eb\udcff\r\n[red][/] :smile: {task}"

@@ -4,17 +4,14 @@ from __future__ import annotations
 
 import subprocess
 import sys
-from typing import TYPE_CHECKING
+from pathlib import Path
 
 import pytest
 
-from fuseclient.errors import ClientError
-from keelfs.exit_codes import ExitCode
-from keelfs.mounting import unmounting
+from keelfs.admin.mounting import unmounting
+from keelfs.base.errors import ClientError
+from keelfs.base.exit_codes import ExitCode
 from tests.cluster import Cluster, keelfs
-
-if TYPE_CHECKING:
-    from pathlib import Path
 
 
 def test_umount_clears_away_a_killed_mount_that_is_in_use(tmp_path: Path) -> None:

@@ -8,12 +8,12 @@ import stat
 
 import pytest
 
-from fuseclient.errors import ClientError
-from keelfs.doctor import bundle
-from keelfs.doctor.probes.limits import Probes
-from keelfs.doctor.redaction import Redactor, secrets_in
-from keelfs.doctor.scope import Scope
-from keelfs.settings import Settings
+from keelfs.admin.doctor import bundle
+from keelfs.admin.doctor.probes.limits import Probes
+from keelfs.admin.doctor.redaction import Redactor, secrets_in
+from keelfs.admin.doctor.scope import Scope
+from keelfs.base.errors import ClientError
+from keelfs.config.settings import Settings
 from tests.keelfs.planted_secrets import PLANTED
 
 

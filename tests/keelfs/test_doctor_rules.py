@@ -7,16 +7,16 @@ from dataclasses import replace
 
 import pytest
 
-from fuseclient.kernel.negotiation import WANTED
-from fuseclient.kernel.protocol import InitFlag
-from fuseclient.session.terms import Terms
-from keelfs.doctor import checks
-from keelfs.doctor import facts as f
-from keelfs.node import cluster_view
-from keelfs.node.cluster_view import VolumeBackup
-from metaserver.config import ServerConfig
-from metaserver.core.access.grant import Grant, Role
-from metaserver.port import descriptors
+from keelfs.admin.doctor import checks
+from keelfs.admin.doctor import facts as f
+from keelfs.admin.node import cluster_view
+from keelfs.admin.node.cluster_view import VolumeBackup
+from keelfs.client.session.terms import Terms
+from keelfs.core.access.grant import Grant, Role
+from keelfs.fuseclient.kernel.negotiation import WANTED
+from keelfs.fuseclient.kernel.protocol import InitFlag
+from keelfs.metaserver.config import ServerConfig
+from keelfs.metaserver.port import descriptors
 from tests.keelfs.fake_admin import FakeCluster, admin_of
 from tests.test_docs_operating import documented, section, tables
 

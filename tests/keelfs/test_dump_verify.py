@@ -2,17 +2,14 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from pathlib import Path
 
 import pytest
 
-from fuseclient.errors import ClientError
-from keelfs.backup import dump_file
-from protos import dump_frames
-from protos.dump_pb2 import Batch, End, Header, Node, Xattr
-
-if TYPE_CHECKING:
-    from pathlib import Path
+from keelfs.admin.backup import dump_file
+from keelfs.base.errors import ClientError
+from keelfs.protos import dump_frames
+from keelfs.protos.dump_pb2 import Batch, End, Header, Node, Xattr
 
 ROOT = Node(mode=0o40755)
 TRASH = Node(name=b".trash", mode=0o40755, flags=1 << 31 | 0x10)

@@ -3,22 +3,19 @@
 from __future__ import annotations
 
 import json
-from typing import TYPE_CHECKING
+from pathlib import Path
 
 import pytest
 
-from fuseclient.assembly import cache_identity
-from fuseclient.errors import ClientError
-from fuseclient.objects.layout import ObjectNames, object_key
-from fuseclient.objects.purge import purge_volume
-from fuseclient.objects.stores import open_store
-from fuseclient.volume_settings import VolumeSettings
-from keelfs.volume.formatting import create_volume
-from protos import admin_pb2, changelog_pb2
+from keelfs.admin.volume.formatting import create_volume
+from keelfs.base.errors import ClientError
+from keelfs.client.assembly import cache_identity
+from keelfs.objects.layout import ObjectNames, object_key
+from keelfs.objects.purge import purge_volume
+from keelfs.objects.stores import open_store
+from keelfs.objects.volume_settings import VolumeSettings
+from keelfs.protos import admin_pb2, changelog_pb2
 from tests.cluster import DURABILITY
-
-if TYPE_CHECKING:
-    from pathlib import Path
 
 
 class Volumes:

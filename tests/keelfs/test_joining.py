@@ -3,21 +3,18 @@
 from __future__ import annotations
 
 import errno
-from typing import TYPE_CHECKING
+from collections.abc import Iterator
+from pathlib import Path
 
 import pytest
 
-from fuseclient.errors import ClientError
-from keelfs.exit_codes import ExitCode
-from keelfs.node import joining, node_settings
-from protos import admin_pb2
-from raft.log.disk import RealDisk
-from raft.log.identity import load_identity
+from keelfs.admin.node import joining, node_settings
+from keelfs.base.errors import ClientError
+from keelfs.base.exit_codes import ExitCode
+from keelfs.protos import admin_pb2
+from keelfs.raft.log.disk import RealDisk
+from keelfs.raft.log.identity import load_identity
 from tests.keelfs.fake_admin import CLUSTER, FakeCluster, FakeNode, member, refusal
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-    from pathlib import Path
 
 SETTINGS = node_settings.complete(name="n2", listen="127.0.0.1:200")
 

@@ -3,19 +3,16 @@
 from __future__ import annotations
 
 import os
-from typing import TYPE_CHECKING
+from pathlib import Path
 
 import pytest
 
-from fuseclient.errors import ClientError
-from keelfs.node import local_plan
-from keelfs.node.embedded import free_ports
-from keelfs.settings import Settings
-from raft.peer.tls import own_principal, server_context
+from keelfs.admin.node import local_plan
+from keelfs.admin.node.embedded import free_ports
+from keelfs.base.errors import ClientError
+from keelfs.config.settings import Settings
+from keelfs.tls.contexts import own_principal, server_context
 from tests.cluster import keelfs
-
-if TYPE_CHECKING:
-    from pathlib import Path
 
 
 def test_a_plan_is_made_once(tmp_path: Path) -> None:

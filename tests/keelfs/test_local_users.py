@@ -7,10 +7,10 @@ from pathlib import Path
 
 import pytest
 
-from fuseclient.kernel.mount import mounted_at
-from keelfs.doctor import scope
-from keelfs.mounting import unmounting
-from keelfs.target import Mount, keelfs_mounts
+from keelfs.admin.doctor import scope
+from keelfs.admin.mounting import unmounting
+from keelfs.config.target import Mount, keelfs_mounts
+from keelfs.fuseclient.kernel.mount import mounted_at
 
 
 @pytest.mark.parametrize("name", [b"\xff", b"a\rb", b"a\x0cb", "a\u2028b".encode()])

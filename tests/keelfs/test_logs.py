@@ -7,7 +7,7 @@ import sys
 
 TALKS = """
 import logging, structlog
-from keelfs.logs import configure_logs
+from keelfs.base.logs import configure_logs
 configure_logs("info", "console", None)
 for _ in range(1000):
     structlog.get_logger("server").info("a line that finds no room", filler="x" * 100)

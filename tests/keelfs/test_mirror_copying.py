@@ -3,28 +3,26 @@
 from __future__ import annotations
 
 import json
+from collections.abc import Iterator
 from contextlib import nullcontext
+from pathlib import Path
 from types import SimpleNamespace
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import pytest
 
-from fuseclient.errors import ClientError
-from fuseclient.objects import block, ownership, sharing
-from fuseclient.objects.block import BlockId
-from fuseclient.objects.copying import Pace
-from fuseclient.objects.layout import block_size, object_key
-from fuseclient.objects.local_dir import LocalDir
-from fuseclient.objects.object_store import ObjectStoreError
-from fuseclient.objects.stores import open_store
-from keelfs.mirror import mirror_copying, mirror_store
-from keelfs.mirror.mirror_copying import Replacement, Worker
-from keelfs.mirror.mirror_store import claim
-from protos import admin_pb2, changelog_pb2
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-    from pathlib import Path
+from keelfs.admin.mirror import mirror_copying, mirror_store
+from keelfs.admin.mirror.mirror_copying import Replacement, Worker
+from keelfs.admin.mirror.mirror_store import claim
+from keelfs.base.errors import ClientError
+from keelfs.objects import block, ownership, sharing
+from keelfs.objects.block import BlockId
+from keelfs.objects.copying import Pace
+from keelfs.objects.layout import block_size, object_key
+from keelfs.objects.local_dir import LocalDir
+from keelfs.objects.object_store import ObjectStoreError
+from keelfs.objects.stores import open_store
+from keelfs.protos import admin_pb2, changelog_pb2
 
 BLOCK = 64 << 10
 

@@ -3,17 +3,14 @@
 from __future__ import annotations
 
 import os
-from typing import TYPE_CHECKING
+from pathlib import Path
 
 import pytest
 import typer
 
-from fuseclient.errors import ClientError
-from keelfs.main import make_app
-from keelfs.mounting.mount_helper import SETTINGS, SWITCHES, read_credentials, run, translate
-
-if TYPE_CHECKING:
-    from pathlib import Path
+from keelfs.base.errors import ClientError
+from keelfs.cli.main import make_app
+from keelfs.cli.mount_helper import SETTINGS, SWITCHES, read_credentials, run, translate
 
 
 def test_every_setting_of_the_command_is_an_option() -> None:

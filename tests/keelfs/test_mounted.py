@@ -6,16 +6,13 @@ import json
 import os
 import subprocess
 import sys
-from typing import TYPE_CHECKING
+from pathlib import Path
 
-from fuseclient.tls import Access
-from keelfs.mounting import mounted
-from keelfs.mounting.mounted import MountRecord
+import pytest
 
-if TYPE_CHECKING:
-    from pathlib import Path
-
-    import pytest
+from keelfs.client.tls import Access
+from keelfs.config import mounted
+from keelfs.config.mounted import MountRecord
 
 
 def test_a_mount_is_recognised_by_when_it_started(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

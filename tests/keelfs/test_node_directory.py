@@ -2,27 +2,25 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any
+from pathlib import Path
+from typing import Any
 
 import pytest
 
-from fuseclient.errors import ClientError
-from keelfs.node import node_directory, node_settings
-from keelfs.node.node_settings import complete
-from metaserver.store import state_stream
-from metaserver.store.lmdb_store import LmdbStore
-from raft.consensus.membership import Membership, encode, initial
-from raft.log.disk import RealDisk
-from raft.log.identity import load_identity
-from raft.log.journal import Journal
-from raft.log.record import MEMBERSHIP, Entry
-from raft.offline import quarantine
-from raft.peer.certificates import make_ca, make_client, make_node
-from raft.peer.tls import TlsFiles
-from raft.snapshot.snapshot_file import SnapshotHeader, write
-
-if TYPE_CHECKING:
-    from pathlib import Path
+from keelfs.admin.node import node_directory, node_settings
+from keelfs.admin.node.node_settings import complete
+from keelfs.base.errors import ClientError
+from keelfs.metaserver.store import state_stream
+from keelfs.metaserver.store.lmdb_store import LmdbStore
+from keelfs.raft.consensus.membership import Membership, encode, initial
+from keelfs.raft.log.disk import RealDisk
+from keelfs.raft.log.identity import load_identity
+from keelfs.raft.log.journal import Journal
+from keelfs.raft.log.record import MEMBERSHIP, Entry
+from keelfs.raft.offline import quarantine
+from keelfs.raft.snapshot.snapshot_file import SnapshotHeader, write
+from keelfs.tls.certificates import make_ca, make_client, make_node
+from keelfs.tls.contexts import TlsFiles
 
 N1 = complete(name="n1", listen="127.0.0.1:7420")
 

@@ -5,20 +5,17 @@ from __future__ import annotations
 import json
 import os
 import re
-from typing import TYPE_CHECKING, Any
+from pathlib import Path
+from typing import Any
 
 import pytest
 
-from fuseclient.errors import ClientError
-from keelfs.commands.server import configured
-from keelfs.node import node_settings
-from keelfs.node.node_settings import NodeSettings, complete
-from raft.peer.tls import TlsFiles
-
-if TYPE_CHECKING:
-    from pathlib import Path
-
-    from metaserver.config import ServerConfig
+from keelfs.admin.node import node_settings
+from keelfs.admin.node.node_settings import NodeSettings, complete
+from keelfs.base.errors import ClientError
+from keelfs.cli.commands.server import configured
+from keelfs.metaserver.config import ServerConfig
+from keelfs.tls.contexts import TlsFiles
 
 MINE = complete(name="n1", listen="10.0.0.1:7420", insecure=True)
 ADDRESSES = ("listen", "admin", "peer", "advertise_client", "advertise_admin", "advertise_peer")
@@ -126,7 +123,7 @@ def test_a_flag_counts_more(tmp_path: Path) -> None:
 
 def test_a_single_node_uses_the_sites_settings(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(
-        "keelfs.commands.server.settings", lambda: NodeSettings(name="", listen="127.0.0.1:5000", admin="", peer="")
+        "keelfs.cli.commands.server.settings", lambda: NodeSettings(name="", listen="127.0.0.1:5000", admin="", peer="")
     )
     found = config(tmp_path)
     assert (found.name, found.listen, found.admin, found.peer_listen) == ("", "127.0.0.1:5000", "127.0.0.1:5001", None)

@@ -11,10 +11,10 @@ from pathlib import Path
 
 import pytest
 
-from keelfs import own_certificates
-from keelfs.own_certificates import Note
-from keelfs.settings import Settings
-from raft.peer import certificates
+from keelfs.config import own_certificates
+from keelfs.config.own_certificates import Note
+from keelfs.config.settings import Settings
+from keelfs.tls import certificates
 
 ADDRESS = "127.0.0.1:7420"
 

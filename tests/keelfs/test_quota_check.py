@@ -2,24 +2,21 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from collections.abc import Iterator
+from pathlib import Path
 
 import pytest
 
-from keelfs.volume.quota_check import recount
-from metaserver.core import codec, keys
-from metaserver.core import entry as ops
-from metaserver.core.entry import ROOT
-from metaserver.store import state_stream
-from protos.admin_pb2 import SnapshotPiece
-from raft.consensus.membership import Member, initial
-from raft.log.disk import RealDisk
-from raft.snapshot.snapshot_file import SnapshotHeader, write
+from keelfs.admin.volume.quota_check import recount
+from keelfs.core import codec, keys
+from keelfs.core import entry as ops
+from keelfs.core.entry import ROOT
+from keelfs.metaserver.store import state_stream
+from keelfs.protos.admin_pb2 import SnapshotPiece
+from keelfs.raft.consensus.membership import Member, initial
+from keelfs.raft.log.disk import RealDisk
+from keelfs.raft.snapshot.snapshot_file import SnapshotHeader, write
 from tests.core.core_world import World
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-    from pathlib import Path
 
 UUID = "00000000-0000-0000-0000-000000000001"
 

@@ -3,15 +3,12 @@
 from __future__ import annotations
 
 import os
-from typing import TYPE_CHECKING
+from pathlib import Path
 
 import pytest
 
-from fuseclient.errors import ClientError
-from keelfs.mounting.runtime_dir import private_dir, runtime_dir
-
-if TYPE_CHECKING:
-    from pathlib import Path
+from keelfs.base.errors import ClientError
+from keelfs.config.runtime_dir import private_dir, runtime_dir
 
 
 def test_it_is_made_for_its_user_alone_and_found_again(tmp_path: Path) -> None:

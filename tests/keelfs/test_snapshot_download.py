@@ -2,20 +2,17 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from collections.abc import Iterator
+from pathlib import Path
 
 import pytest
 
-from fuseclient.errors import ClientError
-from keelfs.node.snapshot_download import Saved, download, inspect
-from protos.admin_pb2 import SnapshotPiece
-from raft.consensus.membership import Member, initial
-from raft.log.disk import RealDisk
-from raft.snapshot.snapshot_file import SnapshotHeader, write
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-    from pathlib import Path
+from keelfs.admin.node.snapshot_download import Saved, download, inspect
+from keelfs.base.errors import ClientError
+from keelfs.protos.admin_pb2 import SnapshotPiece
+from keelfs.raft.consensus.membership import Member, initial
+from keelfs.raft.log.disk import RealDisk
+from keelfs.raft.snapshot.snapshot_file import SnapshotHeader, write
 
 UUID = "00000000-0000-0000-0000-000000000001"
 

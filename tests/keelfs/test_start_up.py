@@ -13,17 +13,17 @@ NOT_NEEDED = (
     "lmdb",
     "pysyncobj",
     "raft",
-    "metaserver.leader",
-    "metaserver.store",
-    "metaserver.core.machine",
-    "metaserver.core.repair",
-    "metaserver.core.invariants",
+    "keelfs.metaserver.leader",
+    "keelfs.metaserver.store",
+    "keelfs.core.machine",
+    "keelfs.core.repair",
+    "keelfs.core.invariants",
 )
 
 
 def test_a_mount_loads_nothing_of_administration_or_of_the_server():
     code = (
-        "import sys, fuseclient.mount; from keelfs.main import make_app; make_app(['mount']); "
+        "import sys, keelfs.fuseclient.mount; from keelfs.cli.main import make_app; make_app(['mount']); "
         f"print([name for name in {NOT_NEEDED} if name in sys.modules])"
     )
     done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True)

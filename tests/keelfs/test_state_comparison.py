@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from keelfs.node.state_comparison import Comparison, compare
+from keelfs.admin.node.state_comparison import Comparison, compare
 from tests.keelfs.fake_admin import FakeCluster, FakeNode
 
 

@@ -4,23 +4,21 @@ from __future__ import annotations
 
 import json
 import socket
+from collections.abc import Iterator
 from contextlib import contextmanager, suppress
-from typing import TYPE_CHECKING, Any
+from pathlib import Path
+from typing import Any
 
 import pytest
 
-from fuseclient.errors import ClientError
-from fuseclient.objects import ownership
-from fuseclient.objects.ownership import Owner
-from fuseclient.objects.stores import open_store
-from keelfs.exit_codes import ExitCode
-from keelfs.volume import store_owner
-from keelfs.volume.store_owner import Effort, claim
-from protos import admin_pb2, changelog_pb2
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-    from pathlib import Path
+from keelfs.admin.volume import store_owner
+from keelfs.admin.volume.store_owner import Effort, claim
+from keelfs.base.errors import ClientError
+from keelfs.base.exit_codes import ExitCode
+from keelfs.objects import ownership
+from keelfs.objects.ownership import Owner
+from keelfs.objects.stores import open_store
+from keelfs.protos import admin_pb2, changelog_pb2
 
 HERE = socket.gethostname()
 

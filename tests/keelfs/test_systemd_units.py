@@ -10,10 +10,10 @@ from pathlib import Path
 
 import pytest
 
-from keelfs.background import Ready
-from keelfs.exit_codes import ExitCode
-from keelfs.node import cluster_view
-from metaserver.config import EXIT_CONFIG, EXIT_CORRUPT
+from keelfs.admin.node import cluster_view
+from keelfs.base.background import Ready
+from keelfs.base.exit_codes import ExitCode
+from keelfs.metaserver.config import EXIT_CONFIG, EXIT_CORRUPT
 
 UNITS = Path(__file__).resolve().parents[2] / "packaging" / "systemd"
 PREFIX = "/opt/keelfs/.venv/bin/keelfs"

@@ -12,18 +12,16 @@ import ctypes
 import os
 import tempfile
 import threading
+from collections.abc import Callable, Coroutine, Iterator
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import pytest
 from toy_filesystem import ToyFilesystem
 
-from fuseclient.kernel.loop import KernelDriver
-from fuseclient.kernel.mount import Mount, MountOptions, mount
-from fuseclient.kernel.negotiation import DriverOptions
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Coroutine, Iterator
+from keelfs.fuseclient.kernel.loop import KernelDriver
+from keelfs.fuseclient.kernel.mount import Mount, MountOptions, mount
+from keelfs.fuseclient.kernel.negotiation import DriverOptions
 
 WATCHDOG_S = 180.0
 DEADLINE_S = 60.0

@@ -10,12 +10,12 @@ import pytest
 from hypothesis import example, given
 from hypothesis import strategies as st
 
-from fuseclient.cache.attr import Attr
-from fuseclient.kernel import codec, file_attributes, protocol, replies
-from fuseclient.kernel.codec import ProtocolError
-from fuseclient.kernel.protocol import InitFlag, Opcode
-from fuseclient.operations import KNOWN_FL, DirItem, Opened, StatFs
-from protos.attr_layout import ATTR
+from keelfs.client.cache.attr import Attr
+from keelfs.client.operations import KNOWN_FL, DirItem, Opened, StatFs
+from keelfs.fuseclient.kernel import codec, file_attributes, protocol, replies
+from keelfs.fuseclient.kernel.codec import ProtocolError
+from keelfs.fuseclient.kernel.protocol import InitFlag, Opcode
+from keelfs.protos.attr_layout import ATTR
 
 DECODERS = codec.decoders(InitFlag.SETXATTR_EXT)
 REPLIES = replies.Replies(entry_ttl_s=1.5, attr_ttl_s=2, negative_ttl_s=0.25)

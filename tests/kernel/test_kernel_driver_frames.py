@@ -7,25 +7,23 @@ import errno
 import os
 import socket
 import struct
-from typing import TYPE_CHECKING, Any
+from collections.abc import AsyncIterator
+from typing import Any
 
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 from toy_filesystem import ROOT, ToyFilesystem
 
-from fuseclient import permission
-from fuseclient.errors import ClientError
-from fuseclient.kernel import callers, protocol, unseen
-from fuseclient.kernel.loop import KernelDriver
-from fuseclient.kernel.negotiation import DriverOptions
-from fuseclient.kernel.notify import KernelNotifier
-from fuseclient.kernel.protocol import Opcode
-from fuseclient.kernel.routes import Port
-from fuseclient.operations import FATTR_SIZE, Caller, Opened
-
-if TYPE_CHECKING:
-    from collections.abc import AsyncIterator
+from keelfs.base.errors import ClientError
+from keelfs.client import permission
+from keelfs.client.operations import FATTR_SIZE, Caller, Opened
+from keelfs.fuseclient.kernel import callers, protocol, unseen
+from keelfs.fuseclient.kernel.loop import KernelDriver
+from keelfs.fuseclient.kernel.negotiation import DriverOptions
+from keelfs.fuseclient.kernel.notify import KernelNotifier
+from keelfs.fuseclient.kernel.protocol import Opcode
+from keelfs.fuseclient.kernel.routes import Port
 
 ALL_FLAGS = struct.pack("<IIIII44x", 7, 45, 131072, 0xFFFFFFFF, 0x7FF)
 
@@ -215,7 +213,7 @@ async def test_forgetting_is_not_answered(kernel: FakeKernel) -> None:
 
 async def test_a_caller_that_dies_is_let_go(kernel: FakeKernel, monkeypatch: pytest.MonkeyPatch) -> None:
     dying: set[int] = set()
-    monkeypatch.setattr("fuseclient.kernel.loop.is_dying", lambda pid: pid in dying)
+    monkeypatch.setattr("keelfs.fuseclient.kernel.loop.is_dying", lambda pid: pid in dying)
     unique = await kernel.tell(Opcode.LOOKUP, 1, b"hanglookup\0", pid=4242)
     await kernel.tell(Opcode.INTERRUPT, 0, struct.pack("<Q", unique), unique=unique + 1)
     assert (await kernel.ask(Opcode.STATFS))[0] == 0
@@ -229,7 +227,7 @@ async def test_a_caller_that_dies_is_let_go(kernel: FakeKernel, monkeypatch: pyt
 
 
 async def test_a_change_is_waited_for_by_a_dying_caller(kernel: FakeKernel, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("fuseclient.kernel.loop.is_dying", lambda pid: True)
+    monkeypatch.setattr("keelfs.fuseclient.kernel.loop.is_dying", lambda pid: True)
     gate: asyncio.Future[Any] = asyncio.get_running_loop().create_future()
     kernel.toy.mkdir = lambda *_: gate  # type: ignore[method-assign,assignment]
     unique = await kernel.tell(Opcode.MKDIR, 1, struct.pack("<II", 0o755, 0) + b"d\0")
@@ -243,8 +241,8 @@ async def test_a_change_is_waited_for_by_a_dying_caller(kernel: FakeKernel, monk
 async def test_a_change_that_takes_too_long_is_left_and_what_it_opened_is_closed(
     kernel: FakeKernel, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("fuseclient.kernel.loop.is_dying", lambda pid: True)
-    monkeypatch.setattr("fuseclient.kernel.loop.CHANGE_GRACE_S", 0.25)
+    monkeypatch.setattr("keelfs.fuseclient.kernel.loop.is_dying", lambda pid: True)
+    monkeypatch.setattr("keelfs.fuseclient.kernel.loop.CHANGE_GRACE_S", 0.25)
     gate: asyncio.Future[Any] = asyncio.get_running_loop().create_future()
     kernel.toy.create = lambda *_: gate  # type: ignore[method-assign,assignment]
     unique = await kernel.tell(Opcode.CREATE, 1, struct.pack("<IIII", os.O_WRONLY, 0o644, 0, 0) + b"f\0")
@@ -264,8 +262,8 @@ async def test_a_change_that_takes_too_long_is_left_and_what_it_opened_is_closed
 async def test_a_program_that_has_exited_waits_for_its_data_unless_the_service_is_away(
     kernel: FakeKernel, monkeypatch: pytest.MonkeyPatch, cut_off: bool
 ) -> None:
-    monkeypatch.setattr("fuseclient.kernel.loop.is_exiting", lambda pid: True)
-    monkeypatch.setattr("fuseclient.kernel.loop.EXIT_GRACE_S", 0.01)
+    monkeypatch.setattr("keelfs.fuseclient.kernel.loop.is_exiting", lambda pid: True)
+    monkeypatch.setattr("keelfs.fuseclient.kernel.loop.EXIT_GRACE_S", 0.01)
     gate: asyncio.Future[Any] = asyncio.get_running_loop().create_future()
     kernel.toy.flush = lambda *_: gate  # type: ignore[method-assign,assignment]
     kernel.toy.cut_off = cut_off

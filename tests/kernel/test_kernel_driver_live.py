@@ -14,22 +14,18 @@ import stat
 import subprocess
 import sys
 import threading
+from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 import pytest
+from conftest import LiveMount
 
-from fuseclient.kernel.negotiation import DriverOptions
-from fuseclient.kernel.notify import ENTRIES_MAX, KernelNotifier
-from fuseclient.kernel.protocol import InitFlag
-from fuseclient.operations import OPEN_KILL_PRIV
+from keelfs.client.operations import OPEN_KILL_PRIV
+from keelfs.fuseclient.kernel.negotiation import DriverOptions
+from keelfs.fuseclient.kernel.notify import ENTRIES_MAX, KernelNotifier
+from keelfs.fuseclient.kernel.protocol import InitFlag
 from tests.waiting import wait_for
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from conftest import LiveMount
 
 pytestmark = pytest.mark.fuse
 

@@ -13,8 +13,8 @@ from types import SimpleNamespace
 import pytest
 from conftest import need_fuse
 
-from fuseclient.kernel import mount as m
-from fuseclient.kernel.mount import MountError, MountOptions, check_mountpoint, mount, mounted_at, unmount
+from keelfs.fuseclient.kernel import mount as m
+from keelfs.fuseclient.kernel.mount import MountError, MountOptions, check_mountpoint, mount, mounted_at, unmount
 
 HERE = Path(__file__).parent
 
@@ -161,9 +161,9 @@ AS_NOBODY = """
 import asyncio, os, sys
 sys.path[:0] = sys.argv[2:4]
 from toy_filesystem import ToyFilesystem
-from fuseclient.errors import ClientError
-from fuseclient.kernel.loop import KernelDriver
-from fuseclient.kernel.mount import MountOptions, mount
+from keelfs.base.errors import ClientError
+from keelfs.fuseclient.kernel.loop import KernelDriver
+from keelfs.fuseclient.kernel.mount import MountOptions, mount
 
 async def main():
     assert os.geteuid() == 65534

@@ -13,20 +13,16 @@ import mmap
 import os
 import threading
 import time
+from collections.abc import Callable, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import contextmanager
-from typing import TYPE_CHECKING
+from pathlib import Path
 
 import pytest
 from conftest import DEADLINE_S, LiveMount
 
-from fuseclient.kernel.notify import inval_inode
+from keelfs.fuseclient.kernel.notify import inval_inode
 from tests.waiting import wait_for
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
-    from pathlib import Path
-
 
 pytestmark = pytest.mark.fuse
 

@@ -4,18 +4,15 @@ from __future__ import annotations
 
 import socket
 import struct
-from typing import TYPE_CHECKING
+from collections.abc import Iterator
 
 import pytest
 
-from fuseclient.kernel import notify
-from fuseclient.kernel.negotiation import Negotiated
-from fuseclient.kernel.notify import KernelNotifier
-from fuseclient.kernel.protocol import InitFlag
+from keelfs.fuseclient.kernel import notify
+from keelfs.fuseclient.kernel.negotiation import Negotiated
+from keelfs.fuseclient.kernel.notify import KernelNotifier
+from keelfs.fuseclient.kernel.protocol import InitFlag
 from tests.waiting import wait_for
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
 
 NEW = Negotiated(45, int(InitFlag.HAS_EXPIRE_ONLY), 1 << 20)
 OLD = Negotiated(31, 0, 1 << 20)

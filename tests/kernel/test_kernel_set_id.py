@@ -8,18 +8,14 @@ from __future__ import annotations
 
 import os
 import subprocess
-from typing import TYPE_CHECKING
+from collections.abc import Callable
 
 import pytest
+from conftest import LiveMount
 
-from fuseclient.kernel.mount import MountOptions
-from fuseclient.kernel.negotiation import DriverOptions
+from keelfs.fuseclient.kernel.mount import MountOptions
+from keelfs.fuseclient.kernel.negotiation import DriverOptions
 from tests.waiting import wait_for
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from conftest import LiveMount
 
 pytestmark = pytest.mark.fuse
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from fuseclient.kernel.polling import SKIPS_MAX, Poller
+from keelfs.fuseclient.kernel.polling import SKIPS_MAX, Poller
 
 POLL = 10
 

@@ -10,9 +10,9 @@ from pathlib import Path
 
 import pytest
 
-from fuseclient import operations
-from fuseclient.kernel import protocol as p
-from protos.attr_layout import ATTR, FUSE_ATTR_BYTES
+from keelfs.client import operations
+from keelfs.fuseclient.kernel import protocol as p
+from keelfs.protos.attr_layout import ATTR, FUSE_ATTR_BYTES
 
 HEADER = Path("/usr/include/linux/fuse.h")
 

@@ -8,23 +8,20 @@ import signal
 import stat
 import subprocess
 import sys
+from collections.abc import Iterator
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 import pytest
 from conftest import need_fuse
 
 from tests.waiting import wait_for
 
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
 SERVER = """
 import asyncio, json, signal, sys
 sys.path[:0] = sys.argv[2:4]
 from toy_filesystem import ToyFilesystem
-from fuseclient.errors import ClientError
-from fuseclient.pyfuse3_driver import Pyfuse3Driver
+from keelfs.base.errors import ClientError
+from keelfs.fuseclient.pyfuse3_driver import Pyfuse3Driver
 
 async def main():
     toy = ToyFilesystem(ttl_s=60)
@@ -160,8 +157,8 @@ def test_a_bad_mountpoint_is_refused_before_libfuse_sees_it(tmp_path: Path) -> N
 def test_without_pyfuse3_the_error_says_what_to_install() -> None:
     program = (
         "import sys; sys.modules['pyfuse3'] = None\n"
-        "from fuseclient.errors import ClientError\n"
-        "try: import fuseclient.pyfuse3_driver\n"
+        "from keelfs.base.errors import ClientError\n"
+        "try: import keelfs.fuseclient.pyfuse3_driver\n"
         "except ClientError as error: print(error)\n"
     )
     done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=True, cwd=HERE.parent.parent)

@@ -13,17 +13,13 @@ import errno
 import os
 import stat
 import time
-from typing import TYPE_CHECKING, Any
+from collections.abc import Awaitable, Sequence
+from typing import Any
 
-from fuseclient.cache.attr import Attr
-from fuseclient.errors import FsError
-from fuseclient.operations import OPEN_KILL_PRIV, Caller, Changes, DirItem, KernelCache, LockRange, Opened, StatFs
-from protos.attr_layout import ATTR
-
-if TYPE_CHECKING:
-    from collections.abc import Awaitable, Sequence
-
-    from fuseclient.operations import Buffer
+from keelfs.base.errors import FsError
+from keelfs.client.cache.attr import Attr
+from keelfs.client.operations import OPEN_KILL_PRIV, Buffer, Caller, Changes, DirItem, KernelCache, LockRange, Opened, StatFs
+from keelfs.protos.attr_layout import ATTR
 
 ROOT = 77  # not the kernel's 1, so that forgotten translations show
 ZEROS = memoryview(bytes(1 << 20))
@@ -411,9 +407,9 @@ def main() -> None:
     import json
     import sys
 
-    from fuseclient.kernel.loop import KernelDriver
-    from fuseclient.kernel.mount import mount
-    from fuseclient.kernel.negotiation import DriverOptions
+    from keelfs.fuseclient.kernel.loop import KernelDriver
+    from keelfs.fuseclient.kernel.mount import mount
+    from keelfs.fuseclient.kernel.negotiation import DriverOptions
 
     arguments = argparse.ArgumentParser()
     arguments.add_argument("mountpoint")

@@ -3,20 +3,16 @@
 from __future__ import annotations
 
 import os
+from collections.abc import Generator, Iterator
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 import pytest
 
 from tests.kubernetes.harness import programs
 from tests.kubernetes.harness.cluster import Kubernetes, running
+from tests.kubernetes.harness.namespace import Namespace
 from tests.kubernetes.harness.release import Release
 from tests.kubernetes.harness.report import describe
-
-if TYPE_CHECKING:
-    from collections.abc import Generator, Iterator
-
-    from tests.kubernetes.harness.namespace import Namespace
 
 _CLUSTERS: list[Kubernetes] = []  # that run now
 

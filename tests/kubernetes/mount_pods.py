@@ -5,15 +5,12 @@ from __future__ import annotations
 import contextlib
 import json
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
-from keelfs.kubernetes.names import DRIVER, MOUNT_HANDLE, MOUNT_LABEL
-from tests.kubernetes.harness.namespace import eventually
-
-if TYPE_CHECKING:
-    from tests.kubernetes.harness.api import Json
-    from tests.kubernetes.harness.namespace import Namespace
-    from tests.kubernetes.harness.release import Release
+from keelfs.csi.names import DRIVER, MOUNT_HANDLE, MOUNT_LABEL
+from tests.kubernetes.harness.api import Json
+from tests.kubernetes.harness.namespace import Namespace, eventually
+from tests.kubernetes.harness.release import Release
 
 
 def storage_class(release: Release, name: str, options: tuple[str, ...] = (), **parameters: str) -> None:

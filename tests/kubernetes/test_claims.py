@@ -3,15 +3,12 @@
 from __future__ import annotations
 
 import json
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
+from tests.kubernetes.harness.api import Json
 from tests.kubernetes.harness.containers import WORKLOAD
-from tests.kubernetes.harness.namespace import eventually
-
-if TYPE_CHECKING:
-    from tests.kubernetes.harness.api import Json
-    from tests.kubernetes.harness.namespace import Namespace
-    from tests.kubernetes.harness.release import Release
+from tests.kubernetes.harness.namespace import Namespace, eventually
+from tests.kubernetes.harness.release import Release
 
 GROUP = "snapshot.storage.k8s.io"
 

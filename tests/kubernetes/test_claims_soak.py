@@ -5,21 +5,16 @@ from __future__ import annotations
 import contextlib
 import json
 import time
-from typing import TYPE_CHECKING, Any
+from collections.abc import Iterator
+from typing import Any
 
 import pytest
 
+from tests.kubernetes.harness.api import Json
 from tests.kubernetes.harness.control_plane import S3_KEYS
-from tests.kubernetes.harness.namespace import eventually
-from tests.kubernetes.harness.release import STORE
+from tests.kubernetes.harness.namespace import Namespace, eventually
+from tests.kubernetes.harness.release import STORE, Release
 from tests.kubernetes.test_claims import GROUP, from_snapshot, is_cut, path_of, quotas, snapshot, volume_of
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from tests.kubernetes.harness.api import Json
-    from tests.kubernetes.harness.namespace import Namespace
-    from tests.kubernetes.harness.release import Release
 
 pytestmark = [pytest.mark.soak, pytest.mark.timeout(900)]
 
@@ -215,7 +210,7 @@ def test_a_claim_with_a_volume_of_its_own(release: Release, namespace: Namespace
     namespace.wait("pod", "job", lambda item: item["status"]["phase"] == "Succeeded")
     volume = volume_of(namespace, "data")
     name = volume["spec"]["csi"]["volumeAttributes"]["volume"]
-    count = f"from fuseclient.objects.stores import open_store; print(len(list(open_store({STORE!r}).list('{name}/'))))"
+    count = f"from keelfs.objects.stores import open_store; print(len(list(open_store({STORE!r}).list('{name}/'))))"
     assert int(release.namespace.exec("keelfs-meta-0", "python3", "-c", count).stdout) > 2
     namespace.delete("pod", "job")
     namespace.delete("pvc", "data")

@@ -10,8 +10,8 @@ import time
 
 import pytest
 
+from keelfs.csi.secret import Secret, values
 from keelfs.dashboard.logins import sign_login
-from keelfs.kubernetes.secret import Secret, values
 from tests.dashboard.served import Visitor
 from tests.kubernetes.harness.namespace import eventually
 from tests.kubernetes.harness.site import LIMIT_S

@@ -9,17 +9,14 @@ from __future__ import annotations
 import re
 import sys
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 import pytest
 
 from tests.kubernetes.harness import containers, registry
+from tests.kubernetes.harness.cluster import Kubernetes
 from tests.kubernetes.harness.control_plane import S3_ENDPOINT, S3_KEYS
 from tests.kubernetes.harness.site import ROOT
 from tests.test_docs_examples import Block, unmatched
-
-if TYPE_CHECKING:
-    from tests.kubernetes.harness.cluster import Kubernetes
 
 GUIDES = ("docs/guides/kubernetes.md", "docs/operations/kubernetes-for-administrators.md")
 _BLOCK = re.compile(r"^```sh kubernetes\n(.*?)^```$", re.MULTILINE | re.DOTALL)

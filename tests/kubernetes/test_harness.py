@@ -5,17 +5,13 @@ from __future__ import annotations
 import subprocess
 import sys
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 import pytest
 
 from tests.kubernetes.harness import linux
-from tests.kubernetes.harness.cluster import start_keeper
+from tests.kubernetes.harness.cluster import Kubernetes, start_keeper
 from tests.kubernetes.harness.namespace import eventually
 from tests.kubernetes.harness.site import ROOT
-
-if TYPE_CHECKING:
-    from tests.kubernetes.harness.cluster import Kubernetes
 
 #: Starts a cluster, prints its directory and the ID of a node's first process, and waits.
 _OWNER = """

@@ -7,7 +7,7 @@ import os
 import re
 import subprocess
 import sys
-from typing import TYPE_CHECKING
+from pathlib import Path
 
 import pytest
 
@@ -15,17 +15,13 @@ from images.bytecode import with_bytecode
 from images.layers import File, cached_layer, write_layer
 from images.recipe import LOCK, ROOT, USER
 from tests.kubernetes.harness.containers import KEELFS
-
-if TYPE_CHECKING:
-    from pathlib import Path
-
-    from tests.kubernetes.harness.namespace import Namespace
+from tests.kubernetes.harness.namespace import Namespace
 
 _SIZE_MAX = 200 << 20
 #: Imports every module but those that need other extras or numpy. Prints the user, and the modules that had no bytecode.
 _IMPORT_ALL = """
 import importlib, os, pkgutil, sys
-for package in ("keelfs", "metaserver", "fuseclient", "raft"):
+for package in ("keelfs",):
     for module in pkgutil.walk_packages(importlib.import_module(package).__path__, package + "."):
         if not module.name.endswith(("__main__", "pyfuse3_driver", "metrics.tracing", "fsspec.tensors")):
             importlib.import_module(module.name)

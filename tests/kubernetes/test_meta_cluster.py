@@ -4,24 +4,19 @@ from __future__ import annotations
 
 import contextlib
 import json
-from typing import TYPE_CHECKING
+from collections.abc import Iterator
 
 import pytest
 
-from keelfs.kubernetes.secret import values
+from keelfs.csi.secret import values
 from tests.activity.scraping import scrape_at
 from tests.kubernetes.harness.api import Refused
 from tests.kubernetes.harness.chart import MANIFESTS
+from tests.kubernetes.harness.cluster import Kubernetes
 from tests.kubernetes.harness.containers import KEELFS_NEXT
 from tests.kubernetes.harness.control_plane import S3_KEYS
-from tests.kubernetes.harness.namespace import eventually, is_ready
+from tests.kubernetes.harness.namespace import Namespace, eventually, is_ready
 from tests.kubernetes.harness.release import STORE, Release
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from tests.kubernetes.harness.cluster import Kubernetes
-    from tests.kubernetes.harness.namespace import Namespace
 
 PODS = [f"keelfs-meta-{number}" for number in range(3)]
 #: Syncs a new file ten times a second until /tmp/stop appears, reads them all, and prints their number and the longest pause.

@@ -4,23 +4,20 @@ from __future__ import annotations
 
 import socket
 import time
+from collections.abc import Callable, Iterator
 from dataclasses import replace
-from typing import TYPE_CHECKING
+from pathlib import Path
 from unittest.mock import Mock
 
 import pytest
 
-from fuseclient.errors import ClientError
-from keelfs.kubernetes.meta import issuing, membership, setup
-from keelfs.kubernetes.meta.issuing import Secrets, Wanted, issue
-from keelfs.kubernetes.secret import Secret
-from keelfs.node import node_directory
-from metaserver.port.health import LAG_MAX, can_vote
-from raft.api import ReplicatorStatus
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
-    from pathlib import Path
+from keelfs.admin.node import node_directory
+from keelfs.base.errors import ClientError
+from keelfs.csi.meta import issuing, membership, setup
+from keelfs.csi.meta.issuing import Secrets, Wanted, issue
+from keelfs.csi.secret import Secret
+from keelfs.metaserver.port.health import LAG_MAX, can_vote
+from keelfs.raft.api import ReplicatorStatus
 
 NOW_S = time.time()
 DAY_S = 86400

@@ -4,25 +4,20 @@ from __future__ import annotations
 
 import json
 import re
-from typing import TYPE_CHECKING
+from collections.abc import Iterator
+from pathlib import Path
 
 import pytest
 
-from fuseclient.warmup.requests import PIECE_BYTES, Action, name_of
-from keelfs.kubernetes.secret import KEY_NAMESPACES, VOLUME_KEY, values
-from tests.kubernetes.harness.namespace import eventually
+from keelfs.client.warmup.requests import PIECE_BYTES, Action, name_of
+from keelfs.csi.secret import KEY_NAMESPACES, VOLUME_KEY, values
+from tests.kubernetes.harness.cluster import Kubernetes
+from tests.kubernetes.harness.namespace import Namespace, eventually
 from tests.kubernetes.harness.release import Release
 from tests.kubernetes.harness.site import ROOT
 from tests.kubernetes.mount_pods import ClaimMount, storage_class, wait_for_event
 from tests.kubernetes.test_guides import blocks_of
 from tests.test_docs_examples import unmatched
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-    from pathlib import Path
-
-    from tests.kubernetes.harness.cluster import Kubernetes
-    from tests.kubernetes.harness.namespace import Namespace
 
 pytestmark = pytest.mark.soak
 

@@ -4,16 +4,12 @@ from __future__ import annotations
 
 import copy
 import json
-from typing import TYPE_CHECKING
 
+from tests.kubernetes.harness.api import Json
 from tests.kubernetes.harness.containers import WORKLOAD
-from tests.kubernetes.harness.namespace import eventually
+from tests.kubernetes.harness.namespace import Namespace, eventually
+from tests.kubernetes.harness.release import Release
 from tests.kubernetes.mount_pods import ClaimMount, wait_for_event
-
-if TYPE_CHECKING:
-    from tests.kubernetes.harness.api import Json
-    from tests.kubernetes.harness.namespace import Namespace
-    from tests.kubernetes.harness.release import Release
 
 
 def test_users_on_two_nodes_share_a_claim_under_its_acls_and_quota(release: Release, namespace: Namespace) -> None:

@@ -5,21 +5,17 @@ from __future__ import annotations
 import contextlib
 import json
 import time
+from collections.abc import Iterator
 from pathlib import Path
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import pytest
 
-from keelfs.kubernetes.names import DRIVER, MOUNT_LABEL
+from keelfs.csi.names import DRIVER, MOUNT_LABEL
 from tests.kubernetes.harness.containers import KEELFS, KEELFS_NEXT
-from tests.kubernetes.harness.namespace import eventually, is_ready
+from tests.kubernetes.harness.namespace import Namespace, eventually, is_ready
+from tests.kubernetes.harness.release import Release
 from tests.kubernetes.mount_pods import ClaimMount, keelfs_mounts, storage_class, wait_for_event
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from tests.kubernetes.harness.namespace import Namespace
-    from tests.kubernetes.harness.release import Release
 
 pytestmark = pytest.mark.soak
 

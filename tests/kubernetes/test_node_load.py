@@ -4,16 +4,13 @@ from __future__ import annotations
 
 import time
 from collections import Counter
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import pytest
 
-from keelfs.kubernetes.names import MOUNT_LABEL
-from tests.kubernetes.harness.namespace import eventually, is_ready
-
-if TYPE_CHECKING:
-    from tests.kubernetes.harness.namespace import Namespace
-    from tests.kubernetes.harness.release import Release
+from keelfs.csi.names import MOUNT_LABEL
+from tests.kubernetes.harness.namespace import Namespace, eventually, is_ready
+from tests.kubernetes.harness.release import Release
 
 PODS: Final = 100
 CLAIMS: Final = 4

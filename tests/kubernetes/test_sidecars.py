@@ -7,7 +7,7 @@ import json
 
 import pytest
 
-from metaserver.access import tokens
+from keelfs.metaserver.access import tokens
 from tests.kubernetes.harness.api import Refused
 from tests.kubernetes.harness.containers import WORKLOAD
 from tests.kubernetes.harness.namespace import eventually

@@ -9,23 +9,18 @@ from __future__ import annotations
 import asyncio
 from contextlib import AsyncExitStack, asynccontextmanager
 from functools import partial
+from pathlib import Path
 from types import SimpleNamespace
-from typing import TYPE_CHECKING
 
 from stream_peer import Harness, serving
 
-from metaserver.replica.replication import Replication
-from raft.answers import settle
-from raft.api import PeerProgress, ReplicatorStatus
-from raft.consensus import membership
-from raft.consensus.membership import Member, Membership
-from raft.errors import NotLeader, OutcomeUnknown, Refused
-from raft.log.syncer import SyncCounters
-
-if TYPE_CHECKING:
-    from pathlib import Path
-
-    from raft.answers import Done
+from keelfs.metaserver.replica.replication import Replication
+from keelfs.raft.answers import Done, settle
+from keelfs.raft.api import PeerProgress, ReplicatorStatus
+from keelfs.raft.consensus import membership
+from keelfs.raft.consensus.membership import Member, Membership
+from keelfs.raft.errors import NotLeader, OutcomeUnknown, Refused
+from keelfs.raft.log.syncer import SyncCounters
 
 CLUSTER_ID = "c0000000-0000-0000-0000-000000000000"
 

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import asyncio
 
-from metaserver.core import entry as ops
-from metaserver.core import reads
-from metaserver.leader.writes import Writes
-from metaserver.replica.applier import Applier
-from metaserver.replica.observers import Observers
-from metaserver.store.memory_store import MemoryStore
+from keelfs.core import entry as ops
+from keelfs.core import reads
+from keelfs.metaserver.leader.writes import Writes
+from keelfs.metaserver.replica.applier import Applier
+from keelfs.metaserver.replica.observers import Observers
+from keelfs.metaserver.store.memory_store import MemoryStore
 
 
 class InstantLog:

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import contextlib
 
-from metaserver.core import keys, machine
-from metaserver.core.cluster import mirror
-from metaserver.core.volumes import keep_only
-from metaserver.store.layered import LayeredStore
-from protos import changelog_pb2, changelog_pb2_grpc
+from keelfs.core import keys, machine
+from keelfs.core.cluster import mirror
+from keelfs.core.volumes import keep_only
+from keelfs.metaserver.store.layered import LayeredStore
+from keelfs.protos import changelog_pb2, changelog_pb2_grpc
 from tests.metaserver.stream_peer import channel, serving
 from tests.waiting import until
 

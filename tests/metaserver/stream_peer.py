@@ -4,24 +4,20 @@ from __future__ import annotations
 
 import asyncio
 import json
+import ssl
+from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
-from typing import TYPE_CHECKING, Any, TypeVar
+from pathlib import Path
+from typing import Any, TypeVar
 
 import grpc
 
-from metaserver.config import ServerConfig
-from metaserver.replica.replication import replication_for
-from metaserver.server import Server
-from protos import admin_pb2, admin_pb2_grpc, meta_pb2
-from protos.client_stream import ClientStream, Disconnected
-from raft.peer.tls import contexts_of
-
-if TYPE_CHECKING:
-    import ssl
-    from collections.abc import AsyncIterator, Callable
-    from pathlib import Path
-
-    from raft.peer.tls import TlsFiles
+from keelfs.metaserver.config import ServerConfig
+from keelfs.metaserver.replica.replication import replication_for
+from keelfs.metaserver.server import Server
+from keelfs.protocol.client_stream import ClientStream, Disconnected
+from keelfs.protos import admin_pb2, admin_pb2_grpc, meta_pb2
+from keelfs.tls.contexts import TlsFiles, contexts_of
 
 DEADLINE_S = 60.0
 P = TypeVar("P", bound="Peer")

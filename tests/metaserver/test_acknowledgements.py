@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from metaserver.session.acknowledgements import Acknowledgements
-from metaserver.session.streams import UNHEARD, Stream
+from keelfs.metaserver.session.acknowledgements import Acknowledgements
+from keelfs.metaserver.session.streams import UNHEARD, Stream
 
 
 class Scene:

@@ -6,24 +6,22 @@ import asyncio
 import contextlib
 import select
 import socket
+from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
-from typing import TYPE_CHECKING, Any
+from pathlib import Path
+from typing import Any
 
 import grpc
 import pytest
 from grpc_health.v1 import health, health_pb2, health_pb2_grpc
 from hpack import Encoder
 
-from metaserver.port import admin_port
-from metaserver.port.admin_port import AdminPort
-from metaserver.port.listener import PortLimits
-from metaserver.port.request_heads import HEAD_BYTES_MAX, PREFACE, BadHead, RequestHeads
-from protos.framing import Deframer, NotOurs, framed
+from keelfs.metaserver.port import admin_port
+from keelfs.metaserver.port.admin_port import AdminPort
+from keelfs.metaserver.port.listener import PortLimits
+from keelfs.metaserver.port.request_heads import HEAD_BYTES_MAX, PREFACE, BadHead, RequestHeads
+from keelfs.protos.framing import Deframer, NotOurs, framed
 from tests.waiting import until
-
-if TYPE_CHECKING:
-    from collections.abc import AsyncIterator
-    from pathlib import Path
 
 DEADLINE_S = 60.0
 HEADERS, DATA, CONTINUATION = 1, 0, 9

@@ -6,27 +6,24 @@ import asyncio
 import errno
 import random
 import threading
-from typing import TYPE_CHECKING, Any
+from collections.abc import AsyncIterator, Iterator
+from pathlib import Path
+from typing import Any
 
 import pytest
 
-from metaserver.core import codec, keys
-from metaserver.core.cluster import formats
-from metaserver.core.cluster.chain import NO_DIGEST
-from metaserver.replica.applier import CAPTURES_MAX, Applier, Proposal
-from metaserver.store import state_stream
-from metaserver.store.checkpointer import Checkpointer
-from metaserver.store.errors import StoreError, StoreFull
-from metaserver.store.layered import LayeredStore
-from metaserver.store.marks import MARKS_MAX, WAITING_MAX
-from metaserver.store.memory_store import MemoryStore
+from keelfs.core import codec, keys
+from keelfs.core.cluster import formats
+from keelfs.core.cluster.chain import NO_DIGEST
+from keelfs.metaserver.replica.applier import CAPTURES_MAX, Applier, Proposal
+from keelfs.metaserver.store import state_stream
+from keelfs.metaserver.store.api import Store
+from keelfs.metaserver.store.checkpointer import Checkpointer
+from keelfs.metaserver.store.errors import StoreError, StoreFull
+from keelfs.metaserver.store.layered import LayeredStore
+from keelfs.metaserver.store.marks import MARKS_MAX, WAITING_MAX
+from keelfs.metaserver.store.memory_store import MemoryStore
 from tests.waiting import until
-
-if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Iterator
-    from pathlib import Path
-
-    from metaserver.store.api import Store
 
 DEADLINE_S = 60.0
 Writes = list[tuple[bytes, bytes | None]]
@@ -448,7 +445,7 @@ async def test_after_a_failure_behind_the_rename_nothing_goes_on(
         incoming = incoming_of(*args)
         finish = incoming.finish
         monkeypatch.setattr(
-            incoming, "finish", lambda: (finish(), monkeypatch.setattr(f"metaserver.store.data_file.{step}", fail))
+            incoming, "finish", lambda: (finish(), monkeypatch.setattr(f"keelfs.metaserver.store.data_file.{step}", fail))
         )
         return incoming
 

@@ -12,7 +12,7 @@ import grpc
 import pytest
 from stream_peer import channel, ino_of, serving
 
-from protos import admin_pb2, changelog_pb2, changelog_pb2_grpc, meta_pb2, raft_pb2
+from keelfs.protos import admin_pb2, changelog_pb2, changelog_pb2_grpc, meta_pb2, raft_pb2
 from tests.waiting import until
 
 pytestmark = pytest.mark.asyncio(loop_scope="session")
@@ -163,5 +163,5 @@ async def test_a_node_that_is_behind_catches_up_before_it_denies_a_volume(tmp_pa
         async def catch_up(service):
             await harness.make_volume()
 
-        monkeypatch.setattr("metaserver.changelog.feed.ChangelogService._current", catch_up)
+        monkeypatch.setattr("keelfs.metaserver.changelog.feed.ChangelogService._current", catch_up)
         assert await changes(stub, 0, volume="vol") == []

@@ -13,11 +13,11 @@ from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, rule
 
-from metaserver.changelog import block
-from metaserver.changelog.block import START, Point
-from metaserver.changelog.log import Changelog, OtherHistory
-from metaserver.changelog.segments import Segment, Segments, Trimmed
-from metaserver.store.errors import StoreError
+from keelfs.metaserver.changelog import block
+from keelfs.metaserver.changelog.block import START, Point
+from keelfs.metaserver.changelog.log import Changelog, OtherHistory
+from keelfs.metaserver.changelog.segments import Segment, Segments, Trimmed
+from keelfs.metaserver.store.errors import StoreError
 from tests.raft.faulty_disk import Fault, FaultyDisk, PowerLoss
 
 BYTES_MAX = 1 << 18  # of files that are an eighth of it, 64 KiB at least
@@ -25,7 +25,7 @@ BYTES_MAX = 1 << 18  # of files that are an eighth of it, 64 KiB at least
 
 @pytest.fixture(autouse=True)
 def _small_files(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("metaserver.changelog.segments.BLOCKS_MAX", 6)  # so that files are often full, and merged
+    monkeypatch.setattr("keelfs.metaserver.changelog.segments.BLOCKS_MAX", 6)  # so that files are often full, and merged
 
 
 class Node:

@@ -9,14 +9,14 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from metaserver.changelog.block import START, Point
-from metaserver.changelog.describe import Describer, Wanted
-from metaserver.changelog.log import Changelog
-from metaserver.changelog.paths import Paths
-from metaserver.core import entry as ops
-from metaserver.core import reads
-from metaserver.replica.applier import Applier
-from protos import meta_pb2, raft_pb2
+from keelfs.core import entry as ops
+from keelfs.core import reads
+from keelfs.metaserver.changelog.block import START, Point
+from keelfs.metaserver.changelog.describe import Describer, Wanted
+from keelfs.metaserver.changelog.log import Changelog
+from keelfs.metaserver.changelog.paths import Paths
+from keelfs.metaserver.replica.applier import Applier
+from keelfs.protos import meta_pb2, raft_pb2
 from tests.raft.faulty_disk import FaultyDisk
 
 HOUSEKEEPING = {
@@ -38,7 +38,7 @@ class Told:
     """A state with a changelog, changed op by op; `paths` is where each op was, at that time."""
 
     def __init__(self) -> None:
-        from metaserver.store.memory_store import MemoryStore
+        from keelfs.metaserver.store.memory_store import MemoryStore
 
         self.store = MemoryStore()
         self.disk = FaultyDisk()
@@ -225,7 +225,7 @@ async def test_every_operation_can_be_described(kind: str) -> None:
         Describer(told.store, told.log.formers, Paths(told.store, told.log.formers), wanted)
         for wanted in (Wanted(), Wanted(done=True))
     )
-    from protos import changelog_pb2
+    from keelfs.protos import changelog_pb2
 
     for field in inner:
         message = meta_pb2.Request() if field else raft_pb2.Item()

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 import uvloop
 
-from metaserver import child_process
+from keelfs.metaserver import child_process
 
 
 async def test_what_it_writes_and_how_it_ends() -> None:

@@ -6,40 +6,36 @@ import asyncio
 import contextlib
 import errno
 import stat
+from collections.abc import AsyncIterator
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from pathlib import Path
+from typing import Any
 
 import pytest
-from stream_peer import Peer, ino_of, serving
+from stream_peer import Harness, Peer, ino_of, serving
 
-from fuseclient.session.dialer import NotFound
-from fuseclient.session.meta_stream import StreamEnd, StreamEnded
-from fuseclient.session.redial import Doubt, Pulse
-from fuseclient.volume_url import Address
-from metaserver.config import ServerConfig
-from metaserver.core import reads
-from metaserver.limits import session_limits
-from metaserver.limits.turns import SHARED, Lane, Share
-from metaserver.port import client_port, descriptors, listener
-from metaserver.port.listener import PortLimits
-from metaserver.session import listing_pages, session_streams, sessions
-from metaserver.session.acknowledgements import Acknowledgements
-from metaserver.session.cache_interest import CacheInterest
-from metaserver.session.delete_leases import Deletes
-from metaserver.session.open_files import OpenFiles
-from metaserver.session.streams import STARTING, Stream
-from protos import meta_pb2 as pb
-from protos import packed_entries
-from protos.client_stream import Disconnected
-from protos.framing import MAGIC, framed
+from keelfs.client.session.dialer import NotFound
+from keelfs.client.session.meta_stream import StreamEnd, StreamEnded
+from keelfs.client.session.redial import Doubt, Pulse
+from keelfs.client.volume_url import Address
+from keelfs.core import reads
+from keelfs.metaserver.config import ServerConfig
+from keelfs.metaserver.limits import session_limits
+from keelfs.metaserver.limits.turns import SHARED, Lane, Share
+from keelfs.metaserver.port import client_port, descriptors, listener
+from keelfs.metaserver.port.listener import PortLimits
+from keelfs.metaserver.session import listing_pages, session_streams, sessions
+from keelfs.metaserver.session.acknowledgements import Acknowledgements
+from keelfs.metaserver.session.cache_interest import CacheInterest
+from keelfs.metaserver.session.delete_leases import Deletes
+from keelfs.metaserver.session.open_files import OpenFiles
+from keelfs.metaserver.session.streams import STARTING, Stream
+from keelfs.protocol.client_stream import Disconnected
+from keelfs.protos import meta_pb2 as pb
+from keelfs.protos import packed_entries
+from keelfs.protos.framing import MAGIC, framed
 from tests.access.granted import secured
 from tests.waiting import until
-
-if TYPE_CHECKING:
-    from collections.abc import AsyncIterator
-    from pathlib import Path
-
-    from stream_peer import Harness
 
 FILES, PAGE = 100, 40
 

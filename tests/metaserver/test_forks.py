@@ -7,33 +7,31 @@ import errno
 import itertools
 import shutil
 import time
+from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager, closing
-from typing import TYPE_CHECKING, Any
+from pathlib import Path
+from typing import Any
 
 import pytest
 from stream_peer import Harness, Peer, ino_of, serving
 
-from fuseclient.data import owner_watch
-from fuseclient.errors import FsError
-from fuseclient.objects import ownership
-from fuseclient.objects.stores import open_store
-from fuseclient.objects.volume_store import VolumeStore
-from fuseclient.session.meta_client import MetaClient
-from fuseclient.tasks import cancel_all
-from fuseclient.volume_settings import VolumeSettings
-from fuseclient.volume_url import VolumeUrl
+from keelfs.admin.node import cluster_view, node_directory, snapshot_download
+from keelfs.admin.node.bucket_keys import BucketKeys
+from keelfs.admin.node.node_settings import complete
+from keelfs.admin.volume import store_owner
 from keelfs.admin_client import AdminClient, admin
-from keelfs.node import cluster_view, node_directory, snapshot_download
-from keelfs.node.bucket_keys import BucketKeys
-from keelfs.node.node_settings import complete
-from keelfs.volume import store_owner
-from metaserver.core.entry import LEASE_SLICES
-from metaserver.leader import distances
-from protos import meta_pb2 as pb
-
-if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Awaitable, Callable
-    from pathlib import Path
+from keelfs.base.errors import FsError
+from keelfs.base.tasks import cancel_all
+from keelfs.client.data import owner_watch
+from keelfs.client.session.meta_client import MetaClient
+from keelfs.client.volume_url import VolumeUrl
+from keelfs.core.entry import LEASE_SLICES
+from keelfs.metaserver.leader import distances
+from keelfs.objects import ownership
+from keelfs.objects.stores import open_store
+from keelfs.objects.volume_settings import VolumeSettings
+from keelfs.objects.volume_store import VolumeStore
+from keelfs.protos import meta_pb2 as pb
 
 N1 = complete(name="n1", listen="127.0.0.1:100")
 COUNT = 1 << 16
@@ -41,7 +39,7 @@ COUNT = 1 << 16
 
 @pytest.fixture(autouse=True)
 def quickly(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("metaserver.data.store_watch.INTERVAL_S", 0.02)
+    monkeypatch.setattr("keelfs.metaserver.data.store_watch.INTERVAL_S", 0.02)
     monkeypatch.setattr(owner_watch, "INTERVAL_S", 0.02)
     monkeypatch.setattr(owner_watch, "REPORTING_S", 0.02)
 

@@ -3,29 +3,24 @@
 from __future__ import annotations
 
 import errno
-from typing import TYPE_CHECKING
+from pathlib import Path
 
 import grpc
 import pytest
-from stream_peer import serving
+from stream_peer import Harness, serving
 from test_server_real_cluster import digests, grown
 
-from metaserver.changelog import block
-from metaserver.config import EXIT_CORRUPT, ServerConfig, ServerError
-from metaserver.core import entry as ops
-from metaserver.core import machine
-from metaserver.core.cluster import formats
-from metaserver.core.errors import CorruptState
-from metaserver.replica import log_format
-from metaserver.server import run_server
-from protos import admin_pb2, raft_pb2
-from protos import meta_pb2 as pb
+from keelfs.core import entry as ops
+from keelfs.core import machine
+from keelfs.core.cluster import formats
+from keelfs.core.errors import CorruptState
+from keelfs.metaserver.changelog import block
+from keelfs.metaserver.config import EXIT_CORRUPT, ServerConfig, ServerError
+from keelfs.metaserver.replica import log_format
+from keelfs.metaserver.server import run_server
+from keelfs.protos import admin_pb2, raft_pb2
+from keelfs.protos import meta_pb2 as pb
 from tests.waiting import until
-
-if TYPE_CHECKING:
-    from pathlib import Path
-
-    from stream_peer import Harness
 
 pytestmark = pytest.mark.asyncio(loop_scope="session")
 

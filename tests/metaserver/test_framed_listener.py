@@ -7,27 +7,24 @@ import asyncio
 import errno
 import socket
 import ssl
+from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
-from typing import TYPE_CHECKING, Any, cast
+from pathlib import Path
+from typing import Any, cast
 
 import grpc
 import grpc.aio
 import pytest
 
-from metaserver.limits.turns import SHARED, Lane, Share
-from metaserver.port.client_port import FramedListener
-from metaserver.port.listener import PortLimits
-from metaserver.session.streams import DETACHED, STARTING, Ending, Stream
-from protos import meta_pb2 as pb
-from protos.framing import MAGIC, PING, Deframer, framed
-from raft.peer.certificates import make_ca, make_client, make_node
+from keelfs.metaserver.limits.turns import SHARED, Lane, Share
+from keelfs.metaserver.port.client_port import FramedListener
+from keelfs.metaserver.port.listener import PortLimits
+from keelfs.metaserver.session.session_streams import SessionStreams
+from keelfs.metaserver.session.streams import DETACHED, STARTING, Ending, Stream
+from keelfs.protos import meta_pb2 as pb
+from keelfs.protos.framing import MAGIC, PING, Deframer, framed
+from keelfs.tls.certificates import make_ca, make_client, make_node
 from tests.waiting import until
-
-if TYPE_CHECKING:
-    from collections.abc import AsyncIterator
-    from pathlib import Path
-
-    from metaserver.session.session_streams import SessionStreams
 
 DEADLINE_S = 60.0
 ATTACH = framed(pb.ClientFrame(attach=pb.Attach(volume="v")).SerializeToString())
@@ -310,7 +307,7 @@ async def test_a_client_that_does_not_read_is_not_written_to_without_end() -> No
 
 
 async def test_a_client_that_does_not_read_its_end_is_cut(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("metaserver.port.client_port.LINGER_S", 0.1)
+    monkeypatch.setattr("keelfs.metaserver.port.client_port.LINGER_S", 0.1)
     async with listening() as port:
         raw = await port.attached()
         raw.writer.transport.pause_reading()  # type: ignore[attr-defined]

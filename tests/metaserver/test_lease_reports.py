@@ -2,18 +2,16 @@
 
 from __future__ import annotations
 
+from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
-from typing import TYPE_CHECKING, Any
+from pathlib import Path
+from typing import Any
 
 import pytest
 from stream_peer import Harness, Peer, ino_of, serving
 
-from metaserver.lease.table import Lease, LeaseTable
-from protos import admin_pb2, meta_pb2
-
-if TYPE_CHECKING:
-    from collections.abc import AsyncIterator
-    from pathlib import Path
+from keelfs.metaserver.lease.table import Lease, LeaseTable
+from keelfs.protos import admin_pb2, meta_pb2
 
 pytestmark = pytest.mark.asyncio(loop_scope="session")
 

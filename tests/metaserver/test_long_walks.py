@@ -8,17 +8,17 @@ from collections import Counter
 import pytest
 from instant_log import Bench
 
-from metaserver.access.subtree import Subtree
-from metaserver.core import entry as ops
-from metaserver.core import keys, reads
-from metaserver.core.access.grant import Grant, Role
-from metaserver.core.space import quotas
-from metaserver.core.tree import ancestors, tree_removal
-from metaserver.leader import recharger, writes
-from metaserver.lease.room import LeaseRoom
-from metaserver.lease.table import LeaseTable
-from metaserver.limits.walks import Walks, seconds_of
-from metaserver.mirror import follower
+from keelfs.core import entry as ops
+from keelfs.core import keys, reads
+from keelfs.core.access.grant import Grant, Role
+from keelfs.core.space import quotas
+from keelfs.core.tree import ancestors, tree_removal
+from keelfs.metaserver.access.subtree import Subtree
+from keelfs.metaserver.leader import recharger, writes
+from keelfs.metaserver.lease.room import LeaseRoom
+from keelfs.metaserver.lease.table import LeaseTable
+from keelfs.metaserver.limits.walks import Walks, seconds_of
+from keelfs.metaserver.mirror import follower
 from tests.waiting import until
 
 ROOT = ops.ROOT

@@ -16,19 +16,19 @@ from fake_cluster import cluster
 from mirrored import caught_up, copied, equal, mirror_stub, promote, sites
 from stream_peer import channel, ino_of, serving
 
-from metaserver.core import entry as ops
-from metaserver.core import keys, machine, quarantine, reads
-from metaserver.core.cluster import forks, mirror
-from metaserver.core.errors import CorruptState
-from metaserver.core.model import KeyChange
-from metaserver.core.repair.planned_changes import digest
-from metaserver.mirror import follower, takeover
-from metaserver.mirror.other_cluster import OtherCluster
-from metaserver.replica import log_format
-from metaserver.session import lease_period
-from protos import admin_pb2, changelog_pb2, changelog_pb2_grpc, meta_pb2, raft_pb2
-from protos.client_stream import Disconnected
-from protos.lease_times import LEASE_MAX_S
+from keelfs.core import entry as ops
+from keelfs.core import keys, machine, quarantine, reads
+from keelfs.core.cluster import forks, mirror
+from keelfs.core.errors import CorruptState
+from keelfs.core.model import KeyChange
+from keelfs.core.repair.planned_changes import digest
+from keelfs.metaserver.mirror import follower, takeover
+from keelfs.metaserver.mirror.other_cluster import OtherCluster
+from keelfs.metaserver.replica import log_format
+from keelfs.metaserver.session import lease_period
+from keelfs.protocol.client_stream import Disconnected
+from keelfs.protos import admin_pb2, changelog_pb2, changelog_pb2_grpc, meta_pb2, raft_pb2
+from keelfs.protos.lease_times import LEASE_MAX_S
 from tests.waiting import until
 
 pytestmark = pytest.mark.asyncio(loop_scope="session")
@@ -133,7 +133,7 @@ async def test_each_record_is_applied_once_when_the_mirrors_leader_changes(tmp_p
 
 async def test_a_promoted_mirror_accepts_changes_as_soon_as_it_has_answered(tmp_path, monkeypatch):
     """`keelfs mirror promote` claims the objects next, which changes the volumes' settings."""
-    monkeypatch.setattr("metaserver.leader.leadership._ANSWERED_S", 60)
+    monkeypatch.setattr("keelfs.metaserver.leader.leadership._ANSWERED_S", 60)
     async with sites(tmp_path, "away") as (source, copy), mirror_stub(copy) as stub, copy.admin_stub() as admin:
         await equal(source, copy)
         await stub.Promote(changelog_pb2.PromoteRequest())

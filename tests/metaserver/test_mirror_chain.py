@@ -11,10 +11,10 @@ import pytest
 from mirrored import copied, equal, mirror_stub, promote
 from stream_peer import channel, ino_of, serving
 
-from metaserver.core import machine
-from metaserver.core.cluster import forks, mirror
-from metaserver.mirror import follower
-from protos import changelog_pb2, changelog_pb2_grpc, meta_pb2
+from keelfs.core import machine
+from keelfs.core.cluster import forks, mirror
+from keelfs.metaserver.mirror import follower
+from keelfs.protos import changelog_pb2, changelog_pb2_grpc, meta_pb2
 from tests.integration.tcp_proxy import Proxy
 from tests.waiting import until
 

@@ -11,15 +11,15 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from metaserver.core import codec, keys, reads
-from metaserver.core import entry as e
-from metaserver.core.cluster import mirror
-from metaserver.core.cluster.chosen import Chosen, Part, directories, of_volume
-from metaserver.core.data import extents
-from metaserver.core.entry import ROOT, Item
-from metaserver.core.errors import FsError
-from metaserver.mirror.mirror_store import Copying
-from metaserver.replica.slices_in_use import pieces
+from keelfs.core import codec, keys, reads
+from keelfs.core import entry as e
+from keelfs.core.cluster import mirror
+from keelfs.core.cluster.chosen import Chosen, Part, directories, of_volume
+from keelfs.core.data import extents
+from keelfs.core.entry import ROOT, Item
+from keelfs.core.errors import FsError
+from keelfs.metaserver.mirror.mirror_store import Copying
+from keelfs.metaserver.replica.slices_in_use import pieces
 from tests.core.core_world import World
 
 NAMES = (b"a", b"b", b"c")

@@ -16,18 +16,16 @@ import contextlib
 import errno
 import os
 import random
-from typing import TYPE_CHECKING, Any
+from pathlib import Path
+from typing import Any
 
 import pytest
 from mirrored import copied, equal, mirror_stub
 from stream_peer import Peer, serving
 
-from protos import changelog_pb2, meta_pb2
-from protos.client_stream import Disconnected
+from keelfs.protocol.client_stream import Disconnected
+from keelfs.protos import changelog_pb2, meta_pb2
 from tests.integration.tcp_proxy import Proxy
-
-if TYPE_CHECKING:
-    from pathlib import Path
 
 pytestmark = pytest.mark.asyncio(loop_scope="session")
 DEADLINE_S = 60.0

@@ -10,12 +10,12 @@ from mirrored import caught_up, copied, mirror_stub, state_of
 from stream_peer import channel, ino_of, serving
 from test_changelog_feed import feed, records
 
-from metaserver.core import invariants, keys, reads, volumes
-from metaserver.core.cluster import mirror
-from metaserver.replica import log_format
-from metaserver.store.memory_store import MemoryStore
-from protos import changelog_pb2, changelog_pb2_grpc, meta_pb2
-from protos.client_stream import Disconnected
+from keelfs.core import invariants, keys, reads, volumes
+from keelfs.core.cluster import mirror
+from keelfs.metaserver.replica import log_format
+from keelfs.metaserver.store.memory_store import MemoryStore
+from keelfs.protocol.client_stream import Disconnected
+from keelfs.protos import changelog_pb2, changelog_pb2_grpc, meta_pb2
 from tests.waiting import until
 
 pytestmark = pytest.mark.asyncio(loop_scope="session")

@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import pytest
 
-from metaserver.core import codec, keys, machine
-from metaserver.core import entry as ops
-from metaserver.core.cluster import claims
-from metaserver.core.entry import Entry, Item
-from metaserver.core.errors import FsError
-from metaserver.mirror.known_mirrors import GRACE_S, NOTE_S, Mirrors
-from metaserver.store.memory_store import MemoryStore
+from keelfs.core import codec, keys, machine
+from keelfs.core import entry as ops
+from keelfs.core.cluster import claims
+from keelfs.core.entry import Entry, Item
+from keelfs.core.errors import FsError
+from keelfs.metaserver.mirror.known_mirrors import GRACE_S, NOTE_S, Mirrors
+from keelfs.metaserver.store.memory_store import MemoryStore
 
 pytestmark = pytest.mark.asyncio(loop_scope="session")
 HOUR = 3600

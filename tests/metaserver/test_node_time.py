@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import pytest
 
-from fuseclient.session.server_time import ServerTime
-from keelfs.node import clocks
-from metaserver.node_time import DOUBT_NS, NodeTime
-from protos.admin_pb2 import StatusReply
+from keelfs.admin.node import clocks
+from keelfs.client.session.server_time import ServerTime
+from keelfs.metaserver.node_time import DOUBT_NS, NodeTime
+from keelfs.protos.admin_pb2 import StatusReply
 
 SECOND = 10**9
 DAY = 86400 * SECOND

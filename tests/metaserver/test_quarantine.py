@@ -3,28 +3,25 @@
 from __future__ import annotations
 
 import errno
-from typing import TYPE_CHECKING, Any
+from collections.abc import Callable, Iterator
+from pathlib import Path
+from typing import Any
 
 import pytest
 
-from metaserver.core import entry as ops
-from metaserver.core import invariants, keys, machine, quarantine, reads
-from metaserver.core.cluster import mirror
-from metaserver.core.cluster.chain import NO_DIGEST
-from metaserver.core.entry import ROOT, Entry, Item, MirrorRecord, Result
-from metaserver.core.errors import CorruptState
-from metaserver.core.repair import plan, steps
-from metaserver.core.volumes import NEW
-from metaserver.replica import waivers
-from metaserver.replica.applier import Applier, EntryFailed, Proposal
-from metaserver.store.layered import LayeredStore
-from metaserver.store.memory_store import MemoryStore
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
-    from pathlib import Path
-
-    from metaserver.store.api import Store
+from keelfs.core import entry as ops
+from keelfs.core import invariants, keys, machine, quarantine, reads
+from keelfs.core.cluster import mirror
+from keelfs.core.cluster.chain import NO_DIGEST
+from keelfs.core.entry import ROOT, Entry, Item, MirrorRecord, Result
+from keelfs.core.errors import CorruptState
+from keelfs.core.repair import plan, steps
+from keelfs.core.volumes import NEW
+from keelfs.metaserver.replica import waivers
+from keelfs.metaserver.replica.applier import Applier, EntryFailed, Proposal
+from keelfs.metaserver.store.api import Store
+from keelfs.metaserver.store.layered import LayeredStore
+from keelfs.metaserver.store.memory_store import MemoryStore
 
 ONE, TWO = 1, 2
 
@@ -148,7 +145,7 @@ def test_accounts_that_cannot_be_closed_leave_nothing_of_the_operation(
 
     before = cluster.state()
     with monkeypatch.context() as patched:
-        patched.setattr("metaserver.core.codec.encode_usage", fail)  # after the volume's own account is written
+        patched.setattr("keelfs.core.codec.encode_usage", fail)  # after the volume's own account is written
         assert [one.errno for one in cluster.do(ONE, cluster.create(ONE, b"x"))] == [errno.EIO]
     after = cluster.state()
     assert {key for key in before.keys() | after.keys() if before.get(key) != after.get(key)} == {

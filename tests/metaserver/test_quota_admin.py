@@ -10,8 +10,8 @@ import pytest
 from stream_peer import ino_of, serving
 from test_server_admin import refused
 
-from metaserver.admin.directory_paths import DirectoryPaths
-from protos import admin_pb2, meta_pb2
+from keelfs.metaserver.admin.directory_paths import DirectoryPaths
+from keelfs.protos import admin_pb2, meta_pb2
 
 pytestmark = pytest.mark.asyncio(loop_scope="session")
 Code = grpc.StatusCode
@@ -68,8 +68,8 @@ async def test_refusals_say_what_is_wrong(tmp_path):
 
 
 async def test_everything_with_limits_is_listed_page_by_page(tmp_path, monkeypatch):
-    monkeypatch.setattr("metaserver.admin.quota_admin.PAGE", 3)
-    monkeypatch.setattr("metaserver.admin.directory_paths.PAGE", 2)
+    monkeypatch.setattr("keelfs.metaserver.admin.quota_admin.PAGE", 3)
+    monkeypatch.setattr("keelfs.metaserver.admin.directory_paths.PAGE", 2)
     async with serving(tmp_path) as harness, harness.admin_stub() as stub:
         peer = await harness.peer()
         folders = [await mkdir(peer, b"d%d" % at) for at in range(8)]
@@ -102,7 +102,7 @@ async def test_a_tree_that_is_being_removed_has_no_path(tmp_path):
 
 
 async def test_a_summary_shows_the_largest_and_the_rest_as_one(tmp_path, monkeypatch):
-    monkeypatch.setattr("metaserver.admin.quota_admin.PAGE", 3)
+    monkeypatch.setattr("keelfs.metaserver.admin.quota_admin.PAGE", 3)
     async with serving(tmp_path) as harness, harness.admin_stub() as stub:
         peer = await harness.peer()
         big = await mkdir(peer, b"big")
@@ -267,7 +267,7 @@ async def test_clients_hear_when_the_last_limit_on_bytes_is_gone(tmp_path):
 
 
 async def test_a_deep_tree_has_no_path_and_does_not_block_the_loop(tmp_path, monkeypatch):
-    monkeypatch.setattr("metaserver.admin.directory_paths._LIMITED_DEPTH_MAX", 3)
+    monkeypatch.setattr("keelfs.metaserver.admin.directory_paths._LIMITED_DEPTH_MAX", 3)
     async with serving(tmp_path) as harness:
         peer, store, name = await harness.peer(), harness.server.store, b"n" * 255
         chain = [peer.root]
@@ -276,7 +276,7 @@ async def test_a_deep_tree_has_no_path_and_does_not_block_the_loop(tmp_path, mon
         for depth, limits in ((16, {}), (3, {"entries_max": 100})):
             found = [await DirectoryPaths(store, **limits).of([ino]) for ino in chain[depth : depth + 2]]
             assert found == [{chain[depth]: (b"/" + name) * depth}, {chain[depth + 1]: b""}]
-        monkeypatch.setattr("metaserver.paced.STEP_S", -1)
+        monkeypatch.setattr("keelfs.base.paced.STEP_S", -1)
         search, turns = asyncio.create_task(DirectoryPaths(store).of(chain[-1:])), 0
         while not search.done():
             turns += 1

@@ -9,12 +9,12 @@ import pytest
 from mirrored import copied, equal, promote, sites
 from stream_peer import ino_of, serving
 
-from metaserver.core import keys
-from metaserver.mirror import forwarded_session
-from metaserver.session import lease_period
-from protos import meta_pb2
-from protos.client_stream import Disconnected
-from protos.meta_pb2 import End
+from keelfs.core import keys
+from keelfs.metaserver.mirror import forwarded_session
+from keelfs.metaserver.session import lease_period
+from keelfs.protocol.client_stream import Disconnected
+from keelfs.protos import meta_pb2
+from keelfs.protos.meta_pb2 import End
 from tests.integration.object_servers import free_port
 from tests.integration.tcp_proxy import Proxy
 from tests.waiting import until

@@ -8,14 +8,14 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from metaserver.core import codec, keys, reads
-from metaserver.core import entry as ops
-from metaserver.core.entry import ROOT, Item
-from metaserver.core.errors import FsError
-from metaserver.core.model import Limits
-from metaserver.core.space import quotas
-from metaserver.replica.observers import Observers
-from metaserver.session.quota_reservations import CONFIRMED_S, SILENT_S, Reservations
+from keelfs.core import codec, keys, reads
+from keelfs.core import entry as ops
+from keelfs.core.entry import ROOT, Item
+from keelfs.core.errors import FsError
+from keelfs.core.model import Limits
+from keelfs.core.space import quotas
+from keelfs.metaserver.replica.observers import Observers
+from keelfs.metaserver.session.quota_reservations import CONFIRMED_S, SILENT_S, Reservations
 from tests.core.core_world import World
 
 UNIT = 4096

@@ -9,9 +9,9 @@ from types import SimpleNamespace
 import pytest
 from fake_cluster import cluster
 
-from metaserver.activity import leader_activity
-from metaserver.session import attachments, lease_period, sessions
-from protos import meta_pb2 as pb
+from keelfs.metaserver.activity import leader_activity
+from keelfs.metaserver.session import attachments, lease_period, sessions
+from keelfs.protos import meta_pb2 as pb
 from tests.activity.working import report
 from tests.waiting import until
 

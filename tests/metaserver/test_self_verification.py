@@ -9,9 +9,9 @@ from types import SimpleNamespace
 
 import pytest
 
-from metaserver.replica.self_verification import JITTER, MARKER, SelfVerification
-from raft.api import PeerProgress
-from raft.errors import NotLeader
+from keelfs.metaserver.replica.self_verification import JITTER, MARKER, SelfVerification
+from keelfs.raft.api import PeerProgress
+from keelfs.raft.errors import NotLeader
 from tests.waiting import until
 
 pytestmark = pytest.mark.asyncio(loop_scope="session")
@@ -129,7 +129,7 @@ async def test_the_nodes_do_not_do_it_at_the_same_moment(monkeypatch):
             raise asyncio.CancelledError
 
     verification = made(Cluster(voters=frozenset({"n1"})), interval_s=100.0)
-    monkeypatch.setattr("metaserver.replica.self_verification.asyncio.sleep", sleep)
+    monkeypatch.setattr("keelfs.metaserver.replica.self_verification.asyncio.sleep", sleep)
     with pytest.raises(asyncio.CancelledError):
         await verification.run()
     assert 100 * (1 - JITTER) <= min(slept) < 90

@@ -12,14 +12,14 @@ from grpc_health.v1 import health_pb2, health_pb2_grpc
 from grpc_reflection.v1alpha import reflection_pb2, reflection_pb2_grpc
 from stream_peer import ino_of, serving
 
-from metaserver.admin.inode_info import object_keys
-from metaserver.admin.status import doomed_counts
-from metaserver.core import keys, reads
-from metaserver.core.model import Extent
-from metaserver.port.health import CLIENTS
-from metaserver.port.ports import ADMIN_SERVICE
-from protos import admin_pb2, meta_pb2
-from protos.meta_pb2 import End
+from keelfs.core import keys, reads
+from keelfs.core.model import Extent
+from keelfs.metaserver.admin.inode_info import object_keys
+from keelfs.metaserver.admin.status import doomed_counts
+from keelfs.metaserver.port.health import CLIENTS
+from keelfs.metaserver.port.ports import ADMIN_SERVICE
+from keelfs.protos import admin_pb2, meta_pb2
+from keelfs.protos.meta_pb2 import End
 
 pytestmark = pytest.mark.asyncio(loop_scope="session")
 Code = grpc.StatusCode
@@ -198,7 +198,7 @@ async def test_with_damaged_metadata_the_slices_in_use_are_unknown(tmp_path):
 
 
 async def test_a_long_delete_queue_is_counted_in_pages(monkeypatch):
-    monkeypatch.setattr("metaserver.admin.status._PAGE", 2)
+    monkeypatch.setattr("keelfs.metaserver.admin.status._PAGE", 2)
     turns = []
     queue = [reads.Doomed(number, 1, 1 + number % 2, 0) for number in range(1, 6)]
     monkeypatch.setattr(reads, "doomed", lambda _, after: iter(queue[after:]))

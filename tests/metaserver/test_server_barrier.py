@@ -6,8 +6,8 @@ import asyncio
 
 import pytest
 
-from metaserver.session.read_barrier import ROUNDS_MAX, Barrier, NoQuorum
-from raft.errors import NotLeader
+from keelfs.metaserver.session.read_barrier import ROUNDS_MAX, Barrier, NoQuorum
+from keelfs.raft.errors import NotLeader
 
 
 class Rounds:

@@ -9,14 +9,14 @@ from types import SimpleNamespace
 import pytest
 from instant_log import Bench, settle
 
-from metaserver.core import entry as ops
-from metaserver.core import invariants, keys, reads
-from metaserver.core.entry import ROOT, Cred, Item
-from metaserver.core.model import Limits
-from metaserver.leader import clones as module
-from metaserver.leader.clones import Clones
-from metaserver.session.delete_leases import Deletes
-from raft.errors import OutcomeUnknown
+from keelfs.core import entry as ops
+from keelfs.core import invariants, keys, reads
+from keelfs.core.entry import ROOT, Cred, Item
+from keelfs.core.model import Limits
+from keelfs.metaserver.leader import clones as module
+from keelfs.metaserver.leader.clones import Clones
+from keelfs.metaserver.session.delete_leases import Deletes
+from keelfs.raft.errors import OutcomeUnknown
 
 ENFORCED = Cred(0, 0, (), True)
 

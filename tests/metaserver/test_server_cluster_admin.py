@@ -12,9 +12,9 @@ from fake_cluster import CLUSTER_ID, cluster
 from stream_peer import serving
 from test_server_admin import refused
 
-from protos import admin_pb2
-from raft.log.disk import RealDisk
-from raft.snapshot.snapshot_file import SnapshotReader
+from keelfs.protos import admin_pb2
+from keelfs.raft.log.disk import RealDisk
+from keelfs.raft.snapshot.snapshot_file import SnapshotReader
 from tests.waiting import until
 
 pytestmark = pytest.mark.asyncio(loop_scope="session")

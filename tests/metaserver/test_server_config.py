@@ -6,10 +6,10 @@ from pathlib import Path
 
 import pytest
 
-from metaserver.config import EXIT_CONFIG, ServerConfig, ServerError
-from metaserver.replica.replication import replication_for
-from metaserver.server import parse, tls_files
-from raft.peer.tls import TlsFiles
+from keelfs.metaserver.config import EXIT_CONFIG, ServerConfig, ServerError
+from keelfs.metaserver.replica.replication import replication_for
+from keelfs.metaserver.server import parse, tls_files
+from keelfs.tls.contexts import TlsFiles
 
 TLS = TlsFiles("ca.crt", "n1.crt", "n1.key")
 DATA = Path("/nowhere")

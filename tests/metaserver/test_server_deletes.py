@@ -8,14 +8,14 @@ from types import SimpleNamespace
 
 import pytest
 
-from metaserver.core import codec, keys
-from metaserver.core import entry as ops
-from metaserver.core.entry import Item, Result
-from metaserver.core.model import Settings
-from metaserver.core.reads import Doomed
-from metaserver.replica.observers import Observers
-from metaserver.session.delete_leases import CLAIM_S, SCAN_MAX, UNDELETED_FREE, Deletes
-from metaserver.session.streams import Stream
+from keelfs.core import codec, keys
+from keelfs.core import entry as ops
+from keelfs.core.entry import Item, Result
+from keelfs.core.model import Settings
+from keelfs.core.reads import Doomed
+from keelfs.metaserver.replica.observers import Observers
+from keelfs.metaserver.session.delete_leases import CLAIM_S, SCAN_MAX, UNDELETED_FREE, Deletes
+from keelfs.metaserver.session.streams import Stream
 
 
 class Queue:

@@ -14,14 +14,14 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from instant_log import Bench
 
-from metaserver.core import entry as ops
-from metaserver.core import reads
-from metaserver.core.errors import FsError
-from metaserver.core.tree import directory as entries
-from metaserver.session.acknowledgements import Acknowledgements
-from metaserver.session.cache_interest import CacheInterest
-from metaserver.session.open_files import OpenFiles
-from metaserver.session.streams import Stream
+from keelfs.core import entry as ops
+from keelfs.core import reads
+from keelfs.core.errors import FsError
+from keelfs.core.tree import directory as entries
+from keelfs.metaserver.session.acknowledgements import Acknowledgements
+from keelfs.metaserver.session.cache_interest import CacheInterest
+from keelfs.metaserver.session.open_files import OpenFiles
+from keelfs.metaserver.session.streams import Stream
 
 NAMES = (b"a", b"b", b"c")
 READS = st.tuples(

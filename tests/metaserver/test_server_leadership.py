@@ -13,10 +13,10 @@ from grpc_health.v1 import health_pb2, health_pb2_grpc
 from instant_log import settle
 from stream_peer import ino_of
 
-from metaserver.port.health import CLIENTS
-from metaserver.port.ports import ADMIN_SERVICE
-from protos import admin_pb2, meta_pb2
-from protos.meta_pb2 import End
+from keelfs.metaserver.port.health import CLIENTS
+from keelfs.metaserver.port.ports import ADMIN_SERVICE
+from keelfs.protos import admin_pb2, meta_pb2
+from keelfs.protos.meta_pb2 import End
 from tests.waiting import until
 
 pytestmark = pytest.mark.asyncio(loop_scope="session")
@@ -188,7 +188,7 @@ async def test_an_attach_that_waits_while_leadership_goes_is_refused(tmp_path):
 
 
 async def test_sessions_have_a_full_ttl_at_the_new_leader_and_orphans_wait_for_them(tmp_path, monkeypatch):
-    monkeypatch.setattr("metaserver.session.lease_period.LEASE_S", 0.2)  # a grace period shorter than a session's life
+    monkeypatch.setattr("keelfs.metaserver.session.lease_period.LEASE_S", 0.2)  # a grace period shorter than a session's life
     async with cluster(tmp_path, session_ttl_s=3.0) as nodes:
         first, second = await nodes["n1"].peer(), await nodes["n1"].peer()
         ino = ino_of(await first.create(b"f"))

@@ -5,29 +5,27 @@ from __future__ import annotations
 import asyncio
 import errno
 import time
+from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
-from typing import TYPE_CHECKING, Any
+from pathlib import Path
+from typing import Any
 
 import pytest
 from mirrored import until
 from stream_peer import Harness, Peer, channel, ino_of, serving
 
-from metaserver import wire
-from metaserver.core import entry as ops
-from metaserver.core import reads
-from metaserver.core.tree import directory
-from metaserver.leader import leader_state as leader_module
-from metaserver.lease import footprint, lessor
-from metaserver.lease import table as lease_table
-from metaserver.lease.table import EVERYTHING, REPORT
-from metaserver.session import lease_period
-from protos import admin_pb2, changelog_pb2, changelog_pb2_grpc
-from protos import meta_pb2 as pb
+from keelfs.core import entry as ops
+from keelfs.core import footprint, reads
+from keelfs.core.tree import directory
+from keelfs.metaserver.leader import leader_state as leader_module
+from keelfs.metaserver.lease import lessor
+from keelfs.metaserver.lease import table as lease_table
+from keelfs.metaserver.lease.table import EVERYTHING, REPORT
+from keelfs.metaserver.session import lease_period
+from keelfs.protocol import wire
+from keelfs.protos import admin_pb2, changelog_pb2, changelog_pb2_grpc
+from keelfs.protos import meta_pb2 as pb
 from tests import acl_text
-
-if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Callable
-    from pathlib import Path
 
 USER = pb.Cred(uid=0, gid=0, enforce=True)
 

@@ -9,12 +9,12 @@ from hypothesis import given
 from hypothesis import strategies as st
 from instant_log import Bench, settle
 
-from metaserver.core import entry as ops
-from metaserver.core import reads
-from metaserver.core.errors import FsError
-from metaserver.leader.orphans import CHUNKS_PER_REAP, Orphans
-from metaserver.session.open_files import OpenFiles
-from raft.errors import OutcomeUnknown
+from keelfs.core import entry as ops
+from keelfs.core import reads
+from keelfs.core.errors import FsError
+from keelfs.metaserver.leader.orphans import CHUNKS_PER_REAP, Orphans
+from keelfs.metaserver.session.open_files import OpenFiles
+from keelfs.raft.errors import OutcomeUnknown
 from tests.waiting import until
 
 
@@ -210,7 +210,7 @@ async def test_reaping_waits_out_a_log_that_fails():
 
 
 async def test_very_many_open_files_come_and_go_in_steps_and_none_is_freed_early(monkeypatch):
-    monkeypatch.setattr("metaserver.session.open_files._STEP", 2)
+    monkeypatch.setattr("keelfs.metaserver.session.open_files._STEP", 2)
     freed = []
     holds = OpenFiles(freed.append)
     holds.replace(1, set(range(10)))

@@ -5,31 +5,28 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import ssl
-from typing import TYPE_CHECKING
+from pathlib import Path
 
 import grpc
 import pytest
 from stream_peer import Harness, Peer, channel, ino_of, serving
 
-from keelfs.node.embedded import free_ports
-from metaserver.config import ServerConfig, ServerError
-from metaserver.core.access import grant_table
-from metaserver.limits.watchdog import WATCHDOG
-from metaserver.server import Server
-from protos import admin_pb2, admin_pb2_grpc, meta_pb2
-from protos.client_stream import Disconnected
-from raft.consensus.membership import Member
-from raft.log.disk import RealDisk
-from raft.log.identity import load_identity
-from raft.offline.founding import found_cluster, join_cluster
-from raft.peer.certificates import make_ca, make_client, make_node
-from raft.peer.tls import TlsFiles
+from keelfs.admin.node.embedded import free_ports
+from keelfs.core.access import grant_table
+from keelfs.metaserver.config import ServerConfig, ServerError
+from keelfs.metaserver.limits.watchdog import WATCHDOG
+from keelfs.metaserver.server import Server
+from keelfs.protocol.client_stream import Disconnected
+from keelfs.protos import admin_pb2, admin_pb2_grpc, meta_pb2
+from keelfs.raft.consensus.membership import Member
+from keelfs.raft.log.disk import RealDisk
+from keelfs.raft.log.identity import load_identity
+from keelfs.raft.offline.founding import found_cluster, join_cluster
+from keelfs.tls.certificates import make_ca, make_client, make_node
+from keelfs.tls.contexts import TlsFiles
 from tests.access.admin_calls import line
 from tests.access.test_conduct import make_endless
 from tests.waiting import until
-
-if TYPE_CHECKING:
-    from pathlib import Path
 
 pytestmark = pytest.mark.asyncio(loop_scope="session")
 

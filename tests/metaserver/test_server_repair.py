@@ -5,22 +5,18 @@ from __future__ import annotations
 import asyncio
 import errno
 from types import SimpleNamespace
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
+import grpc
 import pytest
 
-from metaserver.admin import admin_service as admin_module
-from metaserver.admin.admin_service import AdminService
-from metaserver.core import codec, keys
-from metaserver.core.entry import Repair, Result
-from metaserver.core.model import KeyChange
-from metaserver.replica import log_format
-from protos import raft_pb2
-
-if TYPE_CHECKING:
-    import grpc
-
-    from metaserver.core.entry import Op
+from keelfs.core import codec, keys
+from keelfs.core.entry import Op, Repair, Result
+from keelfs.core.model import KeyChange
+from keelfs.metaserver.admin import admin_service as admin_module
+from keelfs.metaserver.admin.admin_service import AdminService
+from keelfs.metaserver.replica import log_format
+from keelfs.protos import raft_pb2
 
 
 class Log:

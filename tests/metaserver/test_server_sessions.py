@@ -7,13 +7,13 @@ import asyncio
 import pytest
 from instant_log import Bench
 
-from metaserver.core import entry as ops
-from metaserver.core import reads
-from metaserver.replica.observers import Observers
-from metaserver.session.sessions import IDLE_S, UNUSED_TTL_S, AttachRefused, Sessions
-from metaserver.session.streams import Stream
-from protos.meta_pb2 import End
-from raft.errors import OutcomeUnknown
+from keelfs.core import entry as ops
+from keelfs.core import reads
+from keelfs.metaserver.replica.observers import Observers
+from keelfs.metaserver.session.sessions import IDLE_S, UNUSED_TTL_S, AttachRefused, Sessions
+from keelfs.metaserver.session.streams import Stream
+from keelfs.protos.meta_pb2 import End
+from keelfs.raft.errors import OutcomeUnknown
 
 
 async def table(bench, **config):

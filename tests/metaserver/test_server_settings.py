@@ -6,8 +6,8 @@ import json
 
 import pytest
 
-from metaserver.leader.space import LOG_LOW_LOOKS, SpaceWatch
-from metaserver.settings import SettingsError, check_volume_name, fill
+from keelfs.metaserver.leader.space import LOG_LOW_LOOKS, SpaceWatch
+from keelfs.metaserver.settings import SettingsError, check_volume_name, fill
 
 
 def test_defaults_are_filled_in():

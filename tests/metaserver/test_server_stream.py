@@ -8,10 +8,10 @@ import errno
 import pytest
 from stream_peer import ino_of, serving
 
-from metaserver import wire
-from protos import meta_pb2
-from protos.attr_layout import ATTR
-from protos.meta_pb2 import End
+from keelfs.protocol import wire
+from keelfs.protos import meta_pb2
+from keelfs.protos.attr_layout import ATTR
+from keelfs.protos.meta_pb2 import End
 
 pytestmark = pytest.mark.asyncio(loop_scope="session")
 

@@ -7,15 +7,15 @@ from contextlib import asynccontextmanager
 
 from instant_log import Bench, settle
 
-from metaserver.core import entry as ops
-from metaserver.core import invariants, reads
-from metaserver.core.errors import FsError
-from metaserver.leader import sweeper
-from metaserver.leader.orphans import Orphans
-from metaserver.leader.sweeper import Sweeper
-from metaserver.replica.observers import Observers
-from metaserver.session.open_files import OpenFiles
-from raft.errors import OutcomeUnknown
+from keelfs.core import entry as ops
+from keelfs.core import invariants, reads
+from keelfs.core.errors import FsError
+from keelfs.metaserver.leader import sweeper
+from keelfs.metaserver.leader.orphans import Orphans
+from keelfs.metaserver.leader.sweeper import Sweeper
+from keelfs.metaserver.replica.observers import Observers
+from keelfs.metaserver.session.open_files import OpenFiles
+from keelfs.raft.errors import OutcomeUnknown
 from tests.waiting import until
 
 HOUR_S = 3600

@@ -8,16 +8,16 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from metaserver import wire
-from metaserver.core import entry as ops
-from metaserver.core import machine
-from metaserver.core.errors import CorruptState, FsError
-from metaserver.core.model import Ino, Inode
-from metaserver.replica import log_format
-from metaserver.session import cache_interest
-from metaserver.session.queries import QUERIES
-from protos import meta_pb2, raft_pb2
-from protos.attr_layout import ATTR, NO_XATTRS
+from keelfs.core import entry as ops
+from keelfs.core import machine
+from keelfs.core.errors import CorruptState, FsError
+from keelfs.core.model import Ino, Inode
+from keelfs.metaserver.replica import log_format
+from keelfs.metaserver.session import cache_interest
+from keelfs.metaserver.session.queries import QUERIES
+from keelfs.protocol import wire
+from keelfs.protos import meta_pb2, raft_pb2
+from keelfs.protos.attr_layout import ATTR, NO_XATTRS
 
 U32 = st.integers(0, 2**32 - 1)
 U64 = st.integers(0, 2**64 - 1)

@@ -4,20 +4,17 @@ from __future__ import annotations
 
 import asyncio
 import errno
-from typing import TYPE_CHECKING
+from collections.abc import Callable
 
 import pytest
 from instant_log import settle
 
-from metaserver.core import entry as ops
-from metaserver.core import machine
-from metaserver.core.entry import Item, Result
-from metaserver.leader.writes import Writes
-from metaserver.replica import log_format
-from raft.errors import NotLeader, OutcomeUnknown, Refused, Stopped
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
+from keelfs.core import entry as ops
+from keelfs.core import machine
+from keelfs.core.entry import Item, Result
+from keelfs.metaserver.leader.writes import Writes
+from keelfs.metaserver.replica import log_format
+from keelfs.raft.errors import NotLeader, OutcomeUnknown, Refused, Stopped
 
 OP = ops.CloseSession(1, False)
 

@@ -12,12 +12,12 @@ import pytest
 from fake_cluster import cluster
 from stream_peer import Peer, ino_of, serving
 
-from fuseclient.operations import FATTR_SIZE
-from metaserver.leader.leader_state import LeaderState
-from metaserver.session import lease_period, session_streams
-from protos import admin_pb2
-from protos import meta_pb2 as pb
-from protos.lease_times import LEASE_MAX_S, LEASE_S
+from keelfs.client.operations import FATTR_SIZE
+from keelfs.metaserver.leader.leader_state import LeaderState
+from keelfs.metaserver.session import lease_period, session_streams
+from keelfs.protos import admin_pb2
+from keelfs.protos import meta_pb2 as pb
+from keelfs.protos.lease_times import LEASE_MAX_S, LEASE_S
 from tests.waiting import until
 
 pytestmark = pytest.mark.asyncio(loop_scope="session")

@@ -3,22 +3,18 @@
 from __future__ import annotations
 
 import errno
-from typing import TYPE_CHECKING, Any, NamedTuple
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any, NamedTuple
 
 import pytest
-from stream_peer import ino_of, serving
+from stream_peer import Harness, Peer, ino_of, serving
 
-from metaserver import wire
-from metaserver.core import volumes
-from metaserver.session.open_files import HELD_MAX
-from protos import meta_pb2 as pb
+from keelfs.core import volumes
+from keelfs.metaserver.session.open_files import HELD_MAX
+from keelfs.protocol import wire
+from keelfs.protos import meta_pb2 as pb
 from tests.waiting import until
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-    from pathlib import Path
-
-    from stream_peer import Harness, Peer
 
 
 class There(NamedTuple):
@@ -171,7 +167,7 @@ async def test_a_session_holds_open_only_inodes_of_its_volume(tmp_path: Path) ->
 
 
 async def test_a_session_has_a_limited_number_of_open_files(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("metaserver.session.open_files.HELD_MAX", 2)
+    monkeypatch.setattr("keelfs.metaserver.session.open_files.HELD_MAX", 2)
     async with serving(tmp_path) as harness:
         peer = await harness.peer()
         made = [ino_of(await peer.create(b"%d" % n)) for n in range(2)]
@@ -187,7 +183,7 @@ async def test_a_session_has_a_limited_number_of_open_files(tmp_path: Path, monk
 
 
 async def test_a_session_has_a_limited_number_of_locks(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("metaserver.session.lock_counts.LOCKED_MAX", 8)
+    monkeypatch.setattr("keelfs.metaserver.session.lock_counts.LOCKED_MAX", 8)
     async with serving(tmp_path) as harness:
         peer = await harness.peer()
         ino = ino_of(await peer.create(b"f"))
@@ -210,7 +206,7 @@ async def test_a_session_has_a_limited_number_of_locks(tmp_path: Path, monkeypat
 
 
 async def test_a_session_that_opened_too_much_at_once_can_come_back(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("metaserver.session.open_files.HELD_MAX", 2)
+    monkeypatch.setattr("keelfs.metaserver.session.open_files.HELD_MAX", 2)
     async with serving(tmp_path) as harness:
         peer = await harness.peer()
         creates = [pb.Request(seq=n, create=pb.Create(parent=peer.root, name=b"%d" % n, mode=0o644)) for n in range(1, 9)]

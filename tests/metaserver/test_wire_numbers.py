@@ -3,20 +3,18 @@
 from __future__ import annotations
 
 import random
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import pytest
+from google.protobuf.descriptor import FieldDescriptor
+from google.protobuf.message import Message
 
-from metaserver import wire
-from metaserver.core import entry as e
-from metaserver.core.errors import FsError
-from metaserver.core.invariants import check
-from protos import meta_pb2
+from keelfs.core import entry as e
+from keelfs.core.errors import FsError
+from keelfs.core.invariants import check
+from keelfs.protocol import wire
+from keelfs.protos import meta_pb2
 from tests.core.core_world import World
-
-if TYPE_CHECKING:
-    from google.protobuf.descriptor import FieldDescriptor
-    from google.protobuf.message import Message
 
 ROUNDS = 400
 _ROOT = e.Cred(0, 0)

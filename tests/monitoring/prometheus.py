@@ -8,18 +8,14 @@ import subprocess
 import time
 import urllib.parse
 import urllib.request
-from typing import TYPE_CHECKING, Any, Final
+from collections.abc import Mapping
+from typing import Any, Final
 
 import yaml
 
-from tests.integration.object_servers import free_port
+from tests.integration.object_servers import Processes, free_port
 from tests.monitoring.shipped import CONFIG, RULES
 from tests.waiting import wait_for
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping
-
-    from tests.integration.object_servers import Processes
 
 #: All durations are divided by this. A scrape then has one second, and an election six.
 FACTOR: Final = 15

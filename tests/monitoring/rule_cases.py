@@ -7,18 +7,16 @@ moves those of the leader. Times are minutes.
 from __future__ import annotations
 
 import itertools
+from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 from prometheus_client.parser import text_string_to_metric_families
 
 from tests.monitoring.shipped import ALERTS, RULES, metrics_in
 
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator, Mapping
-
-    Series = tuple[str, tuple[tuple[str, str], ...]]  # name and labels
-    Value = float | Callable[[float], float]  # by the minute
+Series = tuple[str, tuple[tuple[str, str], ...]]  # name and labels
+Value = float | Callable[[float], float]  # by the minute
 
 END: Final = 75
 STEP_S: Final = 30  # the longest scrape interval that the rules allow

@@ -16,15 +16,16 @@ import subprocess
 import sys
 import threading
 import time
+from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import pytest
 
-from keelfs.node.embedded import free_ports
+from keelfs.admin.node.embedded import free_ports
 from tests.cluster import VOLUME, Cluster, Process
 from tests.integration.object_servers import Processes, free_port
 from tests.integration.test_full_disk import fill, small_disk, write_and_sync
@@ -32,9 +33,6 @@ from tests.monitoring.prometheus import Prometheus, fetch, promtool
 from tests.monitoring.rule_cases import promtool_test
 from tests.monitoring.shipped import BOARD, QUERIES, ROOT, RUNBOOK, commands
 from tests.waiting import wait_for
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
 
 pytestmark = pytest.mark.skipif(shutil.which("prometheus") is None, reason="needs prometheus")
 

@@ -10,22 +10,19 @@ import contextlib
 import itertools
 import os
 import sys
+from collections.abc import Callable
 from pathlib import Path
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import pytest
 
 from tests.cluster import DURABILITY, VOLUME
 from tests.integration import failing_apply
+from tests.pairs.place import Stage
 from tests.takeover.held import Held
 from tests.waiting import wait_for
 
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from tests.pairs.place import Stage
-
-    Event = Callable[[Stage], list[Path]]
+Event = Callable[[Stage], list[Path]]
 
 _NUMBERS: Final = itertools.count(1)
 

@@ -12,28 +12,25 @@ import os
 import shutil
 import stat
 import struct
-from typing import TYPE_CHECKING, Final
+from collections.abc import Callable
+from pathlib import Path
+from typing import Final
 
 import pytest
 
-from fuseclient.passthrough.copies import FILE_BYTES_MIN
-from fuseclient.warmup.requests import Action, Answer, name_of
+from keelfs.client.warmup.requests import Action, Answer, name_of
+from keelfs.fuseclient.passthrough.copies import FILE_BYTES_MIN
 from tests import acl_text
 from tests.fuse.file_calls import EXCHANGE, KEEP_SIZE, PUNCH_HOLE, WHITEOUT, fallocate, name_file, rename
 from tests.fuse.inode_flags import APPEND, IMMUTABLE, NOATIME, NODUMP, OURS, get_flags, set_flags
 from tests.fuse.users import User, as_user, refusal_to
 from tests.integration import test_restore_drill
 from tests.integration.spills import spill
+from tests.pairs.place import Place
 from tests.waiting import wait_for
 
-if TYPE_CHECKING:
-    from collections.abc import Callable
-    from pathlib import Path
-
-    from tests.pairs.place import Place
-
-    Check = Callable[[Place], None]
-    Feature = Callable[[Place], Check]
+Check = Callable[[Place], None]
+Feature = Callable[[Place], Check]
 
 LIMIT: Final = 64 << 20
 FLAGGED: Final = {"immutable": IMMUTABLE, "append-only": APPEND}

@@ -7,7 +7,9 @@ import functools
 import itertools
 import json
 import os
-from typing import TYPE_CHECKING, Any, Final, Self
+from pathlib import Path
+from types import TracebackType
+from typing import Any, Final, Self
 
 import pytest
 
@@ -16,10 +18,6 @@ from tests.cluster import Cluster
 from tests.gateway.site import Gateway, Keys
 from tests.integration.object_servers import CREDENTIALS, Processes, start_moto
 from tests.transfer.lake import Lake
-
-if TYPE_CHECKING:
-    from pathlib import Path
-    from types import TracebackType
 
 #: More than the metadata keeps inline, and no multiple of a page.
 FIRST_CONTENTS: Final = bytes(range(251)) * 80

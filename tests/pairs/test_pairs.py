@@ -7,25 +7,17 @@ from __future__ import annotations
 
 import itertools
 import subprocess
-from typing import TYPE_CHECKING
+from collections.abc import Iterator
+from pathlib import Path
 
 import pytest
+from _pytest.mark import ParameterSet
 
 from tests.cluster import keelfs
-from tests.pairs.events import EVENTS, killed_server, killed_worker, new_keys
-from tests.pairs.features import FEATURES, NO_PAIRS, s3_gateway, seen, small_attributes
-from tests.pairs.place import Stage
+from tests.pairs.events import EVENTS, Event, killed_server, killed_worker, new_keys
+from tests.pairs.features import FEATURES, NO_PAIRS, Check, Feature, s3_gateway, seen, small_attributes
+from tests.pairs.place import Place, Stage
 from tests.waiting import wait_for
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-    from pathlib import Path
-
-    from _pytest.mark import ParameterSet
-
-    from tests.pairs.events import Event
-    from tests.pairs.features import Check, Feature
-    from tests.pairs.place import Place
 
 
 def pairs() -> Iterator[ParameterSet]:

@@ -9,9 +9,9 @@ from typing import Final
 
 import pytest
 
-from fuseclient.kernel import mount as kernel_mount
-from fuseclient.kernel import protocol as p
-from keelfs.mounting.live_statistics import report_of
+from keelfs.admin.mounting.live_statistics import report_of
+from keelfs.fuseclient.kernel import mount as kernel_mount
+from keelfs.fuseclient.kernel import protocol as p
 from tests.waiting import wait_for
 
 MIB: Final = 1 << 20

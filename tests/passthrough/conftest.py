@@ -6,18 +6,15 @@ import contextlib
 import itertools
 import os
 import tempfile
+from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 import pytest
 
 from tests.cluster import Cluster
 from tests.passthrough.backed import SIZE, open_backed, require_kernel
 from tests.takeover.held import Held, mounted
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
 
 _numbers = itertools.count()
 

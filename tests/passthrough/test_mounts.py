@@ -10,25 +10,21 @@ import os
 import random
 import subprocess
 import threading
+from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 import numpy as np
 import pytest
 from safetensors.numpy import load_file, save_file
 
-from fuseclient.warmup.requests import Action, name_of
+from keelfs.client.warmup.requests import Action, name_of
 from tests.fuse.file_calls import KEEP_SIZE, PUNCH_HOLE, fallocate
 from tests.fuse.inode_flags import APPEND, IMMUTABLE, get_flags, set_flags
 from tests.passthrough.backed import MIB, SIZE, contents, copies_of, is_backed, open_backed, read_bytes
+from tests.passthrough.conftest import Model
 from tests.takeover.held import Mortal, mounted
 from tests.waiting import wait_for
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
-
-    from tests.passthrough.conftest import Model
 
 _libc = ctypes.CDLL(None, use_errno=True)
 _libc.mmap.restype = ctypes.c_void_p

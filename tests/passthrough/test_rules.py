@@ -8,22 +8,19 @@ import mmap
 import os
 import socket
 import time
-from typing import TYPE_CHECKING
+from pathlib import Path
 from unittest import mock
 
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from fuseclient.passthrough.broker import BROKER_SOCKET, Broker, BrokerClient
-from fuseclient.passthrough.copy_file import FOR_KERNEL, SEGMENT_BYTES, CopyFile
-from fuseclient.passthrough.directory import ABANDONED_S, CopyDirectory, new_path
-from fuseclient.passthrough.layout import Layout, Piece, differences
-from fuseclient.takeover import descriptors
+from keelfs.fuseclient.passthrough.broker import BROKER_SOCKET, Broker, BrokerClient
+from keelfs.fuseclient.passthrough.copy_file import FOR_KERNEL, SEGMENT_BYTES, CopyFile
+from keelfs.fuseclient.passthrough.directory import ABANDONED_S, CopyDirectory, new_path
+from keelfs.fuseclient.passthrough.layout import Layout, Piece, differences
+from keelfs.fuseclient.takeover import descriptors
 from tests.waiting import wait_for
-
-if TYPE_CHECKING:
-    from pathlib import Path
 
 SOURCES = st.lists(st.none() | st.tuples(st.integers(1, 2), st.integers(0, 1)), max_size=12)
 
@@ -116,7 +113,7 @@ def test_an_exposure_skips_the_holes_of_a_copy(home):
 
 
 def test_the_broker_registers_only_new_files_that_the_mount_may_write(home, monkeypatch):
-    monkeypatch.setattr("fuseclient.passthrough.broker._REQUEST_S", 60)
+    monkeypatch.setattr("keelfs.fuseclient.passthrough.broker._REQUEST_S", 60)
     registrar, client = mock.Mock(**{"register.return_value": 5}), BrokerClient(home)
     (home / "new").touch()
     (home / "old").write_bytes(b"x")
@@ -144,7 +141,7 @@ def test_the_broker_registers_only_new_files_that_the_mount_may_write(home, monk
 
 
 def test_a_broker_without_descriptors_pauses_and_then_goes_on(home, monkeypatch):
-    monkeypatch.setattr("fuseclient.passthrough.broker._REQUEST_S", 60)
+    monkeypatch.setattr("keelfs.fuseclient.passthrough.broker._REQUEST_S", 60)
     tries_s = []
 
     def refuse(listener: socket.socket) -> None:

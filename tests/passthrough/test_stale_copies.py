@@ -6,21 +6,16 @@ import contextlib
 import errno
 import os
 from concurrent.futures import ThreadPoolExecutor
-from typing import TYPE_CHECKING
+from pathlib import Path
 
 import pytest
 
-from tests.cluster import VOLUME, reach_through
+from tests.cluster import VOLUME, Cluster, reach_through
 from tests.fuse.test_fuse_grants import error_of
 from tests.integration.object_servers import Bucket
 from tests.integration.tcp_proxy import Proxy
 from tests.passthrough.backed import MIB, SIZE, contents, is_backed, open_backed
 from tests.waiting import wait_for
-
-if TYPE_CHECKING:
-    from pathlib import Path
-
-    from tests.cluster import Cluster
 
 pytestmark = pytest.mark.soak  # each waits until the mount or the leader gives up
 

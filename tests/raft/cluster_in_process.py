@@ -6,26 +6,23 @@ import asyncio
 import contextlib
 import errno
 import json
+from collections.abc import Callable, Iterator
 from hashlib import blake2b
-from typing import TYPE_CHECKING, Any
+from pathlib import Path
+from typing import Any
 
-from keelfs.node.embedded import free_ports
-from raft.cluster import ClusterOptions, ClusterReplicator
-from raft.consensus import membership as members
-from raft.consensus.membership import Member
-from raft.consensus.timing import Timing
-from raft.errors import NotLeader, Refused, ReplicationError
-from raft.log.disk import RealDisk
-from raft.log.identity import load_identity, load_or_create
-from raft.log.journal import JournalOptions
-from raft.log.wal import WalOptions
-from raft.offline.founding import found_cluster, join_cluster
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
-    from pathlib import Path
-
-    from raft.log.sync_policy import SyncPolicy
+from keelfs.admin.node.embedded import free_ports
+from keelfs.raft.cluster import ClusterOptions, ClusterReplicator
+from keelfs.raft.consensus import membership as members
+from keelfs.raft.consensus.membership import Member
+from keelfs.raft.consensus.timing import Timing
+from keelfs.raft.errors import NotLeader, Refused, ReplicationError
+from keelfs.raft.log.disk import RealDisk
+from keelfs.raft.log.identity import load_identity, load_or_create
+from keelfs.raft.log.journal import JournalOptions
+from keelfs.raft.log.sync_policy import SyncPolicy
+from keelfs.raft.log.wal import WalOptions
+from keelfs.raft.offline.founding import found_cluster, join_cluster
 
 #: Small files, and nothing kept beyond what the state lacks, so that snapshots happen.
 JOURNAL = JournalOptions(wal=WalOptions(segment_bytes=64 << 10, first_segment_bytes=16 << 10), retain_bytes=0)

@@ -1,4 +1,4 @@
-"""A disk in memory that loses power, fills up and fails: raft.log.disk.Disk with every fault that the log must survive.
+"""A disk in memory that loses power, fills up and fails: keelfs.raft.log.disk.Disk with every fault that the log must survive.
 
 What reads see (the page cache) and what a power loss leaves are kept apart. `plan(n, fault)` makes the n-th change from now go
 wrong. After PowerLoss, `rebooted` gives the disk as it comes up again: each 512-byte piece of a write that was under way has
@@ -9,13 +9,10 @@ the next process finds it when only the process died.
 from __future__ import annotations
 
 import errno
+import random
+from collections.abc import Callable
 from dataclasses import dataclass, field
 from enum import Enum
-from typing import TYPE_CHECKING
-
-if TYPE_CHECKING:
-    import random
-    from collections.abc import Callable
 
 SECTOR = 512
 

@@ -5,20 +5,17 @@ from __future__ import annotations
 import copy
 import random
 import uuid
-from typing import TYPE_CHECKING
+from collections.abc import Callable, Iterator
 
 from faulty_disk import Fault, FaultyDisk, InlineHousekeeper, PowerLoss
 
-from raft.consensus import membership as members
-from raft.consensus.membership import Member, Membership
-from raft.log.identity import Identity
-from raft.log.journal import Journal, JournalOptions
-from raft.log.record import DATA, MEMBERSHIP, Entry
-from raft.log.segment import FIRST_RECORD
-from raft.log.wal import WalOptions
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
+from keelfs.raft.consensus import membership as members
+from keelfs.raft.consensus.membership import Member, Membership
+from keelfs.raft.log.identity import Identity
+from keelfs.raft.log.journal import Journal, JournalOptions
+from keelfs.raft.log.record import DATA, MEMBERSHIP, Entry
+from keelfs.raft.log.segment import FIRST_RECORD
+from keelfs.raft.log.wal import WalOptions
 
 DIRECTORY = "/node"
 IDENTITY = Identity(str(uuid.UUID(int=1)), str(uuid.UUID(int=2)))

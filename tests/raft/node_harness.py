@@ -8,26 +8,23 @@ from __future__ import annotations
 
 import random
 from collections import Counter
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import Any, TypeVar
 
 from faulty_disk import FaultyDisk
 from journal_harness import member, opened
 
-from raft.consensus.membership import Membership
-from raft.consensus.messages import Append, AppendReply, Message, PreVote, PreVoteReply, SnapshotMeta, Vote, VoteReply
-from raft.consensus.node import RaftNode
-from raft.consensus.timing import Flow, Timing
-from raft.consensus.upstream import LEADER
-from raft.log.base import Base
-from raft.log.journal import JournalOptions
-from raft.log.record import DATA, Entry
-from raft.log.wal import WalOptions
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Sequence
-
-    from raft.errors import ReplicationError
+from keelfs.raft.consensus.membership import Membership
+from keelfs.raft.consensus.messages import Append, AppendReply, Message, PreVote, PreVoteReply, SnapshotMeta, Vote, VoteReply
+from keelfs.raft.consensus.node import RaftNode
+from keelfs.raft.consensus.timing import Flow, Timing
+from keelfs.raft.consensus.upstream import LEADER
+from keelfs.raft.errors import ReplicationError
+from keelfs.raft.log.base import Base
+from keelfs.raft.log.journal import JournalOptions
+from keelfs.raft.log.record import DATA, Entry
+from keelfs.raft.log.wal import WalOptions
 
 M = TypeVar("M")
 TIMING = Timing()

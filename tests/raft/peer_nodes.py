@@ -9,29 +9,26 @@ import random
 import ssl
 import time
 import uuid
+from collections.abc import Callable, Coroutine, Sequence
 from dataclasses import dataclass, field, replace
-from typing import TYPE_CHECKING, Any
+from pathlib import Path
+from typing import Any
 
 import pytest
 import uvloop
 from faulty_disk import FaultyDisk
 
-from raft.consensus import membership as members
-from raft.consensus.membership import Member, Membership
-from raft.log.identity import Identity
-from raft.peer.certificates import make_ca, make_client, make_node
-from raft.peer.peer_book import PeerBook
-from raft.peer.peer_connection import ConnectionLimits
-from raft.peer.peer_dialer import DialTiming
-from raft.peer.peer_transport import HelloState, PeerLimits, PeerTransport, split_address
-from raft.peer.peer_wire import PREFIX, decode, framed
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Coroutine, Sequence
-    from pathlib import Path
-
-    from raft.consensus.messages import Message
-    from raft.peer.tls import TlsFiles
+from keelfs.raft.consensus import membership as members
+from keelfs.raft.consensus.membership import Member, Membership
+from keelfs.raft.consensus.messages import Message
+from keelfs.raft.log.identity import Identity
+from keelfs.raft.peer.peer_book import PeerBook
+from keelfs.raft.peer.peer_connection import ConnectionLimits
+from keelfs.raft.peer.peer_dialer import DialTiming
+from keelfs.raft.peer.peer_transport import HelloState, PeerLimits, PeerTransport, split_address
+from keelfs.raft.peer.peer_wire import PREFIX, decode, framed
+from keelfs.tls.certificates import make_ca, make_client, make_node
+from keelfs.tls.contexts import TlsFiles
 
 CLUSTER = "5a2b0000-0000-4000-8000-000000000001"
 DIRECTORY = "/node"

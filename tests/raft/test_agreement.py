@@ -8,10 +8,10 @@ from hypothesis import strategies as st
 from journal_harness import member
 from node_harness import Lab, digest, leading
 
-from raft.consensus import membership as members
-from raft.consensus.agreement import DIFFERING_KEPT, KEPT, Agreement, Verdict
-from raft.consensus.messages import AppendReply, Diverged
-from raft.errors import Diverged as DivergedError
+from keelfs.raft.consensus import membership as members
+from keelfs.raft.consensus.agreement import DIFFERING_KEPT, KEPT, Agreement, Verdict
+from keelfs.raft.consensus.messages import AppendReply, Diverged
+from keelfs.raft.errors import Diverged as DivergedError
 
 THREE = frozenset({"n1", "n2", "n3"})
 FIVE = frozenset({"n1", "n2", "n3", "n4", "n5"})

@@ -7,18 +7,16 @@ import itertools
 import os
 import shutil
 import time
-from typing import TYPE_CHECKING, Any
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
 
 import pytest
 from peer_nodes import Node, certificates, meet, on_both_loops, until
 
-from raft.peer.ca_rotation import add_ca, drop_ca, reissue
-from raft.peer.certificates import CertificateError, describe, describe_all, make_ca, make_client
-from raft.peer.tls import Contexts, TlsFiles
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-    from pathlib import Path
+from keelfs.tls.ca_rotation import add_ca, drop_ca, reissue
+from keelfs.tls.certificates import CertificateError, describe, describe_all, make_ca, make_client
+from keelfs.tls.contexts import Contexts, TlsFiles
 
 
 def contents(directory: Path) -> dict[str, bytes]:

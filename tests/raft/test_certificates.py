@@ -16,8 +16,9 @@ from cryptography import x509
 from cryptography.hazmat.primitives import serialization
 from cryptography.x509.oid import ExtendedKeyUsageOID
 
-from raft.peer import tls
-from raft.peer.certificates import (
+from keelfs.raft.peer.tls_session import TlsFailed, TlsSession
+from keelfs.tls import contexts as tls
+from keelfs.tls.certificates import (
     CertificateError,
     Principal,
     describe,
@@ -29,8 +30,7 @@ from raft.peer.certificates import (
     principals,
     renew,
 )
-from raft.peer.tls import TlsFiles
-from raft.peer.tls_session import TlsFailed, TlsSession
+from keelfs.tls.contexts import TlsFiles
 
 NOW = 1_900_000_000.0
 

@@ -9,26 +9,20 @@ import errno
 import itertools
 import threading
 import time
-from typing import TYPE_CHECKING, Any
+from collections.abc import AsyncIterator
+from pathlib import Path
+from typing import Any
 
 import pytest
-from cluster_in_process import TIMING, Cluster, until
+from cluster_in_process import TIMING, Cluster, Node, until
 
-from raft.consensus import membership as members
-from raft.consensus.timing import Timing
-from raft.errors import NotLeader, OutcomeUnknown, Refused, Stopped
-from raft.log.disk import RealDisk
-from raft.log.sync_policy import FixedPolicy
-from raft.snapshot.snapshot_file import SnapshotReader
-
-if TYPE_CHECKING:
-    from collections.abc import AsyncIterator
-    from pathlib import Path
-
-    from cluster_in_process import Node
-
-    from raft.cluster import ClusterReplicator
-    from raft.errors import ReplicationError
+from keelfs.raft.cluster import ClusterReplicator
+from keelfs.raft.consensus import membership as members
+from keelfs.raft.consensus.timing import Timing
+from keelfs.raft.errors import NotLeader, OutcomeUnknown, Refused, ReplicationError, Stopped
+from keelfs.raft.log.disk import RealDisk
+from keelfs.raft.log.sync_policy import FixedPolicy
+from keelfs.raft.snapshot.snapshot_file import SnapshotReader
 
 
 @pytest.fixture

@@ -3,17 +3,12 @@
 from __future__ import annotations
 
 import errno
-from typing import TYPE_CHECKING
+from pathlib import Path
 
 import pytest
 from faulty_disk import FaultyDisk
 
-from raft.log.disk import RealDisk
-
-if TYPE_CHECKING:
-    from pathlib import Path
-
-    from raft.log.disk import Disk
+from keelfs.raft.log.disk import Disk, RealDisk
 
 
 @pytest.fixture(params=[RealDisk, FaultyDisk])

@@ -4,21 +4,18 @@ from __future__ import annotations
 
 import copy
 import uuid
-from typing import TYPE_CHECKING
+from pathlib import Path
 
 import pytest
 from faulty_disk import FaultyDisk, InlineHousekeeper
 from journal_harness import DIRECTORY, OPTIONS, WAL, add, change, contents, entry, fill, member, opened, power_losses
 
-from raft.consensus.membership import Member, Membership, initial
-from raft.errors import LogCorrupt, Refused
-from raft.log.disk import RealDisk
-from raft.log.identity import Identity, create, load_identity, load_or_create
-from raft.log.wal import Wal
-from raft.offline.founding import found_cluster, join_cluster
-
-if TYPE_CHECKING:
-    from pathlib import Path
+from keelfs.raft.consensus.membership import Member, Membership, initial
+from keelfs.raft.errors import LogCorrupt, Refused
+from keelfs.raft.log.disk import RealDisk
+from keelfs.raft.log.identity import Identity, create, load_identity, load_or_create
+from keelfs.raft.log.wal import Wal
+from keelfs.raft.offline.founding import found_cluster, join_cluster
 
 CLUSTER = str(uuid.UUID(int=5))
 

@@ -7,8 +7,8 @@ import random
 import pytest
 from faulty_disk import Fault, FaultyDisk, PowerLoss
 
-from raft.errors import LogCorrupt, Stopped
-from raft.log.hard_state import FILE_NAME, HardState, HardStateFile
+from keelfs.raft.errors import LogCorrupt, Stopped
+from keelfs.raft.log.hard_state import FILE_NAME, HardState, HardStateFile
 
 DIRECTORY = "/node"
 NODE = "0b7b2a54-5a2b-4a10-8f6c-6f2a0d3a7a11"

@@ -7,7 +7,7 @@ import errno
 import random
 import uuid
 from dataclasses import replace
-from typing import TYPE_CHECKING
+from pathlib import Path
 
 import pytest
 from faulty_disk import Fault, FaultyDisk, InlineHousekeeper
@@ -27,17 +27,14 @@ from journal_harness import (
 )
 from pysyncobj.syncobj import _COMMAND_TYPE
 
-from raft.consensus.membership import Membership, encode
-from raft.errors import LogCorrupt, Refused, Stopped
-from raft.log.base import BaseFile
-from raft.log.identity import create
-from raft.log.journal import _COMMAND_OF_KIND, Journal
-from raft.log.record import DATA, MARKER, MEMBERSHIP, NOOP, Entry
-from raft.log.reserve import Reserve
-from raft.log.wal import Wal
-
-if TYPE_CHECKING:
-    from pathlib import Path
+from keelfs.raft.consensus.membership import Membership, encode
+from keelfs.raft.errors import LogCorrupt, Refused, Stopped
+from keelfs.raft.log.base import BaseFile
+from keelfs.raft.log.identity import create
+from keelfs.raft.log.journal import _COMMAND_OF_KIND, Journal
+from keelfs.raft.log.record import DATA, MARKER, MEMBERSHIP, NOOP, Entry
+from keelfs.raft.log.reserve import Reserve
+from keelfs.raft.log.wal import Wal
 
 
 def with_term(disk: FaultyDisk, term: int = 1) -> Journal:

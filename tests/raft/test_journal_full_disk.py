@@ -8,22 +8,19 @@ import errno
 import os
 import random
 import subprocess
-from typing import TYPE_CHECKING
+from collections.abc import Iterator
+from pathlib import Path
 
 import pytest
 from faulty_disk import Fault, FaultyDisk, InlineHousekeeper, PowerLoss
 from journal_harness import DIRECTORY, IDENTITY, OPTIONS, WAL, add, change, entry, fill, membership, opened
 
-from raft.errors import Refused, Stopped
-from raft.log.disk import RealDisk
-from raft.log.hard_state import HardState, HardStateFile
-from raft.log.journal import Journal
-from raft.log.reserve import Reserve
-from raft.peer.peer_book import PeerBook
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-    from pathlib import Path
+from keelfs.raft.errors import Refused, Stopped
+from keelfs.raft.log.disk import RealDisk
+from keelfs.raft.log.hard_state import HardState, HardStateFile
+from keelfs.raft.log.journal import Journal
+from keelfs.raft.log.reserve import Reserve
+from keelfs.raft.peer.peer_book import PeerBook
 
 
 @pytest.fixture

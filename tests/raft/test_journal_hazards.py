@@ -5,16 +5,13 @@ from __future__ import annotations
 import copy
 import random
 from dataclasses import replace
-from typing import TYPE_CHECKING
 
 import pytest
 from faulty_disk import Fault, FaultyDisk, MemoryFile, PowerLoss
 from journal_harness import DIRECTORY, OPTIONS, add, change, contents, entry, fill, membership, opened, power_losses
 
-from raft.errors import LogCorrupt
-
-if TYPE_CHECKING:
-    from raft.log.journal import Journal
+from keelfs.raft.errors import LogCorrupt
+from keelfs.raft.log.journal import Journal
 
 
 def node(disk: FaultyDisk, entries: int) -> Journal:

@@ -7,10 +7,10 @@ from dataclasses import replace
 import pytest
 from journal_harness import membership
 
-from raft.errors import LogCorrupt
-from raft.log.base import Base, Installation
-from raft.log.hard_state import VOTE_UNKNOWN, HardState
-from raft.log.matching import Found, Repair, match
+from keelfs.raft.errors import LogCorrupt
+from keelfs.raft.log.base import Base, Installation
+from keelfs.raft.log.hard_state import VOTE_UNKNOWN, HardState
+from keelfs.raft.log.matching import Found, Repair, match
 
 OLD, NEW = membership("n1", index=2), membership("n1", "n2", index=60)
 FRESH = Found("/node", 0, 1, 0, 0, HardState(), None)

@@ -6,9 +6,9 @@ import pytest
 from hypothesis import example, given
 from hypothesis import strategies as st
 
-from raft.log.record import Entry, record_size
-from raft.log.tail import Tail
-from raft.log.terms import Terms
+from keelfs.raft.log.record import Entry, record_size
+from keelfs.raft.log.tail import Tail
+from keelfs.raft.log.terms import Terms
 
 BOUND = 3000
 

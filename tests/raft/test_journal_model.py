@@ -12,8 +12,8 @@ from __future__ import annotations
 
 import copy
 import random
+from collections.abc import Callable
 from dataclasses import dataclass, replace
-from typing import TYPE_CHECKING
 
 import pytest
 from faulty_disk import Fault, FaultyDisk, PowerLoss
@@ -23,18 +23,14 @@ from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, ru
 from journal_harness import OPTIONS as USUAL
 from journal_harness import change, entry, membership, opened
 
-from raft.consensus import membership as members
-from raft.consensus.membership import Membership
-from raft.errors import Refused, Stopped
-from raft.log.base import Installation
-from raft.log.record import MEMBERSHIP, NOOP, Entry
-from raft.log.segment import FIRST_RECORD
-from raft.log.wal import WalOptions
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from raft.log.journal import Journal
+from keelfs.raft.consensus import membership as members
+from keelfs.raft.consensus.membership import Membership
+from keelfs.raft.errors import Refused, Stopped
+from keelfs.raft.log.base import Installation
+from keelfs.raft.log.journal import Journal
+from keelfs.raft.log.record import MEMBERSHIP, NOOP, Entry
+from keelfs.raft.log.segment import FIRST_RECORD
+from keelfs.raft.log.wal import WalOptions
 
 NAMES = ("n1", "n2", "n3")
 NOBODY = Membership()

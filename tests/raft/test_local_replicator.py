@@ -7,20 +7,18 @@ import errno
 import random
 import threading
 import time
-from typing import TYPE_CHECKING, Any
+from collections.abc import Callable
+from typing import Any
 
 import pytest
 from faulty_disk import Fault, FaultyDisk, InlineHousekeeper, PowerLoss
 
-from raft.errors import LogCorrupt, Refused, Stopped
-from raft.local import LocalOptions, LocalReplicator
-from raft.log.identity import load_or_create
-from raft.log.segment import FIRST_RECORD
-from raft.log.sync_policy import FixedPolicy, SyncPolicy
-from raft.log.wal import WalOptions
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
+from keelfs.raft.errors import LogCorrupt, Refused, Stopped
+from keelfs.raft.local import LocalOptions, LocalReplicator
+from keelfs.raft.log.identity import load_or_create
+from keelfs.raft.log.segment import FIRST_RECORD
+from keelfs.raft.log.sync_policy import FixedPolicy, SyncPolicy
+from keelfs.raft.log.wal import WalOptions
 
 DIRECTORY = "/node"
 DEADLINE_S = 60

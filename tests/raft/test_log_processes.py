@@ -9,16 +9,13 @@ import signal
 import subprocess
 import sys
 import textwrap
+from collections.abc import Iterator
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 import pytest
 
-from raft.errors import Refused
-from raft.log.wal import Wal, WalOptions
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
+from keelfs.raft.errors import Refused
+from keelfs.raft.log.wal import Wal, WalOptions
 
 ROUNDS = 10
 ROOT = Path(__file__).resolve().parents[2]
@@ -27,9 +24,9 @@ OPTIONS = WalOptions(segment_bytes=64 << 10, first_segment_bytes=32 << 10)
 WRITER = textwrap.dedent(
     """
     import asyncio, sys
-    from raft.local import LocalOptions, LocalReplicator
-    from raft.log.sync_policy import FixedPolicy
-    from raft.log.wal import WalOptions
+    from keelfs.raft.local import LocalOptions, LocalReplicator
+    from keelfs.raft.log.sync_policy import FixedPolicy
+    from keelfs.raft.log.wal import WalOptions
 
     class State:
         index_applied = index_durable = 0

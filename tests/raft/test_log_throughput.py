@@ -6,20 +6,16 @@ import asyncio
 import os
 import statistics
 import time
-from typing import TYPE_CHECKING, Any
+from pathlib import Path
+from typing import Any
 
 import pytest
 import uvloop
 
-from raft.local import LocalReplicator
-from raft.log.disk import RealDisk
-from raft.log.sync_policy import AdaptivePolicy, FixedPolicy
-from raft.log.wal import Wal
-
-if TYPE_CHECKING:
-    from pathlib import Path
-
-    from raft.log.sync_policy import SyncPolicy
+from keelfs.raft.local import LocalReplicator
+from keelfs.raft.log.disk import RealDisk
+from keelfs.raft.log.sync_policy import AdaptivePolicy, FixedPolicy, SyncPolicy
+from keelfs.raft.log.wal import Wal
 
 BLOCK, BLOCKS = 200, 20
 TURN, TURNS = 4, 600

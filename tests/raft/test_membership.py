@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from functools import partial
-from typing import TYPE_CHECKING
 
 import pytest
 from faulty_disk import Fault
@@ -12,16 +12,13 @@ from hypothesis import strategies as st
 from journal_harness import change, member
 from node_harness import Lab, following, leading, seats
 
-from raft.consensus import membership as members
-from raft.consensus.membership import MEMBERS_MAX, Member, Membership
-from raft.consensus.messages import Append, AppendReply, TimeoutNow
-from raft.consensus.timing import Flow
-from raft.consensus.upstream import FOLLOWER, LEADER
-from raft.errors import NotLeader, OutcomeUnknown, Refused
-from raft.log.record import MEMBERSHIP
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
+from keelfs.raft.consensus import membership as members
+from keelfs.raft.consensus.membership import MEMBERS_MAX, Member, Membership
+from keelfs.raft.consensus.messages import Append, AppendReply, TimeoutNow
+from keelfs.raft.consensus.timing import Flow
+from keelfs.raft.consensus.upstream import FOLLOWER, LEADER
+from keelfs.raft.errors import NotLeader, OutcomeUnknown, Refused
+from keelfs.raft.log.record import MEMBERSHIP
 
 # -- the value -------------------------------------------------------------------------------------------------------------
 

@@ -7,8 +7,8 @@ from math import inf
 import pytest
 from node_harness import TIMING, Lab, leading
 
-from raft.consensus.messages import Append, AppendReply, ReadIndex
-from raft.consensus.timing import Flow
+from keelfs.raft.consensus.messages import Append, AppendReply, ReadIndex
+from keelfs.raft.consensus.timing import Flow
 
 
 def write(lab: Lab, payload: bytes = b"x") -> list[str]:

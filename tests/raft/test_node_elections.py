@@ -10,12 +10,12 @@ from faulty_disk import Fault
 from journal_harness import opened
 from node_harness import TIMING, Lab, following, item, leading, pre_vote_request, replies, vote_request
 
-from raft.consensus.messages import Append, AppendReply, Message, PreVote, PreVoteReply, TimeoutNow, Vote, VoteReply
-from raft.consensus.node import TERM_LEAP_MAX
-from raft.consensus.upstream import CANDIDATE, FOLLOWER, LEADER
-from raft.errors import NotLeader, OutcomeUnknown, Refused
-from raft.log.hard_state import VOTE_UNKNOWN
-from raft.log.record import NOOP, Entry
+from keelfs.raft.consensus.messages import Append, AppendReply, Message, PreVote, PreVoteReply, TimeoutNow, Vote, VoteReply
+from keelfs.raft.consensus.node import TERM_LEAP_MAX
+from keelfs.raft.consensus.upstream import CANDIDATE, FOLLOWER, LEADER
+from keelfs.raft.errors import NotLeader, OutcomeUnknown, Refused
+from keelfs.raft.log.hard_state import VOTE_UNKNOWN
+from keelfs.raft.log.record import NOOP, Entry
 
 
 def saved(lab: Lab) -> tuple[int, str]:

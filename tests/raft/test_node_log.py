@@ -10,11 +10,11 @@ from faulty_disk import Fault
 from journal_harness import OPTIONS
 from node_harness import TIMING, UNBATCHED, Lab, digest, following, item, leading
 
-from raft.consensus.messages import Append, AppendReply, Message
-from raft.consensus.timing import Flow
-from raft.consensus.upstream import FOLLOWER, LEADER
-from raft.errors import LogCorrupt, OutcomeUnknown, Refused
-from raft.log.record import DATA, Entry, record_size
+from keelfs.raft.consensus.messages import Append, AppendReply, Message
+from keelfs.raft.consensus.timing import Flow
+from keelfs.raft.consensus.upstream import FOLLOWER, LEADER
+from keelfs.raft.errors import LogCorrupt, OutcomeUnknown, Refused
+from keelfs.raft.log.record import DATA, Entry, record_size
 
 
 def log_of(lab: Lab) -> list[tuple[int, int]]:

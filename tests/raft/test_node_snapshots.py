@@ -5,20 +5,17 @@ from __future__ import annotations
 import errno
 import logging
 import math
-from typing import TYPE_CHECKING
+from collections.abc import Callable
 
 import pytest
 from faulty_disk import Fault
 from journal_harness import OPTIONS
 from node_harness import TIMING, Lab, item, seats
 
-from raft.consensus import membership
-from raft.consensus.messages import Append, AppendReply, SnapshotMeta, SnapshotOffer, SnapshotPiece, SnapshotPull
-from raft.consensus.timing import Flow
-from raft.consensus.upstream import FOLLOWER
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
+from keelfs.raft.consensus import membership
+from keelfs.raft.consensus.messages import Append, AppendReply, SnapshotMeta, SnapshotOffer, SnapshotPiece, SnapshotPull
+from keelfs.raft.consensus.timing import Flow
+from keelfs.raft.consensus.upstream import FOLLOWER
 
 CONTENT = bytes(range(250))
 META = SnapshotMeta(100, 3, len(CONTENT), b"checksum")

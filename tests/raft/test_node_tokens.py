@@ -13,8 +13,8 @@ from faulty_disk import Fault
 from journal_harness import member
 from node_harness import Lab, item, seats
 
-from raft.consensus import membership as members
-from raft.consensus.messages import (
+from keelfs.raft.consensus import membership as members
+from keelfs.raft.consensus.messages import (
     Append,
     AppendReply,
     PreVoteReply,
@@ -25,10 +25,10 @@ from raft.consensus.messages import (
     Vote,
     VoteReply,
 )
-from raft.consensus.node import SnapshotMeta
-from raft.consensus.timing import Flow
-from raft.consensus.upstream import LEADER
-from raft.errors import Stopped
+from keelfs.raft.consensus.node import SnapshotMeta
+from keelfs.raft.consensus.timing import Flow
+from keelfs.raft.consensus.upstream import LEADER
+from keelfs.raft.errors import Stopped
 
 SEEDS = range(150)
 STEPS = 120

@@ -28,13 +28,13 @@ from peer_nodes import (
     until,
 )
 
-from raft.consensus import messages as m
-from raft.consensus.membership import Membership
-from raft.peer import peer_wire as wire
-from raft.peer.certificates import CertificateError, make_ca, make_node
-from raft.peer.peer_admission import Reason, belongs
-from raft.peer.peer_transport import HelloState
-from raft.peer.tls import TlsFiles
+from keelfs.raft.consensus import messages as m
+from keelfs.raft.consensus.membership import Membership
+from keelfs.raft.peer import peer_wire as wire
+from keelfs.raft.peer.peer_admission import Reason, belongs
+from keelfs.raft.peer.peer_transport import HelloState
+from keelfs.tls.certificates import CertificateError, make_ca, make_node
+from keelfs.tls.contexts import TlsFiles
 
 UUID = "0b7b2a54-5a2b-4a10-8f6c-6f2a0d3a7a11"
 

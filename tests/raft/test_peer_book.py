@@ -7,8 +7,8 @@ import random
 import pytest
 from faulty_disk import Fault, FaultyDisk, PowerLoss
 
-from raft.errors import LogCorrupt
-from raft.peer.peer_book import FILE_NAME, PEERS_MAX, Memory, PeerBook
+from keelfs.raft.errors import LogCorrupt
+from keelfs.raft.peer.peer_book import FILE_NAME, PEERS_MAX, Memory, PeerBook
 
 DIRECTORY = "/node"
 DISK = "0b7b2a54-5a2b-4a10-8f6c-6f2a0d3a7a11"

@@ -10,26 +10,22 @@ import select
 import socket
 import ssl
 import threading
+from collections.abc import Callable
 from dataclasses import replace
-from typing import TYPE_CHECKING, Any
+from pathlib import Path
+from typing import Any
 
 import pytest
 from peer_nodes import CLUSTER, PATIENT, QUICK, Node, Stranger, certificates, close, incarnation, meet, on_both_loops, until
 
-from keelfs.node.embedded import free_ports
-from raft.consensus import messages as m
-from raft.log.record import Entry
-from raft.peer import peer_wire as wire
-from raft.peer.peer_connection import ConnectionLimits
-from raft.peer.peer_dialer import DialTiming
-from raft.peer.peer_transport import PeerLimits, join_address, split_address
-from raft.peer.tls import TlsFiles
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-    from pathlib import Path
-
-    from raft.peer.peer_connection import PeerConnection
+from keelfs.admin.node.embedded import free_ports
+from keelfs.raft.consensus import messages as m
+from keelfs.raft.log.record import Entry
+from keelfs.raft.peer import peer_wire as wire
+from keelfs.raft.peer.peer_connection import ConnectionLimits, PeerConnection
+from keelfs.raft.peer.peer_dialer import DialTiming
+from keelfs.raft.peer.peer_transport import PeerLimits, join_address, split_address
+from keelfs.tls.contexts import TlsFiles
 
 Files = dict[str, TlsFiles | None]
 

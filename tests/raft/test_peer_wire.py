@@ -10,11 +10,11 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from protos import peer_pb2 as pb
-from raft.consensus import messages as m
-from raft.log.record import PAYLOAD_MAX, Entry
-from raft.peer import peer_wire as wire
-from raft.peer.peer_wire import WireError, decode, encode
+from keelfs.protos import peer_pb2 as pb
+from keelfs.raft.consensus import messages as m
+from keelfs.raft.log.record import PAYLOAD_MAX, Entry
+from keelfs.raft.peer import peer_wire as wire
+from keelfs.raft.peer.peer_wire import WireError, decode, encode
 
 UUID = "0b7b2a54-5a2b-4a10-8f6c-6f2a0d3a7a11"
 UUID_HEX = UUID.encode().hex()

@@ -9,7 +9,8 @@ import inspect
 import re
 import sys
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from types import FrameType
+from typing import Any
 
 import pysyncobj.syncobj
 import pysyncobj.transport
@@ -19,16 +20,13 @@ from pysyncobj import SyncObj
 from pysyncobj.journal import Journal as UpstreamJournal
 from pysyncobj.transport import Transport
 
-from raft.consensus import membership as members
-from raft.consensus.messages import Append
-from raft.consensus.node import RaftNode
-from raft.consensus.private import FIELDS, HARMLESS, PRIVATE, VERSION, Private, table
-from raft.consensus.upstream import CANDIDATE, FOLLOWER, LEADER, Port, Upstream
-from raft.log.journal import Journal
-from raft.log.wal import PAYLOAD_MAX
-
-if TYPE_CHECKING:
-    from types import FrameType
+from keelfs.raft.consensus import membership as members
+from keelfs.raft.consensus.messages import Append
+from keelfs.raft.consensus.node import RaftNode
+from keelfs.raft.consensus.private import FIELDS, HARMLESS, PRIVATE, VERSION, Private, table
+from keelfs.raft.consensus.upstream import CANDIDATE, FOLLOWER, LEADER, Port, Upstream
+from keelfs.raft.log.journal import Journal
+from keelfs.raft.log.wal import PAYLOAD_MAX
 
 ROOT = Path(__file__).resolve().parents[2]
 CLASSES = {"SyncObj": SyncObj, "Journal": UpstreamJournal, "Transport": Transport}
@@ -171,7 +169,7 @@ def _a_full_life() -> None:
 
 def test_the_document_shows_the_table() -> None:
     text = (ROOT / "docs" / "internals/raft.md").read_text()
-    assert table() in text, "docs/internals/raft.md: put in what `python -m raft.consensus.private` prints"
+    assert table() in text, "docs/internals/raft.md: put in what `python -m keelfs.raft.consensus.private` prints"
 
 
 def test_the_document_has_every_hazard_with_its_tests() -> None:

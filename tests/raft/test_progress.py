@@ -6,8 +6,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from raft.consensus.progress import Progress
-from raft.consensus.timing import Flow
+from keelfs.raft.consensus.progress import Progress
+from keelfs.raft.consensus.timing import Flow
 
 FLOW = Flow(inflight_messages=4, inflight_bytes=1000)
 

@@ -5,9 +5,9 @@ from __future__ import annotations
 import pytest
 from node_harness import TIMING, UNBATCHED, Lab, following, leading
 
-from raft.consensus.messages import Append, AppendReply, ReadIndex, ReadIndexReply
-from raft.consensus.reads import ROUNDS_MAX, Reads
-from raft.errors import NotLeader
+from keelfs.raft.consensus.messages import Append, AppendReply, ReadIndex, ReadIndexReply
+from keelfs.raft.consensus.reads import ROUNDS_MAX, Reads
+from keelfs.raft.errors import NotLeader
 
 # -- rounds ----------------------------------------------------------------------------------------------------------------
 

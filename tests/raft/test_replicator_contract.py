@@ -5,27 +5,24 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import errno
-from typing import TYPE_CHECKING, Any
+from collections.abc import AsyncIterator, Callable
+from pathlib import Path
+from typing import Any
 
 import pytest
 
-from raft.cluster import ClusterOptions, ClusterReplicator
-from raft.consensus.membership import Member
-from raft.errors import NotLeader, Refused, Stopped
-from raft.local import LocalReplicator
-from raft.log.disk import RealDisk
-from raft.log.identity import load_or_create
-from raft.log.record import PAYLOAD_MAX
-from raft.log.sync_policy import AdaptivePolicy, FixedPolicy
-from raft.offline.founding import found_cluster
+from keelfs.raft.api import Replicator, StateMachine
+from keelfs.raft.cluster import ClusterOptions, ClusterReplicator
+from keelfs.raft.consensus.membership import Member
+from keelfs.raft.errors import NotLeader, Refused, Stopped
+from keelfs.raft.local import LocalReplicator
+from keelfs.raft.log.disk import RealDisk
+from keelfs.raft.log.identity import load_or_create
+from keelfs.raft.log.record import PAYLOAD_MAX
+from keelfs.raft.log.sync_policy import AdaptivePolicy, FixedPolicy
+from keelfs.raft.offline.founding import found_cluster
 
-if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Callable
-    from pathlib import Path
-
-    from raft.api import Replicator, StateMachine
-
-    Make = Callable[[Path, StateMachine], Replicator]
+Make = Callable[[Path, StateMachine], Replicator]
 
 
 def cluster_of_one(path: Path, state: StateMachine) -> Replicator:

@@ -4,15 +4,17 @@ from __future__ import annotations
 
 import errno
 import random
+from collections.abc import Iterator
 from dataclasses import replace
-from typing import TYPE_CHECKING
+from pathlib import Path
 
 import pytest
 from faulty_disk import Fault, FaultyDisk, PowerLoss
 
-from raft.consensus.membership import Member, Membership
-from raft.log.disk import RealDisk
-from raft.snapshot.snapshot_file import (
+from keelfs.raft.consensus.membership import Member, Membership
+from keelfs.raft.consensus.messages import SnapshotMeta
+from keelfs.raft.log.disk import Disk, RealDisk
+from keelfs.raft.snapshot.snapshot_file import (
     CHUNK_MAX,
     FILE_MAX,
     PIECE_MAX,
@@ -25,13 +27,6 @@ from raft.snapshot.snapshot_file import (
     sweep,
     write,
 )
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-    from pathlib import Path
-
-    from raft.consensus.messages import SnapshotMeta
-    from raft.log.disk import Disk
 
 MEMBERS = tuple(
     Member(f"n{n}", f"00000000-0000-4000-8000-00000000000{n}", f"10.0.0.{n}:1", f"10.0.0.{n}:2", f"10.0.0.{n}:3", n < 3)

@@ -6,10 +6,10 @@ import pytest
 from faulty_disk import FaultyDisk
 from node_harness import Lab, leading
 
-from raft.consensus.messages import Diverged, StateReport
-from raft.consensus.state_reports import KEPT, StateReports
-from raft.errors import LogCorrupt, StateWrong
-from raft.offline import quarantine
+from keelfs.raft.consensus.messages import Diverged, StateReport
+from keelfs.raft.consensus.state_reports import KEPT, StateReports
+from keelfs.raft.errors import LogCorrupt, StateWrong
+from keelfs.raft.offline import quarantine
 
 THREE = frozenset({"n1", "n2", "n3"})
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from raft.log.sync_policy import AdaptivePolicy, FixedPolicy
+from keelfs.raft.log.sync_policy import AdaptivePolicy, FixedPolicy
 
 FAST, SLOW = 0.0002, 0.005
 

@@ -4,19 +4,16 @@ from __future__ import annotations
 
 import errno
 import random
-from typing import TYPE_CHECKING
+from pathlib import Path
 
 import pytest
 from faulty_disk import Fault, FaultyDisk, InlineHousekeeper, PowerLoss
 
-from raft.errors import LogCorrupt, Refused, Stopped
-from raft.log.disk import RealDisk
-from raft.log.record import PAYLOAD_MAX, Entry, record_size
-from raft.log.segment import FIRST_RECORD
-from raft.log.wal import Wal, WalOptions
-
-if TYPE_CHECKING:
-    from pathlib import Path
+from keelfs.raft.errors import LogCorrupt, Refused, Stopped
+from keelfs.raft.log.disk import RealDisk
+from keelfs.raft.log.record import PAYLOAD_MAX, Entry, record_size
+from keelfs.raft.log.segment import FIRST_RECORD
+from keelfs.raft.log.wal import Wal, WalOptions
 
 DIRECTORY = "/wal"
 SMALL = WalOptions(segment_bytes=FIRST_RECORD + 512, first_segment_bytes=FIRST_RECORD + 512)

@@ -2,19 +2,16 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from collections.abc import Iterable
 
 import google_crc32c
 import pytest
 from faulty_disk import FaultyDisk, InlineHousekeeper, MemoryFile
 
-from raft.errors import LogCorrupt
-from raft.log.record import HEADER_SIZE, Entry, encode_batch
-from raft.log.segment import FIRST_RECORD, SegmentHeader
-from raft.log.wal import Wal, WalOptions
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable
+from keelfs.raft.errors import LogCorrupt
+from keelfs.raft.log.record import HEADER_SIZE, Entry, encode_batch
+from keelfs.raft.log.segment import FIRST_RECORD, SegmentHeader
+from keelfs.raft.log.wal import Wal, WalOptions
 
 DIRECTORY = "/wal"
 OPTIONS = WalOptions(segment_bytes=FIRST_RECORD + 160, first_segment_bytes=FIRST_RECORD + 160)

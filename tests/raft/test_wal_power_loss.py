@@ -13,10 +13,10 @@ from dataclasses import dataclass, field
 import pytest
 from faulty_disk import Fault, FaultyDisk, InlineHousekeeper, PowerLoss
 
-from raft.errors import Refused, Stopped
-from raft.log.record import Entry
-from raft.log.segment import FIRST_RECORD
-from raft.log.wal import Wal, WalOptions
+from keelfs.raft.errors import Refused, Stopped
+from keelfs.raft.log.record import Entry
+from keelfs.raft.log.segment import FIRST_RECORD
+from keelfs.raft.log.wal import Wal, WalOptions
 
 DIRECTORY = "/wal"
 OPTIONS = WalOptions(segment_bytes=FIRST_RECORD + 2048, first_segment_bytes=FIRST_RECORD + 1024)

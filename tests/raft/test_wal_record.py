@@ -8,7 +8,7 @@ import google_crc32c
 from hypothesis import given
 from hypothesis import strategies as st
 
-from raft.log.record import (
+from keelfs.raft.log.record import (
     ALIGNMENT,
     HEADER_SIZE,
     KINDS,
@@ -20,7 +20,7 @@ from raft.log.record import (
     record_size,
     run_of_records,
 )
-from raft.log.segment import SegmentHeader
+from keelfs.raft.log.segment import SegmentHeader
 
 TAGS = st.integers(1, 2**32 - 1)
 PAYLOADS = st.lists(st.binary(max_size=80), min_size=1, max_size=8)

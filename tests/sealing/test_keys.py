@@ -17,25 +17,25 @@ from unittest import mock
 import grpc
 import pytest
 
-from fuseclient.errors import ClientError, FsError
-from fuseclient.keys.encryption import Encryption
-from fuseclient.keys.key_source import KeySource, KeyUnusable, key_id
-from fuseclient.keys.keyring import Keyring
-from fuseclient.objects.block import BlockCorrupt, BlockId
-from fuseclient.objects.layout import ObjectNames, Origin
-from fuseclient.session.id_ranges import SLICES, IdRanges
-from fuseclient.volume_settings import VolumeSettings
-from keelfs.commands import compact
-from keelfs.settings import Settings
-from keelfs.volume import compaction
-from metaserver.core.data import sealing
-from metaserver.core.entry import Item, LeaseIds, SetVolume
-from metaserver.leader.writes import Writes
-from metaserver.settings import with_sealing_of
-from metaserver.store.layered import LayeredStore
-from protos import admin_pb2
-from protos import meta_pb2 as pb
-from protos.client_stream import Disconnected
+from keelfs.admin.volume import compaction
+from keelfs.base.errors import ClientError, FsError
+from keelfs.cli.commands import compact
+from keelfs.client.data.keyring import Keyring
+from keelfs.client.session.id_ranges import SLICES, IdRanges
+from keelfs.config.settings import Settings
+from keelfs.core.data import sealing
+from keelfs.core.entry import Item, LeaseIds, SetVolume
+from keelfs.metaserver.leader.writes import Writes
+from keelfs.metaserver.settings import with_sealing_of
+from keelfs.metaserver.store.layered import LayeredStore
+from keelfs.objects.block import BlockCorrupt, BlockId
+from keelfs.objects.encryption import Encryption
+from keelfs.objects.key_source import KeySource, KeyUnusable, key_id
+from keelfs.objects.layout import ObjectNames, Origin
+from keelfs.objects.volume_settings import VolumeSettings
+from keelfs.protocol.client_stream import Disconnected
+from keelfs.protos import admin_pb2
+from keelfs.protos import meta_pb2 as pb
 from tests.cluster import keelfs
 from tests.metaserver.stream_peer import ino_of, serving
 
@@ -308,7 +308,7 @@ async def test_a_change_waits_for_the_format_and_keeps_old_clients_out(tmp_path:
 def test_a_process_with_a_key_leaves_no_core_file(tmp_path: Path) -> None:
     program = """if True:
         import os, resource, sys
-        from fuseclient.keys.key_source import forbid_core_dumps
+        from keelfs.objects.key_source import forbid_core_dumps
         resource.setrlimit(resource.RLIMIT_CORE, (1 << 20, 1 << 20))
         if sys.argv[2] == "key":
             resource.setrlimit = lambda *_: None  # as for a program in core_pattern

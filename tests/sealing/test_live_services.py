@@ -7,9 +7,9 @@ import json
 import os
 import subprocess
 import threading
+from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 import pytest
 
@@ -20,9 +20,6 @@ from tests.kubernetes.harness.programs import CACHE
 from tests.sealing.test_live_volumes import MARKER, any_has, marked
 from tests.takeover.held import Held
 from tests.waiting import wait_for
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
 
 pytestmark = [pytest.mark.soak, pytest.mark.leases]
 

@@ -11,24 +11,22 @@ import os
 import random
 import resource
 import signal
+from collections.abc import Iterator
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import pytest
 
-from fuseclient.objects import block
-from fuseclient.objects.layout import ObjectNames
-from fuseclient.objects.stores import open_store
-from protos import dump_frames
+from keelfs.objects import block
+from keelfs.objects.layout import ObjectNames
+from keelfs.objects.stores import open_store
+from keelfs.protos import dump_frames
 from tests.access.strict_s3 import strict_s3
 from tests.cluster import Cluster, Process
 from tests.integration.object_servers import CREDENTIALS
 from tests.sealing.test_sealed_blocks import with_checksums
 from tests.takeover.held import Held, children
 from tests.waiting import wait_for
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
 
 MARKER = b"marker-7f3a9c1e-plaintext"
 MIB = 1 << 20

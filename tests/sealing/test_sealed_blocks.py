@@ -13,12 +13,12 @@ import zstandard
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 from cryptography.hazmat.primitives.keywrap import aes_key_unwrap
 
-from fuseclient.objects import block
-from fuseclient.objects.block import SEGMENT_BYTES, BlockCorrupt, BlockId
-from fuseclient.objects.codec import Codec
-from fuseclient.objects.compression import Compression, decompress
-from fuseclient.objects.copying import Outcome, Pace, copy_block
-from fuseclient.objects.inventory import Inventory
+from keelfs.objects import block
+from keelfs.objects.block import SEGMENT_BYTES, BlockCorrupt, BlockId
+from keelfs.objects.codec import Codec
+from keelfs.objects.compression import Compression, decompress
+from keelfs.objects.copying import Outcome, Pace, copy_block
+from keelfs.objects.inventory import Inventory
 from tests.contracts.memory_store import MemoryStore
 
 KEY = bytes(range(32))

@@ -10,7 +10,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from raft.errors import NotLeader, ReplicationError
+from keelfs.raft.errors import NotLeader, ReplicationError
 from tests.sim.history import Call
 from tests.sim.kv import Command, Op
 from tests.sim.setting import Answer, Attempt, Change

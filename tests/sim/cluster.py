@@ -2,11 +2,9 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
-
-from raft.consensus.membership import Membership
-from raft.consensus.node import RaftNode
-from raft.consensus.upstream import LEADER
+from keelfs.raft.consensus.membership import Membership
+from keelfs.raft.consensus.node import RaftNode
+from keelfs.raft.consensus.upstream import LEADER
 from tests.raft.faulty_disk import Fault
 from tests.sim import history
 from tests.sim.clients import Admin, Client
@@ -14,12 +12,10 @@ from tests.sim.history import Call
 from tests.sim.kv import Command, Op
 from tests.sim.laws import Laws
 from tests.sim.network import CALM, Network
+from tests.sim.process import Process
 from tests.sim.seat import Seat
 from tests.sim.setting import Answer, Attempt, Setting, Tuning
 from tests.sim.world import Violation, World
-
-if TYPE_CHECKING:
-    from tests.sim.process import Process
 
 SETTLE_S = 20.0  # within which a healed cluster must work again, and agree
 

@@ -3,12 +3,9 @@
 from __future__ import annotations
 
 import errno
-from typing import TYPE_CHECKING
+import random
 
 from tests.raft.faulty_disk import Fault, FaultyDisk
-
-if TYPE_CHECKING:
-    import random
 
 
 class SimDisk(FaultyDisk):

@@ -7,19 +7,15 @@ never more: what is on a majority counts as safe, and no promise outlives a majo
 from __future__ import annotations
 
 import random
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
-from typing import TYPE_CHECKING
 
-from raft.consensus import membership as members
+from keelfs.raft.consensus import membership as members
 from tests.raft.faulty_disk import Fault
+from tests.sim.cluster import Cluster
 from tests.sim.network import Weather
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Sequence
-
-    from tests.sim.cluster import Cluster
-    from tests.sim.seat import Seat
-    from tests.sim.setting import Answer
+from tests.sim.seat import Seat
+from tests.sim.setting import Answer
 
 
 @dataclass(frozen=True, slots=True)

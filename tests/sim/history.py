@@ -8,13 +8,10 @@ never.
 from __future__ import annotations
 
 from collections import defaultdict
+from collections.abc import Iterable
 from dataclasses import dataclass
-from typing import TYPE_CHECKING
 
 from tests.sim.kv import Op, Value, initial, step
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable
 
 NEVER = float("inf")
 

@@ -14,18 +14,14 @@ Durability is checked against what the simulated disks would give back, not agai
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING
 
+from keelfs.raft.consensus.membership import Membership
+from keelfs.raft.log.journal import Journal
+from keelfs.raft.log.record import Entry
+from tests.sim.kv import Command, Value
 from tests.sim.world import Violation
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
-
-    from raft.consensus.membership import Membership
-    from raft.log.journal import Journal
-    from raft.log.record import Entry
-    from tests.sim.kv import Command, Value
 
 
 @dataclass(slots=True)

@@ -9,18 +9,14 @@ next connection: no answer may be believed just because it comes.
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from dataclasses import dataclass, field
 from itertools import combinations
-from typing import TYPE_CHECKING
 
+from keelfs.raft.consensus.messages import Message
 from tests.raft.faulty_disk import PowerLoss
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from raft.consensus.messages import Message
-    from tests.sim.process import Process
-    from tests.sim.world import World
+from tests.sim.process import Process
+from tests.sim.world import World
 
 KEEPALIVE_S = 1.5
 RECONNECT_S = (0.02, 0.4)

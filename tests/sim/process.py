@@ -13,15 +13,15 @@ import struct
 from hashlib import blake2b
 from typing import TYPE_CHECKING, Any, cast
 
-from raft.consensus import membership as members
-from raft.consensus.messages import Append, AppendReply
-from raft.consensus.node import SnapshotMeta
-from raft.errors import ReplicationError, Stopped
-from raft.log.identity import Identity
-from raft.log.record import DATA
-from raft.peer.peer_admission import Circumstances, belongs, judge, memory_of
-from raft.peer.peer_book import PeerBook
-from raft.peer.peer_wire import Hello
+from keelfs.raft.consensus import membership as members
+from keelfs.raft.consensus.messages import Append, AppendReply
+from keelfs.raft.consensus.node import SnapshotMeta
+from keelfs.raft.errors import ReplicationError, Stopped
+from keelfs.raft.log.identity import Identity
+from keelfs.raft.log.record import DATA
+from keelfs.raft.peer.peer_admission import Circumstances, belongs, judge, memory_of
+from keelfs.raft.peer.peer_book import PeerBook
+from keelfs.raft.peer.peer_wire import Hello
 from tests.raft.faulty_disk import InlineHousekeeper, PowerLoss
 from tests.sim import kv
 from tests.sim.setting import CLUSTER_ID, DIRECTORY, Attempt, Change
@@ -31,9 +31,9 @@ from tests.sim.world import Violation
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
-    from raft.consensus.membership import Membership
-    from raft.consensus.messages import Message
-    from raft.log.record import Entry
+    from keelfs.raft.consensus.membership import Membership
+    from keelfs.raft.consensus.messages import Message
+    from keelfs.raft.log.record import Entry
     from tests.sim.seat import Seat
 
 TICK_MAX_S = 0.5  # a timer never sleeps longer, whatever the clock says

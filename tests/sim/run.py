@@ -2,17 +2,14 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from tests.sim import faults
 from tests.sim.cluster import Cluster
+from tests.sim.faults import Planned
 from tests.sim.world import World
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
-
-    from tests.sim.faults import Planned
 
 
 @dataclass

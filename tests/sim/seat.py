@@ -8,22 +8,18 @@ from __future__ import annotations
 
 import uuid
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING
 
-from raft.consensus.membership import Member, Membership
-from raft.errors import LogCorrupt, ReplicationError
-from raft.log.base import Base, BaseFile
-from raft.log.reserve import Reserve
-from raft.offline.founding import join_cluster
+from keelfs.raft.consensus.membership import Member, Membership
+from keelfs.raft.consensus.node import SnapshotMeta
+from keelfs.raft.errors import LogCorrupt, ReplicationError
+from keelfs.raft.log.base import Base, BaseFile
+from keelfs.raft.log.reserve import Reserve
+from keelfs.raft.offline.founding import join_cluster
 from tests.raft.faulty_disk import PowerLoss
 from tests.sim.disk import SimDisk
 from tests.sim.process import Process
-from tests.sim.setting import CLUSTER_ID, DIRECTORY
+from tests.sim.setting import CLUSTER_ID, DIRECTORY, Setting
 from tests.sim.world import Violation
-
-if TYPE_CHECKING:
-    from raft.consensus.node import SnapshotMeta
-    from tests.sim.setting import Setting
 
 
 @dataclass(eq=False)

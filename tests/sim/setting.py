@@ -7,17 +7,17 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Final
 
-from raft.consensus.node import RaftNode
-from raft.consensus.timing import Flow, Timing
-from raft.errors import ReplicationError
-from raft.log.journal import Journal, JournalOptions
-from raft.log.segment import FIRST_RECORD
-from raft.log.wal import WalOptions
+from keelfs.raft.consensus.node import RaftNode
+from keelfs.raft.consensus.timing import Flow, Timing
+from keelfs.raft.errors import ReplicationError
+from keelfs.raft.log.journal import Journal, JournalOptions
+from keelfs.raft.log.segment import FIRST_RECORD
+from keelfs.raft.log.wal import WalOptions
 from tests.sim.kv import Command, Machine, Op, Value
 from tests.sim.world import Violation
 
 if TYPE_CHECKING:
-    from raft.consensus.membership import Membership
+    from keelfs.raft.consensus.membership import Membership
     from tests.sim.laws import Laws
     from tests.sim.network import Network
     from tests.sim.world import World

@@ -6,27 +6,23 @@ Each mutant is one of the mistakes that the hazards are about. If one goes by, t
 from __future__ import annotations
 
 import logging
+from collections.abc import Iterator, Sequence
 from dataclasses import replace
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import pytest
 
-from raft.consensus import membership as members
-from raft.consensus.messages import AppendReply, SnapshotPiece
-from raft.consensus.node import RaftNode
-from raft.consensus.upstream import LEADER
-from raft.log.hard_state import HardState
-from raft.log.journal import Journal
+from keelfs.raft.consensus import membership as members
+from keelfs.raft.consensus.messages import Append, AppendReply, Message, SnapshotPiece
+from keelfs.raft.consensus.node import RaftNode
+from keelfs.raft.consensus.upstream import LEADER
+from keelfs.raft.errors import ReplicationError
+from keelfs.raft.log.hard_state import HardState
+from keelfs.raft.log.journal import Journal
 from tests.sim.kv import Machine, Op
 from tests.sim.run import run_seed
 from tests.sim.test_sim_hazards import figure_8, ghosts, started
 from tests.sim.world import Violation
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator, Sequence
-
-    from raft.consensus.messages import Append, Message
-    from raft.errors import ReplicationError
 
 SEEDS = 200
 

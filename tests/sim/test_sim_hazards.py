@@ -7,25 +7,21 @@ all members agree, and what clients saw has an explanation. docs/internals/raft.
 from __future__ import annotations
 
 import logging
+from collections.abc import Iterator
 from dataclasses import replace
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import pytest
 
-from raft.consensus import membership as members
-from raft.consensus.messages import Append, AppendReply, SnapshotPiece
-from raft.consensus.upstream import LEADER
-from raft.errors import NotLeader, OutcomeUnknown, Refused, ReplicationError
+from keelfs.raft.consensus import membership as members
+from keelfs.raft.consensus.messages import Append, AppendReply, Message, SnapshotPiece
+from keelfs.raft.consensus.upstream import LEADER
+from keelfs.raft.errors import NotLeader, OutcomeUnknown, Refused, ReplicationError
 from tests.raft.faulty_disk import Fault
 from tests.sim.cluster import Cluster
 from tests.sim.kv import Op
 from tests.sim.setting import DIRECTORY, Answer
 from tests.sim.world import Violation, World
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from raft.consensus.messages import Message
 
 ADD = Op("add", "n0", "1")
 READ = Op("read", "n0")

@@ -4,16 +4,12 @@ mutant.
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from collections.abc import Sequence
 
-from raft.log.journal import Journal
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
-
-    from raft.consensus.membership import Membership
-    from raft.log.record import Entry
-    from tests.sim.laws import Laws
+from keelfs.raft.consensus.membership import Membership
+from keelfs.raft.log.journal import Journal
+from keelfs.raft.log.record import Entry
+from tests.sim.laws import Laws
 
 
 class WatchedJournal(Journal):

@@ -9,21 +9,17 @@ import os
 import signal
 import subprocess
 import sys
+from collections.abc import Iterator
 from pathlib import Path
-from typing import TYPE_CHECKING
 
-from fuseclient.takeover import records
-from fuseclient.takeover.journal import JOURNAL_FILE
-from fuseclient.takeover.slots import Damaged, Slots
-from fuseclient.takeover.status import State, Status, read_status
-from keelfs.mounting.mounted import MountRecord
+from keelfs.config.mounted import MountRecord
+from keelfs.fuseclient.takeover import records
+from keelfs.fuseclient.takeover.journal import JOURNAL_FILE
+from keelfs.fuseclient.takeover.slots import Damaged, Slots
+from keelfs.fuseclient.takeover.status import State, Status, read_status
+from tests.cluster import Cluster
 from tests.takeover import mortal
 from tests.waiting import wait_for
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from tests.cluster import Cluster
 
 
 def children(pid: int) -> list[int]:

@@ -14,25 +14,23 @@ import mmap
 import os
 import signal
 import sys
-from typing import TYPE_CHECKING, Any, Final
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
+from collections.abc import Callable
+from typing import Any, Final
 
 POISON: Final = "poison"
 OLD_KERNEL: Final = "KEEL_TEST_OLD_KERNEL"
 
 
 def main() -> None:
-    import fuseclient.mount
-    import keelfs.main
-    from fuseclient.files.namespace import Namespace
-    from fuseclient.kernel import loop
-    from fuseclient.kernel.negotiation import WANTED
-    from fuseclient.kernel.protocol import InitFlag
-    from fuseclient.takeover.driver import RecordingDriver
-    from fuseclient.takeover.slots import Slots
-    from protos.client_stream import ClientStream
+    import keelfs.cli.main
+    import keelfs.fuseclient.mount
+    from keelfs.client.files.namespace import Namespace
+    from keelfs.fuseclient.kernel import loop
+    from keelfs.fuseclient.kernel.negotiation import WANTED
+    from keelfs.fuseclient.kernel.protocol import InitFlag
+    from keelfs.fuseclient.takeover.driver import RecordingDriver
+    from keelfs.fuseclient.takeover.slots import Slots
+    from keelfs.protocol.client_stream import ClientStream
 
     with open(sys.argv[1], "r+b") as file:
         counters = memoryview(mmap.mmap(file.fileno(), 0)).cast("q")
@@ -53,9 +51,9 @@ def main() -> None:
     wrap(RecordingDriver, "_receive", before=step)
     wrap(Namespace, "lookup", before=poisoned)
     if os.environ.get(OLD_KERNEL):
-        vars(fuseclient.mount)["WANTED"] = WANTED & ~InitFlag.HAS_RESEND
+        vars(keelfs.fuseclient.mount)["WANTED"] = WANTED & ~InitFlag.HAS_RESEND
     sys.argv = ["keelfs", *sys.argv[5:]]
-    keelfs.main.main()
+    keelfs.cli.main.main()
 
 
 def wrap(

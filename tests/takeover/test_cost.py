@@ -7,17 +7,14 @@ import os
 import statistics
 import tempfile
 import time
+from collections.abc import Callable
 from pathlib import Path
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import pytest
 
+from tests.cluster import Cluster
 from tests.takeover.held import Held, children, mounted
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from tests.cluster import Cluster
 
 ROUNDS: Final = 3
 

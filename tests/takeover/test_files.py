@@ -11,12 +11,12 @@ from typing import Any
 
 import pytest
 
-from fuseclient.errors import ClientError
-from fuseclient.takeover import descriptors, records, slots
-from fuseclient.takeover.holder import Holder, Plan
-from fuseclient.takeover.journal import JOURNAL_FILE, open_journal
-from fuseclient.takeover.slots import Damaged, Slots
-from fuseclient.takeover.status import STATUS_FILE, State, Status, read_status, write_status
+from keelfs.base.errors import ClientError
+from keelfs.fuseclient.takeover import descriptors, records, slots
+from keelfs.fuseclient.takeover.holder import Holder, Plan
+from keelfs.fuseclient.takeover.journal import JOURNAL_FILE, open_journal
+from keelfs.fuseclient.takeover.slots import Damaged, Slots
+from keelfs.fuseclient.takeover.status import STATUS_FILE, State, Status, read_status, write_status
 
 
 def contents(path: Path) -> list[tuple[int, bytes, bytes]]:

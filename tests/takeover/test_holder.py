@@ -15,27 +15,25 @@ import sys
 import tempfile
 import threading
 import urllib.request
+from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import pytest
 
-from fuseclient.kernel import mount as kernel_mount
-from fuseclient.takeover import descriptors
-from fuseclient.takeover.driver import TRIES_MAX
-from fuseclient.takeover.status import State
 from jepsen.programs import ProgramError
-from keelfs.mounting.mounted import MountRecord
-from keelfs.node.embedded import free_port_pair
-from keelfs.settings import settings
+from keelfs.admin.node.embedded import free_port_pair
+from keelfs.config.mounted import MountRecord
+from keelfs.config.settings import settings
+from keelfs.fuseclient.kernel import mount as kernel_mount
+from keelfs.fuseclient.takeover import descriptors
+from keelfs.fuseclient.takeover.driver import TRIES_MAX
+from keelfs.fuseclient.takeover.status import State
 from tests.cluster import Cluster, Process
 from tests.takeover import mortal
 from tests.takeover.held import Held, Mortal, children, mounted
 from tests.waiting import DEADLINE_S, wait_for
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
 
 NOBODY: Final = 54321
 
@@ -98,7 +96,7 @@ def test_upgrade_and_a_release_that_does_not_start(cluster: Cluster, monkeypatch
         with mounted(mount), unsaved(mount):
             first = mount.holder
             # It starts, takes the mount, resumes the session, and fails only then.
-            broken = "import fuseclient.takeover.worker as worker\nworker.recover = None\n"
+            broken = "import keelfs.fuseclient.takeover.worker as worker\nworker.recover = None\n"
             (installed / "sitecustomize.py").write_text(broken)
             refused = cluster.keelfs("upgrade", mount.path, check=False)
             assert "the old one still serves" in refused.stderr

@@ -7,21 +7,18 @@ import fcntl
 import itertools
 import os
 import random
-from typing import TYPE_CHECKING, Final
+from collections.abc import Callable, Iterator
+from pathlib import Path
+from typing import Final
 
 import pytest
 
+from tests.cluster import Cluster
 from tests.takeover.held import Mortal, mounted, require_clean
 from tests.waiting import wait_for
 
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
-    from pathlib import Path
-
-    from tests.cluster import Cluster
-
-    #: Gets a new directory, and the same on another mount. It prepares, yields, makes the calls, yields, and checks.
-    Case = Callable[[Path, Path], Iterator[None]]
+#: Gets a new directory, and the same on another mount. It prepares, yields, makes the calls, yields, and checks.
+Case = Callable[[Path, Path], Iterator[None]]
 
 SMALL, PACKED, LARGE = (random.Random(size).randbytes(size) for size in (100, 20_000, 1_200_000))
 

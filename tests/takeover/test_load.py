@@ -11,18 +11,16 @@ import subprocess
 import sys
 import threading
 import time
+from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import pytest
 
 from tests.cluster import Cluster
 from tests.integration import crash_model
 from tests.takeover.held import Held, mounted, require_clean
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
 
 ROOT: Final = Path(__file__).parents[2]
 THREADS: Final = 2
@@ -67,7 +65,7 @@ class Programs:
 
     def git(self) -> None:
         source, clone = self.local / "source", self.here / "clone"
-        shutil.copytree(ROOT / "fuseclient" / "data", source)
+        shutil.copytree(ROOT / "keelfs/client/data", source)
         run(f"cd {source}; git init -q; git add .; git -c user.name=a -c user.email=a@b commit -qm a", self.here)
         while not self.stop.is_set():
             run(f"git clone -q --no-local {source} {clone}; git -C {clone} fsck; diff -rx .git {source} {clone}", self.here)

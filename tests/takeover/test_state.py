@@ -8,19 +8,16 @@ import fcntl
 import mmap
 import os
 import signal
+from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
-from typing import TYPE_CHECKING
+from pathlib import Path
 
 import pytest
 
-from fuseclient.takeover.driver import TRIES_MAX
+from keelfs.fuseclient.takeover.driver import TRIES_MAX
 from tests.cluster import Cluster
 from tests.takeover.held import Held, children, mounted, require_clean
 from tests.waiting import wait_for
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-    from pathlib import Path
 
 
 @pytest.fixture(scope="module")

@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import tempfile
+from collections.abc import Iterator
 from contextlib import closing
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 import pytest
 
@@ -13,9 +13,6 @@ from tests.integration.object_servers import CREDENTIALS, KEY, SECRET, Processes
 from tests.integration.test_store_credentials import Gate
 from tests.kubernetes.harness import programs
 from tests.transfer.lake import Lake
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
 
 
 @pytest.fixture(scope="session", params=["moto", pytest.param("minio", marks=pytest.mark.soak)])

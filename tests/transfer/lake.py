@@ -6,7 +6,7 @@ import uuid
 from contextlib import closing
 from typing import TYPE_CHECKING
 
-from fuseclient.objects.s3 import Bucket, connect
+from keelfs.objects.s3 import Bucket, connect
 from tests.integration.object_servers import CREDENTIALS
 
 if TYPE_CHECKING:

@@ -3,29 +3,25 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Callable, Iterator
 from contextlib import closing
 from dataclasses import replace
-from typing import TYPE_CHECKING, Any
+from pathlib import Path
+from typing import Any
 
 import pytest
 
-from fuseclient.keys.encryption import Encryption
-from fuseclient.objects.foreign.bucket import ForeignBucket
-from fuseclient.objects.s3 import Bucket
-from fuseclient.objects.volume_store import VolumeStore
-from fuseclient.volume_settings import DataAccess, VolumeSettings
+from keelfs.objects.encryption import Encryption
+from keelfs.objects.foreign.bucket import ForeignBucket
+from keelfs.objects.s3 import Bucket
+from keelfs.objects.volume_settings import DataAccess, VolumeSettings
+from keelfs.objects.volume_store import VolumeStore
 from keelfs.transfer.in_place import InPlace, Pinned
 from keelfs.transfer.parallel import Threads
-from tests.transfer.lake import MIB
+from tests.integration.test_store_credentials import Gate
+from tests.transfer.lake import MIB, Lake
 
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
-    from pathlib import Path
-
-    from tests.integration.test_store_credentials import Gate
-    from tests.transfer.lake import Lake
-
-    Decide = Callable[..., Pinned | str]
+Decide = Callable[..., Pinned | str]
 
 DATA = b"x" * MIB
 

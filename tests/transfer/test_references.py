@@ -5,35 +5,31 @@ from __future__ import annotations
 import asyncio
 import errno
 import os
+from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from dataclasses import replace
-from typing import TYPE_CHECKING, Any
+from pathlib import Path
+from typing import Any
 
 import pytest
 
-from fuseclient.clock import LoopClock
-from fuseclient.data.block_source import BlockSource
-from fuseclient.data.memory import BlockMemory, BlockRef
-from fuseclient.data.settings import DataSettings
-from fuseclient.errors import FsError
-from fuseclient.objects import block
-from fuseclient.objects.block import SEGMENT_BYTES, BlockCorrupt, BlockId
-from fuseclient.objects.codec import Codec
-from fuseclient.objects.foreign import reference
-from fuseclient.objects.foreign.reference import Reference
-from fuseclient.objects.layout import object_key
-from fuseclient.objects.object_store import ObjectDenied, ObjectMissing, ObjectStoreError
-from fuseclient.objects.volume_store import VolumeStore
-from fuseclient.volume_settings import VolumeSettings
-from tests.transfer.lake import MIB
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-    from pathlib import Path
-
-    from tests.integration.test_store_credentials import Gate
-    from tests.transfer.lake import Lake
+from keelfs.base.clock import LoopClock
+from keelfs.base.errors import FsError
+from keelfs.client.data.block_source import BlockSource
+from keelfs.client.data.memory import BlockMemory, BlockRef
+from keelfs.client.data.settings import DataSettings
+from keelfs.objects import block
+from keelfs.objects.block import SEGMENT_BYTES, BlockCorrupt, BlockId
+from keelfs.objects.codec import Codec
+from keelfs.objects.foreign import reference
+from keelfs.objects.foreign.reference import Reference
+from keelfs.objects.layout import object_key
+from keelfs.objects.object_store import ObjectDenied, ObjectMissing, ObjectStoreError
+from keelfs.objects.volume_settings import VolumeSettings
+from keelfs.objects.volume_store import VolumeStore
+from tests.integration.test_store_credentials import Gate
+from tests.transfer.lake import MIB, Lake
 
 BLOCK = BlockId("uuid", 7, 0, MIB)
 KEY = object_key("v", 7, 0, MIB)

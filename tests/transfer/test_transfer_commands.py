@@ -8,27 +8,23 @@ import os
 import random
 import signal
 import threading
+from collections.abc import Callable, Iterator
 from contextlib import closing, contextmanager
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from http.server import BaseHTTPRequestHandler
+from pathlib import Path
+from typing import Any
 
 import pytest
 
-from fuseclient.objects.block import REFERENCE_BYTES
+from keelfs.objects.block import REFERENCE_BYTES
 from tests.cluster import Cluster, keelfs
 from tests.integration.object_servers import CREDENTIALS
+from tests.integration.test_store_credentials import Gate
 from tests.keelfs.test_cli_kinds_of_files import KINDS
 from tests.transfer.lake import MIB, Lake
 from tests.waiting import DEADLINE_S, wait_for
-from tests.zygote import zygote
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
-    from http.server import BaseHTTPRequestHandler
-    from pathlib import Path
-
-    from tests.integration.test_store_credentials import Gate
-    from tests.zygote import Child
+from tests.zygote import Child, zygote
 
 LARGE = random.Random(1).randbytes(8 * MIB + 5)  # two parts, three blocks
 MEDIUM = LARGE[: MIB + 5]

@@ -15,18 +15,18 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from fuseclient.errors import FsError
-from fuseclient.objects.foreign.bucket import Foreign, ForeignBucket
-from fuseclient.objects.layout import Origin
-from fuseclient.objects.s3 import Bucket
-from fuseclient.volume_settings import VolumeSettings
+from keelfs.base.errors import FsError
+from keelfs.core.data import sources
+from keelfs.core.entry import SetVolume
+from keelfs.objects.foreign.bucket import Foreign, ForeignBucket
+from keelfs.objects.layout import Origin
+from keelfs.objects.s3 import Bucket
+from keelfs.objects.volume_settings import VolumeSettings
 from keelfs.transfer import importing
 from keelfs.transfer.keys import Clashes, key_of, names_of, own_prefixes
 from keelfs.transfer.parallel import Threads, tasks
 from keelfs.transfer.report import FAILURES_KEPT, Outcome, Report, Skipped, TransferOptions
 from keelfs.transfer.tree import Tree
-from metaserver.core.data import sources
-from metaserver.core.entry import SetVolume
 from tests.core.core_world import World
 
 
@@ -128,7 +128,7 @@ def test_parts_without_an_etag_must_be_from_one_upload(seconds: tuple[int, ...],
         for at, second in enumerate(seconds)
     ]
     tree.find.return_value = None
-    with mock.patch("fuseclient.objects.foreign.bucket.connect", return_value=(None, client)):
+    with mock.patch("keelfs.objects.foreign.bucket.connect", return_value=(None, client)):
         bucket = ForeignBucket(Bucket.of("s3://lake"))
     no_packs, options = mock.Mock(takes=lambda size: False), TransferOptions("", "", exports=False, jobs=1, copy=True)
     with closing(Threads(1)) as threads, mock.patch.object(importing, "PART_BYTES", 1):

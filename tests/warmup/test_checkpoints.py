@@ -4,21 +4,18 @@ from __future__ import annotations
 
 import os
 import threading
-from typing import TYPE_CHECKING
+from collections.abc import Iterable
 
 import pytest
 
-from fuseclient.data.data_path import StoreDataPath
-from fuseclient.data.settings import DataSettings
-from fuseclient.errors import FsError
-from fuseclient.objects.object_store import ObjectStoreError
+from keelfs.base.errors import FsError
+from keelfs.client.data.data_path import StoreDataPath
+from keelfs.client.data.settings import DataSettings
+from keelfs.objects.object_store import ObjectStoreError
 from tests.contracts.memory_store import MemoryStore
 from tests.data.local_slices import INO, LocalSlices
 from tests.data.manual_threads import ManualClock, ManualThreads, pump, read
 from tests.waiting import DEADLINE_S, until
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable
 
 BLOCK = 1 << 16
 SETTINGS = DataSettings("vol", block_bytes=BLOCK, inline_bytes=512)

@@ -8,38 +8,34 @@ import io
 import os
 import random
 import zipfile
-from typing import TYPE_CHECKING
+from collections.abc import AsyncIterator
+from pathlib import Path
 
 import numpy as np
 import pytest
 import safetensors.numpy
 
-from fuseclient.data.block_cache import BlockCache
-from fuseclient.data.data_path import StoreDataPath
-from fuseclient.data.memory import BlockRef
-from fuseclient.data.settings import DataSettings
-from fuseclient.errors import FsError
-from fuseclient.objects.object_store import ObjectStoreError
-from fuseclient.warmup import learning, requests
-from fuseclient.warmup.blocks import Blocks
-from fuseclient.warmup.learning import Learning
-from fuseclient.warmup.loaders import DiskLoader
-from fuseclient.warmup.models import is_model
-from fuseclient.warmup.requests import Action
-from fuseclient.warmup.samples import MISSES_MIN, Survey
-from fuseclient.warmup.warmer import DiskWarmer
-from protos import meta_pb2 as pb
+from keelfs.base.errors import FsError
+from keelfs.client.data.block_cache import BlockCache
+from keelfs.client.data.data_path import StoreDataPath
+from keelfs.client.data.file_data import StoredFile
+from keelfs.client.data.memory import BlockRef
+from keelfs.client.data.settings import DataSettings
+from keelfs.client.warmup import learning, requests
+from keelfs.client.warmup.blocks import Blocks
+from keelfs.client.warmup.learning import Learning
+from keelfs.client.warmup.loaders import DiskLoader
+from keelfs.client.warmup.models import is_model
+from keelfs.client.warmup.requests import Action
+from keelfs.client.warmup.samples import MISSES_MIN, Survey
+from keelfs.client.warmup.warmer import DiskWarmer
+from keelfs.objects.object_store import ObjectStoreError
+from keelfs.protos import meta_pb2 as pb
 from tests.contracts.memory_store import MemoryStore
 from tests.data.local_slices import INO, LocalSlices
 from tests.data.manual_threads import ManualClock
 from tests.fuseclient.local_meta import ROOT
 from tests.waiting import until
-
-if TYPE_CHECKING:
-    from collections.abc import AsyncIterator
-    from pathlib import Path
-
-    from fuseclient.data.file_data import StoredFile
 
 BLOCK = 1 << 19
 SETTINGS = DataSettings("vol", block_bytes=BLOCK, inline_bytes=512)

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Final
 
 import structlog
 
-from fuseclient.errors import FsError
+from keelfs.base.errors import FsError
 from keelfs.gateway.record import CHECKSUM, META, STANDARD
 from keelfs.gateway.s3 import bucket_calls, multipart_calls, object_calls
 from keelfs.gateway.s3.body import Body

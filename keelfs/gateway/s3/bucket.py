@@ -10,21 +10,17 @@ from __future__ import annotations
 import contextlib
 import errno
 import hashlib
+from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
-from fuseclient.errors import FsError
 from keelfs.api.paths import is_directory
+from keelfs.base.errors import FsError
+from keelfs.client.cache.attr import Attr
 from keelfs.gateway import record
 from keelfs.gateway.record import ATTRIBUTE, Record
 from keelfs.gateway.s3.errors import S3Error
-from keelfs.gateway.tree import GONE, ignoring, is_name
-
-if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable, Mapping
-
-    from fuseclient.cache.attr import Attr
-    from keelfs.gateway.tree import Condition, File, Names, Tree
+from keelfs.gateway.tree import GONE, Condition, File, Names, Tree, ignoring, is_name
 
 IMPLICIT: Final = b"implicit"
 EMPTY_ETAG: Final = hashlib.md5(usedforsecurity=False).hexdigest()

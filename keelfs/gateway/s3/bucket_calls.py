@@ -6,17 +6,15 @@ import asyncio
 import base64
 import errno
 import re
-from typing import TYPE_CHECKING, Final
+from typing import Final
 from urllib.parse import quote
 
+from keelfs.client.cache.attr import Attr
+from keelfs.gateway.s3.call import Call
 from keelfs.gateway.s3.errors import S3Error
 from keelfs.gateway.s3.listing import NAMES_MAX, Page
 from keelfs.gateway.s3.request import Reply, document, elements, nested, timestamp
 from keelfs.gateway.tree import ignoring
-
-if TYPE_CHECKING:
-    from fuseclient.cache.attr import Attr
-    from keelfs.gateway.s3.call import Call
 
 PAGE_MAX: Final = 1000
 _CONFIGURATION_MAX: Final = 64 << 10

@@ -6,7 +6,7 @@ import errno
 import os
 from typing import Final
 
-from fuseclient.errors import ClientError, FsError
+from keelfs.base.errors import ClientError, FsError
 
 _CODES: Final = {
     400: (

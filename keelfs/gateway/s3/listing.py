@@ -8,17 +8,14 @@ import itertools
 import secrets
 from bisect import bisect_left
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import Final, NamedTuple
 
 from keelfs.api.paths import is_directory
+from keelfs.client.cache.attr import Attr
 from keelfs.gateway.record import record_of
+from keelfs.gateway.s3.bucket import Bucket
 from keelfs.gateway.s3.errors import S3Error
-from keelfs.gateway.tree import GONE, ignoring
-
-if TYPE_CHECKING:
-    from fuseclient.cache.attr import Attr
-    from keelfs.gateway.s3.bucket import Bucket
-    from keelfs.gateway.tree import Tree
+from keelfs.gateway.tree import GONE, Tree, ignoring
 
 NAMES_MAX: Final = 5_000_000  # of one directory
 KEPT_MAX: Final = 2_000_000  # for one access key, besides the directory that was used last

@@ -6,25 +6,20 @@ import contextlib
 import hashlib
 import re
 from itertools import pairwise
-from typing import TYPE_CHECKING, Final
+from typing import Final
 from urllib.parse import quote
+from xml.etree.ElementTree import Element
 
 from keelfs.gateway.record import CHECKSUM, Record, record_of
 from keelfs.gateway.s3.body import Digests
+from keelfs.gateway.s3.bucket import Bucket
 from keelfs.gateway.s3.bucket_calls import PAGE_MAX, shown
+from keelfs.gateway.s3.call import Call
 from keelfs.gateway.s3.errors import S3Error
 from keelfs.gateway.s3.object_calls import XML_MAX, copy_source, kept_headers, receive_into
 from keelfs.gateway.s3.request import Reply, document, elements, nested, number, parsed, timestamp
-from keelfs.gateway.s3.uploads import Part
-from keelfs.gateway.tree import GONE, ignoring
-
-if TYPE_CHECKING:
-    from xml.etree.ElementTree import Element
-
-    from keelfs.gateway.s3.bucket import Bucket
-    from keelfs.gateway.s3.call import Call
-    from keelfs.gateway.s3.uploads import Upload
-    from keelfs.gateway.tree import File
+from keelfs.gateway.s3.uploads import Part, Upload
+from keelfs.gateway.tree import GONE, File, ignoring
 
 PART_NUMBER_MAX: Final = 10_000
 PART_MIN: Final = 5 << 20

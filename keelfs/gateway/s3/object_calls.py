@@ -10,7 +10,7 @@ from email.utils import formatdate, parsedate
 from typing import TYPE_CHECKING, Final
 from urllib.parse import unquote_to_bytes
 
-from fuseclient.errors import FsError
+from keelfs.base.errors import FsError
 from keelfs.gateway.record import CHECKSUM, META, STANDARD, Record, is_value, matches, record_of
 from keelfs.gateway.s3.bucket import EMPTY_ETAG
 from keelfs.gateway.s3.errors import S3Error, translated
@@ -20,7 +20,7 @@ if TYPE_CHECKING:
     from collections.abc import Mapping
     from xml.etree.ElementTree import Element
 
-    from fuseclient.cache.attr import Attr
+    from keelfs.client.cache.attr import Attr
     from keelfs.gateway.s3.bucket import Bucket
     from keelfs.gateway.s3.call import Call
     from keelfs.gateway.tree import File

@@ -15,7 +15,7 @@ from wsgidav.error_printer import ErrorPrinter
 from wsgidav.request_resolver import RequestResolver
 from wsgidav.wsgidav_app import WsgiDAVApp
 
-from fuseclient.errors import FsError
+from keelfs.base.errors import FsError
 from keelfs.gateway.serving import respond
 from keelfs.gateway.tree import PIECE_BYTES
 from keelfs.gateway.webdav.checks import is_utf8

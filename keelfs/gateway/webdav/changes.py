@@ -6,11 +6,11 @@ import asyncio
 import errno
 from typing import TYPE_CHECKING, Final
 
-from fuseclient.errors import FsError
 from keelfs.api.paths import is_directory
+from keelfs.base.errors import FsError
 
 if TYPE_CHECKING:
-    from fuseclient.cache.attr import Attr
+    from keelfs.client.cache.attr import Attr
     from keelfs.gateway.tree import Condition, File, Names, Tree
 
 #: A JSON object with the properties that clients have set: XML by name.

@@ -3,13 +3,10 @@
 from __future__ import annotations
 
 import contextlib
-from typing import TYPE_CHECKING
+from pathlib import Path
 
-from metaserver.core import codec, keys
-from metaserver.store.lmdb_store import LmdbStore
-
-if TYPE_CHECKING:
-    from pathlib import Path
+from keelfs.core import codec, keys
+from keelfs.metaserver.store.lmdb_store import LmdbStore
 
 
 def damage(data: Path) -> None:

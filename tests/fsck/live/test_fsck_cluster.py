@@ -2,23 +2,17 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from pathlib import Path
 
 import pytest
 
-from fuseclient.errors import ClientError
-from keelfs.fsck.findings import ExitCode
-from keelfs.fsck.run import FsckOptions, run
-from keelfs.fsck.source import LiveCluster
+from keelfs.admin.fsck.findings import ExitCode, Findings
+from keelfs.admin.fsck.run import FsckOptions, run
+from keelfs.admin.fsck.source import LiveCluster
+from keelfs.base.errors import ClientError
 from tests.cluster import Cluster
 from tests.fsck.live.damage import damage
 from tests.fsck.test_fsck_corruptions import silent
-
-if TYPE_CHECKING:
-    from pathlib import Path
-
-    from keelfs.fsck.findings import Findings
-
 
 REPAIR = FsckOptions(repair=True, carry_out=True)
 

@@ -3,15 +3,13 @@
 from __future__ import annotations
 
 import json
-from typing import TYPE_CHECKING, Any
+from pathlib import Path
+from typing import Any
 
 from tests.cluster import Cluster, keelfs
 from tests.fsck.live.damage import damage
 from tests.fsck.live.writers import Writers
 from tests.waiting import wait_for
-
-if TYPE_CHECKING:
-    from pathlib import Path
 
 ROUNDS = 2
 

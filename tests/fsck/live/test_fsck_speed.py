@@ -8,19 +8,16 @@ import os
 import subprocess
 import sys
 import time
-from typing import TYPE_CHECKING
+from pathlib import Path
 
 import pytest
 
-from metaserver.core import invariants
-from metaserver.store.layered import LayeredStore
-from protos import meta_pb2 as pb
+from keelfs.core import invariants
+from keelfs.metaserver.store.layered import LayeredStore
+from keelfs.protos import meta_pb2 as pb
 from tests.cluster import Cluster, connect
 from tests.fsck import large_state
 from tests.integration.test_many_inodes import make_files
-
-if TYPE_CHECKING:
-    from pathlib import Path
 
 COUNT = int(os.environ.get("KEELFS_FSCK_INODES", "1000000"))
 

@@ -5,11 +5,9 @@ from __future__ import annotations
 import os
 import random
 import threading
-from typing import TYPE_CHECKING, Self
-
-if TYPE_CHECKING:
-    from pathlib import Path
-    from types import TracebackType
+from pathlib import Path
+from types import TracebackType
+from typing import Self
 
 
 class Writers:

@@ -5,13 +5,10 @@ from __future__ import annotations
 import http.client
 import json
 import ssl
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from tests.kubernetes.harness.control_plane import API_PORT
-from tests.kubernetes.harness.site import ADDRESS, LIMIT_S
-
-if TYPE_CHECKING:
-    from tests.kubernetes.harness.site import Site
+from tests.kubernetes.harness.site import ADDRESS, LIMIT_S, Site
 
 Json = dict[str, Any]
 

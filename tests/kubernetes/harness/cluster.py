@@ -11,21 +11,17 @@ import signal
 import subprocess
 import sys
 import tempfile
+from collections.abc import Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
-from images.archive import write_archive
+from images.archive import Image, write_archive
 from tests.kubernetes.harness import containers, control_plane, linux, programs
 from tests.kubernetes.harness.api import Api, Json, Refused
 from tests.kubernetes.harness.namespace import Namespace, eventually, is_ready
 from tests.kubernetes.harness.node import Node
 from tests.kubernetes.harness.site import LIMIT_S, ROOT, Site
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator, Sequence
-
-    from images.archive import Image
 
 _DISKS_PER_NODE: Final = 6
 _LOCAL_CLASS: Final = {

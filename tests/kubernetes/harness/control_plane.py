@@ -4,14 +4,10 @@ from __future__ import annotations
 
 import json
 import secrets
-from typing import TYPE_CHECKING, Any, Final
+from collections.abc import Iterable
+from typing import Any, Final
 
-from tests.kubernetes.harness.site import ADDRESS, BRIDGE
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable
-
-    from tests.kubernetes.harness.site import Site
+from tests.kubernetes.harness.site import ADDRESS, BRIDGE, Site
 
 API_PORT: Final = 6443
 DNS: Final = "10.96.0.10"

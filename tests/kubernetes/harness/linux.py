@@ -7,11 +7,9 @@ import ctypes
 import os
 import select
 import signal
+from collections.abc import Iterator
 from pathlib import Path
-from typing import TYPE_CHECKING, Final, NamedTuple
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
+from typing import Final, NamedTuple
 
 NEW_MOUNTS, NEW_CGROUP, NEW_PIDS, NEW_NETWORK = 0x20000, 0x2000000, 0x20000000, 0x40000000
 BIND, RECURSIVE, PRIVATE, SHARED = 1 << 12, 1 << 14, 1 << 18, 1 << 20

@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+import builtins
+import subprocess
 import time
+from collections.abc import Callable
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import Any, TypeVar
 from urllib.parse import urlencode
 
 import yaml
@@ -12,11 +15,6 @@ import yaml
 from tests.kubernetes.harness.api import Api, Json, Refused
 from tests.kubernetes.harness.containers import WORKLOAD
 from tests.kubernetes.harness.site import LIMIT_S, Site
-
-if TYPE_CHECKING:
-    import builtins
-    import subprocess
-    from collections.abc import Callable
 
 T = TypeVar("T")
 

@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import json
+import subprocess
 import sys
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, Final
+from pathlib import Path
+from typing import Any, Final
 
 from tests.kubernetes.harness import linux, registry
 from tests.kubernetes.harness.containers import PAUSE
@@ -13,10 +15,6 @@ from tests.kubernetes.harness.control_plane import DNS
 from tests.kubernetes.harness.programs import PREFIX
 from tests.kubernetes.harness.site import ADDRESS, BRIDGE, LIMIT_S, Site
 from tests.waiting import wait_for
-
-if TYPE_CHECKING:
-    import subprocess
-    from pathlib import Path
 
 _CONTAINERD: Final = """\
 version = 2

@@ -3,15 +3,11 @@
 from __future__ import annotations
 
 import json
-from typing import TYPE_CHECKING, Final
+from pathlib import Path
+from typing import Final
 
 from images.sources import debian_files
-from tests.kubernetes.harness.site import ADDRESS
-
-if TYPE_CHECKING:
-    from pathlib import Path
-
-    from tests.kubernetes.harness.site import Site
+from tests.kubernetes.harness.site import ADDRESS, Site
 
 NAME: Final = f"{ADDRESS}:5000"  # without TLS
 _PACKAGES: Final = ("docker-registry", "skopeo", "libgpgme11", "libassuan0", "libgpg-error0", "libdevmapper1.02.1")

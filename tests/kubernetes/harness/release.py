@@ -3,18 +3,15 @@
 from __future__ import annotations
 
 import json
-from typing import TYPE_CHECKING, Final
+import subprocess
+from typing import Final
 
+from tests.kubernetes.harness.api import Json
 from tests.kubernetes.harness.chart import CHART
+from tests.kubernetes.harness.cluster import Kubernetes
 from tests.kubernetes.harness.control_plane import S3_ENDPOINT, S3_KEYS
 from tests.kubernetes.harness.namespace import eventually
 from tests.kubernetes.harness.site import LIMIT_S
-
-if TYPE_CHECKING:
-    import subprocess
-
-    from tests.kubernetes.harness.api import Json
-    from tests.kubernetes.harness.cluster import Kubernetes
 
 STORE: Final = f"s3://keelfs?endpoint={S3_ENDPOINT}"
 #: Three metadata pods on two nodes.

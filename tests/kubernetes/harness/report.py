@@ -2,12 +2,10 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Final
+from pathlib import Path
+from typing import Final
 
-if TYPE_CHECKING:
-    from pathlib import Path
-
-    from tests.kubernetes.harness.cluster import Kubernetes
+from tests.kubernetes.harness.cluster import Kubernetes
 
 _LINES: Final = 30
 

@@ -3,14 +3,12 @@
 from __future__ import annotations
 
 import subprocess
+from contextlib import AbstractContextManager
 from dataclasses import dataclass
 from pathlib import Path
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from tests.kubernetes.harness import linux, programs
-
-if TYPE_CHECKING:
-    from contextlib import AbstractContextManager
 
 ROOT: Final = Path(__file__).resolve().parents[3]
 ADDRESS: Final = "10.97.0.1"  # of the control plane, DNS and MinIO. Node N has 10.97.0.(10 + N), and its pods 10.98.N.0/24

@@ -1,0 +1,174 @@
+"""Automatic backups: finds the volumes that are due and backs them up.
+
+The leader does this from its own state. Every few minutes its server starts `keelfs backup run --due` as a separate process,
+which requests the dumps from that node and writes them to the volumes' stores. So nothing in the server waits for a store.
+Credentials for the stores come from the server's environment.
+"""
+
+from __future__ import annotations
+
+import errno
+import json
+import os
+import subprocess
+import sys
+import threading
+from collections.abc import Iterator, Mapping
+from contextlib import closing
+from typing import Any, Final, NamedTuple
+from urllib.parse import unquote, urlsplit
+
+import structlog
+
+from keelfs.admin.backup import backups
+from keelfs.admin.backup.backups import Backup
+from keelfs.admin.volume.store_owner import claim
+from keelfs.admin_client import AdminClient
+from keelfs.base.errors import ClientError
+from keelfs.objects.stores import is_local, open_store
+from keelfs.objects.volume_settings import VolumeSettings
+from keelfs.protos import admin_pb2
+
+LEADING: Final = ("leader", "single")
+INTERVAL_DEFAULT_S: Final = 3600
+COUNT_DEFAULT: Final = 24
+#: The first check comes early, so that the operator sees missing credentials soon.
+FIRST_S: Final = 30.0
+_ERROR_MAX: Final = 500
+_log = structlog.get_logger(__name__)
+
+
+class Done(NamedTuple):
+    """The result for one volume in a round. `error` is empty on success."""
+
+    volume: str
+    made: Backup | None
+    pruned: int
+    error: str
+
+
+def run(client: AdminClient, now_s: float, *, names: frozenset[str] = frozenset(), due_only: bool) -> Iterator[Done]:
+    """Back up all volumes, or those in `names`; with `due_only` only those whose last backup is old enough. The result is saved
+    with the volume, so that every node can report it."""
+    volumes = client.volumes()
+    if not due_only:
+        _require_admin(client)
+    for volume in volumes:
+        if volume.destroyed or volume.loading or (names and volume.name not in names):
+            continue
+        fields = json.loads(volume.settings_json)
+        interval_s, last_s = fields.get("backup_interval_s", INTERVAL_DEFAULT_S), fields.get("backup_last_s", 0)
+        if due_only and (not interval_s or (last_s and _is_recent(last_s, now_s, interval_s))):
+            continue
+        try:
+            done = _one(client, volume, now_s, interval_s if due_only else 0)
+        except (ClientError, ValueError) as error:
+            done = Done(volume.name, None, 0, str(error))
+        _note(client, fields, done, now_s)
+        if done.made is not None or done.error:
+            yield done
+
+
+def _is_recent(then_s: float, now_s: float, interval_s: float) -> bool:
+    """A time far in the future comes from a wrong clock, and must not delay the next backup."""
+    return abs(now_s - then_s) < interval_s
+
+
+def _require_admin(client: AdminClient) -> None:
+    """Refuse before a store asks for keys that would not help. Only an administrator may list all grants."""
+    try:
+        client.grants()
+    except ClientError as error:
+        if error.errno == errno.EACCES:
+            why = "only an administrator can make a backup from here; as an operator, add --on-server"
+            raise ClientError(why, exit_code=error.exit_code, errno=error.errno) from error
+
+
+def run_on_server(client: AdminClient, names: frozenset[str]) -> Iterator[Done]:
+    """As `run`, but the leader does the work. The caller needs neither the dumps nor the keys of the stores."""
+    for name in names or [one.name for one in client.volumes() if not one.destroyed and not one.loading]:
+        try:
+            yield Done(name, backups.Backup(**json.loads(client.run_backup(name))), 0, "")
+        except ClientError as error:
+            yield Done(name, None, 0, str(error).removeprefix(f"volume {name} is not backed up: "))
+
+
+def _one(client: AdminClient, volume: admin_pb2.Volume, now_s: float, interval_s: float) -> Done:
+    """Back up one volume, unless its store has a backup that is younger than the interval. For a volume without a backup, this
+    check also shows early that the store cannot be reached."""
+    settings = VolumeSettings.parse(volume.settings_json)
+    if interval_s and volume.HasField("quarantine"):
+        raise ClientError("the volume is damaged; its backups are kept, and new ones are made after the volume is repaired")
+    if is_local(settings.store_url) and not os.path.isdir(unquote(urlsplit(settings.store_url).path)):
+        raise ClientError(
+            f"the store {settings.store_url} is not on this machine; run 'keelfs backup run' on the machine that has it"
+        )
+    prefix = settings.objects(volume.name).prefix
+    with closing(open_store(settings.store_url)) as store:
+        claim(client, volume, store)
+        if interval_s:
+            times_s = [volume.created_ns / 1e9, *(one.created_s for one in backups.find(store, prefix)[-1:])]
+            if any(_is_recent(then_s, now_s, interval_s) for then_s in times_s):
+                return Done(volume.name, None, 0, "")
+        made = backups.save(store, prefix, client.dump(volume.name, b""), now_s)
+        count = json.loads(volume.settings_json).get("backup_count", COUNT_DEFAULT)
+        pruned = backups.prune(store, prefix, max(count, 1))
+        return Done(volume.name, made, len(pruned), "")
+
+
+def _note(client: AdminClient, fields: dict[str, Any], done: Done, now_s: float) -> None:
+    """Save the result. If that fails, the backup appears overdue after a while, which is reported too."""
+    changes: dict[str, Any] = {}
+    if done.error[:_ERROR_MAX] != fields.get("backup_error", ""):
+        changes["backup_error"] = done.error[:_ERROR_MAX]
+    if done.made is not None:
+        changes["backup_last_s"] = int(now_s)
+    if changes:
+        try:
+            client.set_volume(done.volume, json.dumps(changes))
+        except ClientError as error:
+            _log.warning("the result of a backup could not be saved", volume=done.volume, why=str(error))
+
+
+class Rounds:
+    """Starts a round every `every_s` seconds, from its own thread."""
+
+    def __init__(self, every_s: float, admin: str, environment: Mapping[str, str]) -> None:
+        self._every_s = every_s
+        self._command = [sys.executable, "-P", "-m", "keelfs", "backup", "run", "--due", "--admin", admin]
+        self._environment = dict(environment)
+        self._ended = threading.Event()
+        self._child: subprocess.Popen[str] | None = None
+        threading.Thread(target=self._run, name="backups", daemon=True).start()
+
+    def stop(self) -> None:
+        """Start no more rounds; the current one continues to its end."""
+        self._ended.set()
+        child = self._child
+        if child is not None:
+            child.terminate()
+
+    def _run(self) -> None:
+        wait_s = soon_s = min(self._every_s, FIRST_S)
+        while not self._ended.wait(wait_s):
+            wait_s = self._every_s
+            try:
+                self._child = subprocess.Popen(
+                    self._command,
+                    env=self._environment,
+                    stdin=subprocess.DEVNULL,
+                    stdout=subprocess.PIPE,
+                    stderr=subprocess.STDOUT,
+                    text=True,
+                    errors="replace",
+                )
+                said, _ = self._child.communicate()
+            except OSError as error:
+                _log.warning("the metadata could not be backed up", why=str(error))
+                continue
+            if self._child.returncode and not self._ended.is_set():
+                _log.warning("the metadata could not be backed up", why=said.strip()[-500:])
+                # A short failure of the store must not leave the cluster unhealthy until the next regular round.
+                wait_s = soon_s
+            elif said.strip():
+                _log.info("backups", said=said.strip()[-500:])

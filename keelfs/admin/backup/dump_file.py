@@ -1,0 +1,140 @@
+"""Dump files on the client: received under a temporary name and verified, read again, described.
+
+A file with the final name is complete, durable and intact. Only its owner can read it: it contains every name and small file.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import os
+import secrets
+import sys
+from typing import TYPE_CHECKING, Any, BinaryIO, Final, Protocol
+
+from google.protobuf.message import DecodeError
+
+from keelfs.base.errors import ClientError
+from keelfs.protos import dump_frames
+from keelfs.protos.dump_frames import DumpDamaged
+from keelfs.protos.dump_pb2 import End, Header
+from keelfs.raft.log.disk import RealDisk
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterable, Iterator
+    from pathlib import Path
+
+    from keelfs.admin.backup.trial_load import TrialLoad
+    from keelfs.protos.dump_frames import Frame
+
+STDIO: Final = "-"
+
+
+class Readable(Protocol):
+    def read(self, count: int, /) -> bytes:
+        """`count` bytes, fewer at the end."""
+
+
+def write(pieces: Iterable[bytes], target: Path, *, replace: bool, advance: Callable[[int, int], None]) -> None:
+    """`advance` is called with the number of bytes received; the total is not known. Raises ClientError."""
+    if os.path.lexists(target) and not replace:
+        raise ClientError(f"{target} exists; give --force to replace it, or another name")
+    draft = target.with_name(f".{target.name}.{secrets.token_hex(4)}.part")
+    try:
+        fd = os.open(draft, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600)
+        with os.fdopen(fd, "wb") as file:
+            for piece in pieces:
+                file.write(piece)
+                advance(len(piece), 0)
+            file.flush()
+            os.fsync(file.fileno())
+        with open(draft, "rb") as file:
+            for _ in checked(file, str(draft)):
+                pass
+        os.replace(draft, target)
+        RealDisk().sync_directory(str(target.parent))
+    except OSError as error:
+        raise ClientError(f"cannot write {target}: {error.strerror}") from error
+    finally:
+        draft.unlink(missing_ok=True)
+
+
+@contextlib.contextmanager
+def opened(name: str) -> Iterator[BinaryIO]:
+    """Open the file, or stdin for "-". Raises ClientError."""
+    if name == STDIO:
+        yield sys.stdin.buffer
+        return
+    try:
+        file = open(name, "rb")  # noqa: SIM115  # closed below; what fails inside is not about opening it
+    except OSError as error:
+        raise ClientError(f"cannot read {name}: {error.strerror}") from error
+    with file:
+        yield file
+
+
+def checked(file: Readable, name: str, advance: Callable[[int], None] = lambda size: None) -> Iterator[Frame]:
+    """The frames of a dump, verified. Raises ClientError."""
+
+    def read(count: int) -> bytes:
+        data = file.read(count)
+        advance(len(data))
+        return data
+
+    try:
+        yield from dump_frames.frames(read)
+    except DumpDamaged as error:
+        raise ClientError(f"{name} cannot be used: {error}") from error
+    except OSError as error:
+        raise ClientError(f"cannot read {name}: {error.strerror}") from error
+
+
+def describe(name: str, *, verify: bool, advance: Callable[[int], None] = lambda size: None) -> dict[str, Any]:
+    """Describe a dump as JSON (schema in docs/operations/dumps.md).
+    Verifies every checksum; `verify` also loads the dump as a test.
+    Raises ClientError."""
+    header, end, size, batches = Header(), End(), 0, 0
+
+    def count(more: int) -> None:
+        nonlocal size
+        size += more
+        advance(more)
+
+    with opened(name) as file, _trial(verify) as trial:
+        for frame in checked(file, name, count):
+            try:
+                if frame.kind == dump_frames.HEADER:
+                    header = Header.FromString(frame.message)
+                elif frame.kind == dump_frames.END:
+                    end = End.FromString(frame.message)
+                else:
+                    batches += 1
+                if trial is not None:
+                    trial.take(frame)
+            except (DecodeError, ValueError) as error:
+                raise ClientError(f"{name} cannot be used: {error}") from error
+    if batches != end.batches:
+        raise ClientError(f"{name} cannot be used: it has {batches} batches instead of {end.batches}")
+    return {
+        "file": name,
+        "id": header.id,
+        "volume": header.volume,
+        "path": os.fsdecode(header.path) or "/",
+        "cluster_id": header.cluster_id,
+        "index": header.index,
+        "created_ns": header.now_ns,
+        "files": end.files,
+        "directories": end.directories,
+        "names": end.names,
+        "bytes": end.bytes,
+        "size": size,
+        "settings": json.loads(header.settings_json or "{}"),
+    }
+
+
+def _trial(wanted: bool) -> contextlib.AbstractContextManager[TrialLoad | None]:
+    if not wanted:
+        return contextlib.nullcontext()
+    from keelfs.admin.backup.trial_load import TrialLoad  # imports the state machine, which only this needs
+
+    return TrialLoad()

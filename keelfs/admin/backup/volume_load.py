@@ -1,0 +1,92 @@
+"""Creates a volume from a dump: sends the frames unchanged to the cluster, in order.
+
+The objects stay where they are. Unless the dump's volume is gone and the new one takes over its objects, a note beside them
+says that two volumes need them (keelfs/objects/sharing.py). The note is written before any client can read the new volume.
+"""
+
+from __future__ import annotations
+
+import functools
+import time
+from collections.abc import Callable, Iterable
+from contextlib import closing
+from typing import Final, NamedTuple, TypeVar
+
+from google.protobuf.message import DecodeError
+
+from keelfs.admin.volume import store_owner
+from keelfs.admin_client import AdminClient
+from keelfs.base.errors import ClientError
+from keelfs.base.exit_codes import ExitCode
+from keelfs.objects import sharing
+from keelfs.objects.object_store import store_errors
+from keelfs.objects.stores import open_store
+from keelfs.objects.volume_settings import VolumeSettings
+from keelfs.protos import admin_pb2, dump_frames
+from keelfs.protos.dump_frames import Frame
+from keelfs.protos.dump_pb2 import End, Header
+
+PATIENCE_S: Final = 60.0
+_T = TypeVar("_T")
+_AGAIN_S: Final = 0.5
+
+
+class Loaded(NamedTuple):
+    volume: admin_pb2.Volume
+    nodes: int
+    skipped: int  # batches loaded by an earlier attempt
+
+
+def load(
+    client: AdminClient, frames: Iterable[Frame], name: str, store: str, *, take_over: bool, force: bool = False
+) -> Loaded:
+    """Create the volume. Raises ClientError; repeating the call continues where it stopped. `force`: take over the objects even
+    from a cluster that may still exist."""
+    batch = 0
+    begun: admin_pb2.LoadProgress | None = None
+    for frame in frames:
+        if begun is None:
+            begun = _begin(client, frame, name, store, take_over, force)
+        elif frame.kind == dump_frames.BATCH:
+            if batch >= begun.batches:
+                _patiently(functools.partial(client.load_nodes, begun.volume_id, batch, frame.message))
+            batch += 1
+        else:
+            end = End.FromString(frame.message)
+            finish = functools.partial(client.finish_load, begun.volume_id, batch, end.nodes)
+            return Loaded(_patiently(finish), end.nodes, begun.batches)
+    raise ClientError("the dump has no end")  # the source of the frames reports this first
+
+
+def _patiently(call: Callable[[], _T]) -> _T:
+    """Repeat an idempotent call while the server restarts or a leader is elected."""
+    until_s = time.monotonic() + PATIENCE_S
+    while True:
+        try:
+            return call()
+        except ClientError as error:
+            if error.exit_code != ExitCode.UNAVAILABLE or time.monotonic() > until_s:
+                raise
+        time.sleep(_AGAIN_S)
+
+
+def _begin(client: AdminClient, frame: Frame, name: str, store: str, take_over: bool, force: bool) -> admin_pb2.LoadProgress:
+    try:
+        header = Header.FromString(frame.message)
+    except DecodeError as error:
+        raise ClientError("the header of the dump has an unknown format") from error
+    url = store or VolumeSettings.parse(header.settings_json).store_url
+    with store_errors("the object store of the volume does not work"), closing(open_store(url)) as opened:
+        opened.probe()  # before anything is created
+        if take_over:
+            owned = {one.prefix for one in header.origins if not one.borrowed}
+            effort = store_owner.Effort.FORCED if force else store_owner.Effort.ASKED
+            store_owner.require_unused(client, opened, owned, name, effort)
+        begun = _patiently(lambda: client.begin_load(name, frame.message, store, take_over=take_over))
+        settings = VolumeSettings.parse(begun.settings_json)
+        for origin in settings.origins.values():
+            if not origin.owned:
+                sharing.declare(opened, origin.prefix, settings.uuid, origin.last)
+        made = next(one for one in client.volumes() if one.name == name and not one.destroyed)
+        store_owner.claim(client, made, opened, store_owner.Effort.FORCED)  # `require_unused` has checked them
+    return begun

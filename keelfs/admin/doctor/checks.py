@@ -1,0 +1,103 @@
+"""The table of checks: which rule judges which kind of fact. A new check is one row here, and one in the reference."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Sequence
+from typing import Any, Final, NamedTuple
+
+from keelfs.admin.doctor import facts
+from keelfs.admin.doctor.rules import cluster, credentials, machine, mount, store
+from keelfs.admin.doctor.verdict import Status, Verdict, Verdicts, problem, skipped
+from keelfs.base.exit_codes import ExitCode
+
+
+class Check(NamedTuple):
+    """`if_failed`: the advice when the probe for its fact has failed."""
+
+    area: str
+    name: str
+    kind: type
+    rule: Callable[[Any], Verdicts]
+    if_failed: str = ""
+
+
+_DISK: Final = "check the disk and its file system: dmesg | tail"
+_SERVERS: Final = "check that the servers run (on each of them: keelfs doctor), and the addresses and credentials"
+
+CHECKS: Final = (
+    Check("machine", "kernel", facts.Kernel, machine.kernel),
+    Check("machine", "fuse", facts.Fuse, machine.fuse),
+    Check("machine", "fuse-features", facts.Fuse, machine.fuse_features),
+    Check("machine", "fusermount", facts.UserMounts, machine.fusermount),
+    Check("machine", "allow-other", facts.UserMounts, machine.allow_other),
+    Check("machine", "python", facts.Python, machine.python),
+    Check("machine", "memory", facts.Memory, machine.memory),
+    Check("machine", "clock-sync", facts.ClockSync, machine.clock_sync),
+    Check("machine", "descriptors", facts.Descriptors, machine.descriptors),
+    Check("machine", "server", facts.Server, machine.server, _DISK),
+    Check("machine", "space", facts.Space, machine.space, _DISK),
+    Check("machine", "fsync", facts.Fsync, machine.fsync, _DISK),
+    Check("mount", "alive", facts.Liveness, mount.alive),
+    Check("mount", "connected", facts.MountState, mount.connected),
+    Check("mount", "unstored", facts.MountState, mount.unstored),
+    Check("mount", "requests", facts.MountState, mount.requests),
+    Check("mount", "mount-version", facts.MountState, mount.version),
+    Check("credentials", "certificate", facts.Certificate, credentials.certificate, "keelfs certs show FILE shows its content"),
+    Check("credentials", "key", facts.KeyFile, credentials.key, "put the key back, or name the right one with --tls-key"),
+    Check("credentials", "token", facts.Token, credentials.token),
+    Check("credentials", "grants", facts.Grants, credentials.grants),
+    Check("cluster", "health", facts.Health, cluster.health, _SERVERS),
+    Check("cluster", "backups", facts.Health, cluster.backups),
+    Check("cluster", "session", facts.Session, cluster.session),
+    Check("cluster", "ports", facts.Ports, cluster.ports, _SERVERS),
+    Check("cluster", "mtu", facts.Route, cluster.mtu),
+    Check("cluster", "clock", facts.NodeClock, cluster.clock),
+    Check("cluster", "versions", facts.Versions, cluster.versions),
+    Check("cluster", "mirror", facts.Mirror, cluster.mirror),
+    Check("cluster", "hints", facts.Hints, cluster.hints),
+    Check("store", "store", facts.Store, store.access, store.IF_FAILED),
+    Check("store", "store-latency", facts.Store, store.latency),
+    Check("store", "store-clock", facts.StoreClock, store.clock),
+)
+
+
+class Finding(NamedTuple):
+    check: Check
+    subject: str
+    verdict: Verdict
+
+
+def judge(observations: Sequence[facts.Observation]) -> list[Finding]:
+    """The findings, in the order of the table. Of several checks of a missing fact, only the first one is listed."""
+    findings, judged = [], set()
+    for check in CHECKS:
+        for kind, subject, fact in observations:
+            if kind is not check.kind:
+                continue
+            if not isinstance(fact, facts.Unknown):
+                findings += [Finding(check, subject, verdict) for verdict in check.rule(fact)]
+            elif kind not in judged:
+                verdict = problem(fact.why, check.if_failed, down=fact.down) if fact.failed else skipped(fact.why)
+                findings.append(Finding(check, subject, verdict))
+        judged.add(check.kind)
+    return findings
+
+
+def exit_code(findings: Iterable[Finding]) -> ExitCode:
+    """As `keelfs cluster health`. Warnings do not count."""
+    problems = [one.verdict for one in findings if one.verdict.status is Status.PROBLEM]
+    return ExitCode.UNAVAILABLE if any(one.down for one in problems) else ExitCode.PARTIAL if problems else ExitCode.OK
+
+
+def describe(findings: Sequence[Finding]) -> dict[str, Any]:
+    """The findings as JSON (schema in docs/reference/json.md)."""
+    counts = {status.value: sum(one.verdict.status is status for one in findings) for status in Status}
+    return {
+        "status": next((status for status in (Status.PROBLEM, Status.WARNING) if counts[status]), Status.OK).value,
+        "exit_code": int(exit_code(findings)),
+        "counts": counts,
+        "findings": [
+            {"area": check.area, "check": check.name, "subject": subject, "status": status, "text": text, "advice": advice}
+            for check, subject, (status, text, advice, _) in findings
+        ],
+    }

@@ -1,0 +1,270 @@
+"""What the probes find out. Facts contain no secrets and no judgement. Times of day are seconds since the epoch."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, NamedTuple
+
+if TYPE_CHECKING:
+    from keelfs.admin.node.cluster_view import ClusterView
+    from keelfs.client.session.terms import Terms
+    from keelfs.core.access.grant import Grant
+
+
+@dataclass(frozen=True, slots=True)
+class Unknown:
+    """Takes the place of a fact. `failed`: that is a problem, not only a skipped check. `down`: the cluster does not serve."""
+
+    why: str
+    failed: bool = False
+    down: bool = False
+
+
+class Observation(NamedTuple):
+    """`fact` is of the class `kind`, or Unknown. `subject`: the path, node or store that it describes."""
+
+    kind: type
+    subject: str
+    fact: object
+
+
+# the machine
+
+
+@dataclass(frozen=True, slots=True)
+class Kernel:
+    release: str
+
+
+@dataclass(frozen=True, slots=True)
+class Fuse:
+    """The result of a trial mount: the kernel's protocol version and InitFlags, or an `error`."""
+
+    minor: int = 0
+    flags: int = 0
+    error: str = ""
+    needed: bool = True
+
+
+@dataclass(frozen=True, slots=True)
+class UserMounts:
+    """What users other than root need. `fusermount`: its path, or empty."""
+
+    is_root: bool
+    fusermount: str
+    is_setuid: bool
+    user_allow_other: bool
+
+
+@dataclass(frozen=True, slots=True)
+class Descriptors:
+    """Of a running process, or with `pid` 0 of a server that this user would start."""
+
+    pid: int
+    is_server: bool
+    limit: int
+    used: int = 0
+
+
+@dataclass(frozen=True, slots=True)
+class Memory:
+    available_bytes: int
+    total_bytes: int
+
+
+@dataclass(frozen=True, slots=True)
+class ClockSync:
+    is_synchronised: bool
+
+
+@dataclass(frozen=True, slots=True)
+class Python:
+    """`without_c`: packages that run without their C extension."""
+
+    version: str
+    is_optimised: bool
+    without_c: tuple[str, ...] = ()
+
+
+@dataclass(frozen=True, slots=True)
+class Space:
+    """`use`: "data", "cache" or "store"."""
+
+    use: str
+    available_bytes: int
+    size_bytes: int
+
+
+@dataclass(frozen=True, slots=True)
+class Fsync:
+    median_s: float
+
+
+@dataclass(frozen=True, slots=True)
+class Server:
+    """Of a data directory. `start`: the command that starts it. `blocker`: why it would refuse to start."""
+
+    pid: int | None
+    start: str
+    blocker: str = ""
+
+
+# a mount
+
+
+@dataclass(frozen=True, slots=True)
+class Liveness:
+    """`errno`: of statfs(2), 0 if it succeeded, None if it hangs. `connection`: the number in /sys/fs/fuse/connections."""
+
+    mountpoint: str
+    url: str
+    errno: int | None
+    connection: int
+    pid: int | None = None
+    is_stopped: bool = False
+    reports: bool = False  # its process answers on its socket
+
+
+@dataclass(frozen=True, slots=True)
+class MountState:
+    """From the mount's own report (protos/report.proto)."""
+
+    version: str
+    own_version: str
+    connected: bool = True
+    dirty_bytes: int = 0
+    journal_changes: int = 0
+    requests_waiting: int = 0
+    longest_wait_ms: int = 0
+    longest_store_wait_ms: int = 0
+    errors: int = 0
+
+
+# credentials
+
+
+@dataclass(frozen=True, slots=True)
+class Certificate:
+    """`expires_s`: of it or its CA. `used_at`: the host at which commands reach the node, if it is a node's."""
+
+    owner: str
+    ca: str
+    starts_s: int
+    expires_s: int
+    now_s: float
+    is_trusted: bool = True
+    hosts: tuple[str, ...] = ()
+    used_at: str = ""
+
+
+@dataclass(frozen=True, slots=True)
+class KeyFile:
+    path: str
+    mode: int
+
+
+@dataclass(frozen=True, slots=True)
+class Token:
+    identity: str
+    starts_s: int
+    expires_s: int
+    now_s: float
+
+
+@dataclass(frozen=True, slots=True)
+class Grants:
+    name: str
+    grants: tuple[Grant, ...]
+    now_s: float
+
+
+# a cluster
+
+
+@dataclass(frozen=True, slots=True)
+class Health:
+    view: ClusterView
+
+
+@dataclass(frozen=True, slots=True)
+class Session:
+    """A session was opened on these terms."""
+
+    terms: Terms
+
+
+class Port(NamedTuple):
+    """`use`: "client", "admin" or "peer". `needed`: this machine must reach it."""
+
+    use: str
+    address: str
+    needed: bool
+    round_trip_s: float = 0.0
+    error: str = ""
+
+
+@dataclass(frozen=True, slots=True)
+class Ports:
+    ports: tuple[Port, ...]
+
+
+@dataclass(frozen=True, slots=True)
+class Route:
+    """`arrived`: the node's machine has acknowledged a message of `sent_bytes`."""
+
+    host: str
+    mtu: int
+    sent_bytes: int
+    arrived: bool
+
+
+@dataclass(frozen=True, slots=True)
+class NodeClock:
+    """The other clock is `ahead_s` ahead of this machine's, give or take `error_s`."""
+
+    ahead_s: float
+    error_s: float
+
+
+@dataclass(frozen=True, slots=True)
+class Versions:
+    """`mounts`: the version of each mount that has reported one."""
+
+    own: str
+    nodes: tuple[tuple[str, str], ...]  # name, version
+    mounts: tuple[str, ...]
+
+
+@dataclass(frozen=True, slots=True)
+class Hints:
+    hints: tuple[tuple[str, str], ...]  # text, advice
+
+
+@dataclass(frozen=True, slots=True)
+class Mirror:
+    """As in MirrorStatusReply."""
+
+    source: str
+    lag_ms: int
+    trouble: str = ""
+    data_trouble: str = ""
+
+
+# a store
+
+
+@dataclass(frozen=True, slots=True)
+class Store:
+    """`tested`: "write", "read" or "presigned". `foreign`: the message if the objects belong to another volume."""
+
+    tested: str
+    latency_s: float
+    foreign: str = ""
+
+
+@dataclass(frozen=True, slots=True)
+class StoreClock:
+    """As NodeClock."""
+
+    ahead_s: float
+    error_s: float

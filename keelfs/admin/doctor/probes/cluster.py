@@ -1,0 +1,216 @@
+"""Probes of a cluster. They first ask for the caller's grants, and then make only the calls that these allow: the servers count
+and log every refusal."""
+
+from __future__ import annotations
+
+import contextlib
+import time
+from collections.abc import Callable, Sequence
+from functools import partial
+from typing import Final, TypeVar
+
+from google.protobuf.message import Message
+
+from keelfs import __version__
+from keelfs.admin.doctor import facts
+from keelfs.admin.doctor.probes import credentials, network, store
+from keelfs.admin.doctor.probes.limits import Probe, Probes
+from keelfs.admin.doctor.scope import Remote, Scope
+from keelfs.admin.node import cluster_view
+from keelfs.admin.node.cluster_view import ClusterView
+from keelfs.admin_client import AdminClient
+from keelfs.base.errors import ClientError
+from keelfs.client.volume_url import VolumeUrl
+from keelfs.core.access import grant
+from keelfs.core.access.grant import Role
+from keelfs.objects.volume_settings import VolumeSettings
+from keelfs.protos import activity_pb2, admin_pb2, changelog_pb2
+from keelfs.tls.certificates import describe
+
+_T = TypeVar("_T")
+_VOLUMES_MAX: Final = 8
+_MOUNTS_MAX: Final = 500
+_CLOCK_READINGS: Final = 3
+_OF_OPERATORS: Final = (facts.Health, facts.NodeClock, facts.Versions, facts.Hints)
+
+
+class ClusterProbes:
+    """`replies`: what the nodes have answered, for a bundle, by the name of its file."""
+
+    def __init__(self, probes: Probes, scope: Scope, remote: Remote) -> None:
+        self.replies: dict[str, Probe[Message]] = {}
+        self._probes = probes
+        self._scope = scope
+        self._remote = remote
+        self._volumes: Probe[admin_pb2.ListVolumesReply] | None = None
+
+    def observe(self) -> None:
+        if self._remote.lacks_credentials:
+            why = "this command lacks the mount's credentials; run it as the user who has mounted it, or give the same options"
+            self._probes.note(facts.Health, "", facts.Unknown(why))
+            self._probes.note(facts.Store, "", facts.Unknown(why))
+            return
+        roles = self._roles()
+        may_look = roles is None or bool(roles & {Role.ADMIN, Role.OPERATOR})
+        view = self._look() if may_look else facts.Unknown("this needs a certificate with the role operator or admin")
+        if isinstance(view, facts.Unknown):
+            self._observe_named_nodes()
+        else:
+            self._observe_view(view)
+        has_session = self._observe_volumes(roles)
+        if isinstance(view, facts.Unknown):
+            # Where mounts work, a firewall may well block the admin port.
+            is_down = view.failed and not has_session
+            for kind in _OF_OPERATORS:
+                self._probes.note(kind, "", facts.Unknown("no node has answered" if is_down else view.why))
+            self._probes.note(facts.Health, "", facts.Unknown(view.why, failed=is_down, down=is_down))
+
+    def _client(self, addresses: str | Sequence[str]) -> contextlib.closing[AdminClient]:
+        remote = self._remote
+        return contextlib.closing(AdminClient(addresses, self._probes.limit_s, tls=remote.tls, insecure=remote.insecure))
+
+    def _ask(self, address: str, call: Callable[[AdminClient], _T], steps: int = 2) -> Probe[_T]:
+        """A failure only skips the check: `health` reports it."""
+
+        def ask() -> _T | facts.Unknown:
+            try:
+                with self._client(address) as client:
+                    return call(client)
+            except ClientError as error:
+                return facts.Unknown(str(error))
+
+        return self._probes.start(ask, steps)
+
+    def _roles(self) -> set[Role] | None:
+        """The caller's roles on the admin port; None if they are not known."""
+        probes, tls, token = self._probes, self._remote.tls, self._remote.token
+        if token is not None:
+            if token.path is not None:
+                credentials.observe_token_file(probes, token.path)
+            else:
+                probes.observe(facts.Token, "given to this command", lambda: credentials.token(token.current()))
+        if tls is None:
+            probes.note(facts.Grants, "", facts.Unknown("without TLS, there are no grants"))
+            return None
+        if tls.cert is None or tls.key is None:
+            return {Role.MOUNT}
+        credentials.observe_files(probes, tls.ca, tls.cert, tls.key)
+        own = probes.start(partial(describe, tls.cert)).result()
+        if isinstance(own, facts.Unknown) or own.kind != "client":  # a cluster's own nodes need no grant
+            return None
+        why = ""
+        for asked in [self._ask(at, lambda client: client.grants(own.name), steps=1) for at in self._remote.admins]:
+            if not isinstance(reply := asked.result(), facts.Unknown):
+                found = facts.Grants(own.name, tuple(map(grant.decode, reply.grants_json)), time.time())
+                probes.note(facts.Grants, own.name, found)
+                return {one.role for one in found.grants if not one.has_expired(found.now_s)}
+            why = reply.why
+        probes.note(facts.Grants, own.name, facts.Unknown(why))
+        return None
+
+    def _look(self) -> ClusterView | facts.Unknown:
+        view = self._probes.start(partial(cluster_view.look, self._remote.admins, self._client), steps=4).result()
+        if not isinstance(view, facts.Unknown) and self._remote.cluster_id not in ("", view.cluster_id):
+            return facts.Unknown(f"another cluster answers at {self._remote.admins[0]}; name this one's address with --admin")
+        return view
+
+    def _observe_named_nodes(self) -> None:
+        remote = self._remote
+        for client, admin in zip(remote.clients, remote.admins, strict=False):
+            self._observe_node(str(client), str(client), admin, "")
+
+    def _observe_node(self, name: str, client: str, admin: str, peer: str) -> None:
+        is_node = bool(self._scope.directories)
+        ports = [facts.Port("client", client, True), facts.Port("admin", admin, is_node), facts.Port("peer", peer, is_node)]
+        tls = self._remote.tls
+        network.observe(self._probes, name, [port for port in ports if port.address], tls.ca if tls is not None else None)
+
+    def _observe_view(self, view: ClusterView) -> None:
+        probes = self._probes
+        probes.note(facts.Health, "", facts.Health(view))
+        for node in view.nodes:
+            # A single server announces the address on which it listens, which may be 0.0.0.0.
+            client = node.client if node.peer else str(self._remote.clients[0])
+            self._observe_node(node.name, client, node.admin, node.peer)
+            if node.answers:
+                self.replies[f"status-{node.name}"] = self._ask(node.admin, AdminClient.status)
+                self.replies[f"members-{node.name}"] = self._ask(node.admin, AdminClient.members)
+                probes.observe(facts.NodeClock, node.name, self._ask(node.admin, _clock).result, steps=3)
+        leader = next((node.admin for node in view.nodes if node.name == view.leader and node.answers), "")
+        if not leader:
+            probes.note(facts.Versions, "", _versions(view, None))
+            probes.note(facts.Hints, "", facts.Unknown("there is no leader"))
+            return
+        self._volumes = self._ask(leader, _volumes)
+        overview, mirror = self._ask(leader, AdminClient.overview), self._ask(leader, AdminClient.mirror_status)
+        mounts = self._ask(leader, _mounts)
+        self.replies |= {"volumes": self._volumes, "activity": overview, "mounts": mounts, "mirror": mirror}
+        probes.observe(facts.Versions, "", partial(_versions, view, mounts), steps=3)
+        probes.observe(facts.Hints, "", partial(_hints, overview), steps=3)
+        probes.observe(facts.Mirror, "", partial(_mirror, mirror), steps=3)
+
+    def _observe_volumes(self, roles: set[Role] | None) -> bool:
+        """Returns whether a session could be opened."""
+        remote = self._remote
+        if roles is not None and not roles & {Role.ADMIN, Role.MOUNT}:
+            urls, why = [], "this needs a grant to mount"
+        elif remote.url is not None:
+            urls, why = [remote.url], ""
+        else:
+            urls, why = self._volume_urls(), "no volume is known; name one in the URL"
+        if not urls:
+            self._probes.note(facts.Store, "", facts.Unknown(why))
+        return store.observe(self._probes, remote, urls, needs_keys=not self._scope.is_running_here)
+
+    def _volume_urls(self) -> list[VolumeUrl]:
+        """One volume for each store and way to access it."""
+        if self._volumes is None or isinstance(reply := self._volumes.result(), facts.Unknown):
+            return []
+        by_store: dict[tuple[str, str], str] = {}
+        for volume in reply.volumes:
+            if not volume.destroyed and not volume.loading:
+                settings = VolumeSettings.parse(volume.settings_json)
+                by_store.setdefault((settings.store_url, settings.data_access), volume.name)
+        names = list(by_store.values())
+        if left := names[_VOLUMES_MAX:]:
+            self._probes.note(facts.Store, "", facts.Unknown(f"{len(left)} more stores; name a volume in the URL to check one"))
+        return [VolumeUrl(self._remote.clients, name) for name in names[:_VOLUMES_MAX]]
+
+
+def _volumes(client: AdminClient) -> admin_pb2.ListVolumesReply:
+    return admin_pb2.ListVolumesReply(volumes=client.volumes())
+
+
+def _mounts(client: AdminClient) -> activity_pb2.MountsReply:
+    return client.mounts(activity_pb2.MountsRequest(limit=_MOUNTS_MAX))
+
+
+def _clock(client: AdminClient) -> facts.NodeClock:
+    """The node has read its clock at some moment of the call. The shortest of several calls says best when."""
+    readings = []
+    for _ in range(_CLOCK_READINGS):
+        before_s = time.time()
+        theirs_s = client.status().time_ns / 1e9
+        after_s = time.time()
+        if not theirs_s:
+            raise ClientError("this version of the server does not tell its time")
+        readings.append(facts.NodeClock(theirs_s - (before_s + after_s) / 2, (after_s - before_s) / 2))
+    return min(readings, key=lambda one: one.error_s)
+
+
+def _versions(view: ClusterView, mounts: Probe[activity_pb2.MountsReply] | None) -> facts.Versions:
+    reply = mounts.result() if mounts is not None else facts.Unknown("")
+    of_mounts = () if isinstance(reply, facts.Unknown) else tuple(one.version for one in reply.mounts if one.version)
+    return facts.Versions(__version__, tuple((node.name, node.version) for node in view.nodes if node.answers), of_mounts)
+
+
+def _hints(overview: Probe[activity_pb2.OverviewReply]) -> facts.Hints | facts.Unknown:
+    reply = overview.result()
+    return reply if isinstance(reply, facts.Unknown) else facts.Hints(tuple((one.text, one.advice) for one in reply.hints))
+
+
+def _mirror(status: Probe[changelog_pb2.MirrorStatusReply]) -> facts.Mirror | facts.Unknown:
+    reply = status.result()
+    if isinstance(reply, facts.Unknown):
+        return reply
+    return facts.Mirror(reply.source, reply.lag_ms, reply.trouble, reply.data_trouble)

@@ -1,0 +1,58 @@
+"""Probes of certificates, keys and tokens. A key is never read."""
+
+from __future__ import annotations
+
+import stat
+import time
+from functools import partial
+from typing import TYPE_CHECKING
+
+from keelfs.admin.doctor import facts
+from keelfs.client.session.token_source import read_token
+from keelfs.metaserver.access import tokens
+from keelfs.tls.certificates import alternative_names, common_name, issued_by, load_certificates, principals
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+    from pathlib import Path
+
+    from cryptography.x509 import Certificate
+
+    from keelfs.admin.doctor.probes.limits import Probes
+
+
+def observe_files(probes: Probes, ca: Path, cert: Path, key: Path) -> None:
+    probes.observe(facts.Certificate, cert, lambda: certificate(load_certificates(cert), ca))
+    probes.observe(facts.KeyFile, key, partial(_key_file, key))
+
+
+def observe_token_file(probes: Probes, path: Path) -> None:
+    probes.observe(facts.Token, path, lambda: token(read_token(path)))
+    probes.observe(facts.KeyFile, path, partial(_key_file, path))
+
+
+def certificate(chain: Sequence[Certificate], ca: Path) -> facts.Certificate:
+    """`chain`: a certificate, then any intermediate ones. Raises CertificateError."""
+    own = chain[0]
+    issuers = [one for one in (*load_certificates(ca), *chain[1:]) if issued_by(own, (one,))]
+    expires = min(own.not_valid_after_utc, max((one.not_valid_after_utc for one in issuers), default=own.not_valid_after_utc))
+    hosts, uris = alternative_names(own)
+    return facts.Certificate(
+        owner=" and ".join(map(str, principals(uris))) or common_name(own.subject),
+        ca=common_name(own.issuer),
+        starts_s=int(own.not_valid_before_utc.timestamp()),
+        expires_s=int(expires.timestamp()),
+        now_s=time.time(),
+        is_trusted=bool(issuers),
+        hosts=hosts,
+    )
+
+
+def token(text: str) -> facts.Token:
+    """Raises Denied."""
+    parsed = tokens.parse(text)
+    return facts.Token(parsed.identity, parsed.starts_s, parsed.expires_s, time.time())
+
+
+def _key_file(path: Path) -> facts.KeyFile:
+    return facts.KeyFile(str(path), stat.S_IMODE(path.stat().st_mode))

@@ -1,0 +1,116 @@
+"""Runs probes so that none can hang the command.
+
+Each probe has a thread and a time limit. That is not enough: a thread that waits for a FUSE request cannot always be killed,
+and then its process cannot exit. So all threads belong to a child process, for whose end nobody waits.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import threading
+import time
+import traceback
+from collections.abc import Callable
+from typing import Any, Generic, TypeVar
+
+from keelfs.admin.doctor.facts import Observation, Unknown
+from keelfs.base.errors import ClientError
+from keelfs.base.exit_codes import ExitCode
+from keelfs.metaserver.errors import MetaserverError
+from keelfs.raft.errors import ReplicationError
+
+_T = TypeVar("_T")
+_Result_co = TypeVar("_Result_co", covariant=True)
+
+
+class Probe(Generic[_Result_co]):
+    """One function in a thread of its own. Its exceptions become Unknown here."""
+
+    def __init__(self, function: Callable[[], _Result_co | Unknown], limit_s: float) -> None:
+        self._result: _Result_co | Unknown = Unknown(f"no answer within {limit_s:g} s", failed=True)
+        self._until_s = time.monotonic() + limit_s
+        self._done = threading.Event()  # Thread.join can fail when several threads call it at once
+        threading.Thread(target=self._run, args=(function,), daemon=True).start()
+
+    def result(self) -> _Result_co | Unknown:
+        """Waits until the function has returned, or its time is up."""
+        self._done.wait(max(self._until_s - time.monotonic(), 0))
+        return self._result
+
+    def _run(self, function: Callable[[], _Result_co | Unknown]) -> None:
+        try:
+            self._result = function()
+        except (ClientError, MetaserverError, ReplicationError, OSError) as error:
+            self._result = _unknown(error)
+        except Exception as error:  # the other checks are still worth having
+            self._result = Unknown(_bug_text(error), failed=True)
+        self._done.set()
+
+
+def _unknown(error: Exception) -> Unknown:
+    if isinstance(error, PermissionError) or isinstance(error.__cause__, PermissionError):
+        return Unknown(f"{error}; run this as its owner, or as root")
+    return Unknown(str(error), failed=True)
+
+
+def _bug_text(error: Exception) -> str:
+    place = traceback.extract_tb(error.__traceback__)[-1]
+    return f"this is a bug in KeelFS: {type(error).__name__}: {error} ({os.path.basename(place.filename)}:{place.lineno})"
+
+
+class Probes:
+    """The probes of one run. `limit_s`: how long one step of a probe may take."""
+
+    def __init__(self, limit_s: float) -> None:
+        self.limit_s = limit_s
+        self._noted: dict[tuple[type, str], Callable[[], object]] = {}
+
+    def start(self, function: Callable[[], _T | Unknown], steps: int = 1) -> Probe[_T]:
+        return Probe(function, steps * self.limit_s)
+
+    def observe(self, kind: type[_T], subject: object, function: Callable[[], _T | Unknown], steps: int = 1) -> None:
+        """Start a probe whose result is an observation, unless there is one of this kind and subject already."""
+        if (kind, str(subject)) not in self._noted:
+            self._noted[kind, str(subject)] = self.start(function, steps).result
+
+    def note(self, kind: type[_T], subject: object, fact: _T | Unknown) -> None:
+        """Add an observation that needs no probe."""
+        self._noted[kind, str(subject)] = lambda: fact
+
+    def observations(self) -> list[Observation]:
+        """Waits for all probes."""
+        return [Observation(kind, subject, result()) for (kind, subject), result in self._noted.items()]
+
+
+def in_child(function: Callable[[], Any]) -> Any:
+    """The function's result, which must be JSON. Call this before any thread is started. Raises the function's ClientError."""
+    ours, theirs = os.pipe()
+    if os.fork() == 0:
+        try:
+            os.close(ours)
+            nothing = os.open(os.devnull, os.O_RDWR)
+            for stream in (0, 1, 2):  # the reader of a pipe would wait for this process too
+                os.dup2(nothing, stream)
+            with open(theirs, "w") as pipe:
+                pipe.write(json.dumps(_outcome(function)) + "\n")
+        finally:
+            os._exit(0)
+    os.close(theirs)
+    with open(ours) as pipe:
+        line = pipe.readline()
+    if not line.endswith("\n"):
+        raise ClientError("the process that runs the checks was killed; check the memory of this machine")
+    outcome = json.loads(line)
+    if "error" in outcome:
+        raise ClientError(outcome["error"], exit_code=outcome["exit_code"])
+    return outcome["result"]
+
+
+def _outcome(function: Callable[[], Any]) -> dict[str, Any]:
+    try:
+        return {"result": function()}
+    except ClientError as error:
+        return {"error": str(error), "exit_code": error.exit_code}
+    except Exception as error:
+        return {"error": _bug_text(error), "exit_code": ExitCode.FAILURE}

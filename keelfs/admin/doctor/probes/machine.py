@@ -1,0 +1,155 @@
+"""Probes of this machine, and of the data directories on it."""
+
+from __future__ import annotations
+
+import contextlib
+import ctypes
+import math
+import os
+import platform
+import re
+import resource
+import shutil
+import stat
+import statistics
+import sys
+import sysconfig
+import tempfile
+import time
+from functools import partial
+from pathlib import Path
+from typing import Final
+
+import google_crc32c
+from google.protobuf.internal import api_implementation
+
+from keelfs.admin.doctor import facts
+from keelfs.admin.doctor.probes import credentials
+from keelfs.admin.doctor.probes.limits import Probes
+from keelfs.admin.doctor.scope import LOCK, DataDirectory, Scope
+from keelfs.admin.node import local_plan, node_settings
+from keelfs.admin.node.node_directory import UNFINISHED_NAME
+from keelfs.base.errors import ClientError
+from keelfs.fuseclient.kernel import codec
+from keelfs.fuseclient.kernel import mount as kernel_mount
+from keelfs.fuseclient.kernel.protocol import Opcode
+from keelfs.raft.offline import quarantine
+
+_TIME_ERROR: Final = 5  # adjtimex(2)
+_TIMEX_BYTES: Final = 512  # more than struct timex has on any machine
+_REQUEST_BYTES: Final = 1 << 16  # the kernel refuses reads with a buffer below 8 KiB
+_TRIAL_S: Final = 20.0  # at least: a trial that is cut short would leave a dead mount
+_FSYNCS: Final = 5
+_BLOCKERS: Final = {
+    quarantine.FILE_NAME: "its state differs from that of the other nodes",
+    UNFINISHED_NAME: "a restore was interrupted",
+}
+
+
+def observe(probes: Probes, scope: Scope) -> None:
+    probes.note(facts.Kernel, "", facts.Kernel(platform.release()))
+    probes.observe(facts.Fuse, "", partial(_fuse, needed=not scope.is_running_here), math.ceil(_TRIAL_S / probes.limit_s))
+    probes.observe(facts.UserMounts, "", _user_mounts)
+    probes.observe(facts.Python, "", _python)
+    probes.observe(facts.Memory, "", _memory)
+    probes.observe(facts.ClockSync, "", _clock_sync)
+    if not scope.is_running_here:
+        probes.note(facts.Descriptors, "", facts.Descriptors(0, True, resource.getrlimit(resource.RLIMIT_NOFILE)[1]))
+    for directory in scope.directories:
+        data = directory.path
+        probes.observe(facts.Server, data, partial(_server, directory))
+        probes.observe(facts.Descriptors, data, partial(_server_descriptors, data))
+        probes.observe(facts.Space, data, partial(space, "data", data))
+        probes.observe(facts.Fsync, data, partial(_fsync, data), steps=2)
+    for node in [probes.start(partial(node_settings.read, one.path)) for one in scope.directories]:
+        if isinstance(found := node.result(), node_settings.NodeSettings) and found.tls_ca:
+            credentials.observe_files(probes, Path(found.tls_ca), Path(found.tls_cert), Path(found.tls_key))
+
+
+def _fuse(*, needed: bool) -> facts.Fuse:
+    """Mounts an empty directory and reads the kernel's offer. A version number would not show what was backported."""
+    options = kernel_mount.MountOptions(fsname="doctor", subtype="keelfs-doctor", allow_other=False)
+    path = tempfile.mkdtemp(prefix="keelfs-doctor-")
+    try:
+        mounted = kernel_mount.mount(path, options)
+        try:
+            request = os.read(mounted.fd, _REQUEST_BYTES)
+        finally:
+            mounted.close()  # first, so that nothing can wait for an answer
+            mounted.unmount()
+    except ClientError as error:
+        return facts.Fuse(error=str(error), needed=needed)
+    finally:
+        os.rmdir(path)
+    init = codec.decoders(0)[Opcode.INIT](memoryview(request), len(request))
+    assert isinstance(init, codec.Init)
+    return facts.Fuse(init.minor, init.flags)
+
+
+def _user_mounts() -> facts.UserMounts:
+    program, allowed = shutil.which("fusermount3") or "", False
+    with contextlib.suppress(OSError):
+        allowed = "user_allow_other" in map(str.strip, Path("/etc/fuse.conf").read_text(errors="replace").splitlines())
+    return facts.UserMounts(os.geteuid() == 0, program, bool(program and os.stat(program).st_mode & stat.S_ISUID), allowed)
+
+
+def _python() -> facts.Python:
+    # Distributions optimize their interpreter, and not all of them record it.
+    is_optimised = sys.base_prefix == "/usr" or "--enable-optimizations" in (sysconfig.get_config_var("CONFIG_ARGS") or "")
+    kinds = {"protobuf": api_implementation.Type(), "google-crc32c": google_crc32c.implementation}
+    return facts.Python(platform.python_version(), is_optimised, tuple(name for name in kinds if kinds[name] == "python"))
+
+
+def _memory() -> facts.Memory:
+    kib = dict(re.findall(r"(\w+):\s+(\d+) kB", Path("/proc/meminfo").read_text()))
+    sizes = [int(kib[name]) << 10 for name in ("MemAvailable", "MemTotal")]
+    with contextlib.suppress(OSError, ValueError):  # a container's limit; "max" is none
+        limit = int(Path("/sys/fs/cgroup/memory.max").read_text())
+        sizes = [min(size, limit) for size in sizes]
+    return facts.Memory(*sizes)
+
+
+def _clock_sync() -> facts.ClockSync | facts.Unknown:
+    state = ctypes.CDLL(None).adjtimex(ctypes.create_string_buffer(_TIMEX_BYTES))  # with `modes` 0 it only reads
+    return facts.ClockSync(state != _TIME_ERROR) if state >= 0 else facts.Unknown("this process may not call adjtimex(2)")
+
+
+def _server(directory: DataDirectory) -> facts.Server:
+    blocker = next((why for name, why in _BLOCKERS.items() if (directory.path / name).exists()), "")
+    try:
+        node_settings.read(directory.path)
+    except ClientError as error:
+        blocker = str(error)
+    return facts.Server(local_plan.holder(directory.path / LOCK), directory.start, blocker)
+
+
+def _server_descriptors(data: Path) -> facts.Descriptors | facts.Unknown:
+    pid = local_plan.holder(data / LOCK)
+    return facts.Unknown("no server runs") if pid is None else descriptors(pid, is_server=True)
+
+
+def descriptors(pid: int, *, is_server: bool) -> facts.Descriptors | facts.Unknown:
+    try:
+        limit = Path(f"/proc/{pid}/limits").read_text().partition("Max open files")[2].split()[0]
+        return facts.Descriptors(pid, is_server, int(limit), len(os.listdir(f"/proc/{pid}/fd")))
+    except (FileNotFoundError, ProcessLookupError, IndexError):
+        return facts.Unknown(f"process {pid} has ended, or runs in a container")
+    except PermissionError:
+        return facts.Unknown(f"only root may look at process {pid}: it is another user's, or has a volume's key")
+
+
+def space(use: str, path: Path) -> facts.Space:
+    found = os.statvfs(path)
+    return facts.Space(use, found.f_bavail * found.f_frsize, found.f_blocks * found.f_frsize)
+
+
+def _fsync(directory: Path) -> facts.Fsync:
+    """Overwrites one block of a file without a name, as the log overwrites preallocated space."""
+    durations_s, block = [], os.urandom(4096)
+    with tempfile.TemporaryFile(dir=directory) as file:
+        for _ in range(_FSYNCS):
+            began_s = time.monotonic()
+            os.pwrite(file.fileno(), block, 0)
+            os.fdatasync(file.fileno())
+            durations_s.append(time.monotonic() - began_s)
+    return facts.Fsync(statistics.median(durations_s))

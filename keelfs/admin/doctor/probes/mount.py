@@ -1,0 +1,108 @@
+"""Probes of a running mount: whether it answers, what it reports, and the credentials that it uses."""
+
+from __future__ import annotations
+
+import os
+from dataclasses import fields
+from functools import partial
+from pathlib import Path
+from typing import Final
+
+from keelfs import __version__
+from keelfs.admin.doctor import facts
+from keelfs.admin.doctor.probes import credentials, machine
+from keelfs.admin.doctor.probes.limits import Probe, Probes
+from keelfs.admin.mounting.live_statistics import report_of
+from keelfs.base.errors import ClientError
+from keelfs.config.mounted import MountRecord
+from keelfs.config.target import Mount, keelfs_mounts
+from keelfs.fuseclient.kernel.mount import mounted_at
+from keelfs.protos.report_pb2 import MountReport
+
+_REPORTED: Final = tuple(field.name for field in fields(facts.MountState) if field.name != "own_version")
+
+
+def served_at(mount: Mount) -> Path:
+    """The mountpoint that the mount's process knows. That of a bind mount is another one."""
+    if MountRecord(mount.mountpoint).pid() is not None:
+        return mount.mountpoint
+    same = (one.mountpoint for one in keelfs_mounts() if _device(one.mountpoint) == _device(mount.mountpoint))
+    return next((path for path in same if MountRecord(path).pid() is not None), mount.mountpoint)
+
+
+def _device(mountpoint: Path) -> str:
+    found = mounted_at(str(mountpoint))
+    return found.device if found is not None else "0:0"
+
+
+def observe(probes: Probes, mount: Mount) -> Probe[MountReport]:
+    """Returns the probe for the mount's report."""
+    path, served = mount.mountpoint, served_at(mount)
+    record = MountRecord(served)
+    pid = record.pid()
+    report = probes.start(partial(_report, served, probes.limit_s))
+    answer = probes.start(partial(_statfs, path))
+    probes.observe(facts.Liveness, path, partial(_liveness, mount, pid, answer, report), steps=2)
+    probes.observe(facts.MountState, path, partial(_state, report), steps=2)
+    if pid is None:
+        return report
+    probes.observe(facts.Descriptors, path, partial(machine.descriptors, pid, is_server=False))
+    if (cache := record.cache_dir()) is not None:
+        probes.observe(facts.Space, cache, partial(_cache_space, cache))
+    files = {name: Path(file) for name, file in record.credentials().items()}
+    if "tls_cert" in files:
+        credentials.observe_files(probes, files["tls_ca"], files["tls_cert"], files["tls_key"])
+    elif "token_file" in files:
+        credentials.observe_token_file(probes, files["token_file"])
+    elif files:
+        probes.note(facts.Token, path, facts.Unknown("the mount has its token in memory, not in a file"))
+    return report
+
+
+def _statfs(path: Path) -> int | facts.Unknown:
+    """The errno, or 0. The kernel never answers statfs(2) from a cache."""
+    try:
+        is_asked = os.statvfs(path).f_bsize > 0
+    except OSError as error:
+        return error.errno or 0
+    return 0 if is_asked else facts.Unknown("only the user who has mounted it can access it; run this as that user")
+
+
+def _liveness(mount: Mount, pid: int | None, answer: Probe[int], report: Probe[MountReport]) -> facts.Liveness | facts.Unknown:
+    found = answer.result()
+    if isinstance(found, facts.Unknown) and not found.failed:
+        return found
+    return facts.Liveness(
+        str(mount.mountpoint),
+        mount.source,
+        None if isinstance(found, facts.Unknown) else found,
+        int(_device(mount.mountpoint).partition(":")[2]),
+        pid,
+        is_stopped=pid is not None and _is_stopped(pid),
+        reports=not isinstance(report.result(), facts.Unknown),
+    )
+
+
+def _is_stopped(pid: int) -> bool:
+    try:
+        return Path(f"/proc/{pid}/stat").read_bytes().rpartition(b")")[2].split()[0] in (b"T", b"t")
+    except OSError:
+        return False
+
+
+def _report(mountpoint: Path, limit_s: float) -> MountReport | facts.Unknown:
+    try:
+        return report_of(mountpoint, limit_s)
+    except ClientError as error:
+        return facts.Unknown(str(error))
+
+
+def _state(report: Probe[MountReport]) -> facts.MountState | facts.Unknown:
+    found = report.result()
+    if isinstance(found, facts.Unknown):
+        return facts.Unknown(f"the mount gives no report: {found.why}")
+    return facts.MountState(own_version=__version__, **{name: getattr(found, name) for name in _REPORTED})
+
+
+def _cache_space(cache: Path) -> facts.Space | facts.Unknown:
+    return machine.space("cache", cache) if cache.is_dir() else facts.Unknown("the mount has no block cache")

@@ -1,0 +1,130 @@
+"""Probes of the way to one node. They need no grant, and the node neither counts nor logs them."""
+
+from __future__ import annotations
+
+import fcntl
+import socket
+import ssl
+import struct
+import termios
+import time
+from dataclasses import replace
+from functools import partial
+from typing import TYPE_CHECKING, Final, NamedTuple
+
+from cryptography import x509
+
+from keelfs.admin.doctor import facts
+from keelfs.admin.doctor.probes import credentials
+from keelfs.client.tls import TlsFiles
+from keelfs.client.volume_url import parse_address
+from keelfs.protos.framing import MAGIC, framed
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+    from pathlib import Path
+
+    from keelfs.admin.doctor.probes.limits import Probe, Probes
+
+_LARGE_BYTES: Final = 32 << 10  # several jumbo frames, and less than a new connection's window
+_TCP_INFO: Final = struct.Struct("60xI4xI")  # tcpi_pmtu, tcpi_rtt (microseconds)
+_CONNECTIONS: Final = 3
+_POLL_S: Final = 0.01
+
+
+class _Visit(NamedTuple):
+    route: facts.Route | facts.Unknown
+    certificate: facts.Certificate | None
+
+
+def observe(probes: Probes, name: str, ports: Sequence[facts.Port], ca: Path | None) -> None:
+    """`ports`: the client port, the admin port, and perhaps the peer port. `ca`: None without TLS."""
+    trips = [probes.start(partial(_round_trip_s, port.address, probes.limit_s), steps=2) for port in ports]
+    visit = probes.start(partial(_visit, ports[0].address, ca, probes.limit_s), steps=3)
+    probes.observe(facts.Ports, name, partial(_ports, ports, trips, visit), steps=4)
+    probes.observe(facts.Route, name, partial(_route, visit), steps=4)
+    if ca is not None:
+        probes.observe(facts.Certificate, name, partial(_certificate, visit, parse_address(ports[1].address).host), steps=4)
+
+
+def _ports(ports: Sequence[facts.Port], trips: Sequence[Probe[float]], visit: Probe[_Visit]) -> facts.Ports:
+    results = [trip.result() for trip in trips]
+    if not isinstance(results[0], facts.Unknown) and isinstance(visited := visit.result(), facts.Unknown):
+        results[0] = visited
+    return facts.Ports(
+        tuple(
+            port._replace(error=found.why) if isinstance(found, facts.Unknown) else port._replace(round_trip_s=found)
+            for port, found in zip(ports, results, strict=True)
+        )
+    )
+
+
+_UNREACHED: Final = facts.Unknown("its client port does not work")
+
+
+def _route(visit: Probe[_Visit]) -> facts.Route | facts.Unknown:
+    found = visit.result()
+    return _UNREACHED if isinstance(found, facts.Unknown) else found.route
+
+
+def _certificate(visit: Probe[_Visit], admin_host: str) -> facts.Certificate | facts.Unknown:
+    found = visit.result()
+    if isinstance(found, facts.Unknown) or found.certificate is None:
+        return _UNREACHED
+    return replace(found.certificate, used_at=admin_host, is_trusted=True)  # the handshake has verified it
+
+
+def _connect(address: str, limit_s: float) -> socket.socket:
+    parsed = parse_address(address)
+    return socket.create_connection((parsed.host, parsed.port), limit_s)
+
+
+def _tcp_info(connection: socket.socket) -> tuple[int, ...]:
+    return _TCP_INFO.unpack(connection.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _TCP_INFO.size))
+
+
+def _round_trip_s(address: str, limit_s: float) -> float | facts.Unknown:
+    """As the kernel has measured it, so that the load of this process does not count."""
+    trips_us = []
+    for _ in range(_CONNECTIONS):
+        try:
+            with _connect(address, limit_s) as connection:
+                trips_us.append(_tcp_info(connection)[1])
+        except OSError as error:
+            return facts.Unknown(error.strerror or str(error))
+    return min(trips_us) / 1e6
+
+
+def _visit(address: str, ca: Path | None, limit_s: float) -> _Visit | facts.Unknown:
+    host = parse_address(address).host
+    with _connect(address, limit_s) as plain:
+        if ca is None:
+            return _Visit(_send_large(plain, host, limit_s), None)
+        try:
+            secure = TlsFiles(ca).context().current().wrap_socket(plain)
+        except TimeoutError:
+            return facts.Unknown("it accepts connections, but completes no TLS handshake; the server may hang")
+        except ssl.SSLError as error:
+            return facts.Unknown(f"TLS fails: {getattr(error, 'verify_message', '') or error.reason}")
+        with secure:
+            shown = x509.load_der_x509_certificate(secure.getpeercert(binary_form=True) or b"")
+            return _Visit(_send_large(secure, host, limit_s), credentials.certificate([shown], ca))
+
+
+def _send_large(connection: socket.socket, host: str, limit_s: float) -> facts.Route | facts.Unknown:
+    """Sends a frame without its last byte, which the node never looks at, and waits until TCP has acknowledged all of it."""
+    until_s, arrived = time.monotonic() + limit_s, False
+    try:
+        connection.sendall(MAGIC + framed(bytes(_LARGE_BYTES))[:-1])
+        while not (arrived := not _unacknowledged(connection)) and time.monotonic() < until_s:
+            connection.getpeername()  # raises after a reset
+            time.sleep(_POLL_S)
+    except TimeoutError:
+        pass
+    except OSError:
+        return facts.Unknown("the node has closed the connection; it may expect TLS")
+    return facts.Route(host, _tcp_info(connection)[0], _LARGE_BYTES, arrived)
+
+
+def _unacknowledged(connection: socket.socket) -> bool:
+    return any(fcntl.ioctl(connection, termios.TIOCOUTQ, bytes(4)))

@@ -1,0 +1,184 @@
+"""Probes of a volume as a mount would meet it: a session at the leader, then the object stores.
+
+The probe object is `probe-RANDOM` at the top of the store, as at the start of a mount. That is outside every volume's prefix,
+so gc and fsck never see it, even if it stays behind.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import errno
+import os
+import socket
+import time
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, field
+from functools import partial
+from pathlib import Path
+from typing import Final
+from urllib.parse import unquote, urlsplit
+
+from keelfs.admin.doctor import facts
+from keelfs.admin.doctor.probes import machine
+from keelfs.admin.doctor.probes.limits import Probes
+from keelfs.admin.doctor.scope import Remote
+from keelfs.base.errors import ClientError
+from keelfs.base.exit_codes import ExitCode
+from keelfs.client.data.url_source import UrlSource
+from keelfs.client.session.meta_client import MetaClient, Timeouts
+from keelfs.client.session.terms import Terms
+from keelfs.client.tls import Access
+from keelfs.client.volume_url import VolumeUrl
+from keelfs.objects import ownership
+from keelfs.objects.object_store import NoCredentials, ObjectMissing, ObjectStoreError
+from keelfs.objects.stores import is_local, open_store
+from keelfs.objects.volume_settings import VolumeSettings
+from keelfs.protos import meta_pb2
+
+_READS: Final = 3
+
+
+class _Visitor(MetaClient):
+    """An ordinary attach may recall a lease, or replace the session of a mount that is cut off. A diagnosis must not."""
+
+    def _attach(self) -> meta_pb2.Attach:
+        attach = super()._attach()
+        attach.diagnostic = True
+        return attach
+
+
+@dataclass(frozen=True, slots=True)
+class _Attached:
+    """`signed`: presigned URLs of a missing object, one for each store, or why the leader gives none."""
+
+    settings: VolumeSettings
+    terms: Terms
+    cluster: str
+    signed: tuple[str, ...] | facts.Unknown = field(default=(), repr=False)
+
+
+def observe(probes: Probes, remote: Remote, urls: Sequence[VolumeUrl], *, needs_keys: bool) -> bool:
+    """Returns whether a session could be opened. `needs_keys`: missing credentials for the store are a problem."""
+    sessions = {url: probes.start(partial(_attach, remote, url, probes.limit_s), steps=4) for url in urls}
+    for url, session in sessions.items():
+        name = f"{url.volume}/{url.subdir.decode(errors='replace')}".rstrip("/")
+        if isinstance(found := session.result(), facts.Unknown):
+            probes.note(facts.Session, name, found)
+            probes.note(facts.Store, name, facts.Unknown("without a session, the volume's store is not known"))
+        else:
+            probes.note(facts.Session, name, facts.Session(found.terms))
+            _observe_stores(probes, url.volume, found, writes=not (remote.read_only or found.terms.read_only), keys=needs_keys)
+    return any(isinstance(session.result(), _Attached) for session in sessions.values())
+
+
+def _attach(remote: Remote, url: VolumeUrl, limit_s: float) -> _Attached | facts.Unknown:
+    try:
+        return asyncio.run(_visit(remote, url, limit_s))
+    except ClientError as error:
+        is_full = error.errno == errno.EUSERS
+        return facts.Unknown(str(error), failed=not is_full, down=not is_full and error.exit_code == ExitCode.UNAVAILABLE)
+
+
+async def _visit(remote: Remote, url: VolumeUrl, limit_s: float) -> _Attached:
+    meta = await _Visitor.connect(
+        url,
+        f"{socket.gethostname()}: keelfs doctor (process {os.getpid()})",
+        access=Access(remote.tls.context() if remote.tls is not None else None, remote.insecure, remote.token),
+        timeouts=Timeouts(attach_s=limit_s, election_s=limit_s, full_s=0, read_s=limit_s, close_s=limit_s / 2),
+        consistency=meta_pb2.LOCAL,  # a mirror need not ask its source
+    )
+    try:
+        await asyncio.sleep(0)  # the client begins to serve its stream; otherwise `close` would leave the session open
+        signed: tuple[str, ...] | facts.Unknown = ()
+        if (source := UrlSource(meta, time.monotonic)).is_used:
+            try:
+                urls = source.known(await source.for_probe(writing=not (remote.read_only or meta.terms.read_only)))
+                signed = urls.get if urls is not None else ()
+            except ObjectStoreError as error:
+                signed = facts.Unknown(f"the leader signs no URLs: {error}", failed=True)
+        return _Attached(meta.settings, meta.terms, meta.cluster, signed)
+    finally:
+        await meta.close()
+
+
+def _observe_stores(probes: Probes, volume: str, attached: _Attached, *, writes: bool, keys: bool) -> None:
+    settings = attached.settings
+    if isinstance(attached.signed, facts.Unknown):
+        probes.note(facts.Store, settings.store_url, attached.signed)
+        return
+    stores = [url for url in (settings.mirror_store, settings.store_url, settings.previous_store) if url]
+    for url, signed in zip(stores, attached.signed, strict=False):
+        probes.observe(facts.Store, url, partial(_presigned, signed), steps=2)
+        probes.observe(facts.StoreClock, url, partial(_clock, url, signed), steps=2)
+    prefix = settings.objects(volume).prefix
+    for url in stores[len(attached.signed) :]:
+        # At a mirror, the source's store may be away; the record of ownership is there.
+        holder = None if settings.mirror_store else ownership.Holder(attached.cluster, settings.uuid)
+        direct = partial(_direct, url, prefix, holder, writes=writes and url != settings.previous_store, needs_keys=keys)
+        probes.observe(facts.Store, url, direct, steps=3)
+        if not is_local(url):
+            probes.observe(facts.StoreClock, url, partial(_clock, url, ""), steps=3)
+        else:
+            probes.observe(facts.Space, url, partial(_space, Path(unquote(urlsplit(url).path))))
+
+
+def _space(path: Path) -> facts.Space | facts.Unknown:
+    return machine.space("store", path) if path.is_dir() else facts.Unknown("there is no such directory on this machine")
+
+
+def _direct(
+    url: str, prefix: str, holder: ownership.Holder | None, *, writes: bool, needs_keys: bool
+) -> facts.Store | facts.Unknown:
+    try:
+        with contextlib.closing(open_store(url, create=False)) as store:
+            foreign = ""
+            if writes:
+                store.probe()
+            try:
+                if writes and holder is not None:
+                    ownership.require(store, prefix, holder)
+            except ownership.NotOwner as error:
+                foreign = str(error)
+            latency_s = _fastest_s(partial(store.probe, ownership.record_key(prefix)))
+            return facts.Store("write" if writes else "read", latency_s, foreign)
+    except NoCredentials:
+        why = "this command has no credentials for the store; set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY as for a mount"
+        return facts.Unknown(why, failed=needs_keys)
+
+
+def _presigned(signed: str) -> facts.Store:
+    from keelfs.objects.url_client import UrlClient  # here, because it imports boto3, which is slow
+
+    def read() -> None:
+        with contextlib.suppress(ObjectMissing):
+            client.get(signed, "the probe object")
+
+    with contextlib.closing(UrlClient()) as client:
+        return facts.Store("presigned", _fastest_s(read))
+
+
+def _fastest_s(request: Callable[[], None]) -> float:
+    durations_s = []
+    for _ in range(_READS):
+        began_s = time.monotonic()
+        request()
+        durations_s.append(time.monotonic() - began_s)
+    return min(durations_s)
+
+
+def _clock(url: str, signed: str) -> facts.StoreClock | facts.Unknown:
+    from keelfs.objects.s3 import Bucket, S3Store
+    from keelfs.objects.url_client import UrlClient
+
+    endpoint = signed or Bucket.of(url).endpoint
+    if not endpoint:
+        with contextlib.closing(S3Store(Bucket.of(url))) as store:
+            endpoint = store.endpoint
+    with contextlib.closing(UrlClient()) as client:
+        before_s = time.time()
+        date_s = client.date_s(endpoint)
+        after_s = time.time()
+    if date_s is None:
+        return facts.Unknown("the store does not tell its time")
+    return facts.StoreClock(date_s + 0.5 - (before_s + after_s) / 2, 0.5 + (after_s - before_s) / 2)  # it has whole seconds

@@ -1,0 +1,79 @@
+"""Removes secrets from text. The bundle collects only what should contain none; this is the second line of defence.
+
+A secret is recognised by its value, if the environment or the AWS files have it, or else by its form or by the word before it.
+The text is hostile, so every pattern takes linear time.
+"""
+
+from __future__ import annotations
+
+import json
+import re
+from collections.abc import Iterable
+from typing import Any, Final
+from urllib.parse import quote, unquote
+
+REDACTED: Final = "[redacted]"
+_SECRET_CHARS_MIN: Final = 4
+_SECRET_NAME: Final = re.compile(r"SECRET|TOKEN|PASSW|PASSPHRASE|CREDENTIAL|KEY", re.IGNORECASE)
+_NAME_OF_PATH: Final = re.compile(r"_FILE$|_DIR$|_PATH$|^KEELFS_TLS_KEY$", re.IGNORECASE)
+_URL_PASSWORD: Final = re.compile(r"://[^\s:/@]{0,256}:(\S{1,256})@")
+_WORDS: Final = r"secret|passw|passphrase|token|signature|credential|(?:api|access|private)[_-]?key"
+_VALUE: Final = r"""b?"(?:\\.|[^"\\\n])*"?|b?'(?:\\.|[^'\\\n])*'?|[^\s&<]+"""
+
+#: The first group of each pattern stays, and the rest of the match is removed.
+_PATTERNS: Final = tuple(
+    re.compile(pattern, re.IGNORECASE if ignore_case else 0)
+    for pattern, ignore_case in (
+        (r"()-----BEGIN [A-Z ]{0,32}PRIVATE KEY-----(?s:.*?)(?:-----END [A-Z ]{0,32}PRIVATE KEY-----|\Z)", False),
+        (r"()\A[A-Za-z0-9+/=\s]*+-----END [A-Z ]{0,32}PRIVATE KEY-----", False),  # the tail of a log begins within a key
+        (r"()eyJ[\w-]{8,}(?:\.[\w-]*){0,2}", False),  # a token
+        (r"()(?:AKIA|ASIA)[A-Z0-9]{16}", False),
+        (r"(://)(?:[^\s:/@]{0,256}:\S{1,256}|[^\s/]{1,256})(?=@)", False),
+        (r"(X-Amz-[\w-]{1,32}=)[^\s&\"']+", True),
+        (r"((?:authorization|cookie)\\?[\"']?\s{0,3}[=:]).*", True),
+        (r"(bearer\s{1,3})\S+", True),
+        (rf"((?:{_WORDS})[\w-]{{0,32}}\\?[\"']?[ \t]{{0,3}}[=:>][ \t]{{0,3}})(?:{_VALUE})", True),
+        (r"()[0-9a-f]{64,}", True),  # a signature, or the secret of a session
+    )
+)
+_BASE64: Final = re.compile(r"[A-Za-z0-9+/_-]{40,}={0,2}")
+
+
+def secrets_in(variables: Iterable[tuple[str, str]]) -> set[str]:
+    """The values of the variables whose names suggest a secret, and the passwords in the others' URLs."""
+    found: set[str] = set()
+    for name, value in variables:
+        if _SECRET_NAME.search(name) and not _NAME_OF_PATH.search(name):
+            found.add(value.strip())
+        for password in _URL_PASSWORD.findall(value):
+            found |= {password, unquote(password)}
+    return {value for value in found if len(value) >= _SECRET_CHARS_MIN}
+
+
+class Redactor:
+    """`secrets`: values that are known to be secret."""
+
+    def __init__(self, secrets: Iterable[str]) -> None:
+        forms = {form for one in secrets for form in (one, quote(one, "", errors="replace"), json.dumps(one)[1:-1])}
+        self._known = sorted(forms, key=len, reverse=True)
+
+    def text(self, text: str) -> str:
+        # Patterns first: a known value may be a word that they look for, such as "secret".
+        for pattern in _PATTERNS:
+            text = pattern.sub(rf"\1{REDACTED}", text)
+        for secret in self._known:
+            text = text.replace(secret, REDACTED)
+        return _BASE64.sub(lambda match: REDACTED if _looks_random(match[0]) else match[0], text)
+
+    def document(self, value: Any) -> Any:
+        """A copy of a JSON document with every text redacted."""
+        if isinstance(value, dict):
+            return {self.text(key): self.document(item) for key, item in value.items()}
+        if isinstance(value, list | tuple):
+            return [self.document(item) for item in value]
+        return self.text(value) if isinstance(value, str) else value
+
+
+def _looks_random(word: str) -> bool:
+    """Two in five characters of base64 are capitals. A long path has far fewer."""
+    return sum(map(str.isupper, word)) >= 0.15 * len(word) and any(map(str.islower, word))

@@ -1,0 +1,121 @@
+"""Rules for a cluster, and for the network between this machine and its nodes."""
+
+from __future__ import annotations
+
+from collections import Counter
+from dataclasses import replace
+from typing import Final
+
+from keelfs.admin.doctor import facts
+from keelfs.admin.doctor.rules.machine import SET_CLOCK
+from keelfs.admin.doctor.verdict import Verdicts, ok, problem, skipped, warning
+from keelfs.admin.node import cluster_view
+from keelfs.base.console import age_text, counted, duration_text, size_text
+from keelfs.metaserver.access.tokens import SKEW_S
+
+_ROUND_TRIP_MAX_S: Final = 0.02
+_MTU_MIN: Final = 1280  # what IPv6 requires; tunnels leave more
+_OFFSET_MAX_S: Final = 2.0
+
+
+def health(fact: facts.Health) -> Verdicts:
+    view = fact.view
+    verdict = cluster_view.judge(replace(view, backups=()))  # they have a check of their own
+    advice = "run keelfs doctor DATA_DIRECTORY on the node's machine; keelfs cluster status shows all nodes"
+    for text in verdict.problems:
+        what, _, remedy = text.partition("; ")
+        yield problem(what, remedy or advice, down=verdict.level is cluster_view.Level.DOWN)
+    for text in view.warnings:
+        yield warning(*text.partition("; ")[::2])
+    if not verdict.problems:
+        yield ok(
+            f"{view.leader} leads, {view.together} of {len(view.voters)} voters work together, {verdict.may_lose} may fail"
+        )
+
+
+def backups(fact: facts.Health) -> Verdicts:
+    every = fact.view.backups
+    troubles = [text for one in every if (text := cluster_view.backup_trouble(one))]
+    for text in troubles:
+        yield problem(text, cluster_view.WHAT_TO_DO)
+    if off := [one.volume for one in every if not one.interval_s]:
+        yield warning(f"backups are off for {', '.join(off)}", "keelfs volume set URL --backup-interval 1h")
+    if every and not troubles and not off:
+        yield ok("no backup is late or has failed")
+
+
+def session(fact: facts.Session) -> Verdicts:
+    mode = "read-only" if fact.terms.read_only else "append-only" if fact.terms.append_only else "read-write"
+    yield ok(f"these credentials can mount it {mode}")
+
+
+def ports(fact: facts.Ports) -> Verdicts:
+    for port in fact.ports:
+        if port.error:
+            text = f"the {port.use} port {port.address} does not work from here: {port.error}"
+            advice = "check that the node's server runs, and that no firewall blocks the port"
+            yield problem(text, advice) if port.needed else skipped(text)
+    if reached := [port for port in fact.ports if not port.error]:
+        text = "round trip: " + ", ".join(f"{port.use} {duration_text(port.round_trip_s)}" for port in reached)
+        if min(port.round_trip_s for port in reached) > _ROUND_TRIP_MAX_S:
+            yield warning(f"{text}; many operations wait for one", "mount closer to the nodes, or set up a mirror at this site")
+        else:
+            yield ok(text)
+
+
+def mtu(fact: facts.Route) -> Verdicts:
+    size = size_text(fact.sent_bytes)
+    if not fact.arrived:
+        yield problem(
+            f"small packets arrive, but a message of {size} does not; the route's MTU of {fact.mtu} is probably too large",
+            f"find the real MTU with: tracepath {fact.host}; set it with: ip link set DEVICE mtu N. "
+            "Or: sysctl net.ipv4.tcp_mtu_probing=1",
+        )
+    elif fact.mtu < _MTU_MIN:
+        advice = f"find the device with: ip route get {fact.host}; then: ip link set DEVICE mtu 1500"
+        yield warning(f"the route's MTU is only {fact.mtu}, which costs throughput", advice)
+    else:
+        yield ok(f"MTU {fact.mtu}; a message of {size} arrives")
+
+
+def offset_text(ahead_s: float) -> str:
+    amount = duration_text(abs(ahead_s)) if abs(ahead_s) < 2 else age_text(round(abs(ahead_s)))
+    return f"its clock is {amount} {'ahead of' if ahead_s > 0 else 'behind'} this machine's"
+
+
+def clock(fact: facts.NodeClock) -> Verdicts:
+    at_least_s, text, advice = abs(fact.ahead_s) - fact.error_s, offset_text(fact.ahead_s), f"on both machines: {SET_CLOCK}"
+    if at_least_s > SKEW_S:
+        yield problem(f"{text}; tokens can be refused, and times of files are wrong", advice)
+    else:
+        yield warning(text, advice) if at_least_s > _OFFSET_MAX_S else ok(text)
+
+
+def versions(fact: facts.Versions) -> Verdicts:
+    others = [f"{name} runs {version}" for name, version in fact.nodes if version != fact.own]
+    counts = Counter(version for version in fact.mounts if version != fact.own).most_common(5)
+    others += [f"{counted(count, 'mount runs', 'mounts run')} {version}" for version, count in counts]
+    if others:
+        yield warning(f"this command is {fact.own}, but {', '.join(others)}", "see 'Upgrading' in docs/operations/clusters.md")
+    else:
+        nodes, mounts = counted(len(fact.nodes), "node", "nodes"), counted(len(fact.mounts), "mount", "mounts")
+        yield ok(f"this command, {nodes} and {mounts} run {fact.own}")
+
+
+def mirror(fact: facts.Mirror) -> Verdicts:
+    if not fact.source:
+        return
+    text, advice = f"{age_text(fact.lag_ms // 1000)} behind its source {fact.source}", "keelfs mirror status shows details"
+    if fact.trouble:
+        yield problem(f"it does not follow its source: {fact.trouble}", advice)
+    elif fact.data_trouble:
+        yield problem(f"it copies no data: {fact.data_trouble}", advice)
+    else:
+        yield warning(text, advice) if fact.lag_ms > cluster_view.MIRROR_LAG_MAX_MS else ok(text)
+
+
+def hints(fact: facts.Hints) -> Verdicts:
+    for text, advice in fact.hints:
+        yield warning(text, advice)
+    if not fact.hints:
+        yield ok("the leader sees no known cause of trouble")

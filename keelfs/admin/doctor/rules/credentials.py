@@ -1,0 +1,73 @@
+"""Rules for certificates, keys, tokens and grants."""
+
+from __future__ import annotations
+
+import fnmatch
+import shlex
+import stat
+
+from keelfs.admin.doctor import facts
+from keelfs.admin.doctor.rules.machine import SET_CLOCK
+from keelfs.admin.doctor.verdict import Verdicts, ok, problem, warning
+from keelfs.base.console import age_text
+from keelfs.core.access.grant import Grant
+from keelfs.metaserver.access.tokens import SKEW_S
+from keelfs.tls.certificate_expiry import ADVICE, date, is_near
+
+
+def certificate(fact: facts.Certificate) -> Verdicts:
+    whose = f"the certificate of {fact.owner}"
+    if not fact.is_trusted:
+        yield problem(f"{whose} was signed by {fact.ca}, which is not in the CA file", "use the ca.crt of the same cluster")
+    elif fact.expires_s <= fact.now_s:
+        yield problem(f"{whose} or its CA expired on {date(fact.expires_s)}", ADVICE)
+    elif fact.starts_s > fact.now_s:
+        yield problem(f"{whose} is not valid before {date(fact.starts_s)}", f"set the clock: {SET_CLOCK}")
+    elif is_near(fact.expires_s, fact.now_s):
+        yield warning(f"{whose} or its CA expires on {date(fact.expires_s)}", ADVICE)
+    else:
+        yield ok(f"{fact.owner}, signed by {fact.ca}, valid until {date(fact.expires_s)}")
+    if fact.used_at and not any(fnmatch.fnmatchcase(fact.used_at.lower(), host.lower()) for host in fact.hosts):
+        yield warning(
+            f"{whose} does not name {fact.used_at}, so commands cannot use its admin port at that address",
+            f"use {' or '.join(fact.hosts) or 'another address'}, or create a certificate with: keelfs certs node NAME --host "
+            f"{fact.used_at}",
+        )
+
+
+def key(fact: facts.KeyFile) -> Verdicts:
+    if fact.mode & (stat.S_IRWXO | stat.S_IWGRP):
+        yield problem(f"other users can read or change this file (mode {fact.mode:o})", f"chmod 600 {shlex.quote(fact.path)}")
+    else:
+        yield ok(f"private (mode {fact.mode:o})")
+
+
+def token(fact: facts.Token) -> Verdicts:
+    left_s, advice = int(fact.expires_s - fact.now_s), "replace it with one of the same label: keelfs token create"
+    if left_s <= 0:
+        yield problem(f"the token of {fact.identity} expired on {date(fact.expires_s)}", advice)
+    elif fact.starts_s > fact.now_s + SKEW_S:
+        yield warning(f"the token of {fact.identity} is not valid yet", f"here, and where it was created: {SET_CLOCK}")
+    elif left_s < (fact.expires_s - fact.starts_s) / 10:
+        yield warning(f"the token of {fact.identity} expires in {age_text(left_s)}", advice)
+    else:
+        yield ok(f"{fact.identity}, valid for {age_text(left_s)}")
+
+
+def grants(fact: facts.Grants) -> Verdicts:
+    advice = f"ask an administrator to run: keelfs grant add {fact.name} URL"
+    if not fact.grants:
+        yield problem(f"{fact.name} has no grant", advice)
+    has_valid = not all(one.has_expired(fact.now_s) for one in fact.grants)
+    for one in fact.grants:
+        if one.has_expired(fact.now_s):
+            yield (warning if has_valid else problem)(f"{_grant_text(one)} expired on {date(one.expires_s)}", advice)
+        elif is_near(one.expires_s, fact.now_s):
+            yield warning(f"{_grant_text(one)} expires on {date(one.expires_s)}", advice)
+        else:
+            yield ok(_grant_text(one))
+
+
+def _grant_text(grant: Grant) -> str:
+    place = f" ({grant.mode}, {grant.volume}/{grant.path.decode(errors='replace')})" if grant.volume else ""
+    return f"the role {grant.role}{place}"

@@ -1,0 +1,186 @@
+"""What a run examines, according to the command's argument. This accesses no path on a KeelFS mount that it knows of."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+from collections.abc import Sequence
+from dataclasses import dataclass, replace
+from functools import partial
+from pathlib import Path
+from typing import Final, NamedTuple
+
+from keelfs.admin.doctor.probes.limits import Probe
+from keelfs.admin.node import local_plan, node_directory, node_settings
+from keelfs.admin.node.embedded import META
+from keelfs.base.console import command
+from keelfs.base.errors import ClientError
+from keelfs.base.exit_codes import ExitCode
+from keelfs.client.session.token_source import TokenSource
+from keelfs.client.tls import TlsFiles
+from keelfs.client.volume_url import SCHEME, Address, VolumeUrl, parse_address
+from keelfs.config.settings import Settings, settings
+from keelfs.config.target import Mount, admin_address, is_path, keelfs_mounts, mount_of, server_admin_addresses, settings_for
+
+LOCK: Final = Path("state/keelfs.lock")  # in a data directory
+_LOGS: Final = ("server.log", "mount.log", "up.log")
+_ADDRESS_CHARS_MAX: Final = 1024
+_LOOK_S: Final = 5.0  # at the directory of a server that the argument does not name
+
+
+class DataDirectory(NamedTuple):
+    """`start`: the command that starts its server."""
+
+    path: Path
+    start: str
+
+
+@dataclass(frozen=True, slots=True)
+class Remote:
+    """A cluster, and the credentials for it. `url`: of a volume, if the argument leads to one. `cluster_id`: if it is known.
+    `read_only`: the argument is a read-only mount. `lacks_credentials`: it is a mount whose credentials this command lacks."""
+
+    clients: tuple[Address, ...]
+    admins: tuple[str, ...]
+    tls: TlsFiles | None
+    insecure: bool
+    token: TokenSource | None = None
+    url: VolumeUrl | None = None
+    cluster_id: str = ""
+    read_only: bool = False
+    lacks_credentials: bool = False
+
+
+@dataclass(frozen=True, slots=True)
+class Scope:
+    """`logs`: the files that may exist besides those of the mounts."""
+
+    mounts: tuple[Mount, ...] = ()
+    directories: tuple[DataDirectory, ...] = ()
+    remote: Remote | None = None
+    logs: tuple[Path, ...] = ()
+
+    @property
+    def is_running_here(self) -> bool:
+        """False if the user probably wants to mount here."""
+        return bool(self.mounts or self.directories)
+
+
+def scope_of(target: str, admin_at: str) -> Scope:
+    """Raises ClientError."""
+    if not target:
+        return _scope(keelfs_mounts(), _running_servers(), None)
+    if target.startswith(SCHEME):
+        return Scope(remote=_by_url(target, admin_at, settings()))
+    if not is_path(target) and any(mark in target for mark in ".:,"):  # a plain word is probably a mistyped path
+        return Scope(remote=_by_url(f"{SCHEME}{target}", admin_at, settings()))
+    mount = mount_of(Path(target)) or mount_of(Path(os.path.realpath(target)))
+    if mount is not None:
+        remote = _by_url(mount.source, admin_at, settings_for(str(mount.mountpoint)))
+        places = _servers_of(remote)
+        remote = replace(remote, read_only=mount.read_only, lacks_credentials=_lacks_credentials(mount, remote))
+        return _scope([mount], places, remote)
+    places, remote = _by_directory(Path(os.path.abspath(target)))
+    remote = replace(remote, admins=tuple(admin_at.split(","))) if admin_at else remote
+    return _scope([one for one in keelfs_mounts() if _is_of(one, remote)], places, remote)
+
+
+def _scope(mounts: Sequence[Mount], places: Sequence[Path], remote: Remote | None) -> Scope:
+    logs = tuple(log for data in places for log in _logs_of(data))
+    return Scope(tuple(mounts), tuple(map(_data_directory, places)), remote, logs)
+
+
+def _by_url(url: str, admin_at: str, site: Settings) -> Remote:
+    authority, _, path = url.removeprefix(SCHEME).partition("/")
+    parsed = VolumeUrl.parse(url if path else f"{SCHEME}{authority}/any")
+    tls, token = site.tls_files(parsed.addresses), site.token()
+    if tls is not None and token is not None:
+        tls = TlsFiles(tls.ca)
+    return Remote(parsed.addresses, server_admin_addresses(url, admin_at), tls, site.insecure, token, parsed if path else None)
+
+
+def _lacks_credentials(mount: Mount, remote: Remote) -> bool:
+    if remote.tls is not None:
+        return remote.tls.cert is None and remote.token is None
+    return not remote.insecure and (mount.user != os.geteuid() or not all(one.is_loopback for one in remote.clients))
+
+
+def _by_directory(directory: Path) -> tuple[list[Path], Remote]:
+    """The data directories in it, and their cluster."""
+    if (plan := local_plan.load(directory)) is not None:
+        clients = tuple(parse_address(node.listen) for node in plan.nodes)
+        remote = Remote(clients, tuple(plan.admin_addresses), plan.client_tls, insecure=False)
+        places = [plan.data(node) for node in plan.nodes]
+    else:
+        places = [place for place in (directory / META, directory) if (place / "identity.json").exists()][:1]
+        if not places:
+            raise ClientError(
+                f"{directory} is neither on a KeelFS mount nor the directory of a server, 'keelfs up' or 'keelfs cluster up'. "
+                "Name one of these or a keel:// URL, or nothing to check this machine",
+                exit_code=ExitCode.USAGE,
+            )
+        remote = _of_node(places[0])
+    return places, remote
+
+
+def _of_node(data: Path) -> Remote:
+    """Without a client certificate, the node's own is used: nodes are administrators."""
+    site, node = settings(), node_settings.read(data)
+    client = parse_address(node.told_client if node is not None else _listen(data) or site.listen.split(",")[0])
+    tls = site.tls_files([client])
+    if node is not None and node.tls_ca and (tls is None or tls.cert is None):
+        tls = TlsFiles.given(node.tls_ca, node.tls_cert, node.tls_key)
+    admin = node.told_admin if node is not None else site.admin or admin_address(client)
+    insecure = site.insecure or (node is not None and node.insecure)
+    return Remote((client,), (admin,), tls, insecure, cluster_id=node_directory.cluster_id(data))
+
+
+def _listen(data: Path) -> str:
+    """A single server keeps no settings. `keelfs up` notes its address; otherwise the server's command line may have it."""
+    with contextlib.suppress(OSError, ValueError, IndexError):
+        if data.name == META and (data.parent / "address").exists():
+            with open(data.parent / "address") as file:
+                return file.read(_ADDRESS_CHARS_MAX).strip()
+        words = Path(f"/proc/{local_plan.holder(data / LOCK)}/cmdline").read_text().replace("=", "\0").split("\0")
+        return words[words.index("--listen") + 1].replace("0.0.0.0", "127.0.0.1")
+    return ""
+
+
+def _data_directory(data: Path) -> DataDirectory:
+    if data.name == META and os.path.exists(data.parent / "address"):
+        return DataDirectory(data, command("up", "-d", data.parent, "MOUNTPOINT"))
+    return DataDirectory(data, command("server", "-d", "--data", data))
+
+
+def _logs_of(data: Path) -> list[Path]:
+    """`keelfs up` and `keelfs cluster up` keep the logs beside the data directory."""
+    is_below = any(os.path.exists(data.parent / name) for name in ("address", local_plan.FILE_NAME))
+    return [data / "server.log", *(data.parent / name for name in (f"{data.name}.log", *_LOGS) if is_below)]
+
+
+def _is_of(mount: Mount, remote: Remote) -> bool:
+    try:
+        return not set(VolumeUrl.parse(mount.source).addresses).isdisjoint(remote.clients)
+    except ClientError:
+        return False
+
+
+def _servers_of(remote: Remote) -> list[Path]:
+    """Any user can make a directory look like that of a running server, so reading one may fail or hang."""
+    nodes = {data: Probe(partial(_of_node, data), _LOOK_S) for data in _running_servers()}
+    return [
+        data for data, node in nodes.items() if isinstance(one := node.result(), Remote) and one.clients[0] in remote.clients
+    ]
+
+
+def _running_servers() -> list[Path]:
+    """The data directories whose lock is held by a process that this user may inspect."""
+    locks = [line.split() for line in Path("/proc/locks").read_text().splitlines()]
+    found = set()
+    for pid in {fields[4] for fields in locks if fields[1] == "FLOCK"}:
+        with contextlib.suppress(OSError):
+            for descriptor in Path("/proc", pid, "fd").iterdir():
+                with contextlib.suppress(OSError):
+                    if (path := descriptor.readlink()).match(str(LOCK)):
+                        found.add(path.parent.parent)
+    return sorted(data for data in found if os.path.exists(data / LOCK))  # a container has its own paths

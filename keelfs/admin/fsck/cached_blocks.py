@@ -1,0 +1,69 @@
+"""Checks the blocks in a mount's disk cache (O4), and finds intact copies of damaged objects there.
+
+A damaged cached block is harmless: a mount detects it, drops it and reads the store. But it may indicate a failing disk.
+"""
+
+from __future__ import annotations
+
+import os
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from keelfs.client.data.block_cache import UNVERIFIED, directory_of
+from keelfs.objects import block
+from keelfs.objects.layout import payload_bytes
+
+if TYPE_CHECKING:
+    from keelfs.admin.fsck.findings import Findings
+    from keelfs.objects.layout import ObjectNames
+    from keelfs.objects.volume_settings import VolumeSettings
+
+
+def directory(cache: Path, settings: VolumeSettings, volume_id: int) -> Path:
+    """The directory in which a mount with this cache keeps the volume's blocks."""
+    from keelfs.client.assembly import cache_identity  # here: it brings all of a mount along
+
+    return Path(directory_of(cache, cache_identity(settings, volume_id)))
+
+
+def check(directory: Path, names: ObjectNames, remove: bool, findings: Findings) -> None:
+    """Read every block; `remove` the damaged ones."""
+    for folder, _, found in os.walk(directory):
+        for name in sorted(found):
+            path = Path(folder) / name
+            key = str(path.relative_to(directory))
+            if _is_intact(directory, names, key) or not path.exists():
+                continue  # one that is gone was evicted meanwhile
+            findings.add("O4", f"the cached block {path} is damaged")
+            findings.planned += 1
+            if remove:
+                path.unlink(missing_ok=True)
+                findings.repaired += 1
+            else:
+                findings.left["O4"] += 1
+
+
+def _is_intact(directory: Path, names: ObjectNames, name: str) -> bool:
+    """True also for a file that is not a block."""
+    key = name.removesuffix(UNVERIFIED)
+    if (size := payload_bytes(key)) is None:
+        return True
+    if key == name:
+        return whole(directory, names, key) is not None
+    try:
+        data, length = memoryview((directory / name).read_bytes()), block.hashes_bytes(size)
+        block.check(data[:-length], names.block(key))
+        return block.prove((data[:-length],), names.block(key)).hashes == data[-length:]
+    except (OSError, block.BlockCorrupt):
+        return False
+
+
+def whole(directory: Path, names: ObjectNames, key: str) -> bytes | None:
+    """An intact copy of the object from the cache, if there is one. What a cache group keeps does not count: it may be
+    forged."""
+    try:
+        data = (directory / key).read_bytes()
+        block.check(data, names.block(key))
+    except (OSError, block.BlockCorrupt):
+        return None
+    return data

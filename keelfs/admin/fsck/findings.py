@@ -1,0 +1,103 @@
+"""The findings of a check and the results of repairs: for people, as JSON, and as an exit code.
+
+Metadata findings are numbered as in docs/internals/invariants.md (I1, ...), objects as in docs/operations/fsck.md (O1, ...).
+Exit codes are those of
+fsck(8).
+"""
+
+from __future__ import annotations
+
+import enum
+from collections import Counter
+from collections.abc import Iterable
+from dataclasses import dataclass, field
+from typing import Any, Final
+
+
+class ExitCode(enum.IntFlag):
+    """Exit codes of fsck(8); they add up."""
+
+    OK = 0
+    REPAIRED = 1
+    LEFT = 4
+    OPERATIONAL = 8
+    USAGE = 16
+    CANCELLED = 32
+
+
+#: What can be wrong with objects.
+OBJECT_FAULTS: Final = {
+    "O1": "An object is missing.",
+    "O2": "The size of an object differs from the size in its name.",
+    "O3": "An object's bytes do not match their checksums.",
+    "O4": "A block in the disk cache is damaged.",
+    "O5": "An object that was imported in place is gone, changed, or no longer allowed.",
+    "O6": "An object matches its checksums, but not its digest in the metadata.",
+}
+
+#: This many findings of each number are kept in full; the rest is counted.
+SHOWN_MAX: Final = 1000
+
+
+@dataclass(frozen=True, slots=True)
+class Finding:
+    number: str
+    text: str
+    paths: tuple[str, ...] = ()  # of the files that it concerns
+
+
+@dataclass(slots=True)
+class Findings:
+    """The findings and results of one run."""
+
+    index: int = 0  # of the state that was checked
+    inodes: int = 0
+    objects: int = 0
+    object_bytes: int = 0
+    read_bytes: int = 0
+    strays: int = 0  # objects that no slice names
+    found: list[Finding] = field(default_factory=list)
+    counts: Counter[str] = field(default_factory=Counter)
+    left: Counter[str] = field(default_factory=Counter)  # what a repair leaves, by number
+    planned: int = 0  # keys that a repair would change
+    repaired: int = 0  # things that were changed
+    losses: list[str] = field(default_factory=list)
+    remarks: list[str] = field(default_factory=list)
+    trouble: list[str] = field(default_factory=list)  # why something was not checked
+
+    def add(self, number: str, text: str, paths: Iterable[str] = ()) -> None:
+        self.counts[number] += 1
+        if self.counts[number] <= SHOWN_MAX:
+            self.found.append(Finding(number, text, tuple(paths)))
+
+    @property
+    def exit_code(self) -> ExitCode:
+        code = ExitCode.REPAIRED if self.repaired else ExitCode.OK
+        if self.left.total():
+            code |= ExitCode.LEFT
+        if self.trouble:
+            code |= ExitCode.OPERATIONAL
+        return code
+
+    def describe(self) -> dict[str, Any]:
+        """The findings as JSON (schema in docs/operations/fsck.md)."""
+        return {
+            "index": self.index,
+            "inodes": self.inodes,
+            "objects": self.objects,
+            "object_bytes": self.object_bytes,
+            "read_bytes": self.read_bytes,
+            "strays": self.strays,
+            "clean": not self.counts and not self.trouble,
+            "counts": dict(sorted(self.counts.items())),
+            "findings": [{"number": one.number, "text": one.text, "paths": list(one.paths)} for one in self.found],
+            "repair": {
+                "planned": self.planned,
+                "repaired": self.repaired,
+                "losses": self.losses,
+                "remarks": self.remarks,
+                "left": dict(sorted(self.left.items())),
+            },
+            "trouble": self.trouble,
+            "exit_code": int(self.exit_code),
+        }

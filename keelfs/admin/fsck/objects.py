@@ -1,0 +1,158 @@
+"""Checks that the store has the objects that files consist of: existence by listing (O1, O2), content by reading (O3, O6).
+
+Rules
+ - The state is older than the listing, and an object is stored before its slice is committed. So every object that the state
+   refers to must be listed, unless it was deleted since. A missing or damaged object is reported only if a file still needs it
+   afterwards.
+ - A store error is not a finding: it is reported as trouble, and nothing is concluded from it.
+ - Nothing is deleted here. Objects that no slice refers to are counted and left to `keelfs gc`.
+"""
+
+from __future__ import annotations
+
+import re
+from collections import deque
+from collections.abc import Callable, Iterator
+from concurrent.futures import Future, ThreadPoolExecutor
+from typing import Final, NamedTuple
+
+from keelfs.admin.fsck.findings import Findings
+from keelfs.admin.fsck.slice_table import SliceTable
+from keelfs.objects import block
+from keelfs.objects.block import BlockId
+from keelfs.objects.foreign import reference
+from keelfs.objects.layout import ORIGIN_SHIFT, ObjectNames
+from keelfs.objects.object_store import ObjectMissing, ObjectStore, ObjectStoreError
+
+Verify = Callable[[bytes, BlockId], object]  # raises BlockCorrupt
+
+THREADS: Final = 16
+_TRIES: Final = 3
+_NAME: Final = re.compile(r".*/(\d{1,20})_(\d{1,10})_(\d{1,10})")
+
+
+class Fault(NamedTuple):
+    """A missing or damaged object of a slice."""
+
+    number: str  # O1, O2, O3, O5, O6
+    key: str
+    payload: int
+    row: int
+    text: str
+
+
+def listed(store: ObjectStore, table: SliceTable, findings: Findings) -> Iterator[Fault]:
+    """Compare the store's listing with the table. Raises ObjectStoreError."""
+    places = table.names.prefixes()
+    for origin, info in ((origin, info) for origin, prefix in places for info in store.list(f"{prefix}/chunks/")):
+        match = _NAME.fullmatch(info.key)
+        number, index, size = map(int, match.groups()) if match is not None else (0, 0, 0)
+        number |= origin << ORIGIN_SHIFT
+        row = table.expects(number, index, size) if match is not None else -1
+        if row < 0:
+            findings.strays += not origin and number not in table.doomed  # other prefixes belong to other volumes
+            continue
+        table.seen[row] += 1
+        findings.objects += 1
+        findings.object_bytes += info.size
+        if info.size == block.REFERENCE_BYTES:
+            table.references.setdefault(row, index)
+        if not block.is_length(info.size, size, compressed=table.names.compressed):
+            text = (
+                f"object {info.key} has {info.size} bytes, not {block.object_bytes(size)} (before compression and encryption)"
+            )
+            yield Fault("O2", info.key, size, row, text)
+    for row, seen in enumerate(table.seen):
+        if seen < table.blocks(row):
+            for key, size in table.objects(row):
+                if seen == 0 or not _exists(store, key):
+                    yield Fault("O1", key, size, row, f"object {key} is missing")
+
+
+def _exists(store: ObjectStore, key: str) -> bool:
+    try:
+        store.size(key)
+    except ObjectMissing:
+        return False
+    return True
+
+
+class _Reading(NamedTuple):
+    key: str
+    payload: int
+    row: int
+    why: Future[str]
+
+
+def read(
+    why_bad: Callable[[str, bytes], str],
+    table: SliceTable,
+    digests_of: Callable[[int], bytes],
+    known: set[str],
+    findings: Findings,
+    advance: Callable[[int, int], None],
+) -> Iterator[Fault]:
+    """Read every object except the `known` bad ones, several at a time, and verify its checksums and its digest. `why_bad`: as
+    the function below, for the volume's stores. `digests_of`: those of a slice, or none. Raises ObjectStoreError."""
+    total = sum(table.size)
+    with ThreadPoolExecutor(THREADS, "fsck") as pool:
+        waiting: deque[_Reading] = deque()
+        try:
+            for row in range(len(table)):
+                digests = digests_of(table.number[row])
+                for index, (key, size) in enumerate(table.objects(row)):
+                    if key in known:
+                        continue
+                    digest = digests[index * block.DIGEST_BYTES : (index + 1) * block.DIGEST_BYTES]
+                    waiting.append(_Reading(key, size, row, pool.submit(why_bad, key, digest)))
+                    if len(waiting) >= 2 * THREADS:
+                        yield from _settled(waiting.popleft(), findings, advance, total)
+            while waiting:
+                yield from _settled(waiting.popleft(), findings, advance, total)
+        finally:
+            pool.shutdown(wait=True, cancel_futures=True)
+
+
+def _settled(one: _Reading, findings: Findings, advance: Callable[[int, int], None], total: int) -> Iterator[Fault]:
+    key, size, row, future = one
+    why = future.result()
+    findings.read_bytes += block.object_bytes(size)
+    advance(size, total)
+    if why:
+        number = {_GONE: "O1", OTHER_DIGEST: "O6"}.get(why, "O3")
+        yield Fault(number, key, size, row, f"object {key} {why}")
+
+
+_GONE: Final = "is missing"
+OTHER_DIGEST: Final = "matches its checksums, but not the digest that its writer committed"
+
+
+def why_bad(store: ObjectStore, names: ObjectNames, key: str, verify: Verify = reference.check, digest: bytes = b"") -> str:
+    """What is wrong with an object; "" if it is intact. Damaged bytes are read again, because the transfer may have damaged
+    them. `digest`: empty if the block has none."""
+    why, block_id = "", names.block(key)
+    for _ in range(2):
+        try:
+            verify(data := _get(store, key), block_id)
+        except ObjectMissing:
+            return _GONE
+        except block.BlockCorrupt as error:
+            why = f"is damaged: {error}"
+        else:
+            return OTHER_DIGEST if digest and not _has_digest(data, block_id, digest) else ""
+    return why
+
+
+def _has_digest(data: bytes, block_id: BlockId, digest: bytes) -> bool:
+    """For an intact object. An honest writer commits no digest for a reference."""
+    return reference.parse(data, block_id) is None and block.prove((data,), block_id).digest == digest
+
+
+def _get(store: ObjectStore, key: str) -> bytes:
+    for left in reversed(range(_TRIES)):
+        try:
+            return store.get(key)
+        except ObjectStoreError as error:
+            if not error.transient or not left:
+                raise
+    raise AssertionError

@@ -1,0 +1,238 @@
+"""One run of fsck: check and optionally repair the metadata, then check the objects of the selected volumes.
+
+After a repair, the state is checked again from the start. So remaining problems are really there, and a repair that came too
+late (the state had changed) is computed again. Objects are checked last, against the final state.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from collections import Counter
+from collections.abc import Callable, Iterable
+from contextlib import AbstractContextManager
+from dataclasses import dataclass
+from functools import partial
+from pathlib import Path
+from typing import Final
+
+from keelfs.admin.fsck import cached_blocks, objects, references
+from keelfs.admin.fsck.elsewhere import Elsewhere
+from keelfs.admin.fsck.findings import Findings
+from keelfs.admin.fsck.objects import Fault
+from keelfs.admin.fsck.slice_table import SliceTable
+from keelfs.admin.fsck.source import MovedOn, Source, View
+from keelfs.base.errors import ClientError
+from keelfs.client.data.keyring import Keyring
+from keelfs.core import codec, keys, reads
+from keelfs.core.cluster import mirror
+from keelfs.core.data import digests, extents
+from keelfs.core.errors import CorruptState, FsError
+from keelfs.core.invariants import State, Violation, violations
+from keelfs.core.invariants.contents import held_slices, uses
+from keelfs.core.model import Volume
+from keelfs.core.repair.plan import Plan, plan
+from keelfs.core.repair.steps import steps
+from keelfs.objects.foreign import reference
+from keelfs.objects.key_source import KeySource, KeyUnusable
+from keelfs.objects.object_store import ObjectStore, ObjectStoreError
+from keelfs.objects.stores import open_store
+from keelfs.objects.volume_settings import VolumeSettings
+
+Progress = Callable[[str], AbstractContextManager[Callable[[int, int], None]]]
+
+TRIES: Final = 8
+_PATHS_MAX: Final = 4
+
+
+@dataclass(frozen=True, slots=True)
+class FsckOptions:
+    volume: str = ""  # whose objects; "" = every volume's
+    objects: bool = True
+    deep: bool = False
+    cache: Path | None = None
+    repair: bool = False  # plan the repairs
+    carry_out: bool = False  # and make them
+    keys: KeySource | None = None  # for `deep`
+
+
+def run(source: Source, options: FsckOptions, progress: Progress, say: Callable[[str], None]) -> Findings:
+    """Check, and repair if the options say so. Raises ClientError."""
+    findings = Findings()
+    for attempt in range(TRIES):
+        with progress("reading the metadata") as advance, source.view(advance) as view:
+            state = State(view.txn)
+            found = _look(view, state, options, findings, first=not attempt)
+            if not (options.carry_out and found.changes):
+                _check_objects(source, state, options, findings, progress)
+                return findings
+        try:
+            for op in steps(found.changes):
+                source.carry_out(op)
+                findings.repaired += len(op.changes) + len(op.corrections)
+        except MovedOn as moved:
+            say(f"the volume changed during the check ({moved}); checking again")
+    raise ClientError(
+        f"the volume could not be repaired, because it changed during each of {TRIES} attempts. Repeat the command when there "
+        "are fewer writes, or unmount the volume first"
+    )
+
+
+def _look(view: View, state: State, options: FsckOptions, findings: Findings, *, first: bool) -> Plan:
+    """Check the metadata and, with `repair`, plan the repairs. Always covers all volumes, because a repair does; problems of
+    volumes that were not selected are remarks."""
+    broken = list(violations(state))
+    mine = [one for one in broken if _concerns(state, one, options.volume)]
+    found = Plan(mine, [], [], [], [])
+    if mine and options.repair:
+        found = plan(view.txn)._replace(found=mine)
+    if len(broken) > len(mine):
+        findings.remarks.append(f"other volumes have {len(broken) - len(mine)} errors; run fsck without a volume to check all")
+    findings.index = view.index
+    findings.planned = len(found.changes)
+    findings.left = Counter(f"I{one.number}" for one in found.found)
+    if first:
+        for one in sorted(found.found, key=lambda violation: violation.number):
+            findings.add(f"I{one.number}", one.text)
+    for text in found.losses:
+        if text not in findings.losses:
+            findings.losses.append(text)
+    for text in found.remarks:
+        if text not in findings.remarks:
+            findings.remarks.append(text)
+    return found
+
+
+def _concerns(state: State, violation: Violation, name: str) -> bool:
+    """Whether the violation concerns the volume with this name, or data that all volumes share. An empty name matches all."""
+    volume = state.volumes.get(number) if (number := state.volume_of(violation)) else None
+    return not name or not number or (volume is not None and volume.name == name)
+
+
+# --- objects ----------------------------------------------------------------------------------------------------------
+
+
+def _check_objects(source: Source, state: State, options: FsckOptions, findings: Findings, progress: Progress) -> None:
+    findings.inodes = len(state.inodes)
+    volumes = [one for one in state.volumes.values() if not one.destroyed and options.volume in ("", one.name)]
+    if options.volume and not volumes:
+        raise ClientError(f"there is no volume {options.volume!r} here")
+    if not options.objects:
+        return
+    if not source.is_current:
+        findings.remarks.append("the objects were not checked: this node may lack later changes of its cluster")
+        return
+    tables = _tables(state, volumes)
+    for volume in volumes:
+        try:
+            _check_volume(source, state, volume, tables[volume.id], options, findings, progress)
+        except (ObjectStoreError, KeyUnusable, ValueError) as error:
+            findings.trouble.append(f"the objects of volume {volume.name!r} could not be checked: {error}")
+
+
+def _tables(state: State, volumes: Iterable[Volume]) -> dict[int, SliceTable]:
+    """The slices of each volume that are in objects."""
+    settings = {one: VolumeSettings.parse(one.settings_json) for one in volumes}
+    tables = {one.id: SliceTable(found.objects(one.name), found.block_bytes) for one, found in settings.items()}
+    for key, value in state.pairs(keys.DOOMED):
+        if (doomed := codec.decode_doomed(value)).volume in tables:
+            tables[doomed.volume].doomed.add(keys.number_at(key))
+    for use in uses(held_slices(state)):
+        row = state.inodes.find(use.ino)
+        table = tables.get(state.inodes.volume[row]) if row >= 0 else None
+        if table is not None and not use.inline:
+            table.add(use.slice, use.size)
+    return tables
+
+
+def _check_volume(
+    source: Source,
+    state: State,
+    volume: Volume,
+    table: SliceTable,
+    options: FsckOptions,
+    findings: Findings,
+    progress: Progress,
+) -> None:
+    settings = VolumeSettings.parse(mirror.settings_for_mount(state.txn, volume))
+    first, second = settings.store_url, settings.previous_store
+    if settings.mirror_store:
+        first, second = settings.mirror_store, settings.store_url
+    with contextlib.closing(open_store(first)) as store, contextlib.closing(Elsewhere(second, table)) as other:
+        faults = [fault for fault in objects.listed(store, table, findings) if not other.has(fault)]
+        faults += references.followed(settings, table, findings)
+        if options.deep:
+            verify = _verifier(volume.name, settings, options.keys, findings)
+            known, other.found = {fault.key for fault in faults}, 0  # the listing has counted these already
+            with progress(f"reading the objects of {volume.name}") as advance:
+                why_bad = partial(other.why_bad, store, verify)
+                faults += objects.read(why_bad, table, partial(_digests, state), known, findings, advance)
+        if other.found:
+            findings.remarks.append(f"{other.found} objects of volume {volume.name} are intact only in {second}")
+        if other.trouble:
+            text = f"{second}, which has objects that {first} lacks, cannot be read: {other.trouble}"
+            findings.trouble.append(text)
+        if faults:
+            held = source.held_now({table.number[fault.row] for fault in faults})
+            faults = [fault for fault in faults if table.number[fault.row] in held]
+        directory = cached_blocks.directory(options.cache, settings, volume.id) if options.cache is not None else None
+        files = _files(state, {table.number[fault.row] for fault in faults}) if faults else {}
+        for fault in faults:
+            paths = (path for ino in files[table.number[fault.row]] for path in _paths(state, ino))
+            findings.add(fault.number, fault.text, paths)
+            _restore(store, table, fault, directory, options, findings)
+        if directory is not None:
+            cached_blocks.check(directory, table.names, options.carry_out, findings)
+
+
+def _digests(state: State, slice_id: int) -> bytes:
+    try:
+        return digests.of_slice(state.txn, slice_id)
+    except CorruptState:
+        return b""  # the check of the metadata has reported it
+
+
+def _verifier(name: str, settings: VolumeSettings, keys: KeySource | None, findings: Findings) -> objects.Verify:
+    """Raises KeyUnusable."""
+    if settings.encryption is None:
+        return reference.check
+    if keys is None:
+        findings.remarks.append(f"volume {name} is encrypted; without its key, fsck finds damaged objects, but not forged ones")
+        return reference.check
+    keyring = Keyring(settings, keys)
+    keyring.unlock()
+    keyed = keyring.codec
+    return lambda data, block: (keyed.is_plain(block) and reference.parse(data, block)) or keyed.split(data, block)
+
+
+def _files(state: State, slices: set[int]) -> dict[int, list[int]]:
+    """All files that use each of these slices."""
+    found: dict[int, list[int]] = {number: [] for number in slices}
+    for key, value in state.pairs(keys.CHUNK):
+        ino = keys.number_at(key)
+        for one in extents.slices(value):
+            if one.slice in found and found[one.slice][-1:] != [ino]:
+                found[one.slice].append(ino)
+    return found
+
+
+def _restore(
+    store: ObjectStore, table: SliceTable, fault: Fault, cache: Path | None, options: FsckOptions, findings: Findings
+) -> None:
+    """Restore a bad object if the cache has an intact copy. After O6, the cache may have the same wrong bytes."""
+    may_help = fault.number not in ("O5", "O6")
+    whole = cached_blocks.whole(cache, table.names, fault.key) if cache is not None and may_help else None
+    if whole is not None:
+        findings.planned += 1
+        if options.carry_out:
+            store.put(fault.key, [whole])
+            findings.repaired += 1
+            findings.remarks.append(f"object {fault.key} was restored from the disk cache")
+            return
+    findings.left[fault.number] += 1
+
+
+def _paths(state: State, ino: int) -> tuple[str, ...]:
+    try:
+        return tuple([path.decode("utf-8", "surrogateescape") for path in reads.paths(state.txn, ino, _PATHS_MAX)])
+    except (FsError, CorruptState):
+        return ()

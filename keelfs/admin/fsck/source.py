@@ -1,0 +1,215 @@
+"""The source of the state to check, and the target of repairs: a running cluster, or the directory of a stopped node.
+
+A cluster's state is downloaded as a snapshot into a store in a temporary directory, so that the server's process takes no part
+in the check. This needs twice the size of the state there (TMPDIR sets the place). A stopped single node is recovered as at a
+start, and repairs go into its log.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import errno
+import functools
+import tempfile
+import time
+from pathlib import Path
+from typing import TYPE_CHECKING, Final, NamedTuple, Protocol
+
+from keelfs.admin.node.node_directory import explained, install_snapshot, is_node, open_snapshot
+from keelfs.admin.node.snapshot_download import download
+from keelfs.admin.node.state_comparison import compare
+from keelfs.base.errors import ClientError
+from keelfs.base.exit_codes import ExitCode
+from keelfs.core import keys, machine, quarantine
+from keelfs.core.data import extents
+from keelfs.core.entry import Repair
+from keelfs.core.model import KeyChange
+from keelfs.core.repair.planned_changes import digest
+from keelfs.metaserver.leader.writes import Writes
+from keelfs.metaserver.replica import log_format, waivers
+from keelfs.metaserver.replica.applier import Applier
+from keelfs.metaserver.store import state_stream
+from keelfs.metaserver.store.layered import LayeredStore
+from keelfs.protos import raft_pb2
+from keelfs.raft.local import LocalOptions, LocalReplicator
+from keelfs.raft.log.wal import WalOptions
+from keelfs.raft.offline.founding import STATE_NAME
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterator
+    from contextlib import AbstractContextManager
+
+    from keelfs.admin_client import AdminClient
+    from keelfs.core.txn import ReadTxn
+    from keelfs.protos import admin_pb2
+
+    Advance = Callable[[int, int], None]
+
+
+_COMPARE_S: Final = 600.0
+
+#: Log segments for a stopped node are small, because only repairs are written.
+_SEGMENT_BYTES: Final = 4 << 20
+
+
+class MovedOn(ClientError):
+    """The data to repair has changed since the check; nothing was repaired."""
+
+
+class View(NamedTuple):
+    """All metadata at one index."""
+
+    txn: ReadTxn
+    index: int  # type: ignore[assignment]  # hides tuple.index, which is not needed here
+
+
+class Source(Protocol):
+    #: The state holds everything acknowledged, so the store can be compared with it.
+    is_current: bool
+
+    def view(self, advance: Advance) -> AbstractContextManager[View]:
+        """The current state. `advance` is called with the received and the total number of bytes. Raises ClientError."""
+
+    def held_now(self, slices: set[int]) -> set[int]:
+        """The `slices` that some file still refers to."""
+
+    def carry_out(self, op: Repair) -> None:
+        """Apply a repair. Raises MovedOn, ClientError."""
+
+
+class LiveCluster:
+    """Implements Source over the Admin service."""
+
+    is_current = True
+
+    def __init__(self, client: AdminClient, connect: Callable[[str], AbstractContextManager[AdminClient]]) -> None:
+        """`connect`: opens a client for one node by its administration address."""
+        self._client = client
+        self._connect = connect
+        self._compared = False
+
+    @contextlib.contextmanager
+    def view(self, advance: Advance) -> Iterator[View]:
+        with tempfile.TemporaryDirectory(prefix="keelfs-fsck-") as made:
+            file = Path(made) / "snapshot"
+            download(self._client.save_snapshot(), file, advance=advance)
+            index = install_snapshot(file, Path(made))
+            file.unlink()
+            store = LayeredStore.open(Path(made) / STATE_NAME, create=False)
+            try:
+                yield View(store, index)
+            finally:
+                store.close()
+
+    def held_now(self, slices: set[int]) -> set[int]:
+        """Reads only the extents, from a new snapshot of the leader, which is at least as new as any other node."""
+        found: set[int] = set()
+        with tempfile.TemporaryDirectory(prefix="keelfs-fsck-") as made, self._leader() as client:
+            file = Path(made) / "snapshot"
+            download(client.save_snapshot(), file)
+            with open_snapshot(file) as reader:
+                for run in state_stream.decode(reader.chunks()):
+                    for key, value in run:
+                        if key[:1] == keys.CHUNK:
+                            found.update(one.slice for one in extents.slices(value) if one.slice in slices)
+        return found
+
+    def carry_out(self, op: Repair) -> None:
+        if not self._compared:
+            self._require_equal()
+            self._compared = True
+        message = raft_pb2.Repair()
+        log_format.fill_repair(message, op)
+        try:
+            self._client.repair(message)
+        except ClientError as error:
+            if error.errno == errno.ESTALE:
+                raise MovedOn(str(error)) from error
+            raise
+
+    def _leader(self) -> AbstractContextManager[AdminClient]:
+        """A client for the leader, or for the only node."""
+        reply = self._client.members()
+        if len(reply.members) < 2:
+            return contextlib.nullcontext(self._client)
+        for member in reply.members:
+            if member.name == reply.leader:
+                return self._connect(member.admin)
+        raise ClientError("the cluster has no leader at the moment; try again", exit_code=ExitCode.UNAVAILABLE)
+
+    def _require_equal(self) -> None:
+        """Require equal states on all nodes: a repair is planned from one node's state and applied by all."""
+        members = self._client.members().members
+        if len(members) < 2:
+            return
+        found = compare(members, self._client.mark_digest(), _COMPARE_S, self._connect)
+        if not found.equal:
+            wrong = ", ".join(node.name for node in found.nodes if node.differs)
+            raise ClientError(
+                f"nothing was repaired, because the state of {wrong} differs from that of the other nodes. Remove that node, "
+                "add it again with an empty directory, and repeat the command"
+            )
+
+
+def release(client: AdminClient, volume: admin_pb2.Volume) -> None:
+    """End a volume's quarantine. Raises ClientError, also if a new quarantine has begun meanwhile."""
+    held = volume.quarantine
+    value = quarantine.encode(quarantine.Quarantine(held.index, held.since_ns, held.reason))
+    message = raft_pb2.Repair()
+    log_format.fill_repair(message, Repair((KeyChange(keys.quarantine(volume.id), digest(value), None),)))
+    client.repair(message)
+
+
+class StoppedNode:
+    """Implements Source over a data directory. Must be closed."""
+
+    def __init__(self, directory: Path) -> None:
+        """Raises ClientError, also if a server runs there."""
+        self._directory = directory
+        self.is_current = not is_node(directory)  # its cluster may have newer changes
+        self._runner = asyncio.Runner()
+        self._open = contextlib.ExitStack()
+        self._replicator: LocalReplicator | None = None
+        try:
+            with explained(directory):
+                self._store = LayeredStore.open(directory / STATE_NAME, create=False)
+                self._open.callback(self._store.close)
+                if self.is_current:
+                    options = LocalOptions(wal=WalOptions(segment_bytes=_SEGMENT_BYTES))
+                    self._replicator = LocalReplicator(directory, Applier(self._store, waived=waivers.load(directory)), options)
+                    self._runner.run(self._replicator.start())
+        except BaseException:
+            self.close()
+            raise
+
+    @contextlib.contextmanager
+    def view(self, advance: Advance) -> Iterator[View]:
+        yield View(self._store, self._store.index_applied)
+
+    def held_now(self, slices: set[int]) -> set[int]:
+        return slices
+
+    def carry_out(self, op: Repair) -> None:
+        if self._replicator is None:
+            raise ClientError(
+                f"{self._directory} belongs to a node of a cluster, and cannot be repaired alone. Start the cluster, and "
+                "repair the volume by its keel:// URL. If only this node is damaged, remove it from the cluster, and add it "
+                "again with an empty directory"
+            )
+        steady_ns, volume_of = (lambda: machine.last_time(self._store)), functools.partial(machine.volume_of, self._store)
+        writes = Writes(self._replicator, steady_ns, wall_ns=time.time_ns, volume_of=volume_of)
+        with explained(self._directory):
+            result = self._runner.run(writes.call(op))
+        if result.errno == errno.ESTALE:
+            raise MovedOn(result.detail)
+        if result.errno:
+            raise ClientError(f"the repair was refused: {result.detail}")
+
+    def close(self) -> None:
+        """Close the directory. The log contains the repairs, and the server applies them at its next start."""
+        if self._replicator is not None:
+            with contextlib.suppress(Exception):  # it never started, and that error was reported
+                self._runner.run(self._replicator.stop())
+        self._open.close()
+        self._runner.close()

@@ -1,0 +1,457 @@
+"""Fills a mirror's own store: copies the objects that its metadata refer to and the store lacks from the source's store.
+
+First a full scan compares the objects in use with the store's listing. After that, the mirror's leader reports new slices
+(metaserver/mirror/mirror_store.py). No progress is kept on disk: the store itself shows what is there, so a new process
+continues where the last one was killed.
+
+Rules
+ - Oldest slices first. Each block is verified before it is stored, and skipped when it is there.
+ - When everything that was in use at some index of the source is there, the mirror is told that index.
+ - Objects that the source's store lacks or has damaged cannot be copied. They are counted and delay nothing else. If the
+   metadata no longer refer to the slice a moment later, it was removed, and is forgotten.
+ - Garbage is removed as in `keelfs gc` (keelfs/objects/garbage.py), and only if it was garbage DELAY_S ago: readers may
+   have seen it until then. Any error ends the removal.
+
+On a promoted mirror whose store was incomplete, the same code copies the rest from the source's former store.
+"""
+
+from __future__ import annotations
+
+import heapq
+import os
+import threading
+import time
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from concurrent.futures import FIRST_COMPLETED, Future, ThreadPoolExecutor, wait
+from contextlib import AbstractContextManager
+from functools import partial
+from typing import Final, NamedTuple, TypeVar
+
+import structlog
+
+from keelfs.admin.mirror import mirror_store
+from keelfs.admin.volume.garbage import needed
+from keelfs.admin_client import AdminClient
+from keelfs.base.errors import ClientError
+from keelfs.core.cluster import chosen
+from keelfs.core.cluster.chosen import Part
+from keelfs.objects import garbage, ownership, sharing
+from keelfs.objects.block import BlockId
+from keelfs.objects.copying import Outcome, Pace, copy_block
+from keelfs.objects.garbage import SliceSet
+from keelfs.objects.inventory import Inventory
+from keelfs.objects.layout import ObjectNames, block_size
+from keelfs.objects.object_store import ObjectStore, ObjectStoreError, StoreUrlError
+from keelfs.objects.stores import open_volume
+from keelfs.objects.volume_settings import VolumeSettings
+from keelfs.protos import changelog_pb2
+
+#: Slices per pass; the next scan finds the rest.
+SLICES_MAX: Final = 500_000
+#: The time between two full scans, and the minimum age of garbage.
+LOOK_S: Final = 3600.0
+DELAY_S: Final = 600.0
+YOUNG_S: Final = 3600.0
+_POLL_S: Final = 1.0
+_REPORT_S: Final = 1.0
+_BACKOFF_FIRST_S: Final = 0.5
+_BACKOFF_MAX_S: Final = 30.0
+
+T = TypeVar("T")
+
+_log = structlog.get_logger(__name__)
+
+
+class Slice(NamedTuple):
+    """A slice to copy. Slices are copied in the order of their numbers, which grow with time."""
+
+    number: int
+    size: int
+    volume: int
+
+
+class Place(NamedTuple):
+    """The store that has the blocks of a volume's slices, and the store to copy them to."""
+
+    source: str
+    target: str
+    objects: ObjectNames
+    block_bytes: int
+
+
+class Look(NamedTuple):
+    """The result of a full scan of the slices in use at `index` of the source. New slices are reported from `position` on."""
+
+    position: int
+    index: int  # type: ignore[assignment]  # hides tuple.index, which is not needed here
+    now_ns: int
+    rest: int  # more slices have to be copied, after this number; 0 = none
+
+
+class Fate(NamedTuple):
+    """What happened to one block."""
+
+    slice: Slice
+    key: str
+    size: int
+    outcome: Outcome
+
+
+class Copied(NamedTuple):
+    """What was copied. `lost`: keys of blocks that are missing or damaged in the source's store."""
+
+    blocks: int = 0
+    bytes: int = 0
+    there: int = 0
+    lost: tuple[str, ...] = ()
+
+
+class Replacement(ClientError):
+    """The mirror now has another store, or is no longer a mirror."""
+
+
+class Worker:
+    """`once` copies what there is; `follow` continues forever. `patient`: wait when a store fails, and report it. `deep`: also
+    read existing objects, and replace damaged ones. `before`: copy only for these volumes, from their earlier stores."""
+
+    def __init__(
+        self,
+        client: AdminClient,
+        *,
+        pace: Pace,
+        threads: int = 8,
+        patient: bool = False,
+        deep: bool = False,
+        before: Mapping[str, str] | None = None,
+        clock: Callable[[], float] = time.monotonic,
+        sleep: Callable[[float], None] = time.sleep,
+    ) -> None:
+        self._client = client
+        self._pace = pace
+        self._threads = threads
+        self._patient = patient
+        self._deep = deep
+        self._before = before
+        self._clock = clock
+        self._sleep = sleep
+        self._stores: dict[str, ObjectStore] = {}
+        self._previous: dict[str, str] = {}  # the previous store of each source, while it moves its data
+        self._places: dict[int, Place | None] = {}  # None: the volume's data is not copied
+        self._store = ""  # the mirror's own
+        self._only: tuple[str, ...] = ()  # whose data is copied, in the form of keelfs/core/cluster/chosen.py
+        self._position = 0
+        self._trouble = ""
+        self._is_quiet = False
+        self._pending_bytes = 0
+        self._told = changelog_pb2.CopyReport()
+        self._told_s = 0.0
+        self._garbage: dict[str, float] = {}  # key -> time since which the object has been garbage
+        self.blocks = self.bytes = self.there = 0
+        self._lost: dict[str, Fate] = {}
+        self._opening = threading.Lock()
+
+    @property
+    def done(self) -> Copied:
+        return Copied(self.blocks, self.bytes, self.there, tuple(sorted(self._lost)))
+
+    def close(self) -> None:
+        for store in self._stores.values():
+            store.close()
+
+    # --- full scan ---
+
+    def once(self) -> Copied:
+        """Copy until the store has everything that was in use at some moment after the call. Raises ClientError,
+        ObjectStoreError."""
+        self._lost.clear()
+        first = look = self._look(0)
+        while look.rest:
+            look = self._look(look.rest)
+        self._forget_removed()
+        for place in self._copied():  # after a promotion, volumes check these notes before they delete in this store
+            for _, prefix in place.objects.prefixes():
+                self._insist(partial(self._share, place, prefix))
+        self._position = first.position
+        self._pending_bytes = 0
+        self._report(first.index, first.now_ns)
+        return self.done
+
+    def _look(self, after: int) -> Look:
+        """Copy missing slices with higher numbers, the oldest first if there are many."""
+        begin = self._client.mirror_arrived(0)
+        self._store, self._only = begin.store, tuple(begin.only)
+        self._learn_places()
+        inventories = {
+            (place.target, prefix): self._inventory(place, prefix)
+            for place in ([] if self._deep else self._copied())
+            for _, prefix in place.objects.prefixes()
+        }
+        pending_bytes = pending = 0
+        index = now_ns = 0
+
+        def missing() -> Iterator[Slice]:
+            nonlocal pending_bytes, pending, index, now_ns
+            seen = SliceSet()
+            for piece in self._client.slices_in_use(copies=True):
+                index, now_ns = max(index, piece.source_index), max(now_ns, piece.source_ns)
+                for one in map(Slice, piece.used, piece.sizes, piece.volumes):
+                    if one.number in seen or one.number <= after or (place := self._place(one.volume)) is None:
+                        continue
+                    seen.update((one.number,))
+                    origin, number = place.objects.place(one.number)
+                    found = inventories.get((place.target, origin.prefix))
+                    if found is None or not found.has(number, one.size):
+                        pending_bytes += one.size
+                        pending += 1
+                        yield one
+
+        chosen = heapq.nsmallest(SLICES_MAX, missing())
+        inventories.clear()
+        if pending:
+            _log.info("copying missing data", slices=pending, bytes=pending_bytes)
+        self._pending_bytes = pending_bytes
+        self._copy(chosen)
+        return Look(begin.position, index, now_ns, chosen[-1].number if len(chosen) < pending else 0)
+
+    def _share(self, place: Place, prefix: str) -> None:
+        _copy_notes(self._open(place.source), self._open(place.target), prefix)
+
+    def _inventory(self, place: Place, prefix: str) -> Inventory:
+        take = partial(Inventory, prefix, place.block_bytes, compressed=place.objects.compressed)
+        return self._insist(lambda: take(self._open(place.target).list(f"{prefix}/chunks/")))
+
+    def _forget_removed(self) -> None:
+        """Forget lost blocks that no file uses any longer, because they were removed at the source."""
+        if self._lost:
+            used = needed(self._client.slices_in_use(copies=True)).used
+            self._lost = {key: fate for key, fate in self._lost.items() if fate.slice.number in used}
+            for key in sorted(self._lost)[:100]:
+                _log.error("a block is missing or damaged in the source's store, and cannot be copied", key=key)
+
+    # --- stores ---
+
+    def _learn_places(self) -> None:
+        places: dict[int, Place | None] = {0: None}  # files that were not chosen
+        for volume in self._client.volumes():
+            settings = VolumeSettings.parse(volume.settings_json)
+            if self._store:
+                source, target = settings.store_url, self._store
+                self._previous[source] = settings.previous_store
+            else:
+                source = settings.previous_store if self._before is None else self._before.get(volume.name, "")
+                target = settings.store_url
+            is_copied = source and not volume.destroyed and chosen.of_volume(self._only, volume.name) is not Part.NONE
+            place = Place(source, target, settings.objects(volume.name), settings.block_bytes)
+            places[volume.id] = place if is_copied else None
+        self._places = places
+        if self._store:
+            self._insist(self._note_prefixes)
+
+    def _note_prefixes(self) -> None:
+        own = self._open(self._store)
+        mirror_store.note_prefixes(own, mirror_store.prefixes(own) | self._sources())
+
+    def _sources(self) -> dict[str, str]:
+        """The source's store that has the objects, by prefix."""
+        return {prefix: place.source for place in self._copied() for _, prefix in place.objects.prefixes()}
+
+    def _copied(self) -> list[Place]:
+        """The places of the volumes whose data is copied."""
+        return [place for place in self._places.values() if place is not None]
+
+    def _place(self, volume: int) -> Place | None:
+        """Where to copy a volume's data. None: its data is not copied, or the volume no longer exists."""
+        if volume not in self._places:
+            self._learn_places()  # a new one
+        return self._places.setdefault(volume, None)
+
+    def _block(self, key: str) -> BlockId:
+        """The block in the object of this name. Raises ValueError if the object belongs to no volume that is copied."""
+        prefix = key.partition("/")[0]
+        for place in self._copied():
+            if any(prefix == one for _, one in place.objects.prefixes()):
+                return place.objects.block(key)
+        raise ValueError(f"{key} belongs to no volume that is copied")
+
+    def _open(self, url: str) -> ObjectStore:
+        """Raises ObjectStoreError."""
+        with self._opening:
+            if url not in self._stores:
+                self._stores[url] = open_volume(url, self._block, previous=self._previous.get(url, ""))
+            return self._stores[url]
+
+    # --- copying ---
+
+    def _copy(self, slices: Iterable[Slice]) -> None:
+        """Copy slices in order. Raises the same errors as `once`."""
+        running: set[Future[Fate]] = set()
+        with ThreadPoolExecutor(self._threads, thread_name_prefix="copy") as threads:
+            try:
+                for one in slices:
+                    place = self._place(one.volume)
+                    if place is None:
+                        continue
+                    for index in range(-(-one.size // place.block_bytes)):
+                        if len(running) >= 2 * self._threads:
+                            self._settle(running)
+                        running.add(threads.submit(self._copy_block, one, index, place))
+                while running:
+                    self._settle(running)
+            except BaseException:
+                self._patient = False  # otherwise running copies could wait for their store forever, and this loop for them
+                threads.shutdown(wait=False, cancel_futures=True)
+                raise
+
+    def _settle(self, running: set[Future[Fate]]) -> None:
+        done, _ = wait(running, _REPORT_S, FIRST_COMPLETED)
+        if self._clock() - self._told_s >= _REPORT_S:  # even without progress, because the status shows the reason
+            self._report()
+        for future in done:
+            running.discard(future)
+            fate = future.result()
+            self._pending_bytes -= fate.size
+            if fate.outcome is Outcome.COPIED:
+                self.blocks += 1
+                self.bytes += fate.size
+            elif fate.outcome is Outcome.THERE:
+                self.there += 1
+            else:
+                self._lost[fate.key] = fate
+
+    def _copy_block(self, one: Slice, index: int, place: Place) -> Fate:
+        """Copy one block. Runs in a thread."""
+        size = block_size(one.size, index, place.block_bytes)
+        key = place.objects.key(one.number, index, size)
+        wanted = place.objects.block(key)
+        outcome = self._insist(
+            lambda: copy_block(self._open(place.source), self._open(place.target), key, wanted, self._pace, deep=self._deep)
+        )
+        return Fate(one, key, size, outcome)
+
+    def _insist(self, step: Callable[[], T]) -> T:
+        """Run a step; if the worker is patient, repeat it until it succeeds."""
+        delay_s = _BACKOFF_FIRST_S
+        while True:
+            try:
+                done = step()
+                self._trouble = ""
+                return done
+            except ObjectStoreError as error:
+                if not self._patient or isinstance(error, StoreUrlError):
+                    raise
+                if not self._trouble:
+                    _log.warning("a store does not work; trying again", why=str(error))
+                self._trouble = str(error)
+            self._sleep(delay_s)
+            delay_s = min(2 * delay_s, _BACKOFF_MAX_S)
+
+    def _report(self, index: int = 0, now_ns: int = 0) -> None:
+        """Report the progress to the mirror, if it has changed."""
+        if not self._store or self._is_quiet:
+            return
+        told = changelog_pb2.CopyReport(
+            store=self._store,
+            data_index=index,
+            data_ns=now_ns,
+            pending_bytes=self._pending_bytes,
+            lost_blocks=len(self._lost),
+            trouble=self._trouble,
+        )
+        self._told_s = self._clock()
+        if told != self._told:
+            self._client.mirror_copied(told)
+            self._told = told
+
+    # --- new data ---
+
+    def follow(self, connect: Callable[[], AbstractContextManager[AdminClient]]) -> None:
+        """Copy new data until the mirror has another store, or the server that started this process has ended. `connect` opens
+        further clients of the same mirror. Raises the same errors as `once`."""
+        parent = os.getppid()
+        self.once()
+        looked_s, again = self._clock(), threading.Thread()
+        while os.getppid() == parent:
+            if self._clock() - looked_s >= LOOK_S and not again.is_alive():
+                looked_s = self._clock()
+                again = threading.Thread(target=self.look_again, args=(connect,), name="look", daemon=True)
+                again.start()
+            self._sleep(_POLL_S)
+            if not self.catch_up():
+                self.once()
+
+    def look_again(self, connect: Callable[[], AbstractContextManager[AdminClient]]) -> None:
+        """Run a full scan and remove garbage. With large stores that takes long, so new slices are copied meanwhile."""
+        with connect() as client:
+            other = Worker(client, pace=self._pace, threads=1, clock=self._clock, sleep=self._sleep)
+            other._is_quiet, other._garbage = True, self._garbage
+            try:
+                other.once()
+                self._lost = other._lost
+                other.remove_all_garbage()
+            except ClientError as error:
+                _log.warning("the check of the mirror's store failed; its garbage stays for now", why=str(error))
+            finally:
+                self._garbage = other._garbage
+                other.close()
+
+    def catch_up(self) -> bool:
+        """Copy new slices. Returns False if a full scan is needed."""
+        reply = self._client.mirror_arrived(self._position)
+        if (reply.store, tuple(reply.only)) != (self._store, self._only):
+            raise Replacement("the mirror's store was changed")
+        if reply.missed:
+            return False
+        came = {one for one in map(Slice, reply.slices, reply.sizes, reply.volumes) if self._place(one.volume) is not None}
+        before = set(self._lost)
+        self._pending_bytes = sum([one.size for one in came])
+        self._copy(sorted(came))
+        for key in self._lost.keys() - before:
+            if self._lost[key].outcome is Outcome.MISSING:  # probably removed meanwhile; the next full scan will show it
+                del self._lost[key]
+        self._position = reply.position
+        if reply.source_index:
+            self._report(reply.source_index, reply.source_ns)
+        return True
+
+    # --- garbage ---
+
+    def remove_all_garbage(self) -> None:
+        """Remove unused objects below all prefixes of the store. Raises ClientError, ObjectStoreError."""
+        own, sources = self._open(self._store), self._sources()
+        for place in self._copied():
+            self.remove_garbage(place.objects.prefix, place.source)
+        for prefix, source in mirror_store.prefixes(own).items():
+            if prefix not in sources:  # of a volume that was destroyed
+                self.remove_garbage(prefix, source)
+
+    def remove_garbage(self, prefix: str, url: str) -> int:
+        """Remove unused objects below a prefix, and return their number. `url`: the source's store, whose notes may say that
+        another volume needs the objects. Raises ClientError, ObjectStoreError."""
+        source, target = self._open(url), self._open(self._store)
+        _copy_notes(source, target, prefix)
+
+        def metadata() -> garbage.Needed:
+            return needed(self._client.slices_in_use(copies=True))
+
+        found = garbage.find(target, prefix, metadata, YOUNG_S)
+        now_s = self._clock()
+        before = self._garbage
+        self._garbage = {key: since for key, since in before.items() if not key.startswith(f"{prefix}/")}
+        self._garbage |= {info.key: before.get(info.key, now_s) for info in found.leaked}
+        due = [info for info in found.leaked if self._garbage[info.key] <= now_s - DELAY_S]
+        removed = 0
+        for gone in garbage.remove(target, prefix, due, metadata):
+            removed = gone.objects
+        if removed:
+            _log.info("garbage was removed from the mirror's store", prefix=prefix, objects=removed)
+        return removed
+
+
+def _copy_notes(source: ObjectStore, target: ObjectStore, prefix: str) -> None:
+    """Copy the notes that say which slices below a prefix other volumes need. A note that was withdrawn since stays: it keeps
+    too much, not too little. Raises ObjectStoreError."""
+    there = {info.key for info in target.list(f"{prefix}/{sharing.FOLDER}/")}
+    there.add(ownership.record_key(prefix))  # the owner of the originals does not own the copies
+    for note in list(source.list(f"{prefix}/{sharing.FOLDER}/")):
+        if note.key not in there:
+            target.put(note.key, (source.get(note.key),))

@@ -1,0 +1,213 @@
+"""Makes a directory the first node of a mirror: a copy of the source's metadata, and the index from which to follow the source.
+
+The source is told before the copy is made, so that it deletes nothing that the mirror will need. A directory in use (of a
+mirror that is too far behind, or of a replaced source) stays unchanged until the new one is complete beside it. Then its server
+is stopped, the old directory is renamed, and the new one takes its place. Nothing is deleted.
+
+A mirror may be limited to some volumes: the others are removed from the copy.
+
+A copy of a mirror is another mirror of the same source: that source is told, and the records come through the first mirror.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import errno
+import os
+import shutil
+import signal
+import time
+from collections.abc import Callable, Collection, Iterator
+from contextlib import AbstractContextManager
+from pathlib import Path
+from typing import Final, NamedTuple
+
+from keelfs.admin.mirror import mirror_store, node_grant
+from keelfs.admin.node import node_directory
+from keelfs.admin.node.local_plan import holder
+from keelfs.admin.node.node_settings import NodeSettings
+from keelfs.admin.node.snapshot_download import download
+from keelfs.admin_client import AdminClient
+from keelfs.base.console import command, say
+from keelfs.base.errors import ClientError
+from keelfs.base.exit_codes import ExitCode
+from keelfs.core import keys, machine
+from keelfs.core.access.grant import NODE
+from keelfs.core.cluster import mirror
+from keelfs.core.volumes import keep_only
+from keelfs.metaserver.store.layered import LayeredStore
+from keelfs.raft.log.disk import RealDisk
+from keelfs.raft.snapshot.snapshot_file import SnapshotHeader
+
+#: Called with the received and the total number of bytes.
+Advance = Callable[[int, int], None]
+#: Opens a client for a cluster, by its administration addresses, separated by commas.
+Connect = Callable[[str], AbstractContextManager[AdminClient]]
+
+STOP_S: Final = 60.0
+_LOOK_S: Final = 0.05
+
+
+class Renewed(NamedTuple):
+    index: int  # type: ignore[assignment]  # hides tuple.index, which is not needed here
+    aside: Path
+
+
+class OwnStore(NamedTuple):
+    """The store in which a mirror keeps copies of the data: all, or only the data chosen by `only`. See mirror_store.py."""
+
+    url: str
+    only: tuple[str, ...] = ()
+    take_over: bool = False
+
+
+def create(
+    source: AdminClient,
+    data: Path,
+    made: NodeSettings,
+    connect: Connect,
+    advance: Advance = lambda count, size: None,
+    own: OwnStore | None = None,
+    chosen: Collection[str] = (),
+) -> int:
+    """Create the mirror, and return the source's index at which it begins. `chosen`: names of the volumes to mirror; empty =
+    all. Raises ClientError; the same call again starts over."""
+    node_directory.check_settings(data, made)
+    standing = source.mirror_status()
+    if standing.halted:
+        raise ClientError(
+            f"the cluster in --source is a mirror that stopped following its source: {standing.trouble}. Give that source "
+            f"instead: {standing.source}"
+        )
+    if standing.replaced_by:
+        raise ClientError(
+            f"the cluster in --source was replaced; mirror its successor, with --source-admin {standing.replaced_by}",
+            exit_code=ExitCode.USAGE,
+        )
+    if standing.volumes:
+        raise ClientError(
+            f"the cluster in --source is a mirror of only {', '.join(standing.volumes)}; give its source instead: "
+            f"{standing.source}",
+            exit_code=ExitCode.USAGE,
+        )
+    volumes = tuple(sorted(source.volume(name).id for name in chosen))
+    if own is not None:
+        mirror_store.claim(own.url, f"{made.name} at {made.listen}", source.volumes(), take_over=own.take_over)
+    addresses = [member.admin for member in source.members().members if member.admin]
+    cluster = node_directory.begin_restore(data)
+    newest = source.changelog_stat()
+    with _owner(source, connect) as owner:
+        if made.tls is not None:
+            node_grant.add(owner, made.name)
+        index = standing.index if standing.mirrors else newest.last
+        owner.report_mirror(cluster, made.told_admin, index, newest.now_ns, NODE + made.name if made.tls is not None else "")
+
+    def become_mirror(store: LayeredStore, header: SnapshotHeader) -> None:
+        here, found = ",".join(addresses), mirror.find(store)
+        if found is not None:
+            at = found._replace(through=here)
+        else:
+            at = mirror.Mirror(header.index, header.digest, machine.last_time(store), header.cluster_id, here)
+        keeps = mirror.Store(own.url, at.index, at.now_ns, only=own.only) if own is not None else None
+        store.put(keys.MIRROR, mirror.encode(at._replace(store=keeps, volumes=volumes)))
+        _write_down(store)
+        if volumes:
+            for _ in keep_only(store, volumes):
+                _write_down(store)
+            store.write_anew()
+
+    file = data.with_name(f".{data.name}.snapshot")
+    try:
+        download(source.save_snapshot(), file, replace=True, advance=advance)
+        return node_directory.restore(file, data, made, prepare=become_mirror).index
+    finally:
+        file.unlink(missing_ok=True)
+
+
+def _write_down(store: LayeredStore) -> None:
+    store.mark_applied(store.index_applied)
+    store.checkpoint()
+
+
+@contextlib.contextmanager
+def _owner(source: AdminClient, connect: Connect) -> Iterator[AdminClient]:
+    """A client for the cluster that owns the data: `source` itself, or the cluster that it mirrors. Raises ClientError."""
+    standing = source.mirror_status()
+    if not standing.mirrors:
+        yield source
+        return
+    with connect(standing.source) as owner:
+        yield owner
+
+
+def renew(
+    source: AdminClient,
+    data: Path,
+    made: NodeSettings,
+    connect: Connect,
+    advance: Advance = lambda count, size: None,
+    own: OwnStore | None = None,
+    chosen: Collection[str] = (),
+) -> Renewed:
+    """Create the mirror in place of a directory in use, and return the old directory's new path. A mirror keeps its store and
+    volumes unless others are given. Raises ClientError; may be repeated."""
+    data = data.absolute()
+    if not data.is_dir() or data.is_symlink() or os.path.ismount(data):
+        raise ClientError(
+            f"{data} cannot be renamed, because it is a link, a mount point or not a directory", exit_code=ExitCode.USAGE
+        )
+    before = node_directory.cluster_id(data)
+    fresh = data.with_name(f"{data.name}.new")
+    if fresh.exists():
+        if not (fresh / node_directory.UNFINISHED_NAME).exists():
+            raise ClientError(f"{fresh} exists; rename or remove it, and repeat the command")
+        shutil.rmtree(fresh)
+    was = node_directory.mirrored(data)
+    if own is None and was is not None and was.store is not None:
+        own = OwnStore(was.store.url, was.store.only, take_over=True)
+    if not chosen and was is not None:
+        chosen = [volume.name for volume in source.volumes() if volume.id in was.volumes]
+    index = create(source, fresh, made, connect, advance, own, chosen)
+    stop(data)
+    aside = _free_name(data)
+    os.rename(data, aside)
+    os.rename(fresh, data)
+    RealDisk().sync_directory(os.fspath(data.parent))
+    if before:
+        with _owner(source, connect) as owner:
+            try:
+                owner.forget_mirror(before, missing_ok=True)
+            except ClientError as error:
+                if error.errno != errno.EACCES:
+                    raise
+                say(f"the source still keeps data for the old mirror; ask for: {command('mirror', 'forget', before)}")
+    return Renewed(index, aside)
+
+
+def stop(data: Path) -> None:
+    """Stop the server that runs in this directory, if there is one. Raises ClientError."""
+    lock = data / "state" / "keelfs.lock"
+    pid = holder(lock)
+    if pid is None:
+        return
+    try:
+        os.kill(pid, signal.SIGTERM)
+    except PermissionError as error:
+        raise ClientError(
+            f"the server on {data} (process {pid}) belongs to another user; stop it, and repeat the command",
+            exit_code=ExitCode.DENIED,
+        ) from error
+    except ProcessLookupError:
+        pass
+    until_s = time.monotonic() + STOP_S
+    while holder(lock) is not None:
+        if time.monotonic() > until_s:
+            raise ClientError(f"the server on {data} (process {pid}) does not stop; stop it, and repeat the command")
+        time.sleep(_LOOK_S)
+
+
+def _free_name(data: Path) -> Path:
+    number = 1
+    while (aside := data.with_name(f"{data.name}.old-{number}")).exists():
+        number += 1
+    return aside

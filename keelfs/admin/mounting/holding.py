@@ -1,0 +1,70 @@
+"""`keelfs mount` with takeover: runs the holder, and gives it what belongs to the command line."""
+
+from __future__ import annotations
+
+import os
+import sys
+from dataclasses import replace
+from typing import TYPE_CHECKING, Final
+
+from keelfs.base.background import tell_systemd
+from keelfs.base.errors import ClientError
+from keelfs.base.exit_codes import ExitCode
+from keelfs.fuseclient.takeover.holder import Holder, Plan
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+    from pathlib import Path
+
+    from keelfs.base.background import Ready
+    from keelfs.fuseclient.mount import MountConfig
+    from keelfs.fuseclient.takeover.worker import Worker
+
+#: Options that name descriptors. The last value counts.
+_DESCRIPTORS: Final = ("--ready-fd=", "--fuse-fd=", "--token-fd=")
+
+
+class HeldMount:
+    """Implements the holder's Command. `run` serves a mount, and calls its second argument when that answers."""
+
+    def __init__(
+        self,
+        config: MountConfig,
+        run: Callable[[MountConfig, Callable[[], None]], int],
+        report: Ready,
+        on_ready: Callable[[], None],
+    ) -> None:
+        self._config = config
+        self._run = run
+        self._report = report
+        self._on_ready = on_ready
+        self._environment = dict(os.environ)  # with systemd's socket, which a successor needs for its own successor
+
+    def hold(self, directory: Path, *, attach: bool, fuse_fd: int) -> int:
+        """Returns the exit code. Raises ClientError."""
+        config = self._config
+        if config.driver != "kernel":
+            raise ClientError("only the kernel driver can take over a mount; remove --driver", exit_code=ExitCode.USAGE)
+        if directory.is_relative_to(config.mountpoint) and not attach:
+            raise ClientError(f"the mount would hide {directory}; choose another --state-dir", exit_code=ExitCode.USAGE)
+        config.mount_options()  # a successor finds its mistakes before it interrupts the mount
+        if fuse_fd >= 0:
+            os.set_inheritable(fuse_fd, False)
+        plan = Plan(directory, config.url, config.mountpoint, config.version, attach, fuse_fd if fuse_fd >= 0 else None)
+        return Holder(plan, self).run()
+
+    def serve(self, worker: Worker) -> int:
+        self._report.close()
+        return self._run(replace(self._config, worker=worker), lambda: None)
+
+    def ready(self) -> None:
+        self._on_ready()
+
+    def run_again(self, *, ready_fd: int = -1, fuse_fd: int = -1) -> None:
+        words = [word for word in sys.argv[1:] if not word.startswith(_DESCRIPTORS)]
+        words += [f"{option}{fd}" for option, fd in zip(_DESCRIPTORS, (ready_fd, fuse_fd, -1), strict=True)]
+        passed = [(os.POSIX_SPAWN_DUP2, fd, fd) for fd in (ready_fd, fuse_fd) if fd >= 0]
+        os.posix_spawn(sys.executable, [sys.executable, "-P", "-m", "keelfs", *words], self._environment, file_actions=passed)
+
+    def replaced_by(self, pid: int) -> None:
+        tell_systemd(self._environment.get("NOTIFY_SOCKET", ""), f"MAINPID={pid}")

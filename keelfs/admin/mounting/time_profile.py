@@ -1,0 +1,55 @@
+"""Sums up where the time of a mount's recent requests went. No I/O."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from dataclasses import dataclass
+from typing import TYPE_CHECKING
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterable, Sequence
+
+    from keelfs.client.statistics.operation_log import Operation
+
+
+@dataclass(frozen=True, slots=True)
+class Usage:
+    """Of some requests. The times are sums, so they can exceed the span. docs/reference/json.md explains the fields."""
+
+    count: int
+    samples: int
+    waiting: int
+    time_s: float
+    meta_s: float
+    store_s: float
+    lock_s: float
+    mount_s: float
+    mean_s: float
+    max_s: float
+
+
+def usage_of(operations: Sequence[Operation], since_ns: int) -> Usage:
+    """Of a request that began earlier, only the time from `since_ns` on counts."""
+    count = waiting = 0
+    whole_s = time_s = meta_s = store_s = lock_s = max_s = 0.0
+    for one in operations:
+        early_s = (since_ns - one.time_ns) / 1e9
+        factor = one.weight * (1 - early_s / max(one.duration_s, early_s) if early_s > 0 else 1)
+        count += one.weight
+        waiting += one.result == "waiting"
+        whole_s += one.weight * one.duration_s
+        time_s += factor * one.duration_s
+        meta_s += factor * one.meta_s
+        store_s += factor * one.store_s
+        lock_s += factor * one.duration_s if one.operation == "setlkw" else 0.0
+        max_s = max(max_s, one.duration_s)
+    times = (time_s, meta_s, store_s, lock_s, max(0.0, time_s - meta_s - store_s - lock_s), whole_s / max(count, 1), max_s)
+    return Usage(count, len(operations), waiting, *(round(one, 7) for one in times))
+
+
+def ranking(operations: Iterable[Operation], since_ns: int, key: Callable[[Operation], str]) -> list[tuple[str, Usage]]:
+    """The usage of each key, most time first."""
+    groups: dict[str, list[Operation]] = defaultdict(list)
+    for one in operations:
+        groups[key(one)].append(one)
+    return sorted(((name, usage_of(group, since_ns)) for name, group in groups.items()), key=lambda row: -row[1].time_s)

@@ -1,0 +1,40 @@
+"""`keelfs upgrade`: asks a mount's holder to start its successor."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Final
+
+from keelfs.base.background import READY
+from keelfs.base.errors import ClientError
+from keelfs.base.exit_codes import ExitCode
+from keelfs.config.mounted import MountRecord
+from keelfs.fuseclient.takeover import descriptors
+from keelfs.fuseclient.takeover.status import read_status
+
+_WAIT_S: Final = 120.0
+_ANSWER_BYTES: Final = 64 << 10
+
+
+def upgrade_mount(mountpoint: Path) -> str:
+    """Return when the new release serves, with a line for the user. Raises ClientError."""
+    record = MountRecord(mountpoint)
+    directory = record.state_dir()
+    if record.pid() is None:
+        raise ClientError(f"{mountpoint} is not a running KeelFS mount of this user", exit_code=ExitCode.USAGE)
+    if directory is None:
+        raise ClientError(
+            f"{mountpoint} was mounted without --takeover; unmount it, and mount it again with that option",
+            exit_code=ExitCode.USAGE,
+        )
+    try:
+        with descriptors.connect(directory / descriptors.CONTROL_SOCKET, _WAIT_S) as line, line.makefile("rb") as said:
+            line.sendall(descriptors.UPGRADE)
+            answer = said.read(_ANSWER_BYTES)
+    except OSError as error:
+        raise ClientError(f"the holder of {mountpoint} does not answer: {error.strerror or error}; see its log") from error
+    if answer != READY:
+        why = answer.decode("utf-8", "replace") or "it exited without a reason; see the mount's log"
+        raise ClientError(f"the installed release did not start, so the old one still serves {mountpoint}: {why}")
+    status = read_status(directory)
+    return f"keelfs {status.version if status is not None else '?'} serves {mountpoint} now (process {record.pid()})"

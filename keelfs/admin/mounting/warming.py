@@ -1,0 +1,289 @@
+"""Finds the files of `keelfs warmup`, and asks the mount for their pieces in parallel (keelfs/client/warmup/requests.py)."""
+
+from __future__ import annotations
+
+import contextlib
+import errno
+import os
+import stat
+import threading
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Final, NamedTuple
+
+from keelfs.base.errors import ClientError
+from keelfs.base.exit_codes import ExitCode
+from keelfs.client.volume_url import SCHEME
+from keelfs.client.warmup import requests
+from keelfs.client.warmup.requests import PIECE_BYTES, Action, Answer
+from keelfs.config.target import keelfs_mounts, located
+
+_FAILURES_MAX: Final = 100
+#: A thread takes neighbouring small files together, so that the threads wait for different packs.
+_BATCH_FILES: Final = 256
+_FINISHED_BYTES_MIN: Final = 4 << 20
+_NOT_OURS: Final = "it is not on a KeelFS mount; name a path at or below a mountpoint"
+#: Errors that all files would get.
+_REFUSALS: Final = {
+    **dict.fromkeys((errno.ENODATA, errno.EOPNOTSUPP), ("the mount's release has no warm-up; upgrade it", ExitCode.FAILURE)),
+    errno.EPERM: ("only root and the user who has mounted the volume may pin and evict", ExitCode.DENIED),
+    requests.NO_CACHE: ("the mount has no disk cache; mount with a --cache-size above 0", ExitCode.USAGE),
+    requests.NO_GROUP: ("the mount is in no cache group; mount with --cache-group, or leave out --group", ExitCode.USAGE),
+}
+#: Errors after which it is useless to go on.
+_STOPS: Final = {
+    requests.NO_ROOM: (
+        "the cache cannot be written: the mount's --cache-size is too small (a number without a unit counts bytes), "
+        "the disk has less than 1 GiB free, or the disk fails; see the mount's log"
+    ),
+    requests.TOO_MANY_PINS: "pins may take 90% of the cache; release some with --evict, or raise the mount's --cache-size",
+    requests.STORE_AWAY: "the object store does not answer; run the command again to continue",
+    errno.ENOTCONN: "the mount has ended; mount the volume, and run the command again to continue",
+}
+_REASONS: Final = {
+    errno.ESTALE: "it was replaced meanwhile; run the command again",
+    errno.EIO: "its data is damaged, missing or denied in the object store; see the mount's log",
+    requests.NOT_IN_GROUP: (
+        "no member of the group has a cache, or one cannot fetch the data or has no room; see `keelfs status` and their logs"
+    ),
+    requests.RELAYED: "it shares a block with data that the grant does not allow, so the mount cannot cache it",
+    **_STOPS,
+}
+
+
+class File(NamedTuple):
+    path: str
+    size: int
+    is_sparse: bool
+    identity: tuple[int, int]  # device and inode
+
+
+class _Piece(NamedTuple):
+    file: File
+    offset: int
+
+    @property
+    def size(self) -> int:
+        return min(PIECE_BYTES, self.file.size - self.offset)
+
+
+@dataclass(slots=True)
+class Report:
+    """See Answer for the counts of bytes. `failures`: paths and reasons. `stopped`: why the work has ended early."""
+
+    stored: int = 0
+    cached: int = 0
+    pinned: int = 0
+    changed: int = 0
+    to_copy: int = 0
+    copies: int = 0
+    has_evicted: bool = False  # the cache has lacked room at some time
+    failed: set[str] = field(default_factory=set)
+    failures: list[tuple[str, str]] = field(default_factory=list)
+    stopped: str = ""
+
+    def add(self, answer: Answer) -> None:
+        self.stored += answer.stored
+        self.cached += answer.cached
+        self.pinned += answer.pinned
+        self.changed += answer.changed
+        self.copies += answer.copies
+        self.to_copy += answer.to_copy
+        self.has_evicted |= bool(answer.evictions)
+
+    def fail(self, path: str, why: str) -> None:
+        if path not in self.failed and len(self.failures) < _FAILURES_MAX:
+            self.failures.append((path, why))
+        self.failed.add(path)
+
+
+def find_files(paths: Iterable[str], report: Report) -> Iterator[File]:
+    """The regular files at and below these paths, each once. A symbolic link in a path is followed if it leads to something
+    below its own directory. One that is found is followed if it leads to a file below the path. See also `_leads_into`."""
+    mountpoints = tuple(os.path.join(one.mountpoint, "") for one in keelfs_mounts())
+    seen: set[tuple[int, int]] = set()
+    for top in paths:
+        try:
+            real, found = _named(top, mountpoints)
+        except OSError as error:
+            report.fail(top, _NOT_OURS if top.startswith(SCHEME) else error.strerror or str(error))
+            continue
+        waiting, device = [(top, found)], found.st_dev
+        while waiting:
+            path, found = waiting.pop()
+            if (identity := (found.st_dev, found.st_ino)) in seen:
+                continue
+            seen.add(identity)
+            try:
+                if stat.S_ISDIR(found.st_mode) and (found.st_dev == device or _is_ours(os.path.realpath(path), mountpoints)):
+                    waiting += reversed(_entries(path, identity, real))
+                elif stat.S_ISREG(found.st_mode):
+                    yield File(path, found.st_size, found.st_blocks * 512 < found.st_size, identity)
+            except OSError as error:
+                report.fail(path, error.strerror or str(error))
+
+
+def _is_ours(real: str, mountpoints: tuple[str, ...]) -> bool:
+    return os.path.join(real, "").startswith(mountpoints)
+
+
+def _named(top: str, mountpoints: tuple[str, ...]) -> tuple[Path, os.stat_result]:
+    """The real path and the attributes of what the user has named. Raises OSError."""
+    path = located(top)
+    real, found = _followed(path)
+    if not _is_ours(str(real), mountpoints):
+        raise OSError(errno.EXDEV, _NOT_OURS)
+    if real != path:
+        link = next((one for one in (*reversed(path.parents), path) if one.is_symlink()), path)
+        if not _leads_into(link, real, link.parent):
+            raise OSError(errno.EXDEV, f"the symbolic link {link} leads out of its directory; if you trust it, name its target")
+    return real, found
+
+
+def _followed(path: str | Path, directory: int | None = None) -> tuple[Path, os.stat_result]:
+    """Where a path leads. Both results are of one inode, whatever is renamed meanwhile."""
+    fd = os.open(path, os.O_PATH, dir_fd=directory)
+    try:
+        return Path(os.readlink(f"/proc/self/fd/{fd}")), os.fstat(fd)
+    finally:
+        os.close(fd)
+
+
+def _leads_into(link: Path, target: Path, top: Path) -> bool:
+    """A snapshot in the Hugging Face cache consists of links to the blobs of its repository. These count, too."""
+    blobs = target.parent
+    return target.is_relative_to(top) or (blobs.name == "blobs" and link.is_relative_to(blobs.with_name("snapshots")))
+
+
+def _entries(path: str, identity: tuple[int, int], top: Path) -> list[tuple[str, os.stat_result]]:
+    found = []
+    with _opened(path, identity, os.O_RDONLY | os.O_DIRECTORY) as fd, os.scandir(fd) as entries:
+        real = Path(os.readlink(f"/proc/self/fd/{fd}"))
+        for entry in entries:
+            with contextlib.suppress(OSError) if entry.is_symlink() else contextlib.suppress(FileNotFoundError):
+                if not entry.is_symlink():
+                    found.append((os.path.join(path, entry.name), entry.stat(follow_symlinks=False)))
+                    continue
+                target, facts = _followed(entry.name, fd)
+                if stat.S_ISREG(facts.st_mode) and facts.st_dev == identity[0] and _leads_into(real / entry.name, target, top):
+                    found.append((os.path.join(path, entry.name), facts))
+    return found
+
+
+@contextlib.contextmanager
+def _opened(path: str, identity: tuple[int, int], flags: int = os.O_PATH) -> Iterator[int]:
+    """Raises OSError if the path no longer leads to what was found there."""
+    fd = os.open(path, flags)
+    try:
+        found = os.fstat(fd)
+        if (found.st_dev, found.st_ino) != identity:
+            raise OSError(errno.ESTALE, _REASONS[errno.ESTALE])
+        yield fd
+    finally:
+        os.close(fd)
+
+
+def run(files: Sequence[File], action: Action, jobs: int, report: Report, advance: Callable[[int], None]) -> None:
+    """Apply the action to all files, and add the answers to `report`. `advance` gets the bytes of each piece. Raises
+    ClientError."""
+    _Run(_batches(files), action, report, advance).complete(jobs)
+
+
+def finish(files: Sequence[File], report: Report) -> None:
+    """Tell the mount which large files are complete now, and count their passthrough copies."""
+    whole = [[_Piece(one, 0)] for one in files if one.size >= _FINISHED_BYTES_MIN and one.path not in report.failed]
+    _Run(iter(whole), Action.FINISH, report, lambda _: None).complete(4)
+    if report.to_copy:  # only now, because later copies may have evicted earlier ones
+        now = Report()
+        _Run(iter(whole), Action.CHECK, now, lambda _: None).complete(4)
+        report.copies = now.copies
+
+
+class _Run:
+    def __init__(self, batches: Iterator[list[_Piece]], action: Action, report: Report, advance: Callable[[int], None]) -> None:
+        self._batches = batches
+        self._action = action
+        self._report = report
+        self._advance = advance
+        self._lock = threading.Lock()
+        self._error: BaseException | None = None
+
+    def complete(self, jobs: int) -> None:
+        # Daemons: after Ctrl-C the command must not wait for the mount's answers.
+        threads = [threading.Thread(target=self._work, daemon=True) for _ in range(jobs)]
+        for thread in threads:
+            thread.start()
+        for thread in threads:
+            thread.join()
+        if self._error is not None:
+            raise self._error
+
+    def _work(self) -> None:
+        try:
+            while True:
+                with self._lock:
+                    batch = next(self._batches, None)
+                if batch is None:
+                    return
+                for piece in batch:
+                    if self._error is not None or self._report.stopped:
+                        return
+                    self._ask(piece)
+        except Exception as error:
+            self._error = error
+
+    def _ask(self, piece: _Piece) -> None:
+        path = piece.file.path
+        try:
+            with _opened(path, piece.file.identity) as fd:
+                answer = Answer.decode(os.getxattr(f"/proc/self/fd/{fd}", requests.name_of(self._action, piece.offset)))
+        except OSError as error:
+            code = error.errno or errno.EIO
+            if code in _REFUSALS:
+                raise ClientError(f"{path}: {_REFUSALS[code][0]}", exit_code=_REFUSALS[code][1]) from error
+            with self._lock:
+                self._report.fail(path, _REASONS.get(code) or os.strerror(code))
+                self._report.stopped = self._report.stopped or _STOPS.get(code, "")
+        else:
+            with self._lock:
+                self._report.add(answer)
+        self._advance(piece.size)
+
+
+def _batches(files: Iterable[File]) -> Iterator[list[_Piece]]:
+    batch: list[_Piece] = []
+    size = 0
+    for piece in (_Piece(file, offset) for file in files for offset in _offsets(file)):
+        batch.append(piece)
+        size += piece.size
+        if 2 * size >= PIECE_BYTES or len(batch) == _BATCH_FILES:
+            yield batch
+            batch, size = [], 0
+    yield batch
+
+
+def _offsets(file: File) -> Iterator[int]:
+    """Of the pieces that may hold data. A sparse file can have too many to ask for each."""
+    offset = 0
+    if file.is_sparse and file.size > PIECE_BYTES:
+        with (
+            contextlib.suppress(OSError),  # the request reports an error
+            _opened(file.path, file.identity) as fd,
+            open(f"/proc/self/fd/{fd}", "rb", buffering=0) as opened,
+        ):
+            while (data := _next_data(opened.fileno(), offset)) is not None:
+                offset = data - data % PIECE_BYTES
+                yield offset
+                offset += PIECE_BYTES
+            return
+    yield from range(offset, file.size, PIECE_BYTES)
+
+
+def _next_data(fd: int, offset: int) -> int | None:
+    try:
+        return os.lseek(fd, offset, os.SEEK_DATA)
+    except OSError as error:
+        if error.errno != errno.ENXIO:
+            raise
+        return None

@@ -1,0 +1,273 @@
+"""A server's access to object stores, for presigned URLs and ownership records. Implements metaserver/data/buckets.py.
+
+URLs are signed on the event loop, with a copy of the keys. Everything that can block runs in threads. Each store has its own,
+so a store that hangs delays no other.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import errno
+import math
+import time
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import replace
+from functools import cache, cached_property, lru_cache, partial
+from typing import TYPE_CHECKING, Final, Generic, TypeVar
+
+from keelfs.base.clock import LoopClock
+from keelfs.base.tasks import in_daemon_thread
+from keelfs.client.data.block_source import BlockSource
+from keelfs.client.data.delete_worker import delete_slices
+from keelfs.client.data.keyring import Keyring
+from keelfs.client.data.memory import BlockMemory, BlockRef
+from keelfs.client.data.settings import DataSettings
+from keelfs.core.errors import FsError
+from keelfs.objects import ownership
+from keelfs.objects.block import object_bytes, object_bytes_max
+from keelfs.objects.key_source import KeySource, KeyUnusable
+from keelfs.objects.object_store import ObjectMissing, ObjectStoreError
+from keelfs.objects.signing import put_headers
+from keelfs.objects.slices import Extent
+from keelfs.objects.stores import is_local, open_store, open_volume
+from keelfs.objects.volume_settings import VolumeSettings
+from keelfs.protos import meta_pb2 as pb
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterator, Sequence
+
+    from keelfs.metaserver.data.buckets import Block
+    from keelfs.objects.object_store import ObjectStore
+    from keelfs.objects.s3 import S3Store
+    from keelfs.objects.signing import Signer
+
+_T = TypeVar("_T")
+
+#: Keys and ownership records are read again after this time. botocore renews a role's keys ten minutes before they expire.
+_FRESH_S: Final = 60.0
+_FAILED_S: Final = 1.0
+_READ_THREADS: Final = 8
+_LOOKS_MAX: Final = 4
+_MEMORY_BYTES: Final = 32 << 20  # for blocks that the server reads for the mounts of one volume
+_ABSENT: Final = "probe-absent"
+
+
+@contextlib.contextmanager
+def _errors() -> Iterator[None]:
+    """No failure of a store or of a provider of keys may stop the server."""
+    try:
+        yield
+    except ObjectMissing as error:
+        raise FsError(errno.ENODATA, str(error)) from error
+    except ownership.NotOwner as error:  # also for a moment after a promotion, so uploads wait
+        raise FsError(errno.EAGAIN, f"{error}. Mount with -o ro, or take them over with `keelfs volume claim`") from error
+    except Exception as error:
+        is_transient = any(isinstance(one, ObjectStoreError) and one.transient for one in (error, error.__cause__))
+        raise FsError(errno.EAGAIN if is_transient else errno.EIO, f"on the metadata server: {error}") from error
+
+
+class _Cached(Generic[_T]):
+    """The result of a blocking call. Concurrent callers share one call."""
+
+    def __init__(self, call: Callable[[], _T], threads: ThreadPoolExecutor) -> None:
+        self._call = call
+        self._threads = threads
+        self._result: asyncio.Future[_T] | None = None
+        self._began_s = 0.0
+
+    async def get(self, age_max_s: float = math.inf) -> _T:
+        loop, result = asyncio.get_running_loop(), self._result
+        if result is not None and result.done() and result.exception() is not None:
+            age_max_s = min(age_max_s, _FAILED_S)
+        if result is None or (result.done() and loop.time() - self._began_s >= age_max_s):
+            result = self._result = loop.run_in_executor(self._threads, self._call)
+            self._began_s = loop.time()
+        return await asyncio.shield(result)
+
+
+class _Bucket:
+    def __init__(self, url: str) -> None:
+        self._url = url
+        self.threads = ThreadPoolExecutor(4, thread_name_prefix="bucket")
+        self.read_threads = ThreadPoolExecutor(_READ_THREADS, thread_name_prefix="fetch")
+        self.signer = _Cached(self._signer, ThreadPoolExecutor(1, thread_name_prefix="keys"))
+        self.limits = _Cached(self._require_limits, self.threads)
+        self._opened: S3Store | None = None
+        self._looking = asyncio.Semaphore(_LOOKS_MAX)
+        self._keyless_until_s = 0.0
+
+    async def owners(self, prefixes: list[str], holder: ownership.Holder) -> list[pb.StoreOwner | None]:
+        """In a daemon thread: a store that hangs must not keep the server from stopping."""
+        async with self._looking:
+            return await in_daemon_thread(partial(self._owners, prefixes, holder))
+
+    def _owners(self, prefixes: list[str], holder: ownership.Holder) -> list[pb.StoreOwner | None]:
+        if is_local(self._url):
+            with contextlib.closing(open_store(self._url, create=False)) as store:
+                return ownership.owners(store, prefixes, holder)
+        if self._opened is None:  # the search for keys is slow, and many servers have none
+            if time.monotonic() < self._keyless_until_s:
+                return []
+            self._keyless_until_s = time.monotonic() + _FRESH_S
+        return ownership.owners(self.store(), prefixes, holder)
+
+    def store(self) -> S3Store:
+        from keelfs.objects.s3 import Bucket, S3Store  # here: importing boto3 takes a third of a second
+
+        if is_local(self._url):
+            why = f"presigned URLs need s3:// stores, not {self._url}; use a bucket, or --data-access direct"
+            raise ObjectStoreError(why, transient=False)
+        if self._opened is None:
+            opened = S3Store(Bucket.of(self._url))
+            opened.signer()  # a store without keys would never look for them again
+            self._opened = opened
+        return self._opened
+
+    def _signer(self) -> Signer:
+        return self.store().signer()
+
+    def _require_limits(self) -> None:
+        from keelfs.objects.url_client import require_limits
+
+        require_limits(self.store())
+
+
+class _Volume:
+    """Implements VolumeObjects."""
+
+    def __init__(
+        self, name: str, settings: VolumeSettings, cluster: str, bucket: Callable[[str], _Bucket], keys: KeySource | None
+    ) -> None:
+        self.identity = settings, cluster
+        self._settings = settings
+        self._names = settings.objects(name)
+        self._holder = ownership.Holder(cluster, settings.uuid)
+        self._primary = bucket(settings.store_url)
+        self._written = [bucket(url) for url in (settings.mirror_store, settings.store_url) if url]
+        self._read = [*self._written, *([bucket(settings.previous_store)] if settings.previous_store else [])]
+        self._owned = _Cached(self._require_owned, self._primary.threads)
+        self._store = _Cached(self._open, self._read[0].threads)
+        self._source: BlockSource | None = None
+        self._keyring = Keyring(settings, keys)
+        self._unlocked = _Cached(self._unlock, self._primary.threads)
+
+    async def probe(self, *, writing: bool, relaying: bool) -> pb.BlockUrls:
+        with _errors():
+            if relaying:
+                await self._require_key()
+            if writing and not self._settings.mirror_store:  # the store of a mirror's source may be away
+                await self._require_writable(0.0)
+            return pb.BlockUrls(key=_ABSENT, get=[one.url("GET", _ABSENT, {}, time.time()) for one in await self._signers()])
+
+    async def sign(self, blocks: Sequence[Block], *, writing: bool, stored_bytes: int = 0) -> list[pb.BlockUrls]:
+        if any(stored_bytes > object_bytes_max(block.size) for block in blocks):
+            raise FsError(errno.EINVAL, f"an object of {stored_bytes} bytes is too long for its block")
+        with _errors():
+            if writing:
+                await self._require_writable(_FRESH_S)
+            signers, now_s, signed = await self._signers(), time.time(), []
+            for block in blocks:
+                key, headers = self._names.key(*block), put_headers(stored_bytes or object_bytes(block.size))
+                put = [one.url("PUT", key, headers, now_s) for one in signers[: len(self._written)] if writing]
+                signed.append(pb.BlockUrls(key=key, get=[one.url("GET", key, {}, now_s) for one in signers], put=put))
+            return signed
+
+    async def read(self, block: Block, start: int, length: int) -> bytes:
+        with _errors():
+            await self._require_key()
+            store = await self._store.get()
+            if self._source is None:
+                memory, threads = BlockMemory(_MEMORY_BYTES), self._read[0].read_threads
+                self._source = BlockSource(store, self._reading, memory, None, threads, LoopClock())
+                asyncio.get_running_loop().call_later(_FRESH_S, self._free_memory)
+            # As in a pack: the whole block is fetched only if it is read often.
+            part = Extent(0, length, block.slice, start, block.size, False)
+            return b"".join(await self._source.read(BlockRef(*block), start, length, part, whole=True))
+
+    async def inline(self, stored: bytes) -> bytes:
+        with _errors():
+            await self._require_key()
+            return await self._keyring.codec.await_inline(stored)
+
+    async def owners(self) -> list[pb.StoreOwner | None]:
+        with _errors():
+            return await self._primary.owners(self._names.owned(), self._holder)
+
+    async def delete(self, doomed: Sequence[tuple[int, int]]) -> list[int]:
+        def run() -> list[int]:
+            return delete_slices(self._primary.store(), self._names, self._settings.block_bytes, self._holder, doomed)
+
+        with _errors():
+            return await asyncio.get_running_loop().run_in_executor(self._primary.threads, run)
+
+    @cached_property
+    def _reading(self) -> DataSettings:
+        """Without retries: the mount makes them."""
+        names = self._names
+        return DataSettings(
+            names.prefix,
+            self._settings.block_bytes,
+            read_deadline_s=0,
+            origins=names.origins,
+            uuid=names.uuid,
+            codec=self._keyring.codec,
+        )
+
+    async def _require_key(self) -> None:
+        if self._keyring.codec.is_encrypted:
+            await self._unlocked.get()
+
+    def _unlock(self) -> None:
+        try:
+            self._keyring.unlock()
+        except KeyUnusable as error:
+            why = "the server reads some blocks for mounts with a limited grant, and needs KEELFS_KEY_FILE for that"
+            raise KeyUnusable(f"{why}: {error}") from error
+
+    def _free_memory(self) -> None:
+        self._source = None
+
+    async def _signers(self) -> list[Signer]:
+        return [await one.signer.get(_FRESH_S) for one in self._read]
+
+    async def _require_writable(self, age_max_s: float) -> None:
+        for one in self._written:
+            await one.limits.get()
+        await self._owned.get(age_max_s)
+
+    def _require_owned(self) -> None:
+        ownership.require(self._primary.store(), self._names.prefix, self._holder)
+
+    def _open(self) -> ObjectStore:
+        settings = self._settings
+        if len(self._read) == 1 and not is_local(settings.store_url):
+            return self._primary.store()
+        return open_volume(
+            settings.store_url, self._names.block, mirror=settings.mirror_store, previous=settings.previous_store
+        )
+
+
+class BucketKeys:
+    """Implements Buckets, for the life of a server. `keys`: for the blocks of encrypted volumes that it reads for mounts."""
+
+    def __init__(self, keys: KeySource | None = None) -> None:
+        self._keys = keys
+        self._bucket = cache(_Bucket)
+        self._volumes: dict[str, _Volume] = {}
+
+    async def check(self, store: str) -> None:
+        with _errors():
+            await self._bucket(store).limits.get(0.0)
+
+    def of_volume(self, name: str, settings_json: str, cluster: str) -> _Volume:
+        with _errors():
+            settings, known = _parsed(settings_json), self._volumes.get(name)
+        if known is None or known.identity != (settings, cluster):
+            known = self._volumes[name] = _Volume(name, settings, cluster, self._bucket, self._keys)
+        return known
+
+
+@lru_cache(256)
+def _parsed(settings_json: str) -> VolumeSettings:
+    return replace(VolumeSettings.parse(settings_json), other={})

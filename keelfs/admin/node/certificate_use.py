@@ -1,0 +1,53 @@
+"""Which CAs the nodes and sessions of a cluster use, and whose certificates expire soon, according to the nodes' status."""
+
+from __future__ import annotations
+
+from collections import Counter
+from typing import TYPE_CHECKING, Final, NamedTuple
+
+from keelfs.tls.certificate_expiry import ADVICE, date
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+    from keelfs.protos import admin_pb2
+
+#: For sessions that have not reached the present leader yet.
+UNKNOWN: Final = "unknown"
+
+
+class CaUse(NamedTuple):
+    """`nodes` and `sessions` have a certificate of this CA."""
+
+    name: str
+    trusted_by: list[str]
+    nodes: list[str]
+    sessions: int
+
+
+def of_nodes(replies: Sequence[admin_pb2.StatusReply]) -> tuple[CaUse, ...]:
+    """Empty without TLS."""
+    nodes = sorted({one.name or "single": one for one in replies if one.ca}.items())
+    sessions: Counter[str] = Counter()
+    for _, one in nodes:
+        for ca, count in (one.sessions_by_ca or Counter(session.ca for session in one.sessions)).items():
+            sessions[ca or UNKNOWN] += count
+    names = dict.fromkeys([*(ca for _, one in nodes for ca in (*one.cas_trusted, one.ca)), *sessions])
+    return tuple(
+        CaUse(ca, [n for n, one in nodes if ca in one.cas_trusted], [n for n, one in nodes if ca == one.ca], sessions[ca])
+        for ca in names
+    )
+
+
+def warnings(replies: Sequence[admin_pb2.StatusReply]) -> tuple[str, ...]:
+    """At most one line, however many sessions have a certificate that expires soon."""
+    soon = {session.session: session for one in replies for session in one.sessions if session.certificate_expiring}
+    if not soon:
+        return ()
+    first = min(soon.values(), key=lambda session: session.certificate_expires_s)
+    more = f". `keelfs status` at the leader lists {len(soon) - 1} more" if len(soon) > 1 else ""
+    return (expiry_text(f"{first.identity} (session {first.session})", first.certificate_expires_s) + more,)
+
+
+def expiry_text(whose: str, expires_s: int) -> str:
+    return f"the certificate of {whose} or its CA expires on {date(expires_s)}; {ADVICE}"

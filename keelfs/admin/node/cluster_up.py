@@ -1,0 +1,291 @@
+"""Runs a whole cluster as child processes: started by `keelfs cluster up`, ended by `keelfs cluster down`.
+
+Starting is idempotent: it keeps what an interrupted start has done, and does the rest. Rules:
+- A node that exits is reported. It is restarted only on request, so that users can observe the loss of a node; and with
+  backoff, so that a node that cannot start does not fill the disk with its errors.
+- The cluster continues when the mount ends.
+- When this process ends, it stops the mount first, then all nodes together. `down` stops what SIGKILL leaves behind.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import select
+import signal
+import subprocess
+import time
+from collections.abc import Callable, Iterable
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+from typing import Final, Self
+
+from keelfs.admin.node import joining, local_plan
+from keelfs.admin.node.embedded import VOLUME, interrupt, stop_child
+from keelfs.admin.node.local_plan import LocalNode, LocalPlan
+from keelfs.admin.node.node_directory import found, is_node
+from keelfs.admin.volume.formatting import TRASH_DAYS, create_volume
+from keelfs.admin_client import AdminClient
+from keelfs.base.background import spawn
+from keelfs.base.console import command
+from keelfs.base.errors import ClientError
+from keelfs.base.exit_codes import ExitCode
+from keelfs.base.pidfd import pidfd_open
+from keelfs.client.volume_url import Address
+from keelfs.config import own_certificates
+
+LEADER_S: Final = 30.0
+JOIN_S: Final = 60.0
+STOP_S: Final = 90.0
+_POLL_S: Final = 0.1
+_LOOK_S: Final = 1.0
+_BACKOFF_S: Final = (1.0, 30.0)
+_SETTLED_S: Final = 60.0  # a node that has run for this long restarts after the shortest delay
+
+
+class LocalCluster:
+    """Owns the children; leaving the context stops them."""
+
+    def __init__(
+        self,
+        plan: LocalPlan,
+        mountpoint: Path | None,
+        tell: Callable[[str], None],
+        *,
+        restart: bool = False,
+        metrics: Address | None = None,
+        dashboard: bool = False,
+    ) -> None:
+        """`metrics`: where the first node serves them. The others use the next ports."""
+        self._metrics = metrics
+        self._server_options = ["--dashboard"] if dashboard else []
+        self.plan = plan
+        self.mountpoint = mountpoint
+        self._tell = tell
+        self._restart = restart
+        self._owns = False  # True once this process has started the cluster
+        self._nodes: dict[str, subprocess.Popen[bytes]] = {}
+        self._mount: subprocess.Popen[bytes] | None = None
+        self._started_at: dict[str, float] = {}
+        self._delay_s: dict[str, float] = {}
+        self._due_at: dict[str, float] = {}
+
+    # --- starting
+
+    def start(self) -> None:
+        """Start the nodes, add them to the cluster, create the volume, and mount it. Raises ClientError."""
+        plan = self.plan
+        left = local_plan.running(plan)
+        if left:
+            names = ", ".join(f"{name} (process {pid})" for name, pid in left.items())
+            raise ClientError(
+                f"{names} still run from an earlier start; stop them with: {command('cluster', 'down', plan.directory)}"
+            )
+        self._owns = True
+        local_plan.prepare(plan)
+        files = plan.client_tls
+        note = own_certificates.Note(str(files.ca), str(files.cert), str(files.key))
+        own_certificates.remember((address for node in plan.nodes for address in (node.listen, node.admin)), note)
+        known = [node for node in plan.nodes if is_node(plan.data(node))]
+        if not known:
+            found(plan.data(plan.nodes[0]), plan.settings(plan.nodes[0]))
+            known = [plan.nodes[0]]
+        self._start_nodes(known)
+        client = AdminClient(plan.admin_addresses, tls=plan.client_tls)
+        try:
+            self._await_leader(client)
+            self._complete(client, known)
+            if VOLUME not in {volume.name for volume in client.volumes()}:
+                create_volume(client, VOLUME, {"store": f"file://{plan.directory / 'objects'}", "trash_days": TRASH_DAYS})
+        finally:
+            client.close()
+        if self.mountpoint is not None:
+            self._start_mount(self.mountpoint)
+
+    def _start_nodes(self, nodes: Iterable[LocalNode]) -> None:
+        """Start all nodes at once, because one alone may have to wait for the others. If a majority starts, the others are only
+        reported."""
+        wanted = list(nodes)
+        with ThreadPoolExecutor(len(wanted) or 1, "start") as pool:
+            results = list(pool.map(self._try_node, wanted))
+        failures = [error for error in results if error is not None]
+        if failures and len(self._nodes) < len(self.plan.nodes) // 2 + 1:
+            raise failures[0]
+
+    def _try_node(self, node: LocalNode) -> ClientError | None:
+        plan = self.plan
+        arguments = ["server", "--data", str(plan.data(node)), *self._server_options]
+        if self._metrics is not None:
+            arguments += ["--metrics", str(Address(self._metrics.host, self._metrics.port + plan.nodes.index(node)))]
+        try:
+            child = spawn(arguments, plan.log(node))
+        except ClientError as error:
+            self._tell(f"{node.name} does not start: {error}")
+            return error
+        self._nodes[node.name] = child
+        self._started_at[node.name] = time.monotonic()
+        return None
+
+    def _await_leader(self, client: AdminClient) -> None:
+        until = time.monotonic() + LEADER_S
+        while not client.members().leader:
+            if time.monotonic() > until:
+                raise ClientError(
+                    f"the cluster has no leader after {LEADER_S:g} s; see {self.plan.directory}/n*.log",
+                    exit_code=ExitCode.UNAVAILABLE,
+                )
+            time.sleep(_POLL_S)
+
+    def _complete(self, client: AdminClient, known: list[LocalNode]) -> None:
+        """Add the nodes that are not members yet, and promote all learners to voters."""
+        plan = self.plan
+        fresh = [node for node in plan.nodes if node not in known]
+        members = client.members()
+        for node in plan.nodes:
+            if node in fresh or joining.find(members, node.name) is None:
+                joining.add(client, plan.data(node), plan.settings(node))
+        self._start_nodes(fresh)
+        for node in plan.nodes:
+            if node.name in self._nodes:
+                joining.promote(client, node.name, JOIN_S)
+
+    def _start_mount(self, mountpoint: Path) -> None:
+        try:
+            mountpoint.mkdir(parents=True, exist_ok=True)
+        except OSError as error:
+            raise ClientError(f"cannot create {error.filename}: {error.strerror}") from error
+        arguments = ["mount", self.plan.url, str(mountpoint)]
+        self._mount = spawn(arguments, self.plan.directory / "mount.log", self.plan.client_env)
+
+    # --- running
+
+    def run(self) -> int:
+        """Wait for a signal, or until all nodes have ended, and return the exit code. Nodes that were started by hand count
+        too."""
+        while self._nodes or self._due_at or local_plan.running(self.plan):
+            for name in self._await_end():
+                self._ended(name)
+            self._start_due()
+        self._tell("all nodes have ended")
+        return ExitCode.FAILURE
+
+    def _await_end(self) -> list[str]:
+        """The children that have ended, after a wait of limited length."""
+        children = {**self._nodes, **({"": self._mount} if self._mount is not None else {})}
+        timeout_s = None if self._nodes else _LOOK_S
+        if self._due_at:
+            timeout_s = max(min(self._due_at.values()) - time.monotonic(), 0.0)
+        with contextlib.ExitStack() as stack:
+            fds = {}
+            for name, child in children.items():
+                with contextlib.suppress(ProcessLookupError):  # reaped already, as poll() will report
+                    fd = pidfd_open(child.pid)
+                    stack.callback(os.close, fd)
+                    fds[fd] = name
+            if len(fds) == len(children):
+                select.select(list(fds), [], [], timeout_s)
+        return [name for name, child in children.items() if child.poll() is not None]
+
+    def _ended(self, name: str) -> None:
+        if not name:
+            assert self._mount is not None
+            code, self._mount = self._mount.returncode, None
+            self._tell(f"the mount has ended{_how(code)}; the cluster continues")
+            return
+        child = self._nodes.pop(name)
+        alive = f"{len(local_plan.running(self.plan))} of {len(self.plan.nodes)} nodes run"
+        if self._restart:
+            if time.monotonic() - self._started_at[name] > _SETTLED_S:
+                self._delay_s.pop(name, None)
+            delay = self._restart_later(name)
+            self._tell(f"{name} has ended{_how(child.returncode)}; {alive}. It restarts in {delay:g} s")
+        else:
+            data = self.plan.directory / name
+            self._tell(
+                f"{name} has ended{_how(child.returncode)}; {alive}. Start it with: {command('server', '-d', '--data', data)}"
+            )
+
+    def _restart_later(self, name: str) -> float:
+        """Returns the delay, which doubles each time."""
+        delay = self._delay_s.get(name, _BACKOFF_S[0])
+        self._delay_s[name] = min(delay * 2, _BACKOFF_S[1])
+        self._due_at[name] = time.monotonic() + delay
+        return delay
+
+    def _start_due(self) -> None:
+        now = time.monotonic()
+        for node in self.plan.nodes:
+            if self._due_at.get(node.name, now + 1) <= now:
+                del self._due_at[node.name]
+                if self._try_node(node) is not None:
+                    self._restart_later(node.name)
+                else:
+                    self._tell(f"{node.name} runs again")
+
+    def pids(self) -> list[int]:
+        """The processes of the nodes and of the mount."""
+        children = [*self._nodes.values(), *([self._mount] if self._mount is not None else [])]
+        return [child.pid for child in children]
+
+    # --- ending
+
+    def stop(self) -> None:
+        """Stop the mount, then all nodes at once."""
+        mount, self._mount = self._mount, None
+        stop_child(mount)
+        nodes, self._nodes = self._nodes, {}
+        for child in nodes.values():
+            if child.poll() is None:
+                child.send_signal(signal.SIGTERM)
+        for child in nodes.values():
+            stop_child(child)
+        if self._owns:
+            end(local_plan.running(self.plan).values())  # nodes that were started by hand
+
+    def __enter__(self) -> Self:
+        signal.signal(signal.SIGTERM, interrupt)
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.stop()
+
+
+def down(directory: Path) -> list[str]:
+    """Stop the cluster that runs in the directory, including processes that a killed `up` has left. Returns what was stopped.
+    Raises ClientError."""
+    plan = local_plan.load(directory)
+    if plan is None:
+        raise ClientError(f"{directory} holds no cluster of 'keelfs cluster up'", exit_code=ExitCode.USAGE)
+    ended = []
+    supervisor = local_plan.holder(directory / "up.lock")
+    if supervisor is not None:
+        end([supervisor])
+        ended.append("the cluster")
+    left = local_plan.running(plan)
+    end(left.values())
+    return [*ended, *left]
+
+
+def end(pids: Iterable[int]) -> None:
+    """Send SIGTERM to all processes, and wait. Raises ClientError if one does not end."""
+    with contextlib.ExitStack() as stack:
+        waiting = {}
+        for pid in pids:
+            with contextlib.suppress(ProcessLookupError):
+                fd = pidfd_open(pid)
+                stack.callback(os.close, fd)
+                os.kill(pid, signal.SIGTERM)
+                waiting[fd] = pid
+        until = time.monotonic() + STOP_S
+        while waiting:
+            ready, _, _ = select.select(list(waiting), [], [], max(until - time.monotonic(), 0))
+            if not ready:
+                raise ClientError(f"process {next(iter(waiting.values()))} does not stop; see its log, or kill it")
+            for fd in ready:
+                del waiting[fd]
+
+
+def _how(code: int) -> str:
+    if code < 0:
+        return f" (killed by {signal.Signals(-code).name})"
+    return f" (exit code {code})" if code else ""

@@ -1,0 +1,356 @@
+"""Makes a data directory a cluster node: founding, joining, restoring a snapshot, recovering a lone survivor. Offline.
+
+raft (founding.py, survivor.py) and the store perform the steps. This module orders them so that the same command can be
+repeated after a crash or a refusal, and turns errors into messages for users.
+
+- `node.json` is written before the step that makes the directory a node's, and removed when that step is refused.
+- A file marks an unfinished restore, and nothing starts on it.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import errno
+import os
+import shutil
+from collections.abc import Callable, Iterator
+from dataclasses import replace
+from pathlib import Path
+from typing import Final
+
+from keelfs.admin.node import node_settings
+from keelfs.admin.node.node_settings import NodeSettings
+from keelfs.base.console import command
+from keelfs.base.errors import ClientError
+from keelfs.base.exit_codes import ExitCode
+from keelfs.core import machine
+from keelfs.core.cluster import mirror
+from keelfs.core.entry import Item, SkipNumbers
+from keelfs.metaserver.config import ServerConfig, ServerError
+from keelfs.metaserver.leader import distances
+from keelfs.metaserver.replica import log_format, waivers
+from keelfs.metaserver.replica.applier import Applier
+from keelfs.metaserver.store.errors import StoreBusy, StoreError, StoreMissing
+from keelfs.metaserver.store.layered import LayeredStore
+from keelfs.metaserver.store.lmdb_store import LmdbStore
+from keelfs.raft.consensus.membership import Membership
+from keelfs.raft.errors import LogCorrupt, Refused, ReplicationError
+from keelfs.raft.local import LocalReplicator
+from keelfs.raft.log import atomic_file
+from keelfs.raft.log import identity as identities
+from keelfs.raft.log.base import FILE_NAME as BASE_NAME
+from keelfs.raft.log.disk import RealDisk
+from keelfs.raft.log.hard_state import FILE_NAME as HARD_STATE_NAME
+from keelfs.raft.log.identity import Identity
+from keelfs.raft.log.matching import SINGLE_TERM
+from keelfs.raft.log.reserve import FILE_NAME as RESERVE_NAME
+from keelfs.raft.offline import survivor
+from keelfs.raft.offline.founding import STATE_NAME, found_cluster, join_cluster
+from keelfs.raft.offline.survivor import Survivor
+from keelfs.raft.snapshot.snapshot_file import SnapshotDamaged, SnapshotHeader, SnapshotReader
+from keelfs.tls.certificates import CertificateError
+from keelfs.tls.contexts import own_principal, server_context
+
+UNFINISHED_NAME: Final = "restore.unfinished"
+
+
+def is_node(directory: Path) -> bool:
+    """Whether the directory belongs to a node of a cluster."""
+    return os.path.exists(directory / BASE_NAME)
+
+
+def check_settings(directory: Path, made: NodeSettings) -> None:
+    """Check now what the server would refuse when it starts. Raises ClientError."""
+    try:
+        told = replace(made, advertise_client=made.told_client, advertise_admin=made.told_admin, advertise_peer=made.told_peer)
+        config_of(directory, told).validate()
+    except ServerError as error:
+        raise ClientError(str(error), exit_code=ExitCode.USAGE) from error
+    if made.tls is None:
+        return
+    try:
+        server_context(made.tls)
+        principal = own_principal(made.tls)
+    except CertificateError as error:
+        raise ClientError(str(error), exit_code=ExitCode.USAGE) from error
+    if (principal.kind, principal.name) != ("node", made.name):
+        raise ClientError(
+            f"{made.tls_cert} is the certificate of {principal}, not of node {made.name}; create one with 'keelfs certs node "
+            f"{made.name}'",
+            exit_code=ExitCode.USAGE,
+        )
+
+
+def config_of(directory: Path, made: NodeSettings) -> ServerConfig:
+    """The server's configuration of a node."""
+    return ServerConfig(
+        data_dir=directory,
+        listen=made.listen,
+        admin=made.admin,
+        insecure=made.insecure,
+        name=made.name,
+        peer_listen=made.peer or None,
+        advertise_client=made.advertise_client,
+        advertise_admin=made.advertise_admin,
+        advertise_peer=made.advertise_peer,
+        tls=made.tls,
+    )
+
+
+def found(directory: Path, made: NodeSettings) -> Membership:
+    """Make the directory the first node of a new cluster. The directory of a single server keeps its volumes. Raises
+    ClientError."""
+    check_settings(directory, made)
+    _require_no_node(directory)
+    with explained(directory), _with_settings(directory, made):
+        if state_index(directory):
+            asyncio.run(_bring_up_to_date(directory))
+        return _found(directory, made, state_index(directory))
+
+
+async def _bring_up_to_date(directory: Path) -> None:
+    """Apply the rest of a single server's log to its state, because the cluster begins with the state alone."""
+    store = LayeredStore.open(directory / STATE_NAME, create=False)
+    try:
+        replicator = LocalReplicator(directory, Applier(store, waived=waivers.load(directory)))
+        await replicator.start()
+        try:
+            store.checkpoint()
+        finally:
+            await replicator.stop()
+    finally:
+        store.close()
+
+
+def _found(directory: Path, made: NodeSettings, index: int, term: int = SINGLE_TERM) -> Membership:
+    disk = RealDisk()
+    path = os.fspath(directory)
+    disk.make_directory(path)
+    identity = identities.load_or_create(disk, path)
+    return found_cluster(disk, path, made.member(identity.node_id), state_index=index, state_term=term)
+
+
+def join(directory: Path, made: NodeSettings, cluster_id: str) -> Identity:
+    """Prepare an empty directory for the cluster. May be repeated until the node is started. Raises ClientError."""
+    check_settings(directory, made)
+    with explained(directory), _with_settings(directory, made):
+        return join_cluster(RealDisk(), os.fspath(directory), cluster_id)
+
+
+def forget(directory: Path) -> None:
+    """Undo `join` after the cluster has refused the node, so that the directory is empty again."""
+    for name in (BASE_NAME, node_settings.FILE_NAME, HARD_STATE_NAME, RESERVE_NAME, identities.FILE_NAME):
+        with contextlib.suppress(FileNotFoundError):
+            (directory / name).unlink()
+
+
+def begin_restore(directory: Path) -> str:
+    """Prepare an empty directory for `restore`, and return the ID of the new cluster. Raises ClientError."""
+    marker = directory / UNFINISHED_NAME
+    if os.path.exists(marker):  # an earlier attempt may have ended after it made the directory a node's
+        with explained(directory):
+            (directory / BASE_NAME).unlink(missing_ok=True)
+    _require_no_node(directory)
+    disk = RealDisk()
+    path = os.fspath(directory)
+    with explained(directory):
+        if not marker.exists():
+            _require_empty(directory)
+        disk.make_directory(path)
+        marker.touch()
+        return identities.load_or_create(disk, path).cluster_id
+
+
+def cluster_id(directory: Path) -> str:
+    """The ID of the cluster to which the directory belongs, or "". Raises ClientError."""
+    with explained(directory):
+        identity = identities.load_identity(RealDisk(), os.fspath(directory))
+        return identity.cluster_id if identity is not None else ""
+
+
+def mirrored(directory: Path) -> mirror.Mirror | None:
+    """The cluster that the directory's state mirrors, as of its last checkpoint, or None. Raises ClientError."""
+    with explained(directory), _state(directory) as store:
+        return mirror.find(store) if store is not None else None
+
+
+def restore(
+    file: Path,
+    directory: Path,
+    made: NodeSettings,
+    advance: Callable[[int], None] = lambda size: None,
+    prepare: Callable[[LayeredStore, SnapshotHeader], None] = lambda store, header: None,
+) -> SnapshotHeader:
+    """A new cluster of this node alone, with the state of a snapshot file. Its id is new. Raises ClientError.
+
+    `advance` is told how many bytes have been read since the last time. `prepare` may change the state before it is anybody's.
+    """
+    check_settings(directory, made)
+    disk = RealDisk()
+    path = os.fspath(directory)
+    with explained(directory), open_snapshot(file) as reader:
+        begin_restore(directory)
+        for name in (STATE_NAME, "wal"):
+            shutil.rmtree(directory / name, ignore_errors=True)
+        disk.sync_directory(path)
+        header = reader.header
+        asyncio.run(_install(directory, reader, advance, prepare))
+        with _with_settings(directory, made):
+            _found(directory, made, header.index, header.term)
+        if mirrored(directory) is None:
+            go_alone(directory)
+        (directory / UNFINISHED_NAME).unlink()
+        disk.sync_directory(path)
+        return header
+
+
+def install_snapshot(file: Path, directory: Path) -> int:
+    """Write the state of a snapshot to a store in `directory`, which does not become a node, and return its index. Raises
+    ClientError."""
+    with explained(directory), open_snapshot(file) as reader:
+        asyncio.run(_install(directory, reader, lambda size: None, lambda store, header: None))
+        return reader.header.index
+
+
+async def _install(
+    directory: Path,
+    reader: SnapshotReader,
+    advance: Callable[[int], None],
+    prepare: Callable[[LayeredStore, SnapshotHeader], None],
+) -> None:
+    def chunks() -> Iterator[bytes]:
+        for chunk in reader.chunks():
+            advance(len(chunk))
+            yield chunk
+
+    store = LayeredStore.open(directory / STATE_NAME)
+    try:
+        await Applier(store).install(reader.header.index, reader.header.digest, chunks())
+        prepare(store, reader.header)
+    finally:
+        store.close()
+
+
+def open_snapshot(file: Path) -> SnapshotReader:
+    """Open a snapshot file. Raises ClientError."""
+    try:
+        if not file.is_file():  # the disk's `open` would create it
+            raise ClientError(
+                f"{file}: {'it is not a file' if file.exists() else 'there is no such file'}", exit_code=ExitCode.USAGE
+            )
+        return SnapshotReader(RealDisk(), os.fspath(file))
+    except SnapshotDamaged as error:
+        raise _damaged(error) from error
+    except OSError as error:
+        raise ClientError(f"cannot read {file}: {error.strerror}") from error
+
+
+def survivor_of(directory: Path) -> Survivor:
+    """Facts about a node's directory, to compare the surviving nodes. Raises ClientError."""
+    with explained(directory):
+        return survivor.look(RealDisk(), os.fspath(directory), state_index(directory))
+
+
+def go_alone(directory: Path) -> tuple[Survivor, Survivor]:
+    """Turn a surviving node into a new cluster. Returns its old and new identity. Raises ClientError."""
+    with explained(directory):
+        return survivor.make_alone(RealDisk(), os.fspath(directory), state_index(directory), first=_fork_entry(directory))
+
+
+def _fork_entry(directory: Path) -> bytes:
+    """The entry that skips the numbers which the old cluster may have used. A mirror has none: its source assigns them."""
+    with _state(directory) as store:
+        if store is not None and mirror.find(store) is not None:
+            return b""
+        now_ns = 0 if store is None else machine.last_time(store)
+    return log_format.encode_payload(now_ns, [(Item(0, 0, 0, SkipNumbers(distances.of_fork(), is_fork=True)), None)])
+
+
+def waive(directory: Path, index: int) -> None:
+    """Let the node skip the failing operations of an entry that it has not applied yet. Raises ClientError."""
+    with explained(directory):
+        if not cluster_id(directory):
+            raise ClientError(f"{directory} is not the data directory of a node", exit_code=ExitCode.USAGE)
+        at = state_index(directory)
+        if index <= at:
+            raise ClientError(f"entry {index} was applied already: the node is at entry {at}", exit_code=ExitCode.USAGE)
+        waivers.add(directory, index)
+
+
+def state_index(directory: Path) -> int:
+    """The last index in the directory's state, or 0. Raises StoreError."""
+    with _state(directory) as store:
+        return store.index if store is not None else 0
+
+
+@contextlib.contextmanager
+def _state(directory: Path) -> Iterator[LmdbStore | None]:
+    """The directory's state, to read; None if there is none. Raises StoreError."""
+    try:
+        store = LmdbStore.open(directory / STATE_NAME, create=False, readonly=True)
+    except StoreMissing:
+        yield None
+        return
+    with contextlib.closing(store):
+        yield store
+
+
+def _require_no_node(directory: Path) -> None:
+    if is_node(directory):
+        raise ClientError(
+            f"{directory} belongs to a cluster's node already; start it with: "
+            f"{command('server', '--data', directory)}, or use another directory"
+        )
+
+
+def _require_empty(directory: Path) -> None:
+    try:
+        if directory.exists() and {path.name for path in directory.iterdir()} - {"lost+found"}:
+            raise ClientError(f"{directory} is not empty; a snapshot is restored into an empty directory")
+    except NotADirectoryError:
+        raise ClientError(f"{directory} is not a directory", exit_code=ExitCode.USAGE) from None
+
+
+@contextlib.contextmanager
+def _with_settings(directory: Path, made: NodeSettings) -> Iterator[None]:
+    """Write node.json, and restore the old one if the body fails."""
+    path = directory / node_settings.FILE_NAME
+    before = path.read_bytes() if path.exists() else None
+    node_settings.write(directory, made)
+    try:
+        yield
+    except BaseException:
+        if before is None:
+            node_settings.remove(directory)
+        else:
+            atomic_file.replace(RealDisk(), os.fspath(directory), path.name, before)
+        raise
+
+
+@contextlib.contextmanager
+def explained(directory: Path) -> Iterator[None]:
+    """Translate errors of the server's modules into messages for users."""
+    try:
+        yield
+    except Refused as error:
+        raise ClientError(str(error)) from error
+    except LogCorrupt as error:
+        raise ClientError(f"the data in {directory} cannot be used: {error}") from error
+    except SnapshotDamaged as error:
+        raise _damaged(error) from error
+    except StoreBusy as error:
+        raise ClientError(f"a server runs on {directory}; stop it first") from error
+    except (ReplicationError, StoreError) as error:
+        raise ClientError(f"{directory}: {error}") from error
+    except ValueError as error:
+        raise ClientError(f"the snapshot cannot be used: {error}") from error
+    except OSError as error:
+        if error.errno in (errno.EBUSY, errno.EAGAIN):
+            raise ClientError(f"a server runs on {directory}; stop it first") from error
+        code = ExitCode.DENIED if error.errno in (errno.EACCES, errno.EPERM) else ExitCode.FAILURE
+        raise ClientError(f"{error.filename or directory}: {error.strerror}", exit_code=code) from error
+
+
+def _damaged(error: SnapshotDamaged) -> ClientError:
+    return ClientError(f"the snapshot is damaged: {error}; use another copy of it")

@@ -1,0 +1,76 @@
+"""Downloads a snapshot from a node into a file: received under a temporary name, verified as a whole, then renamed.
+
+A file with the final name is complete, durable and intact. Only its owner can read it: it contains every name and small file.
+"""
+
+from __future__ import annotations
+
+import os
+import secrets
+from collections.abc import Callable, Iterable
+from dataclasses import dataclass
+from pathlib import Path
+
+from keelfs.admin.node.node_directory import open_snapshot
+from keelfs.base.errors import ClientError
+from keelfs.protos import admin_pb2
+from keelfs.raft.log.disk import RealDisk
+from keelfs.raft.snapshot.snapshot_file import FILE_MAX, SnapshotDamaged
+
+
+@dataclass(frozen=True, slots=True)
+class Saved:
+    index: int
+    size: int
+    checksum: str  # hexadecimal
+
+
+def download(
+    pieces: Iterable[admin_pb2.SnapshotPiece],
+    target: Path,
+    *,
+    replace: bool = False,
+    advance: Callable[[int, int], None] = lambda count, size: None,
+) -> Saved:
+    """Write the pieces to `target`. `advance` is called with the received and the total number of bytes. Raises ClientError."""
+    if os.path.lexists(target) and not replace:
+        raise ClientError(f"{target} exists; give --force to replace it, or another name")
+    draft = target.with_name(f".{target.name}.{secrets.token_hex(4)}.part")
+    try:
+        fd = os.open(draft, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600)
+    except OSError as error:
+        raise ClientError(f"cannot write {draft}: {error.strerror}") from error
+    try:
+        with os.fdopen(fd, "wb") as file:
+            got = size = 0
+            for piece in pieces:
+                got, size = got + len(piece.data), piece.size
+                if not got <= size <= FILE_MAX:
+                    raise ClientError(f"the node sent {got} bytes of a snapshot of {size} bytes; try another node")
+                file.write(piece.data)
+                advance(len(piece.data), size)
+            file.flush()
+            os.fsync(file.fileno())
+        if got != size or not size:
+            raise ClientError(f"the snapshot ended after {got} of {size} bytes; try again")
+        saved = inspect(draft)
+        os.replace(draft, target)
+        RealDisk().sync_directory(str(target.parent))
+        return saved
+    except OSError as error:
+        raise ClientError(f"cannot write {target}: {error.strerror}") from error
+    finally:
+        draft.unlink(missing_ok=True)
+
+
+def inspect(file: Path, advance: Callable[[int], None] = lambda size: None) -> Saved:
+    """Read and verify the whole file. Raises ClientError."""
+    with open_snapshot(file) as reader:
+        try:
+            for chunk in reader.chunks():
+                advance(len(chunk))
+        except SnapshotDamaged as error:
+            raise ClientError(f"the snapshot is damaged: {error}; use another copy of it") from error
+        except OSError as error:
+            raise ClientError(f"cannot read {file}: {error.strerror}") from error
+        return Saved(reader.header.index, reader.size, reader.checksum.hex())

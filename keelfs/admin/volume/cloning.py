@@ -1,0 +1,153 @@
+"""Requests a clone from the service: resolves source and copy, identifies the user, and reports progress.
+
+Source and copy are paths on a mount or keel:// URLs with a path. A path leads to its inode through the mount, whose kernel has
+checked the permissions on the way. The names of a URL are looked up here, and the service checks them. In both cases the
+service checks everything below the source.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import errno
+import os
+import socket
+from collections.abc import Callable
+from dataclasses import dataclass, replace
+from typing import Final
+
+from keelfs.base.errors import ClientError, FsError
+from keelfs.base.exit_codes import ExitCode
+from keelfs.client.cache.attr import Attr
+from keelfs.client.session.meta_client import MetaClient, Timeouts
+from keelfs.client.tls import Access
+from keelfs.client.volume_url import SCHEME, VolumeUrl
+from keelfs.config.target import inode_at
+from keelfs.protos import meta_pb2 as pb
+
+POLL_S: Final = 0.25
+#: How long a mount may not know the new name yet.
+_SEEN_S: Final = 5.0
+
+_INSTEAD: Final = "name a path on one or a keel:// URL"
+_ONE_GRANT: Final = "one grant that allows writing must cover both paths; copy it with cp"
+_NEXT: Final = {
+    errno.EEXIST: "give the clone a new name",
+    errno.EDQUOT: "the clone is charged as much as its source; raise the limit that it would exceed",
+    errno.ENOSPC: "the clone is charged as much as its source; free some space, or raise the volume's capacity",
+}
+
+
+@dataclass(frozen=True, slots=True)
+class Place:
+    """A path that the user gave. `url` is that of its mount, or else its volume without a path."""
+
+    text: str
+    url: VolumeUrl
+    ino: int  # 0: to be looked up
+    names: tuple[bytes, ...]  # from the volume's root, or from `ino`
+
+
+@dataclass(frozen=True, slots=True)
+class Cloned:
+    ino: int
+    inodes: int
+
+
+def existing(text: str) -> Place:
+    """An existing file or directory to clone. Raises ClientError."""
+    if text.startswith(SCHEME):
+        url = VolumeUrl.parse(text)
+        return Place(text, replace(url, subdir=b""), 0, _names(url))
+    return Place(text, *inode_at(text, _INSTEAD, may_be_link=True), ())
+
+
+def to_be(text: str) -> Place:
+    """A name for the clone. Raises ClientError."""
+    if text.startswith(SCHEME):
+        url = VolumeUrl.parse(text)
+        if not url.subdir:
+            raise ClientError(f"{text} is the root of a volume; add the name of the clone", exit_code=ExitCode.USAGE)
+        return Place(text, replace(url, subdir=b""), 0, _names(url))
+    above, name = os.path.split(os.path.abspath(text))
+    return Place(text, *inode_at(above, _INSTEAD), (os.fsencode(name),))
+
+
+def require_one_volume(source: Place, target: Place) -> None:
+    """Check that both paths are in one volume, because a clone shares its data with the source. Raises ClientError."""
+    one, other = source.url, target.url
+    if one.volume != other.volume or not set(one.addresses) & set(other.addresses):
+        raise ClientError(f"{source.text} and {target.text} are in different volumes, which cannot share data; copy it with cp")
+
+
+async def clone(source: Place, target: Place, access: Access, on_progress: Callable[[int, int], None]) -> Cloned:
+    """Create the clone. `on_progress(done, total)` is called from time to time during a long clone. Raises ClientError."""
+    client = await _connect(source, target, access)
+    try:
+        cred = pb.Cred(uid=os.geteuid(), gid=os.getegid(), groups=os.getgroups(), enforce=True)
+        ino = await _find(client, cred, source, source.names)
+        parent = await _find(client, cred, target, target.names[:-1])
+        request = pb.Request(clone=pb.Clone(ino=ino, parent=parent, name=target.names[-1], cred=cred))
+        answer = client.change(request)
+        try:
+            while not (await asyncio.wait([answer], timeout=POLL_S))[0]:
+                progress = await client.read(pb.Request(clone_progress=pb.CloneProgress(seq=request.seq)))
+                on_progress(progress.count, progress.first)
+            made = await answer
+        finally:
+            answer.cancel()  # interrupted: the clone ends with the session
+        return Cloned(Attr(made.attr).fields.ino, made.count)
+    except FsError as error:
+        what = f"{target.text} exists" if error.errno == errno.EEXIST else error.detail or os.strerror(error.errno)
+        more = f"; {_NEXT[error.errno]}" if error.errno in _NEXT else ""
+        if client.terms.read_only and source.url.subdir != target.url.subdir:
+            more = f"; {_ONE_GRANT}"
+        denied = error.errno in (errno.EACCES, errno.EPERM)
+        raise ClientError(
+            f"cannot clone {source.text} to {target.text}: {what}{more}",
+            exit_code=ExitCode.DENIED if denied else ExitCode.FAILURE,
+            errno=error.errno,
+        ) from error
+    finally:
+        await client.close()
+
+
+async def wait_until_seen(target: Place, ino: int) -> None:
+    """Wait until the mount knows the new name, so that the next command finds it."""
+    if target.text.startswith(SCHEME):
+        return
+    until = asyncio.get_running_loop().time() + _SEEN_S
+    while asyncio.get_running_loop().time() < until:
+        try:
+            if (await asyncio.to_thread(os.lstat, target.text)).st_ino == ino:
+                return
+        except OSError:
+            pass  # not there yet
+        await asyncio.sleep(0.01)
+
+
+async def _connect(source: Place, target: Place, access: Access) -> MetaClient:
+    """Attach at the deepest directory that holds both mounts, because a grant may allow no more."""
+    name = f"{socket.gethostname()}: keelfs clone (process {os.getpid()})"
+    url = replace(source.url, subdir=os.path.commonpath([source.url.subdir, target.url.subdir]))
+    try:
+        return await MetaClient.connect(url, name, access=access, timeouts=Timeouts(full_s=0.0, close_s=1.0))
+    except ClientError as error:
+        if error.errno == errno.EACCES and not (source.ino and target.ino):
+            why = f"{error} With a grant for a directory, name paths on its mount instead of URLs."
+        elif error.errno == errno.EACCES and source.url.subdir != target.url.subdir:
+            why = f"cannot clone {source.text} to {target.text}: {_ONE_GRANT}"
+        else:
+            raise
+        raise ClientError(why, exit_code=error.exit_code, errno=error.errno) from error
+
+
+async def _find(client: MetaClient, cred: pb.Cred, place: Place, names: tuple[bytes, ...]) -> int:
+    ino = place.ino or client.root
+    for name in names:
+        found = await client.read(pb.Request(lookup=pb.Lookup(parent=ino, name=name, cred=cred)))
+        ino = Attr(found.attr).fields.ino
+    return ino
+
+
+def _names(url: VolumeUrl) -> tuple[bytes, ...]:
+    return tuple(part for part in url.subdir.split(b"/") if part)

@@ -1,0 +1,83 @@
+"""Creates a volume. First checks that the store works and holds no objects under that name.
+
+Objects are named by the volume and by numbers that start again in every cluster. On an old volume's objects, a new volume would
+find its names taken, by data that passes every check and is not its own.
+"""
+
+from __future__ import annotations
+
+import errno
+import json
+import os
+from contextlib import closing
+from pathlib import Path
+from typing import Any, Final
+from urllib.parse import unquote, urlsplit
+
+from keelfs.admin.mirror import mirror_store
+from keelfs.admin.volume import store_owner
+from keelfs.admin_client import AdminClient
+from keelfs.base.console import say
+from keelfs.base.errors import ClientError
+from keelfs.base.exit_codes import ExitCode
+from keelfs.config.settings import settings as site_settings
+from keelfs.config.target import FS_TYPE
+from keelfs.fuseclient.kernel.mount import mounted_at
+from keelfs.objects.encryption import Encryption
+from keelfs.objects.object_store import store_errors
+from keelfs.objects.stores import is_local, make_store, open_store
+from keelfs.protos import admin_pb2
+
+#: Default number of days for which a new volume keeps removed files.
+TRASH_DAYS: Final = 1
+
+
+def require_no_mount(store: str) -> None:
+    """Refuse a directory on a KeelFS mount. A volume whose data is on its own mount would wait for itself forever, and so would
+    two volumes that store each other's data. Raises ClientError."""
+    if not is_local(store):
+        return
+    path = Path(os.path.realpath(unquote(urlsplit(store).path)))
+    below = next(found for place in (path, *path.parents) if (found := mounted_at(str(place))) or not place.name)
+    if below is not None and below.fstype == FS_TYPE:
+        raise ClientError(
+            f"{store} is on the KeelFS mount {below.path}. A volume cannot store its data on KeelFS; choose a directory on "
+            "another file system, or a bucket",
+            exit_code=ExitCode.USAGE,
+        )
+
+
+def check_store(store: str, name: str) -> bool:
+    """Create the store if it is missing, and test it with a probe object. Returns whether it has no objects of a volume with
+    that name. Raises ClientError."""
+    require_no_mount(store)
+    with store_errors():
+        if make_store(store):
+            say(f"created {store}")
+        with closing(open_store(store)) as opened:
+            opened.probe()
+            mirror_store.require_none(opened)
+            return next(iter(opened.list(f"{name}/")), None) is None
+
+
+def create_volume(
+    client: AdminClient, name: str, settings: dict[str, Any], owner: tuple[int, int] | None = None
+) -> admin_pb2.Volume:
+    """Create the volume. Its root directory belongs to `owner` (user, group), or else to the caller. It is encrypted if this
+    process was given a key. Raises ClientError."""
+    existing = {volume.name for volume in client.volumes()}  # first, so that without a server nothing is created in the store
+    if name in existing:
+        raise ClientError(f"volume {name!r} exists already; mount it, or choose another name", errno=errno.EEXIST)
+    if (keys := site_settings().key_source()) is not None:
+        settings = settings | {"encryption": Encryption.new(keys.read()[0]).describe()}
+    if not check_store(settings["store"], name):
+        raise ClientError(
+            f"{settings['store']} already holds objects below {name}/: data of another volume of that name, whose cluster may "
+            "only be stopped. Choose another name for the new volume, or another directory or prefix in --store. If the old "
+            "volume is no longer needed, start its cluster and remove it with 'keelfs volume destroy'."
+        )
+    settings = settings | {"durability": settings.get("durability") or site_settings().default_durability}
+    uid, gid = owner or (os.getuid(), os.getgid())
+    made = client.create_volume(name, json.dumps(settings), uid=uid, gid=gid, mode=0o755)
+    store_owner.claim_at(client, made, store_owner.Effort.FORCED)  # the store has no other volume's objects
+    return made

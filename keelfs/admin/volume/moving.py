@@ -1,0 +1,131 @@
+"""Moving a volume's data to another store while it is in use.
+
+    1. Test the new store, and claim it for this volume.
+    2. Set the new store in the volume's settings, and the old one as `far_store`. Mounts learn of it at once. They write to the
+       new store, and read from the old one what the new one lacks.
+    3. Copy the objects that the metadata refer to, again after all mounts have reconnected.
+    4. Remove the old store from the settings. Nothing is deleted there. The leader closes the volume's dormant sessions,
+       because their uncommitted objects were not copied. A mount that comes back sets those files aside.
+
+After a failure, the same command continues. The volume can be used all the time, as long as both stores work.
+"""
+
+from __future__ import annotations
+
+import json
+import time
+from collections.abc import Callable
+from contextlib import closing
+from typing import Final
+
+from keelfs.admin.mirror import mirror_store
+from keelfs.admin.mirror.mirror_copying import Worker
+from keelfs.admin.volume import store_owner
+from keelfs.admin.volume.formatting import require_no_mount
+from keelfs.admin_client import AdminClient
+from keelfs.base.errors import ClientError
+from keelfs.base.exit_codes import ExitCode
+from keelfs.objects import sharing
+from keelfs.objects.copying import Pace
+from keelfs.objects.object_store import ObjectStore, store_errors
+from keelfs.objects.stores import make_store, open_store
+from keelfs.objects.volume_settings import VolumeSettings
+from keelfs.protos import admin_pb2
+
+#: A mount commits written data within 5 s. After that, no new slice refers to blocks that are only in the old store.
+SETTLE_S: Final = 10.0
+_FOLLOW_S: Final = 120.0
+_POLL_S: Final = 0.2
+
+
+def move(client: AdminClient, name: str, url: str, say: Callable[[str], None], *, settle_s: float = SETTLE_S) -> None:
+    """Move the volume's data to `url`. Raises ClientError; calling it again continues."""
+    volume = client.volume(name)
+    settings = VolumeSettings.parse(volume.settings_json)
+    if settings.previous_store and settings.store_url != url:
+        raise ClientError(
+            f"the data of volume {name} is still being moved from {settings.previous_store} to {settings.store_url}. Finish "
+            f"that first, with --store '{settings.store_url}'",
+            exit_code=ExitCode.USAGE,
+        )
+    if settings.store_url == url and not settings.previous_store:
+        return
+    with store_errors("a store does not work", "Repeat the command to continue."):
+        if not settings.previous_store and not _begin(client, volume, url, say):
+            return
+        old = settings.previous_store or settings.store_url
+        say(f"volume {name} now writes to {url}; copying its data from {old}")
+        _copy(client, name, old)
+        _wait_for_mounts(client, name)
+        time.sleep(settle_s)
+        _copy(client, name, old)
+        client.set_volume(name, json.dumps({"far_store": ""}))
+        _copy(client, name, old)  # what a mount committed meanwhile
+        _withdraw(volume, old)
+    prefixes = ", ".join(f"{prefix}/" for prefix in (settings.prefix or name, f"_backups/{settings.prefix or name}"))
+    say(f"all data of volume {name} is in {url}. {old} keeps its objects; those below {prefixes} are no longer used")
+
+
+def _begin(client: AdminClient, volume: admin_pb2.Volume, url: str, say: Callable[[str], None]) -> bool:
+    """Make the volume write to the new store. Returns whether there is anything to copy."""
+    require_no_mount(url)
+    if make_store(url):
+        say(f"created {url}")
+    with closing(open_store(url)) as store:
+        store.probe()
+        if store_owner.has_data_in(store, volume, unknown=False):
+            client.set_volume(volume.name, json.dumps({"store": url}))
+            say(f"{url} is the volume's present store under another address; nothing needs to be copied")
+            return False
+        mirror_store.require_none(store)
+        _require_free(store, volume, url)
+        store_owner.claim(client, volume, store, store_owner.Effort.ASKED)
+    before = VolumeSettings.parse(volume.settings_json).store_url
+    # The backups stay where they are, so that the new store has none: the next one is due now.
+    client.set_volume(volume.name, json.dumps({"store": url, "far_store": before, "backup_last_s": 0}))
+    return True
+
+
+def _require_free(store: ObjectStore, volume: admin_pb2.Volume, url: str) -> None:
+    """Refuse a store with objects under the volume's prefixes, unless they are its own from an earlier move."""
+    for prefix in store_owner.owned_prefixes(volume):
+        if not store_owner.is_owner(store, volume, prefix) and next(iter(store.list(f"{prefix}/")), None) is not None:
+            raise ClientError(
+                f"{url} holds objects below {prefix}/ that are not this volume's. Choose another bucket, prefix or directory"
+            )
+
+
+def _copy(client: AdminClient, name: str, old: str) -> None:
+    """Copy the objects that the new store lacks. Raises ClientError when the old one lacks them, too."""
+    worker = Worker(client, pace=Pace(0), before={name: old})
+    try:
+        done = worker.once()
+    finally:
+        worker.close()
+    if done.lost:
+        raise ClientError(
+            f"{len(done.lost)} blocks are missing or damaged in {old}, for example {done.lost[0]}. The volume continues to use "
+            "both stores. 'keelfs fsck' lists the files; restore or remove them, and repeat the command",
+            exit_code=ExitCode.PARTIAL,
+        )
+
+
+def _wait_for_mounts(client: AdminClient, name: str) -> None:
+    """Wait until every mount has reconnected. They were disconnected when the store changed, and read the settings again."""
+    until_s = time.monotonic() + _FOLLOW_S
+    while away := [one.client for one in client.status().sessions if one.volume == name and not one.connected]:
+        if time.monotonic() > until_s:
+            raise ClientError(
+                f"a mount has not reconnected: {away[0]}. Until it does, the volume uses both stores; repeat the command then",
+                exit_code=ExitCode.PARTIAL,
+            )
+        time.sleep(_POLL_S)
+
+
+def _withdraw(volume: admin_pb2.Volume, old: str) -> None:
+    """Remove this volume's notes about shared objects of other volumes in the old store."""
+    settings = VolumeSettings.parse(volume.settings_json)
+    with closing(open_store(old, create=False)) as store:
+        for origin in settings.origins.values():
+            if not origin.owned:
+                sharing.withdraw(store, origin.prefix, settings.uuid)

@@ -1,0 +1,139 @@
+"""The part of the trash that a mount grant or a token may restore, through a session at the client port
+(docs/concepts/trash.md)."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import os
+import socket
+from collections.abc import Iterator, Sequence
+from dataclasses import replace
+from typing import Final
+
+from keelfs.admin.volume.trash_view import Removed
+from keelfs.base.errors import ClientError
+from keelfs.base.exit_codes import ExitCode
+from keelfs.client.cache.attr import NS, Attr
+from keelfs.client.session.meta_client import MetaClient, Timeouts
+from keelfs.client.tls import Access
+from keelfs.client.volume_url import VolumeUrl
+from keelfs.core.entry import RENAME_NOREPLACE
+from keelfs.core.model import NAME_MAX
+from keelfs.core.tree import trash
+from keelfs.protos import admin_pb2
+from keelfs.protos import meta_pb2 as pb
+from keelfs.protos.errors import FsError
+
+_DIR: Final = 0o4
+
+
+@contextlib.contextmanager
+def opened(url: VolumeUrl, access: Access) -> Iterator[OwnTrash]:
+    """What was removed below the directory of the URL. Raises ClientError."""
+    with asyncio.Runner() as runner:
+        client, top = runner.run(_connect(url, access))
+        try:
+            yield OwnTrash(runner, client, top)
+        except FsError as error:
+            raise ClientError(f"cannot read the trash of {url}: {error}", errno=error.errno) from error
+        finally:
+            runner.run(client.close())
+
+
+async def _connect(url: VolumeUrl, access: Access) -> tuple[MetaClient, bytes]:
+    """Attach at the deepest directory of the URL that still exists. Returns its path too."""
+    name = f"{socket.gethostname()}: keelfs restore (process {os.getpid()})"
+    while True:
+        try:
+            return await MetaClient.connect(url, name, access=access, timeouts=Timeouts(full_s=0.0, close_s=1.0)), url.subdir
+        except ClientError as error:
+            if error.exit_code != ExitCode.NO_VOLUME or not url.subdir:
+                raise
+            url = replace(url, subdir=url.subdir.rpartition(b"/")[0])
+
+
+class OwnTrash:
+    """A trash_view.Source. It acts as this process's user, who gets only its own files unless it is root."""
+
+    assembles = False
+
+    def __init__(self, runner: asyncio.Runner, client: MetaClient, top: bytes) -> None:
+        self._run = runner.run
+        self._client = client
+        self._top = top
+        self._cred = pb.Cred(uid=os.geteuid(), gid=os.getegid(), groups=os.getgroups(), enforce=True)
+        self._paths: dict[int, bytes | None] = {client.root: top + b"/" * bool(top)}
+        self._names: dict[int, dict[int, bytes]] = {}  # directory -> its subdirectories
+
+    def _read(self, request: pb.Request) -> pb.Response:
+        async def read() -> pb.Response:
+            return await self._client.read(request)
+
+        return self._run(read())
+
+    def removed(self) -> Iterator[Removed]:
+        page = pb.Response()
+        while not page.eof:
+            page = self._read(pb.Request(list_removed=pb.ListRemoved(after=page.first, cred=self._cred)))
+            for one in page.removed_entries:
+                f = Attr(one.attr).fields
+                hour, is_dir = trash.hour_name(f.ctime_s * NS).decode(), f.mode >> 12 == _DIR
+                yield Removed(hour, f.uid, f.parent, one.entry, f.ino, one.parent, one.name, f.size, is_dir)
+
+    def directory_path(self, ino: int) -> bytes | None:
+        way: list[tuple[int, bytes]] = []
+        try:
+            while ino not in self._paths:
+                parent = Attr(self._read(pb.Request(getattr=pb.GetAttr(ino=ino))).attr).fields.parent
+                way.append((ino, self._subdirectories(parent)[ino]))
+                ino = parent
+        except (FsError, KeyError):  # it is outside, or was removed
+            self._paths[ino] = None
+        path = self._paths[ino]
+        for below, name in reversed(way):
+            path = self._paths[below] = None if path is None else path + name + b"/"
+        return path
+
+    def _subdirectories(self, ino: int) -> dict[int, bytes]:
+        if ino not in self._names:
+            names, after, page = dict[int, bytes](), 0, pb.Response()
+            while not page.eof:
+                page = self._read(pb.Request(readdir=pb.ReadDir(ino=ino, after=after)))
+                names |= {one.ino: one.name for one in page.entries if one.type == _DIR}
+                after = page.entries[-1].cookie if page.entries else after
+            self._names[ino] = names
+        return self._names[ino]
+
+    def directory(self, path: bytes) -> int:
+        if not (path + b"/").startswith(self._paths[self._client.root] or b""):
+            raise ClientError(f"{os.fsdecode(path)} is outside {os.fsdecode(self._top)}", exit_code=ExitCode.USAGE)
+        ino = self._client.root
+        for name in filter(None, path[len(self._top) :].split(b"/")):
+            ino = Attr(self._read(pb.Request(lookup=pb.Lookup(parent=ino, name=name))).attr).fields.ino
+        return ino
+
+    def move(self, moves: Sequence[admin_pb2.Move]) -> Sequence[admin_pb2.Moved]:
+        async def one_by_one() -> list[admin_pb2.Moved]:
+            return [await self._move(one) for one in moves]
+
+        return self._run(one_by_one())
+
+    async def _move(self, move: admin_pb2.Move) -> admin_pb2.Moved:
+        rename = pb.Rename(
+            parent=move.directory,
+            name=move.entry,
+            parent2=move.parent,
+            name2=move.name,
+            flags=RENAME_NOREPLACE,
+            cred=self._cred,
+        )
+        try:
+            moved = await self._client.change(pb.Request(rename=rename))
+        except FsError as error:
+            return admin_pb2.Moved(errno=error.errno, detail=error.detail)
+        if len(move.entry) == NAME_MAX:
+            with contextlib.suppress(FsError):  # the name fitted exactly, or the grant cannot see the attribute
+                unneeded = pb.RemoveXattr(ino=Attr(moved.attr).ino, name=trash.FULL_NAME)
+                await self._client.change(pb.Request(removexattr=unneeded))
+        return admin_pb2.Moved()

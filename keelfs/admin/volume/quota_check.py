@@ -1,0 +1,41 @@
+"""Compares every account with a recount: the rules of docs/internals/invariants.md about accounts, on the state at one index.
+
+Works on its own copy of the state, like `keelfs fsck`, so the server is not affected.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass
+from typing import Any, Final
+
+from keelfs.admin.fsck.source import LiveCluster
+from keelfs.admin_client import AdminClient, admin
+from keelfs.core import keys
+from keelfs.core.invariants import State, accounts, volumes
+
+#: The rule in `volumes` about the usage of a volume.
+_LEDGERS: Final = 14
+
+
+@dataclass(frozen=True, slots=True)
+class Recount:
+    """`wrong` describes each wrong account, with its value and the recount."""
+
+    index: int
+    accounts: int
+    wrong: tuple[str, ...]
+
+    def describe(self) -> dict[str, Any]:
+        """As JSON (schema in docs/reference/json.md)."""
+        return {"index": self.index, "accounts": self.accounts, "wrong": list(self.wrong)}
+
+
+def recount(client: AdminClient, advance: Callable[[int, int], None] = lambda count, size: None) -> Recount:
+    """Recount all accounts of a cluster. `advance` is called with the received and the total number of bytes. Raises
+    ClientError."""
+    with LiveCluster(client, admin).view(advance) as view:
+        state = State(view.txn)
+        found = [*accounts.check(state), *(one for one in volumes.check(state) if one.number == _LEDGERS)]
+        count = sum(state.count[prefix] for prefix in (keys.TREE, keys.OWNER, keys.LEDGER))
+        return Recount(view.index, count, tuple(map(str, found)))

@@ -1,0 +1,214 @@
+"""Claims the ownership of objects for a volume: when a volume gets a store, and before anything is deleted.
+
+The store records the owner (keelfs/objects/ownership.py). When that is another cluster, it is asked at the addresses in the
+record:
+
+    lives     it still has the volume in this store, or its answer is unclear: the objects stay its own, unless --force is given
+    gone      a different cluster answers, or the volume was replaced, destroyed or moved: the objects are taken over
+    silent    nothing answers: only an explicit command takes the objects over, because the cluster may be restarting
+
+So a restore after a total loss needs no extra steps, and a running cluster does not lose its objects by mistake.
+"""
+
+from __future__ import annotations
+
+import enum
+import json
+import socket
+import time
+from collections.abc import Collection, Iterable
+from contextlib import closing
+from dataclasses import replace
+from typing import Final, NamedTuple
+
+from keelfs.admin_client import AdminClient, admin
+from keelfs.base.errors import ClientError
+from keelfs.base.exit_codes import ExitCode
+from keelfs.core.cluster.forks import APART
+from keelfs.metaserver.leader import distances
+from keelfs.metaserver.settings import store_lost
+from keelfs.objects import ownership
+from keelfs.objects.object_store import ObjectStore, ObjectStoreError, store_errors
+from keelfs.objects.ownership import Holder, NotOwner, Owner
+from keelfs.objects.stores import open_store
+from keelfs.objects.volume_settings import VolumeSettings
+from keelfs.protos import admin_pb2
+
+_ASK_S: Final = 3.0
+_LOOPBACK: Final = ("127.", "localhost", "[::1]")
+
+
+class Fate(enum.Enum):
+    """The state of the recorded owner."""
+
+    LIVES = "lives"
+    SILENT = "silent"
+    GONE = "gone"
+
+
+class Effort(enum.Enum):
+    """How a claim was requested, and from which owners it may take objects."""
+
+    BY_ITSELF = frozenset({Fate.GONE})
+    ASKED = frozenset({Fate.GONE, Fate.SILENT})
+    FORCED = frozenset(Fate)
+
+
+class _Finding(NamedTuple):
+    fate: Fate
+    why: str
+
+
+_FORCE: Final = (
+    "If it no longer exists, take over its objects with --force (for an existing volume: 'keelfs volume claim --force')"
+)
+_LIVES: Final = _Finding(
+    Fate.LIVES, "That volume still exists. To take over its objects, stop its cluster first; otherwise use other objects"
+)
+_GONE: Final = _Finding(Fate.GONE, "")
+_SILENT: Final = _Finding(
+    Fate.SILENT, "That cluster does not answer. If it no longer exists, take over its objects with 'keelfs volume claim'"
+)
+
+
+def claim(client: AdminClient, volume: admin_pb2.Volume, store: ObjectStore, effort: Effort = Effort.BY_ITSELF) -> None:
+    """Record this volume as the owner of its objects, unless it is already. Raises ClientError when they belong to another
+    volume, and ObjectStoreError."""
+    if client.mirror_status().mirrors:
+        raise ClientError("this cluster is a mirror, and its source owns the objects; run the command there")
+    owner = _record(client, volume)
+    records = {prefix: ownership.read(store, prefix) for prefix in owned_prefixes(volume)}
+    holder = Holder(owner.cluster, owner.volume)
+    foreign = {prefix: found for prefix, found in records.items() if found is not None and not found.is_held_by(holder)}
+    for prefix, former in foreign.items():
+        _require_gone(former, prefix, store, effort)
+    if used := [former.next_slice for former in foreign.values() if former.volume == owner.volume]:
+        # A fork of this state has written here. The counter moves first, so that nothing is written below the new record.
+        raised = client.set_volume(volume.name, json.dumps({"slices_from": max(used) + distances.of_fork()}))
+        owner = replace(owner, next_slice=raised.next_slice)
+    for prefix, found in records.items():
+        if found is None or prefix in foreign:
+            ownership.write(store, prefix, owner)
+        elif found.admins != owner.admins or owner.next_slice > found.next_slice + APART // 4:
+            ownership.write(store, prefix, replace(owner, since_s=found.since_s))
+    if store_lost((client.volume(volume.name) if used else volume).settings_json):
+        client.set_volume(volume.name, json.dumps({"store_lost": ""}))
+
+
+def claim_at(client: AdminClient, volume: admin_pb2.Volume, effort: Effort = Effort.BY_ITSELF) -> None:
+    """As `claim`, in the volume's store. Raises only ClientError."""
+    url = VolumeSettings.parse(volume.settings_json).store_url
+    what = f"the store {url} of volume {volume.name} does not work"
+    with store_errors(what), closing(open_store(url, create=False)) as store:
+        claim(client, volume, store, effort)
+
+
+def require_unused(client: AdminClient, store: ObjectStore, prefixes: Collection[str], name: str, effort: Effort) -> None:
+    """Check that no existing volume owns the objects that the new volume `name` is to own. Raises ClientError,
+    ObjectStoreError."""
+    cluster = client.members().cluster_id
+    for volume in client.volumes():
+        is_this = volume.loading and volume.name == name  # an earlier attempt of the same load
+        if not is_this and not volume.destroyed and _uses(volume, prefixes) and has_data_in(store, volume, unknown=True):
+            raise ClientError(f"volume {volume.name!r} of this cluster uses these objects; omit --take-over")
+    for prefix in prefixes:
+        found = ownership.read(store, prefix)
+        if found is not None and found.cluster != cluster:
+            _require_gone(found, prefix, store, effort)
+
+
+def is_owner(store: ObjectStore, volume: admin_pb2.Volume, prefix: str) -> bool:
+    """Whether the volume is recorded as the owner below the prefix, in any cluster. Raises ObjectStoreError."""
+    found = ownership.read(store, prefix)
+    return found is not None and found.volume == VolumeSettings.parse(volume.settings_json).uuid
+
+
+def vacate(store: ObjectStore, volumes: Iterable[admin_pb2.Volume]) -> None:
+    """Remove the ownership records of these volumes, because the store becomes a mirror's own and holds copies. Raises
+    ClientError when the recorded owner still exists, and ObjectStoreError."""
+    for prefix in {prefix for volume in volumes for prefix in owned_prefixes(volume)}:
+        found = ownership.read(store, prefix)
+        if found is not None:
+            _require_gone(found, prefix, store, Effort.ASKED)
+            store.delete([ownership.record_key(prefix)])
+
+
+def _record(client: AdminClient, volume: admin_pb2.Volume) -> Owner:
+    members = client.members()
+    return Owner(
+        cluster=members.cluster_id,
+        volume=VolumeSettings.parse(volume.settings_json).uuid,
+        name=volume.name,
+        admins=",".join(member.admin for member in members.members),
+        host=socket.gethostname(),
+        since_s=int(time.time()),
+        next_slice=volume.next_slice,
+    )
+
+
+def owned_prefixes(volume: admin_pb2.Volume) -> list[str]:
+    """The prefixes whose objects are the volume's own."""
+    return VolumeSettings.parse(volume.settings_json).objects(volume.name).owned()
+
+
+def _uses(volume: admin_pb2.Volume, prefixes: Collection[str]) -> bool:
+    objects = VolumeSettings.parse(volume.settings_json).objects(volume.name)
+    return any(prefix in prefixes for _, prefix in objects.prefixes())
+
+
+def has_data_in(store: ObjectStore, volume: admin_pb2.Volume, *, unknown: bool) -> bool:
+    """Whether the volume has its data in this store, whatever its URL. `unknown`: the answer when the volume's store cannot be
+    reached from here."""
+    settings = VolumeSettings.parse(volume.settings_json)
+    for url in filter(None, (settings.store_url, settings.previous_store)):
+        try:
+            with closing(open_store(url, create=False)) as other:
+                if ownership.same_place(store, other):
+                    return True
+        except ObjectStoreError:
+            if unknown:
+                return True
+    return False
+
+
+def _require_gone(owner: Owner, prefix: str, store: ObjectStore, effort: Effort) -> None:
+    if effort is Effort.FORCED:
+        return
+    found = _ask(owner, store)
+    if found.fate not in effort.value:
+        raise ClientError(f"{NotOwner(prefix, owner)}. {found.why}")
+
+
+def _ask(owner: Owner, store: ObjectStore) -> _Finding:
+    addresses = [address for address in owner.admins.split(",") if address]
+    if owner.host != socket.gethostname() and all(address.startswith(_LOOPBACK) for address in addresses):
+        return _Finding(Fate.LIVES, f"That cluster can be reached only on the machine {owner.host}. {_FORCE}")
+    return min([_ask_node(owner, address, store) for address in addresses], key=_weight, default=_SILENT)
+
+
+def _weight(found: _Finding) -> int:
+    """When nodes disagree, one that still has the volume counts most."""
+    return (Fate.LIVES, Fate.GONE, Fate.SILENT).index(found.fate)
+
+
+def _ask_node(owner: Owner, address: str, store: ObjectStore) -> _Finding:
+    is_there = False
+    try:
+        with admin(address, timeout_s=_ASK_S) as client:
+            if client.members().cluster_id != owner.cluster:
+                return _GONE
+            is_there = True
+            standing = client.mirror_status()
+            if standing.mirrors or standing.replaced_by:
+                return _GONE
+            if any(_is_live(volume, owner.volume) and has_data_in(store, volume, unknown=True) for volume in client.volumes()):
+                return _LIVES
+            return _GONE
+    except ClientError as error:
+        if is_there or error.exit_code != ExitCode.UNAVAILABLE:
+            return _Finding(Fate.LIVES, f"It may still exist: {error}. {_FORCE}")
+        return _SILENT
+
+
+def _is_live(volume: admin_pb2.Volume, uuid: str) -> bool:
+    return not volume.destroyed and VolumeSettings.parse(volume.settings_json).uuid == uuid

@@ -1,0 +1,177 @@
+"""A volume's trash, seen as it was before the removal: old paths, whole trees, and the moves that restore them.
+
+`rm -r` removes a tree from its leaves up, so the trash holds its parts, each with the inode number of its old directory.
+Restoring reassembles them inside the trash, deepest first, and then moves the top to its old place, so that the tree appears as
+a whole. Nothing that exists is replaced.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Final, NamedTuple, Protocol
+
+from keelfs.base.errors import ClientError
+from keelfs.base.exit_codes import ExitCode
+from keelfs.client.cache.attr import Attr
+from keelfs.protos import admin_pb2
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable, Sequence
+
+    from keelfs.admin_client import AdminClient
+
+MOVES: Final = 1000
+_DIR: Final = 0o040000
+_TYPE: Final = 0o170000
+
+
+class Removed(NamedTuple):
+    """A removed file or directory. `directory` and `entry`: its place in the trash; `parent` and `name`: its former place."""
+
+    hour: str
+    uid: int
+    directory: int
+    entry: bytes
+    ino: int
+    parent: int
+    name: bytes
+    size: int
+    is_dir: bool
+
+
+class Outcome(NamedTuple):
+    """The result of one move."""
+
+    path: bytes
+    errno: int
+    detail: str
+
+
+class Source(Protocol):
+    """A way to a volume's trash. Paths are from the volume's root, without a leading slash. Methods raise ClientError."""
+
+    #: Whether it can move entries into removed directories. If not, a tree is restored from its top down.
+    assembles: bool
+
+    def removed(self) -> Iterable[Removed]:
+        """Of entries with the same former place, the oldest comes first."""
+
+    def directory_path(self, ino: int) -> bytes | None:
+        """With a trailing slash, unless it is the root; None if the directory no longer exists."""
+
+    def directory(self, path: bytes) -> int: ...
+
+    def move(self, moves: Sequence[admin_pb2.Move]) -> Sequence[admin_pb2.Moved]: ...
+
+
+class WholeTrash:
+    """The Source of an administrator."""
+
+    assembles = True
+
+    def __init__(self, client: AdminClient, volume: str) -> None:
+        self._client = client
+        self._volume = volume
+
+    def removed(self) -> Iterable[Removed]:
+        return [item for page in self._client.trash(self._volume) for item in _items(page)]
+
+    def directory_path(self, ino: int) -> bytes | None:
+        try:
+            paths = self._client.inode_info(self._volume, ino=ino).paths
+        except ClientError as error:
+            if error.errno:
+                return None
+            raise
+        return paths[0].strip(b"/") + b"/" * (paths[0] != b"/") if paths else None
+
+    def directory(self, path: bytes) -> int:
+        fields = Attr(self._client.inode_info(self._volume, path=path).attr).fields
+        if fields.mode & _TYPE != _DIR:
+            raise ClientError(f"{path.decode(errors='replace')} is not a directory", exit_code=ExitCode.USAGE)
+        return fields.ino
+
+    def move(self, moves: Sequence[admin_pb2.Move]) -> Sequence[admin_pb2.Moved]:
+        return self._client.restore(self._volume, moves)
+
+
+class TrashView:
+    """The contents of the trash when this object was created."""
+
+    def __init__(self, source: Source) -> None:
+        self.source = source
+        self.items = list(source.removed())
+        self._by_ino = {item.ino: item for item in self.items}
+        #: directory -> its former path; None: it no longer exists
+        self._paths: dict[int, bytes | None] = {}
+
+    def path(self, item: Removed) -> bytes | None:
+        """The former path, without a leading slash; None if its directory no longer exists."""
+        above = self._directory_path(item.parent)
+        return None if above is None else above + item.name
+
+    def _directory_path(self, ino: int) -> bytes | None:
+        """The path of a directory, with a trailing slash unless it is the root."""
+        way = []
+        while ino not in self._paths and (item := self._by_ino.get(ino)) is not None:
+            way.append(item)
+            self._paths[ino] = None  # names from a forged dump may form a cycle
+            ino = item.parent
+        if ino not in self._paths:
+            self._paths[ino] = self.source.directory_path(ino)
+        for item in reversed(way):
+            above = self._paths[item.parent]
+            self._paths[item.ino] = None if above is None else above + item.name + b"/"
+        return self._paths[way[0].ino if way else ino]
+
+    def is_top(self, item: Removed) -> bool:
+        """Whether this is the top of a removed tree: its former directory is not in the trash."""
+        return item.parent not in self._by_ino
+
+    def below(self, path: bytes) -> list[Removed]:
+        """Everything removed at or below a path; the path of the root is empty."""
+        found = []
+        for item in self.items:
+            old = self.path(item)
+            if not path or (old is not None and (old == path or old.startswith(path + b"/"))):
+                found.append(item)
+        return found
+
+    def newest(self, items: Iterable[Removed]) -> list[Removed]:
+        """The last of several removed files or directories that had the same name."""
+        return list({(item.parent, item.name): item for item in items}.values())
+
+    def restore(self, items: Sequence[Removed], to: int = 0) -> list[Outcome]:
+        """Restore files and directories, with the removed directories above them. `to`: restore into this directory instead of
+        the original one. The outcomes include failures."""
+        chosen = {item.ino: item for item in items}
+        if not to:
+            for item in items:
+                while (above := self._by_ino.get(item.parent)) is not None and above.ino not in chosen:
+                    chosen[above.ino] = item = above
+        moves = []
+        for item in sorted(chosen.values(), key=lambda one: self._depth(one, chosen), reverse=self.source.assembles):
+            parent = item.parent if item.parent in chosen or not to else to
+            moves.append((item, admin_pb2.Move(directory=item.directory, entry=item.entry, parent=parent, name=item.name)))
+        outcomes = []
+        for start in range(0, len(moves), MOVES):
+            part = moves[start : start + MOVES]
+            answers = self.source.move([move for _, move in part])
+            for (item, _), answer in zip(part, answers, strict=True):
+                outcomes.append(Outcome(self.path(item) or item.name, answer.errno, answer.detail))
+        return outcomes
+
+    @staticmethod
+    def _depth(item: Removed, chosen: dict[int, Removed]) -> int:
+        depth = 0
+        while (above := chosen.get(item.parent)) is not None and depth < len(chosen):
+            item, depth = above, depth + 1
+        return depth
+
+
+def _items(page: admin_pb2.TrashPage) -> Iterable[Removed]:
+    for entry in page.entries:
+        fields = Attr(entry.attr).fields
+        is_dir = fields.mode & _TYPE == _DIR
+        yield Removed(
+            page.hour, page.uid, page.directory, entry.entry, entry.ino, entry.parent, entry.name, fields.size, is_dir
+        )

@@ -1,0 +1,112 @@
+"""Starts a long-running command in the background and waits until it is ready.
+
+The parent runs the same command again in a new session with `--ready-fd`. The child writes one line into that pipe when it is
+ready, or the reason why it failed, and the parent returns. No fork without exec: the child of a process with gRPC or boto3
+threads would inherit locks that are never released.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import socket
+import subprocess
+import sys
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+from typing import Final
+
+from keelfs.base.errors import ClientError
+
+READY: Final = b"ready\n"
+_FLAGS: Final = ("-d", "--background")
+_MESSAGE_MAX: Final = 64 << 10
+
+
+class Ready:
+    """The child's end of the pipe. Without a pipe, both calls only notify systemd, if systemd started this process."""
+
+    def __init__(self, fd: int) -> None:
+        self._fd = fd
+
+    def tell(self) -> None:
+        """Report that the command is ready."""
+        self._write(READY)
+        tell_ready()
+
+    def fail(self, why: str) -> None:
+        """Report that the command failed."""
+        self._write(why.encode("utf-8", "surrogateescape"))
+
+    def close(self) -> None:
+        """In a forked process: leave the report to the parent."""
+        self._write(b"")
+
+    def _write(self, data: bytes) -> None:
+        if self._fd >= 0:
+            with contextlib.suppress(ConnectionError):  # the parent has stopped waiting
+                os.write(self._fd, data)
+            os.close(self._fd)
+            self._fd = -1
+
+
+def tell_ready() -> None:
+    """Tell systemd that this process serves, for units of Type=notify (sd_notify(3)). Raises nothing: who started it
+    finds out by its own timeout."""
+    tell_systemd(os.environ.pop("NOTIFY_SOCKET", ""), "READY=1")  # children do not inherit it: they are not the service
+
+
+def tell_systemd(path: str, message: str) -> None:
+    """Send a message of sd_notify(3), if there is a socket."""
+    if not path:
+        return
+    address = "\0" + path[1:] if path.startswith("@") else path
+    with contextlib.suppress(OSError), socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM | socket.SOCK_CLOEXEC) as notify:
+        notify.sendto(message.encode(), address)
+
+
+def spawn(arguments: Sequence[str], log: Path | None, env: Mapping[str, str] | None = None) -> subprocess.Popen[bytes]:
+    """Start `keelfs ARGUMENTS` in its own session; returns when it is ready. Raises ClientError with its reason.
+
+    `env`: variables to set in addition to this process's environment.
+    """
+    read_end, write_end = os.pipe()
+    try:
+        output = open(log, "ab") if log is not None else None  # noqa: SIM115 - inherited by the child
+    except OSError as error:
+        os.close(read_end)
+        os.close(write_end)
+        raise ClientError(f"cannot write the log file {log}: {error.strerror}") from error
+    try:
+        child = subprocess.Popen(
+            [sys.executable, "-P", "-m", "keelfs", *arguments, "--ready-fd", str(write_end)],
+            stdin=subprocess.DEVNULL,
+            stdout=output,
+            stderr=output,
+            pass_fds=[write_end],
+            start_new_session=True,
+            env={**os.environ, **(env or {})},
+        )
+    finally:
+        os.close(write_end)
+        if output is not None:
+            output.close()
+    with os.fdopen(read_end, "rb") as pipe:
+        answer = pipe.read(_MESSAGE_MAX)
+    if answer == READY:
+        return child
+    code = child.wait()
+    reason = answer.decode("utf-8", "replace") or f"it ended with exit code {code}" + (f"; see {log}" if log else "")
+    raise ClientError(reason, exit_code=code or 1)
+
+
+def start_in_background(arguments: Sequence[str], log: Path) -> int:
+    """Start the same command without its background flag; returns the process ID."""
+    try:
+        log.parent.mkdir(parents=True, exist_ok=True)
+    except OSError as error:
+        raise ClientError(f"cannot create {log.parent}: {error.strerror}") from error
+    kept = [argument for argument in arguments if argument not in _FLAGS]
+    child = spawn(kept, log)
+    child.returncode = 0  # it lives on by itself; keeps Popen's destructor from warning
+    return child.pid

@@ -1,0 +1,215 @@
+"""Output of the commands: data on stdout, messages on stderr, tables and progress only for people.
+
+`--json` writes one JSON document to stdout and nothing else. Colour and progress appear only on a terminal (rich obeys
+NO_COLOR).
+
+Names of files, clients and volumes, and error texts, come from other machines, and a terminal would obey control characters in
+them. So all text for people passes through `plain`; JSON has its own escapes and keeps every byte.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import datetime
+import json
+import os
+import shlex
+import sys
+import traceback
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from typing import Any, Final
+
+import typer
+from rich.console import Console
+from rich.progress import (
+    BarColumn,
+    DownloadColumn,
+    Progress,
+    ProgressColumn,
+    TextColumn,
+    TimeRemainingColumn,
+    TransferSpeedColumn,
+)
+from rich.segment import Segments
+from rich.table import Table
+from rich.text import Text
+
+#: How wide a table may be that goes into a file or a pipe: nothing is wrapped there.
+TABLE_COLUMNS: Final = 10_000
+
+out = Console(highlight=False, soft_wrap=True, emoji=False)
+err = Console(stderr=True, highlight=False, soft_wrap=True, emoji=False)
+
+_EPOCH = datetime.datetime(1970, 1, 1, tzinfo=datetime.UTC)
+_SECONDS_IN_400_YEARS = 146097 * 86400
+_UNITS = ("B", "KiB", "MiB", "GiB", "TiB", "PiB")
+
+
+def plain(text: str, keep: str = "") -> str:
+    """Escape everything unprintable except the characters in `keep`: control characters, changes of the writing direction, and
+    bytes that are not UTF-8."""
+    if text.isprintable():
+        return text
+    return "".join(one if one.isprintable() or one in keep else ascii(one)[1:-1] for one in text)
+
+
+def fail(message: str) -> None:
+    """Print an error message."""
+    _tell(f"keelfs: {message}", "red")
+
+
+def _tell(message: str, style: str | None = None) -> None:
+    """Print to stderr. A write error (for example a log on a full disk) does not affect the command."""
+    with contextlib.suppress(OSError):
+        with err.capture() as text:  # rich keeps what it cannot write, and would write it again with each later message
+            err.print(plain(message, keep="\n"), style=style, markup=False)
+        err.file.write(text.get())
+        err.file.flush()
+
+
+def fail_by_bug(error: Exception) -> None:
+    """Report a bug in KeelFS; KEELFS_DEBUG=1 adds the traceback."""
+    if os.environ.get("KEELFS_DEBUG"):
+        traceback.print_exception(error)
+    fail(
+        f"this is a bug in KeelFS: {type(error).__name__}: {error}\n"
+        "Please report it with the output of the same command under KEELFS_DEBUG=1."
+    )
+
+
+def command(*words: object) -> str:
+    """`keelfs WORDS` for the user to type: paths with blanks are quoted for the shell."""
+    return shlex.join(("keelfs", *map(str, words)))
+
+
+def say(message: str) -> None:
+    """Print a status message for people."""
+    _tell(message)
+
+
+def show(message: str) -> None:
+    """The command's answer, for people: one line of text."""
+    out.print(plain(message), markup=False)
+
+
+def confirm(question: str) -> None:
+    """Ask the user; exit the command unless the answer is yes."""
+    typer.confirm(plain(question, keep="\n"), abort=True, err=True)
+
+
+def emit_json(document: Any) -> None:
+    """The command's answer, for programs. Bytes become text with escapes that os.fsencode undoes."""
+    json.dump(document, sys.stdout, indent=2, sort_keys=False, default=_plain)
+    sys.stdout.write("\n")
+
+
+def _plain(value: object) -> object:
+    if isinstance(value, bytes):
+        return value.decode("utf-8", "surrogateescape")
+    raise TypeError(f"cannot write {type(value).__name__} as JSON")
+
+
+def table_width() -> int:
+    """The columns that a table may use."""
+    return out.width if out.is_terminal else TABLE_COLUMNS
+
+
+def emit_table(title: str, columns: Sequence[str], rows: Iterable[Sequence[object]]) -> None:
+    """The command's answer, for people."""
+    table = Table(
+        title=Text(plain(title)) if title else None, title_justify="left", box=None, header_style="bold", pad_edge=False
+    )
+    for column in columns:
+        table.add_column(column, overflow="fold")
+    for row in rows:
+        table.add_row(*(Text(plain(str(cell))) for cell in row))
+    options = out.options.update(width=table_width(), no_wrap=True, overflow="ignore")  # `print` can only narrow the console
+    out.print(Segments(out.render(table, options)))
+
+
+def emit_fields(fields: Iterable[tuple[str, object]]) -> None:
+    """Names and values, one a line."""
+    pairs = list(fields)
+    width = max((len(name) for name, _ in pairs), default=0)
+    for name, value in pairs:
+        show(f"{name:<{width}}  {value}")
+
+
+def counted(count: int, one: str, many: str) -> str:
+    """`1 file`, `2 files`."""
+    return f"{count} {one if count == 1 else many}"
+
+
+def size_text(size: int) -> str:
+    """Bytes as people read them: 4096 -> '4 KiB'."""
+    value = float(size)
+    for unit in _UNITS:
+        if value < 1024 or unit == _UNITS[-1]:
+            return f"{value:.0f} {unit}" if value == int(value) or unit == "B" else f"{value:.1f} {unit}"
+        value /= 1024
+    raise AssertionError
+
+
+def duration_text(seconds: float) -> str:
+    """A latency as people read it: '0.025 ms', '1.2 ms', '40 ms', '1.5 s'."""
+    value, unit = (seconds, "s") if seconds >= 0.9995 else (seconds * 1000, "ms")
+    decimals = sum(0 < value < limit for limit in (9.95, 0.995, 0.0995))
+    return f"{value:,.{decimals}f} {unit}"
+
+
+def rate_text(per_s: float) -> str:
+    """Events in a second, without the unit: '0.5', '12,346'."""
+    return f"{per_s:,.0f}" if abs(per_s) >= 10 or not per_s else f"{per_s:.1f}"
+
+
+def age_text(age_s: int) -> str:
+    """A duration for users, in the largest unit that is at least 2."""
+    for seconds, unit in ((86400, "days"), (3600, "hours"), (60, "minutes")):
+        if age_s >= 2 * seconds:
+            return f"{age_s // seconds} {unit}"
+    return f"{age_s} s"
+
+
+def time_text(ns: int) -> str:
+    """Nanoseconds since the epoch as people read them, in UTC. Any year: a file may have any time."""
+    seconds, rest = divmod(ns, 10**9)
+    # datetime ends at the year 9999, but the calendar repeats every 400 years.
+    cycles, seconds = divmod(seconds, _SECONDS_IN_400_YEARS)
+    moment = _EPOCH + datetime.timedelta(seconds=seconds)
+    return f"{moment.year + 400 * cycles:04d}-{moment:%m-%d %H:%M:%S}.{rest:09d} UTC"
+
+
+def second_text(seconds: int) -> str:
+    """As `time_text`, for whole seconds since the epoch."""
+    return time_text(seconds * 10**9).replace(".000000000", "")
+
+
+def progress(description: str, so_far: ProgressColumn | None = None) -> Progress:
+    """A bar on stderr, invisible unless that is a terminal. `description` names the first task to add."""
+    label = TextColumn(plain(description).replace("{", "{{").replace("}", "}}"), markup=False)
+    columns = (label, BarColumn(), so_far or TextColumn("{task.completed:.0f}/{task.total:.0f}"), TimeRemainingColumn())
+    return Progress(*columns, console=err, transient=True, disable=not err.is_terminal)
+
+
+@contextlib.contextmanager
+def byte_progress(description: str, total: int = 0) -> Iterator[Callable[[int, int], None]]:
+    """The same for bytes. Gives a function that is called with how many more there are, and how many there will be in all."""
+    with progress(description, DownloadColumn(binary_units=True)) as bar:
+        task = bar.add_task(description, total=total)
+        yield lambda count, size: bar.update(task, advance=count, total=size)
+
+
+@contextlib.contextmanager
+def rate_progress(description: str, total: int | None) -> Iterator[Callable[[int], None]]:
+    """The same with the rate. `total` is None if it is unknown. Any thread may call the function."""
+    bar = progress(description, DownloadColumn(binary_units=True))
+    bar.columns = (*bar.columns, TransferSpeedColumn())
+    with bar:
+        task = bar.add_task(description, total=total)
+        yield lambda count: bar.advance(task, count)
+
+
+def advise_fsck(saved: str, url: str) -> None:
+    """Warn that metadata which was loaded from a `saved` ("backup", "dump") may refer to objects that are gone."""
+    say(f"file data was not checked: data that was deleted, overwritten or compacted after the {saved} may be gone (EIO)")
+    say(f"list the affected files with: {command('fsck', url)}")

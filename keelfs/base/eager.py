@@ -1,0 +1,62 @@
+"""Starts coroutines at once, in the caller's stack frame. One that never waits needs no task and no turn of the event loop.
+
+Python has such tasks from 3.12 on. Here a coroutine gets its task only when it first waits. Until then it must not use
+`asyncio.current_task`, `asyncio.timeout` or `asyncio.TaskGroup`: they would find no task, or the caller's. `asyncio.wait` with
+a timeout works.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Coroutine, Generator
+from typing import Any, TypeVar
+
+T = TypeVar("T")
+
+
+def start(coroutine: Coroutine[Any, Any, T]) -> T | asyncio.Task[T]:
+    """Run a coroutine until it ends or waits. Returns its result, or the task that runs the rest. Raises what it raises."""
+    try:
+        awaited = coroutine.send(None)
+    except StopIteration as end:
+        result: T = end.value
+        return result
+    return asyncio.get_running_loop().create_task(_Started(coroutine, awaited))
+
+
+async def shielded(coroutine: Coroutine[Any, Any, T]) -> T:
+    """Run a coroutine to its end, even if the caller is cancelled."""
+    started = start(coroutine)
+    return await asyncio.shield(started) if isinstance(started, asyncio.Task) else started
+
+
+class _Started(Coroutine[Any, Any, T]):
+    """A coroutine that already waits for `awaited` (None: for a turn of the loop). Its first step tells the task so."""
+
+    __slots__ = ("_awaited", "_coroutine")
+
+    def __init__(self, coroutine: Coroutine[Any, Any, T], awaited: asyncio.Future[Any] | None) -> None:
+        self._coroutine = coroutine
+        self._awaited = awaited
+        if awaited is not None:
+            awaited._asyncio_future_blocking = False  # noqa: SLF001  # as a task does, or nobody else could await the future
+
+    def send(self, value: None) -> Any:
+        awaited = self._awaited
+        if awaited is None:
+            return self._coroutine.send(value)
+        self._awaited = None
+        awaited._asyncio_future_blocking = True  # noqa: SLF001
+        return awaited
+
+    def throw(self, *error: Any) -> Any:
+        if self._awaited is not None and self._awaited.cancel():  # the task was cancelled before its first step
+            return self.send(None)
+        self._awaited = None
+        return self._coroutine.throw(*error)
+
+    def close(self) -> None:
+        self._coroutine.close()
+
+    def __await__(self) -> Generator[Any, None, T]:
+        raise TypeError("await the task instead")

@@ -1,0 +1,61 @@
+"""Sizes, counts and durations as people write them: `4MiB`, `300M`, `1.5TiB`; `1M`, `20k`; `30s`, `5m`, `7d`."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable
+from fractions import Fraction
+from typing import Final
+
+#: What a field for a number holds, here and on the wire.
+_NUMBER_MAX: Final = (1 << 63) - 1
+_DIGITS_MAX: Final = 100
+#: Longer than any limit of time, and still a time that timers take.
+_DURATION_MAX_S: Final = float((1 << 32) - 1)
+
+_SIZE: Final = re.compile(r"^\s*(\d+(?:\.\d+)?)\s*([kmgtp]?)(i?b?)\s*$", re.IGNORECASE)
+_POWER: Final = {"": 0, "k": 1, "m": 2, "g": 3, "t": 4, "p": 5}
+_COUNT: Final = re.compile(r"^\s*(\d+(?:\.\d+)?)\s*([kmg]?)(i?)\s*$", re.IGNORECASE)
+_DURATION: Final = re.compile(r"^\s*(\d+(?:\.\d+)?)\s*(ms|s|m|h|d)?\s*$", re.IGNORECASE)
+_SECONDS: Final = {"ms": 0.001, "s": 1.0, "m": 60.0, "h": 3600.0, "d": 86400.0}
+
+
+def _usage_error(message: str) -> Exception:
+    import typer  # here: the Python API must not load it
+
+    return typer.BadParameter(message)
+
+
+def parse_size(text: str, error: Callable[[str], Exception] = _usage_error) -> int:
+    """Bytes. Units are powers of 1024 whether written K, KB or KiB. Raises a usage error."""
+    match = _SIZE.match(text)
+    if match is None:
+        raise error(f"{text!r} is not a size; write for example 4MiB, 300M or 0")
+    return _whole(text, match[1], 1024 ** _POWER[match[2].lower()], error)
+
+
+def parse_count(text: str) -> int:
+    """How many of something: `1M` is a million, `1Mi` 2^20. Raises a usage error."""
+    match = _COUNT.match(text)
+    if match is None:
+        raise _usage_error(f"{text!r} is not a count; write for example 1M, 20k or 0")
+    return _whole(text, match[1], (1024 if match[3] else 1000) ** _POWER[match[2].lower()], _usage_error)
+
+
+def _whole(text: str, digits: str, unit: int, error: Callable[[str], Exception]) -> int:
+    """Exact, as a float is not beyond 2^53."""
+    number = int(Fraction(digits) * unit) if len(digits) <= _DIGITS_MAX else _NUMBER_MAX + 1
+    if number > _NUMBER_MAX:
+        raise error(f"{text[:40]!r} is too large; the largest number is {_NUMBER_MAX}")
+    return number
+
+
+def parse_duration(text: str, error: Callable[[str], Exception] = _usage_error) -> float:
+    """Seconds; a bare number is seconds. Raises a usage error."""
+    match = _DURATION.match(text)
+    if match is None:
+        raise error(f"{text!r} is not a duration; write for example 500ms, 30s or 5m")
+    seconds = float(match[1]) * _SECONDS[(match[2] or "s").lower()]
+    if seconds > _DURATION_MAX_S:
+        raise error(f"{text[:40]!r} is too long; the longest duration is {_DURATION_MAX_S:.0f}s")
+    return seconds

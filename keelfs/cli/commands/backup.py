@@ -1,0 +1,160 @@
+"""`keelfs backup run|list|restore`: volumes' metadata, saved beside their data."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Iterator
+from contextlib import closing, contextmanager
+from dataclasses import asdict
+from typing import Annotated, Any
+
+import typer
+
+from keelfs.admin.backup import backups
+from keelfs.admin_client import asked
+from keelfs.base.console import advise_fsck, byte_progress, command, emit_json, emit_table, say, size_text, time_text
+from keelfs.base.errors import ClientError
+from keelfs.base.exit_codes import ExitCode
+from keelfs.cli.commands.connection import AdminOption, JsonOption, ReachingCommands
+from keelfs.client.volume_url import SCHEME, VolumeUrl
+from keelfs.config.target import volume_of
+from keelfs.objects.object_store import ObjectStore, store_errors
+from keelfs.objects.stores import open_store
+from keelfs.objects.volume_settings import VolumeSettings
+
+app = ReachingCommands(help="Back up and restore the metadata of volumes.", no_args_is_help=True)
+
+
+@contextmanager
+def _opened(url: str) -> Iterator[ObjectStore]:
+    """The store, closed afterwards. Raises ClientError."""
+    with store_errors(), closing(open_store(url)) as store:
+        yield store
+
+
+def describe(one: backups.Backup) -> dict[str, Any]:
+    """A backup as JSON (schema in docs/operations/dumps.md)."""
+    return asdict(one)
+
+
+@app.command("run")
+def run(
+    url: Annotated[str, typer.Argument(metavar="[URL]", help="A volume, or a server for all of its volumes.")] = "",
+    due: Annotated[
+        bool,
+        typer.Option(
+            "--due", help="Only if this node is the leader, and only backups that are due. Servers run this themselves."
+        ),
+    ] = False,
+    on_server: Annotated[
+        bool, typer.Option("--on-server", help="Let the leader make the backup. The role operator needs this.")
+    ] = False,
+    admin_at: AdminOption = "",
+    as_json: JsonOption = False,
+) -> None:
+    """Back up the metadata of a volume, or of all volumes, now."""
+    from keelfs.admin.backup.backup_rounds import LEADING, run_on_server
+    from keelfs.admin.backup.backup_rounds import run as run_round
+
+    names = frozenset({VolumeUrl.parse(url).volume}) if url.startswith(SCHEME) and "/" in url[len(SCHEME) :] else frozenset()
+    if due and on_server:
+        raise ClientError("give either --due or --on-server", exit_code=ExitCode.USAGE)
+    failed = 0
+    made = []
+    with asked(url, admin_at) as client:
+        if due:
+            os.nice(5)
+            standing = client.mirror_status()  # the owner of the data makes the backups
+            if client.status().role not in LEADING or standing.mirrors or standing.replaced_by:
+                return
+        for done in run_on_server(client, names) if on_server else run_round(client, client.now_s(), names=names, due_only=due):
+            if done.made is None:
+                failed += 1
+                say(f"volume {done.volume} is not backed up: {done.error}")
+            else:
+                made.append(done.made)
+                if not as_json:
+                    removed = f", {done.pruned} old ones removed" if done.pruned else ""
+                    say(f"volume {done.volume}: backup {done.made.name}, {size_text(done.made.size)}{removed}")
+    if as_json:
+        emit_json([describe(one) for one in made])
+    if failed:
+        raise typer.Exit(ExitCode.PARTIAL if made else ExitCode.FAILURE)
+
+
+@app.command("list")
+def list_backups(
+    source: Annotated[
+        str, typer.Argument(metavar="URL|PATH|STORE", help="A volume, or an object store, which needs no server.")
+    ],
+    admin_at: AdminOption = "",
+    as_json: JsonOption = False,
+) -> None:
+    """List the backups of a volume, or all backups in an object store."""
+    prefix = ""
+    if source.startswith(SCHEME) or "://" not in source:
+        name = volume_of(source).volume
+        with asked(source, admin_at) as client:
+            settings = VolumeSettings.parse(client.volume(name).settings_json)
+        source, prefix = settings.store_url, settings.objects(name).prefix
+    with _opened(source) as store:
+        found = backups.find(store, prefix)
+    if as_json:
+        emit_json([describe(one) for one in found])
+        return
+    rows = [
+        (o.volume, o.name, time_text(int(o.created_s) * 10**9)[:19], o.files, size_text(o.bytes), size_text(o.size))
+        for o in found
+    ]
+    emit_table("", ("volume", "backup", "created", "files", "data", "size"), rows)
+
+
+@app.command("restore")
+def restore(
+    store: Annotated[
+        str, typer.Argument(metavar="STORE", help="Object store with the data and its backups: file:///... or s3://...")
+    ],
+    url: Annotated[str, typer.Argument(metavar="URL", help="The new volume: keel://host[:port]/volume.")],
+    volume: Annotated[
+        str, typer.Option(help="Name of the volume that was backed up.", show_default="the new volume's name")
+    ] = "",
+    backup: Annotated[
+        str, typer.Option(help="The backup to restore, as `keelfs backup list` shows it.", show_default="the newest")
+    ] = "",
+    take_over: Annotated[
+        bool,
+        typer.Option("--take-over", help="Take over the objects. The volume that was backed up must no longer exist."),
+    ] = False,
+    force: Annotated[
+        bool, typer.Option("--force", help="With --take-over: even if the other cluster may still run or cannot be reached.")
+    ] = False,
+    admin_at: AdminOption = "",
+    as_json: JsonOption = False,
+) -> None:
+    """Create a volume from a backup. File data stays where it is."""
+    from keelfs.admin.backup import dump_file
+    from keelfs.admin.backup.volume_load import load
+    from keelfs.cli.commands.volume import describe as describe_volume
+
+    name = VolumeUrl.parse(url).volume
+    wanted = volume or name
+    with _opened(store) as opened:
+        fitting = [one for one in backups.find(opened) if one.volume == wanted and backup in ("", one.name)]
+        if not fitting:
+            missing = backup or f"of volume {wanted!r}"
+            raise ClientError(
+                f"{store} holds no backup {missing}; 'keelfs backup list {store}' shows what it holds",
+                exit_code=ExitCode.NO_VOLUME,
+            )
+        chosen = fitting[-1]
+        with asked(url, admin_at) as client, byte_progress("restoring", chosen.size) as advance:
+            source = backups.Stream(backups.read(opened, chosen))
+            frames = dump_file.checked(source, chosen.name, lambda count: advance(count, chosen.size))
+            done = load(client, frames, name, store, take_over=take_over, force=force)
+    if as_json:
+        emit_json(describe_volume(done.volume))
+    else:
+        when = time_text(int(chosen.created_s) * 10**9)[:19]
+        say(f"volume {name} is restored to its state at {when} UTC, with {done.nodes} files and directories")
+        say(f"mount it with: {command('mount', url)} MOUNTPOINT")
+    advise_fsck("backup", url)

@@ -1,0 +1,54 @@
+"""The options of the block cache and its group, which `keelfs mount` and `keelfs cache` share."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Annotated, Final
+
+import typer
+
+from keelfs.base.quantity import parse_duration, parse_size
+from keelfs.client.group.settings import GroupSettings
+from keelfs.config.settings import settings
+from keelfs.protos.group_limits import WEIGHT_MAX
+
+
+@dataclass(frozen=True, slots=True)
+class CacheOptions:
+    """For a command with `@grouped`. The methods raise ClientError or typer.BadParameter."""
+
+    cache_dir: Annotated[str, typer.Option(help="Directory of the block cache.", show_default="/var/cache/keelfs")] = ""
+    cache_size: Annotated[str, typer.Option(help="Largest size of the block cache; 0 = no cache.", show_default="10GiB")] = ""
+    cache_group: Annotated[str, typer.Option(metavar="NAME", help="Share the block cache with this group.")] = ""
+    group_weight: Annotated[
+        int | None,
+        typer.Option(
+            help="This member's share of the group's blocks; 0 = none.",
+            show_default="the cache's size in GiB",
+            min=0,
+            max=WEIGHT_MAX,
+        ),
+    ] = None
+    group_listen: Annotated[
+        str,
+        typer.Option(
+            metavar="HOST[:PORT]",
+            help="Where other members reach this one.",
+            show_default="a free port, on the route to the servers",
+        ),
+    ] = ""
+    group_timeout: Annotated[str, typer.Option(help="How long a read waits for other members.")] = "2s"
+
+    def directory(self) -> Path:
+        return Path(self.cache_dir) if self.cache_dir else settings().cache_directory()
+
+    def limit_bytes(self) -> int:
+        return parse_size(self.cache_size or settings().cache_size)
+
+    def group(self) -> GroupSettings | None:
+        timeout_s = parse_duration(self.group_timeout)
+        return GroupSettings.given(self.cache_group, self.group_weight, self.group_listen, timeout_s, self.limit_bytes())
+
+
+DEFAULT_CACHE: Final = CacheOptions()

@@ -1,0 +1,207 @@
+"""`keelfs certs make|init|node|client|renew|add-ca|reissue|drop-ca|show`."""
+
+from __future__ import annotations
+
+import contextlib
+import time
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated, Any
+
+import typer
+
+from keelfs.base.console import emit_json, emit_table, say
+from keelfs.base.errors import ClientError
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+
+    from keelfs.tls.certificates import Description
+
+app = typer.Typer(help="Create, renew and show certificates.", no_args_is_help=True)
+
+DirectoryOption = Annotated[Path, typer.Option("--dir", help="Directory of the CA, where the new files are written.")]
+HostOption = Annotated[
+    list[str],
+    typer.Option("--host", metavar="ADDR", help="Host name or IP address of the node, without a port. May be repeated."),
+]
+DaysOption = Annotated[int, typer.Option(min=1, max=36500, help="Days until expiry; at most as long as the CA.")]
+CaArgument = Annotated[Path, typer.Argument(metavar="DIR", help="Directory of the CA and the certificates.")]
+DAYS = 1826
+
+
+@app.command("make")
+def make(
+    directory: Annotated[Path, typer.Argument(metavar="DIR", help="Directory for the files; created if missing.")],
+    nodes: Annotated[str, typer.Option(help="Names of the nodes, separated by commas.")] = "n1,n2,n3",
+    host: HostOption = ["127.0.0.1"],  # noqa: B006  # typer reads the default and copies it
+    clients: Annotated[str, typer.Option(help="Names of the clients, separated by commas.")] = "admin",
+    days: DaysOption = DAYS,
+) -> None:
+    """Create a CA and the certificates of nodes and clients in one step."""
+    from keelfs.tls.certificates import make_all
+
+    with _refusals():
+        made = make_all(directory, _names(nodes), _names(",".join(host)), _names(clients), days=days)
+    for path in made:
+        _tell(path)
+
+
+@app.command("init")
+def init(
+    directory: Annotated[Path, typer.Argument(metavar="DIR", help="Directory for ca.crt and ca.key; created if missing.")],
+    days: Annotated[int, typer.Option(min=1, max=36500, help="Days until expiry.")] = 3652,
+) -> None:
+    """Create the CA of a cluster. Keep ca.key off the nodes: it can admit anyone to the cluster."""
+    from keelfs.tls.certificates import make_ca
+
+    with _refusals():
+        _tell(make_ca(directory, days=days))
+
+
+@app.command("node")
+def node(
+    name: Annotated[str, typer.Argument(help="Name of the node in the cluster.")],
+    host: HostOption,
+    directory: DirectoryOption = Path(),
+    days: DaysOption = DAYS,
+) -> None:
+    """Create the certificate of a node. Copy it, its key and ca.crt to the node."""
+    from keelfs.tls.certificates import make_node
+
+    with _refusals():
+        _tell(make_node(directory, name, _names(",".join(host)), days=days))
+
+
+@app.command("client")
+def client(
+    name: Annotated[str, typer.Argument(help="Name of the client, such as a machine or a person.")],
+    directory: DirectoryOption = Path(),
+    days: DaysOption = DAYS,
+) -> None:
+    """Create a client certificate, for mounts and administration."""
+    from keelfs.tls.certificates import make_client
+
+    with _refusals():
+        _tell(make_client(directory, name, days=days))
+    if name != "admin":  # the first administrator
+        say(f"it allows nothing until {name} has a grant: keelfs grant add {name} keel://HOST/VOLUME[/DIRECTORY]")
+
+
+@app.command("renew")
+def renew(
+    paths: Annotated[
+        list[Path], typer.Argument(metavar="FILE...", help="Certificates of nodes or clients, in the directory of the CA.")
+    ],
+    days: DaysOption = DAYS,
+) -> None:
+    """Replace certificates and keys with new ones for the same names. Then copy them to where the old ones are used. Running
+    servers and mounts reload them."""
+    from keelfs.tls.certificates import renew
+
+    with _refusals():
+        for path in paths:
+            renew(path, days=days)
+            say(f"renewed {path} and {path.with_suffix('.key').name}")
+
+
+@app.command("add-ca")
+def add_ca(
+    directory: CaArgument, days: Annotated[int, typer.Option(min=1, max=36500, help="Days until expiry.")] = 3652
+) -> None:
+    """Replace the CA, step 1: trust a new CA beside the old one."""
+    from keelfs.tls import ca_rotation
+
+    with _refusals():
+        name = ca_rotation.add_ca(directory, days=days)
+    say(f"{directory / 'ca.crt'} holds the old CA and the new one, {name}")
+    say("next: copy ca.crt to every node, mirror and client; 'keelfs cluster status' shows which nodes trust the new CA")
+    say(f"then run: keelfs certs reissue {directory}")
+
+
+@app.command("reissue")
+def reissue(directory: CaArgument, days: DaysOption = DAYS) -> None:
+    """Replace the CA, step 2: renew all certificates with the new CA."""
+    from keelfs.tls import ca_rotation
+
+    with _refusals():
+        for path in ca_rotation.reissue(directory, days=days):
+            say(f"renewed {path} and {path.with_suffix('.key').name}")
+    say("next: copy each NAME.crt and NAME.key to its node or client, and create new tokens")
+    say(f"when 'keelfs cluster status' shows that nothing uses the old CA, run: keelfs certs drop-ca {directory}")
+
+
+@app.command("drop-ca")
+def drop_ca(directory: CaArgument) -> None:
+    """Replace the CA, step 3: stop trusting the old CA."""
+    from keelfs.tls import ca_rotation
+
+    with _refusals():
+        name = ca_rotation.drop_ca(directory)
+    say(f"removed {name} from {directory / 'ca.crt'}" if name else f"{directory / 'ca.crt'} holds no CA that was replaced")
+    say("next: copy ca.crt to every node, mirror and client; the nodes then end all connections of the old CA")
+
+
+@app.command("show")
+def show(
+    path: Annotated[Path, typer.Argument(help="Certificate file, or a directory of them.")] = Path(),
+    as_json: Annotated[bool, typer.Option("--json", help="Write JSON.")] = False,
+) -> None:
+    """Show the names and expiry dates of certificates."""
+    from keelfs.tls.certificates import describe_all
+
+    with _refusals():
+        found = describe_all(path)
+    now = time.time()
+    if as_json:
+        emit_json([_facts(one, now) for one in found])
+        return
+    emit_table(
+        "",
+        ("file", "for", "name", "addresses", "valid until", ""),
+        (
+            (Path(c.path).name, c.kind, c.name, ", ".join(c.hosts), f"{c.not_after:%Y-%m-%d %H:%M} UTC", _verdict(c, now))
+            for c in found
+        ),
+    )
+
+
+@contextlib.contextmanager
+def _refusals() -> Iterator[None]:
+    from keelfs.tls.certificates import CertificateError
+
+    try:
+        yield
+    except CertificateError as error:
+        raise ClientError(str(error)) from error
+
+
+def _names(text: str) -> list[str]:
+    return [name for name in (part.strip() for part in text.split(",")) if name]
+
+
+def _tell(path: Path) -> None:
+    say(f"made {path} and {path.with_suffix('.key').name}")
+
+
+def _facts(one: Description, now: float) -> dict[str, Any]:
+    """A certificate as JSON (schema in docs/reference/json.md)."""
+    return {
+        "path": one.path,
+        "kind": one.kind,
+        "name": one.name,
+        "hosts": list(one.hosts),
+        "serial": one.serial,
+        "issuer": one.issuer,
+        "not_before_ns": int(one.not_before.timestamp()) * 10**9,
+        "not_after_ns": int(one.not_after.timestamp()) * 10**9,
+        "valid": _verdict(one, now) not in ("expired", "not valid yet"),
+    }
+
+
+def _verdict(one: Description, now: float) -> str:
+    left = one.not_after.timestamp() - now
+    if left < 0:
+        return "expired"
+    if one.not_before.timestamp() > now:
+        return "not valid yet"
+    return f"{left / 86400:.0f} days left"

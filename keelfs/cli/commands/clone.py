@@ -1,0 +1,53 @@
+"""`keelfs clone`: a copy of a file or a whole tree that shares its data."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from typing import TYPE_CHECKING, Annotated, Any
+
+import typer
+
+from keelfs.base.console import counted, emit_json, progress, say
+from keelfs.config.target import settings_for
+
+if TYPE_CHECKING:
+    from keelfs.admin.volume.cloning import Cloned
+
+
+def describe(source: str, target: str, made: Cloned, seconds: float) -> dict[str, Any]:
+    """A clone as JSON (schema in docs/reference/json.md)."""
+    return {"source": source, "target": target, "ino": made.ino, "inodes": made.inodes, "seconds": round(seconds, 3)}
+
+
+def clone(
+    source: Annotated[str, typer.Argument(metavar="SRC", help="A path on a mount, or keel://host[:port]/volume/path.")],
+    target: Annotated[str, typer.Argument(metavar="DST", help="The clone: a path in the same volume that does not exist.")],
+    as_json: Annotated[bool, typer.Option("--json", help="Write JSON.")] = False,
+) -> None:
+    """Copy a file or a tree without copying its data. The copy is the source at one moment."""
+    from keelfs.admin.volume import cloning
+
+    origin, place = cloning.existing(source), cloning.to_be(target)
+    cloning.require_one_volume(origin, place)
+    started = time.monotonic()
+
+    async def run() -> cloning.Cloned:
+        with progress(f"cloning {source}") as bar:
+            task = None
+
+            def show(done: int, total: int) -> None:
+                nonlocal task
+                task = bar.add_task("", total=total) if task is None else task
+                bar.update(task, completed=done, total=total)
+
+            made = await cloning.clone(origin, place, settings_for(source).access(origin.url.addresses), show)
+        await cloning.wait_until_seen(place, made.ino)
+        return made
+
+    made = asyncio.run(run())
+    if as_json:
+        emit_json(describe(source, target, made, time.monotonic() - started))
+    else:
+        what = counted(made.inodes, "inode", "inodes")
+        say(f"{source} is cloned to {target} ({what})")

@@ -1,0 +1,100 @@
+"""`keelfs cluster init|add|recover`: directories become nodes."""
+
+from __future__ import annotations
+
+from typing import Annotated
+
+import typer
+
+from keelfs.base.console import command, emit_fields, say
+from keelfs.base.errors import ClientError
+from keelfs.base.exit_codes import ExitCode
+from keelfs.base.quantity import parse_duration
+from keelfs.cli.commands.cluster.options import DataOption, NodeAccess, NodeAddresses, asked_as, settings_given
+from keelfs.cli.commands.connection import grouped
+
+
+@grouped
+def init(data: DataOption, at: NodeAddresses, access: NodeAccess) -> None:
+    """Create a cluster: a directory becomes its first node. The directory of a single server keeps its volumes."""
+    from keelfs.admin.node import node_directory
+
+    node_directory.found(data, settings_given(at, access))
+    say(f"{data} is node {at.name}, the first of a new cluster; start it with: {command('server', '--data', data)}")
+
+
+@grouped
+def add(
+    server: Annotated[str, typer.Argument(metavar="SERVER", help="A node of the cluster: keel:// URL or host:port.")],
+    data: DataOption,
+    at: NodeAddresses,
+    *,
+    server_admin: Annotated[str, typer.Option(help="Address for administration of SERVER, if it is not its port + 1.")] = "",
+    access: NodeAccess,
+    promote: Annotated[
+        bool, typer.Option("--promote", help="Wait until the node runs and has caught up, then make it a voter.")
+    ] = False,
+    timeout: Annotated[str, typer.Option(help="How long --promote waits.")] = "10m",
+) -> None:
+    """Add a node to a cluster. It receives the data, and has no vote until it is promoted."""
+    from keelfs.admin.node import joining
+
+    timeout_s = parse_duration(timeout)
+    made = settings_given(at, access)
+    with asked_as(made, server, server_admin) as client:
+        joining.add(client, data, made)
+        say(f"node {at.name} is a learner of the cluster; start it with: {command('server', '--data', data)}")
+        if promote:
+            joining.promote(client, at.name, timeout_s, say)
+            say(f"node {at.name} is a voter")
+        else:
+            say(f"when it has caught up, make it a voter with: {command('cluster', 'promote', at.name, server)}")
+
+
+def waive(
+    index: Annotated[int, typer.Argument(min=1, max=2**63 - 1, help="Index of the log entry, as in the node's error message.")],
+    data: DataOption,
+) -> None:
+    """Let a stopped node skip a log entry that it cannot apply. Do this on every node, then start them."""
+    from keelfs.admin.node import node_directory
+
+    node_directory.waive(data, index)
+    say(f"the node in {data} will skip what fails in entry {index}; run the same command on every node, then start them all")
+
+
+def recover(
+    data: DataOption,
+    accept: Annotated[
+        bool,
+        typer.Option("--yes-i-accept-data-loss", help="Make the change. Without it, only show the state of the directory."),
+    ] = False,
+) -> None:
+    """Go on with one node after the loss of a majority. Acknowledged changes may be lost."""
+    from keelfs.admin.node import node_directory
+
+    if not accept:
+        found = node_directory.survivor_of(data)
+        emit_fields(
+            (
+                ("node", found.name),
+                ("cluster", found.identity.cluster_id),
+                ("members", ", ".join(f"{m.name}{'' if m.voter else ' (learner)'}" for m in found.membership.members)),
+                ("last term", found.last_term),
+                ("last index", found.last_index),
+                ("state", f"up to {found.state_index}"),
+            )
+        )
+        raise ClientError(
+            "nothing was changed. Choose the surviving node with the highest last term; if several have it, the one with the "
+            "highest last index. Repeat the command there with --yes-i-accept-data-loss. Changes that only other nodes have "
+            "are then lost, even acknowledged ones. Empty the directories of the other nodes before they run again",
+            exit_code=ExitCode.USAGE,
+        )
+    was, now = node_directory.go_alone(data)
+    say(
+        f"{data} is now a cluster of its own: node {now.name}, cluster {now.identity.cluster_id}, with everything up to index "
+        f"{was.last_index} of term {was.last_term}. Start it with: {command('server', '--data', data)}"
+    )
+    others = [member.name for member in was.membership.members if member.name != was.name]
+    if others:
+        say(f"empty the directories of {', '.join(others)} before you add them again with 'keelfs cluster add'")

@@ -1,0 +1,134 @@
+"""Options that the `keelfs cluster` commands share: which server to ask, and the settings of a node."""
+
+from __future__ import annotations
+
+import contextlib
+import errno
+import os
+from collections.abc import Iterator
+from dataclasses import dataclass, replace
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated, Final
+
+import typer
+
+from keelfs.admin_client import AdminClient
+from keelfs.base.console import command
+from keelfs.base.errors import ClientError
+from keelfs.base.exit_codes import ExitCode
+from keelfs.client.tls import TlsFiles as ClientTlsFiles
+from keelfs.client.volume_url import parse_address
+from keelfs.config.settings import settings
+from keelfs.config.target import server_admin_addresses
+
+if TYPE_CHECKING:
+    from keelfs.admin.node.node_settings import NodeSettings
+    from keelfs.tls.contexts import TlsFiles
+
+DataOption = Annotated[Path, typer.Option("--data", help="Data directory of the node.")]
+
+
+@dataclass(frozen=True, slots=True)
+class NodeAddresses:
+    """The options for the name and addresses of a node that a command creates."""
+
+    name: Annotated[str, typer.Option(help="Name of the node: up to 32 characters of a-z, 0-9 and '-'.")]
+    client: Annotated[str, typer.Option("--listen", help="Address for clients, host:port.")]
+    admin: Annotated[str, typer.Option(help="Address for administration.", show_default="the next port")] = ""
+    peer: Annotated[str, typer.Option(help="Address for the other nodes.", show_default="the port after that")] = ""
+
+
+@dataclass(frozen=True, slots=True)
+class NodeAccess:
+    """The options for how others reach that node."""
+
+    advertise_client: Annotated[str, typer.Option(help="Address announced to clients, if it is not --listen.")] = ""
+    advertise_admin: Annotated[str, typer.Option(help="Administration address announced to others, if it is not --admin.")] = ""
+    advertise_peer: Annotated[str, typer.Option(help="Address announced to other nodes, if it is not --peer.")] = ""
+    certs: Annotated[str, typer.Option(help="Directory with ca.crt, NAME.crt and NAME.key.")] = ""
+    tls_ca: Annotated[str, typer.Option(help="Certificate of the cluster's CA, instead of the one in --certs.")] = ""
+    tls_cert: Annotated[str, typer.Option(help="Certificate of the node, instead of the one in --certs.")] = ""
+    tls_key: Annotated[str, typer.Option(help="Private key of the node, instead of the one in --certs.")] = ""
+    insecure: Annotated[
+        bool, typer.Option("--insecure", help="Listen without TLS. Anyone who reaches the ports has full access.")
+    ] = False
+
+
+NO_NODE: Final = NodeAddresses("", "")
+
+
+@contextlib.contextmanager
+def asked_as(made: NodeSettings, server: str, admin_at: str) -> Iterator[AdminClient]:
+    """`asked`. If no client certificate is configured, it uses admin.crt beside the node's certificate, or else the node's."""
+    addresses = server_admin_addresses(server, admin_at)
+    tls = settings().tls_files(addresses) or _beside_node(made)
+    try:
+        with contextlib.closing(AdminClient(addresses, tls=tls, insecure=made.insecure or settings().insecure)) as client:
+            yield client
+    except ClientError as error:
+        if error.errno != errno.EACCES:
+            raise
+        raise ClientError(
+            f"{error}\nRun as an administrator: set KEELFS_TLS_CA, KEELFS_TLS_CERT and KEELFS_TLS_KEY. To create a mirror, "
+            f"it is enough that an administrator runs: keelfs grant add node:{made.name} SOURCE --role mirror",
+            exit_code=error.exit_code,
+        ) from error
+
+
+def _beside_node(made: NodeSettings) -> ClientTlsFiles | None:
+    if not made.tls_ca:
+        return None
+    of_admin = [Path(made.tls_cert).with_name(name) for name in ("admin.crt", "admin.key")]
+    cert, key = of_admin if all(os.access(path, os.R_OK) for path in of_admin) else (Path(made.tls_cert), Path(made.tls_key))
+    return ClientTlsFiles(Path(made.tls_ca), cert, key)
+
+
+def settings_given(at: NodeAddresses, access: NodeAccess) -> NodeSettings:
+    """A node's settings from the command line. Raises ClientError."""
+    from keelfs.admin.node import node_settings
+    from keelfs.config import own_certificates
+
+    made = node_settings.complete(
+        name=at.name,
+        listen=at.client,
+        admin=at.admin,
+        peer=at.peer,
+        advertise=(access.advertise_client, access.advertise_admin, access.advertise_peer),
+        tls=tls_given(access, at.name),
+        insecure=access.insecure,
+    )
+    if access.certs and not access.tls_cert:
+        _require_certificate(Path(made.tls_cert), at.name)
+    addresses = (made.listen, made.admin, made.peer)
+    if made.tls is None and not made.insecure and all(parse_address(one).is_loopback for one in addresses):
+        files = own_certificates.of_node(at.name)
+        made = replace(made, tls_ca=files.ca, tls_cert=files.cert, tls_key=files.key)
+    return made
+
+
+def _require_certificate(path: Path, name: str) -> None:
+    """Check that the node's certificate is in the directory of --certs. Raises ClientError."""
+    try:
+        path.stat()
+    except FileNotFoundError:
+        raise ClientError(
+            f"{path} does not exist. Create it in the CA's directory with '{command('certs', 'node', name)} --host ADDRESS', "
+            f"and copy {name}.crt, {name}.key and ca.crt to {path.parent}",
+            exit_code=ExitCode.USAGE,
+        ) from None
+    except OSError:
+        return  # reported when the file is read
+
+
+def tls_given(access: NodeAccess, name: str) -> TlsFiles | None:
+    """The files of --certs, or those that were given one by one; None without either. Raises ClientError."""
+    from keelfs.tls.contexts import TlsFiles
+
+    usual = TlsFiles.of(access.certs, name) if access.certs else TlsFiles("", "", "")
+    files = TlsFiles(access.tls_ca or usual.ca, access.tls_cert or usual.cert, access.tls_key or usual.key)
+    given = [bool(path) for path in (files.ca, files.cert, files.key)]
+    if any(given) and not all(given):
+        raise ClientError(
+            "--tls-ca, --tls-cert and --tls-key belong together: give all three, or --certs DIR", exit_code=ExitCode.USAGE
+        )
+    return files if all(given) else None

@@ -1,0 +1,92 @@
+"""`keelfs cluster snapshot save|show|restore`: backups of the metadata."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Annotated, Any
+
+import typer
+
+from keelfs.admin_client import asked
+from keelfs.base.console import advise_fsck, byte_progress, command, emit_fields, emit_json, say, size_text, time_text
+from keelfs.cli.commands.cluster.options import DataOption, NodeAccess, NodeAddresses, settings_given
+from keelfs.cli.commands.connection import AdminOption, JsonOption, ServerArgument, grouped, reaching
+
+app = typer.Typer(help="Save, check and restore the metadata of a whole cluster.", no_args_is_help=True)
+
+FileArgument = Annotated[Path, typer.Argument(metavar="FILE", help="Snapshot file.")]
+
+
+@app.command("save")
+@reaching
+def save(
+    file: FileArgument,
+    server: ServerArgument = "",
+    force: Annotated[bool, typer.Option("--force", help="Replace FILE if it exists.")] = False,
+    admin_at: AdminOption = "",
+    as_json: JsonOption = False,
+) -> None:
+    """Save the metadata of all volumes to a file. The cluster may be in use."""
+    from keelfs.admin.node.snapshot_download import download
+
+    with asked(server, admin_at) as client, byte_progress("saving") as advance:
+        saved = download(client.save_snapshot(), file, replace=force, advance=advance)
+    if as_json:
+        emit_json({"file": str(file), "index": saved.index, "size": saved.size, "checksum": saved.checksum})
+    else:
+        emit_fields((("file", file), ("index", saved.index), ("size", size_text(saved.size)), ("checksum", saved.checksum)))
+
+
+def describe(file: Path) -> dict[str, Any]:
+    """A snapshot file as JSON (schema in docs/reference/json.md); all of it is read and checked. Raises ClientError."""
+    from keelfs.admin.node.node_directory import open_snapshot
+    from keelfs.admin.node.snapshot_download import inspect
+
+    with open_snapshot(file) as reader:
+        header, size = reader.header, reader.size
+    with byte_progress("checking", size) as advance:
+        checked = inspect(file, lambda count: advance(count, size))
+    return {
+        "file": str(file),
+        "cluster_id": header.cluster_id,
+        "index": header.index,
+        "term": header.term,
+        "created_ns": header.created_ns,
+        "creator": header.creator,
+        "members": [{"name": m.name, "client": m.client, "voter": m.voter} for m in header.membership.members],
+        "digest": header.digest.hex(),
+        "size": checked.size,
+        "checksum": checked.checksum,
+    }
+
+
+@app.command("show")
+def show(file: FileArgument, as_json: JsonOption = False) -> None:
+    """Check a snapshot file and describe it."""
+    facts = describe(file)
+    if as_json:
+        emit_json(facts)
+        return
+    shown = {
+        "created_ns": ("created", time_text(facts["created_ns"])),
+        "size": ("size", size_text(facts["size"])),
+        "members": ("members", ", ".join(member["name"] for member in facts["members"])),
+    }
+    emit_fields(shown.get(key, (key, value)) for key, value in facts.items())
+
+
+@app.command("restore")
+@grouped
+def restore(file: FileArgument, data: DataOption, at: NodeAddresses, access: NodeAccess) -> None:
+    """Create a cluster from a snapshot. An empty directory becomes its first node."""
+    from keelfs.admin.node import node_directory
+
+    made = settings_given(at, access)
+    size = file.stat().st_size if file.is_file() else 0
+    with byte_progress("restoring", size) as advance:
+        header = node_directory.restore(file, data, made, lambda count: advance(count, size))
+    say(
+        f"{data} is node {at.name}, the first of a new cluster with everything up to index {header.index}; start it with: "
+        f"{command('server', '--data', data)}"
+    )
+    advise_fsck("snapshot", "URL")

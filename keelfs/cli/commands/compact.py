@@ -1,0 +1,164 @@
+"""`keelfs compact`: merges the small pieces of files, and frees the unused space in packs."""
+
+from __future__ import annotations
+
+import asyncio
+import dataclasses
+import errno
+import os
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated, Any, Final
+
+import typer
+
+from keelfs.admin_client import asked
+from keelfs.base.background import Ready
+from keelfs.base.console import command, counted, emit_fields, emit_json, err, fail, say, size_text
+from keelfs.base.errors import ClientError
+from keelfs.base.exit_codes import ExitCode
+from keelfs.base.logs import configure_logs
+from keelfs.cli.commands.connection import AdminOption, JsonOption
+from keelfs.cli.commands.trash import EMPTY_TRASH
+from keelfs.client.volume_url import SCHEME, VolumeUrl
+from keelfs.config.settings import settings
+from keelfs.config.target import inode_at, settings_for
+
+if TYPE_CHECKING:
+    from keelfs.admin.volume.compaction import Report, Start
+
+_OLD_BACKUPS: Final = "older backups lose the data that compaction moves, once the servers' --delete-delay has passed"
+
+
+def compact(
+    target: Annotated[
+        str, typer.Argument(metavar="PATH", help="A file or directory on a mount, or keel://host[:port]/volume[/path].")
+    ],
+    dry_run: Annotated[bool, typer.Option("--dry-run", help="Only report how much would be copied and freed.")] = False,
+    reencrypt: Annotated[
+        bool, typer.Option("--reencrypt", help="Instead, rewrite all data that has an older data key, or none.")
+    ] = False,
+    digests: Annotated[
+        bool, typer.Option("--digests", help="Instead, rewrite all data that has no digests, so that cache groups share it.")
+    ] = False,
+    copy_sources: Annotated[
+        bool, typer.Option("--copy-sources", help="Instead, copy all data that was imported in place into the volume's store.")
+    ] = False,
+    admin_at: AdminOption = "",
+    as_json: JsonOption = False,
+    ready_fd: Annotated[int, typer.Option(hidden=True)] = -1,
+) -> None:
+    """Defragment a file or directory tree, and free unused space in its objects. Files may be in use.
+
+    Older backups and dumps lose the data that this moves. If the volume has backups, the command makes a new one.
+    """
+    configure_logs("warning", settings().log_format, None)
+    if reencrypt + digests + copy_sources > 1:
+        why = "--reencrypt, --digests and --copy-sources exclude each other; run one after the other"
+        raise ClientError(why, exit_code=ExitCode.USAGE)
+    start = _start(target)
+    Ready(ready_fd).tell()
+    report = _run(target, start, dry_run, reencrypt=reencrypt, digests=digests, copy_sources=copy_sources)
+    needs_backup = report.affects_backups and not dry_run
+    if not as_json:
+        _show(report, dry_run, reencrypt or digests or copy_sources)
+    if report.affects_backups and dry_run:
+        say(f"warning: {_OLD_BACKUPS}; without --dry-run, the command makes a new backup")
+    backup = _back_up(target, start.url, admin_at) if needs_backup else None
+    if as_json:
+        emit_json(describe(report, backup or None))
+    if report.failed or (needs_backup and backup is None):
+        raise typer.Exit(ExitCode.PARTIAL)
+
+
+def _run(target: str, start: Start, dry_run: bool, **rewrite: bool) -> Report:
+    from keelfs.admin.volume import compaction
+
+    has_begun = False
+    with err.status("looking for files") as status:  # shown on a terminal only
+
+        def advance(report: Report) -> None:
+            nonlocal has_begun
+            has_begun = True
+            status.update(f"{report.files} files, {size_text(report.gain.copied_bytes)} {'to copy' if dry_run else 'copied'}")
+
+        try:
+            access, keys = settings_for(target).access(start.url.addresses), settings().key_source()
+            return asyncio.run(compaction.compact(start, access, advance, dry_run=dry_run, keys=keys, **rewrite))
+        except BaseException:
+            if has_begun and not dry_run:
+                say(f"warning: {_OLD_BACKUPS}; make a new backup with: {_backup_command(start.url)}")
+            raise
+
+
+def _backup_command(url: VolumeUrl) -> str:
+    return command("backup", "run", dataclasses.replace(url, subdir=b""))
+
+
+def _back_up(target: str, url: VolumeUrl, admin_at: str) -> str | None:
+    """Make a backup that refers to the new objects. Returns its name, "" if the caller may make none, or None after it has
+    printed the error."""
+    from keelfs.admin.backup import backup_rounds
+
+    say(f"warning: {_OLD_BACKUPS}")
+    why = "the volume no longer exists"
+    try:
+        with asked(str(url), admin_at, target) as client:
+            if client.mirror_status().mirrors:
+                fail("no new backup was made, because this is a mirror; run 'keelfs backup run' at its source now")
+                return None
+            for done in backup_rounds.run(client, client.now_s(), names=frozenset({url.volume}), due_only=False):
+                if done.made is not None:
+                    say(f"made a new backup: {done.made.name}")
+                    return done.made.name
+                why = done.error
+    except ClientError as error:
+        if error.errno == errno.EACCES:
+            say(f"this grant allows no backups; an operator can make one now with: {_backup_command(url)} --on-server")
+            return ""
+        why = str(error)
+    fail(f"no new backup was made: {why}\nmake one now with: {_backup_command(url)}")
+    return None
+
+
+def _show(report: Report, dry_run: bool, rewrites: bool) -> None:
+    gain = report.gain
+    fields = [
+        ("files", f"{report.files}, {report.compacted} of them {'to compact' if dry_run else 'compacted'}"),
+        ("pieces", f"{gain.pieces} fewer"),
+        ("slices", f"{abs(gain.slices)} {'more' if gain.slices < 0 else 'fewer'}"),
+        ("to copy" if dry_run else "copied", size_text(gain.copied_bytes)),
+        ("to free" if dry_run else "freed", size_text(gain.freed_bytes)),
+    ]
+    if gain.spilled_bytes:
+        fields.append(("to move" if dry_run else "moved", f"{size_text(gain.spilled_bytes)} from the metadata to objects"))
+    if report.skipped_packs:
+        packs = counted(report.skipped_packs, "pack", "packs")
+        fields.append(("skipped", f"{packs} also used by removed files or files outside this path, or changed meanwhile"))
+    emit_fields(fields)
+    if report.has_trash and not rewrites and (report.skipped_packs or not gain.freed_bytes):
+        say(f"files in the trash keep their space until they expire; to delete them now: {EMPTY_TRASH}")
+    for path, why in report.failures:
+        fail(f"{os.fsdecode(path)}: {why}")
+
+
+def describe(report: Report, backup: str | None = None) -> dict[str, Any]:
+    """The result as JSON (schema in docs/reference/json.md)."""
+    return {
+        "files": report.files,
+        "compacted": report.compacted,
+        **report.gain._asdict(),
+        "skipped_packs": report.skipped_packs,
+        "affects_backups": report.affects_backups,
+        "backup": backup,
+        "failed": report.failed,
+        "failures": [{"path": path, "why": why} for path, why in report.failures],
+    }
+
+
+def _start(target: str) -> Start:
+    from keelfs.admin.volume.compaction import Start
+
+    if target.startswith(SCHEME):
+        url = VolumeUrl.parse(target)
+        return Start(url, 0, b"/" + url.subdir)
+    return Start(*inode_at(target, "name a keel:// URL"), os.fsencode(Path(target)))

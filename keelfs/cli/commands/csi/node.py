@@ -1,0 +1,55 @@
+"""`keelfs csi node`."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from pathlib import Path
+from typing import Annotated
+
+import typer
+
+from keelfs.base.logs import configure_logs
+from keelfs.client.volume_url import Address
+from keelfs.config.settings import settings
+from keelfs.objects.key_source import forbid_core_dumps
+
+
+def node(
+    name: Annotated[str, typer.Option("--node", help="Name of this node in Kubernetes.")],
+    settings_file: Annotated[Path, typer.Option("--settings", help="JSON file with the node settings.")],
+    kubelet_dir: Annotated[Path, typer.Option(help="The kubelet's root directory.")] = Path("/var/lib/kubelet"),
+    kubelet_host: Annotated[str, typer.Option(help="Address of the kubelet. Default: ask the API server for pods.")] = "",
+    kubelet_port: Annotated[int, typer.Option(help="Port of the kubelet.", min=1, max=65535)] = 10250,
+    key_dir: Annotated[Path, typer.Option(help="Directory in memory for the Secrets of mounts.")] = Path("/run/keelfs-csi"),
+    ready_file: Annotated[Path | None, typer.Option(help="Create this file once mounts can survive their pods.")] = None,
+    external_registrar: Annotated[
+        bool, typer.Option("--external-registrar", help="Leave the registration with the kubelet to the standard sidecar.")
+    ] = False,
+) -> None:
+    """Serve the CSI node service, and run a mount pod for each mount of this node."""
+    from keelfs.csi.api import Api
+    from keelfs.csi.node.cluster import Cluster
+    from keelfs.csi.node.daemon import running
+    from keelfs.csi.node.host import Host
+    from keelfs.csi.serving import until_stopped
+
+    configure_logs(settings().log_level, settings().log_format, None)
+    forbid_core_dumps()  # Secrets may hold the keys of volumes
+
+    if ready_file is not None:
+        ready_file.unlink(missing_ok=True)  # of a predecessor that was killed
+
+    async def run() -> None:
+        async with contextlib.AsyncExitStack() as stack:
+            client = Api.connect("node")
+            stack.push_async_callback(client.close)
+            cluster = Cluster(client, name, kubelet_host and f"https://{Address(kubelet_host, kubelet_port)}")
+            host = Host(name, kubelet_dir.resolve(), key_dir, settings_file, cluster)
+            await stack.enter_async_context(running(host, register=not external_registrar))
+            if ready_file is not None:
+                ready_file.touch()
+                stack.callback(ready_file.unlink, missing_ok=True)
+            await until_stopped()
+
+    asyncio.run(run())

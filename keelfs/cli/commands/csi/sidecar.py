@@ -1,0 +1,67 @@
+"""`keelfs csi webhook`, and `keelfs csi mounter` that runs in the pods it has changed."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import signal
+import threading
+from typing import Annotated, Final
+
+import typer
+
+from keelfs.base.errors import ClientError
+from keelfs.base.exit_codes import ExitCode
+from keelfs.base.logs import configure_logs
+from keelfs.base.quantity import parse_duration
+from keelfs.config.settings import settings
+from keelfs.objects.key_source import forbid_core_dumps
+
+_TTL_RANGE_S: Final = (30, 24 * 3600)
+
+
+def webhook(
+    image: Annotated[str, typer.Option(help="Image of the sidecars.")],
+    pull_policy: Annotated[str, typer.Option(help="Their imagePullPolicy.")] = "IfNotPresent",
+    defaults: Annotated[
+        list[str] | None,
+        typer.Option("--default", metavar="NAME=VALUE", help="A mount setting for classes that lack it. May be repeated."),
+    ] = None,
+    token_ttl: Annotated[str, typer.Option(help="Lifetime of the sidecars' tokens, at most 24h.")] = "12h",
+    where: Annotated[str, typer.Option("--listen", help="Address for the API server, host:port.")] = "0.0.0.0:9443",
+) -> None:
+    """Add sidecars that mount claims to pods, and renew their tokens."""
+    from keelfs.client.volume_url import parse_address
+    from keelfs.csi.api import Api
+    from keelfs.csi.parameters import MountSettings
+    from keelfs.csi.sidecar.injection import Template
+    from keelfs.csi.sidecar.webhook import serve
+
+    configure_logs(settings().log_level, settings().log_format, None)
+    forbid_core_dumps()  # Secrets may hold the keys of volumes
+    given = MountSettings.parse({name: value for name, _, value in (one.partition("=") for one in defaults or ())})
+    address, ttl_s = parse_address(where), int(parse_duration(token_ttl))
+    if not _TTL_RANGE_S[0] <= ttl_s <= _TTL_RANGE_S[1]:
+        raise ClientError("--token-ttl must be between 30s and 24h", exit_code=ExitCode.USAGE)
+
+    async def run() -> None:
+        api = Api.connect("webhook")
+        async with contextlib.AsyncExitStack() as stack:
+            stack.push_async_callback(api.close)
+            await serve(api, address.host, address.port, Template(image, pull_policy, given.mount_attributes()), ttl_s)
+
+    asyncio.run(run())
+
+
+def mounter(
+    volumes: Annotated[list[str], typer.Argument(metavar="VOLUME[:ro]...", help="Claims, by their names in the pod.")],
+) -> None:
+    """Mount the claims of a pod with sidecars."""
+    from keelfs.csi.sidecar import layout
+    from keelfs.csi.sidecar.mounter import run
+
+    configure_logs(settings().log_level, settings().log_format, None)
+    stop = threading.Event()
+    signal.signal(signal.SIGTERM, lambda *_: threading.Thread(target=stop.set).start())  # this thread may hold its lock
+    if not run(volumes, layout.TOP, stop):
+        raise typer.Exit(ExitCode.PARTIAL)

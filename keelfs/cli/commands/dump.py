@@ -1,0 +1,101 @@
+"""`keelfs dump` and `keelfs load`: a volume's metadata as a file, and a volume from such a file."""
+
+from __future__ import annotations
+
+import os
+import sys
+from pathlib import Path
+from typing import Annotated, Any
+
+import typer
+
+from keelfs.admin.backup import dump_file
+from keelfs.admin_client import asked
+from keelfs.base.console import advise_fsck, byte_progress, command, emit_fields, emit_json, say, size_text, time_text
+from keelfs.base.errors import ClientError
+from keelfs.base.exit_codes import ExitCode
+from keelfs.cli.commands.connection import AdminOption, JsonOption
+from keelfs.client.volume_url import VolumeUrl
+from keelfs.config.target import volume_path
+
+
+def dump(
+    target: Annotated[str, typer.Argument(metavar="TARGET", help="A path on a mount, or keel://host[:port]/volume[/path].")],
+    file: Annotated[str, typer.Argument(metavar="FILE", help="Output file; - = stdout.")] = "",
+    show: Annotated[bool, typer.Option("--show", help="Check the dump TARGET and describe it.")] = False,
+    verify: Annotated[bool, typer.Option("--verify", help="Like --show, and also test that it can be loaded.")] = False,
+    force: Annotated[bool, typer.Option("--force", help="Replace FILE if it exists.")] = False,
+    admin_at: AdminOption = "",
+    as_json: JsonOption = False,
+) -> None:
+    """Write a volume's metadata to a file. The volume may be in use. File data stays in the object store."""
+    if show or verify:
+        _show(target, verify, as_json)
+        return
+    if not file:
+        raise ClientError("FILE is missing; write 'keelfs dump TARGET FILE', with - for stdout", exit_code=ExitCode.USAGE)
+    url, path = volume_path(target)
+    with asked(str(url), admin_at, target) as client:
+        pieces = client.dump(url.volume, path)
+        if file == dump_file.STDIO:
+            for piece in pieces:
+                sys.stdout.buffer.write(piece)
+            sys.stdout.buffer.flush()
+            return
+        with byte_progress("dumping") as advance:
+            dump_file.write(pieces, Path(file), replace=force, advance=advance)
+    _show(file, False, as_json)
+
+
+def _show(file: str, verify: bool, as_json: bool) -> None:
+    size = os.path.getsize(file) if os.path.isfile(file) else 0
+    with byte_progress("checking", size) as advance:
+        facts = dump_file.describe(file, verify=verify, advance=lambda count: advance(count, size))
+    if as_json:
+        emit_json(facts)
+        return
+    shown: dict[str, tuple[str, Any]] = {
+        "settings": ("store", facts["settings"].get("store", "")),
+        "created_ns": ("created", time_text(facts["created_ns"])),
+        "bytes": ("bytes", size_text(facts["bytes"])),
+        "size": ("size", size_text(facts["size"])),
+    }
+    emit_fields(shown.get(key, (key, value)) for key, value in facts.items())
+
+
+def load(
+    file: Annotated[str, typer.Argument(metavar="FILE", help="Dump file; - = stdin.")],
+    url: Annotated[str, typer.Argument(metavar="URL", help="The new volume: keel://host[:port]/volume.")],
+    store: Annotated[
+        str, typer.Option(help="Object store, if the objects were copied to another one.", show_default="the dump's")
+    ] = "",
+    take_over: Annotated[
+        bool, typer.Option("--take-over", help="Take over the objects. The volume that was dumped must no longer exist.")
+    ] = False,
+    force: Annotated[
+        bool, typer.Option("--force", help="With --take-over: even if the other cluster may still run or cannot be reached.")
+    ] = False,
+    admin_at: AdminOption = "",
+    as_json: JsonOption = False,
+) -> None:
+    """Create a volume from a dump. After an interruption, repeat the command to continue."""
+    from keelfs.admin.backup.volume_load import load as load_volume
+    from keelfs.cli.commands.volume import describe
+
+    name = VolumeUrl.parse(url).volume
+    size = os.path.getsize(file) if os.path.isfile(file) else 0
+    with (
+        asked(url, admin_at) as client,
+        dump_file.opened(file) as source,
+        byte_progress("loading", size) as advance,
+    ):
+        frames = dump_file.checked(source, file, lambda count: advance(count, size))
+        done = load_volume(client, frames, name, store, take_over=take_over, force=force)
+    if as_json:
+        emit_json(describe(done.volume))
+    else:
+        say(
+            f"volume {name} is ready, with {done.nodes} files and directories; "
+            f"mount it with: {command('mount', url)} MOUNTPOINT"
+        )
+    advise_fsck("dump", url)

@@ -1,0 +1,169 @@
+"""`keelfs fsck`: check a volume, and repair it. docs/operations/fsck.md."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import sys
+from functools import partial
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated, Any
+
+import typer
+from typer.core import TyperCommand
+
+from keelfs.admin.fsck.findings import ExitCode
+from keelfs.admin_client import admin, asked
+from keelfs.base.console import byte_progress, emit_json, fail, fail_by_bug, say, show, size_text
+from keelfs.base.errors import ClientError
+from keelfs.base.exit_codes import ExitCode as CommandExit
+from keelfs.client.volume_url import SCHEME, VolumeUrl
+from keelfs.config.settings import settings
+from keelfs.config.target import is_path, mount_of
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+
+    from keelfs.admin.fsck.findings import Findings
+    from keelfs.admin.fsck.source import Source
+
+
+class FsckCommand(TyperCommand):
+    """A command whose wrong usage ends with the exit code of fsck(8)."""
+
+    def make_context(self, info_name: str | None, args: list[str], parent: Any = None, **extra: Any) -> Any:
+        try:
+            return super().make_context(info_name, args, parent, **extra)
+        except Exception as error:  # typer does not export the class of its usage errors
+            if getattr(error, "exit_code", None) == CommandExit.USAGE:
+                vars(error)["exit_code"] = int(ExitCode.USAGE)
+            raise
+
+
+@contextlib.contextmanager
+def _codes() -> Iterator[None]:
+    """Translate failures into the exit codes of fsck(8)."""
+    try:
+        yield
+    except ClientError as error:
+        fail(str(error))
+        usage = error.exit_code == CommandExit.USAGE
+        raise typer.Exit(int(ExitCode.USAGE if usage else ExitCode.OPERATIONAL)) from error
+    except typer.Exit:
+        raise
+    except BrokenPipeError as closed:  # the reader has closed the pipe, so stdout must not be flushed again
+        os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
+        raise typer.Exit(int(ExitCode.OPERATIONAL)) from closed
+    except Exception as error:  # 1 would say that something was repaired
+        fail_by_bug(error)
+        raise typer.Exit(int(ExitCode.OPERATIONAL)) from error
+    except KeyboardInterrupt as stopped:
+        say("cancelled; the repairs made so far are kept")
+        raise typer.Exit(int(ExitCode.CANCELLED)) from stopped
+
+
+def volume_of(target: str) -> str:
+    """The volume in the target; "" for a whole cluster."""
+    if target.startswith(SCHEME):
+        return VolumeUrl.parse(target).volume if target[len(SCHEME) :].partition("/")[2] else ""
+    mount = mount_of(Path(target)) if is_path(target) else None
+    return VolumeUrl.parse(mount.source).volume if mount is not None else ""
+
+
+@contextlib.contextmanager
+def _source(target: str, data: Path | None, admin_at: str) -> Iterator[Source]:
+    from keelfs.admin.fsck.source import LiveCluster, StoppedNode
+
+    if data is not None:
+        with contextlib.closing(StoppedNode(data)) as node:
+            yield node
+    else:
+        with asked(target, admin_at) as client:
+            yield LiveCluster(client, partial(admin, target=target))
+
+
+def fsck(
+    target: Annotated[
+        str, typer.Argument(help="A path on a mount, or a keel:// URL. Without a volume, all volumes are checked.")
+    ] = "",
+    data: Annotated[
+        Path | None, typer.Option("--data", help="Check the data directory of a stopped node instead of TARGET.")
+    ] = None,
+    deep: Annotated[bool, typer.Option("--deep", help="Read every object; verify its checksums and its digest.")] = False,
+    metadata_only: Annotated[bool, typer.Option("--metadata-only", help="Do not check the object store.")] = False,
+    cache: Annotated[Path | None, typer.Option("--cache", help="Also check the blocks in this cache directory.")] = None,
+    repair: Annotated[bool, typer.Option("--repair", help="Show what a repair would change; with --yes, repair.")] = False,
+    yes: Annotated[bool, typer.Option("--yes", help="With --repair: make the changes.")] = False,
+    admin_at: Annotated[str, typer.Option("--admin", help="Administration address, if it is not the server's port + 1.")] = "",
+    as_json: Annotated[bool, typer.Option("--json", help="Write JSON.")] = False,
+) -> None:
+    """Check a volume, and repair it. It may be in use. Exit codes are those of fsck(8): 0 clean, 1 repaired, 4 errors
+    left, 8 operational error, 16 usage, 32 cancelled."""
+    with _codes():
+        _require_sense(target, data, deep, metadata_only, repair, yes)
+        from keelfs.admin.fsck.run import FsckOptions, run
+
+        keys = settings().key_source()
+        options = FsckOptions("" if data else volume_of(target), not metadata_only, deep, cache, repair, repair and yes, keys)
+        with _source(target, data, admin_at) as source:
+            found = run(source, options, byte_progress, say)
+        if as_json:
+            emit_json(found.describe())
+        else:
+            _show(found, options.volume, options.repair, options.carry_out)
+        raise typer.Exit(int(found.exit_code))
+
+
+def _require_sense(target: str, data: Path | None, deep: bool, metadata_only: bool, repair: bool, yes: bool) -> None:
+    why = ""
+    if target and data is not None:
+        why = "name a TARGET or --data, not both"
+    elif yes and not repair:
+        why = "--yes needs --repair"
+    elif deep and metadata_only:
+        why = "--deep reads objects, and --metadata-only skips them; use one of the two"
+    elif data is not None and not (data / "state").is_dir():
+        why = f"{data} is not the data directory of a node"
+    if why:
+        raise ClientError(why, exit_code=CommandExit.USAGE)
+
+
+def _show(found: Findings, volume: str, repair: bool, carried_out: bool) -> None:
+    def tell(text: str) -> None:
+        show(text)
+
+    for one in found.found:
+        if len(one.paths) == 1:
+            tell(f"{one.number}: {one.text} ({one.paths[0]})")
+            continue
+        tell(f"{one.number}: {one.text}")
+        for path in one.paths:
+            tell(f"    {path}")
+    for number, count in sorted(found.counts.items()):
+        if count > (shown := sum(one.number == number for one in found.found)):
+            tell(f"{number}: ... and {count - shown} more")
+    if found.losses:
+        tell("could not be saved:" if carried_out else "cannot be saved:")
+        for text in found.losses:
+            tell(f"  {text}")
+    for text in found.remarks:
+        tell(text)
+    for text in found.trouble:
+        fail(text)
+    objects = f"{found.objects} objects ({size_text(found.object_bytes)})" + (f" in volume {volume}" if volume else "")
+    checked = f"index {found.index}: {found.inodes} inodes{' in all volumes' if volume else ''}, {objects}"
+    tell(checked + (f", {size_text(found.read_bytes)} of them read" if found.read_bytes else ""))
+    if found.strays:
+        tell(f"{found.strays} objects are in no file; `keelfs gc` finds those that are garbage")
+    tell(_verdict(found, repair, carried_out))
+
+
+def _verdict(found: Findings, repair: bool, carried_out: bool) -> str:
+    errors, left = found.counts.total(), found.left.total()
+    if not errors:
+        return "not everything could be checked" if found.trouble else "clean"
+    if carried_out:
+        return f"{errors} errors, {found.repaired} changes made, {left} errors left"
+    if repair:
+        return f"{errors} errors; a repair would make {found.planned} changes. Nothing was changed; add --yes to repair"
+    return f"{errors} errors; --repair shows what a repair would change"

@@ -1,0 +1,86 @@
+"""`keelfs gateway s3` and `keelfs gateway webdav`: a volume for clients that have no mount."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Annotated, Final
+
+import typer
+
+from keelfs.base.background import Ready
+from keelfs.base.console import say
+from keelfs.base.errors import ClientError
+from keelfs.base.exit_codes import ExitCode
+from keelfs.base.logs import configure_logs
+from keelfs.cli.commands.connection import ReachingCommands, grouped, with_key, with_token
+from keelfs.client.volume_url import Address
+from keelfs.config.settings import settings
+from keelfs.metaserver.config import ServerError, is_loopback, split_address
+
+app = ReachingCommands(help="Serve a volume over S3 or WebDAV, without a mount.", no_args_is_help=True)
+
+_Url = Annotated[str, typer.Argument(help="The directory to serve: keel://host/volume[/path].")]
+
+
+@dataclass(frozen=True, slots=True)
+class Options:
+    keys: Annotated[Path, typer.Option(metavar="FILE", help="File with the access keys. Changes take effect within seconds.")]
+    https_cert: Annotated[Path | None, typer.Option(help="Serve HTTPS with this certificate.")] = None
+    https_key: Annotated[Path | None, typer.Option(help="Private key of that certificate.")] = None
+    plain_http: Annotated[bool, typer.Option("--plain-http", help="Serve other machines without HTTPS.")] = False
+    ready_fd: Annotated[int, typer.Option(hidden=True)] = -1
+
+
+_Listen = Annotated[str, typer.Option("--listen", help="Address for clients, host:port.")]
+_NAMES: Final = {"s3": "S3", "webdav": "WebDAV"}
+
+
+@app.command("s3")
+@with_token
+@with_key
+@grouped
+def s3(url: _Url, options: Options, address: _Listen = "127.0.0.1:7440") -> None:
+    """Serve a directory over S3, until Ctrl-C. Its subdirectories are the buckets."""
+    _serve("s3", url, address, options)
+
+
+@app.command("webdav")
+@with_token
+@with_key
+@grouped
+def webdav(url: _Url, options: Options, address: _Listen = "127.0.0.1:7441") -> None:
+    """Serve a directory over WebDAV, until Ctrl-C."""
+    _serve("webdav", url, address, options)
+
+
+def _serve(protocol: str, url: str, listen: str, options: Options) -> None:
+    import uvloop
+
+    from keelfs.dashboard.serving import on_port
+    from keelfs.gateway.running import run
+
+    configure_logs(settings().log_level, settings().log_format, None)
+    host, port = _address(listen, options)
+    with on_port(host, port) as listening:
+
+        def ready() -> None:
+            origin = f"{'https' if options.https_cert else 'http'}://{Address(host, listening.getsockname()[1])}"
+            say(f"serving {url} over {_NAMES[protocol]} at {origin}")
+            Ready(options.ready_fd).tell()
+
+        uvloop.run(run(protocol, url, options.keys, listening, (options.https_cert, options.https_key), ready))
+
+
+def _address(listen: str, options: Options) -> tuple[str, int]:
+    """Raises ClientError if requests would cross a network in plain text by accident."""
+    try:
+        host, port = split_address("listen", listen)
+    except ServerError as error:
+        raise ClientError(str(error), exit_code=ExitCode.USAGE) from error
+    if (options.https_cert is None) != (options.https_key is None):
+        raise ClientError("--https-cert and --https-key belong together: give both", exit_code=ExitCode.USAGE)
+    if not is_loopback(host) and options.https_cert is None and not options.plain_http:
+        why = f"other machines can reach --listen {listen}, and could read and repeat requests"
+        raise ClientError(f"{why}; give --https-cert and --https-key, or --plain-http", exit_code=ExitCode.USAGE)
+    return host, port

@@ -1,0 +1,111 @@
+"""`keelfs gc`: finds and removes unused objects of a volume."""
+
+from __future__ import annotations
+
+import json
+import time
+from contextlib import closing
+from typing import TYPE_CHECKING, Annotated, Any
+
+import typer
+
+from keelfs.admin_client import asked
+from keelfs.base.console import emit_fields, emit_json, emit_table, progress, size_text
+from keelfs.base.errors import ClientError
+from keelfs.base.logs import configure_logs
+from keelfs.base.quantity import parse_duration
+from keelfs.config.settings import settings
+from keelfs.config.target import volume_of
+from keelfs.objects.volume_settings import VolumeSettings
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from keelfs.objects.garbage import Count, Finding, Needed
+    from keelfs.objects.object_store import ObjectStore
+
+_MEANING = {
+    "live": "used by a file",
+    "queued": "deleted data; clients remove it soon",
+    "writing": "a client may still add it to a file",
+    "young": "unused, and younger than --older-than",
+    "leaked": "unused",
+    "unknown": "unknown name or number; never removed",
+}
+
+
+def gc(
+    target: Annotated[str, typer.Argument(metavar="TARGET", help="A path on a mount, or keel://host[:port]/volume.")],
+    delete: Annotated[bool, typer.Option("--delete", help="Delete leaked objects. Without it, only report them.")] = False,
+    older_than: Annotated[str, typer.Option(help="Ignore objects that are younger.")] = "1h",
+    admin_at: Annotated[str, typer.Option("--admin", help="Administration address, if it is not the server's port + 1.")] = "",
+    as_json: Annotated[bool, typer.Option("--json", help="Write JSON.")] = False,
+) -> None:
+    """Find unused objects in a volume's store. Crashed clients leave them behind."""
+    from keelfs.admin.volume.garbage import needed
+    from keelfs.admin.volume.store_owner import claim
+    from keelfs.objects import garbage
+    from keelfs.objects.object_store import store_errors
+    from keelfs.objects.stores import open_store
+
+    configure_logs("warning", settings().log_format, None)
+    older_than_s = parse_duration(older_than)
+    url = volume_of(target)
+    with asked(str(url), admin_at, target) as client:
+        volume = client.volume(url.volume)
+        if volume.destroyed:
+            raise ClientError(f"volume {volume.name} is being destroyed; `keelfs volume destroy` removes its objects")
+
+        def metadata() -> Needed:
+            return needed(client.slices_in_use())
+
+        removed = garbage.Count()
+        with (
+            store_errors("garbage collection ended early", "Run it again to continue."),
+            closing(open_store(json.loads(volume.settings_json)["store"])) as store,
+        ):
+            prefix = VolumeSettings.parse(volume.settings_json).objects(volume.name).prefix
+            if delete:
+                claim(client, volume, store)  # this cluster's metadata do not show which objects another owner needs
+            found = garbage.find(store, prefix, metadata, older_than_s, lambda: min(time.time(), client.now_s()))
+            if delete and found.leaked:
+                removed = _remove(store, prefix, found, metadata)
+    facts = describe(volume.name, found, removed)
+    if as_json:
+        emit_json(facts)
+    else:
+        _show(facts, delete)
+
+
+def _remove(store: ObjectStore, volume: str, found: Finding, metadata: Callable[[], Needed]) -> Count:
+    from keelfs.objects import garbage
+
+    removed = garbage.Count()
+    with progress("removing") as bar:
+        task = bar.add_task("", total=len(found.leaked))
+        for removed in garbage.remove(store, volume, found.leaked, metadata):
+            bar.update(task, completed=removed.objects)
+    return removed
+
+
+def describe(volume: str, found: Finding, removed: Count) -> dict[str, Any]:
+    """The result as JSON (schema in docs/reference/json.md)."""
+    return {
+        "volume": volume,
+        **{kind.value: count._asdict() for kind, count in found.counts.items()},
+        "removed": removed._asdict(),
+        "unknown_names": found.unknown,
+    }
+
+
+def _show(facts: dict[str, Any], delete: bool) -> None:
+    rows = [(name, facts[name]["objects"], size_text(facts[name]["bytes"]), text) for name, text in _MEANING.items()]
+    emit_table("", ("objects", "count", "size", "what they are"), rows)
+    for name in facts["unknown_names"]:
+        emit_fields([("unknown", name)])
+    if delete:
+        emit_fields([("removed", f"{facts['removed']['objects']} objects, {size_text(facts['removed']['bytes'])}")])
+    elif facts["leaked"]["objects"]:
+        emit_fields([("", "nothing was removed; --delete removes the leaked objects")])
+    if facts["live"]["objects"]:
+        emit_fields([("", "live objects may be partly unused; `keelfs compact --dry-run` shows how much")])

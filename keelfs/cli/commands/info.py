@@ -1,0 +1,169 @@
+"""`keelfs info`: an inode's attributes, and where its data is: chunks, slices, objects."""
+
+from __future__ import annotations
+
+import errno
+import os
+import stat
+from collections.abc import Sequence
+from contextlib import closing
+from pathlib import Path
+from typing import Annotated, Any
+
+import typer
+
+from keelfs.admin_client import AdminClient, asked
+from keelfs.base.console import emit_fields, emit_json, emit_table, say, size_text, time_text
+from keelfs.base.errors import ClientError
+from keelfs.base.exit_codes import ExitCode
+from keelfs.client.cache.attr import Attr
+from keelfs.client.volume_url import VolumeUrl
+from keelfs.config.target import Mount, require_mount
+from keelfs.objects.slices import ZEROS
+from keelfs.protos import admin_pb2
+from keelfs.protos.attr_layout import VERSION_SHIFT
+
+_INO_MAX = (1 << 64) - 1
+_INO_DIGITS_MAX = 100
+_SLICES_LOOKED_AT = 16
+
+
+def _text(raw: bytes) -> str:
+    return os.fsdecode(raw)
+
+
+def describe(reply: admin_pb2.InodeInfoReply, sources: Sequence[str] = ()) -> dict[str, Any]:
+    """An inode as JSON (schema in docs/reference/json.md)."""
+    f = Attr(reply.attr).fields
+    return {
+        "ino": f.ino,
+        "paths": [_text(path) for path in reply.paths],
+        "mode": stat.filemode(f.mode),
+        "nlink": f.nlink,
+        "uid": f.uid,
+        "gid": f.gid,
+        "size": f.size,
+        "allocated": f.blocks * 512,
+        "atime_ns": f.atime_s * 10**9 + f.atime_nsec,
+        "mtime_ns": f.mtime_s * 10**9 + f.mtime_nsec,
+        "ctime_ns": f.ctime_s * 10**9 + f.ctime_nsec,
+        "btime_ns": f.btime_ns,
+        "version": f.version >> VERSION_SHIFT,
+        "data_version": f.data_version >> VERSION_SHIFT,
+        "open_by": reply.open_by,
+        "leased_to": reply.leased_to or None,
+        "leased_directory": _text(reply.leased_directory) or None,
+        "shared_by": reply.shared_by,
+        "shared_with": list(reply.shared_with),
+        "symlink": _text(reply.symlink) or None,
+        "xattrs": [_text(name) for name in reply.xattr_names],
+        "sources": list(sources),
+        "truncated": reply.truncated,
+        "chunks": [
+            {
+                "index": chunk.index,
+                "extents": [
+                    {field.name: getattr(e, field.name) for field in e.DESCRIPTOR.fields} | {"objects": list(e.objects)}
+                    for e in chunk.extents
+                ],
+            }
+            for chunk in reply.chunks
+        ],
+    }
+
+
+def _show(facts: dict[str, Any]) -> None:
+    hidden = {"chunks", "paths", "truncated", "leased_to", "leased_directory", "shared_by", "shared_with"}
+    fields = [("path", path) for path in facts["paths"]]
+    for name, value in facts.items():
+        if name in hidden or value in (None, []):
+            continue
+        if name.endswith("_ns"):
+            fields.append((name.removesuffix("_ns"), time_text(value)))
+        else:
+            fields.append((name, ", ".join(value) if isinstance(value, list) else value))
+    if (above := facts["leased_directory"]) is not None:
+        itself = facts["paths"] == [above]
+        fields.append(("exclusive to", facts["leased_to"] if itself else f"{facts['leased_to']}, with the directory {above}"))
+    fields += [("cached by", f"{client} (shared lease)") for client in facts["shared_with"]]
+    if more := facts["shared_by"] - len(facts["shared_with"]):
+        fields.append(("", f"... and {more} more"))
+    emit_fields(fields)
+    rows: list[tuple[object, ...]] = []
+    for chunk in facts["chunks"]:
+        for e in chunk["extents"]:
+            if e["slice"] == ZEROS:
+                rows.append((chunk["index"], e["pos"], size_text(e["len"]), "", "allocated, not written"))
+                continue
+            first, *others = ["inline"] if e["inline"] else e["objects"] or [""]
+            rows.append((chunk["index"], e["pos"], size_text(e["len"]), e["slice"], first))
+            rows += [("", "", "", "", one) for one in others]
+            if e["owners"] > 1:
+                rows.append(("", "", "", "", f"from byte {e['off']}; {e['owners']} files or chunks share the slice"))
+    if rows:
+        emit_table("", ("chunk", "pos", "length", "slice", "objects"), rows)
+    if facts["truncated"]:
+        emit_fields([("", "... the file has more chunks than are shown")])
+
+
+def _ask_by_path(client: AdminClient, mount: Mount, what: str) -> admin_pb2.InodeInfoReply:
+    """Ask about a file on a mount. The mount itself is asked for the inode only if the server cannot follow the path, because
+    another mount that holds the directory exclusively would have to return it."""
+    volume = VolumeUrl.parse(mount.source).volume
+    if ".." not in Path(what).parts:  # after a symbolic link, it leads elsewhere than it seems
+        try:
+            return client.inode_info(volume, path=mount.in_volume(Path(os.path.abspath(what))), at_leader=True)
+        except ClientError as refused:
+            if refused.errno not in (errno.ENOENT, errno.ENOTDIR):
+                raise
+    try:
+        ino = os.lstat(what).st_ino
+    except OSError as error:
+        raise ClientError(f"{what}: {error.strerror}") from error
+    return client.inode_info(volume, ino=ino, at_leader=True)
+
+
+def _ask_by_url(client: AdminClient, url: str, what: str) -> admin_pb2.InodeInfoReply:
+    volume = VolumeUrl.parse(url).volume
+    if not (what.isascii() and what.isdigit()):
+        return client.inode_info(volume, path=os.fsencode(what.strip("/")), at_leader=True)
+    ino = int(what) if len(what) <= _INO_DIGITS_MAX else _INO_MAX + 1
+    if ino > _INO_MAX:
+        raise ClientError(f"{what[:40]} is not an inode number; the largest is {_INO_MAX}", exit_code=ExitCode.USAGE)
+    return client.inode_info(volume, ino=ino, at_leader=True)
+
+
+def _sources(reply: admin_pb2.InodeInfoReply) -> list[str]:
+    """The imported objects that the file's first slices refer to. Only the store knows them."""
+    from keelfs.objects.object_store import ObjectStoreError
+    from keelfs.objects.volume_settings import VolumeSettings
+    from keelfs.objects.volume_store import VolumeStore
+
+    keys = {e.slice: e.objects[0] for chunk in reply.chunks for e in chunk.extents if e.objects}
+    try:
+        with closing(VolumeStore(VolumeSettings.parse(reply.settings_json))) as store:
+            found = map(store.reference, list(keys.values())[:_SLICES_LOOKED_AT])
+            return list(dict.fromkeys(str(one) for one in found if one is not None))
+    except ObjectStoreError as error:
+        say(f"cannot tell whether the file was imported in place: {error}")
+        return []
+
+
+def info(
+    what: Annotated[
+        str,
+        typer.Argument(metavar="PATH|INODE", help="A path on a mount; with --url, an inode number or a path in that volume."),
+    ],
+    url: Annotated[str, typer.Option(help="Volume, if the argument is not a path on a mount.")] = "",
+    admin_at: Annotated[str, typer.Option("--admin", help="Administration address, if it is not the server's port + 1.")] = "",
+    as_json: Annotated[bool, typer.Option("--json", help="Write JSON.")] = False,
+) -> None:
+    """Show the attributes, paths and objects of a file."""
+    mount = None if url else require_mount(what, "mount its volume, or name it with --url")
+    with asked(url or os.path.abspath(what), admin_at) as client:
+        reply = _ask_by_url(client, url, what) if mount is None else _ask_by_path(client, mount, what)
+    facts = describe(reply, _sources(reply) if reply.settings_json else ())
+    if as_json:
+        emit_json(facts)
+    else:
+        _show(facts)

@@ -1,0 +1,117 @@
+"""`keelfs key create|enable|rotate`: the keys of encrypted volumes."""
+
+from __future__ import annotations
+
+import json
+import os
+from collections.abc import Callable
+from pathlib import Path
+from typing import Annotated, Any
+
+import typer
+
+from keelfs.admin_client import asked
+from keelfs.base.background import start_in_background
+from keelfs.base.console import command, say
+from keelfs.base.errors import ClientError
+from keelfs.base.exit_codes import ExitCode
+from keelfs.cli.commands.connection import AdminOption, reaching, with_key
+from keelfs.cli.commands.volume import UrlArgument
+from keelfs.client.volume_url import VolumeUrl
+from keelfs.config.runtime_dir import runtime_dir
+from keelfs.config.settings import settings
+from keelfs.objects.cipher import new_key
+from keelfs.objects.encryption import Encryption
+from keelfs.objects.key_source import KeySource, key_id
+from keelfs.objects.volume_settings import VolumeSettings
+
+app = typer.Typer(help="Create and rotate the keys of encrypted volumes.", no_args_is_help=True)
+
+
+def _with_options(name: str) -> Callable[[Callable[..., None]], Any]:
+    return lambda function: app.command(name)(reaching(with_key(function)))
+
+
+@app.command("create")
+def create(
+    file: Annotated[Path, typer.Argument(metavar="FILE", help="The key file.")],
+    add: Annotated[bool, typer.Option("--add", help="Put the new key before those in an existing file.")] = False,
+) -> None:
+    """Write a new volume key to a file."""
+    key, path = new_key(), Path(os.path.realpath(file))
+    line = f"{key.hex()}\n".encode()
+    try:
+        if add:
+            KeySource(os.fspath(path)).read()
+            draft, old = path.with_name(f".{path.name}.{os.getpid()}"), path.stat()
+            _write(draft, line + path.read_bytes())
+            os.chown(draft, old.st_uid, old.st_gid)
+            draft.chmod(old.st_mode)
+            draft.replace(path)
+        else:
+            _write(path, line)
+        directory = os.open(path.parent, os.O_RDONLY)
+        os.fsync(directory)
+        os.close(directory)
+    except FileExistsError as error:
+        raise ClientError(f"{file} exists; choose another name, or add a key with --add", exit_code=ExitCode.USAGE) from error
+    except OSError as error:
+        raise ClientError(f"cannot write {file}: {error.strerror}") from error
+    say(f"{file} has the new key {key_id(key)}. Keep a copy in a safe place: without the key, the data cannot be recovered")
+
+
+def _write(path: Path, text: bytes) -> None:
+    with open(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "wb") as file:
+        file.write(text)
+        file.flush()
+        os.fsync(file.fileno())
+
+
+@_with_options("enable")
+def enable(
+    url: UrlArgument,
+    reencrypt: Annotated[bool, typer.Option("--reencrypt", help="Also encrypt the existing data, in the background.")] = False,
+    admin_at: AdminOption = "",
+) -> None:
+    """Encrypt the new data of an existing volume. It must not be mounted. This cannot be undone."""
+    _change(url, admin_at, enables=True, reencrypt=reencrypt)
+
+
+@_with_options("rotate")
+def rotate(
+    url: UrlArgument,
+    reencrypt: Annotated[
+        bool, typer.Option("--reencrypt", help="Also replace the data key, and rewrite all data in the background.")
+    ] = False,
+    admin_at: AdminOption = "",
+) -> None:
+    """Make the first of the given keys the volume's key. The present key must be among the others."""
+    _change(url, admin_at, enables=False, reencrypt=reencrypt)
+
+
+def _change(url: str, admin_at: str, *, enables: bool, reencrypt: bool) -> None:
+    source, name = settings().key_source(), VolumeUrl.parse(url).volume
+    if source is None:
+        raise ClientError("give the key with --key-file, --key-command or KEELFS_KEY", exit_code=ExitCode.USAGE)
+    keys = source.read()
+    with asked(url, admin_at) as client:
+        found = VolumeSettings.parse(client.volume(name).settings_json)
+        old = found.encryption or Encryption()
+        if enables == bool(old.data_keys):
+            state, other = ("encrypted already", "rotate") if enables else ("not encrypted", "enable")
+            raise ClientError(f"volume {name} is {state}; use `keelfs key {other}`", exit_code=ExitCode.USAGE)
+        if old.key_id == key_id(keys[0]) and not reencrypt:
+            why = f"the first key in {source} is the volume's key already; add a new one with `keelfs key create --add`"
+            raise ClientError(why, exit_code=ExitCode.USAGE)
+        new = old.rotated(keys, source, found.objects(name) if enables or reencrypt else None)
+        client.set_volume(name, json.dumps({"encryption": new.describe()}))
+    say(f"volume {name} has the key {new.key_id} now")
+    rewrite = ["compact", str(VolumeUrl(VolumeUrl.parse(url).addresses, name, b"")), "--reencrypt"]
+    if reencrypt:
+        log = runtime_dir() / f"reencrypt-{name}.log"
+        pid = start_in_background([*rewrite, *(["--admin", admin_at] if admin_at else [])], log)
+        say(f"process {pid} rewrites the data (log {log}); to see what is left: {command(*rewrite, '--dry-run')}")
+    elif enables:
+        say(f"existing data stays plain; to encrypt it, run this with the key: {command(*rewrite)}")
+    if old.key_id not in ("", new.key_id):
+        say(f"keep the old key {old.key_id} as long as you keep older backups and dumps")

@@ -1,0 +1,436 @@
+"""`keelfs mirror`: creates mirrors of a cluster, shows and promotes them, and copies data to their own stores."""
+
+from __future__ import annotations
+
+import json
+import os
+from contextlib import closing
+from functools import partial
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated, Any
+
+import typer
+
+from keelfs.admin_client import asked
+from keelfs.base.console import byte_progress, command, confirm, emit_fields, emit_json, emit_table, say, size_text
+from keelfs.base.errors import ClientError
+from keelfs.base.exit_codes import ExitCode
+from keelfs.base.logs import configure_logs
+from keelfs.base.quantity import parse_size
+from keelfs.cli.commands import changelog
+from keelfs.cli.commands.cluster.options import NO_NODE, DataOption, NodeAccess, NodeAddresses, asked_as, settings_given
+from keelfs.cli.commands.connection import AdminOption, JsonOption, ServerArgument, grouped, reaching
+from keelfs.config.settings import settings
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+
+    from keelfs.admin.node.node_settings import NodeSettings
+    from keelfs.admin_client import AdminClient
+    from keelfs.protos import changelog_pb2
+
+LOST_SHOWN = 20
+TakeOverOption = Annotated[
+    bool,
+    typer.Option(
+        "--take-over", help="Use the objects that are in the store. The cluster that wrote them must no longer exist."
+    ),
+]
+OnlyOption = Annotated[
+    list[str] | None,
+    typer.Option(metavar="VOLUME[/DIRECTORY]", help="Copy only the data of this volume or directory. May be repeated."),
+]
+
+VolumeOption = Annotated[
+    list[str] | None,
+    typer.Option("--volume", metavar="VOLUME", help="Mirror only this volume. May be repeated."),
+]
+
+app = typer.Typer(help="Create and manage mirrors of a cluster.", no_args_is_help=True)
+
+ReportOption = Annotated[
+    str,
+    typer.Option(
+        "--report", help="File for the changes that the new owner never received.", show_default="DIRECTORY.lost-INDEX.jsonl"
+    ),
+]
+
+
+def _settings_of(data: Path, at: NodeAddresses, access: NodeAccess) -> NodeSettings:
+    """The settings that were given, or else those in the directory. Raises ClientError."""
+    from keelfs.admin.node import node_settings
+
+    known = settings_given(at, access) if at.name or at.client else node_settings.read(data)
+    if known is None:
+        raise ClientError(f"{data} has no node.json; give --name and --listen", exit_code=ExitCode.USAGE)
+    return known
+
+
+def _source_of(data: Path) -> str:
+    """The administration addresses of the source of the mirror in this directory. Raises ClientError."""
+    from keelfs.admin.node import node_directory
+
+    at = node_directory.mirrored(data)
+    if at is None:
+        raise ClientError(f"{data} is not a mirror; give --source", exit_code=ExitCode.USAGE)
+    return at.through or at.source
+
+
+@app.command("create")
+@grouped
+def create(
+    data: DataOption,
+    source: Annotated[str, typer.Option(help="Cluster to mirror, or a mirror of it: keel:// URL or host:port of a node.")] = "",
+    at: NodeAddresses = NO_NODE,
+    *,
+    volume: VolumeOption = None,
+    store: Annotated[str, typer.Option(help="Object store for the mirror's own copy of the data.")] = "",
+    only: OnlyOption = None,
+    take_over: TakeOverOption = False,
+    source_admin: Annotated[
+        str, typer.Option(help="Address for administration of the source, if it is not its port + 1.")
+    ] = "",
+    replace: Annotated[bool, typer.Option("--replace", help="Rebuild an existing mirror. Its old directory is kept.")] = False,
+    access: NodeAccess,
+) -> None:
+    """Create a mirror. An empty directory becomes its first node, with a copy of the source's metadata."""
+    from keelfs.admin.mirror import mirror_store, mirroring
+
+    if not replace and not (at.name and at.client and (source or source_admin)):
+        raise ClientError("give --source, --name and --listen", exit_code=ExitCode.USAGE)
+    made = _settings_of(data, at, access)
+    from_there = source_admin or ("" if source else _source_of(data))
+    with asked_as(made, source, from_there) as client, byte_progress("copying") as advance:
+        own = mirroring.OwnStore(store, mirror_store.choose(client, only or ()), take_over) if store else None
+        how = (client, data, made, partial(asked_as, made, ""), advance, own, volume or ())
+        done = mirroring.renew(*how) if replace else mirroring.create(*how)
+    if isinstance(done, mirroring.Renewed):
+        _say_renewed(data, made, done)
+    else:
+        start = f"start it with: {command('server', '--data', data)}"
+        say(f"{data} is node {made.name}, the first of a mirror that begins at index {done}; {start}")
+
+
+def _say_renewed(data: Path, made: NodeSettings, renewed: Any) -> None:
+    say(
+        f"{data} is node {made.name}, the first of a mirror that begins at index {renewed.index}; what was there is in "
+        f"{renewed.aside}, for you to remove; start the mirror with: {command('server', '--data', data)}"
+    )
+
+
+def describe(reply: changelog_pb2.MirrorStatusReply) -> dict[str, Any]:
+    """A mirror as JSON (schema in docs/reference/json.md)."""
+    found = {field.name: getattr(reply, field.name) for field in reply.DESCRIPTOR.fields}
+    return found | {"only": list(reply.only), "volumes": list(reply.volumes)}
+
+
+def _owner_fields(reply: changelog_pb2.MirrorStatusReply) -> list[tuple[str, object]]:
+    """The status of a cluster that is not a mirror."""
+    if reply.replaced_by:
+        return [
+            ("state", "replaced; accepts no writes"),
+            ("owner", f"{reply.replaced_by} (cluster {reply.replaced_by_cluster})"),
+            ("the owner has", f"everything up to index {reply.replaced_at}; see: keelfs mirror lost"),
+        ]
+    fields: list[tuple[str, object]] = [("mirrors", "nothing; this cluster owns its data")]
+    if reply.replaces:
+        told = "accepts no writes" if reply.fenced else f"has not been notified yet: {reply.trouble}"
+        fields += [("epoch", reply.epoch), ("replaces", f"{reply.replaces}, which {told}")]
+    return fields
+
+
+def _state(reply: changelog_pb2.MirrorStatusReply) -> str:
+    if not reply.trouble:
+        return "follows"
+    return f"{'halted' if reply.halted else 'cannot catch up' if reply.needs_copy else 'waits'}: {reply.trouble}"
+
+
+@app.command("status")
+@reaching
+def status(server: ServerArgument = "", admin_at: AdminOption = "", as_json: JsonOption = False) -> None:
+    """Show how far a mirror is behind its source. Elsewhere: which cluster owns the data."""
+    with asked(server, admin_at) as client:
+        reply = client.mirror_status()
+    if as_json:
+        emit_json(describe(reply))
+    elif not reply.mirrors:
+        emit_fields(_owner_fields(reply))
+    else:
+        behind = (
+            f"{max(reply.source_index - reply.index, 0)} log entries, {reply.lag_ms / 1000:g} s" if reply.source_index else "?"
+        )
+        emit_fields(
+            (
+                ("mirrors", f"{reply.source} (cluster {reply.source_cluster})"),
+                *((("through", f"{reply.through}, a mirror of it"),) if reply.through else ()),
+                *((("has", f"only {', '.join(reply.volumes)}"),) if reply.volumes else ()),
+                ("index", reply.index),
+                ("behind", behind),
+                ("heard", f"{reply.silent_ms / 1000:.1f} s ago" if reply.source_index else "not yet"),
+                ("state", _state(reply)),
+                *(_data(reply) if reply.store else ()),
+                *(
+                    (("deleted data", "the source no longer keeps it for this mirror, which was behind for too long"),)
+                    if reply.lapsed
+                    else ()
+                ),
+            )
+        )
+
+
+def _data(reply: changelog_pb2.MirrorStatusReply) -> Iterator[tuple[str, str]]:
+    """The status of the mirror's own store."""
+    yield "store", f"{reply.store}, for {', '.join(reply.only) or 'all volumes'}"
+    come = (
+        f"all up to index {reply.data_index}, {reply.data_lag_ms / 1000:g} s behind the rest" if reply.data_index else "not all"
+    )
+    yield "data there", come
+    yield "pending", size_text(reply.pending_bytes)
+    if reply.lost_blocks:
+        yield "lost", f"{reply.lost_blocks} blocks are missing or damaged in the source's store, and missing here"
+    if reply.data_trouble:
+        yield "copying", reply.data_trouble
+
+
+@app.command("store")
+@reaching
+def set_store(
+    store: Annotated[str, typer.Argument(metavar="STORE", help="s3://... or file:///...; none = use the source's store.")],
+    server: ServerArgument = "",
+    only: OnlyOption = None,
+    take_over: TakeOverOption = False,
+    admin_at: AdminOption = "",
+) -> None:
+    """Set, replace or remove the mirror's own object store."""
+    from keelfs.admin.mirror import mirror_store
+
+    with asked(server, admin_at) as client:
+        if not client.mirror_status().mirrors:
+            raise ClientError("this cluster is not a mirror", exit_code=ExitCode.USAGE)
+        if store != "none":
+            mirror_store.claim(store, f"cluster {client.members().cluster_id}", client.volumes(), take_over=take_over)
+        client.set_mirror_store("" if store == "none" else store, mirror_store.choose(client, only or ()))
+    say(
+        "data is read from the source's store"
+        if store == "none"
+        else f"the mirror copies its data to {store} now; see: keelfs mirror status"
+    )
+
+
+@app.command("copy")
+@reaching
+def copy(
+    server: ServerArgument = "",
+    rate: Annotated[str, typer.Option(help="Largest copy rate in bytes per second, such as 50MiB; 0 = no limit.")] = "0",
+    threads: Annotated[int, typer.Option(min=1, max=256, help="Number of blocks to copy in parallel.")] = 8,
+    deep: Annotated[bool, typer.Option("--deep", help="Also read existing copies, and replace damaged ones.")] = False,
+    follow: Annotated[
+        bool, typer.Option("--follow", help="Keep running and copy new data. The mirror's servers run this themselves.")
+    ] = False,
+    admin_at: AdminOption = "",
+    as_json: JsonOption = False,
+) -> None:
+    """Copy missing data to the mirror's own store now. Servers also do this by themselves."""
+    from keelfs.admin.mirror.mirror_copying import Worker
+    from keelfs.objects.copying import Pace
+    from keelfs.objects.object_store import store_errors
+
+    configure_logs("info" if follow else "warning", settings().log_format, None)
+    with asked(server, admin_at) as client:
+        worker = Worker(client, pace=Pace(parse_size(rate)), threads=threads, patient=follow, deep=deep)
+        with store_errors("copying ended early", "Run it again to continue."), closing(worker):
+            if follow:
+                os.nice(5)
+                worker.follow(lambda: asked(server, admin_at))
+            done = worker.once()
+    if as_json:
+        emit_json(done._asdict())
+    else:
+        for key in done.lost[:LOST_SHOWN]:
+            say(f"missing or damaged in the source's store: {key}")
+        say(f"{done.blocks} blocks copied, {size_text(done.bytes)}; {len(done.lost)} missing or damaged")
+    if done.lost:
+        raise typer.Exit(ExitCode.PARTIAL)
+
+
+def describe_mirror(one: changelog_pb2.KnownMirror) -> dict[str, Any]:
+    """A known mirror as JSON (schema in docs/reference/json.md)."""
+    return {field.name: getattr(one, field.name) for field in one.DESCRIPTOR.fields}
+
+
+@app.command("list")
+@reaching
+def list_(server: ServerArgument = "", admin_at: AdminOption = "", as_json: JsonOption = False) -> None:
+    """List the mirrors of a cluster."""
+    with asked(server, admin_at) as client:
+        found, standing = client.mirrors(), client.mirror_status()
+    if as_json:
+        emit_json([describe_mirror(one) for one in found])
+    elif standing.mirrors:
+        say(f"this cluster is a mirror; ask its source, {standing.source}, which knows all mirrors")
+    elif not found:
+        say("this cluster has no mirrors")
+    else:
+        emit_table(
+            "",
+            ("mirror", "at", "has index", "behind", "heard", "deleted data"),
+            (
+                (
+                    one.cluster[:8],
+                    f"{one.source}\nthrough {one.through}" if one.through else one.source,
+                    one.index,
+                    f"{one.behind} entries, {one.lag_ms / 1000:.0f} s",
+                    f"{one.silent_ms / 1000:.0f} s ago" if one.heard else "not by this leader",
+                    "not kept, behind for too long" if one.lapsed else "kept",
+                )
+                for one in found
+            ),
+        )
+
+
+@app.command("forget")
+@reaching
+def forget(
+    mirror: Annotated[
+        str, typer.Argument(help="ID of the mirror's cluster, or its first characters, as `keelfs mirror list` shows it.")
+    ],
+    server: ServerArgument = "",
+    admin_at: AdminOption = "",
+) -> None:
+    """Stop keeping deleted data for a mirror that no longer exists."""
+    with asked(server, admin_at) as client:
+        say(f"deleted data is no longer kept for mirror {client.forget_mirror(mirror)}")
+
+
+@app.command("promote")
+@reaching
+def promote(
+    server: ServerArgument = "",
+    yes: Annotated[bool, typer.Option("--yes", help="Do not ask for confirmation.")] = False,
+    force: Annotated[
+        bool, typer.Option("--force", help="Promote now with the data that is here, even if some is missing.")
+    ] = False,
+    admin_at: AdminOption = "",
+    as_json: JsonOption = False,
+) -> None:
+    """Let a mirror take over from its source. A running source stops accepting writes first, so that nothing is lost."""
+    with asked(server, admin_at) as client:
+        reply = client.mirror_status()
+        if (reply.mirrors or (reply.replaced_by and force)) and not yes:
+            confirm(_question(reply, force=force))
+        done = client.promote_mirror(force=force)
+        _claim_objects(client, force=force)
+    if as_json:
+        emit_json({"index": done.index, "epoch": done.epoch, "complete": done.complete})
+        return
+    if not reply.mirrors:
+        say(f"the cluster owns its data again (epoch {done.epoch})")
+        return
+    kept = (
+        "all changes that the source acknowledged" if done.complete else f"all changes up to index {done.index} of its source"
+    )
+    say(f"the cluster owns its data now (epoch {done.epoch}), with {kept}")
+
+
+def _claim_objects(client: AdminClient, *, force: bool) -> None:
+    """Record this cluster as the owner of the objects in the volumes' stores. Volumes for which this fails are read-only for
+    new mounts."""
+    from keelfs.admin.volume.store_owner import Effort, claim_at
+
+    for volume in client.volumes():
+        if not volume.destroyed and not volume.loading:
+            try:
+                claim_at(client, volume, Effort.FORCED if force else Effort.ASKED)
+            except ClientError as error:
+                say(f"new mounts of volume {volume.name} are read-only until 'keelfs volume claim' succeeds: {error}")
+
+
+def _question(reply: changelog_pb2.MirrorStatusReply, *, force: bool) -> str:
+    if not reply.mirrors:
+        return (
+            f"The cluster at {reply.replaced_by} was to take over from this one. If it did, this cluster lacks everything that "
+            "was written there since. All mirrors of this cluster must be created again. Continue without the other cluster?"
+        )
+    behind = max(reply.source_index - reply.index, 0)
+    if reply.pending_bytes or reply.lost_blocks:
+        say(f"not yet in the mirror's own store: {size_text(reply.pending_bytes)} pending, {reply.lost_blocks} blocks lost")
+    if reply.trouble or force:
+        return (
+            f"Changes that the source {reply.source} acknowledged and this mirror has not received will be lost: at least "
+            f"{behind} log entries. The source stops accepting writes as soon as it learns of the promotion. Promote?"
+        )
+    return f"The source {reply.source} stops accepting writes, and this mirror accepts them once it has all changes. Promote?"
+
+
+@app.command("follow")
+@reaching
+def follow(
+    source: Annotated[str, typer.Option(help="Cluster that took over: keel:// URL or host:port of a node.")],
+    server: ServerArgument = "",
+    source_admin: Annotated[
+        str, typer.Option(help="Address for administration of the source, if it is not its port + 1.")
+    ] = "",
+    admin_at: AdminOption = "",
+) -> None:
+    """Let a mirror follow the cluster that took over from its source."""
+    from keelfs.config.target import server_admin_addresses
+
+    addresses = ",".join(server_admin_addresses(source, source_admin))
+    with asked(server, admin_at) as client:
+        index = client.turn_mirror(addresses)
+    say(f"the mirror follows {addresses}, from index {index}")
+
+
+@app.command("lost")
+@reaching
+def lost(server: ServerArgument = "", admin_at: AdminOption = "", as_json: JsonOption = False) -> None:
+    """Show the changes that were lost in a takeover. The replaced source had acknowledged them."""
+    with asked(server, admin_at) as client:
+        _tell_lost(client, None, as_json=as_json)
+
+
+def _tell_lost(client: AdminClient, report: Path | None, *, as_json: bool = False) -> int:
+    """Print each lost change, or write all to a file, and return their number. Raises ClientError."""
+    from keelfs.admin.mirror import lost_changes
+
+    standing = lost_changes.require_replaced(client)
+    unknown = lost_changes.unknown_after(client, standing)
+    if unknown:
+        say(f"changes after index {standing.replaced_at} up to {unknown} are not listed: they are no longer in the changelog")
+    count = 0
+    file = open(report, "w", encoding="utf-8") if report is not None else None  # noqa: SIM115 - there may be none
+    try:
+        for change in lost_changes.find(client, standing):
+            count += 1
+            text = json.dumps(change.as_json()) if as_json or file is not None else changelog.line(change)
+            print(text, file=file)
+    finally:
+        if file is not None:
+            file.close()
+    if not as_json:
+        say(f"the new owner, {standing.replaced_by}, lacks {count} changes made after index {standing.replaced_at}")
+    return count
+
+
+@app.command("demote")
+@grouped
+def demote(
+    data: DataOption,
+    at: NodeAddresses = NO_NODE,
+    *,
+    report: ReportOption = "",
+    access: NodeAccess,
+) -> None:
+    """Turn a replaced source into a mirror of the new owner. Its server must run; the command stops it."""
+    from keelfs.admin.mirror import lost_changes, mirroring
+
+    made = _settings_of(data, at, access)
+    with asked_as(made, "", made.told_admin) as client:
+        standing = lost_changes.require_replaced(client)
+        owner = standing.replaced_by
+        file = Path(report) if report else data.with_name(f"{data.absolute().name}.lost-{standing.replaced_at}.jsonl")
+        _tell_lost(client, file)
+    say(f"they are listed in {file}")
+    with asked_as(made, "", owner) as client, byte_progress("copying") as advance:
+        renewed = mirroring.renew(client, data, made, partial(asked_as, made, ""), advance)
+    _say_renewed(data, made, renewed)

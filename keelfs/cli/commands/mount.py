@@ -1,0 +1,290 @@
+"""`keelfs mount`, `keelfs umount`, `keelfs upgrade` and `keelfs install-mount-helper`."""
+
+from __future__ import annotations
+
+import contextlib
+import errno
+import os
+import sys
+from functools import partial
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated, Any
+
+import typer
+
+from keelfs import __version__
+from keelfs.base.background import Ready, start_in_background
+from keelfs.base.console import say
+from keelfs.base.errors import ClientError
+from keelfs.base.exit_codes import ExitCode
+from keelfs.base.logs import configure_logs
+from keelfs.base.quantity import parse_duration, parse_size
+from keelfs.cli.commands.cache_options import DEFAULT_CACHE, CacheOptions
+from keelfs.cli.commands.connection import MetricsOption, grouped
+from keelfs.client.volume_url import VolumeUrl
+from keelfs.config.mounted import MountRecord, log_path, socket_path, state_path, statistics_socket_path
+from keelfs.config.settings import TOKEN_VARIABLE, settings
+
+if TYPE_CHECKING:
+    from collections.abc import AsyncIterator, Callable, Iterator, Sequence
+
+    from keelfs.client.session.meta_client import MetaClient
+    from keelfs.client.squash import Squash
+    from keelfs.client.statistics.reports import Statistics
+    from keelfs.fuseclient.mount import Exporter, MountConfig
+
+#: Options of mount(8) and fstab that `-o` accepts besides the kernel's (ro, rw, noexec, ...).
+FSTAB_NOISE = {"defaults", "_netdev", "nofail", "auto", "noauto", "user", "nouser", "users", "comment"}
+#: The program that mount(8) runs for file systems of type keelfs.
+_HELPER = "mount.keelfs"
+
+BackgroundOption = Annotated[
+    bool, typer.Option("-d", "--background", help="Run in the background. Return when the volume is mounted.")
+]
+KernelOptions = Annotated[
+    list[str], typer.Option("-o", help="Mount options, separated by commas, such as ro,noexec. May be repeated.")
+]
+AttrCacheOption = Annotated[
+    str, typer.Option("--attr-cache", "--attr-timeout", help="How long the kernel caches attributes.", show_default="1s")
+]
+EntryCacheOption = Annotated[
+    str, typer.Option("--entry-cache", "--entry-timeout", help="How long the kernel caches names.", show_default="1s")
+]
+DirCacheOption = Annotated[
+    str, typer.Option(help="How long the kernel caches directory listings; 0 = not at all.", show_default="0s")
+]
+OpenCacheOption = Annotated[
+    str, typer.Option(help="How long to trust the open cache where the server does not guard it.", show_default="0s")
+]
+PassthroughOption = Annotated[
+    str, typer.Option(metavar="SIZE", help="Disk space for copies that the kernel reads directly; 0 = none.", show_default="0")
+]
+ConsistencyOption = Annotated[
+    str, typer.Option(help="Consistency of reads at a mirror: local, session or strong.", show_default="session")
+]
+TraceOption = Annotated[
+    str, typer.Option(metavar="DURATION", help="Trace operations that take at least this long.", show_default="off")
+]
+TakeoverOption = Annotated[
+    bool, typer.Option("--takeover", help="Survive the death of the mount's process, and allow upgrades.")
+]
+NoPrefetchOption = Annotated[
+    bool, typer.Option("--no-prefetch", help="Do not load whole models and directories of samples ahead of their readers.")
+]
+StateDirOption = Annotated[str, typer.Option(help="Directory of the takeover journal; implies --takeover.")]
+AttachOption = Annotated[bool, typer.Option("--attach", help="Serve a mount that another process has made; needs --state-dir.")]
+
+
+def mountpoint_argument(text: str) -> Any:
+    """An argument that is a mountpoint. Typer itself would stat(2) a Path, and hang while the servers are away."""
+    return typer.Argument(help=text, metavar="MOUNTPOINT", parser=Path)
+
+
+def mount_in_background(url: str, mountpoint: Path, arguments: Sequence[str]) -> None:
+    """Run `keelfs ARGUMENTS`, which mounts `url`; returns when it answers. Raises ClientError."""
+    log = log_path(mountpoint)
+    pid = start_in_background(arguments, log)
+    say(f"{url} is mounted on {mountpoint} (process {pid}, log {log})")
+
+
+def _mount_options(texts: list[str], read_only: bool) -> tuple[str, ...]:
+    options = [part for text in texts for part in text.split(",") if part and part not in FSTAB_NOISE]
+    options = [part for part in options if not part.startswith("x-")]
+    return (*options, *(("ro",) if read_only and "ro" not in options else ()))
+
+
+def _squash(who: str, anon_uid: int, anon_gid: int) -> Squash:
+    from keelfs.client.squash import WHO, Squash
+
+    if who not in WHO:
+        raise ClientError(f"--squash {who!r} is not one of {', '.join(WHO)}", exit_code=ExitCode.USAGE)
+    return Squash(who, anon_uid, anon_gid)
+
+
+@grouped
+def mount(
+    url: Annotated[str, typer.Argument(metavar="URL", help="keel://host[:port]/volume[/subdir]")],
+    mountpoint: Annotated[Path, mountpoint_argument("Empty directory.")],
+    background: BackgroundOption = False,
+    options: KernelOptions = [],  # noqa: B006
+    read_only: Annotated[bool, typer.Option("--read-only", help="Mount read-only, as -o ro does.")] = False,
+    cache: CacheOptions = DEFAULT_CACHE,
+    buffer_size: Annotated[str, typer.Option(help="Memory for write buffers and read-ahead.", show_default="300MiB")] = "",
+    no_prefetch: NoPrefetchOption = False,
+    passthrough: PassthroughOption = "",
+    attr_cache: AttrCacheOption = "",
+    entry_cache: EntryCacheOption = "",
+    dir_cache: DirCacheOption = "",
+    open_cache: OpenCacheOption = "",
+    consistency: ConsistencyOption = "",
+    squash: Annotated[str, typer.Option(help="Users to squash: none, root or all.", show_default="none")] = "",
+    anon_uid: Annotated[int, typer.Option(help="User ID of squashed users.", min=0, max=2**32 - 2)] = 65534,
+    anon_gid: Annotated[int, typer.Option(help="Group ID of squashed users.", min=0, max=2**32 - 2)] = 65534,
+    driver: Annotated[str, typer.Option(help="FUSE driver: kernel (built in) or pyfuse3.", show_default="kernel")] = "",
+    takeover: TakeoverOption = False,
+    state_dir: StateDirOption = "",
+    attach: AttachOption = False,
+    metrics: MetricsOption = "",
+    trace_slow: TraceOption = "",
+    log_level: Annotated[str, typer.Option(help="Log level: debug, info, warning or error.", show_default="info")] = "",
+    log_format: Annotated[str, typer.Option(help="Log format: console or json.", show_default="console")] = "",
+    ready_fd: Annotated[int, typer.Option(hidden=True)] = -1,
+    fuse_fd: Annotated[int, typer.Option(hidden=True)] = -1,
+) -> None:
+    """Mount a volume. Ctrl-C or `keelfs umount` ends it."""
+    parsed, mountpoint = VolumeUrl.parse(url), Path(os.path.abspath(mountpoint))
+    if background:
+        # The child does not inherit the descriptor of a token. It finds the token in its environment.
+        mount_in_background(url, mountpoint, [*sys.argv[1:], *(["--token-fd=-1"] if TOKEN_VARIABLE in os.environ else [])])
+        return
+    defaults = settings()
+    configure_logs(log_level or defaults.log_level, log_format or defaults.log_format, None)
+
+    from keelfs.fuseclient.mount import MountConfig
+
+    with reporting(Ready(ready_fd)) as ready:
+        config = MountConfig(
+            url=parsed,
+            source=url,
+            mountpoint=mountpoint,
+            options=_mount_options(options, read_only),
+            cache_dir=cache.directory(),
+            cache_bytes=cache.limit_bytes(),
+            group=cache.group(),
+            buffer_bytes=parse_size(buffer_size or defaults.buffer_size),
+            prefetch=not no_prefetch,
+            passthrough_bytes=parse_size(passthrough or defaults.passthrough),
+            attr_ttl_s=parse_duration(attr_cache or defaults.attr_cache),
+            entry_ttl_s=parse_duration(entry_cache or defaults.entry_cache),
+            dir_cache_s=parse_duration(dir_cache or defaults.dir_cache),
+            open_cache_s=parse_duration(open_cache or defaults.open_cache),
+            consistency=consistency or defaults.consistency,
+            squash=_squash(squash or defaults.squash, anon_uid, anon_gid),
+            driver=driver or defaults.driver,
+            access=defaults.access(parsed.addresses),
+            keys=defaults.key_source(),
+            status_socket=socket_path(mountpoint),
+            version=__version__,
+            statistics=defaults.statistics,
+            statistics_socket=statistics_socket_path(mountpoint),
+            exporters=_exporters(metrics, trace_slow),
+        )
+        takeover = takeover or (defaults.takeover and config.driver == "kernel")
+        state = _state_dir(mountpoint, state_dir, takeover=takeover, attach=attach)
+        raise typer.Exit(_run_recorded(config, ready, state, attach=attach, fuse_fd=fuse_fd))
+
+
+@contextlib.contextmanager
+def reporting(ready: Ready) -> Iterator[Ready]:
+    """Pass an error on to the command that waits for this process."""
+    try:
+        yield ready
+    except (ClientError, typer.BadParameter) as error:
+        ready.fail(str(error))
+        raise
+
+
+def _state_dir(mountpoint: Path, text: str, *, takeover: bool, attach: bool) -> Path | None:
+    if attach and not text:
+        raise ClientError("--attach needs --state-dir, where it finds the mount", exit_code=ExitCode.USAGE)
+    return Path(os.path.realpath(text)) if text else state_path(mountpoint) if takeover else None
+
+
+def _run_recorded(config: MountConfig, ready: Ready, state: Path | None, *, attach: bool, fuse_fd: int) -> int:
+    """Serve the mount, with a holder if it has a `state` directory. Returns the exit code."""
+    record = MountRecord(config.mountpoint)
+
+    def on_ready() -> None:
+        record.write(config.source, config.access, config.cache_dir if config.cache_bytes else None, state)
+        ready.tell()
+
+    if state is None:
+        code = _run(config, on_ready)
+    else:
+        from keelfs.admin.mounting.holding import HeldMount
+
+        code = HeldMount(config, _run, ready, on_ready).hold(state, attach=attach, fuse_fd=fuse_fd)
+    if not code:  # otherwise the record tells `keelfs umount` that not everything was stored
+        record.remove()
+    return code
+
+
+def _exporters(metrics: str, trace_slow: str) -> tuple[Exporter, ...]:
+    exporters: list[Exporter] = [partial(_serving_metrics, metrics)] if metrics else []
+    return (*exporters, partial(_tracing, parse_duration(trace_slow))) if trace_slow else tuple(exporters)
+
+
+def _tracing(from_s: float, meta: MetaClient, statistics: Statistics | None) -> contextlib.AbstractAsyncContextManager[None]:
+    if statistics is None:
+        raise ClientError("--trace-slow needs statistics; remove KEELFS_STATISTICS=0", exit_code=ExitCode.USAGE)
+    from keelfs.metrics.tracing import tracing
+
+    return tracing(statistics, from_s)
+
+
+@contextlib.asynccontextmanager
+async def _serving_metrics(address: str, meta: MetaClient, statistics: Statistics | None) -> AsyncIterator[None]:
+    from keelfs.metaserver.config import ServerError
+    from keelfs.metrics import catalog, endpoint
+
+    try:
+        async with endpoint.serving(address, catalog.MOUNT, catalog.Mount(meta, statistics)):
+            yield
+    except ServerError as error:
+        raise ClientError(str(error), exit_code=ExitCode.USAGE) from error
+
+
+def _run(config: MountConfig, on_ready: Callable[[], None]) -> int:
+    """Mount, and return when the mount ends. A restored cluster has another ID than the one in the store's ownership record. If
+    the old cluster no longer exists, this first takes over its objects. Raises ClientError."""
+    from keelfs.admin.volume.store_owner import claim_at
+    from keelfs.admin_client import asked
+    from keelfs.client.assembly import ForeignObjects
+    from keelfs.fuseclient.mount import run_mount
+
+    try:
+        return run_mount(config, on_ready)
+    except ForeignObjects as foreign:
+        with asked(str(config.url), "") as client:
+            try:
+                claim_at(client, client.volume(config.url.volume))
+            except ClientError as error:
+                why = f"{foreign}. An administrator can run 'keelfs volume claim'" if error.errno == errno.EACCES else error
+                raise ClientError(f"{why}. To mount it read-only, add -o ro", exit_code=error.exit_code) from error
+    return run_mount(config, on_ready)
+
+
+def install_mount_helper(
+    directory: Annotated[Path, typer.Option("--dir", help="Directory where mount(8) looks for helpers.")] = Path("/sbin"),
+) -> None:
+    """Make `mount -t keelfs` and /etc/fstab work."""
+    program = Path(sys.executable).parent / _HELPER
+    link = directory / _HELPER
+    if not program.exists():
+        raise ClientError(f"{program} is missing: install KeelFS again, with pip")
+    try:
+        if link.exists() and not link.is_symlink():
+            raise ClientError(f"{link} exists and is not a symbolic link; remove it first")
+        draft = directory / f".{_HELPER}.{os.getpid()}"
+        draft.symlink_to(program)
+        draft.replace(link)
+    except OSError as error:
+        raise ClientError(f"cannot create {link}: {error.strerror}") from error
+    say(f"{link} points to {program}; 'mount -t keelfs' and /etc/fstab work now")
+
+
+def upgrade(mountpoint: Annotated[Path, mountpoint_argument("Where the volume is mounted, with --takeover.")]) -> None:
+    """Continue a mount with the release that is installed now. Programs see a pause."""
+    from keelfs.admin.mounting.upgrading import upgrade_mount
+
+    say(upgrade_mount(Path(os.path.abspath(mountpoint))))
+
+
+def umount(
+    mountpoint: Annotated[Path, mountpoint_argument("Where the volume is mounted.")],
+    lazy: Annotated[bool, typer.Option("--lazy", help="Detach now, even if the mount is in use.")] = False,
+) -> None:
+    """Unmount a volume. Waits until all written data is stored."""
+    from keelfs.admin.mounting.unmounting import unmount_and_store
+
+    unmount_and_store(Path(os.path.abspath(mountpoint)), lazy=lazy)

@@ -1,0 +1,131 @@
+"""`keelfs dashboard`: the state of a cluster, in a browser."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import socket
+import sys
+import time
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated
+
+import typer
+
+from keelfs.base.background import Ready
+from keelfs.base.console import say, show
+from keelfs.base.errors import ClientError
+from keelfs.base.exit_codes import ExitCode
+from keelfs.base.logs import configure_logs
+from keelfs.cli.commands.connection import AdminOption, ServerArgument
+from keelfs.client.volume_url import Address
+from keelfs.config.settings import settings
+from keelfs.config.target import server_admin_addresses, settings_for
+from keelfs.csi.names import NAMESPACE
+from keelfs.metaserver.config import ServerError, is_loopback, split_address
+
+if TYPE_CHECKING:
+    from keelfs.client.tls import TlsFiles
+    from keelfs.csi.view.observer import Observer
+    from keelfs.dashboard.clients import Clients
+    from keelfs.dashboard.logins import Logins
+
+
+def dashboard(
+    server: ServerArgument = "",
+    address: Annotated[str, typer.Option("--listen", help="Address for browsers, host:port.")] = "127.0.0.1:7430",
+    cert: Annotated[Path | None, typer.Option("--https-cert", help="Serve HTTPS with this certificate.")] = None,
+    key: Annotated[Path | None, typer.Option("--https-key", help="Private key of that certificate.")] = None,
+    hosts: Annotated[
+        list[str] | None, typer.Option("--host", metavar="NAME", help="A further name for plain HTTP. May be repeated.")
+    ] = None,
+    allow_actions: Annotated[
+        bool, typer.Option("--allow-actions", help="Let visitors make the changes that their roles and logins allow.")
+    ] = False,
+    kubernetes: Annotated[
+        bool, typer.Option("--kubernetes", help="Show pods and claims, with this pod's service account or $KUBECONFIG.")
+    ] = False,
+    driver_namespace: Annotated[str, typer.Option(help="Namespace of the Kubernetes driver.")] = NAMESPACE,
+    admin_at: AdminOption = "",
+    behind: Annotated[Path | None, typer.Option("--socket", hidden=True)] = None,
+    ready_fd: Annotated[int, typer.Option(hidden=True)] = -1,
+) -> None:
+    """Serve a web dashboard of a cluster, and print a link that logs you in. Ctrl-C ends it."""
+    from keelfs.dashboard import serving
+    from keelfs.dashboard.app import Dashboard, Options
+    from keelfs.dashboard.clients import Clients
+
+    site, addresses = settings_for(server), server_admin_addresses(server, admin_at)
+    configure_logs(site.log_level, site.log_format, None)
+    tls, names = site.tls_files(addresses), {name.lower() for name in (*(hosts or ()), socket.gethostname())}
+    clients = Clients(addresses, tls, insecure=site.insecure)
+    if behind is not None:
+        options = Options(tls is not None, frozenset({*names, addresses[0].rpartition(":")[0].lower()}), allow_actions)
+        serving.serve(Dashboard(clients, options).app, serving.behind_server(behind), None, None, lambda: None)
+        return
+    host, port = _address(address, tls, cert, key)
+    _require_role(clients)
+    observer = _observer(driver_namespace) if kubernetes else None
+    made = Dashboard(clients, Options(cert is not None, frozenset({*names, host.lower()}), allow_actions, observer))
+    with serving.on_port(host, port) as listening:
+        shown = socket.gethostname() if host in ("0.0.0.0", "::") else host
+        origin = f"{'https' if cert else 'http'}://{Address(shown, listening.getsockname()[1])}"
+
+        def ready() -> None:
+            _announce(origin, made.logins, tls, allow_actions)
+            Ready(ready_fd).tell()
+
+        serving.serve(made.app, listening, cert, key, ready)
+
+
+def _observer(namespace: str) -> Observer:
+    from keelfs.csi.api import Api
+    from keelfs.csi.view.observer import Observer
+
+    return Observer(Api.connect("dashboard"), namespace)
+
+
+def _address(listen: str, tls: TlsFiles | None, cert: Path | None, key: Path | None) -> tuple[str, int]:
+    """Raises ClientError if logins would cross a network in plain text."""
+    try:
+        host, port = split_address("listen", listen)
+    except ServerError as error:
+        raise ClientError(str(error), exit_code=ExitCode.USAGE) from error
+    if (cert is None) != (key is None):
+        raise ClientError("--https-cert and --https-key belong together: give both", exit_code=ExitCode.USAGE)
+    if is_loopback(host):
+        return host, port
+    if tls is None and not settings().insecure:
+        why = f"without --tls-ca there are no logins, so anyone could use {listen}; listen on 127.0.0.1, or pass --insecure"
+        raise ClientError(why, exit_code=ExitCode.USAGE)
+    if tls is not None and cert is None:
+        why = f"--listen {listen} is reachable from other machines, so logins need HTTPS; give --https-cert and --https-key"
+        raise ClientError(why, exit_code=ExitCode.USAGE)
+    return host, port
+
+
+def _require_role(clients: Clients) -> None:
+    """Status needs the same roles as a dashboard. A cluster that is down is no reason not to start."""
+    try:
+        with contextlib.closing(clients.patient()) as client:
+            client.status()
+    except ClientError as error:
+        if error.exit_code != ExitCode.UNAVAILABLE:
+            raise
+        say(f"warning: {error}")
+
+
+def _announce(origin: str, logins: Logins, tls: TlsFiles | None, allow_actions: bool) -> None:
+    from keelfs.dashboard.logins import LINK_S, sign_login
+
+    if tls is None:
+        say("without --tls-ca, the dashboard has no login: every visitor is an administrator")
+        show(origin)
+        return
+    say(f"the dashboard is at {origin}; visitors get a token for it with: keelfs token login")
+    if {"JOURNAL_STREAM", "KUBERNETES_SERVICE_HOST"} & os.environ.keys() and not sys.stdout.isatty():  # stdout is a log
+        return
+    with contextlib.suppress(ClientError):  # a node's certificate cannot sign a login
+        code = logins.offer(sign_login(tls, time.time(), actions=allow_actions))
+        say(f"this link logs you in, once, within {LINK_S / 60:.0f} minutes:")
+        show(f"{origin}/login?code={code}")

@@ -1,0 +1,223 @@
+"""`keelfs profile` and `keelfs log`: the requests of one mount on this machine."""
+
+from __future__ import annotations
+
+import contextlib
+import datetime
+import enum
+import functools
+import json
+import os
+import pwd
+import sys
+from collections import defaultdict
+from collections.abc import Callable, Sequence
+from dataclasses import asdict, dataclass
+from pathlib import Path
+from typing import Annotated, Any, Final
+
+import typer
+
+from keelfs.admin.mounting import live_statistics
+from keelfs.admin.mounting.time_profile import Usage, ranking, usage_of
+from keelfs.base.console import counted, duration_text, emit_json, plain, say, show, size_text
+from keelfs.base.quantity import parse_duration
+from keelfs.cli.commands.connection import JsonOption, grouped
+from keelfs.client.statistics.meter import GROUPS
+from keelfs.client.statistics.operation_log import Batch, Filter, Operation
+from keelfs.client.volume_url import SCHEME
+from keelfs.config.target import mount_of
+
+
+def _mountpoint(text: str) -> Path:
+    """Typer itself would stat(2) a Path, and hang with the mount."""
+    if text.startswith(SCHEME):
+        raise typer.BadParameter("name a mountpoint on this machine; for a whole cluster, use `keelfs top`")
+    return Path(text)
+
+
+MountArgument = Annotated[Path, typer.Argument(help="Where the volume is mounted.", metavar="MOUNTPOINT", parser=_mountpoint)]
+_PLACES: Final = {"meta_s": "metadata service", "store_s": "object store", "lock_s": "locks", "mount_s": "mount"}
+
+
+@dataclass(frozen=True, slots=True)
+class Selection:
+    operation: Annotated[str, typer.Option(help="Only these operations, separated by commas.")] = ""
+    process: Annotated[str, typer.Option(help="Only the process with this name or ID.")] = ""
+    user: Annotated[str, typer.Option(help="Only the user with this name or ID.")] = ""
+    path: Annotated[str, typer.Option(help="Only this path and everything below it.")] = ""
+    slower_than: Annotated[str, typer.Option(help="Only operations that take at least this long.")] = ""
+    errors: Annotated[bool, typer.Option("--errors", help="Only operations that fail.")] = False
+
+    def filter(self, mountpoint: Path) -> Filter:
+        """Raises a usage error."""
+        operations = [name for name in self.operation.split(",") if name]
+        if unknown := [name for name in operations if name not in GROUPS]:
+            raise typer.BadParameter(f"there is no operation {unknown[0]!r}; use {', '.join(sorted(GROUPS))}")
+        if self.path and mount_of(Path(self.path)) != mount_of(mountpoint):
+            raise typer.BadParameter(f"--path {self.path} is not on this mount; give a path below {mountpoint}")
+        path = self.path and os.path.abspath(self.path).rstrip("/")
+        return Filter(operations, self.process, _uid(self.user), path, parse_duration(self.slower_than or "0"), self.errors)
+
+
+def _uid(user: str) -> int | None:
+    if not user or user.isdecimal():
+        return int(user) if user else None
+    try:
+        return pwd.getpwnam(user).pw_uid
+    except KeyError:
+        raise typer.BadParameter(f"there is no user {user!r}; give a name or an ID") from None
+
+
+@functools.lru_cache(1024)
+def _user(uid: int | None) -> str:
+    if uid is None:
+        return "-"
+    with contextlib.suppress(KeyError):
+        return pwd.getpwuid(uid).pw_name
+    return str(uid)
+
+
+# --- profile
+
+
+class By(enum.StrEnum):
+    OPERATION = "operation"
+    PROCESS = "process"
+    USER = "user"
+    PATH = "path"
+    DIRECTORY = "directory"
+
+
+_ROW: Final = "{:>9} {:>5} {:>7} {:>9} {:>9}  {:<16}  {}"  # no table: it would fold long paths
+_SAMPLES_MIN: Final = 10  # of an estimate that needs no warning
+_ON_DIRECTORY: Final = frozenset(("opendir", "readdir", "readdirplus", "releasedir", "fsyncdir"))
+_KEYS: Final[dict[By, Callable[[Operation], str]]] = {
+    By.OPERATION: lambda one: one.operation,
+    By.PROCESS: lambda one: one.process or (str(one.pid) if one.pid else "-"),
+    By.USER: lambda one: _user(one.uid),
+    By.PATH: lambda one: one.path,
+    By.DIRECTORY: lambda one: one.path if one.operation in _ON_DIRECTORY else os.path.dirname(one.path) or one.path,
+}
+
+
+def describe(batch: Batch, by: Sequence[By], top: int) -> dict[str, Any]:
+    """The profile, as `--json` writes it."""
+    since_ns, until_ns = batch.span_ns
+    return {
+        "seconds": (until_ns - since_ns) / 1e9,
+        "estimated": any(one.weight > 1 for one in batch.operations),
+        "total": asdict(usage_of(batch.operations, since_ns)),
+        "by": {
+            kind.value: [
+                {"name": name, **asdict(usage)} for name, usage in ranking(batch.operations, since_ns, _KEYS[kind])[:top]
+            ]
+            for kind in by
+        },
+    }
+
+
+@grouped
+def profile(
+    mountpoint: MountArgument,
+    selection: Selection,
+    seconds: Annotated[int, typer.Option(help="How far to look back.", min=1, max=86400)] = 10,
+    by: Annotated[
+        list[By] | None, typer.Option(help="Group by this. May be repeated.", show_default="operation, process, user, path")
+    ] = None,
+    top: Annotated[int, typer.Option(help="Rows of each table.", min=1)] = 10,
+    as_json: JsonOption = False,
+) -> None:
+    """Show where the time of a mount's recent operations went."""
+    batch = live_statistics.recent(mountpoint, selection.filter(mountpoint), seconds)
+    facts = describe(batch, by or (By.OPERATION, By.PROCESS, By.USER, By.PATH), top)
+    if as_json:
+        emit_json(facts)
+        return
+    total = Usage(**facts["total"])
+    waiting = f" ({total.waiting} still waiting)" if total.waiting else ""
+    operations = counted(total.count, "operation", "operations")
+    found = f"{operations}{waiting} took {duration_text(total.time_s)}" if total.count else _nothing(selection)
+    show(f"last {round(facts['seconds'], 1):g} s: {found}")
+    if not total.time_s:
+        return
+    shares = ((place, facts["total"][key] / total.time_s) for key, place in _PLACES.items())
+    show("time spent: " + ", ".join(f"{place} {share:.0%}" for place, share in shares))
+    if facts["seconds"] < seconds:
+        show(f"the mount was too busy to remember {seconds} s")
+    if facts["estimated"]:
+        show("figures for fast operations are estimated from a sample; slow ones are exact")
+    labels = _process_labels(batch.operations)
+    for kind, rows in facts["by"].items():
+        show("")
+        show(_ROW.format("time", "share", "count", "mean", "max", "mostly at", kind))
+        for row in rows:
+            show(_row(row, total.time_s, labels.get(row["name"]) if kind == By.PROCESS else None))
+
+
+def _nothing(selection: Selection) -> str:
+    """Repeats the threshold, because a bare number means seconds."""
+    if selection == Selection():
+        return "no operations"
+    threshold = f" of {duration_text(parse_duration(selection.slower_than))} or more" if selection.slower_than else ""
+    return f"no operation{threshold} matches"
+
+
+def _row(row: dict[str, Any], total_s: float, label: str | None) -> str:
+    time, mean, longest = (duration_text(row[key]) for key in ("time_s", "mean_s", "max_s"))
+    name = (label or row["name"]) + (f"  ({row['waiting']} waiting)" if row["waiting"] else "")
+    if row["samples"] < min(row["count"], _SAMPLES_MIN):
+        name += f"  (rough: {counted(row['samples'], 'sample', 'samples')})"
+    place = _PLACES[max(_PLACES, key=row.__getitem__)]
+    return _ROW.format(time, f"{row['time_s'] / total_s:.0%}", row["count"], mean, longest, place, name)
+
+
+def _process_labels(operations: Sequence[Operation]) -> dict[str, str]:
+    pids: dict[str, set[int]] = defaultdict(set)
+    for one in operations:
+        pids[one.process].add(one.pid)
+    return {name: f"{name}[{min(ids)}]" if len(ids) == 1 else f"{name} ({len(ids)} processes)" for name, ids in pids.items()}
+
+
+# --- log
+
+
+def as_object(one: Operation) -> dict[str, Any]:
+    """An operation, as `--json` writes it."""
+    facts = one._asdict()
+    del facts["weight"]
+    return facts
+
+
+def _line(one: Operation) -> str:
+    began = datetime.datetime.fromtimestamp(one.time_ns / 1e9).time().isoformat("microseconds")
+    who = f"{one.process}[{one.pid}]" if one.pid else "-"
+    more = f" -> {one.target}" if one.target else f" ({size_text(one.bytes)})" if one.bytes else ""
+    took = duration_text(one.duration_s)
+    return plain(f"{began} {took:>9} {one.operation:<11} {one.result:<7} {who:<16} {_user(one.uid):<8} {one.path}{more}")
+
+
+@grouped
+def log(
+    mountpoint: MountArgument,
+    selection: Selection,
+    count: Annotated[int, typer.Option(help="Stop after this many operations; 0 = never.", min=0)] = 0,
+    as_json: JsonOption = False,
+) -> None:
+    """Show each operation of a mount as it ends."""
+    left = count or sys.maxsize
+    with contextlib.closing(live_statistics.follow(mountpoint, selection.filter(mountpoint))) as batches:
+        next(batches)
+        say(f"showing the operations on {mountpoint}; Ctrl-C stops")
+        for batch in batches:
+            shown = batch.operations[:left]
+            sys.stdout.writelines(f"{json.dumps(as_object(one)) if as_json else _line(one)}\n" for one in shown)
+            if batch.missed and as_json:
+                sys.stdout.write(f"{json.dumps({'missed': batch.missed})}\n")
+            elif batch.missed:
+                sys.stdout.write(f"missed {counted(batch.missed, 'operation', 'operations')}: the output was read too slowly\n")
+            sys.stdout.flush()
+            left -= len(shown)
+            if not left:
+                return
+    say(f"the mount on {mountpoint} has ended")

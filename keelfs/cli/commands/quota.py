@@ -1,0 +1,277 @@
+"""`keelfs quota set|get|list|unset|check`: what directories, users and groups hold and may hold (docs/concepts/quotas.md)."""
+
+from __future__ import annotations
+
+import grp
+import os
+import pwd
+from collections.abc import Callable
+from contextlib import AbstractContextManager
+from dataclasses import astuple, dataclass
+from typing import Annotated, Any, Final
+
+import typer
+
+from keelfs.admin_client import AdminClient, asked
+from keelfs.base.console import age_text, byte_progress, emit_fields, emit_json, emit_table, say, size_text
+from keelfs.base.errors import ClientError
+from keelfs.base.exit_codes import ExitCode
+from keelfs.base.quantity import parse_count, parse_duration, parse_size
+from keelfs.cli.commands.connection import AdminOption, JsonOption, ReachingCommands, grouped
+from keelfs.config.target import place_of
+from keelfs.core.model import implied_inodes
+from keelfs.protos import admin_pb2
+
+app = ReachingCommands(help="Set and show limits of directories and users.", no_args_is_help=True)
+
+#: The number for the default limits of users and groups.
+NEW: Final = 2**32 - 1
+KINDS: Final = ("directory", "user", "group")
+#: The free room that a new exclusive lease needs (metaserver/lease/room.py, which is slow to import).
+LEASE_BYTES: Final = 128 << 20
+LEASE_INODES: Final = 24_576
+
+TargetArgument = Annotated[
+    str, typer.Argument(metavar="TARGET", help="A path on a mount, or keel://host[:port]/volume[/path].")
+]
+
+
+@dataclass(frozen=True, slots=True)
+class Whose:
+    """The options that select a directory, user or group."""
+
+    path: Annotated[str, typer.Option("--path", help="Directory below TARGET. Default: TARGET itself.")] = ""
+    uid: Annotated[str, typer.Option("--uid", help="User, by number or name.")] = ""
+    gid: Annotated[str, typer.Option("--gid", help="Group, by number or name.")] = ""
+    default_user: Annotated[bool, typer.Option("--default-user", help="All users without limits of their own.")] = False
+    default_group: Annotated[bool, typer.Option("--default-group", help="All groups without limits of their own.")] = False
+
+
+def _number(text: str, look_up: Callable[[str], int], what: str) -> int:
+    if text.isascii() and text.isdigit() and len(text) <= 10 and int(text) < NEW:
+        return int(text)
+    try:
+        return look_up(text)
+    except KeyError:
+        raise ClientError(f"there is no {what} {text!r} on this machine; give its number", exit_code=ExitCode.USAGE) from None
+
+
+_TRASH = ("bytes_used", "inodes_used", "bytes_max", "inodes_max")
+
+
+def _account(target: str, whose: Whose) -> admin_pb2.QuotaRequest:
+    """The account that the options select."""
+    if sum(map(bool, astuple(whose))) > 1:
+        raise ClientError("name one of --path, --uid, --gid, --default-user, --default-group", exit_code=ExitCode.USAGE)
+    place = place_of(target, whose.path)
+    if whose.uid or whose.default_user:
+        number = NEW if whose.default_user else _number(whose.uid, lambda name: pwd.getpwnam(name).pw_uid, "user")
+        return admin_pb2.QuotaRequest(volume=place.volume, kind=1, number=number)
+    if whose.gid or whose.default_group:
+        number = NEW if whose.default_group else _number(whose.gid, lambda name: grp.getgrnam(name).gr_gid, "group")
+        return admin_pb2.QuotaRequest(volume=place.volume, kind=2, number=number)
+    return admin_pb2.QuotaRequest(volume=place.volume, kind=0, number=place.ino, path=place.path)
+
+
+def describe(quota: admin_pb2.Quota) -> dict[str, Any]:
+    """An account as JSON (schema in docs/reference/json.md)."""
+    limits = quota.limits if quota.HasField("limits") else None
+    return {
+        "volume": quota.volume,
+        "kind": KINDS[quota.kind],
+        "number": quota.number,
+        "path": os.fsdecode(quota.path) or None,
+        "bytes_used": quota.bytes_used,
+        "inodes_used": quota.files + quota.dirs,
+        "files": quota.files,
+        "dirs": quota.dirs,
+        "limits": {field.name: getattr(limits, field.name) for field in limits.DESCRIPTOR.fields} if limits else None,
+        "trash": {name: getattr(quota, f"trash_{name}") for name in _TRASH} if limits else None,
+        "inherited": quota.inherited,
+        "soft_exceeded_since_ns": quota.since_ns or None,
+        "grace_left_s": quota.grace_left_s if quota.since_ns else None,
+    }
+
+
+def name_of(quota: admin_pb2.Quota) -> str:
+    """A description of the account's owner for users."""
+    if not quota.kind:
+        return os.fsdecode(quota.path) or f"inode {quota.number}"
+    return f"new {KINDS[quota.kind]}s" if quota.number == NEW else f"{KINDS[quota.kind]} {quota.number}"
+
+
+def grace_text(quota: admin_pb2.Quota) -> str:
+    """The rest of the grace period of an exceeded soft limit."""
+    if not quota.since_ns:
+        return ""
+    return age_text(quota.grace_left_s) if quota.grace_left_s > 0 else "over"
+
+
+def _share(used: int, limit: int) -> str:
+    return f"{100 * used / limit:.0f}%" if limit else ""
+
+
+def _show(quotas: list[admin_pb2.Quota]) -> None:
+    rows = []
+    for one in quotas:
+        limits, inodes = one.limits, one.files + one.dirs
+        inodes_max = limits.inodes or implied_inodes(limits.bytes)
+        rows.append(
+            (
+                name_of(one) + (" (default)" if one.inherited else ""),
+                size_text(one.bytes_used),
+                size_text(limits.bytes) if limits.bytes else "-",
+                _share(one.bytes_used, limits.bytes),
+                size_text(limits.soft_bytes) if limits.soft_bytes else "-",
+                inodes,
+                inodes_max or "-",
+                _share(inodes, inodes_max),
+                limits.soft_inodes or "-",
+                grace_text(one),
+                size_text(one.trash_bytes_used) if one.HasField("limits") else "-",
+                size_text(one.trash_bytes_max) if one.trash_bytes_max else "-",
+            )
+        )
+    emit_table(
+        "", ("whose", "used", "limit", "use", "soft", "inodes", "limit", "use", "soft", "grace", "trash", "budget"), rows
+    )
+
+
+@app.command("set")
+@grouped
+def set_quota(
+    target: TargetArgument,
+    whose: Whose,
+    size: Annotated[str, typer.Option("--bytes", help="Largest total size, such as 10GiB; 0 = no limit.")] = "",
+    inodes: Annotated[
+        str, typer.Option("--inodes", help="Largest number of files and directories, such as 1M; 0 = as --bytes implies.")
+    ] = "",
+    soft_size: Annotated[
+        str, typer.Option("--soft-bytes", help="Soft limit on the size; it may be exceeded for the grace period.")
+    ] = "",
+    soft_inodes: Annotated[str, typer.Option("--soft-inodes", help="Soft limit on the number of files and directories.")] = "",
+    grace: Annotated[str, typer.Option("--grace", help="Grace period of the soft limits; 7d if it was never set.")] = "",
+    trash_size: Annotated[
+        str, typer.Option("--trash-bytes", help="How much of its removed files the trash keeps; 0 = as much as the quota.")
+    ] = "",
+    trash_inodes: Annotated[
+        str, typer.Option("--trash-inodes", help="How many of its removed files the trash keeps; 0 = as many as the quota.")
+    ] = "",
+    admin_at: AdminOption = "",
+    as_json: JsonOption = False,
+) -> None:
+    """Set or change the limits of a directory, user or group. Limits that are not named stay as they are."""
+    request = admin_pb2.SetQuotaRequest(whose=_account(target, whose))
+    if not any((size, inodes, soft_size, soft_inodes, grace, trash_size, trash_inodes)):
+        raise ClientError(
+            "say what to limit: --bytes, --inodes, --soft-bytes, --soft-inodes, --grace, --trash-bytes or --trash-inodes",
+            exit_code=ExitCode.USAGE,
+        )
+    if size:
+        request.bytes = parse_size(size)
+    if inodes:
+        request.inodes = parse_count(inodes)
+    if soft_size:
+        request.soft_bytes = parse_size(soft_size)
+    if soft_inodes:
+        request.soft_inodes = parse_count(soft_inodes)
+    if trash_size:
+        request.trash_bytes = parse_size(trash_size)
+    if trash_inodes:
+        request.trash_inodes = parse_count(trash_inodes)
+    if grace:
+        request.grace_s = min(int(parse_duration(grace)), 2**32 - 1)
+    _change(request, asked(target, admin_at), as_json)
+
+
+@app.command("unset")
+@grouped
+def unset_quota(
+    target: TargetArgument,
+    whose: Whose,
+    admin_at: AdminOption = "",
+    as_json: JsonOption = False,
+) -> None:
+    """Remove the limits of a directory, user or group."""
+    request = admin_pb2.SetQuotaRequest(whose=_account(target, whose), unset=True)
+    _change(request, asked(target, admin_at), as_json)
+
+
+def _change(request: admin_pb2.SetQuotaRequest, cluster: AbstractContextManager[AdminClient], as_json: bool) -> None:
+    with cluster as client:
+        changed = client.set_quota(request)
+    if as_json:
+        emit_json(describe(changed))
+    else:
+        _show([changed])
+        if not request.unset and (why := _why_no_leases(changed)):
+            say(f"note: {why}, so work on many small files is slower (docs/concepts/quotas.md)")
+
+
+def _why_no_leases(quota: admin_pb2.Quota) -> str:
+    """How these limits turn exclusive leases off; "" if they do not."""
+    limits = quota.limits
+    free_bytes = [limit - quota.bytes_used for limit in (limits.bytes, limits.soft_bytes) if limit]
+    free_inodes = [limit - quota.files - quota.dirs for limit in (limits.inodes, limits.soft_inodes) if limit]
+    if quota.kind and (free_bytes or free_inodes):
+        return "a quota for users or groups turns exclusive leases off in the whole volume"
+    if any(free < LEASE_BYTES for free in free_bytes) or any(free < LEASE_INODES for free in free_inodes):
+        return f"with less than {size_text(LEASE_BYTES)} or {LEASE_INODES:,} inodes free, this tree gets no exclusive leases"
+    return ""
+
+
+@app.command("get")
+@grouped
+def get_quota(
+    target: TargetArgument,
+    whose: Whose,
+    admin_at: AdminOption = "",
+    as_json: JsonOption = False,
+) -> None:
+    """Show the usage and limits of a directory, user or group."""
+    account = _account(target, whose)
+    with asked(target, admin_at) as client:
+        found = client.quota(account)
+    if as_json:
+        emit_json(describe(found))
+    else:
+        _show([found])
+
+
+@app.command("list")
+def list_quotas(
+    target: TargetArgument,
+    everybody: Annotated[bool, typer.Option("--all", help="Also list users and groups without limits of their own.")] = False,
+    admin_at: AdminOption = "",
+    as_json: JsonOption = False,
+) -> None:
+    """List directories, users and groups with limits."""
+    with asked(target, admin_at) as client:
+        found = list(client.quotas(place_of(target).volume, everybody=everybody))
+    if as_json:
+        emit_json([describe(one) for one in found])
+    elif found:
+        _show(found)
+    else:
+        say("no quotas found; a grant for a directory shows none above it, and none of users or groups")
+
+
+@app.command("check")
+def check_quotas(
+    target: TargetArgument,
+    admin_at: AdminOption = "",
+    as_json: JsonOption = False,
+) -> None:
+    """Recount all usage while the volume is in use, and compare. Exit code 3: an account is wrong."""
+    from keelfs.admin.volume.quota_check import recount
+
+    with asked(target, admin_at) as client, byte_progress("reading the metadata") as advance:
+        found = recount(client, advance)
+    if as_json:
+        emit_json(found.describe())
+    else:
+        emit_fields([("log index", found.index), ("accounts", found.accounts), ("wrong", len(found.wrong))])
+        for text in found.wrong:
+            say(text)
+    if found.wrong:
+        raise typer.Exit(ExitCode.PARTIAL)

@@ -1,0 +1,217 @@
+"""`keelfs server`: run a metadata node, a single one or a cluster's."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import sys
+from dataclasses import replace
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated, Any, Final
+
+import typer
+
+from keelfs.base.background import Ready, start_in_background
+from keelfs.base.console import say
+from keelfs.base.errors import ClientError
+from keelfs.base.exit_codes import ExitCode
+from keelfs.base.logs import configure_logs
+from keelfs.base.quantity import parse_count, parse_duration, parse_size
+from keelfs.cli.commands.connection import DashboardOption, MetricsOption
+from keelfs.client.volume_url import parse_address
+from keelfs.config import own_certificates
+from keelfs.config.settings import settings
+from keelfs.config.target import admin_address
+from keelfs.metaserver.config import ServerError, is_loopback, split_address
+
+if TYPE_CHECKING:
+    from keelfs.metaserver.config import ServerConfig
+    from keelfs.metaserver.port.ports import Ready as Addresses
+    from keelfs.metaserver.server import Metrics
+
+
+_KEELFS: Final = (sys.executable, "-P", "-m", "keelfs")
+
+BackgroundOption = Annotated[
+    bool, typer.Option("-d", "--background", help="Run in the background. Return when the server answers.")
+]
+CopyRateOption = Annotated[
+    str, typer.Option(help="On a mirror with its own store: largest copy rate in bytes per second; 0 = no limit.")
+]
+BackupOption = Annotated[
+    str, typer.Option(help="How often to check whether a backup of a volume's metadata is due; 0 = never.", show_default="10m")
+]
+
+AdvertiseAdminOption = Annotated[str, typer.Option(help="Administration address announced to others, if it is not --admin.")]
+InsecureOption = Annotated[bool | None, typer.Option(help="Listen without TLS. Anyone who reaches the ports has full access.")]
+RetentionOption = Annotated[str, typer.Option(help="How long deleted data is kept for a mirror that is offline or behind.")]
+SessionsOption = Annotated[str, typer.Option(help="Largest number of sessions; each mount needs one.", show_default="16384")]
+VerifyOption = Annotated[
+    str, typer.Option(help="How often the nodes of a cluster compare their whole states; 0 = never.", show_default="6h")
+]
+
+
+def server(
+    data: Annotated[Path, typer.Option(help="Data directory of the node; created if missing.")],
+    listen: Annotated[str, typer.Option(help="Address for clients, host:port.", show_default="127.0.0.1:7420")] = "",
+    admin_at: Annotated[str, typer.Option("--admin", help="Address for administration.", show_default="the next port")] = "",
+    name: Annotated[str, typer.Option(help="Name of the node in its cluster.")] = "",
+    peer: Annotated[str, typer.Option(help="Address for the other nodes of the cluster.")] = "",
+    advertise_client: Annotated[str, typer.Option(help="Address announced to clients, if it is not --listen.")] = "",
+    advertise_admin: AdvertiseAdminOption = "",
+    advertise_peer: Annotated[str, typer.Option(help="Address announced to other nodes, if it is not --peer.")] = "",
+    tls_ca: Annotated[str, typer.Option(help="Certificate of the CA that signed the certificates of clients and nodes.")] = "",
+    tls_cert: Annotated[str, typer.Option(help="Certificate of this node.")] = "",
+    tls_key: Annotated[str, typer.Option(help="Private key of this node.")] = "",
+    insecure: InsecureOption = None,
+    session_ttl: Annotated[str, typer.Option(help="A client silent for this long loses its session.", show_default="60s")] = "",
+    delete_delay: Annotated[str, typer.Option(help="Keep deleted data for at least this long.", show_default="30s")] = "",
+    max_sessions: SessionsOption = "",
+    verify_interval: VerifyOption = "6h",
+    changelog_size: Annotated[str, typer.Option(help="Disk space for the changelog; 0 = no changelog.")] = "1GiB",
+    changelog_keep: Annotated[str, typer.Option(help="How long the changelog keeps changes; 0 = only its size counts.")] = "7d",
+    mirror_retention: RetentionOption = "1d",
+    backup_check: BackupOption = "10m",
+    copy_rate: CopyRateOption = "0",
+    metrics: MetricsOption = "",
+    dashboard: DashboardOption = False,
+    background: BackgroundOption = False,
+    log_level: Annotated[str, typer.Option(help="Log level: debug, info, warning or error.", show_default="info")] = "",
+    log_format: Annotated[str, typer.Option(help="Log format: console or json.", show_default="console")] = "",
+    log_segment: Annotated[int, typer.Option(hidden=True)] = 64 << 20,
+    log_retain: Annotated[int, typer.Option(hidden=True)] = 128 << 20,
+    ready_fd: Annotated[int, typer.Option(hidden=True)] = -1,
+) -> None:
+    """Run a metadata server. Ctrl-C or SIGTERM stops it cleanly."""
+    defaults = settings()
+    if background:
+        pid = start_in_background(sys.argv[1:], data / "server.log")
+        say(f"the server is ready (process {pid}, log {data / 'server.log'})")
+        return
+    configure_logs(log_level or defaults.log_level, log_format or defaults.log_format, None)
+    ready = Ready(ready_fd)
+    try:
+        config = configured(
+            data,
+            {"name": name, "listen": listen, "admin": admin_at, "peer": peer}
+            | {"advertise_client": advertise_client, "advertise_admin": advertise_admin, "advertise_peer": advertise_peer}
+            | {"tls_ca": tls_ca, "tls_cert": tls_cert, "tls_key": tls_key},
+            insecure,
+        )
+        config = replace(
+            config,
+            session_ttl_s=parse_duration(session_ttl or defaults.session_ttl),
+            delete_delay_s=parse_duration(delete_delay or defaults.delete_delay),
+            sessions_max=parse_count(max_sessions or defaults.max_sessions),
+            statistics=defaults.statistics,
+            verify_interval_s=parse_duration(verify_interval),
+            changelog_bytes=parse_size(changelog_size),
+            changelog_keep_s=parse_duration(changelog_keep),
+            mirror_retention_s=parse_duration(mirror_retention),
+            log_segment_bytes=log_segment,
+            log_retain_bytes=log_retain,
+        )
+        config = _with_own_certificates(_with_commands(config, copy_rate, dashboard))
+        code = _serve(config, ready, parse_duration(backup_check), _metrics(metrics))
+    except ServerError as error:
+        ready.fail(str(error))
+        raise ClientError(str(error), exit_code=error.exit_code) from error
+    except (ClientError, typer.BadParameter) as error:
+        ready.fail(str(error))
+        raise
+    raise typer.Exit(code)
+
+
+def _with_commands(config: ServerConfig, copy_rate: str, dashboard: bool) -> ServerConfig:
+    """Add the commands that the server runs as child processes."""
+    return replace(
+        config,
+        backup_command=(*_KEELFS, "backup", "run", "--json"),
+        copy_command=copy_command(copy_rate),
+        dashboard_command=(*_KEELFS, "dashboard") if dashboard else (),
+    )
+
+
+def _with_own_certificates(config: ServerConfig) -> ServerConfig:
+    """Give a single server on loopback certificates of the user's own CA, unless it has others."""
+    hosts = [split_address(name, address)[0] for name, address in (("listen", config.listen), ("admin", config.admin))]
+    if config.tls is not None or config.insecure or config.name or not all(map(is_loopback, hosts)):
+        return config
+    return replace(config, tls=own_certificates.of_node(own_certificates.SINGLE_NODE))
+
+
+def _tell_clients(config: ServerConfig, addresses: Addresses) -> None:
+    """Save which certificate later commands of this user need for this server."""
+    served = (addresses.listen, addresses.admin)
+    if config.tls is not None and Path(config.tls.ca).parent == own_certificates.authority():
+        own_certificates.remember(served, own_certificates.own_note())
+    else:
+        own_certificates.forget(served, but=config.tls.ca if config.tls is not None else "")
+
+
+def copy_command(rate: str) -> tuple[str, ...]:
+    """The command that fills a mirror's own store. Raises ClientError."""
+    parse_size(rate)
+    return (*_KEELFS, "mirror", "copy", "--follow", "--rate", rate)
+
+
+def _metrics(address: str) -> Metrics:
+    if not address:
+        return contextlib.nullcontext
+    from keelfs.metaserver.port.health import can_vote
+    from keelfs.metrics import catalog, endpoint
+
+    return lambda node: endpoint.serving(address, catalog.SERVER, node, lambda: can_vote(node.resources.replicator.status()))
+
+
+def _serve(config: ServerConfig, ready: Ready, backup_check_s: float, metrics: Metrics) -> int:
+    """Run the server until it ends, and return its exit code. Raises ServerError."""
+    from keelfs.admin.backup.backup_rounds import Rounds
+    from keelfs.admin.node.bucket_keys import BucketKeys
+    from keelfs.metaserver.server import serve
+
+    rounds: list[Rounds] = []
+
+    def serving(addresses: Addresses) -> None:
+        _tell_clients(config, addresses)
+        ready.tell()
+        if backup_check_s:
+            tls = {"CA": config.tls.ca, "CERT": config.tls.cert, "KEY": config.tls.key} if config.tls is not None else {}
+            environment = os.environ | {f"KEELFS_TLS_{name}": os.path.abspath(file) for name, file in tls.items()}
+            rounds.append(Rounds(backup_check_s, config.advertise_admin or addresses.admin, environment))
+
+    try:
+        return serve(replace(config, buckets=BucketKeys(settings().key_source())), serving, metrics)
+    finally:
+        for one in rounds:
+            one.stop()
+
+
+def configured(data: Path, given: dict[str, str], insecure: bool | None) -> ServerConfig:
+    """The server's configuration. Options have priority, then the directory's node.json, then the settings.
+
+    `given`: the flags by their names in node.json, "" = not given. Raises ClientError.
+    """
+    from keelfs.admin.node import node_settings
+    from keelfs.admin.node.node_directory import UNFINISHED_NAME, config_of
+
+    if os.path.exists(data / UNFINISHED_NAME):  # if the directory cannot be read, the server reports it
+        raise ClientError(
+            f"{data} holds a snapshot that was only partly restored; repeat 'keelfs cluster snapshot restore', or use an empty "
+            "directory"
+        )
+    known = node_settings.read(data)
+    site = settings()
+    if known is None:
+        known = node_settings.NodeSettings(name="", listen=site.listen, admin=site.admin, peer="")
+    elif given["listen"] and not given["admin"] and not known.advertise_admin:
+        known = replace(known, admin="")  # the port after
+    flags: dict[str, Any] = {key: value for key, value in given.items() if value}
+    if insecure is not None:
+        flags["insecure"] = insecure
+    wanted = replace(known, **flags)
+    tls = [wanted.tls_ca, wanted.tls_cert, wanted.tls_key]
+    if any(tls) and not all(tls):
+        raise ClientError("--tls-ca, --tls-cert and --tls-key belong together: give all three", exit_code=ExitCode.USAGE)
+    address = parse_address(wanted.listen)
+    return config_of(data, replace(wanted, listen=str(address), admin=wanted.admin or admin_address(address)))

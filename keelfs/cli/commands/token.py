@@ -1,0 +1,184 @@
+"""`keelfs token create|login|show`: short-lived credentials for programs that have no certificate (docs/concepts/grants.md)."""
+
+from __future__ import annotations
+
+import math
+import os
+import tempfile
+import time
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Annotated, Any, Final
+
+import typer
+
+from keelfs.admin_client import admin
+from keelfs.base.console import emit_fields, emit_json, say, second_text
+from keelfs.base.errors import ClientError
+from keelfs.base.exit_codes import ExitCode
+from keelfs.base.quantity import parse_duration
+from keelfs.cli.commands.connection import AdminOption, JsonOption, ServerArgument, grouped, reaching, with_token
+from keelfs.cli.commands.grant_terms import Terms
+from keelfs.client.session.token_source import TokenSource
+from keelfs.client.volume_url import VolumeUrl
+from keelfs.config.settings import settings
+from keelfs.config.target import server_admin_addresses, settings_for, volume_path
+from keelfs.core.access import grant as grants
+from keelfs.core.access.grant import Grant, Role
+from keelfs.dashboard.logins import TTL, sign_login
+from keelfs.metaserver.access import tokens
+from keelfs.metaserver.access.policy import Denied, covering_grant
+from keelfs.raft.log.disk import RealDisk
+from keelfs.tls.certificates import CertificateError, load_certificates, read_file
+from keelfs.tls.contexts import TlsFiles, client_context, own_principal
+
+_ASK_S: Final = 3.0
+
+app = typer.Typer(help="Create short-lived credentials for programs without a certificate.", no_args_is_help=True)
+
+
+@app.command("create")
+@reaching
+@grouped
+def create(
+    target: Annotated[str, typer.Argument(help="A directory, as keel://host[:port]/volume[/path] or a path on a mount.")],
+    *,
+    terms: Terms,
+    ttl: Annotated[str, typer.Option(help="Lifetime, at most 24h.")] = "1h",
+    label: Annotated[str, typer.Option(help="Sessions and the changelog show the holder as NAME/LABEL.")] = "token",
+    name: Annotated[
+        str, typer.Option("--grant", metavar="NAME", help="Use the grants of another name. Needs the role admin.")
+    ] = "",
+    out: Annotated[Path | None, typer.Option(metavar="FILE", help="Replace this file, instead of writing to stdout.")] = None,
+    offline: Annotated[bool, typer.Option("--offline", help="Do not ask the server whether a grant covers the token.")] = False,
+    admin_at: AdminOption = "",
+) -> None:
+    """Sign a token with the key of this client. It never allows more than the grant does."""
+    url, path = volume_path(target)
+    files, ttl_s = _own_files(target, url), math.ceil(parse_duration(ttl))
+    try:
+        client_context(files)  # checks that the files are valid and belong together
+        limit = terms.applied_to(Grant(name or own_principal(files).name, Role.MOUNT, url.volume, path))
+        text = tokens.create(limit, label, time.time(), ttl_s, load_certificates(Path(files.cert)), read_file(Path(files.key)))
+    except (CertificateError, Denied) as error:
+        raise ClientError(str(error), exit_code=ExitCode.USAGE) from error
+    token = tokens.parse(text)
+    if not offline and (why := _ask(token, target, server_admin_addresses(target, admin_at))):
+        say(f"warning: {why}")
+    if out is None:
+        typer.echo(text)
+    else:
+        _replace(out, text)
+    say(f"the token for {token.identity} expires on {second_text(token.expires_s)}")
+
+
+@app.command("login")
+@reaching
+def login(
+    server: ServerArgument = "",
+    ttl: Annotated[str, typer.Option(help="Lifetime, at most 24h.")] = TTL,
+    actions: Annotated[bool, typer.Option("--allow-actions", help="Also allow the dashboard's actions.")] = False,
+) -> None:
+    """Sign a token for logging in to a dashboard. It allows only what the grants of this client do."""
+    files = settings_for(server).tls_files(server_admin_addresses(server, ""))
+    typer.echo(sign_login(files, time.time(), ttl, actions=actions))
+
+
+@app.command("show")
+@with_token
+def show(
+    file: Annotated[Path | None, typer.Argument(help="File with the token.", readable=False)] = None,
+    as_json: JsonOption = False,
+) -> None:
+    """Show what a token says. This asks no server, so its grant may allow less."""
+    source = settings().token() if file is None else TokenSource.of_file(file)
+    if source is None:
+        raise ClientError("there is no token; name its file, give --token-fd, or set KEELFS_TOKEN", exit_code=ExitCode.USAGE)
+    try:
+        token = tokens.parse(source.current())
+    except Denied as error:
+        raise ClientError(str(error), exit_code=ExitCode.DENIED) from error
+    found, limit = describe(token, time.time()), token.limit
+    if as_json:
+        emit_json(found)
+        return
+    lists = {"as user" if limit.squash else "users": limit.users, "groups": limit.groups, "from": limit.networks}
+    emit_fields(
+        [
+            ("identity", token.identity),
+            ("issuer", token.issuer),
+            ("directory", f"{limit.volume}/{os.fsdecode(limit.path)}".rstrip("/")),
+            ("mode", limit.mode),
+            *((what, ",".join(map(str, items))) for what, items in lists.items() if items),
+            ("expired" if found["expired"] else "expires", second_text(token.expires_s)),
+        ]
+    )
+
+
+def describe(token: tokens.Token, now_s: float) -> dict[str, Any]:
+    """A token as JSON (schema in docs/reference/json.md)."""
+    return {
+        "identity": token.identity,
+        "issuer": token.issuer,
+        **{name: getattr(token.limit, name) for name in ("volume", "path", "mode", "users", "groups", "squash", "networks")},
+        "expires_s": token.expires_s,
+        "expired": token.expires_s <= now_s,
+    }
+
+
+def _own_files(target: str, url: VolumeUrl) -> TlsFiles:
+    files = settings_for(target).tls_files(url.addresses)
+    if files is None or files.cert is None:
+        why = "a token is signed with a client's key; give --tls-ca, --tls-cert and --tls-key"
+        raise ClientError(why, exit_code=ExitCode.USAGE)
+    return TlsFiles(str(files.ca), str(files.cert), str(files.key))
+
+
+def _ask(token: tokens.Token, target: str, addresses: Sequence[str]) -> str:
+    """Why the token would allow less than it says; empty if it would not."""
+    try:
+        with admin(addresses, timeout_s=_ASK_S, target=target) as client:
+
+            def of(name: str) -> list[Grant]:
+                return [one for one in map(grants.decode, client.grants(name).grants_json) if not one.has_expired(time.time())]
+
+            if token.issuer != token.limit.name and not any(one.role is Role.ADMIN for one in of(token.issuer)):
+                return f"the token will be refused, because only an administrator may use --grant, and {token.issuer} is none"
+            return _excess(token, of(token.limit.name))
+    except ClientError as error:
+        return f"the token was not compared with its grant (--offline skips this): {error}"
+
+
+def _excess(token: tokens.Token, live: Sequence[Grant]) -> str:
+    limit = token.limit
+    grant = covering_grant(live, limit.volume, limit.path)
+    if grant is None:
+        return f"{limit.name} has no grant for this directory, so the token cannot mount it; see `keelfs grant show`"
+    both = grants.intersect(grant, limit)
+    if both is None:
+        return f"the token will be refused, because the grant of {limit.name} does not allow its users and groups"
+    narrower = (
+        (both.mode is not limit.mode, f"is {grant.mode}"),
+        (limit.users and (both.users, both.groups) != (limit.users, limit.groups), "allows fewer users or groups"),
+        (grant.networks and grant.networks != limit.networks, f"works only from {','.join(grant.networks)}"),
+        (0 < grant.expires_s < token.expires_s, "expires earlier"),
+    )
+    found = " and ".join(text for applies, text in narrower if applies)
+    return found and f"the grant of {limit.name} {found}; this limits the token too"
+
+
+def _replace(path: Path, text: str) -> None:
+    """A mount that reads the file meanwhile gets the old token or the new one. Only the owner can read it."""
+    if path.is_symlink() or (path.exists() and not path.is_file()):
+        raise ClientError(f"{path} is not a regular file; leave out --out, and redirect stdout", exit_code=ExitCode.USAGE)
+    try:
+        with tempfile.TemporaryDirectory(dir=path.parent) as folder:
+            draft = Path(folder, "token")
+            draft.touch(0o600)
+            with draft.open("w") as file:
+                print(text, file=file, flush=True)
+                os.fsync(file.fileno())
+            draft.replace(path)
+        RealDisk().sync_directory(os.fspath(path.parent))
+    except OSError as error:
+        raise ClientError(f"cannot write the token to {path}: {error.strerror}") from error

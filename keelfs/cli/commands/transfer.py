@@ -1,0 +1,115 @@
+"""`keelfs import` and `keelfs export`: between plain objects and the files of a volume, without a mount."""
+
+from __future__ import annotations
+
+import time
+from typing import Annotated, Any, Final
+
+import typer
+
+from keelfs.base.console import counted, emit_fields, emit_json, fail, rate_progress, say, show, size_text
+from keelfs.base.exit_codes import ExitCode
+from keelfs.base.logs import configure_logs
+from keelfs.cli.commands.connection import JsonOption
+from keelfs.config.settings import settings
+from keelfs.transfer.report import NO_SOURCE, Outcome, Report, Result, TransferOptions
+
+_Bucket = Annotated[str, typer.Argument(metavar="S3-URL", help="s3://bucket/prefix?endpoint=URL&region=NAME")]
+_Path = Annotated[str, typer.Argument(metavar="PATH", help="keel://host[:port]/volume[/path], or a path on a mount.")]
+_DryRun = Annotated[bool, typer.Option("--dry-run", help="Only print what would happen to each file.")]
+_Verbose = Annotated[bool, typer.Option("-v", "--verbose", help="Print what happens to each file.")]
+_Profile = Annotated[str, typer.Option(help="Use this profile of ~/.aws for the bucket.")]
+_Jobs = Annotated[int, typer.Option("-j", "--jobs", help="Files at a time.", min=1, max=64)]
+
+_ADD_SOURCE: Final = (
+    "large objects are copied, because their prefix is not a source of the volume. To read them in place instead, an "
+    "administrator can use `keelfs volume set --add-source`"
+)
+
+
+def import_objects(
+    bucket: _Bucket,
+    path: _Path,
+    copy: Annotated[bool, typer.Option("--copy", help="Copy all objects, and use none in place.")] = False,
+    overwrite: Annotated[bool, typer.Option("--overwrite", help="Replace files that have another size or time.")] = False,
+    dry_run: _DryRun = False,
+    verbose: _Verbose = False,
+    profile: _Profile = "",
+    jobs: _Jobs = 16,
+    as_json: JsonOption = False,
+) -> None:
+    """Turn the objects below a prefix into files: in place where that is safe, else by copying.
+
+    The objects are never changed or deleted. After an interruption, the same command continues.
+    """
+    options = TransferOptions(
+        bucket, path, exports=False, profile=profile, jobs=jobs, overwrite=overwrite, dry_run=dry_run, copy=copy
+    )
+    _run(options, verbose=verbose, as_json=as_json)
+
+
+def export_files(
+    path: _Path,
+    bucket: _Bucket,
+    overwrite: Annotated[bool, typer.Option("--overwrite", help="Replace objects that have another size or time.")] = False,
+    dry_run: _DryRun = False,
+    verbose: _Verbose = False,
+    profile: _Profile = "",
+    jobs: _Jobs = 16,
+    as_json: JsonOption = False,
+) -> None:
+    """Write files as plain objects below a prefix. After an interruption, the same command continues."""
+    options = TransferOptions(bucket, path, exports=True, profile=profile, jobs=jobs, overwrite=overwrite, dry_run=dry_run)
+    _run(options, verbose=verbose, as_json=as_json)
+
+
+def _run(options: TransferOptions, *, verbose: bool, as_json: bool) -> None:
+    from keelfs.transfer import running
+
+    def tell(result: Result) -> None:
+        if result.outcome is Outcome.FAILED:
+            fail(f"{result.name}: {result.why}")
+        elif verbose or options.dry_run:
+            (say if as_json else show)(f"{_label(result.outcome):<9}  {result.name}{result.why and f' ({result.why})'}")
+        if result.why == NO_SOURCE and report.reasons[result.outcome, NO_SOURCE] == 1:
+            say(_ADD_SOURCE)
+
+    configure_logs("warning", settings().log_format, None)
+    began_s = time.monotonic()
+    with rate_progress("export" if options.exports else "import", None) as advance:
+        report = Report(tell, advance)
+        running.run(options, report)
+    seconds = time.monotonic() - began_s
+    if as_json:
+        emit_json(_describe(report, seconds))
+    else:
+        _show(report, seconds, dry_run=options.dry_run)
+    if report.stopped:
+        fail(f"stopped early: {report.stopped}. The same command continues")
+    if report.stopped or report.files[Outcome.FAILED]:
+        raise typer.Exit(ExitCode.PARTIAL)
+
+
+def _label(outcome: Outcome) -> str:
+    return outcome.replace("_", " ")
+
+
+def _show(report: Report, seconds: float, *, dry_run: bool) -> None:
+    fields = []
+    for outcome in filter(report.files.get, Outcome):
+        size = f", {size_text(report.bytes[outcome])}" if report.bytes[outcome] else ""
+        fields.append((_label(outcome), counted(report.files[outcome], "file", "files") + size))
+        fields += [("", f"  {count}: {why}") for (of, why), count in report.reasons.most_common() if of is outcome]
+    rate = size_text(int((report.bytes[Outcome.COPIED] + report.bytes[Outcome.IN_PLACE]) / seconds))
+    emit_fields([*fields, ("dry run", "nothing was changed") if dry_run else ("took", f"{seconds:.1f} s, {rate}/s")])
+
+
+def _describe(report: Report, seconds: float) -> dict[str, Any]:
+    """The result as JSON (schema in docs/reference/json.md)."""
+    return {
+        **{outcome.value: {"files": report.files[outcome], "bytes": report.bytes[outcome]} for outcome in Outcome},
+        "reasons": [{"outcome": of, "why": why, "files": count} for (of, why), count in report.reasons.most_common()],
+        "failures": [{"name": one.name, "why": one.why} for one in report.failures],
+        "stopped": report.stopped or None,
+        "seconds": round(seconds, 3),
+    }

@@ -1,0 +1,194 @@
+"""`keelfs rmr` and `keelfs restore`: remove whole trees, and restore removed files."""
+
+from __future__ import annotations
+
+import contextlib
+import errno
+import json
+import os
+import time
+from typing import Annotated, Any
+
+import typer
+
+from keelfs.admin.volume.trash_view import Outcome, Removed, TrashView, WholeTrash
+from keelfs.admin_client import AdminClient, asked
+from keelfs.base.console import counted, emit_json, emit_table, say, size_text
+from keelfs.base.errors import ClientError
+from keelfs.base.exit_codes import ExitCode
+from keelfs.cli.commands.connection import AdminOption, JsonOption
+from keelfs.client.volume_url import VolumeUrl
+from keelfs.config.target import settings_for, volume_path
+
+EMPTY_TRASH = "find MOUNTPOINT/.trash -mindepth 3 -delete"
+_POLL_S = 0.2
+_FAILURES_SHOWN = 20
+
+
+def _text(path: bytes) -> str:
+    return os.fsdecode(path)
+
+
+def rmr(
+    target: Annotated[str, typer.Argument(metavar="PATH|URL", help="A path on a mount, or keel://host[:port]/volume/path.")],
+    skip_trash: Annotated[
+        bool, typer.Option("--skip-trash", help="Delete permanently, without the trash. Needs root.")
+    ] = False,
+    wait: Annotated[bool, typer.Option("--wait", help="Wait until everything is deleted and its space is free.")] = False,
+    admin_at: AdminOption = "",
+    as_json: JsonOption = False,
+) -> None:
+    """Remove a directory tree in one request."""
+    url, path = volume_path(target)
+    with asked(str(url), admin_at, target) as client:
+        try:
+            reply = client.remove_tree(url.volume, path, skip_trash=skip_trash)
+        except ClientError as error:
+            if error.errno != errno.EPERM or not _is_trash_directory(path):
+                raise
+            raise ClientError(
+                f"cannot remove {target}: only KeelFS removes the trash's own directories; empty the trash with: {EMPTY_TRASH}",
+                exit_code=error.exit_code,
+            ) from error
+        if wait and not reply.kept:
+            _wait_until_gone(client, url.volume, reply.ino)
+    if as_json:
+        facts = {"files": reply.files, "directories": reply.directories, "bytes": reply.bytes, "in_trash": reply.kept}
+        emit_json({"path": _text(path), **facts})
+        return
+    where = (
+        "are in the trash" if reply.kept else "are deleted" if wait else "are removed, and will be deleted in the background"
+    )
+    held = f"{counted(reply.files, 'file', 'files')} and {counted(reply.directories, 'directory', 'directories')}"
+    say(f"{held} ({size_text(reply.bytes)}) {where}")
+
+
+def _is_trash_directory(path: bytes) -> bool:
+    """Whether the path is .trash, .trash/HOUR or .trash/HOUR/OWNER."""
+    parts = path.strip(b"/").split(b"/")
+    return parts[0] == b".trash" and len(parts) <= 3
+
+
+def _wait_until_gone(client: AdminClient, volume: str, ino: int) -> None:
+    while True:
+        try:
+            client.inode_info(volume, ino=ino)
+        except ClientError as error:
+            if error.errno == errno.ENOENT:
+                return
+            raise
+        time.sleep(_POLL_S)
+
+
+def restore(
+    target: Annotated[
+        str,
+        typer.Argument(
+            metavar="PATH|URL", help="Where to look for removed files: a path on a mount, or keel://host[:port]/volume[/path]."
+        ),
+    ],
+    what: Annotated[
+        list[str] | None,
+        typer.Argument(help="Paths below TARGET to restore; . = everything. Without any, the removed files are listed."),
+    ] = None,
+    to: Annotated[
+        str, typer.Option("--to", metavar="DIR", help="Restore into this directory instead of the original one.")
+    ] = "",
+    everything: Annotated[bool, typer.Option("--all", help="Also list the contents of removed directories.")] = False,
+    admin_at: AdminOption = "",
+    as_json: JsonOption = False,
+) -> None:
+    """List removed files, or restore them."""
+    url, base = volume_path(target)
+    with contextlib.ExitStack() as stack:
+        view = _view(stack, url, target, admin_at)
+        into = view.source.directory(_place(url, to)) if to else 0
+        if what is None:
+            _list(view, view.below(base), everything, as_json)
+            return
+        wanted: dict[int, Removed] = {}
+        for one in what:
+            path = b"/".join(part for part in (*base.split(b"/"), *os.fsencode(one).split(b"/")) if part not in (b"", b"."))
+            found = view.newest(view.below(path))
+            if not found:
+                advice = f"give a path relative to {target}, or list the files with: keelfs restore {target}"
+                raise ClientError(f"the trash has no {_text(path)!r}; {advice}", exit_code=ExitCode.FAILURE)
+            wanted |= {item.ino: item for item in found}
+        outcomes = view.restore(list(wanted.values()), into)
+    _tell(outcomes, as_json)
+
+
+def _view(stack: contextlib.ExitStack, url: VolumeUrl, target: str, admin_at: str) -> TrashView:
+    """The whole trash for an administrator, and their own part for others."""
+    site = settings_for(target)
+    if site.token() is None:
+        try:
+            client = stack.enter_context(asked(str(url), admin_at, target))
+            roles = {json.loads(one)["role"] for one in client.own_grants()}
+        except ClientError as error:
+            if error.exit_code != ExitCode.UNAVAILABLE or admin_at:
+                raise
+        else:
+            if "admin" in roles or "mount" not in roles:
+                return TrashView(WholeTrash(client, url.volume))
+    from keelfs.admin.volume import own_trash  # slow to import
+
+    return TrashView(stack.enter_context(own_trash.opened(url, site.access(url.addresses))))
+
+
+def _place(url: VolumeUrl, to: str) -> bytes:
+    """The path of --to below the volume's root."""
+    other, path = volume_path(to)
+    if other.volume != url.volume or not set(other.addresses) & set(url.addresses):
+        raise ClientError(f"{to} is not on volume {url.volume!r}", exit_code=ExitCode.USAGE)
+    return path
+
+
+def _list(view: TrashView, items: list[Removed], everything: bool, as_json: bool) -> None:
+    shown = [item for item in items if everything or as_json or view.is_top(item)]
+    facts = [_describe(view, item) for item in shown]
+    if as_json:
+        emit_json(facts)
+        return
+    emit_table(
+        "",
+        ("removed (UTC)", "owner", "size", "path"),
+        ((one["hour"], one["uid"], "directory" if one["directory"] else size_text(one["size"]), one["path"]) for one in facts),
+    )
+
+
+def _describe(view: TrashView, item: Removed) -> dict[str, Any]:
+    """A removed file or directory as JSON (schema in docs/concepts/trash.md)."""
+    path = view.path(item)
+    return {
+        "path": _text(path if path is not None else b"?/" + item.name),
+        "hour": item.hour,
+        "uid": item.uid,
+        "ino": item.ino,
+        "size": item.size,
+        "directory": item.is_dir,
+        "place": path is not None,
+        "entry": f".trash/{item.hour}/{item.uid}/{_text(item.entry)}",
+    }
+
+
+def _tell(outcomes: list[Outcome], as_json: bool) -> None:
+    failed = [one for one in outcomes if one.errno]
+    if as_json:
+        told = [{"path": _text(one.path), "error": errno.errorcode.get(one.errno, str(one.errno))} for one in failed]
+        emit_json({"restored": len(outcomes) - len(failed), "failed": told})
+    else:
+        say(f"{counted(len(outcomes) - len(failed), 'file or directory is', 'files and directories are')} restored")
+        for one in failed[:_FAILURES_SHOWN]:
+            say(f"{_text(one.path)}: {_WHY.get(one.errno, one.detail)}")
+        if len(failed) > _FAILURES_SHOWN:
+            say(f"... and {len(failed) - _FAILURES_SHOWN} more")
+    if failed:
+        raise typer.Exit(ExitCode.PARTIAL if len(failed) < len(outcomes) else ExitCode.FAILURE)
+
+
+_WHY = {
+    errno.EEXIST: "the name is in use; restore to another directory with --to",
+    errno.ENOENT: "its directory no longer exists; restore to another directory with --to",
+    errno.EDQUOT: "it would exceed a quota; raise the quota, or restore to another directory with --to",
+}

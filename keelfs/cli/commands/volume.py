@@ -1,0 +1,315 @@
+"""`keelfs format` and `keelfs volume list|show|set|destroy`."""
+
+from __future__ import annotations
+
+import json
+from contextlib import closing
+from typing import Annotated, Any
+
+import typer
+
+from keelfs.admin_client import AdminClient, asked
+from keelfs.base.console import (
+    command,
+    confirm,
+    counted,
+    emit_fields,
+    emit_json,
+    emit_table,
+    say,
+    second_text,
+    size_text,
+    time_text,
+)
+from keelfs.base.errors import ClientError
+from keelfs.base.exit_codes import ExitCode
+from keelfs.base.logs import configure_logs
+from keelfs.base.quantity import parse_count, parse_duration, parse_size
+from keelfs.cli.commands.connection import (
+    AdminOption,
+    DataAccessOption,
+    DurabilityOption,
+    JsonOption,
+    ReachingCommands,
+    ServerArgument,
+)
+from keelfs.client.volume_url import VolumeUrl
+from keelfs.config.settings import settings
+from keelfs.config.target import volume_of
+from keelfs.core.model import implied_inodes
+from keelfs.objects.compression import Compression
+from keelfs.objects.volume_settings import VolumeSettings
+from keelfs.protos import admin_pb2
+
+app = ReachingCommands(help="List, show, change and delete volumes.", no_args_is_help=True)
+
+AclOption = Annotated[bool, typer.Option(help="Support POSIX ACLs.")]
+CompressionOption = Annotated[Compression | None, typer.Option(help="Compress new objects, as far as they shrink.")]
+_TRASH_HELP = "Keep removed files in .trash for this many days; 0 = no trash."
+TrashOption = Annotated[int, typer.Option(min=0, max=36500, help=_TRASH_HELP)]
+TargetArgument = Annotated[str, typer.Argument(metavar="URL|PATH", help="keel://host[:port]/volume, or a path on a mount.")]
+UrlArgument = Annotated[str, typer.Argument(metavar="URL", help="keel://host[:port]/volume")]
+
+
+def describe(volume: admin_pb2.Volume) -> dict[str, Any]:
+    """A volume as JSON (schema in docs/reference/json.md)."""
+    return {
+        "name": volume.name,
+        "id": volume.id,
+        "root": volume.root,
+        "created_ns": volume.created_ns,
+        "bytes_used": volume.bytes_used,
+        "inodes_used": volume.inodes_used,
+        "trash_bytes": volume.trash_bytes,
+        "trash_inodes": volume.trash_inodes,
+        "slices_doomed": volume.slices_doomed,
+        "quarantine": volume.quarantine.reason if volume.HasField("quarantine") else None,
+        "settings": json.loads(volume.settings_json),
+    }
+
+
+def _show(volume: admin_pb2.Volume, as_json: bool) -> None:
+    facts = describe(volume)
+    if as_json:
+        emit_json(facts)
+        return
+    damage = facts.pop("quarantine")
+    facts["state"] = "writable" if damage is None else f"damaged and read-only ({damage}); see: keelfs fsck --repair"
+    if owner := facts["settings"].pop("store_lost", ""):
+        facts["state"] = f"read-only, because its store belongs to {owner}; see: keelfs volume claim"
+    sizes = {"bytes_used", "trash_bytes", "capacity_bytes", "block_bytes", "inline_bytes"}
+    flat = {**{k: v for k, v in facts.items() if k != "settings"}, **facts["settings"]}
+    flat = {"created" if k == "created_ns" else k: time_text(v) if k == "created_ns" else v for k, v in flat.items()}
+    if last_s := flat.pop("backup_last_s", 0):
+        flat["last backup"] = second_text(last_s)
+    if encryption := flat.get("encryption"):
+        data_keys = counted(len(encryption["data_keys"]), "data key", "data keys")
+        flat["encryption"] = f"AES-256-GCM, volume key {encryption['key_id']}, {data_keys}"
+    if "sources" in flat:
+        flat["sources"] = " ".join(flat["sources"])
+    flat["capacity_inodes"] = flat.get("capacity_inodes") or implied_inodes(flat.get("capacity_bytes", 0))
+    for limit in ("capacity_bytes", "capacity_inodes"):
+        flat[limit] = flat.get(limit) or "no limit"
+    emit_fields((name, size_text(value) if name in sizes and isinstance(value, int) else value) for name, value in flat.items())
+
+
+def format_volume(
+    url: UrlArgument,
+    store: Annotated[str, typer.Option(help="Object store: file:///path or s3://bucket/prefix?endpoint=URL&region=NAME.")],
+    block_size: Annotated[str, typer.Option(help="Size of an object: a power of two from 64KiB to 64MiB.")] = "4MiB",
+    inline: Annotated[str, typer.Option(help="Store writes up to this size in the metadata: 0 to 64KiB.")] = "4KiB",
+    capacity: Annotated[str, typer.Option(help="Largest total size; 0 = no limit.")] = "0",
+    inodes: Annotated[int, typer.Option(min=0, help="Largest number of inodes; 0 = as the capacity implies.")] = 0,
+    acl: AclOption = True,
+    trash_days: TrashOption = 1,
+    durability: DurabilityOption = None,
+    data_access: DataAccessOption = None,
+    compression: CompressionOption = None,
+    admin_at: AdminOption = "",
+    as_json: JsonOption = False,
+) -> None:
+    """Create a volume. The credentials of its object store come from the environment. With a key, it is encrypted."""
+    from keelfs.admin.volume.formatting import create_volume
+
+    target = VolumeUrl.parse(url)
+    wanted = {
+        "store": store,
+        "block_bytes": parse_size(block_size),
+        "inline_bytes": parse_size(inline),
+        "capacity_bytes": parse_size(capacity),
+        "capacity_inodes": inodes,
+        "acl": acl,
+        "trash_days": trash_days,
+        "durability": durability,
+        "data_access": data_access or "direct",
+    }
+    if compression not in (None, Compression.NONE):
+        wanted["compression"] = compression
+    with asked(url, admin_at) as client:
+        made = create_volume(client, target.volume, wanted)
+    if as_json:
+        emit_json(describe(made))
+    else:
+        key = " and encrypted; give the same key, and" if VolumeSettings.parse(made.settings_json).encryption else ";"
+        say(f"volume {made.name} is ready{key} mount it with: {command('mount', url)} MOUNTPOINT")
+
+
+@app.command("list")
+def list_volumes(server: ServerArgument = "", admin_at: AdminOption = "", as_json: JsonOption = False) -> None:
+    """List the volumes of a cluster."""
+    with asked(server, admin_at) as client:
+        volumes = client.volumes()
+    if as_json:
+        emit_json([describe(volume) for volume in volumes])
+        return
+    emit_table(
+        "",
+        ("name", "id", "used", "inodes", "store", "state"),
+        (
+            (
+                volume.name,
+                volume.id,
+                size_text(volume.bytes_used),
+                volume.inodes_used,
+                json.loads(volume.settings_json).get("store", ""),
+                "damaged, read-only" if volume.HasField("quarantine") else "",
+            )
+            for volume in volumes
+        ),
+    )
+
+
+@app.command("show")
+def show_volume(target: TargetArgument, admin_at: AdminOption = "", as_json: JsonOption = False) -> None:
+    """Show the settings and usage of a volume."""
+    with asked(target, admin_at) as client:
+        _show(client.volume(volume_of(target).volume), as_json)
+
+
+@app.command("set")
+def set_volume(
+    target: TargetArgument,
+    acl: Annotated[bool | None, typer.Option(help="Support POSIX ACLs.")] = None,
+    capacity: Annotated[str, typer.Option(help="Largest total size; 0 = no limit.")] = "",
+    inodes: Annotated[str, typer.Option(help="Largest number of inodes; 0 = as the capacity implies.")] = "",
+    backup_interval: Annotated[str, typer.Option(help="Time between backups of the metadata; 0 = no backups.")] = "",
+    backups: Annotated[int | None, typer.Option(min=1, help="Number of backups to keep.")] = None,
+    trash_days: Annotated[int | None, typer.Option(min=0, max=36500, help=_TRASH_HELP)] = None,
+    durability: DurabilityOption = None,
+    data_access: DataAccessOption = None,
+    compression: CompressionOption = None,
+    store: Annotated[str, typer.Option(help="Move the data to this object store while the volume is in use.")] = "",
+    add_source: Annotated[
+        list[str] | None,
+        typer.Option(metavar="URL", help="Let `import` use the objects below this s3:// prefix in place. Repeatable."),
+    ] = None,
+    remove_source: Annotated[
+        list[str] | None, typer.Option(metavar="URL", help="Stop reading this source. Files that still use it give EIO.")
+    ] = None,
+    admin_at: AdminOption = "",
+    as_json: JsonOption = False,
+) -> None:
+    """Change the settings of a volume. Mounts follow a change of --acl when they are mounted again."""
+    from keelfs.admin.volume.moving import move
+
+    wanted = {
+        "acl": acl,
+        "capacity_bytes": parse_size(capacity) if capacity else None,
+        "capacity_inodes": parse_count(inodes) if inodes else None,
+        "backup_interval_s": int(parse_duration(backup_interval)) if backup_interval else None,
+        "backup_count": backups,
+        "trash_days": trash_days,
+        "durability": durability,
+        "data_access": data_access,
+        "compression": compression,
+    }
+    changes: dict[str, object] = {name: value for name, value in wanted.items() if value is not None}
+    if not (changes or store or add_source or remove_source):
+        raise ClientError("nothing to change; give an option such as --no-acl (see --help)", exit_code=ExitCode.USAGE)
+    with asked(target, admin_at) as client:
+        name = volume_of(target).volume
+        if add_source or remove_source:
+            changes["sources"] = _sources(client.volume(name), add_source or [], remove_source or [])
+        changed = client.set_volume(name, json.dumps(changes)) if changes else None
+        if store:
+            configure_logs("warning", settings().log_format, None)
+            move(client, name, store, say)
+        if store or changed is None:
+            changed = client.volume(name)
+    if not as_json:
+        later = "; existing mounts follow when they are mounted again" if acl is not None else ""
+        say(f"volume {changed.name} is changed{later}")
+        if remove_source:
+            say(f"files that still use a removed source give EIO until you add it again; see: {command('fsck', target)}")
+    _show(changed, as_json)
+
+
+def _sources(volume: admin_pb2.Volume, added: list[str], removed: list[str]) -> list[str]:
+    """The volume's new sources. A bucket and prefix has one URL, so adding another one changes the endpoint."""
+    from keelfs.objects.object_store import store_errors
+    from keelfs.objects.s3 import Bucket
+
+    with store_errors("the source is invalid"):
+        urls = {Bucket.of(url)[:2]: url for url in VolumeSettings.parse(volume.settings_json).sources}
+        for url in removed:
+            if urls.pop(Bucket.of(url)[:2], None) is None:
+                why = f"{url} is not a source of volume {volume.name}; `keelfs volume show` lists them"
+                raise ClientError(why, exit_code=ExitCode.USAGE)
+        return list((urls | {Bucket.of(url)[:2]: url for url in added}).values())
+
+
+@app.command("release")
+def release_volume(url: UrlArgument, admin_at: AdminOption = "") -> None:
+    """Make a damaged volume writable without a repair. It becomes read-only again when an operation fails."""
+    from keelfs.admin.fsck.source import release
+
+    name = VolumeUrl.parse(url).volume
+    with asked(url, admin_at) as client:
+        volume = client.volume(name)
+        if not volume.HasField("quarantine"):
+            raise ClientError(f"volume {name} is writable already", exit_code=ExitCode.USAGE)
+        release(client, volume)
+    say(f"volume {name} is writable again")
+
+
+@app.command("claim")
+def claim_volume(
+    url: UrlArgument,
+    force: Annotated[bool, typer.Option("--force", help="Even if the other cluster may still run.")] = False,
+    admin_at: AdminOption = "",
+) -> None:
+    """Take over a volume's objects from a lost cluster."""
+    from keelfs.admin.volume.store_owner import Effort, claim_at
+
+    with asked(url, admin_at) as client:
+        volume = client.volume(VolumeUrl.parse(url).volume)
+        claim_at(client, volume, Effort.FORCED if force else Effort.ASKED)
+    say(f"the objects of volume {volume.name} belong to this cluster")
+
+
+def _foreign(client: AdminClient, volume: admin_pb2.Volume) -> str:
+    """Why the volume's objects must not be deleted with it; empty if they are its own, or the store does not answer."""
+    from keelfs.admin.volume.store_owner import claim
+    from keelfs.objects.object_store import ObjectStoreError
+    from keelfs.objects.stores import open_store
+
+    try:
+        with closing(open_store(VolumeSettings.parse(volume.settings_json).store_url)) as store:
+            claim(client, volume, store)
+    except ObjectStoreError:
+        return ""  # removing them will fail as well, and say so
+    except ClientError as error:
+        return str(error)
+    return ""
+
+
+@app.command("destroy")
+def destroy_volume(
+    url: UrlArgument,
+    yes: Annotated[bool, typer.Option("--yes", help="Do not ask for confirmation.")] = False,
+    force: Annotated[bool, typer.Option(help="Even if the volume holds files or is mounted.")] = False,
+    admin_at: AdminOption = "",
+    as_json: JsonOption = False,
+) -> None:
+    """Delete a volume and its objects. This cannot be undone."""
+    name = VolumeUrl.parse(url).volume
+    with asked(url, admin_at) as client:
+        volume = client.volume(name)
+        if not yes:
+            client.destroy_volume(name, force=force, check_only=True)
+            inodes, size = volume.inodes_used + volume.trash_inodes, volume.bytes_used + volume.trash_bytes
+            confirm(f"Destroy volume {name} with {inodes} inodes and {size_text(size)}?")
+        foreign = _foreign(client, volume)
+        reply = client.destroy_volume(name, force=force)
+    from keelfs.objects.purge import purge_volume
+
+    settings = VolumeSettings.parse(volume.settings_json)
+    removed = 0
+    if foreign:
+        say(f"no objects were removed: {foreign}")
+    else:
+        removed = purge_volume(settings.store_url, settings.objects(name), settings.uuid)
+    if as_json:
+        emit_json({"name": name, "inodes": reply.inodes, "slices": reply.slices, "objects": removed})
+    else:
+        say(f"volume {name} is destroyed: {counted(reply.inodes, 'inode', 'inodes')}, {counted(removed, 'object', 'objects')}")

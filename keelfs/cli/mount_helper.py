@@ -1,0 +1,140 @@
+"""`mount.keelfs`, which mount(8) runs for file systems of type keelfs, in /etc/fstab for example.
+
+    mount.keelfs SOURCE DIRECTORY [-sfnv] [-N NAMESPACE] [-o OPTIONS] [-t TYPE]
+
+It mounts in the background and returns when the mount answers, with mount(8)'s exit codes. Every setting of `keelfs mount` is
+an option, `cache_size=50GiB` for example; the rest are options of the kernel, or for fstab and ignored. At boot there is no
+environment, so `credentials=FILE` names a file of variables, as systemd's EnvironmentFile= has them.
+"""
+
+from __future__ import annotations
+
+import argparse
+import enum
+import os
+import stat
+import sys
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Final, NamedTuple, NoReturn
+
+from dotenv import dotenv_values
+
+from keelfs.base.console import fail, fail_by_bug
+from keelfs.base.errors import ClientError
+from keelfs.cli.commands.mount import FSTAB_NOISE, mount_in_background
+
+CREDENTIALS: Final = "credentials"
+#: Options of `keelfs mount` with a value, in fstab's spelling.
+SETTINGS: Final = frozenset(
+    (
+        *("cache_dir", "cache_size", "buffer_size", "attr_cache", "attr_timeout", "entry_cache", "entry_timeout", "dir_cache"),
+        *("open_cache", "consistency", "squash", "anon_uid", "anon_gid", "driver", "metrics", "log_level", "log_format"),
+        *("tls_ca", "tls_cert", "tls_key", "token_file", "key_file", "key_command", "trace_slow", "state_dir"),
+        *("cache_group", "group_weight", "group_listen", "group_timeout", "passthrough"),
+    )
+)
+SWITCHES: Final = frozenset(("insecure", "takeover", "no_prefetch"))
+
+
+class ExitCode(enum.IntEnum):
+    """Exit codes of mount(8)."""
+
+    OK = 0
+    USAGE = 1
+    BUG = 4
+    INTERRUPTED = 8
+    FAILURE = 32
+
+
+class Translation(NamedTuple):
+    """The translated options: arguments of `keelfs mount`, and the file with credentials."""
+
+    arguments: list[str]
+    credentials: str
+
+
+class _Parser(argparse.ArgumentParser):
+    def error(self, message: str) -> NoReturn:
+        raise ClientError(f"{message}\n{self.format_usage().strip()}", exit_code=2)
+
+
+def _parser() -> argparse.ArgumentParser:
+    parser = _Parser(prog="mount.keelfs", description="Mount a KeelFS volume; run by mount(8).", allow_abbrev=False)
+    parser.add_argument("source", help="keel://host[:port]/volume[/subdir]")
+    parser.add_argument("directory")
+    parser.add_argument("-s", dest="sloppy", action="store_true", help="ignore unknown options")
+    parser.add_argument("-f", dest="fake", action="store_true", help="do everything but mounting")
+    parser.add_argument("-n", action="store_true", help="ignored: there is no mtab")
+    parser.add_argument("-v", action="store_true", help="ignored")
+    parser.add_argument("-N", dest="namespace", help="not supported")
+    parser.add_argument("-o", dest="options", action="append", default=[], help="comma-separated")
+    parser.add_argument("-t", dest="type", help="ignored")
+    return parser
+
+
+def translate(options: str, *, sloppy: bool = False) -> Translation:
+    """Translate fstab options into arguments of `keelfs mount`. Raises ClientError for an unknown option."""
+    from keelfs.fuseclient.mount import OPTIONS as KERNELS
+
+    arguments: list[str] = []
+    plain: list[str] = []
+    credentials = ""
+    for option in filter(None, options.split(",")):
+        name, is_set, value = option.partition("=")
+        if name == CREDENTIALS:
+            credentials = value
+        elif name in SETTINGS and is_set:
+            arguments.append(f"--{name.replace('_', '-')}={value}")
+        elif option in SWITCHES:
+            arguments.append(f"--{option.replace('_', '-')}")
+        elif option in KERNELS:
+            plain.append(option)
+        elif name == "remount":
+            raise ClientError("a mounted volume cannot be changed: unmount it, and mount it again")
+        elif not (sloppy or name in FSTAB_NOISE or name.startswith("x-")):
+            known = ", ".join(sorted((*SETTINGS, *SWITCHES, CREDENTIALS, *KERNELS)))
+            raise ClientError(f"there is no mount option {name!r}; the options are {known}", exit_code=2)
+    return Translation([*arguments, *(("-o", ",".join(plain)) if plain else ())], credentials)
+
+
+def read_credentials(path: Path) -> dict[str, str]:
+    """The variables in a file that only its owner can change, and that other users cannot read. Raises ClientError."""
+    try:
+        with path.open(encoding="utf-8") as file:
+            found = os.fstat(file.fileno())
+            if found.st_uid not in (0, os.geteuid()) or found.st_mode & (stat.S_IWGRP | stat.S_IRWXO):
+                raise ClientError(f"{path} holds secrets and is open to other users: chown root {path}; chmod 600 {path}")
+            return {name: value for name, value in dotenv_values(stream=file, interpolate=False).items() if value is not None}
+    except (OSError, UnicodeDecodeError) as error:
+        raise ClientError(f"cannot read {path}: {getattr(error, 'strerror', None) or error}") from error
+
+
+def run(words: Sequence[str]) -> None:
+    """Mount as these arguments say. Raises ClientError."""
+    given = _parser().parse_args(words)
+    if given.namespace:
+        raise ClientError("-N is not supported; run mount in that namespace: nsenter --mount=...", exit_code=2)
+    translation = translate(",".join(given.options), sloppy=given.sloppy)
+    if translation.credentials:
+        os.environ.update(read_credentials(Path(translation.credentials)))
+    if given.fake:
+        return
+    mountpoint = os.path.abspath(given.directory)
+    mount_in_background(given.source, Path(mountpoint), ["mount", given.source, mountpoint, *translation.arguments])
+
+
+def main() -> None:
+    """The program; exits the process."""
+    code = ExitCode.OK
+    try:
+        run(sys.argv[1:])
+    except ClientError as error:
+        fail(str(error))
+        code = ExitCode.USAGE if error.exit_code == 2 else ExitCode.FAILURE
+    except KeyboardInterrupt:
+        code = ExitCode.INTERRUPTED
+    except Exception as error:
+        fail_by_bug(error)
+        code = ExitCode.BUG
+    sys.exit(code)

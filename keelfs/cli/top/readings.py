@@ -1,0 +1,86 @@
+"""Asks a cluster for its health, its activity and its mounts, again and again, whichever node leads."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Sequence
+from contextlib import nullcontext
+from typing import Any, Final, NamedTuple
+
+from google.protobuf.message import Message
+
+from keelfs.admin.node import cluster_view
+from keelfs.admin.node.cluster_view import ClusterView
+from keelfs.admin_client import AdminClient, client_for
+from keelfs.base.errors import ClientError
+from keelfs.base.exit_codes import ExitCode
+from keelfs.protos import activity_pb2
+
+_LEADER_S: Final = 10.0
+_ELECTION_S: Final = 1.0  # a longer wait would leave an outdated view on the screen
+
+
+class Reading(NamedTuple):
+    """`view` is None if no node answers. `error`: why `overview` and `mounts` are empty."""
+
+    time_s: float
+    view: ClusterView | None
+    overview: activity_pb2.OverviewReply
+    mounts: activity_pb2.MountsReply
+    error: ClientError | None = None
+
+
+class Reader:
+    """Keeps its connections until `close`. `addresses`: of the admin port. `target`: as in `client_for`. `volume` "": all."""
+
+    def __init__(self, addresses: Sequence[str], target: str, volume: str, clock: Callable[[], float] = time.time) -> None:
+        self._addresses = list(addresses)
+        self._target = target
+        self._volume = volume
+        self._clock = clock
+        self._clients: dict[tuple[tuple[str, ...], float], AdminClient] = {}
+
+    def close(self) -> None:
+        for client in list(self._clients.values()):  # a reading may be under way
+            client.close()
+
+    def _client(self, addresses: tuple[str, ...], timeout_s: float) -> AdminClient:
+        if (addresses, timeout_s) not in self._clients:
+            self._clients[addresses, timeout_s] = client = client_for(addresses, timeout_s, target=self._target)
+            client.election_s = _ELECTION_S
+        return self._clients[addresses, timeout_s]
+
+    def read(self, sort: str, limit: int) -> Reading:
+        view = None
+        try:
+            view = cluster_view.look(self._addresses, lambda at: nullcontext(self._client((at,), cluster_view.DEADLINE_S)))
+            self._addresses = list(dict.fromkeys([*self._addresses, *(node.admin for node in view.nodes)]))
+            if not view.leader:
+                raise ClientError("only a leader knows the activity, and there is none now", exit_code=ExitCode.UNAVAILABLE)
+            leaders = [node.admin for node in view.nodes if node.name == view.leader and node.answers]
+            leader = self._client(tuple(leaders or self._addresses), _LEADER_S)
+            request = activity_pb2.MountsRequest(volume=self._volume, sort=sort, limit=limit)
+            return Reading(self._clock(), view, leader.overview(self._volume), leader.mounts(request))
+        except ClientError as error:
+            return Reading(self._clock(), view, activity_pb2.OverviewReply(), activity_pb2.MountsReply(), error)
+
+
+def describe(reading: Reading) -> dict[str, Any]:
+    """A complete reading as JSON (schema in docs/reference/json.md)."""
+    assert reading.view is not None
+    verdict = cluster_view.judge(reading.view)
+    health = {"health": verdict.level.value, "leader": reading.view.leader, "problems": list(verdict.problems)}
+    return health | _fields(reading.overview) | {"mounts": [_fields(one) for one in reading.mounts.mounts]}
+
+
+def _fields(message: Message) -> dict[str, Any]:
+    """Numbers stay numbers, unlike in protobuf's own JSON. An absent optional number is None."""
+    found: dict[str, Any] = {}
+    for field in message.DESCRIPTOR.fields:
+        value = getattr(message, field.name)
+        if field.message_type is not None:
+            value = [_fields(one) for one in value] if field.is_repeated else _fields(value)
+        elif field.has_presence and not message.HasField(field.name):
+            value = None
+        found[field.name] = value
+    return found

@@ -1,0 +1,98 @@
+"""The live view. A thread takes the readings, so that keys and resizing work while a node does not answer."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import queue
+import select
+import signal
+import sys
+import termios
+import threading
+import tty
+from collections.abc import Iterator
+from typing import Final
+
+from rich.console import Group
+from rich.control import Control
+
+from keelfs.admin.node.embedded import interrupt
+from keelfs.base.console import out
+from keelfs.cli.top.readings import Reader, Reading
+from keelfs.cli.top.screen import SORT_KEYS, lines_of
+
+_LOOK_S: Final = 0.1
+_CONTROL_CHARACTERS: Final = 6  # their position in the attributes of a terminal
+
+
+@contextlib.contextmanager
+def _single_keys(fd: int) -> Iterator[None]:
+    """Deliver keys at once and without echo. Ctrl-Z is off, because it would leave the shell with our screen."""
+    before = termios.tcgetattr(fd)
+    try:
+        tty.setcbreak(fd)
+        changed = termios.tcgetattr(fd)
+        changed[_CONTROL_CHARACTERS][termios.VSUSP] = b"\0"
+        termios.tcsetattr(fd, termios.TCSANOW, changed)
+        yield
+    finally:
+        with contextlib.suppress(termios.error):  # the terminal is gone
+            termios.tcsetattr(fd, termios.TCSAFLUSH, before)
+
+
+class LiveView:
+    """Standard input and output must be a terminal."""
+
+    def __init__(self, reader: Reader, volume: str, sort: str, interval_s: float) -> None:
+        self._reader = reader
+        self._volume = volume
+        self._sort = sort
+        self._interval_s = interval_s
+        self._hurry = threading.Event()
+        self._has_ended = False
+        self._readings: queue.SimpleQueue[tuple[Reading, str] | Exception] = queue.SimpleQueue()
+
+    def run(self, first: Reading) -> None:
+        """Until `q`. Raises KeyboardInterrupt for Ctrl-C, SIGTERM and SIGQUIT."""
+        for number in (signal.SIGTERM, signal.SIGQUIT):
+            signal.signal(number, interrupt)
+        self._readings.put((first, self._sort))
+        threading.Thread(target=self._keep_reading, name="readings", daemon=True).start()
+        try:
+            with _single_keys(sys.stdin.fileno()), out.screen() as screen:
+                shown = None
+                while self._take_keys():
+                    while not self._readings.empty():
+                        if isinstance(newest := self._readings.get(), Exception):
+                            raise newest
+                        reading, sort = newest
+                    if shown != (reading.time_s, size := out.size):
+                        shown = (reading.time_s, size)
+                        out.control(Control.home())
+                        screen.update(Group(*lines_of(reading, self._volume, sort, *size)))
+        finally:
+            self._has_ended = True
+
+    def _take_keys(self) -> bool:
+        """Wait a moment for keys. False: quit."""
+        if not select.select([sys.stdin], [], [], _LOOK_S)[0]:
+            return True
+        keys = os.read(sys.stdin.fileno(), 64).decode("ascii", "replace")
+        for key in keys:
+            if key in SORT_KEYS:
+                self._sort = SORT_KEYS[key]
+                self._hurry.set()
+        return bool(keys) and "q" not in keys
+
+    def _keep_reading(self) -> None:
+        try:
+            while True:
+                self._hurry.wait(self._interval_s)
+                self._hurry.clear()
+                if self._has_ended:
+                    return
+                sort = self._sort
+                self._readings.put((self._reader.read(sort, out.height), sort))
+        except Exception as error:  # a bug: the main thread restores the terminal and reports it
+            self._readings.put(error)

@@ -1,0 +1,301 @@
+"""Assembles the parts that every client has: a mount (mount.py) and the Python API (keelfs/api/).
+
+    FileSystem -> MetaClient -> server
+        |
+        +-> DataPath -> ObjectStore
+
+Call the public functions in their order here. `stack` shuts the parts down in the reverse order. All raise ClientError.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING, Final, NamedTuple
+
+from keelfs.base.clock import LoopClock
+from keelfs.base.errors import ClientError
+from keelfs.base.tasks import cancel_all
+from keelfs.client.data.block_cache import BlockCache
+from keelfs.client.data.data_path import StoreDataPath
+from keelfs.client.data.delete_worker import DeleteWorker
+from keelfs.client.data.keyring import unlocked_keyring
+from keelfs.client.data.owner_watch import watch_owner
+from keelfs.client.data.settings import DataSettings
+from keelfs.client.data.url_source import UrlSource
+from keelfs.client.files.quota_reservation import QuotaReservation
+from keelfs.client.files.shelter import Shelter
+from keelfs.client.lease.leasing_client import LeasingClient
+from keelfs.client.lease.packer import Packer
+from keelfs.client.session.certificate_watch import CertificateWatch
+from keelfs.client.session.slice_service import MetaSliceService
+from keelfs.client.squash import Squash
+from keelfs.client.tls import Access
+from keelfs.client.warmup.serving import warming
+from keelfs.objects import ownership
+from keelfs.objects.object_store import NoCredentials, ObjectDenied, store_errors
+from keelfs.objects.ownership import Holder, NotOwner
+from keelfs.objects.stores import is_local
+from keelfs.objects.volume_settings import Durability
+from keelfs.objects.volume_store import VolumeStore
+from keelfs.protos import meta_pb2 as pb
+
+if TYPE_CHECKING:
+    import contextlib
+    from pathlib import Path
+
+    from keelfs.client.data.keyring import Keyring
+    from keelfs.client.filesystem import FileSystem
+    from keelfs.client.group.cache_group import CacheGroup
+    from keelfs.client.group.settings import GroupSettings
+    from keelfs.client.session.meta_client import MetaClient
+    from keelfs.client.volume_url import VolumeUrl
+    from keelfs.fuseclient.takeover.worker import Worker
+    from keelfs.objects.codec import Codec
+    from keelfs.objects.key_source import KeySource
+    from keelfs.objects.object_store import ObjectStore
+    from keelfs.objects.volume_settings import VolumeSettings
+
+#: Consistency of reads at a mirror (docs/concepts/mirrors.md). At other clusters the three are the same.
+CONSISTENCY: Final = {"session": pb.SESSION, "local": pb.LOCAL, "strong": pb.STRONG}
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class ClientConfig:
+    """The options that a mount and the Python API share."""
+
+    url: VolumeUrl
+    cache_dir: Path
+    cache_bytes: int = 10 << 30  # 0 = no cache on disk
+    group: GroupSettings | None = None
+    buffer_bytes: int = 300 << 20
+    prefetch: bool = True  # warmup/learning.py
+    open_cache_s: float = 0.0
+    consistency: str = "session"
+    squash: Squash = Squash()  # noqa: RUF009  # a tuple: immutable
+    access: Access = field(default_factory=Access)
+    keys: KeySource | None = None  # of an encrypted volume
+
+    def has_cache(self, settings: VolumeSettings) -> bool:
+        """A file:// store is cached only for a group: it is on a disk already."""
+        return bool(self.cache_bytes) and (self.group is not None or not is_local(settings.mirror_store or settings.store_url))
+
+
+class DataParts(NamedTuple):
+    store: VolumeStore
+    data: StoreDataPath
+    room: QuotaReservation
+    keyring: Keyring
+
+
+def keep_session(meta: MetaClient, access: Access, stack: contextlib.AsyncExitStack) -> None:
+    """Follow renewed credentials, and end the session last."""
+    stack.push_async_callback(meta.close)
+    if access.tls is not None:
+        stack.callback(asyncio.create_task(CertificateWatch(meta, access.tls, access.token).run()).cancel)
+
+
+async def start_data_path(
+    config: ClientConfig,
+    meta: MetaClient,
+    stack: contextlib.AsyncExitStack,
+    place: str,
+    *,
+    read_only: bool,
+    worker: Worker | None = None,
+) -> DataParts:
+    """Open the keys, the store, the cache and the group. `place` tells apart the members that share a cache directory."""
+    keyring = await unlocked_keyring(meta, config.keys)
+    holder = Holder(meta.cluster, meta.settings.uuid)
+    prefix = meta.settings.objects(config.url.volume).prefix
+    if worker is not None and worker.is_proven:  # a takeover must not wait for the store
+        with store_errors("the volume's object store does not work"):
+            store = VolumeStore(meta.settings, UrlSource(meta, time.monotonic))
+    else:
+        store = await open_store(meta, prefix, None if read_only else holder)
+    stack.callback(store.close)
+    room = QuotaReservation(meta)
+    data = await _data_path(config, meta, store, stack, room, keyring.codec, place, worker)
+    return DataParts(store, data, room, keyring)
+
+
+def open_shelter(meta: MetaClient, data: StoreDataPath, files: FileSystem, top: str, listing: Path | None = None) -> Shelter:
+    """From now on, files are set aside if the volume refuses their changes. `top`, `listing`: see Shelter."""
+    shelter = files.io.shelter = Shelter(meta, data, files.io, files.known.dirs, top, listing)
+    if isinstance(meta, LeasingClient):
+        meta.router.journal.set_aside_in(shelter)
+    return shelter
+
+
+def follow_settings(meta: MetaClient, parts: DataParts, files: FileSystem, *, sync: bool) -> None:
+    """Apply the volume's settings and the grant's terms, now and when they change. `dirsync` needs nothing here: the leader
+    grants no leases."""
+    follow_keys = meta.on_settings
+
+    def follow(settings: VolumeSettings) -> None:
+        follow_keys(settings)
+        parts.store.follow(settings)
+        files.set_sync(sync or settings.durability is Durability.SYNC)
+        files.set_terms(meta.terms)
+        parts.data.compacts = meta.terms.read_write
+
+    meta.on_settings = follow
+    follow(meta.settings)
+
+
+async def start_background(
+    config: ClientConfig,
+    meta: MetaClient,
+    parts: DataParts,
+    files: FileSystem,
+    stack: contextlib.AsyncExitStack,
+    *,
+    read_only: bool,
+) -> None:
+    """Start to prefetch, to watch who owns the store, and to delete the objects that are no longer needed."""
+    await files.learn_root()
+    await stack.enter_async_context(warming(files, parts.data, wants_cache=bool(config.cache_bytes), learns=config.prefetch))
+    if not read_only:
+        stack.push_async_callback(cancel_all, [asyncio.create_task(watch_owner(meta, parts.store, config.url.volume))])
+    if not read_only and meta.terms.read_write:
+        stack.push_async_callback(_start_deletes(config, meta, parts.store).close)
+
+
+def _start_deletes(config: ClientConfig, meta: MetaClient, store: ObjectStore) -> DeleteWorker:
+    deletes = DeleteWorker(
+        meta,
+        store,
+        meta.settings.objects(config.url.volume),
+        meta.settings.block_bytes,
+        holder=lambda: Holder(meta.cluster, meta.settings.uuid),
+    )
+    meta.on_deletes_waiting = deletes.wake
+    deletes.start()
+    return deletes
+
+
+_LOCAL_ADVICE: Final = (
+    "Clients use a file:// store directly, and its files are private. Run as the user who owns it, or keep the volume in S3"
+)
+_S3_ADVICE: Final = (
+    "Check that AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, or your profile, are those of the volume's store. "
+    "Keys that only allow reading need a read-only client"
+)
+
+
+class ForeignObjects(ClientError):
+    """According to the store, another cluster owns the volume's objects, so this mount must not write."""
+
+
+async def open_store(meta: MetaClient, prefix: str, writer: Holder | None) -> VolumeStore:
+    """With presigned URLs, the server checks the ownership record, and the mount that it can reach the store."""
+    urls = UrlSource(meta, time.monotonic)
+    if not urls.is_used:
+        return await asyncio.to_thread(_open_with_keys, meta.settings, urls, prefix, writer)
+    with store_errors("the volume's object store does not work"):
+        store = await asyncio.to_thread(VolumeStore, meta.settings, urls)
+        await asyncio.to_thread(store.probe, await urls.for_probe(writing=writer is not None))
+    return store
+
+
+def _open_with_keys(settings: VolumeSettings, urls: UrlSource, prefix: str, writer: Holder | None) -> VolumeStore:
+    """Open the store and check that it works. Without a `writer` it is only read: the access keys may allow no more."""
+    with store_errors("the volume's object store does not work"):
+        try:
+            store = VolumeStore(settings, urls)
+            store.probe(ownership.record_key(prefix) if writer is None else "")
+        except NoCredentials:
+            raise  # it has its own advice
+        except ObjectDenied as error:
+            advice = _LOCAL_ADVICE if is_local(settings.mirror_store or settings.store_url) else _S3_ADVICE
+            raise ObjectDenied(f"{str(error).rstrip('.')}. {advice}") from error
+        if writer is not None and not settings.mirror_store:  # the store of a mirror's source may be away
+            try:
+                ownership.require(store, prefix, writer)
+            except NotOwner as error:
+                raise ForeignObjects(str(error)) from error
+    return store
+
+
+async def _data_path(
+    config: ClientConfig,
+    meta: MetaClient,
+    store: VolumeStore,
+    stack: contextlib.AsyncExitStack,
+    room: QuotaReservation,
+    codec: Codec,
+    place: str,
+    worker: Worker | None,
+) -> StoreDataPath:
+    try:
+        settings = DataSettings(
+            volume=meta.settings.objects(config.url.volume).prefix,
+            origins=meta.settings.origins,
+            uuid=meta.settings.uuid,
+            block_bytes=meta.settings.block_bytes,
+            inline_bytes=meta.settings.inline_bytes,
+            buffer_bytes=config.buffer_bytes,
+            codec=codec,
+        )
+    except ValueError as error:
+        raise ClientError(f"the volume cannot be mounted with these settings: {error}", exit_code=2) from error
+    cache = None
+    if config.has_cache(meta.settings):
+        cache = open_cache(config.cache_dir, config.cache_bytes, meta)
+        stack.callback(cache.close)
+    group = await _join_group(config, meta, store, settings, cache, stack, place, worker)
+    write_log = None if worker is None else worker.journal.writes.file
+    data = StoreDataPath(
+        store,
+        MetaSliceService(meta, room),
+        settings,
+        cache=cache,
+        urls=store.urls,
+        log=write_log,
+        group=group,
+        now_ns=meta.time.now_ns,
+    )
+    if isinstance(meta, LeasingClient):
+        meta.router.journal.use(Packer(data.pack_uploader, meta.slice_ids, LoopClock(), settings))
+    return data
+
+
+async def _join_group(
+    config: ClientConfig,
+    meta: MetaClient,
+    store: VolumeStore,
+    settings: DataSettings,
+    cache: BlockCache | None,
+    stack: contextlib.AsyncExitStack,
+    place: str,
+    worker: Worker | None,
+) -> CacheGroup | None:
+    if config.group is None:
+        return None
+    from keelfs.client.group.cache_group import CacheGroup  # here: most mounts need none of its imports
+    from keelfs.client.group.settings import seed_of
+
+    seed = seed_of(config.cache_dir, place)
+    group = CacheGroup(config.group, seed, meta, store, settings, cache, store.urls)
+    stack.push_async_callback(group.close)
+    group.peers.connect_ahead()
+    if worker is not None and worker.is_proven:
+        group.start_behind()
+    else:
+        await group.start()
+    return group
+
+
+def open_cache(directory: Path, limit_bytes: int, meta: MetaClient) -> BlockCache:
+    """Raises ClientError."""
+    identity = cache_identity(meta.settings, meta.volume_id)
+    try:
+        return BlockCache(directory, identity, limit_bytes)
+    except OSError as error:
+        raise ClientError(f"cannot use the cache directory {directory}: {error.strerror}") from error
+
+
+def cache_identity(settings: VolumeSettings, volume_id: int) -> str:
+    """A cache key unique to this volume. Its number alone is not: a new cluster, perhaps on the same store, reuses numbers."""
+    return f"{settings.store_url}#{settings.uuid or volume_id}"

@@ -1,0 +1,216 @@
+"""An inode's attributes in the client: kept in the wire layout and decoded only when needed.
+
+`raw` has the layout of protos/attr_layout.py. The client passes most attributes on to the kernel, which takes the first 88
+bytes unchanged, and needs a field or two of them itself. So functions read and replace single fields. Values are immutable.
+"""
+
+from __future__ import annotations
+
+import errno
+import stat
+import struct
+from collections.abc import Callable
+from operator import attrgetter
+from typing import Final, NamedTuple
+
+from keelfs.base.errors import FsError
+from keelfs.protos.attr_layout import ATTR, ATTR_BYTES, ATTRIBUTES_SHIFT, NO_XATTRS, TRASHED
+
+NS: Final = 1_000_000_000
+
+_U64: Final = struct.Struct("<Q")
+_U32: Final = struct.Struct("<I")
+_I64: Final = struct.Struct("<q")
+_TIMES: Final = struct.Struct("<qqqIII")
+# Offsets: see protos/attr_layout.py.
+_identity: Final = struct.Struct("<Q96xQ").unpack_from  # ino, version
+_SIZE: Final = 8
+_BLOCKS: Final = 16
+_ATIME_S: Final = 24
+_ATIME_NSEC: Final = 48
+_CTIME_S: Final = 40
+_MTIME_S: Final = 32
+_MTIME_NSEC: Final = 52
+_CTIME_NSEC: Final = 56
+_MODE: Final = 60
+_NLINK: Final = 64
+_FLAGS: Final = 120
+
+
+class AttrFields(NamedTuple):
+    """The layout's fields, in its order; see protos/attr_layout.py for units."""
+
+    ino: int
+    size: int
+    blocks: int
+    atime_s: int
+    mtime_s: int
+    ctime_s: int
+    atime_nsec: int
+    mtime_nsec: int
+    ctime_nsec: int
+    mode: int
+    nlink: int
+    uid: int
+    gid: int
+    rdev: int
+    blksize: int
+    fuse_flags: int
+    btime_ns: int
+    parent: int
+    version: int
+    data_version: int
+    flags: int
+    inode_flags: int
+
+
+class Attr:
+    """Attributes of one inode at one moment."""
+
+    __slots__ = ("_fields", "ino", "raw", "version")
+
+    ino: int
+    version: int
+
+    def __init__(self, raw: bytes) -> None:
+        if len(raw) < ATTR_BYTES:
+            raise ValueError(f"attributes are {len(raw)} bytes long, not {ATTR_BYTES}")
+        self.raw = raw
+        self.ino, self.version = _identity(raw)
+        self._fields: AttrFields | None = None
+
+    @property
+    def fields(self) -> AttrFields:
+        """All fields, decoded once."""
+        if self._fields is None:
+            self._fields = tuple.__new__(AttrFields, ATTR.unpack_from(self.raw))
+        return self._fields
+
+    def __eq__(self, other: object) -> bool:
+        return isinstance(other, Attr) and self.raw == other.raw
+
+    def __hash__(self) -> int:
+        return hash(self.raw)
+
+    def __repr__(self) -> str:
+        f = self.fields
+        return f"Attr(ino={f.ino} mode={f.mode:o} size={f.size} nlink={f.nlink} version={f.version})"
+
+
+def parse(raw: bytes) -> Attr:
+    """Attributes as received. Raises FsError: EIO if they are malformed."""
+    if len(raw) < ATTR_BYTES:
+        raise FsError(errno.EIO, f"the metadata service sent {len(raw)} bytes of attributes")
+    return Attr(raw)
+
+
+def _field(layout: struct.Struct, at: int) -> Callable[[Attr], int]:
+    """A function that reads one field of encoded attributes."""
+    unpack = layout.unpack_from
+
+    def read(attr: Attr) -> int:
+        value: int = unpack(attr.raw, at)[0]
+        return value
+
+    return read
+
+
+version_of: Final[Callable[[Attr], int]] = attrgetter("version")
+data_version_of: Final = _field(_U64, 112)
+size_of: Final = _field(_U64, _SIZE)
+parent_of: Final = _field(_U64, 96)
+nlink_of: Final = _field(_U32, _NLINK)
+mode_of: Final = _field(_U32, _MODE)
+inode_flags_of: Final = _field(_U32, 124)
+_blocks_of: Final = _field(_U64, _BLOCKS)
+_flags_of: Final = _field(_U32, _FLAGS)
+
+
+def type_of(attr: Attr) -> int:
+    """The file type as in a listing: st_mode >> 12."""
+    return attr.raw[_MODE + 1] >> 4
+
+
+def lacks_xattrs(attr: Attr) -> bool:
+    """Whether the inode is known to have no extended attributes."""
+    return bool(_flags_of(attr) & NO_XATTRS)
+
+
+def data_bytes_of(attr: Attr) -> int:
+    """Bytes allocated for the contents, in whole units: st_blocks without the extended attributes."""
+    fields = attr.fields
+    return 512 * fields.blocks - 4096 * (fields.flags >> ATTRIBUTES_SHIFT)
+
+
+def times_of(attr: Attr) -> tuple[int, int, int]:
+    """atime, mtime, ctime in nanoseconds."""
+    atime, mtime, ctime, atime_nsec, mtime_nsec, ctime_nsec = _TIMES.unpack_from(attr.raw, _ATIME_S)
+    return atime * NS + atime_nsec, mtime * NS + mtime_nsec, ctime * NS + ctime_nsec
+
+
+def is_named(attr: Attr) -> bool:
+    """Whether the inode has a name, if only in the trash."""
+    return bool(nlink_of(attr) or inode_flags_of(attr) & TRASHED)
+
+
+def without_names(attr: Attr) -> Attr:
+    """The attributes of a directory after it was removed."""
+    raw = bytearray(attr.raw)
+    _U32.pack_into(raw, _NLINK, 0)
+    _U32.pack_into(raw, _FLAGS, _flags_of(attr) | NO_XATTRS)
+    return Attr(bytes(raw))
+
+
+def with_atime(attr: Attr, atime_ns: int) -> Attr:
+    """The attributes after a read that was not reported to the metadata service yet."""
+    raw = bytearray(attr.raw)
+    _put_time(raw, _ATIME_S, _ATIME_NSEC, atime_ns)
+    return Attr(bytes(raw))
+
+
+def with_later_atime(attr: Attr, other: Attr) -> Attr:
+    """The attributes with the later access time of the two, unless they were changed since the other ones."""
+    if attr.raw == other.raw:
+        return attr
+    (atime_ns, _, ctime_ns), (own_ns, _, changed_ns) = times_of(other), times_of(attr)
+    return with_atime(attr, atime_ns) if atime_ns > own_ns and changed_ns <= ctime_ns else attr
+
+
+def with_ctime(attr: Attr, ctime_ns: int) -> Attr:
+    """The attributes after a change that was not reported to the metadata service yet."""
+    raw = bytearray(attr.raw)
+    _put_time(raw, _CTIME_S, _CTIME_NSEC, ctime_ns)
+    return Attr(bytes(raw))
+
+
+def _put_time(raw: bytearray, seconds_at: int, nanoseconds_at: int, time_ns: int) -> None:
+    seconds, nanoseconds = divmod(time_ns, NS)
+    _I64.pack_into(raw, seconds_at, seconds)
+    _U32.pack_into(raw, nanoseconds_at, nanoseconds)
+
+
+def without_privilege(mode: int) -> int:
+    """The mode after a write by an unprivileged user."""
+    mode &= ~stat.S_ISUID
+    return mode & ~stat.S_ISGID if mode & stat.S_IXGRP else mode
+
+
+def with_local_writes(attr: Attr, size: int, mtime_ns: int, changed_ns: int, kill_priv: bool, written: int) -> Attr:
+    """The attributes of a file with uncommitted writes of this mount, the last one at `changed_ns`.
+
+    st_blocks is an estimate, too high by at most the `written` bytes: programs assume that a file with a size but no blocks
+    is one hole.
+    """
+    raw = bytearray(attr.raw)
+    committed = size_of(attr)
+    blocks = _blocks_of(attr)
+    if size > committed:
+        _U64.pack_into(raw, _SIZE, size)
+        blocks += (min(size - committed, written) + 511) >> 9
+    _U64.pack_into(raw, _BLOCKS, max(blocks, 8))
+    _put_time(raw, _MTIME_S, _MTIME_NSEC, mtime_ns)
+    if changed_ns > times_of(attr)[2]:
+        _put_time(raw, _CTIME_S, _CTIME_NSEC, changed_ns)
+    if kill_priv:
+        _U32.pack_into(raw, _MODE, without_privilege(mode_of(attr)))
+    return Attr(bytes(raw))

@@ -1,0 +1,172 @@
+"""The mount's cached directories, with one limit for all.
+
+`limit` counts directory entries, about 320 bytes each, plus `_DIRECTORY_WEIGHT` for every directory. Above the limit,
+directories that were not used since the last check are dropped first. The names of a directory with more than `huge` entries
+are not cached (Directory.shed). Each of its readers has a window instead: a separate Directory object that holds a page or
+two, registered here so that it receives changes.
+
+Some names are remembered after they have left the cache, only to show paths to people (`places`).
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Container, Iterator
+from typing import Final
+
+from keelfs.client.cache.directory import Directory
+from keelfs.client.operations import DirItem
+
+Place = tuple[int, int, bytes, bool]  # inode, parent, name, whether it is a directory
+
+LIMIT: Final = 200_000
+HUGE: Final = 150_000
+_DIRECTORY_WEIGHT: Final = 8
+_CHECK_EVERY: Final = 8192
+_FORMER_MAX: Final = 10_000
+_DIRECTORY: Final = 4  # S_IFDIR >> 12
+
+
+def _place(parent: int, item: DirItem) -> Place:
+    return item.ino, parent, item.name, item.type == _DIRECTORY
+
+
+class DirCache:
+    __slots__ = ("_added", "_dirs", "_kept", "_limit", "_removed", "_windows", "get", "huge")
+
+    def __init__(self, limit: int = LIMIT, huge: int = HUGE) -> None:
+        self._limit = limit
+        self.huge = huge
+        self._added = 0
+        self._dirs: dict[int, Directory] = {}
+        self._windows: dict[int, list[Directory]] = {}
+        self._removed: deque[Place] = deque(maxlen=_FORMER_MAX)
+        self._kept: deque[Place] = deque(maxlen=_FORMER_MAX)
+        self.get = self._dirs.get
+
+    def at(self, ino: int) -> Directory:
+        """The cached directory, created if missing."""
+        found = self._dirs.get(ino)
+        if found is None:
+            found = self._dirs[ino] = Directory(ino)
+            self.grown(found, _DIRECTORY_WEIGHT)
+        return found
+
+    def made(self, ino: int) -> None:
+        """This mount created the directory, so it is empty."""
+        self.at(ino).made()
+
+    def drop(self, ino: int) -> None:
+        """The directory was removed."""
+        found = self._dirs.pop(ino, None)
+        if found is not None:
+            found.forget()
+
+    def forget(self, ino: int) -> None:
+        """Any entry of the directory may be outdated."""
+        for found in filter(None, (self._dirs.get(ino), *self._windows.get(ino, ()))):
+            found.forget()
+
+    def window(self, ino: int, base: int) -> Directory:
+        """Create a separate listing for one reader. It begins after the cookie `base`."""
+        made = Directory(ino, base=base)
+        self._windows.setdefault(ino, []).append(made)
+        return made
+
+    def close_window(self, window: Directory) -> None:
+        rest = [one for one in self._windows.pop(window.ino, []) if one is not window]
+        if rest:
+            self._windows[window.ino] = rest
+
+    # changes
+
+    def set(self, parent: int, item: DirItem) -> None:
+        """This mount created `item` or moved it here."""
+        found = self.at(parent)
+        found.changed(item.name)
+        found.set(item)
+        self.grown(found, 1)
+        if self._windows:
+            for window in self._windows.get(parent, ()):
+                if item.cookie:
+                    window.changed(item.name)
+                    window.set(item)
+                else:
+                    window.doubt_name(item.name)
+
+    def remove(self, parent: int, name: bytes) -> DirItem | None:
+        """This mount removed the name. Returns the cached entry, if any."""
+        if self._windows:
+            for window in self._windows.get(parent, ()):
+                window.changed(name)
+                window.remove(name)
+        found = self.at(parent)
+        found.changed(name)
+        item = found.remove(name)
+        if item is not None:
+            self._removed.append(_place(parent, item))
+        return item
+
+    def doubt(self, parent: int, name: bytes) -> None:
+        """The cached entry for this name may be outdated."""
+        found = self._dirs.get(parent)
+        if found is not None:
+            if (item := found.names.get(name)) is not None:
+                self._removed.append(_place(parent, item))
+            found.doubt_name(name)
+        for window in self._windows.get(parent, ()):
+            window.doubt_name(name)
+
+    def names(self) -> list[tuple[int, list[bytes]]]:
+        """All cached names, by directory."""
+        return [(found.ino, list(found.names)) for found in self._dirs.values() if found.names]
+
+    def places(self) -> Iterator[Place]:
+        """Former names, and then the cached ones. The cache may change during the iteration."""
+        yield from (*self._kept, *self._removed)
+        for found in list(self._dirs.values()):
+            yield from (_place(found.ino, item) for item in list(found.names.values()))
+
+    def clear(self, open_files: Container[int] = ()) -> None:
+        """`places` keeps the names of directories and open files: programs go on using them without a lookup."""
+        for found in self._dirs.values():
+            used = [item for item in found.names.values() if item.type == _DIRECTORY or item.ino in open_files]
+            self._kept.extend([_place(found.ino, item) for item in used])
+            found.forget()
+        for windows in self._windows.values():
+            for window in windows:
+                window.forget()
+        self._dirs.clear()
+
+    # room
+
+    def grown(self, directory: Directory, entries: int) -> None:
+        """`directory` grew by about `entries`. Windows limit their own size."""
+        if self._dirs.get(directory.ino) is not directory:
+            return
+        if len(directory.names) > self.huge:
+            directory.shed()
+        self._added += entries
+        if self._added >= _CHECK_EVERY:
+            self._added = 0
+            self._make_room()
+
+    def weight(self) -> int:
+        return sum(len(one.names) for one in self._dirs.values()) + _DIRECTORY_WEIGHT * len(self._dirs)
+
+    def _make_room(self) -> None:
+        weight = self.weight()
+        if weight <= self._limit:
+            return
+        aim = self._limit - self._limit // 4
+        for one in [*self._dirs.values()] * 2:  # the second round drops directories that were in use as well
+            if weight <= aim:
+                return
+            if one.asking or one.filling or self._dirs.get(one.ino) is not one:
+                continue
+            if one.used:
+                one.used = False
+                self._dirs[one.ino] = self._dirs.pop(one.ino)  # to the end of the queue
+                continue
+            weight -= len(one.names) + _DIRECTORY_WEIGHT
+            del self._dirs[one.ino]

@@ -1,0 +1,262 @@
+"""A cached directory: its names, and a listing in cookie order.
+
+The two are separate:
+ - `names`, for lookups. `complete`: a name that is not there does not exist, unless it is in `doubt`.
+ - the listing, for readdir: all entries with base < cookie <= cursor, in `_items`, ordered by `_cookies`. cursor == END means
+   that the listing has reached the end of the directory; entries that this mount adds are then part of it.
+   Removed entries leave a hole (None) until there are more holes than entries, so that a removal costs only a bisection.
+
+A name changed by another client is in `doubt` until it is looked up again, and the listing is torn. `unplaced` counts names
+whose cookie is not known. A listing is not `exact` if it is torn, or complete without a place for every name: a new reader
+then reads it again.
+
+Requests about the directory that are under way are counted (`ask`, `answered`). Names that change in the meantime are marked,
+so that an older answer cannot restore or remove them.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_left, bisect_right
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING, Final
+
+from keelfs.client.cache.name_filter import NameFilter
+from keelfs.client.cache.staleness import Overtakes
+
+if TYPE_CHECKING:
+    import asyncio
+
+    from keelfs.base.errors import FsError
+    from keelfs.client.operations import DirItem
+
+END: Final = 1 << 64
+_ABSENT_MAX: Final = 1024
+_DOUBT_MAX: Final = 4096
+_HOLES_MIN: Final = 64
+
+
+@dataclass(slots=True, eq=False)
+class Directory:
+    """`base`: the listing begins after this cookie."""
+
+    ino: int
+    base: int = 0
+    cursor: int = field(init=False)
+    names: dict[bytes, DirItem] = field(default_factory=dict)
+    complete: bool = False
+    absent: set[bytes] = field(default_factory=set)  # names known not to exist, while the directory is not complete
+    doubt: set[bytes] = field(default_factory=set)
+    filter: NameFilter | None = None  # huge directories: instead of `complete`
+    huge: bool = False
+    unplaced: int = 0
+    era: int = 0  # a page requested in another era is not part of this listing
+    marks: Overtakes[bytes] = field(default_factory=Overtakes)
+    asking: int = 0
+    page: asyncio.Task[FsError | None] | None = None  # the page that is being read
+    filling: bool = False
+    used: bool = True
+    misses: int = 0
+    missed_at_s: float = 0.0
+    _cookies: list[int] = field(default_factory=list)
+    _items: list[DirItem | None] = field(default_factory=list)
+    _holes: int = 0
+    _torn: bool = False  # another client changed names since the listing began
+    _unsettled: set[bytes] = field(default_factory=set)  # names in doubt that the current listing will settle
+
+    def __post_init__(self) -> None:
+        self.cursor = self.base
+
+    # names
+
+    def set(self, item: DirItem) -> None:
+        """Set the entry for a name. A cookie of 0 means unknown."""
+        name = item.name
+        old = self.names.get(name)
+        if old is not None:
+            if item.cookie == 0 and old.ino == item.ino:
+                item = item._replace(cookie=old.cookie)
+            self._unplace(old, item.cookie)
+        else:
+            if self.doubt or self.absent:
+                self.doubt.discard(name)
+                self.absent.discard(name)
+            if self.filter is not None:
+                self.filter.add(name)
+        self.names[name] = item
+        self._place(item)
+
+    def remove(self, name: bytes) -> DirItem | None:
+        """The name does not exist (any more). Returns the cached entry, if any."""
+        item = self.names.pop(name, None)
+        if item is not None:
+            self._unplace(item, 0)
+        elif self.doubt:
+            self.doubt.discard(name)
+        if not self.complete:
+            self._add_absent(name)
+        return item
+
+    def doubt_name(self, name: bytes) -> None:
+        """Another client may have created, replaced or removed the name."""
+        item = self.names.pop(name, None)
+        if item is not None:
+            self._unplace(item, 0)
+        self.absent.discard(name)
+        self._unsettled.discard(name)
+        if self.filter is not None:
+            self.filter.add(name)
+        if self.complete or self.asking or self.cursor > self.base:
+            self.doubt.add(name)
+            self._torn = True
+        if self.asking:
+            self.marks.mark(name)
+        if len(self.doubt) > _DOUBT_MAX:
+            self.forget()
+
+    def is_absent(self, name: bytes) -> bool:
+        """Whether a name that is not in `names` is known not to exist."""
+        if self.complete:
+            return name not in self.doubt
+        if name in self.absent:
+            return True
+        return self.filter is not None and name not in self.filter
+
+    def _add_absent(self, name: bytes) -> None:
+        if len(self.absent) >= _ABSENT_MAX:
+            self.absent = set()
+        self.absent.add(name)
+
+    # requests under way
+
+    def ask(self) -> int:
+        """A request about this directory is being sent. Returns the tick to pass to `marks.hit`."""
+        self.asking += 1
+        return self.marks.tick
+
+    def answered(self) -> None:
+        self.asking -= 1
+        if not self.asking:
+            self.marks.quiet()
+
+    def changed(self, name: bytes) -> None:
+        """This mount changed the name: answers to earlier requests may be outdated."""
+        if self.asking:
+            self.marks.mark(name)
+
+    # the listing
+
+    @property
+    def exact(self) -> bool:
+        """Whether the listing has every entry in the range that it covers."""
+        return not self._torn and (self.cursor != END or not self.unplaced)
+
+    def covers(self, cookie: int) -> bool:
+        """Whether the listing continues after `cookie`, or ends there."""
+        return self.base <= cookie < self.cursor
+
+    def after(self, cookie: int, limit: int) -> list[DirItem]:
+        """At most `limit` known entries after `cookie`."""
+        start = bisect_right(self._cookies, cookie)
+        end = len(self._cookies) if self.cursor == END else bisect_right(self._cookies, self.cursor, start)
+        if not self._holes:
+            return self._items[start : min(end, start + limit)]  # type: ignore[return-value]  # no holes, no None
+        items = self._items
+        found: list[DirItem] = []
+        for at in range(start, end):
+            item = items[at]
+            if item is not None:
+                found.append(item)
+                if len(found) == limit:
+                    break
+        return found
+
+    def relist(self) -> None:
+        """Restart the listing; `names` stays."""
+        self._cookies = []
+        self._items = []
+        self._holes = 0
+        self.base = self.cursor = 0
+        self.era += 1
+        self._torn = False
+        self._unsettled = set(self.doubt)
+
+    def left(self, cookie: int) -> int:
+        """The approximate number of known entries after `cookie`."""
+        return len(self._cookies) - bisect_right(self._cookies, cookie)
+
+    def page_done(self, last_cookie: int, eof: bool) -> None:
+        """All entries of a page were added with `set`, in order; `last_cookie` is that of the last one."""
+        if not eof:
+            self.cursor = max(self.cursor, last_cookie)
+            return
+        self.cursor = END
+        if self.base == 0:
+            self.complete = True
+            self.absent = set()
+            self.filter = None
+            self.doubt -= self._unsettled
+            self._unsettled = set()
+
+    def made(self) -> None:
+        """The directory is new and empty."""
+        self.complete = True
+        self.cursor = END
+
+    def forget(self) -> None:
+        """Clear everything; requests under way count as overtaken."""
+        self.names = {}
+        self.absent = set()
+        self.doubt = set()
+        self.complete = False
+        self.filter = None
+        self.unplaced = 0
+        self.relist()
+        self.marks.mark_all()
+
+    def shed(self) -> None:
+        """There are too many names to cache: keep only a filter that tells which names do not exist."""
+        if self.complete:
+            self.filter = NameFilter(self.names)
+            for name in self.doubt:
+                self.filter.add(name)
+        kept, self.huge = self.filter, True
+        self.forget()
+        self.filter = kept
+
+    def _place(self, item: DirItem) -> None:
+        cookie = item.cookie
+        cookies = self._cookies
+        if not cookie:
+            self.unplaced += 1
+        elif not cookies or cookie > cookies[-1]:
+            cookies.append(cookie)
+            self._items.append(item)
+        else:
+            at = bisect_left(cookies, cookie)
+            if cookies[at] == cookie:
+                self._holes -= self._items[at] is None
+                self._items[at] = item
+            else:
+                cookies.insert(at, cookie)
+                self._items.insert(at, item)
+
+    def _unplace(self, item: DirItem, new_cookie: int) -> None:
+        """Remove an entry from the listing, unless the new entry has the same cookie and will replace it."""
+        cookie = item.cookie
+        if not cookie:
+            self.unplaced -= 1
+            return
+        if cookie == new_cookie:
+            return
+        at = bisect_left(self._cookies, cookie)
+        if at < len(self._cookies) and self._cookies[at] == cookie and self._items[at] is not None:
+            self._items[at] = None
+            self._holes += 1
+            if self._holes > _HOLES_MIN and self._holes * 2 > len(self._items):
+                self._compact()
+
+    def _compact(self) -> None:
+        kept = [item for item in self._items if item is not None]
+        self._items = list(kept)
+        self._cookies = [item.cookie for item in kept]
+        self._holes = 0

@@ -1,0 +1,318 @@
+"""The caches of a mount, and how they are updated: by answers, by the mount's own changes, and by notifications.
+
+The parts of the file system share one object (namespace.py, attributes.py, file_io.py, listings.py). It keeps the caches
+consistent with each other and invalidates those of the kernel. It sends no requests itself.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from typing import TYPE_CHECKING, Final
+
+from keelfs.base import eager
+from keelfs.base.log import get_logger
+from keelfs.client.cache.attr import Attr, data_version_of, is_named, parse, version_of
+from keelfs.client.cache.attr_cache import LIMIT as ATTRS_MAX
+from keelfs.client.cache.attr_cache import AttrCache
+from keelfs.client.cache.dir_cache import HUGE, DirCache
+from keelfs.client.cache.dir_cache import LIMIT as ENTRIES_MAX
+from keelfs.client.cache.recent import Recent
+from keelfs.client.cache.xattr_cache import AbsentXattrs
+from keelfs.client.files.open_cache import HOLD_AFTER_S, LateHolds, OpenCache
+from keelfs.client.files.open_files import Handles
+from keelfs.client.files.quota_reservation import QuotaReservation
+from keelfs.client.files.second_look import SecondLooks
+
+if TYPE_CHECKING:
+    from collections.abc import Awaitable, Callable, Sequence
+
+    from keelfs.client.data.data_api import DataPath
+    from keelfs.client.files.open_files import OpenFile
+    from keelfs.client.operations import KernelCache
+    from keelfs.client.session.meta_api import MetaApi
+    from keelfs.objects.slices import ChunkMap
+    from keelfs.protos import meta_pb2 as pb
+
+_SOON_S: Final = 2.0
+_AWAY_S: Final = 5.0
+_PIECE: Final = 500
+_PAGES_MAX: Final = 100_000
+_TARGETS_MAX: Final = 20_000
+_LISTINGS_MAX: Final = 20_000
+
+_log = get_logger(__name__)
+
+
+class MetadataCache:
+    def __init__(
+        self,
+        meta: MetaApi,
+        data: DataPath,
+        room: QuotaReservation | None = None,
+        *,
+        attrs_max: int = ATTRS_MAX,
+        entries_max: int = ENTRIES_MAX,
+        huge: int = HUGE,
+        kernel_ttl_s: float = 0.0,
+        clock: Callable[[], float] = time.monotonic,
+        hold_after_s: float = HOLD_AFTER_S,
+    ) -> None:
+        """`kernel_ttl_s`: how long the kernel caches names and attributes that are not invalidated."""
+        self.meta = meta
+        meta.on_notification = self.notified
+        meta.in_effect = self.in_effect
+        meta.holds_follow = self.holds_follow
+        self.data = data
+        self.root = meta.root
+        self.kernel: KernelCache | None = None
+        self.always_asks = False  # lookup, getattr, getxattr and opendir use no cached answer
+        self.on_lock_granted: Callable[[int], None] | None = None
+        self.attrs = AttrCache(attrs_max)
+        self.root_attr: Attr | None = None  # last known, used while the service is unreachable
+        self.dirs = DirCache(entries_max, huge)
+        self.files: dict[int, OpenFile] = {}
+        self.handles = Handles()
+        self.opens = OpenCache(clock)
+        self.late_holds = LateHolds(hold_after_s)
+        self.targets: Recent[int, bytes] = Recent(_TARGETS_MAX)
+        self.xattrs = AbsentXattrs()
+        self.again = SecondLooks(meta.release)
+        #: inode -> data_version of the pages that the kernel may hold; writes of this mount keep it current
+        self.pages: Recent[int, int] = Recent(_PAGES_MAX)
+        #: directory -> when the kernel began to cache its listing (`--dir-cache`)
+        self.kept_listings: Recent[int, float] = Recent(_LISTINGS_MAX)
+        self._kernel_ttl_s = kernel_ttl_s
+        self._names_expire_s = 0.0  # by the loop's clock, for kernels that cannot drop all names at once
+        self._expires_soon = kernel_ttl_s <= _SOON_S
+        self._reset_s = -_SOON_S  # when notifications were last missed, by the loop's clock
+        self._doubted: list[tuple[list[int], list[tuple[int, list[bytes]]]]] = []  # what the kernel cached before a reset
+        self._tasks: set[asyncio.Task[object]] = set()
+        data.on_commit = self.committed
+        self.room = room or QuotaReservation(meta)
+        self.room.run_in_background = self.run_in_background
+        self.room.attr_of = self.attrs.get
+
+    # answers
+
+    def learn(self, raw: bytes, tick: int) -> Attr:
+        """Cache attributes from the answer to a request sent at `tick`. Returns the newest known ones."""
+        attr = parse(raw)
+        ino = attr.ino
+        newest = self.attrs.put(ino, attr, tick)
+        if ino == self.root:
+            self.root_attr = newest
+        if self.files:
+            file = self.files.get(ino)
+            if file is not None:
+                file.refresh(newest)
+                file.pages_dropped = False
+                if file.stale and self.attrs.fresh(ino, tick):
+                    file.stale = False
+        return newest
+
+    def learn_map(self, attr: Attr, first: ChunkMap, tick: int) -> None:
+        """Cache the map of a file's first chunk, from the answer to a request sent at `tick`."""
+        if is_named(attr) and self.attrs.fresh(attr.ino, tick) and not self.meta.is_leased(attr.ino):
+            self.learn(attr.raw, tick)
+            self.opens.put(attr.ino, data_version_of(attr), first)
+
+    def local(self, attr: Attr) -> Attr:
+        """The attributes, updated with local writes that are not committed yet."""
+        file = self.files.get(attr.ino)
+        return attr if file is None else file.local(attr)
+
+    def committed(self, attr: Attr, moved: bool = False) -> None:
+        """A commit of this mount returned these attributes; `moved`: see DataPath.on_commit. Call this as soon as the answer
+        arrives: later changes in the same log entry have the same version and must be learnt afterwards."""
+        ino = attr.ino
+        file = self.files.get(ino)
+        if file is not None:
+            file.version = max(file.version, version_of(attr))
+            # The change that made the file stale may be newer than the commit.
+            if file.stale:
+                self.attrs.drop(ino)  # what was learnt before this commit is out of date in any case
+            else:
+                self.attrs.put(ino, attr, self.attrs.tick)
+            if not file.dirty:
+                file.killing = False
+                self.room.clean(ino)
+        if moved:
+            self.misplaced(ino)
+        else:
+            self._wrote(ino, attr)
+
+    def misplaced(self, ino: int) -> None:
+        """The kernel has cached appended data at a wrong offset, or the data of a write that is refused."""
+        self.pages.drop(ino)
+        if self.kernel is not None:
+            self.kernel.invalidate_inode(ino, data=True)
+
+    def resized(self, attr: Attr) -> None:
+        """This mount changed the size or a range. The kernel has already dropped the pages concerned."""
+        self._wrote(attr.ino, attr)
+
+    def _wrote(self, ino: int, attr: Attr) -> None:
+        if self.pages.get(ino) is not None:
+            self.pages.put(ino, data_version_of(attr))
+
+    def unlinked(self, raw: bytes, tick: int) -> int:
+        """Update the caches for an inode that has lost a name. Returns its number."""
+        attr = parse(raw)
+        ino = attr.ino
+        self.opens.drop(ino)
+        file = self.files.get(ino)
+        if is_named(attr) or file is not None:
+            self.learn(raw, tick)
+        else:
+            self.attrs.forget(attr)
+            self.xattrs.drop(ino)
+            self.pages.drop(ino)
+        if file is not None:
+            file.gone = not is_named(attr)
+        return ino
+
+    # notifications
+
+    def notified(self, notification: pb.Notification) -> None:
+        what = notification.WhichOneof("what")
+        if what == "inval_inode":
+            self._changed(notification.inval_inode.ino, notification.inval_inode.data)
+        elif what == "lock_granted" and self.on_lock_granted is not None:
+            self.on_lock_granted(notification.lock_granted.seq)
+        elif what == "limits_changed":
+            self.room.limits_changed(notification.limits_changed.limited)
+        elif what == "room_wanted":
+            self.room.wanted(notification.room_wanted.pool)
+        elif what == "inval_directory":
+            self._leased_elsewhere(notification.inval_directory.ino)
+        elif what == "inval_entry":
+            entry = notification.inval_entry
+            parent, name = entry.parent, entry.name
+            self.dirs.doubt(parent, name)
+            self.attrs.drop(parent)
+            self.kept_listings.drop(parent)
+            if self.kernel is not None:
+                self.kernel.invalidate_entry(parent, name)
+
+    def in_effect(self, notifications: Sequence[pb.Notification]) -> Awaitable[None] | None:
+        """What to wait for until no program sees the state before these invalidations, which have been `notified`. None:
+        nothing. The caches here are current already, the kernel's need a moment."""
+        if self.kernel is None:
+            return None
+        inodes = {one.inval_inode.ino or one.inval_entry.parent for one in notifications}
+        cleared = self.kernel.cleared([ino for ino in inodes if ino])
+        left_s = self._names_expire_s - asyncio.get_running_loop().time()
+        return _after(left_s, cleared) if left_s > 0 else cleared
+
+    def holds_follow(self, notifications: Sequence[pb.Notification]) -> bool:
+        """Whether these invalidations concern an open file that the service does not hold yet."""
+        late = self.late_holds.files
+        return bool(late) and any(self.files.get(one.inval_inode.ino) in late for one in notifications)
+
+    def _leased_elsewhere(self, ino: int) -> None:
+        """Another mount will change the directory without further notice. The kernel may have cached any name as missing."""
+        self.dirs.forget(ino)
+        self.kept_listings.drop(ino)
+        if self.kernel is not None and not self.kernel.look_up_again():
+            self._names_expire_s = asyncio.get_running_loop().time() + self._kernel_ttl_s
+
+    def _changed(self, ino: int, data: bool) -> None:
+        self.attrs.drop(ino)
+        self.xattrs.drop(ino)
+        self.opens.drop(ino)
+        file = self.files.get(ino)
+        if file is not None:
+            file.stale = True
+        if data:
+            self.pages.drop(ino)
+        if self.kernel is not None:
+            self.kernel.invalidate_inode(ino, data=data)
+
+    def forget_all(self) -> None:
+        """Notifications may have been missed: clear the caches, except `pages`: the next open compares the versions."""
+        self._reset_s = asyncio.get_running_loop().time()
+        if self.kernel is not None and not self._expires_soon:
+            self._doubted.append((self.attrs.inodes(), self.dirs.names()))
+        if self.kernel is not None:
+            self.kernel.look_up_again()  # what it has cached could outlast the lease
+        self.attrs.clear()
+        self.dirs.clear(self.files)
+        self.xattrs.clear()
+        self.opens.clear()
+        self.kept_listings.clear()
+        for file in self.files.values():
+            file.stale = True
+            if self.kernel is not None:
+                # A second drop would wait behind a pending read, and then disturb its repetition (FileIo._read).
+                self.kernel.invalidate_inode(file.ino, data=not file.pages_dropped)
+                file.pages_dropped = True
+
+    def kernel_is_behind(self) -> bool:
+        """Whether the kernel may still have an outdated name in its cache."""
+        if self.kernel is None:
+            return False
+        return self.kernel.settled() is not None or asyncio.get_running_loop().time() - self._reset_s < _SOON_S
+
+    def reconnected(self) -> None:
+        """The service answers again: invalidate what the kernel cached before the reset, one by one for kernels that cannot
+        look up all names again. Their negative entries stay until they expire."""
+        doubted, self._doubted = self._doubted, []
+        if self.kernel is not None:
+            # The root was answered from memory. A program reaches its working directory without a lookup.
+            for ino in {self.root, *self.attrs.former.keys()}:
+                self.kernel.invalidate_inode(ino, data=False)
+        if self.kernel is not None and doubted:
+            self.run_in_background(self._expire(self.kernel, doubted), "invalidating the kernel's cache")
+
+    async def _expire(self, kernel: KernelCache, doubted: list[tuple[list[int], list[tuple[int, list[bytes]]]]]) -> None:
+        """Invalidate in pieces: there may be many entries, and other work must not wait for all of them."""
+        for inodes, directories in doubted:
+            for at in range(0, len(inodes), _PIECE):
+                for ino in inodes[at : at + _PIECE]:
+                    kernel.invalidate_inode(ino, data=False)
+                await asyncio.sleep(0)
+            for parent, names in directories:
+                for at in range(0, len(names), _PIECE):
+                    for name in names[at : at + _PIECE]:
+                        kernel.invalidate_entry(parent, name)
+                    settled = kernel.settled()
+                    if settled is not None:
+                        await settled
+
+    # background work
+
+    def run_in_background(self, work: Awaitable[object], what: str) -> asyncio.Task[object]:
+        """Run `work` in the background; a failure is logged."""
+        return self._keep(asyncio.get_running_loop().create_task(self._logged(work, what)))
+
+    def start_now(self, work: Awaitable[None], what: str) -> asyncio.Task[object] | None:
+        """The same, but `work` runs here until it has to wait. None: it has ended."""
+        started = eager.start(self._logged(work, what))
+        return self._keep(started) if isinstance(started, asyncio.Task) else None
+
+    def _keep(self, task: asyncio.Task[object]) -> asyncio.Task[object]:
+        self._tasks.add(task)
+        task.add_done_callback(self._tasks.discard)
+        return task
+
+    async def _logged(self, work: Awaitable[object], what: str) -> object:
+        try:
+            return await work
+        except Exception as error:
+            _log.warning("a background task failed", what=what, why=str(error) or type(error).__name__)
+            return None
+
+    async def settled(self) -> None:
+        """Wait for all background work. While the metadata service is unreachable, wait only if there is dirty data."""
+        while self._tasks:
+            done, left = await asyncio.wait(set(self._tasks), timeout=_AWAY_S)
+            if not done and not self.meta.connected and not any(file.dirty for file in self.files.values()):
+                for task in left:
+                    task.cancel()
+                await asyncio.wait(left)
+                return
+
+
+async def _after(seconds: float, then: Awaitable[None] | None) -> None:
+    await asyncio.gather(asyncio.sleep(seconds), *filter(None, [then]))

@@ -1,0 +1,165 @@
+"""Plans a compaction: decides which extents of a chunk are worth copying into one slice. Pure arithmetic, no I/O.
+
+If a chunk has many small extents, readers need an object for each. And as long as any part of an overwritten slice is in use,
+all of its objects are kept. Copying extents into one new slice solves both. A large extent of a slice that is mostly in use
+stays where it is, because copying it would gain nothing. So do holes and zeros. A compaction that was carried out is not
+planned again.
+
+The rest of a pack that other chunks hold is not waste, and copying an extent out of it frees nothing. Such packs are left to
+keelfs/admin/volume/pack_survey.py, which sees all their owners.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import struct
+from collections import Counter
+from collections.abc import Container, Iterable, Sequence
+from itertools import groupby, pairwise
+from typing import Final, NamedTuple
+
+from keelfs.objects.slices import ZEROS, Extent
+
+#: Number of extents that one CompactChunk may replace or skip.
+EXTENTS_MAX: Final = 4096
+#: With more extents or slices, a chunk may have no room for another commit (docs/internals/objects.md).
+_CROWDED_EXTENTS: Final = 6000
+_CROWDED_SLICES: Final = 1000
+#: `relief` leaves longer extents where they are. A chunk has too few of them to be crowded.
+_SMALL_BYTES: Final = 128 << 10
+_RECORD: Final = struct.Struct(">IIQII")
+_INLINE: Final = 1 << 31
+#: Inline extents cost readers little: this many count as one extent.
+_INLINE_PER_EXTENT: Final = 16
+
+
+class Worth(NamedTuple):
+    """When copying is worthwhile. Either it removes at least `fewer` extents and slices and copies at most `bytes_for_each` for
+    each; or it frees at least `freed_bytes`, and at least the fraction `freed_part` of the bytes copied."""
+
+    fewer: int
+    bytes_for_each: int
+    freed_bytes: int
+    freed_part: float
+
+
+#: Thresholds for compaction on request, and for a mount's background compaction.
+ASKED: Final = Worth(1, 1 << 26, 1, 0.0)
+BY_ITSELF: Final = Worth(128, 32 << 10, 4 << 20, 0.5)
+
+
+class Range(NamedTuple):
+    """`length` bytes at `pos` of a chunk."""
+
+    pos: int
+    length: int
+
+
+class Plan(NamedTuple):
+    """Copy `ranges` into a new slice. `seen`: all extents from the first range to the end of the last. `ended_slices`: slices
+    with objects that are no longer needed afterwards. `freed_bytes`: the bytes in them that were already unused."""
+
+    ranges: list[Range]
+    seen: list[Extent]
+    ended_slices: int
+    freed_bytes: int
+    fills: bool = False  # the ranges may have holes and zeros, and the copy counts as a write
+
+    @property
+    def size(self) -> int:
+        return sum(one.length for one in self.ranges)
+
+
+def plan(
+    extents: Sequence[Extent], block_bytes: int, worth: Worth, extents_max: int = EXTENTS_MAX, shared: Container[int] = ()
+) -> Plan | None:
+    """Plan the first part of a chunk, of at most `extents_max` extents, that is worth copying. None: there is none.
+    `shared`: slices that other chunks hold too."""
+    worth = worth._replace(fewer=min(worth.fewer, max(extents_max // 4, 1)))
+    live: Counter[int] = Counter()
+    for one in extents:
+        live[one.slice] += one.length
+    packs = {one.slice for one in extents if one.slice in shared and one.size <= block_bytes}
+    stay = packs | {one.slice for one in extents if _stays(one, live, block_bytes)}
+    for start in range(0, len(extents), extents_max):
+        found = _part(extents[start : start + extents_max], live, stay, packs, block_bytes, worth)
+        if found is not None:
+            return found
+    return None
+
+
+def relief(extents: Sequence[Extent], extents_max: int) -> Plan | None:
+    """Plan room in a crowded chunk, whatever it costs: copy the small extents of its most crowded part. If that leaves too many
+    extents, the shortest holes between them are filled with zeros. None: the chunk is not crowded, or nothing can be done."""
+    is_long = len(extents) > _CROWDED_EXTENTS
+    if not is_long and len({one.slice for one in extents}) <= _CROWDED_SLICES:
+        return None
+    while extents and extents[-1].slice == ZEROS:  # they may lie beyond the end of the file
+        extents = extents[:-1]
+    parts = [extents[start : start + extents_max] for start in range(0, len(extents), extents_max)]
+    part = max(parts, key=lambda some: len({one if is_long else one.slice for one in some if _is_small(one)}), default=())
+    ranges = _ranges([one for one in part if _is_small(one) and (is_long or one.slice != ZEROS)], 0)
+    if is_long and len(ranges) > len(part) // 2:
+        holes = sorted(two.pos - one.pos - one.length for one, two in pairwise(part) if _is_small(one) and _is_small(two))
+        longest = holes[min(len(part) // 2, len(holes) - 1)] if holes else 0
+        ranges = [one for is_small, some in groupby(part, _is_small) if is_small for one in _ranges(some, longest)]
+    if not ranges:
+        return None
+    return Plan(ranges, [one for one in part if ranges[0].pos <= one.pos < sum(ranges[-1])], 0, 0, fills=True)
+
+
+def _is_small(one: Extent) -> bool:
+    return one.length < _SMALL_BYTES
+
+
+def _ranges(extents: Iterable[Extent], hole_bytes: int) -> list[Range]:
+    """The ranges that the extents cover, joined across holes of at most `hole_bytes`."""
+    ranges: list[Range] = []
+    for one in extents:
+        if ranges and one.pos - sum(ranges[-1]) <= hole_bytes:
+            ranges[-1] = Range(ranges[-1].pos, one.pos + one.length - ranges[-1].pos)
+        else:
+            ranges.append(Range(one.pos, one.length))
+    return ranges
+
+
+def is_mostly_used(live_bytes: int, size: int) -> bool:
+    """Whether so much of a slice is in use that copying it is not worth the space."""
+    return 4 * live_bytes >= 3 * size
+
+
+def _stays(one: Extent, live: Counter[int], block_bytes: int) -> bool:
+    return one.slice == ZEROS or (one.length >= block_bytes and is_mostly_used(live[one.slice], one.size))
+
+
+def _part(
+    part: Sequence[Extent], live: Counter[int], stay: set[int], packs: set[int], block_bytes: int, worth: Worth
+) -> Plan | None:
+    """`stay`: slices of which an extent stays, so that copying the rest frees nothing. All extents in one of the shared
+    `packs` count as one."""
+    moved = [one for one in part if not _stays(one, live, block_bytes)]
+    if not moved:
+        return None
+    ranges = _ranges(moved, 0)
+    here: Counter[int] = Counter()
+    for one in moved:
+        here[one.slice] += one.length
+    stored = [one for one in moved if not one.inline]
+    ended = {one.slice: one for one in stored if one.slice not in stay and here[one.slice] == live[one.slice]}
+    reads = len({one.slice if one.slice in packs else one for one in stored})
+    before = reads + len(ended) + (len(moved) - len(stored)) // _INLINE_PER_EXTENT
+    fewer = before - len(ranges) - 1
+    freed = sum(one.size - live[one.slice] for one in ended.values())
+    copied = sum(one.length for one in ranges)
+    is_simpler = fewer >= worth.fewer and copied <= fewer * worth.bytes_for_each
+    if not is_simpler and (freed < worth.freed_bytes or freed < worth.freed_part * copied):
+        return None
+    first, end = ranges[0].pos, sum(ranges[-1])
+    return Plan(ranges, [one for one in part if first <= one.pos < end], len(ended), freed)
+
+
+def digest(seen: Sequence[Extent]) -> bytes:
+    """The digest of these extents, as defined in protos/meta.proto."""
+    pack = _RECORD.pack
+    records = [pack(one.pos, one.length, one.slice, one.off, one.size | _INLINE if one.inline else one.size) for one in seen]
+    return hashlib.sha256(b"".join(records)).digest()

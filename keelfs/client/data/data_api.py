@@ -1,0 +1,120 @@
+"""The interface of the data path (keelfs/client/data/), as the file system uses it. It allows tests without an object store.
+
+There is one FileData per open inode, whatever the number of its handles. It lives until `close`. All calls are made on the
+event loop. The file system makes sure that `truncate` runs alone: it calls no write, flush or truncate of the same file in the
+meantime. Reads, writes and flushes may otherwise overlap.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Protocol
+
+if TYPE_CHECKING:
+    from collections.abc import Awaitable, Callable, Iterator, Sequence
+
+    from keelfs.client.cache.attr import Attr
+    from keelfs.client.data.draft import Piece
+    from keelfs.client.operations import Buffer
+    from keelfs.objects.slices import ChunkMap
+
+
+class FileData(Protocol):
+    mtime_ns: int
+    """The time that the next commit gives the file: that of the last write, unless a program's utimens has set it since. Not 0,
+    which leaves it to the metadata service."""
+
+    @property
+    def size(self) -> int:
+        """The file's size as this mount sees it, including unflushed writes."""
+
+    @property
+    def version(self) -> int:
+        """The data_version of the committed data that reads return."""
+
+    @property
+    def first_map(self) -> ChunkMap | None:
+        """The map of chunk 0 at `version`, if it is known."""
+
+    @property
+    def dirty(self) -> bool:
+        """Whether written data is not committed yet, or an error of a background upload is not reported yet."""
+
+    @property
+    def dirty_bytes(self) -> int:
+        """Number of bytes written but not committed."""
+
+    @property
+    def is_inline(self) -> bool:
+        """Whether the dirty data is small enough to be stored inline, so that a flush takes one request."""
+
+    @property
+    def has_uploads(self) -> bool:
+        """Whether written data has ever gone to the store as objects of this file, and not with a commit."""
+
+    @property
+    def written_ns(self) -> int:
+        """Time of this mount's last write; 0 = never."""
+
+    @property
+    def append_at(self) -> int:
+        """The offset at which to write an append. The commit decides its real offset: after data appended by others."""
+
+    def mixes(self, offset: int, length: int, append: bool) -> bool:
+        """Whether to flush before this write, so that appended and other data are not mixed."""
+
+    def write(self, offset: int, data: memoryview, kill_priv: bool, *, append: bool = False) -> Awaitable[None] | None:
+        """Write `data`, which is copied before this returns. Returns an awaitable if the writer must wait for room."""
+
+    def growth(self, offset: int, length: int) -> int | None:
+        """Number of bytes in a range without stored or dirty data. None: not known, call `locate` first."""
+
+    async def locate(self, offset: int, length: int) -> None:
+        """Find out which parts of a range hold data, in a sparse file."""
+
+    def read(self, offset: int, size: int) -> Sequence[Buffer] | Awaitable[Sequence[Buffer]]:
+        """Read `size` bytes, fewer only at the end of the file. Own writes are visible at once. Damaged data raises EIO."""
+
+    def flush(self) -> Awaitable[Attr | None]:
+        """Upload and commit all data that is dirty now. Returns the attributes of the last commit. Raises FsError; an error of
+        a background upload is reported by one flush."""
+
+    def truncate(self, size: int) -> Awaitable[None]:
+        """Drop buffered and cached data beyond `size`, wait for uploads and commits under way, and set `self.size`. The
+        metadata service is not informed: the file system sends the SetAttr."""
+
+    def refresh(self, attr: Attr) -> None:
+        """Apply newer attributes. Drops the chunk maps if data_version is not that of this file's own last commit."""
+
+    def prime(self, first: ChunkMap) -> None:
+        """Set the map of chunk 0, which Open returned together with the attributes of the last `refresh` (or of `file`)."""
+
+    def seek(self, offset: int, whence: int) -> int | Awaitable[int]:
+        """SEEK_DATA and SEEK_HOLE, exact: allocated but unwritten space is a hole, as on ext4. Raises FsError(ENXIO)."""
+
+    def relieve(self, offset: int) -> Awaitable[bool]:
+        """After EFBIG: compact the chunk at `offset`, if it has too many extents. Returns whether to try again."""
+
+    def unsaved(self) -> Iterator[Piece]:
+        """The dirty data, oldest first. Reading it takes no request to the metadata service."""
+
+    def forsake(self) -> None:
+        """The session under which the dirty data was written has ended. Never commit this data, not even in a running flush,
+        because others may have used the file since. It stays readable until `close`; every flush fails."""
+
+    def close(self) -> Awaitable[None] | None:
+        """Close the file, and discard data that is still dirty. None: there is nothing to wait for."""
+
+
+class DataPath(Protocol):
+    #: Called on the event loop after each commit, before the callers that wait for it continue. Arguments: the new attributes,
+    #: and whether appended data was stored at another offset than this mount had assumed.
+    on_commit: Callable[[Attr, bool], None] | None
+
+    def file(self, attr: Attr) -> FileData:
+        """The contents of the regular file with these attributes."""
+
+    async def store(self) -> int:
+        """Flush all dirty data. Returns how many files failed."""
+
+    async def close(self) -> int:
+        """Flush every file and stop. Returns the number of files whose data is lost."""

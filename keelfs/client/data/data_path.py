@@ -1,0 +1,276 @@
+"""The data path of one mount: connects the store, the caches, the threads and the files, and flushes dirty data.
+
+Every second, files with data older than `flush_after_s` are flushed in the background; when the buffer is full, those with the
+most data first. If that fails, the data stays dirty, and the next flush by a program reports the error. Files that were written
+in many small extents are compacted in the background (background_compaction.py).
+"""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from concurrent.futures import ThreadPoolExecutor
+from typing import TYPE_CHECKING, Final, Protocol
+
+from keelfs.base.clock import LoopClock
+from keelfs.base.errors import FsError
+from keelfs.base.log import get_logger
+from keelfs.client.data.background_compaction import BackgroundCompaction
+from keelfs.client.data.block_source import BlockSource
+from keelfs.client.data.compactor import Compactor
+from keelfs.client.data.file_data import FileHooks, StoredFile
+from keelfs.client.data.memory import BlockMemory, WriteBudget
+from keelfs.client.data.uploader import Uploader
+from keelfs.objects.block import checksums_are_fast
+from keelfs.objects.durations import Waits
+
+if TYPE_CHECKING:
+    from collections.abc import Awaitable, Callable, Sequence
+    from concurrent.futures import Executor
+
+    from keelfs.base.clock import Clock, Timer
+    from keelfs.client.cache.attr import Attr
+    from keelfs.client.data.block_cache import BlockCache
+    from keelfs.client.data.memory import BlockRef
+    from keelfs.client.data.settings import DataSettings
+    from keelfs.client.data.url_source import UrlSource
+    from keelfs.client.data.writer import WriteLog
+    from keelfs.client.group.cache_group import CacheGroup
+    from keelfs.client.session.slice_service import MetaSliceService
+    from keelfs.objects.object_store import ObjectStore
+    from keelfs.objects.slices import NewSlice
+
+_TICK_S: Final = 1.0
+_RETRY_S: Final = 30.0
+_PACK_THREADS: Final = 8
+
+_log = get_logger(__name__)
+
+
+class ReadObserver(Protocol):
+    """Learns from readers (warmup/learning.py)."""
+
+    def waits(self, file: StoredFile, offset: int, ref: BlockRef) -> None:
+        """A read at `offset` has to wait for a block."""
+
+    def closed(self, ino: int) -> None: ...
+
+
+class StoreDataPath:
+    """data_api.DataPath on an object store. The caller closes the store and the cache, after `close`."""
+
+    def __init__(
+        self,
+        store: ObjectStore,
+        service: MetaSliceService,
+        settings: DataSettings,
+        *,
+        cache: BlockCache | None = None,
+        clock: Clock | None = None,
+        now_ns: Callable[[], int] = time.time_ns,
+        threads: Executor | None = None,
+        urls: UrlSource | None = None,
+        log: Callable[[int], WriteLog] | None = None,
+        group: CacheGroup | None = None,
+    ) -> None:
+        """`threads` replaces all thread pools. `urls`: those that `store` uses. `log`: makes one for an inode."""
+        if not checksums_are_fast():
+            _log.warning("checksums are computed in Python: reading and writing will be very slow")
+        self.on_commit: Callable[[Attr, bool], None] | None = None
+        self.observer: ReadObserver | None = None
+        self.group = group
+        self._settings = settings
+        self.codec = settings.codec
+        self._service = service
+        self._clock = clock or LoopClock()
+        self._now_ns = now_ns
+        self._cache = cache
+        self._urls = urls
+        self._budget = WriteBudget(settings.dirty_bytes_max)
+        self._memory = BlockMemory(settings.cached_bytes_max)
+        self._upload_threads = threads or ThreadPoolExecutor(settings.upload_threads, thread_name_prefix="upload")
+        self._read_threads = threads or ThreadPoolExecutor(settings.read_threads, thread_name_prefix="fetch")
+        self.fetches, self.uploads = Waits(), Waits()  # without those of compaction
+        self._source = BlockSource(
+            store, settings, self._memory, cache, self._read_threads, self._clock, urls, self.fetches, group
+        )
+        self._uploader = Uploader(store, settings, cache, self._upload_threads, self._clock, urls, self.uploads, group)
+        self._pack_threads = threads or ThreadPoolExecutor(_PACK_THREADS, thread_name_prefix="pack")
+        #: For the packs of small files. Other mounts may wait for them, so they must not queue behind large files.
+        self.pack_uploader = Uploader(store, settings, cache, self._pack_threads, self._clock, urls, self.uploads, group)
+        self._store = store
+        self._compaction_threads = threads or ThreadPoolExecutor(1, thread_name_prefix="compact")
+        self._compaction_source: BlockSource | None = None
+        self.compacts = True  # in the background
+        self._compaction = BackgroundCompaction(self.compactor, self._clock, lambda: self._budget.over, self._compacted)
+        self._hooks = FileHooks(self._dirtied, self._pressed, self._committed, self._closed, self._waits, self._relieve, log)
+        self._files: dict[int, StoredFile] = {}
+        self._due_s: dict[StoredFile, float] = {}  # files that may be dirty -> when to flush them, oldest first
+        self._flushing: dict[StoredFile, asyncio.Task[None]] = {}
+        self._timer: Timer | None = None
+
+    def for_warming(self) -> tuple[MetaSliceService, BlockSource, BlockCache | None, DataSettings]:
+        """The parts that fill the caches (warmup/serving.py)."""
+        return self._service, self._source, self._cache, self._settings
+
+    def file(self, attr: Attr) -> StoredFile:
+        """The contents of a regular file; the same object for an inode until it is closed."""
+        known = self._files.get(attr.ino)
+        if known is not None:
+            known.refresh(attr)
+            return known
+        made = StoredFile(
+            attr, self._settings, self._service, self._source, self._uploader, self._budget, self._now_ns, self._hooks
+        )
+        self._files[made.ino] = made
+        return made
+
+    async def close(self) -> int:
+        """Flush every file and stop. Data that cannot be flushed is discarded, and an error is logged. Returns the number of
+        such files."""
+        if self._timer is not None:
+            self._timer.cancel()
+        await self._compaction.close()
+        files = list(self._files.values())
+        for file in files:
+            if file.dirty:
+                self._flush_behind(file)
+        await asyncio.gather(*self._flushing.values(), return_exceptions=True)
+        lost = sum(file.dirty for file in files)
+        for file in files:
+            if file.dirty:
+                _log.error("data was lost: it could not be stored before the mount ended", ino=file.ino)
+            closing = file.close()
+            if closing is not None:
+                await closing
+        await self._service.drained()
+        await self._uploader.settle()
+        await self._source.close()
+        if self._compaction_source is not None:
+            await self._compaction_source.close()
+        self._compaction_threads.shutdown(wait=False)
+        self._pack_threads.shutdown(wait=False)
+        self._upload_threads.shutdown(wait=False)
+        self._read_threads.shutdown(wait=False)
+        return lost
+
+    async def store(self) -> int:
+        """Flush all dirty data. Returns how many files failed. Their data stays dirty; a program's next flush reports it."""
+        flushing = (file.flush() for file in self._files.values() if file.dirty)
+        done = await asyncio.gather(*flushing, return_exceptions=True)
+        return sum(isinstance(one, BaseException) for one in done)
+
+    def unsaved(self) -> tuple[int, int]:
+        """Number of files with dirty data, and its size in bytes."""
+        dirty = [file.dirty_bytes for file in self._files.values() if file.dirty]
+        return len(dirty), sum(dirty)
+
+    def stats(self) -> dict[str, int]:
+        """Counters and gauges, for users and for metrics."""
+        cache, group = self._cache, self.group
+        return {
+            "dirty_bytes": self._budget.used,
+            "dirty_bytes_peak": self._budget.peak,
+            "uploaded_bytes": self._uploader.uploaded_bytes + self.pack_uploader.uploaded_bytes,
+            "upload_retries": self._uploader.retries,
+            "memory_bytes": self._memory.used,
+            "memory_hits": self._source.memory_hits,
+            "memory_misses": self._source.memory_misses,
+            "fetched_bytes": self._source.fetched_bytes + (group.fetched_bytes if group else 0),
+            "prefetched_blocks": self._source.prefetches,
+            "cache_bytes": cache.used if cache else 0,
+            "cache_hits": cache.hits if cache else 0,
+            "cache_misses": cache.misses if cache else 0,
+            "group_hits": group.hits if group else 0,
+            "group_misses": group.misses if group else 0,
+            "open_files": len(self._files),
+            "compacted_pieces": self._compaction.gain.pieces,
+            "compacted_bytes": self._compaction.gain.copied_bytes,
+        }
+
+    # callbacks from files
+
+    def _dirtied(self, file: StoredFile) -> None:
+        self._due_s.pop(file, None)
+        self._due_s[file] = self._clock.time() + self._settings.flush_after_s
+        if self._timer is None:
+            self._timer = self._clock.call_later(_TICK_S, self._tick)
+
+    def _pressed(self) -> None:
+        """The buffer is full and nothing is being uploaded: flush the oldest file."""
+        for file in self._due_s:
+            if file not in self._flushing:
+                self._flush_behind(file)
+                return
+
+    def _committed(self, attr: Attr, slices: Sequence[NewSlice], replaced_bytes: int, moved: bool) -> None:
+        if self.compacts:
+            self._compaction.written(attr.ino, slices, replaced_bytes)
+        if self.on_commit is not None:
+            self.on_commit(attr, moved)
+
+    def _closed(self, file: StoredFile) -> None:
+        if self._files.get(file.ino) is file:
+            del self._files[file.ino]
+        self._due_s.pop(file, None)
+        self._compaction.closed(file.ino)
+        if self.observer is not None:
+            self.observer.closed(file.ino)
+
+    def _waits(self, file: StoredFile, offset: int, ref: BlockRef) -> None:
+        if self.observer is not None:
+            self.observer.waits(file, offset, ref)
+
+    # compaction
+
+    def compactor(self, pace: Callable[[int], Awaitable[None]] | None = None) -> Compactor:
+        """Create a compactor. It has its own thread and memory, so that it does not disturb readers and writers."""
+        if self._compaction_source is None:
+            memory = BlockMemory(2 * self._settings.block_bytes)
+            self._compaction_source = BlockSource(
+                self._store, self._settings, memory, self._cache, self._compaction_threads, self._clock, self._urls
+            )
+        uploader = Uploader(self._store, self._settings, self._cache, self._compaction_threads, self._clock, self._urls)
+        return Compactor(self._service, self._compaction_source, uploader, self._settings, pace)
+
+    async def _relieve(self, ino: int, chunk: int) -> bool:
+        has_changed = await self.compactor().relieve(ino, chunk)
+        self._compacted(ino)
+        return has_changed
+
+    def _compacted(self, ino: int) -> None:
+        file = self._files.get(ino)
+        if file is not None:
+            file.forget_maps()
+
+    # background flushes
+
+    def _tick(self) -> None:
+        self._timer = None
+        now_s = self._clock.time()
+        for file, due_s in list(self._due_s.items()):
+            if not file.dirty:
+                del self._due_s[file]
+            elif due_s <= now_s and file not in self._flushing:
+                self._flush_behind(file)
+        if self._due_s:
+            self._timer = self._clock.call_later(_TICK_S, self._tick)
+
+    def _flush_behind(self, file: StoredFile) -> None:
+        task = asyncio.get_running_loop().create_task(self._try_flush(file))
+        self._flushing[file] = task
+
+    async def _try_flush(self, file: StoredFile) -> None:
+        wait_s = self._settings.flush_after_s
+        try:
+            await file.flush()
+        except FsError as error:
+            _log.warning("written data could not be stored yet; it stays in memory", ino=file.ino, error=str(error))
+            wait_s = _RETRY_S
+        finally:
+            del self._flushing[file]
+            if file in self._due_s:
+                # Move it to the end of the queue, so that every file gets its turn when the buffer is full.
+                del self._due_s[file]
+                if file.dirty:
+                    self._due_s[file] = self._clock.time() + wait_s

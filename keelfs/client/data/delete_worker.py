@@ -1,0 +1,166 @@
+"""Deletes the objects of unreferenced slices: claims slices from the queue, deletes their objects, and reports them as deleted.
+
+The metadata service owns the queue (ARCHITECTURE.md, Object data). A claim expires after a minute. A slice is reported only
+after the store has confirmed that all of its objects are gone. After any error it stays in the queue and is retried later. It
+is harmless if two clients delete the same slice, because numbers are never reused.
+
+There is one task, woken by DeletesWaiting and by a slow poll, and one thread for calls to the store.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import random
+from concurrent.futures import ThreadPoolExecutor
+from typing import TYPE_CHECKING, Final
+
+from keelfs.base.clock import LoopClock
+from keelfs.base.errors import FsError
+from keelfs.base.log import get_logger
+from keelfs.client.session.redial import Backoff
+from keelfs.objects import ownership
+from keelfs.objects.layout import object_keys
+from keelfs.objects.object_store import ObjectStoreError
+from keelfs.objects.slices import CHUNK_BYTES
+from keelfs.protos import meta_pb2 as pb
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Sequence
+
+    from keelfs.base.clock import Clock
+    from keelfs.client.session.meta_client import MetaClient
+    from keelfs.objects.layout import ObjectNames
+    from keelfs.objects.object_store import ObjectStore
+    from keelfs.objects.ownership import Holder
+
+POLL_S: Final = 30.0
+#: Slices per batch. A batch must be finished before its claim expires.
+CLAIM_SLICES: Final = 64
+RETRY_FIRST_S: Final = 1.0
+RETRY_LONGEST_S: Final = 60.0
+CLOSE_S: Final = 5.0
+
+_log = get_logger(__name__)
+
+
+class DeleteWorker:
+    """Call `start`, then `wake` whenever slices may be waiting (MetaClient.on_deletes_waiting), and finally `close`."""
+
+    def __init__(
+        self,
+        client: MetaClient,
+        store: ObjectStore,
+        objects: ObjectNames,
+        block_bytes: int,
+        *,
+        holder: Callable[[], Holder],
+        clock: Clock | None = None,
+        rng: random.Random | None = None,
+    ) -> None:
+        """`holder`: the current owner of the volume's objects, for which this worker deletes."""
+        self.deleted = 0  # slices reported gone
+        self._client = client
+        self._store = store
+        self._objects = objects
+        self._block_bytes = block_bytes
+        self._holder = holder
+        self._clock = clock or LoopClock()
+        self._backoff = Backoff(rng or random.Random(), RETRY_FIRST_S, RETRY_LONGEST_S, at_once=False)
+        self._woken = asyncio.Event()
+        self._thread = ThreadPoolExecutor(1, thread_name_prefix="keelfs-delete")
+        self._task: asyncio.Task[None] | None = None
+
+    def start(self) -> None:
+        self._task = asyncio.create_task(self._run(), name="delete worker")
+
+    def wake(self) -> None:
+        """Slices may be waiting. Never blocks."""
+        self._woken.set()
+
+    async def close(self) -> None:
+        """Stop. Deletions under way may or may not finish; the queue keeps what is left."""
+        if self._task is not None:
+            self._task.cancel()
+            await asyncio.wait([self._task], timeout=CLOSE_S)
+        self._thread.shutdown(wait=False, cancel_futures=True)
+
+    async def _run(self) -> None:
+        while True:
+            self._woken.clear()
+            try:
+                finished, failed = await self._work_off_batch()
+            except FsError as error:
+                _log.warning("cannot delete the objects of deleted files yet: the metadata service refused", why=str(error))
+                finished, failed = 0, 1
+            except Exception:
+                _log.exception("cannot delete the objects of deleted files yet")
+                finished, failed = 0, 1
+            if failed:
+                await self._clock.sleep(self._backoff.next())
+            else:
+                self._backoff.reset()
+                if not finished:
+                    await self._wait()
+
+    async def _wait(self) -> None:
+        """Wait until woken or until the next poll."""
+        timer = self._clock.call_later(POLL_S, self._woken.set)
+        try:
+            await self._woken.wait()
+        finally:
+            timer.cancel()
+
+    async def _work_off_batch(self) -> tuple[int, int]:
+        """Claim some slices and delete their objects. Returns how many are gone, and how many have to be retried."""
+        claimed = await self._client.read(pb.Request(claim_deletes=pb.ClaimDeletes(limit=CLAIM_SLICES)))
+        doomed = [(one.slice, one.size) for one in claimed.doomed if self._is_ours(one)]
+        refused = len(claimed.doomed) - len(doomed)
+        if not doomed:
+            return 0, refused
+        gone = await asyncio.get_running_loop().run_in_executor(
+            self._thread, delete_slices, self._store, self._objects, self._block_bytes, self._holder(), doomed
+        )
+        if gone:
+            await self._client.change(pb.Request(finish_deletes=pb.FinishDeletes(slices=gone)))
+            self.deleted += len(gone)
+        return len(gone), refused + len(doomed) - len(gone)
+
+    def _is_ours(self, doomed: pb.Doomed) -> bool:
+        """Whether the slice is valid and belongs to this volume. Nothing else may be deleted."""
+        if doomed.volume_id == self._client.volume_id and doomed.slice and doomed.size <= CHUNK_BYTES:
+            return True
+        _log.error("not deleting an invalid slice", slice=doomed.slice, size=doomed.size, volume_id=doomed.volume_id)
+        return False
+
+
+def delete_slices(
+    store: ObjectStore, objects: ObjectNames, block_bytes: int, holder: Holder, doomed: Sequence[tuple[int, int]]
+) -> list[int]:
+    """Delete the objects and return the slices whose objects are gone. Deletes all at once, which is a single call if the store
+    supports that. After a permanent error, deletes slice by slice, so that one bad object does not block the rest."""
+    try:
+        if keys := _own_keys(store, objects, block_bytes, holder, doomed):
+            store.delete(keys)
+    except ObjectStoreError as error:
+        _log.warning("objects could not be deleted", slices=len(doomed), store=store.url, why=str(error))
+        if error.transient or len(doomed) == 1:
+            return []
+        return [slice_id for one in doomed for slice_id in delete_slices(store, objects, block_bytes, holder, [one])]
+    return [slice_id for slice_id, _ in doomed]
+
+
+def _own_keys(
+    store: ObjectStore, objects: ObjectNames, block_bytes: int, holder: Holder, doomed: Sequence[tuple[int, int]]
+) -> list[str]:
+    """The slices' objects, except those that another volume owns or needs (ownership.py, sharing.py in objects/)."""
+    shared: dict[str, int] = {}
+    keys: list[str] = []
+    for slice_id, size in doomed:
+        origin, number = objects.place(slice_id)
+        if not origin.owned:
+            continue
+        if origin.prefix not in shared:
+            shared[origin.prefix] = ownership.deletable_above(store, origin.prefix, holder)
+        if number > shared[origin.prefix]:
+            keys += object_keys(origin.prefix, number, size, block_bytes)
+    return keys

@@ -1,0 +1,362 @@
+"""The dirty data of a file: written but not committed yet. Pure bookkeeping, without I/O or time.
+
+Data is collected in dirty extents. Each is contiguous within one chunk, and the commit makes it an extent of the chunk. Usually
+its data is a slice of its own, divided into blocks from the extent's start. Small extents that are sealed together share a
+slice (pack.py).
+
+There are two layers on top of the committed data:
+
+    open     disjoint extents that still accept data, sorted by position. The full blocks of an extent are *frozen*: they are
+             being uploaded and cannot change any more. The rest may be overwritten in place and appended to.
+    sealed   extents that accept no more data, oldest first. They are committed in this order.
+
+Invariants
+ D1  Open data is newer than sealed data wherever they overlap; among sealed extents the later one is newer.
+ D2  Open extents of a chunk are sorted and disjoint.
+ D3  A frozen block never changes: a write that overlaps one first seals its extent and then goes to a new one.
+ D4  An extent's first `use` bytes will be committed: its `length`, less the part truncated after it was frozen.
+ D5  The extents of a pack are sealed in one step and adjacent in the list of sealed extents. They leave it all together when
+     they are committed or discarded, or one by one through truncation. They are frozen, and so never inline.
+ D6  Appended extents cover `tail` to `end` without gaps, and nothing else is dirty there. Their position assumes a certain end
+     of the file; the commit gives them their real one. They are in no pack.
+
+Blocks to be uploaded are added to `ready`, with their carrier: the extent, or its pack. The writer takes them from there.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_left, bisect_right
+from dataclasses import dataclass, field
+from operator import attrgetter, itemgetter
+from typing import TYPE_CHECKING, Final
+
+from keelfs.client.data.pack import Pack, pack_groups
+from keelfs.objects.slices import CHUNK_BYTES, INLINE_REACH
+
+if TYPE_CHECKING:
+    import asyncio
+    from collections.abc import Iterable
+
+    from keelfs.base.errors import FsError
+
+_pos: Final = attrgetter("pos")
+_BEHIND_EXTENTS_MAX: Final = 64
+
+
+@dataclass(slots=True, eq=False, repr=False)
+class DirtyExtent:
+    """`use` bytes at `pos` of `chunk`, which are not committed yet."""
+
+    chunk: int
+    pos: int
+    block_bytes: int
+    appended: bool = False
+    use: int = 0
+    behind: bool = False  # inline whatever its size: the mount's journal stores it (keelfs/client/lease/packer.py)
+    blocks: list[bytearray | memoryview | None] = field(default_factory=list)  # None: uploaded; a view: of a pack's payload
+    length: int = 0
+    frozen: int = 0  # bytes from the start that cannot change any more
+    gone: bool = False  # committed or discarded: nothing is left to do
+    pack: Pack | None = None
+    off: int = 0  # of the first byte in the carrier's slice
+    slice: int = 0  # 0: no number yet
+    unsure: bool = False  # the outcome of a commit is unknown: the objects may be needed
+    uploads: list[asyncio.Task[None]] = field(default_factory=list)
+    failed: list[int] = field(default_factory=list)  # blocks whose upload failed permanently; the next flush retries them
+    error: FsError | None = None
+    digests: dict[int, bytes] = field(default_factory=dict)  # of the uploaded blocks
+
+    def put(self, at: int, data: memoryview) -> int:
+        """Write `data` at byte `at` <= length, which must not be frozen. Returns by how many bytes the extent grew."""
+        before = self.length
+        size = self.block_bytes
+        while data:
+            number, start = divmod(at, size)
+            if number == len(self.blocks):
+                self.blocks.append(bytearray())
+            block = self.blocks[number]
+            assert type(block) is bytearray
+            part = data[: size - start]
+            inside = min(len(block) - start, len(part))
+            if inside > 0:
+                with memoryview(block) as view:
+                    view[start : start + inside] = part[:inside]
+            if inside < len(part):
+                block += part[inside:]
+            at += len(part)
+            data = data[len(part) :]
+        self.length = max(at, before)
+        return self.length - before
+
+    def shrink(self, length: int) -> int:
+        """Drop the bytes from `length` on, which must not be frozen. Returns how many."""
+        before = self.length
+        keep = -(-length // self.block_bytes)
+        del self.blocks[keep:]
+        if keep:
+            last = self.blocks[-1]
+            if type(last) is bytearray:
+                del last[length - (keep - 1) * self.block_bytes :]
+        self.length = length
+        return before - length
+
+    def held(self, number: int) -> int:
+        """Bytes of a block that are in memory."""
+        block = self.blocks[number]
+        return 0 if block is None else len(block)
+
+    def uploaded(self, number: int) -> None:
+        self.blocks[number] = None
+
+    @property
+    def carrier(self) -> Carrier:
+        """The object that is uploaded for this extent and has the slice number: the extent itself or its pack."""
+        return self if self.pack is None else self.pack
+
+    @property
+    def size(self) -> int:
+        """Size of the slice, if the extent is its own carrier."""
+        return self.length
+
+    @property
+    def is_durable(self) -> bool:
+        """For a sealed extent: whether nothing is left to upload."""
+        return self.is_inline or not any(self.blocks)
+
+    def __repr__(self) -> str:
+        return f"DirtyExtent({self.chunk}:{self.pos}+{self.use} slice={self.slice} frozen={self.frozen})"
+
+    @property
+    def end(self) -> int:
+        return self.pos + self.use
+
+    @property
+    def is_inline(self) -> bool:
+        """For a sealed extent: whether the commit carries its data."""
+        return not self.frozen
+
+    def contents(self) -> bytes:
+        """For an inline extent: the bytes to commit."""
+        return b"".join(block for block in self.blocks if block is not None)[: self.use]
+
+
+Carrier = DirtyExtent | Pack
+
+
+class DirtyFile:
+    """See the module docstring. The caller checks sizes and positions."""
+
+    def __init__(self, block_bytes: int, inline_bytes: int) -> None:
+        self._block_bytes = block_bytes
+        self._inline_bytes = inline_bytes
+        self._open: dict[int, list[DirtyExtent]] = {}
+        self._sealed: dict[int, list[DirtyExtent]] = {}
+        self.ready: list[tuple[Carrier, int]] = []
+        self.end = 0  # offset in the file after the last dirty byte
+        self.tail: int | None = None  # offset of the first appended byte; None: nothing was appended
+
+    def __bool__(self) -> bool:
+        return bool(self._open or self._sealed)
+
+    @property
+    def is_inline(self) -> bool:
+        """Whether commits can carry all dirty data, with nothing to upload first."""
+        return all(extent.is_inline and self._may_be_inline(extent) for extent in self.all_extents())
+
+    def touches(self, chunk: int) -> bool:
+        return chunk in self._open or chunk in self._sealed
+
+    def next_chunk(self, chunk: int, otherwise: int) -> int:
+        """The first chunk from `chunk` on with dirty data, or `otherwise`."""
+        return min((one for layer in (self._open, self._sealed) for one in layer if one >= chunk), default=otherwise)
+
+    def write(self, chunk: int, pos: int, data: memoryview, *, append: bool = False) -> int:
+        """Write within a chunk. Returns by how many bytes memory use grew. The caller ensures D6."""
+        if append and self.tail is None:
+            self.tail = chunk * CHUNK_BYTES + pos
+        self.end = max(self.end, chunk * CHUNK_BYTES + pos + len(data))
+        grown = 0
+        while data:
+            extents = self._open.setdefault(chunk, [])
+            at = bisect_right(extents, pos, key=_pos)
+            room = (extents[at].pos if at < len(extents) else CHUNK_BYTES) - pos
+            extent = extents[at - 1] if at else None
+            if extent is None or pos > extent.end or (append and not extent.appended):
+                extent = DirtyExtent(chunk, pos, self._block_bytes, appended=append)
+                extents.insert(at, extent)
+            elif pos < extent.pos + extent.frozen:
+                self._seal(extent)  # D3
+                continue
+            part = data[:room]
+            grown += extent.put(pos - extent.pos, part)
+            extent.use = extent.length
+            if extent.length - extent.frozen >= self._block_bytes:
+                self._freeze(extent, extent.length // self._block_bytes * self._block_bytes)
+            pos += len(part)
+            data = data[len(part) :]
+        return grown
+
+    def seal_all(self) -> None:
+        """Seal all open extents, small ones last. They are disjoint (D2), so the order does not matter."""
+        for extents in list(self._open.values()):
+            small: list[DirtyExtent] = []
+            for extent in list(extents):
+                if extent.frozen or extent.appended or self._may_be_inline(extent):
+                    self._seal(extent)
+                else:
+                    small.append(extent)
+            for group in pack_groups(small, self._block_bytes):
+                self._seal_together(group)
+
+    def seal_behind(self, limit: int) -> None:
+        """Seal all data for a commit that carries it (`spills`), if it is all open, ends within `limit` bytes of the file, and
+        would need an object otherwise."""
+        extents = self._open.get(0, [])
+        if self._sealed or self.end > limit or len(extents) > _BEHIND_EXTENTS_MAX:
+            return
+        if any(extent.frozen for extent in extents) or all(map(self._may_be_inline, extents)):
+            return
+        for extent in extents:
+            extent.behind = True
+        self._sealed[0] = self._open.pop(0)
+
+    def sealed(self) -> list[DirtyExtent]:
+        """All sealed extents, in commit order within each chunk."""
+        return [extent for extents in self._sealed.values() for extent in extents]
+
+    def all_extents(self) -> list[DirtyExtent]:
+        return [extent for layer in (self._sealed, self._open) for extents in layer.values() for extent in extents]
+
+    def remove(self, extent: DirtyExtent) -> bool:
+        """Remove a sealed extent. False: it was already removed."""
+        extents = self._sealed.get(extent.chunk, [])
+        if extent not in extents:
+            return False
+        extents.remove(extent)
+        extent.gone = True
+        if not extents:
+            del self._sealed[extent.chunk]
+        if extent.appended:
+            after = extent.chunk * CHUNK_BYTES + extent.end
+            self.tail = after if after < self.end else None
+        if not self:
+            self.end = 0
+        return True
+
+    def put_in_objects(self, extents: Iterable[DirtyExtent]) -> None:
+        """Have sealed inline extents uploaded as objects instead."""
+        for extent in extents:
+            extent.behind = False
+            if extent.is_inline:
+                self._freeze(extent, extent.length)
+
+    def clear(self) -> None:
+        for extent in self.all_extents():
+            extent.gone = True
+        self._open.clear()
+        self._sealed.clear()
+        self.ready.clear()
+        self.end = 0
+        self.tail = None
+
+    def ranges(self, chunk: int, pos: int, length: int) -> list[tuple[int, int, DirtyExtent | None]]:
+        """Divide a range of a chunk into (pos, length, newest extent that holds it or None), in order and without gaps."""
+        end = pos + length
+        found: list[tuple[int, int, DirtyExtent | None]] = []
+        gaps = _overlay(self._open.get(chunk, ()), [(pos, end)], found)
+        for extent in reversed(self._sealed.get(chunk, ())):
+            if not gaps:
+                break
+            if extent.pos < end and extent.end > pos:
+                gaps = _overlay((extent,), gaps, found)
+        found.extend((start, stop - start, None) for start, stop in gaps)
+        found.sort(key=itemgetter(0))
+        return found
+
+    def cut(self, size: int) -> tuple[int, list[DirtyExtent]]:
+        """Drop all dirty data beyond `size` of the file. Returns the bytes of memory freed, and the extents that are now
+        empty."""
+        freed = 0
+        gone: list[DirtyExtent] = []
+        for layer in (self._open, self._sealed):
+            for chunk in list(layer):
+                keep = max(size - chunk * CHUNK_BYTES, 0)
+                for extent in [extent for extent in layer.get(chunk, ()) if extent.end > keep]:
+                    use = max(keep - extent.pos, 0)
+                    freed += self._cut_extent(extent, use, is_open=layer is self._open)
+                    if not use:
+                        gone.append(extent)
+        self.end = min(self.end, size) if self else 0
+        if self.tail is not None and size <= self.tail:
+            self.tail = None
+        return freed, gone
+
+    def _cut_extent(self, extent: DirtyExtent, use: int, *, is_open: bool) -> int:
+        freed = 0
+        if is_open:
+            if extent.length > max(use, extent.frozen):
+                freed = extent.shrink(max(use, extent.frozen))
+                extent.use = extent.length
+            if use < extent.frozen or not use:
+                self._seal(extent)
+        extent.use = use  # D4
+        if not use:
+            extent.gone = True
+            extents = self._sealed[extent.chunk]
+            extents.remove(extent)
+            if not extents:
+                del self._sealed[extent.chunk]
+        return freed
+
+    def _seal(self, extent: DirtyExtent) -> None:
+        extents = self._open[extent.chunk]
+        del extents[bisect_left(extents, extent.pos, key=_pos)]
+        if not extents:
+            del self._open[extent.chunk]
+        self._sealed.setdefault(extent.chunk, []).append(extent)
+        if extent.frozen or not self._may_be_inline(extent):
+            self._freeze(extent, extent.length)
+
+    def _seal_together(self, extents: list[DirtyExtent]) -> None:
+        if len(extents) == 1:
+            self._seal(extents[0])
+            return
+        pack = Pack(extents)
+        for extent in extents:
+            self._seal(extent)
+        self.ready.append((pack, 0))
+
+    def _may_be_inline(self, extent: DirtyExtent) -> bool:
+        return not extent.chunk and extent.length <= self._inline_bytes and extent.end <= INLINE_REACH * self._inline_bytes
+
+    def _freeze(self, extent: DirtyExtent, upto: int) -> None:
+        first = -(-extent.frozen // self._block_bytes)
+        extent.frozen = upto
+        self.ready.extend((extent, number) for number in range(first, -(-upto // self._block_bytes)))
+
+
+def _overlay(
+    extents: list[DirtyExtent] | tuple[DirtyExtent, ...],
+    gaps: list[tuple[int, int]],
+    found: list[tuple[int, int, DirtyExtent | None]],
+) -> list[tuple[int, int]]:
+    """Add to `found` the parts of the gaps that disjoint, sorted `extents` cover. Returns the remaining gaps."""
+    left: list[tuple[int, int]] = []
+    for pos, end in gaps:
+        at = max(bisect_right(extents, pos, key=_pos) - 1, 0)
+        while at < len(extents) and extents[at].pos < end:
+            extent = extents[at]
+            at += 1
+            if extent.end <= pos:
+                continue
+            if extent.pos > pos:
+                left.append((pos, extent.pos))
+                pos = extent.pos
+            take = min(extent.end, end)
+            found.append((pos, take - pos, extent))
+            pos = take
+            if pos == end:
+                break
+        if pos < end:
+            left.append((pos, end))
+    return left

@@ -1,0 +1,321 @@
+"""The contents of one file, implementing data_api.FileData: a writer, a reader and the chunk maps, with a common size.
+
+The size is the end of the committed data (`_committed`, from the newest attributes) or of the dirty data, whichever is larger.
+Attributes with an older data_version are ignored. After `truncate` the size stays as it was cut until the file system, which
+informs the metadata service, calls `refresh`, whether that succeeded or not.
+
+Appended data starts at the end of the committed data, which other mounts may move. It gets its position with the commit. So it
+is flushed before it is read: otherwise a reader could get it twice, and miss what another mount has appended before it.
+"""
+
+from __future__ import annotations
+
+import errno
+import os
+from collections.abc import Awaitable
+from functools import cached_property, partial
+from typing import TYPE_CHECKING, NamedTuple
+
+from keelfs.base.errors import FsError
+from keelfs.client.cache.attr import Attr, data_bytes_of
+from keelfs.client.data.chunk_maps import ChunkMaps
+from keelfs.client.data.draft import Piece
+from keelfs.client.data.reader import Reader
+from keelfs.client.data.writer import Writer, WriterHooks
+from keelfs.objects.layout import chunk_ranges, extent_ranges
+from keelfs.objects.slices import CHUNK_BYTES, ZEROS, ChunkMap
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterator, Sequence
+
+    from keelfs.client.data.block_source import BlockSource
+    from keelfs.client.data.memory import BlockRef, WriteBudget
+    from keelfs.client.data.settings import DataSettings
+    from keelfs.client.data.uploader import Uploader
+    from keelfs.client.data.writer import WriteLog
+    from keelfs.client.operations import Buffer
+    from keelfs.client.session.slice_service import MetaSliceService
+    from keelfs.objects.slices import NewSlice
+
+FILE_SIZE_MAX = 2**57
+_CHUNKS_MAX = FILE_SIZE_MAX // CHUNK_BYTES
+
+
+class FileHooks(NamedTuple):
+    """Callbacks from a file to the data path. `committed` gets the new attributes, the committed slices, the number of bytes
+    that they replaced, and whether appended data was moved to another offset than this mount had assumed.
+    `waits`: see Reader. `relieve`: see Compactor."""
+
+    dirtied: Callable[[StoredFile], None]
+    pressed: Callable[[], None]
+    committed: Callable[[Attr, Sequence[NewSlice], int, bool], None]
+    closed: Callable[[StoredFile], None]
+    waits: Callable[[StoredFile, int, BlockRef], None]
+    relieve: Callable[[int, int], Awaitable[bool]]
+    log: Callable[[int], WriteLog] | None = None
+
+
+class StoredFile:
+    """FileData on an object store and the metadata service."""
+
+    def __init__(
+        self,
+        attr: Attr,
+        settings: DataSettings,
+        service: MetaSliceService,
+        source: BlockSource,
+        uploader: Uploader,
+        budget: WriteBudget,
+        now_ns: Callable[[], int],
+        hooks: FileHooks,
+    ) -> None:
+        fields = attr.fields
+        self.ino = fields.ino
+        self.parent = fields.parent  # when it was opened; 0 if it has several names
+        self._committed = fields.size
+        self._allocated = data_bytes_of(attr)
+        self._sparse = self._allocated < fields.size  # there may be holes before the end
+        self._hooks = hooks
+        self._primable = True
+        self._resizing = False  # truncated here, but the metadata service was not informed yet
+        self._maps = ChunkMaps(self.ino, fields.data_version, service, self._newer)
+        told = WriterHooks(lambda: hooks.dirtied(self), hooks.pressed, self._committed_now, self.relieve)
+        log = None if hooks.log is None else hooks.log(self.ino)
+        self._writer = Writer(self.ino, settings, service, uploader, budget, now_ns, told, log)
+        self._settings = settings
+        self._source = source
+
+    @cached_property
+    def _reader(self) -> Reader:
+        waits = partial(self._hooks.waits, self)
+        return Reader(self.ino, self._settings, self._source, self._maps, self._writer.dirty, self._sizes, waits)
+
+    @property
+    def size(self) -> int:
+        dirty = self._writer.dirty
+        if dirty.tail is None:
+            return max(self._committed, dirty.end)
+        return self._committed + dirty.end - dirty.tail
+
+    @property
+    def version(self) -> int:
+        return self._maps.version
+
+    @property
+    def first_map(self) -> ChunkMap | None:
+        return self._maps.get(0)
+
+    @property
+    def append_at(self) -> int:
+        dirty = self._writer.dirty
+        return self.size if dirty.tail is None else dirty.end
+
+    @property
+    def _is_displaced(self) -> bool:
+        """Whether another mount has changed the size since data was appended here."""
+        tail = self._writer.dirty.tail
+        return tail is not None and tail != self._committed
+
+    @property
+    def dirty(self) -> bool:
+        return bool(self._writer.dirty)
+
+    @property
+    def dirty_bytes(self) -> int:
+        return sum(one.use for one in self._writer.dirty.all_extents())
+
+    @property
+    def is_inline(self) -> bool:
+        return self._writer.dirty.is_inline
+
+    @property
+    def has_uploads(self) -> bool:
+        return self._writer.has_uploads
+
+    @property
+    def written_ns(self) -> int:
+        return self._writer.written_ns
+
+    @property
+    def mtime_ns(self) -> int:
+        return self._writer.mtime_ns
+
+    @mtime_ns.setter
+    def mtime_ns(self, time_ns: int) -> None:
+        self._writer.mtime_ns = time_ns
+        if self._writer.log is not None:
+            self._writer.log.dated(time_ns)
+
+    def mixes(self, offset: int, length: int, append: bool) -> bool:
+        dirty = self._writer.dirty
+        if append:
+            return dirty.tail is None and dirty.end > self._committed
+        return dirty.tail is not None and offset + length > dirty.tail
+
+    def write(self, offset: int, data: memoryview, kill_priv: bool, *, append: bool = False) -> Awaitable[None] | None:
+        if offset < 0 or offset + len(data) > FILE_SIZE_MAX:
+            raise FsError(errno.EFBIG, f"a file has at most {FILE_SIZE_MAX} bytes")
+        return self._writer.write(offset, data, kill_priv, append=append)
+
+    def growth(self, offset: int, length: int) -> int | None:
+        committed, dirty = self._committed, self._writer.dirty
+        if offset >= dirty.end and (offset >= committed or dirty.tail is not None):
+            return length
+        fresh = 0
+        for chunk, pos, size in chunk_ranges(offset, length):
+            visible = committed - chunk * CHUNK_BYTES
+            for at, count, newer in dirty.ranges(chunk, pos, size):
+                if newer is not None:
+                    continue
+                inside = min(max(visible - at, 0), count)
+                fresh += count - inside
+                if inside and self._sparse:
+                    known = self._maps.get(chunk)
+                    if known is None:
+                        return None
+                    fresh += sum(one.length for one in extent_ranges(known.extents, at, inside) if one.extent is None)
+        return fresh
+
+    async def locate(self, offset: int, length: int) -> None:
+        await self._maps.load(offset // CHUNK_BYTES, (offset + length - 1) // CHUNK_BYTES, self._committed)
+
+    def read(self, offset: int, size: int) -> Sequence[Buffer] | Awaitable[Sequence[Buffer]]:
+        tail = self._writer.dirty.tail
+        if tail is not None and offset + size > min(tail, self._committed):
+            return self._flush_and_read(offset, size)
+        return self._reader.read(offset, size)
+
+    async def _flush_and_read(self, offset: int, size: int) -> Sequence[Buffer]:
+        try:
+            await self.flush()
+        except FsError:
+            if self._is_displaced:
+                raise
+        found = self._reader.read(offset, size)
+        return found if isinstance(found, (list, tuple)) else await found  # type: ignore[misc]  # nothing else is a sequence
+
+    def unsaved(self) -> Iterator[Piece]:
+        dirty = self._writer.dirty
+        reader = Reader(self.ino, self._settings, self._source, self._maps, dirty, lambda: (dirty.end, 0), lambda at, ref: None)
+
+        async def read(offset: int, size: int) -> bytes:
+            found = reader.read(offset, size)
+            return b"".join(await found if isinstance(found, Awaitable) else found)
+
+        for one in dirty.all_extents():
+            start = one.chunk * CHUNK_BYTES + one.pos
+            yield Piece(start, start + one.use, start, read)
+
+    async def flush(self) -> Attr | None:
+        return await self._writer.flush()
+
+    async def truncate(self, size: int) -> None:
+        tail = self._writer.dirty.tail
+        if tail is not None and size > min(tail, self._committed):
+            await self.flush()  # how much appended data is left depends on its real offset
+        await self._writer.cut(size)
+        self._committed = size
+        self._resizing = True
+
+    def refresh(self, attr: Attr) -> None:
+        fields = attr.fields
+        self._primable = fields.data_version >= self._maps.version
+        if not self._primable:
+            return  # an outdated answer
+        self._resizing = False
+        self._committed = fields.size
+        self._sparse = data_bytes_of(attr) < fields.size
+        if fields.data_version != self._maps.version:
+            self._maps.drop(fields.data_version)
+
+    def prime(self, first: ChunkMap) -> None:
+        if self._primable:
+            self._maps.prime(0, first)
+
+    def seek(self, offset: int, whence: int) -> int | Awaitable[int]:
+        if whence not in (os.SEEK_DATA, os.SEEK_HOLE):
+            raise FsError(errno.EINVAL, "only SEEK_DATA and SEEK_HOLE are supported here")
+        if not 0 <= offset < self.size:
+            raise FsError(errno.ENXIO, "beyond the end of the file")
+        return self._seek(offset, want_data=whence == os.SEEK_DATA)
+
+    async def relieve(self, offset: int) -> bool:
+        return offset < FILE_SIZE_MAX and await self._hooks.relieve(self.ino, offset // CHUNK_BYTES)
+
+    def forsake(self) -> None:
+        self._writer.forsake()
+
+    def close(self) -> Awaitable[None] | None:
+        self._hooks.closed(self)
+        if self._writer.dirty:
+            return self._writer.abandon()
+        self._writer.note_if_clean()
+        return None
+
+    async def _seek(self, offset: int, *, want_data: bool) -> int:
+        if self._is_displaced:
+            await self.flush()
+        while offset < self.size:
+            chunk, pos = divmod(offset, CHUNK_BYTES)
+            if chunk * CHUNK_BYTES < self._committed and self._maps.get(chunk) is None:
+                await self._maps.load(chunk, chunk + 63, self._committed)
+                continue  # anything may have changed
+            size = self.size
+            for at, is_data in self._kinds(chunk, pos, min(CHUNK_BYTES, size - chunk * CHUNK_BYTES)):
+                if is_data == want_data:
+                    return chunk * CHUNK_BYTES + at
+            chunk += 1
+            if want_data and self._maps.get(chunk) is None:
+                chunk = await self._next_chunk(chunk)
+            offset = chunk * CHUNK_BYTES
+        if want_data:
+            raise FsError(errno.ENXIO, "there is no more data before the end of the file")
+        return self.size  # every file ends with a hole
+
+    async def _next_chunk(self, chunk: int) -> int:
+        """The first chunk from `chunk` on that may hold data. A sparse file may have too many empty chunks to check each."""
+        committed = await self._maps.next_chunk(chunk) if chunk * CHUNK_BYTES < self._committed else _CHUNKS_MAX
+        return min(committed, self._writer.dirty.next_chunk(chunk, _CHUNKS_MAX))
+
+    def _kinds(self, chunk: int, pos: int, end: int) -> Iterator[tuple[int, bool]]:
+        """Yield the start of each range in a chunk, and whether it is data. Unwritten ranges are holes, even if allocated."""
+        known = self._maps.get(chunk)
+        visible = self._committed - chunk * CHUNK_BYTES
+        for at, length, newer in self._writer.dirty.ranges(chunk, pos, end - pos):
+            if newer is not None:
+                yield at, True
+                continue
+            for start, _, extent, _ in extent_ranges(known.extents if known else (), at, length):
+                yield start, extent is not None and extent.slice != ZEROS and start < visible
+
+    def _sizes(self) -> tuple[int, int]:
+        committed = self._committed
+        return max(committed, self._writer.dirty.end), committed
+
+    def _newer(self, attr: Attr) -> None:
+        """Apply attributes that came with chunk maps, if they are newer. The caller stores the maps."""
+        fields = attr.fields
+        if fields.data_version > self._maps.version:
+            self._resize(fields.size)
+            self._maps.drop(fields.data_version)
+
+    def _resize(self, size: int) -> None:
+        """Apply a size from an answer, except between a truncate and the following refresh: it would be the old size."""
+        if not self._resizing:
+            self._committed = size
+
+    def forget_maps(self) -> None:
+        """The contents are unchanged but stored elsewhere: drop the maps."""
+        self._maps.drop(self._maps.version)
+
+    def _committed_now(self, attr: Attr, slices: Sequence[NewSlice], moved: bool) -> None:
+        fields = attr.fields
+        before, self._allocated = self._allocated, data_bytes_of(attr)
+        replaced = sum([one.length for one in slices]) + before - self._allocated
+        if fields.data_version >= self._maps.version:
+            self._resize(fields.size)
+            self._sparse = self._allocated < fields.size
+            self._maps.drop(fields.data_version)
+        else:
+            self._maps.drop(self._maps.version)  # a newer version is known already; the maps were fetched before the commit
+        self._hooks.committed(attr, slices, max(replaced, 0), moved)

@@ -1,0 +1,133 @@
+"""The data keys that one process has unwrapped, and the codec that uses them. It follows the volume's settings.
+
+A process that was given a key never writes plain data, whatever the metadata service says. It reads its source again when it
+meets a new data key, because the volume key may have been rotated.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import errno
+import math
+import threading
+import time
+from typing import TYPE_CHECKING, Final
+
+from keelfs.base.errors import FsError
+from keelfs.base.log import get_logger
+from keelfs.objects.codec import Codec
+from keelfs.objects.encryption import Encryption
+from keelfs.objects.key_source import KeyUnusable
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Mapping
+
+    from keelfs.client.session.meta_client import MetaClient
+    from keelfs.objects.block import BlockId
+    from keelfs.objects.key_source import KeySource
+    from keelfs.objects.volume_settings import VolumeSettings
+
+_RETRY_S: Final = 1.0
+
+_log = get_logger(__name__)
+
+
+class Keyring:
+    """Without a `source`, the codec handles only plain blocks. `clock`: monotonic seconds."""
+
+    def __init__(self, settings: VolumeSettings, source: KeySource | None, clock: Callable[[], float] = time.monotonic) -> None:
+        self.codec = Codec()
+        self._source = source
+        self._clock = clock
+        self._encryption = Encryption()
+        self._opened: dict[str, bytes] = {}
+        self._lock = threading.Lock()
+        self._retry_s = -math.inf
+        self._why = "the key has not been read yet"
+        self._uuid = settings.uuid
+        self.follow(settings, may_go_back=True)
+
+    @property
+    def data_keys(self) -> Mapping[str, bytes]:
+        """By id, oldest first."""
+        return self._opened
+
+    @property
+    def first_slice(self) -> int:
+        """Slices from this number on get the newest data key."""
+        return (self._encryption.data_keys[-1].first.get(self._uuid) or 0) if self._encryption.data_keys else 0
+
+    def is_outdated(self, block: BlockId) -> bool:
+        """Whether a block lacks the newest data key."""
+        return self._encryption.key_of(block.volume, block.slice) is not self._encryption.data_keys[-1]
+
+    def follow(self, settings: VolumeSettings, *, may_go_back: bool = False) -> None:
+        """Use these settings from now on. Never blocks. Encryption cannot be switched off, and older keys, as from a mirror
+        that lags, count only with `may_go_back`."""
+        self.codec.compression = settings.compression
+        if settings.encryption is not None and (may_go_back or settings.encryption.serial >= self._encryption.serial):
+            self._encryption = settings.encryption
+            self.codec.newest_key_id = settings.encryption.data_keys[-1].id
+            self.codec.data_key, self.codec.key_by_id = self._data_key, self._key_by_id
+
+    def unlock(self) -> None:
+        """Read the volume key and unwrap the data keys, if there are any. Blocks, and raises KeyUnusable."""
+        encryption = self._encryption
+        if self._source is None:
+            if encryption.data_keys:
+                raise KeyUnusable(
+                    f"the volume is encrypted, and needs the key with the ID {encryption.key_id}; give it with --key-file, "
+                    "--key-command or KEELFS_KEY. If the key is lost, the data cannot be recovered"
+                )
+        elif not encryption.data_keys:
+            raise KeyUnusable("a key is given, but the volume is not encrypted. Leave the key out, or run `keelfs key enable`")
+        else:
+            self._opened = self._opened | encryption.unwrap(self._source.read(), self._source)
+
+    def _data_key(self, block: BlockId) -> bytes | None:
+        wanted = self._encryption.key_of(block.volume, block.slice)
+        return None if wanted is None else self._key_by_id(wanted.id)
+
+    def _key_by_id(self, wanted: str) -> bytes:
+        if wanted not in self._opened:
+            if all(one.id != wanted for one in self._encryption.data_keys):
+                raise FsError(errno.ENOKEY, f"the volume's settings have no data key {wanted}")
+            if not _on_event_loop():
+                self._unlock_again(wanted)
+            if wanted not in self._opened:
+                raise FsError(errno.ENOKEY, self._why)
+        return self._opened[wanted]
+
+    def _unlock_again(self, wanted: str) -> None:
+        with self._lock:
+            if wanted in self._opened or self._clock() < self._retry_s:
+                return
+            try:
+                self.unlock()
+            except KeyUnusable as error:
+                self._retry_s, self._why = self._clock() + _RETRY_S, str(error)
+                _log.error("a block's key is missing", why=self._why)
+
+
+async def unlocked_keyring(meta: MetaClient, source: KeySource | None) -> Keyring:
+    """The keyring of a client's volume. It follows the settings through `meta.on_settings`. Raises KeyUnusable."""
+    keyring, cluster = Keyring(meta.settings, source), meta.cluster
+
+    def follow(settings: VolumeSettings) -> None:
+        nonlocal cluster
+        # A restored or promoted cluster may never have had the newest key. It has none of this mount's slice numbers either.
+        keyring.follow(settings, may_go_back=not meta.session_id or meta.cluster != cluster)
+        cluster = meta.cluster
+        meta.slice_ids.skip_to(keyring.first_slice)  # new data gets the newest key
+
+    meta.on_settings = follow
+    await asyncio.to_thread(keyring.unlock)
+    return keyring
+
+
+def _on_event_loop() -> bool:
+    try:
+        asyncio.get_running_loop()
+    except RuntimeError:
+        return False
+    return True

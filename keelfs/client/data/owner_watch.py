@@ -1,0 +1,59 @@
+"""Reads the volume's ownership records while a client may write, and reports a foreign one to the leader.
+
+The leader then refuses this client's changes (metaserver/data/store_watch.py). It reads the records itself, but may lack the
+store's keys. A store that does not answer, or has no record, changes nothing.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from functools import partial
+from typing import TYPE_CHECKING, Final
+
+from keelfs.base.errors import FsError
+from keelfs.base.log import get_logger
+from keelfs.base.tasks import in_daemon_thread
+from keelfs.objects import ownership
+from keelfs.objects.object_store import ObjectStoreError
+from keelfs.objects.volume_settings import DataAccess
+from keelfs.protos import meta_pb2 as pb
+
+if TYPE_CHECKING:
+    from keelfs.client.session.meta_client import MetaClient
+    from keelfs.objects.volume_store import VolumeStore
+
+INTERVAL_S: Final = 15.0
+#: A report is repeated this often, because a new leader does not know it.
+REPORTING_S: Final = 2.0
+
+_log = get_logger(__name__)
+
+
+async def watch_owner(meta: MetaClient, store: VolumeStore, volume: str) -> None:
+    """Runs until it is cancelled."""
+    foreign: pb.StoreOwner | None = None
+    looking: asyncio.Future[list[pb.StoreOwner | None]] | None = None
+    while True:
+        await asyncio.sleep(INTERVAL_S if foreign is None and looking is None else REPORTING_S)
+        settings, before = meta.settings, foreign
+        if settings.data_access is DataAccess.PRESIGNED or settings.mirror_store:
+            foreign = None  # this client cannot read the record
+        else:
+            holder = ownership.Holder(meta.cluster, settings.uuid)
+            looking = looking or in_daemon_thread(partial(read_owners, store, settings.objects(volume).owned(), holder))
+            if (await asyncio.wait([looking], timeout=REPORTING_S))[0]:
+                found, looking = looking.result(), None
+                foreign = next((one for one in found if one is not None), None) if found else foreign
+        if foreign is not None and before is None:
+            _log.error("the volume's store was taken over, so writes are refused", cluster=foreign.cluster, volume=foreign.name)
+        if foreign is not None or before is not None:
+            with contextlib.suppress(FsError):  # the session has ended, and its report with it
+                await meta.read(pb.Request(report_owner=foreign or pb.StoreOwner()))
+
+
+def read_owners(store: VolumeStore, prefixes: list[str], holder: ownership.Holder) -> list[pb.StoreOwner | None]:
+    try:
+        return ownership.owners(store.primary(), prefixes, holder)  # a previous store may name a previous owner
+    except (ObjectStoreError, FsError):
+        return []

@@ -1,0 +1,272 @@
+"""The read path: this mount's dirty data first, then committed data from the nearest place that has its blocks.
+
+A read is laid out in one step without waiting: dirty bytes are copied, holes become zeros, inline data comes from the chunk
+map, and blocks from memory or the page cache. If nothing is missing, the read is answered at once. Otherwise it waits for the
+missing blocks. Blocks are immutable, so the answer is the file's contents at one moment, whatever happens to the file
+meanwhile. If a chunk map is not known, it is fetched first, and the read is laid out again.
+
+A missing object usually means that the map is outdated: the data was overwritten or compacted, and the objects were deleted.
+The map is then fetched again. If the new map still refers to the object, the error is EIO.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import errno
+from collections import Counter
+from typing import TYPE_CHECKING, Final, NamedTuple
+
+from keelfs.base.errors import FsError
+from keelfs.base.log import get_logger
+from keelfs.client.data.memory import BlockRef
+from keelfs.client.data.readahead import ReadAhead
+from keelfs.client.data.url_source import Place
+from keelfs.objects.block import SEGMENT_BYTES
+from keelfs.objects.layout import block_ranges, chunk_ranges, extent_ranges
+from keelfs.objects.object_store import ObjectMissing
+from keelfs.objects.slices import CHUNK_BYTES, ZEROS
+
+if TYPE_CHECKING:
+    from collections.abc import Awaitable, Callable, Sequence
+
+    from keelfs.client.data.block_source import BlockSource
+    from keelfs.client.data.chunk_maps import ChunkMaps
+    from keelfs.client.data.dirty import DirtyExtent, DirtyFile
+    from keelfs.client.data.readahead import Stream
+    from keelfs.client.data.settings import DataSettings
+    from keelfs.objects.slices import Extent
+
+    Buffer = bytes | bytearray | memoryview
+
+_ZEROS: Final = memoryview(bytes(1 << 20))
+#: If one read needs this many separate segments of a block, the whole block is fetched.
+_SEGMENTS_MAX: Final = 4
+#: A read of this size fetches whole blocks also at its ends, because the disk cache keeps no others. The kernel's are shorter.
+_LONG_BYTES: Final = 4 << 20
+
+_log = get_logger(__name__)
+
+
+class _Wanted(NamedTuple):
+    """A range of a block that must be fetched."""
+
+    ref: BlockRef
+    start: int
+    length: int
+    packed: Extent | None  # the extent that it is part of, if the block is a pack of small files
+    place: Place | None  # of its first byte; None for dirty data
+
+
+class _MapUnknown(Exception):
+    """The map of a chunk must be fetched first."""
+
+    def __init__(self, chunk: int) -> None:
+        super().__init__(chunk)
+        self.chunk = chunk
+
+
+class _NotDecrypted(Exception):
+    """Inline data cannot be decrypted at once. Its key may have to be read first."""
+
+    def __init__(self, stored: bytes) -> None:
+        super().__init__()
+        self.stored = stored
+
+
+class Reader:
+    """Reads one file. `sizes` returns the file's size as this mount sees it, and the committed size. `waits` is told
+    the offset of each read that has to wait for a committed block, and the block."""
+
+    def __init__(
+        self,
+        ino: int,
+        settings: DataSettings,
+        source: BlockSource,
+        maps: ChunkMaps,
+        dirty: DirtyFile,
+        sizes: Callable[[], tuple[int, int]],
+        waits: Callable[[int, BlockRef], None],
+    ) -> None:
+        self._waits = waits
+        self._ino = ino
+        self._block_bytes = settings.block_bytes
+        self._codec = settings.codec
+        self._source = source
+        self._maps = maps
+        self._dirty = dirty
+        self._sizes = sizes
+        window = min(settings.readahead_bytes, settings.cached_bytes_max // 2) // settings.block_bytes
+        self._ahead = ReadAhead(settings.block_bytes, window)
+
+    def read(self, offset: int, size: int) -> Sequence[Buffer] | Awaitable[Sequence[Buffer]]:
+        """See FileData.read."""
+        end, committed = self._sizes()
+        size = min(size, end - offset)
+        if size <= 0:
+            return ()
+        stream = self._ahead.note(offset, size)
+        parts: list[Buffer | _Wanted] | None
+        try:
+            parts = self._lay_out(offset, size, committed)
+        except (_MapUnknown, _NotDecrypted):
+            parts = None
+        if parts is None or _Wanted in map(type, parts):
+            return self._wait(offset, size, stream, parts)
+        if stream is not None and stream.active:
+            self._prefetch(stream)
+        return parts  # type: ignore[return-value]  # no _Wanted is left
+
+    async def _wait(
+        self, offset: int, size: int, stream: Stream | None, parts: list[Buffer | _Wanted] | None
+    ) -> Sequence[Buffer]:
+        missed = ""
+        while True:
+            if parts is None:
+                end, committed = self._sizes()
+                size = min(size, end - offset)
+                if size <= 0:
+                    return ()
+                try:
+                    parts = self._lay_out(offset, size, committed)
+                except _MapUnknown as unknown:
+                    await self._maps.load(unknown.chunk, (offset + size - 1) // CHUNK_BYTES, committed)
+                    continue
+                except _NotDecrypted as waiting:
+                    await self._codec.await_inline(waiting.stored)
+                    continue
+            if stream is not None and (stream.active or any(type(part) is _Wanted for part in parts)):
+                stream.active = True  # not after a wait for the map alone: cached blocks are read faster without threads
+                self._prefetch(stream)
+            try:
+                return await self._fill(parts, whole=stream is not None or size >= _LONG_BYTES)
+            except ObjectMissing as missing:
+                if missing.key == missed:
+                    _log.error("an object of a file is missing", ino=self._ino, key=missing.key)
+                    raise FsError(errno.EIO, str(missing)) from missing
+                missed = missing.key
+                parts = None
+                self._maps.drop(self._maps.version)
+
+    async def _fill(self, parts: list[Buffer | _Wanted], *, whole: bool) -> list[Buffer]:
+        """Replace each _Wanted with its data."""
+        if len(parts) == 1 and isinstance(only := parts[0], _Wanted) and only.place is not None:  # most random reads
+            self._waits(only.place.offset, only.ref)
+            return await self._source.read(*only, whole=whole)
+        wanted = [part for part in parts if isinstance(part, _Wanted)]
+        if wanted and wanted[0].place is not None:
+            self._waits(wanted[0].place.offset, wanted[0].ref)
+        if len(wanted) == 1:
+            found = [await self._source.read(*wanted[0], whole=whole)]
+        else:
+            # For small ranges scattered over one block, the round trips would cost more than fetching all of it.
+            segments = Counter(ref for ref, _ in {(one.ref, one.start // SEGMENT_BYTES) for one in wanted})
+            reads = [self._source.read(*one, whole=whole or segments[one.ref] >= _SEGMENTS_MAX) for one in wanted]
+            found = list(await asyncio.gather(*reads))
+        come = iter(found)
+        filled: list[Buffer] = []
+        for part in parts:
+            if isinstance(part, _Wanted):
+                filled += next(come)
+            else:
+                filled.append(part)
+        return filled
+
+    def _lay_out(self, offset: int, size: int, committed: int) -> list[Buffer | _Wanted]:
+        """Divide the range into available bytes and parts to fetch. Raises _MapUnknown, _NotDecrypted."""
+        parts: list[Buffer | _Wanted] = []
+        for chunk, pos, length in chunk_ranges(offset, size):
+            visible = committed - chunk * CHUNK_BYTES
+            if not self._dirty.touches(chunk):
+                self._committed(parts, chunk, pos, length, visible)
+                continue
+            for at, amount, dirty in self._dirty.ranges(chunk, pos, length):
+                if dirty is None:
+                    self._committed(parts, chunk, at, amount, visible)
+                else:
+                    self._of_dirty(parts, dirty, at - dirty.pos, amount)
+        return parts
+
+    def _committed(self, parts: list[Buffer | _Wanted], chunk: int, pos: int, length: int, visible: int) -> None:
+        """Append the committed data of a range in a chunk. Data from `visible` on is ignored."""
+        inside = min(length, visible - pos)
+        if inside < length:
+            if inside > 0:
+                self._committed(parts, chunk, pos, inside, visible)
+            _zeros(parts, length - max(inside, 0))
+            return
+        known = self._maps.get(chunk)
+        if known is None:
+            raise _MapUnknown(chunk)
+        for _, amount, extent, off in extent_ranges(known.extents, pos, length):
+            if extent is None or extent.slice == ZEROS:
+                _zeros(parts, amount)
+            elif extent.inline:
+                data = known.inline.get(extent.slice, b"")
+                try:
+                    data = self._codec.inline(data)
+                except FsError:
+                    raise _NotDecrypted(data) from None
+                if len(data) < off + amount:
+                    raise FsError(errno.EIO, f"inline slice {extent.slice} has {len(data)} bytes of {off + amount}")
+                parts.append(memoryview(data)[off : off + amount])
+            else:
+                self._of_slice(parts, extent.slice, extent.size, off, amount, extent, chunk)
+
+    def _of_slice(
+        self,
+        parts: list[Buffer | _Wanted],
+        slice_id: int,
+        size: int,
+        off: int,
+        length: int,
+        extent: Extent | None = None,
+        chunk: int = 0,
+    ) -> None:
+        for number, start, amount, whole in block_ranges(size, off, length, self._block_bytes):
+            ref = BlockRef(slice_id, number, whole)
+            here = self._source.read_now(ref, start, amount)
+            if here is not None:
+                parts += here
+            elif extent is None:
+                parts.append(_Wanted(ref, start, amount, None, None))
+            else:
+                place = Place(self._ino, chunk * CHUNK_BYTES + extent.pos + number * self._block_bytes + start - extent.off)
+                parts.append(_Wanted(ref, start, amount, extent if self._is_packed(extent) else None, place))
+
+    def _is_packed(self, extent: Extent) -> bool:
+        """Whether the extent is in one block that mostly holds other data than this file's."""
+        return 2 * self._sizes()[1] < extent.size <= self._block_bytes
+
+    def _of_dirty(self, parts: list[Buffer | _Wanted], dirty: DirtyExtent, off: int, length: int) -> None:
+        """Append dirty data: copied, because the next write may change it, or from the store if it is already uploaded."""
+        for number, start, amount, _ in block_ranges(dirty.length, off, length, self._block_bytes):
+            block = dirty.blocks[number]
+            if block is None:
+                carrier = dirty.carrier
+                self._of_slice(parts, carrier.slice, carrier.size, dirty.off + number * self._block_bytes + start, amount)
+            else:
+                with memoryview(block) as view:
+                    parts.append(bytes(view[start : start + amount]))
+
+    def _prefetch(self, stream: Stream) -> None:
+        end = self._sizes()[1]
+        ahead = self._ahead.extend(stream, end)
+        if ahead is None:
+            return
+        for chunk, pos, length in chunk_ranges(*ahead):
+            known = self._maps.get(chunk)
+            if known is None:
+                stream.fetched_to = chunk * CHUNK_BYTES + pos  # the first read of the chunk fetches the map
+                return
+            for at, amount, extent, off in extent_ranges(known.extents, pos, length):
+                if extent is None or extent.inline or extent.slice == ZEROS or self._is_packed(extent):
+                    continue
+                for number, _, _, whole in block_ranges(extent.size, off, amount, self._block_bytes):
+                    self._source.prefetch(BlockRef(extent.slice, number, whole), Place(self._ino, chunk * CHUNK_BYTES + at))
+
+
+def _zeros(parts: list[Buffer | _Wanted], length: int) -> None:
+    while length > 0:
+        take = min(length, len(_ZEROS))
+        parts.append(_ZEROS[:take])
+        length -= take

@@ -1,0 +1,142 @@
+"""Asks the metadata service for presigned URLs, and keeps them while they are valid.
+
+An answer includes the following blocks of the slice, so sequential reads and writes ask once for many blocks. All calls raise
+ObjectStoreError. ObjectMissing means that the file has other data by now: the caller fetches its chunk map again.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import errno
+from collections import OrderedDict
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Final, NamedTuple
+from weakref import WeakValueDictionary
+
+from keelfs.base.errors import FsError
+from keelfs.objects.object_store import ObjectDenied, ObjectMissing, ObjectStoreError
+from keelfs.objects.volume_settings import DataAccess
+from keelfs.protos import meta_pb2 as pb
+from keelfs.protos.url_limits import READ_BYTES_MAX, REQUESTS_MAX, URL_LIFE_S
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from keelfs.client.data.memory import BlockRef
+    from keelfs.client.session.meta_client import MetaClient
+
+#: A read or upload fails when it has needed new URLs this many times in a row.
+RENEWALS_MAX: Final = 4
+_USED_S: Final = 0.8 * URL_LIFE_S
+_KNOWN_MAX: Final = 8192
+_OUTDATED: Final = (errno.ESTALE, errno.ENOENT, errno.ENODATA)
+
+
+class Place(NamedTuple):
+    """A byte of a file. Its extent entitles the mount to read a block."""
+
+    ino: int
+    offset: int
+
+
+@dataclass(slots=True, repr=False)
+class Urls:
+    """See meta.proto's BlockUrls. Without `get`, only the server may read the block."""
+
+    get: tuple[str, ...]
+    put: tuple[str, ...]
+    until_s: float
+    is_refused: bool = False
+    stored_bytes: int = 0  # that `put` is for; see meta.proto's SliceUrls
+
+
+class UrlSource:
+    """For one mount. Only `known` may be called from other threads. `clock`: monotonic seconds."""
+
+    def __init__(self, client: MetaClient, clock: Callable[[], float]) -> None:
+        self._client = client
+        self._clock = clock
+        self._objects = client.settings.objects(client.url.volume)
+        self._known: OrderedDict[str, Urls] = OrderedDict()
+        self._asking: WeakValueDictionary[int, asyncio.Lock] = WeakValueDictionary()  # by slice
+        self._requests = asyncio.Semaphore(REQUESTS_MAX // 2)
+
+    @property
+    def is_used(self) -> bool:
+        return self._client.settings.data_access is DataAccess.PRESIGNED
+
+    def known(self, key: str) -> Urls | None:
+        urls = self._known.get(key)
+        return urls if urls is not None and not urls.is_refused and self._clock() < urls.until_s else None
+
+    def clear(self) -> None:
+        """The volume may have other stores now."""
+        self._known.clear()
+
+    async def for_probe(self, *, writing: bool) -> str:
+        """Let the server check its access to the store. Returns a key for ObjectStore.probe."""
+        response = await self._ask(pb.Request(probe_store=pb.ProbeStore(writing=writing)), "probe")
+        return response.urls[0].key
+
+    async def for_writing(self, ref: BlockRef, stored_bytes: int = 0) -> None:
+        """Get the URLs for a block of a slice that is not committed yet. `stored_bytes`: the length of the object to write."""
+        key = self._objects.key(*ref)
+        async with self._asking.setdefault(ref.slice, asyncio.Lock()):
+            if (urls := self.known(key)) is None or stored_bytes not in (0, urls.stored_bytes):
+                wanted = pb.SliceUrls(slice=ref.slice, block=ref.number, size=ref.size, stored_bytes=stored_bytes)
+                await self._ask(pb.Request(slice_urls=wanted), key)
+
+    async def for_reading(self, ref: BlockRef, place: Place | None) -> bool:
+        """Get the URLs for a block. False: there are none, use `read`. `place`: None for data that is not committed yet."""
+        if place is None:
+            await self.for_writing(ref)
+            return True
+        key = self._objects.key(*ref)
+        async with self._asking.setdefault(ref.slice, asyncio.Lock()):
+            if (urls := self.known(key)) is not None:
+                return bool(urls.get)
+            wanted = pb.FileUrls(ino=place.ino, offset=place.offset, slice=ref.slice, block=ref.number)
+            response = await self._ask_of_file(lambda: pb.Request(file_urls=wanted), f"{key} for byte {place.offset}")
+            if not response.urls:
+                self._keep(pb.BlockUrls(key=key))
+            return bool(response.urls)
+
+    async def read(self, ref: BlockRef, place: Place, start: int, length: int) -> list[bytes]:
+        """Read through the server, which verifies the bytes."""
+        what = f"{self._objects.key(*ref)} for {length} bytes at {place.offset}"
+
+        async def part(at: int) -> bytes:
+            wanted = pb.ReadBlock(ino=place.ino, offset=place.offset, slice=ref.slice, block=ref.number, start=at)
+            wanted.length = min(READ_BYTES_MAX, start + length - at)
+            return (await self._ask_of_file(lambda: pb.Request(read_block=wanted), what)).data
+
+        return await asyncio.gather(*map(part, range(start, start + length, READ_BYTES_MAX)))
+
+    async def _ask_of_file(self, request: Callable[[], pb.Request], what: str) -> pb.Response:
+        """Under a lease, the server may not have the file's newest extents yet."""
+        try:
+            return await self._ask(request(), what)
+        except ObjectMissing:
+            if (drained := self._client.drained()) is not None:
+                await asyncio.shield(drained)
+            return await self._ask(request(), what)
+
+    async def _ask(self, request: pb.Request, what: str) -> pb.Response:
+        try:
+            async with self._requests:
+                response = await self._client.read(request)
+        except FsError as error:
+            if error.errno in _OUTDATED:
+                raise ObjectMissing(what) from error
+            if error.errno in (errno.EACCES, errno.EROFS):
+                raise ObjectDenied(error.detail) from error
+            raise ObjectStoreError(error.detail, transient=error.errno in (errno.EAGAIN, errno.ENODEV)) from error
+        for urls in response.urls:
+            self._keep(urls, request.slice_urls.stored_bytes)
+        return response
+
+    def _keep(self, urls: pb.BlockUrls, stored_bytes: int = 0) -> None:
+        self._known[urls.key] = Urls(tuple(urls.get), tuple(urls.put), self._clock() + _USED_S, stored_bytes=stored_bytes)
+        self._known.move_to_end(urls.key)
+        if len(self._known) > _KNOWN_MAX:
+            self._known.popitem(last=False)

@@ -1,0 +1,400 @@
+"""The write path: buffers written data, divides it into blocks, uploads and commits it.
+
+Rules
+ - A write returns as soon as its data is copied, once, into the block that will be uploaded. A full block is uploaded at once.
+ - A slice is committed only after all of its blocks are durable; if several extents share it, in one request. `flush` seals the
+   dirty data, waits for its uploads and commits it in the order of writing. Data written meanwhile goes to new extents on top,
+   and `flush` does not wait for it.
+ - Under a lease, the commit of a small file carries its data, and the journal stores it in the background.
+ - Appended data is committed last, in the order of writing and as an append: the metadata service decides its offset when it
+   orders the commits. If the answer to such a commit is lost, it is not repeated, because the data could be appended twice.
+ - Commits of one file are made one after the other, and the answer to each is always awaited. After success its extents are
+   dropped in the same step as the chunk maps, so that a read finds every byte in one of the two.
+ - A commit that is too much work for the metadata service is split. If a chunk has reached its limits, it is compacted first.
+ - Objects are deleted only if certainly no file refers to them: they were never part of a commit, or it was refused. If the
+   answer was lost, they are left for `keelfs gc`.
+ - Data that could not be uploaded or committed stays dirty and readable, and the next flush tries again. So a flush succeeds
+   only if everything is durable. Until then, further writes to the file fail with the same error, which limits the amount of
+   dirty data. `abandon` discards it all; `forsake` prevents any further commit.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import errno
+from itertools import groupby
+from operator import attrgetter
+from typing import TYPE_CHECKING, Final, NamedTuple, Protocol
+
+from keelfs.base import eager
+from keelfs.base.errors import FsError, Refusal
+from keelfs.base.log import get_logger
+from keelfs.client.data.dirty import DirtyFile
+from keelfs.objects.block import DIGEST_BYTES
+from keelfs.objects.layout import chunk_ranges
+from keelfs.objects.slices import CHUNK_BYTES, NewSlice
+
+if TYPE_CHECKING:
+    from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
+
+    from keelfs.client.cache.attr import Attr
+    from keelfs.client.data.dirty import Carrier, DirtyExtent
+    from keelfs.client.data.memory import WriteBudget
+    from keelfs.client.data.settings import DataSettings
+    from keelfs.client.data.uploader import Uploader
+    from keelfs.client.session.slice_service import MetaSliceService
+
+_COMMIT_SLICES_MAX: Final = 1000
+_COMMIT_INLINE_MAX: Final = 64 << 10  # the metadata service accepts no more in one operation
+#: How often a commit is tried again after making room for it. Other mounts may take that room.
+RELIEFS_MAX: Final = 64
+
+_log = get_logger(__name__)
+
+
+class WriteLog(Protocol):
+    """Keeps a copy of a writer's dirty data for another process. `mark` stands for all writes so far."""
+
+    mark: int
+
+    def wrote(self, offset: int, data: memoryview, mtime_ns: int, *, append: bool, kill_priv: bool) -> Awaitable[None] | None:
+        """Returns an awaitable if the writer has to wait for room."""
+
+    def dated(self, mtime_ns: int) -> None:
+        """The next commit gives the file this time."""
+
+    def commits(self, mark: int, appended_end: int) -> None:
+        """The next commit completes the appends up to an offset; if that is 0, the other writes up to a mark."""
+
+    def stored(self, mark: int) -> None:
+        """All writes up to a mark are committed or discarded."""
+
+
+class WriterHooks(NamedTuple):
+    """Callbacks of a writer. `dirtied`: the first byte became dirty. `pressed`: the buffer is full, and waiting alone will not
+    empty it. `committed`: called in the step in which committed extents are dropped; the last argument tells whether appended
+    data was stored at another offset than this mount had assumed. `relieve`: see FileData."""
+
+    dirtied: Callable[[], None]
+    pressed: Callable[[], None]
+    committed: Callable[[Attr, Sequence[NewSlice], bool], None]
+    relieve: Callable[[int], Awaitable[bool]]
+
+
+class Writer:
+    """Writes one file. See the module docstring."""
+
+    def __init__(
+        self,
+        ino: int,
+        settings: DataSettings,
+        service: MetaSliceService,
+        uploader: Uploader,
+        budget: WriteBudget,
+        now_ns: Callable[[], int],
+        hooks: WriterHooks,
+        log: WriteLog | None = None,
+    ) -> None:
+        self.log = log
+        self._ino = ino
+        self._service = service
+        self._uploader = uploader
+        self._budget = budget
+        self._now_ns = now_ns
+        self._hooks = hooks
+        self._committing = asyncio.Lock()
+        self._kill_priv = False
+        self._failed = False
+        self._forsaken = False
+        self.has_uploads = False  # ever; the commit of a small file carries its data
+        self._last_attr: Attr | None = None
+        self.dirty = DirtyFile(settings.block_bytes, settings.inline_bytes)
+        self.written_ns = 0  # time of the last write
+        self.mtime_ns = 0  # the mtime for the next commit: the same, unless a program has set another one since
+
+    def write(self, offset: int, data: memoryview, kill_priv: bool, *, append: bool = False) -> Awaitable[None] | None:
+        """Copy `data` into the buffer. Returns an awaitable if the writer has to wait for room."""
+        if self._failed:
+            raise self._failure()
+        if not data:
+            return None
+        dirty = self.dirty
+        if not dirty:
+            self._hooks.dirtied()
+        chunk, pos = divmod(offset, CHUNK_BYTES)
+        if pos + len(data) <= CHUNK_BYTES:
+            grown = dirty.write(chunk, pos, data, append=append)
+        else:
+            grown = done = 0
+            for chunk, pos, length in chunk_ranges(offset, len(data)):
+                grown += dirty.write(chunk, pos, data[done : done + length], append=append)
+                done += length
+        self._budget.take(grown)
+        self.written_ns = self.mtime_ns = self._now_ns()
+        self._kill_priv = self._kill_priv or kill_priv
+        if dirty.ready:
+            self._submit()
+        if self.log is not None:
+            waiting = self.log.wrote(offset, data, self.mtime_ns, append=append, kill_priv=kill_priv)
+            if waiting is not None:
+                return waiting
+        return self._room() if self._budget.over else None
+
+    async def flush(self) -> Attr | None:
+        """Upload and commit all data that is dirty now. Returns the attributes of the last commit, if there was one."""
+        self._seal()
+        extents = self.dirty.sealed()
+        mark = 0 if self.log is None else self.log.mark
+        if not extents:
+            return None
+        self._try_failed_again(extents)
+        if self.has_uploads:
+            await _uploaded(_carriers(extents))
+        # Shielded: if the caller is interrupted, the answer to the commit must still be awaited, or it would be made twice.
+        return await eager.shielded(self._commit(extents, mark))
+
+    async def cut(self, size: int) -> None:
+        """Wait for the commit under way, then drop dirty data beyond `size`."""
+        async with self._committing:
+            freed, gone = self.dirty.cut(size)
+            self._budget.give(freed)
+            self._submit()
+            self._discard(gone)
+            self._failed = any(extent.carrier.error for extent in self.dirty.all_extents())
+            self.note_if_clean()
+
+    def note_if_clean(self) -> None:
+        if self.log is not None and not self.dirty:
+            self.log.stored(self.log.mark)
+
+    def forsake(self) -> None:
+        """Prevent all further commits; see data_api.py."""
+        self._forsaken = True
+
+    async def abandon(self) -> None:
+        """Wait for the commit under way, then discard all dirty data and its objects."""
+        async with self._committing:
+            extents = self.dirty.all_extents()
+            self.dirty.clear()
+            self._failed = False
+            discards = self._discard(extents)
+            self.note_if_clean()
+        await asyncio.gather(*discards)
+
+    # uploads
+
+    def _seal(self) -> None:
+        self.dirty.seal_behind(self._service.behind_bytes(self._ino))
+        self.dirty.seal_all()
+        if self.dirty.ready:
+            self._submit()
+
+    def _submit(self) -> None:
+        ready, self.dirty.ready = self.dirty.ready, []
+        self.has_uploads |= bool(ready)
+        loop = asyncio.get_running_loop()
+        for carrier, number in ready:
+            if not carrier.gone:
+                self._budget.uploading += carrier.held(number)
+                carrier.uploads.append(loop.create_task(self._upload(carrier, number)))
+
+    async def _upload(self, carrier: Carrier, number: int) -> None:
+        payload = carrier.blocks[number]
+        assert payload is not None
+        size = len(payload)
+        try:
+            if not carrier.slice:
+                await self._number(carrier)
+            carrier.digests[number] = await self._uploader.put(carrier.slice, number, payload, lambda: carrier.gone)
+            carrier.uploaded(number)
+        except FsError as error:
+            if not carrier.gone:
+                carrier.failed.append(number)
+                carrier.error = error
+                self._failed = True
+        finally:
+            # Failed data leaves the budget too: it must not stop the writers of other files.
+            self._budget.uploading -= size
+            self._budget.give(size)
+            if self._failed:
+                self._budget.wake()
+
+    async def _number(self, carrier: Carrier) -> None:
+        fresh = await self._service.new_slice_id()
+        if carrier.slice:  # another block of the extent was faster
+            self._service.settled(fresh)
+        else:
+            carrier.slice = fresh
+
+    def _try_failed_again(self, extents: Sequence[DirtyExtent]) -> None:
+        if not self._failed:
+            return
+        for carrier in _carriers(extents):
+            numbers, carrier.failed, carrier.error = carrier.failed, [], None
+            for number in numbers:
+                self._budget.take(carrier.held(number))
+                self.dirty.ready.append((carrier, number))
+        self._failed = False
+        self._submit()
+
+    def _failure(self) -> FsError:
+        for extent in self.dirty.all_extents():
+            error = extent.carrier.error
+            if error is not None:
+                return FsError(error.errno, error.detail)
+        raise AssertionError("failing without a failed upload")
+
+    async def _room(self) -> None:
+        while self._budget.over:
+            if self._failed:
+                raise self._failure()
+            if self._budget.idle_is_much:
+                self._hooks.pressed()
+            await self._budget.changed()
+
+    def _discard(self, extents: Sequence[DirtyExtent]) -> list[asyncio.Task[None]]:
+        """Release extents that will never be committed. After their uploads, delete objects that no other extent uses."""
+        for extent in extents:
+            self._budget.give(extent.length - extent.frozen)  # frozen blocks leave the budget when their upload ends
+            if extent.is_inline and extent.slice and not extent.unsure:
+                self._service.settled(extent.slice)
+        uploading = [carrier for carrier in _carriers(extent for extent in extents if extent.frozen) if carrier.gone]
+        return [self._uploader.run_in_background(self._discard_objects(carrier)) for carrier in uploading]
+
+    async def _discard_objects(self, carrier: Carrier) -> None:
+        await _uploaded([carrier])
+        if carrier.unsure:
+            _log.warning("it is unknown whether data was committed; its objects are left to `keelfs gc`", slice=carrier.slice)
+        elif carrier.slice:
+            self._service.settled(carrier.slice)
+            await self._uploader.discard(carrier.slice, carrier.size)
+
+    # commits
+
+    async def _commit(self, extents: Sequence[DirtyExtent], mark: int) -> Attr | None:
+        """`mark`: of the log when the extents were sealed."""
+        async with self._committing:
+            left = [extent for extent in extents if not extent.gone]
+            if len(left) == 1 and left[0].is_inline:  # a small file, the most frequent case
+                await self._store_batch(left, mark, append=left[0].appended)
+            else:
+                await self._durable(left)
+                batches = list(_batches([extent for extent in left if not extent.appended]))
+                for batch in batches:
+                    await self._store_batch(batch, mark if batch is batches[-1] else 0, append=False)
+                for batch in _batches([extent for extent in left if extent.appended]):
+                    await self._store_batch(batch, 0, append=True)
+            if self.log is not None:
+                self.log.stored(mark if self.dirty else self.log.mark)
+            return self._last_attr
+
+    async def _durable(self, extents: Sequence[DirtyExtent]) -> None:
+        while not all(extent.is_durable for extent in extents):
+            # An upload failed, or another flush is retrying it.
+            for extent in extents:
+                error = extent.carrier.error
+                if error is not None:
+                    raise FsError(error.errno, error.detail)
+            await _uploaded(_carriers(extents))
+
+    async def _store_batch(self, batch: Sequence[DirtyExtent], mark: int, *, append: bool) -> None:
+        if append and any(extent.unsure for extent in batch):
+            raise FsError(errno.EIO, "it is unknown whether the appended data was committed")
+        for left in range(RELIEFS_MAX, -1, -1):
+            if self.log is not None:
+                self.log.commits(mark, batch[-1].chunk * CHUNK_BYTES + batch[-1].end if append else 0)
+            try:
+                return await self._commit_batch(batch, append=append)
+            except Refusal as refusal:
+                if refusal.errno in (errno.E2BIG, errno.EFBIG) and not append and batch[0].chunk != batch[-1].chunk:
+                    break
+                # Another mount may just have made room, so the first EFBIG is not final.
+                is_first = refusal.errno == errno.EFBIG and left == RELIEFS_MAX
+                if not left or not (await self._remedy(refusal.errno, batch, append=append) or is_first):
+                    raise
+        chunks = list({extent.chunk: None for extent in batch})
+        early = set(chunks[: len(chunks) // 2])
+        await self._store_batch([extent for extent in batch if extent.chunk in early], 0, append=False)
+        return await self._store_batch([extent for extent in batch if extent.chunk not in early], mark, append=False)
+
+    async def _remedy(self, number: int, batch: Sequence[DirtyExtent], *, append: bool) -> bool:
+        """Remove the cause of a commit's refusal. False: there is no remedy."""
+        if number == errno.EOPNOTSUPP and any(extent.is_inline for extent in batch):
+            # The data cannot be inline after all: the lease has ended, or the file is longer than this mount knew.
+            self.dirty.put_in_objects(batch)
+            self._submit()
+            await self._durable(batch)
+            return True
+        if number != errno.EFBIG:
+            return False
+        offset = batch[0].chunk * CHUNK_BYTES
+        if append:  # other mounts may have moved the end
+            offset = (await self._service.read(self._ino, batch[0].chunk, 1))[0].fields.size
+        return await self._hooks.relieve(offset)
+
+    async def _commit_batch(self, batch: Sequence[DirtyExtent], *, append: bool = False) -> None:
+        slices: list[NewSlice] = []
+        for extent in batch:
+            carrier = extent.carrier
+            if not carrier.slice:
+                await self._number(carrier)
+            inline = extent.contents() if extent.is_inline else b""
+            size = len(inline) or carrier.size
+            is_first = not inline and not (slices and slices[-1].slice == carrier.slice)
+            digests = b"".join([digest for _, digest in sorted(carrier.digests.items())]) if is_first else b""
+            slices.append(NewSlice(extent.chunk, extent.pos, carrier.slice, size, extent.off, extent.use, inline, digests))
+        if self._forsaken:
+            raise FsError(errno.EIO, "the session in which this data was written has ended")
+        kill_priv, self._kill_priv = self._kill_priv, False
+        dated = self.mtime_ns > self.written_ns
+        try:
+            attr = await self._service.commit(
+                self._ino, slices, self.mtime_ns, kill_priv, append=append, spills=batch[0].behind, dated=dated
+            )
+        except BaseException as error:
+            self._kill_priv = self._kill_priv or kill_priv
+            if not isinstance(error, Refusal):
+                for carrier in _carriers(batch):
+                    carrier.unsure = True
+            raise
+        self._last_attr = attr
+        for carrier in _carriers(batch):
+            self._service.settled(carrier.slice)
+        for extent in batch:
+            if self.dirty.remove(extent) and extent.is_inline:
+                self._budget.give(extent.length)
+        last = slices[-1]
+        moved = append and attr.fields.size != last.chunk * CHUNK_BYTES + last.pos + last.length
+        self._hooks.committed(attr, slices, moved)
+
+
+def _carriers(extents: Iterable[DirtyExtent]) -> list[Carrier]:
+    """The carriers of the extents, without duplicates."""
+    return list({extent.carrier: None for extent in extents})
+
+
+async def _uploaded(carriers: Iterable[Carrier]) -> None:
+    """Wait for the uploads under way. The carriers tell whether they succeeded."""
+    waiting = [task for carrier in carriers for task in carrier.uploads if not task.done()]
+    if waiting:
+        await asyncio.wait(waiting)
+
+
+def _batches(extents: Iterable[DirtyExtent]) -> Iterator[list[DirtyExtent]]:
+    """Divide the extents, in order, into batches that fit into one request. The extents of a pack stay together."""
+    batch: list[DirtyExtent] = []
+    inline_bytes = 0
+    for carrier, group in groupby(extents, key=attrgetter("carrier")):
+        together = list(group)
+        size = sum(extent.use for extent in together if extent.is_inline and not extent.behind)
+        size += len(carrier.digests) * DIGEST_BYTES  # they take room in the request, too
+        is_full = len(batch) + len(together) > _COMMIT_SLICES_MAX or inline_bytes + size > _COMMIT_INLINE_MAX
+        # One append may have crossed the end of a chunk. The log needs it in one commit.
+        is_full = is_full and not (together[0].appended and not together[0].pos)
+        if batch and (is_full or batch[0].behind != together[0].behind):
+            yield batch
+            batch, inline_bytes = [], 0
+        batch += together
+        inline_bytes += size
+    if batch:
+        yield batch

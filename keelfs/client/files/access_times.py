@@ -1,0 +1,105 @@
+"""Access times, reported to the metadata service in the background and in batches. Reads never wait for that.
+
+Under `relatime` a read counts when the access time is not later than the last change, or is a day old, as in Linux. Under
+`strictatime` the first read of every open counts. Reads do not count under `noatime`, on a read-only mount, and for files with
+the noatime flag (chattr +A). Programs on this mount see the new time at once, because the cached attributes are updated. Other
+mounts see it when they ask again.
+
+Reads from the kernel's page cache are invisible here. So the first READ after an open counts, or the open itself when the
+kernel has kept its pages. A program that opens such a file without reading it changes the access time, too.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from typing import TYPE_CHECKING, Final
+
+from keelfs.client.cache.attr import NS, Attr, inode_flags_of, times_of, with_atime
+from keelfs.client.operations import NOATIME_FL
+from keelfs.protos import meta_pb2 as pb
+
+if TYPE_CHECKING:
+    from keelfs.client.cache.metadata_cache import MetadataCache
+
+RELATIME: Final = "relatime"
+STRICTATIME: Final = "strictatime"
+NOATIME: Final = "noatime"
+
+#: Interval of the batches, and the largest number of inodes in one (wire.READS_MAX).
+BATCH_S: Final = 1.0
+BATCH_MAX: Final = 1024
+#: How long an unmount waits for the service to accept access times.
+CLOSE_S: Final = 5.0
+_DAY_NS: Final = 24 * 3600 * NS
+
+
+class AccessTimes:
+    def __init__(self, known: MetadataCache, policy: str) -> None:
+        self._known = known
+        self._strict = policy == STRICTATIME
+        self._read: dict[int, None] = {}
+        self._last_ns = 0
+        self._timer: asyncio.TimerHandle | None = None
+        self._telling: set[asyncio.Task[object]] = set()
+        self.counted = policy != NOATIME
+
+    def due(self, attr: Attr) -> bool:
+        """Whether a read of an inode with these attributes counts."""
+        if inode_flags_of(attr) & NOATIME_FL:
+            return False
+        if self._strict:
+            return True
+        atime, mtime, ctime = times_of(attr)
+        return atime <= mtime or atime <= ctime or self._known.meta.time.now_ns() - atime >= _DAY_NS
+
+    def note(self, ino: int) -> None:
+        """Record that the inode was read."""
+        attrs = self._known.attrs
+        attr = attrs.get(ino)
+        self._last_ns = now_ns = self._known.meta.time.now_ns()
+        if attr is not None:
+            attrs.put(ino, with_atime(attr, now_ns), attrs.tick)
+        self._read[ino] = None
+        if len(self._read) >= BATCH_MAX:
+            self._send()
+        elif self._timer is None:
+            self._timer = asyncio.get_running_loop().call_later(BATCH_S, self._send)
+
+    def note_unasked(self, ino: int) -> None:
+        """The file was read without a READ from the kernel. Only a READ makes the kernel drop its cached access time, so this
+        invalidates the attributes."""
+        self.note(ino)
+        if self._known.kernel is not None:
+            self._known.kernel.invalidate_inode(ino, data=False)
+
+    def note_unasked_if_due(self, ino: int) -> None:
+        """The same, if the cached attributes say that the read counts."""
+        attr = self._known.attrs.get(ino)
+        if self.counted and attr is not None and self.due(attr):
+            self.note_unasked(ino)
+
+    def note_if_due(self, ino: int) -> None:
+        """The file was read. Note it if the cached attributes say that the read counts."""
+        attr = self._known.attrs.get(ino)
+        if attr is not None and self.due(attr):
+            self.note(ino)
+
+    def close(self) -> None:
+        """Send the remaining access times in the background. Closing waits for that, but not forever."""
+        if self._read:
+            self._send()
+        for task in self._telling:
+            asyncio.get_running_loop().call_later(CLOSE_S, task.cancel)
+
+    def _send(self) -> None:
+        if self._timer is not None:
+            self._timer.cancel()
+            self._timer = None
+        reads = pb.NoteReads(inodes=self._read, atime_ns=self._last_ns)
+        self._read = {}
+        task = self._known.run_in_background(self._tell(reads), "reporting access times")
+        self._telling.add(task)
+        task.add_done_callback(self._telling.discard)
+
+    async def _tell(self, reads: pb.NoteReads) -> None:
+        await self._known.meta.change(pb.Request(note_reads=reads))

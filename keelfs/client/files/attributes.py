@@ -1,0 +1,352 @@
+"""Attributes: getattr, setattr, extended attributes, statfs.
+
+While the metadata service is unreachable, the root's attributes and statfs are answered from memory. Otherwise df(1), and every
+program that looks at all mounts of the machine, would hang.
+
+Attributes include data that was written here and is not stored yet. Storing it does not undo later changes: a commit carries
+the time of the write, or the one that utimens has set since. Changes that a commit cannot carry are made after it.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import errno
+from typing import TYPE_CHECKING, Final, TypeVar
+
+from keelfs.base.errors import FsError
+from keelfs.client.cache.attr import Attr, inode_flags_of, is_named, lacks_xattrs, times_of, without_names
+from keelfs.client.cache.recent import Recent
+from keelfs.client.files.namespace import NAME_MAX, cred_of
+from keelfs.client.operations import (
+    FATTR_CTIME,
+    FATTR_KILL_SUIDGID,
+    FATTR_MODE,
+    FATTR_MTIME,
+    FATTR_MTIME_NOW,
+    FATTR_SIZE,
+    FIXED_FL,
+    KNOWN_FL,
+    StatFs,
+)
+from keelfs.client.permission import CAP_CHOWN, CAP_FOWNER, CAP_LINUX_IMMUTABLE, CAP_SYS_ADMIN, is_capable
+from keelfs.protos import meta_pb2 as pb
+from keelfs.protos import wide_times
+
+if TYPE_CHECKING:
+    from collections.abc import Awaitable, Callable, Coroutine
+
+    from keelfs.client.cache.metadata_cache import MetadataCache
+    from keelfs.client.files.file_io import FileIo
+    from keelfs.client.files.idle_changes import IdleChanges
+    from keelfs.client.files.open_files import OpenFile
+    from keelfs.client.operations import Caller, Changes
+
+T = TypeVar("T")
+
+#: Excludes FATTR_FH and FATTR_LOCKOWNER, which describe the request, not the file.
+_SENT: Final = 0xFFF & ~(1 << 6 | 1 << 9)
+_TIMES: Final = FATTR_MTIME | FATTR_MTIME_NOW | FATTR_CTIME
+
+BLOCK_BYTES: Final = 4096
+#: What statfs reports for a volume without a limit: 1 PiB, and 2^32 files more than exist.
+_UNLIMITED_BLOCKS: Final = (1 << 50) // BLOCK_BYTES
+_UNLIMITED_FILES: Final = 1 << 32
+_STATFS_S: Final = 1.0
+_STATFS_MAX: Final = 100
+_CUT_OFF_S: Final = 1.0  # wait this long for the service before answering from memory
+_NAMESPACES: Final = (b"user.", b"trusted.", b"security.", b"system.")  # xattr(7)
+_VIRTUAL: Final = (
+    b"keel."  # the server computes these for every directory (docs/concepts/quotas.md); any change below changes them
+)
+_TRUSTED: Final = b"trusted."
+_CAPABILITY: Final = b"security.capability"
+_ACLS: Final = (b"system.posix_acl_access", b"system.posix_acl_default")
+
+
+class Attributes:
+    def __init__(self, known: MetadataCache, io: FileIo, idle: IdleChanges, clock: Callable[[], float], acl: bool) -> None:
+        self._known = known
+        self._meta = known.meta
+        self._attrs = known.attrs
+        self._files = known.files
+        self._io = io
+        self._idle = idle
+        self._clock = clock
+        self._acl = acl
+        self._statfs: Recent[int, tuple[float, StatFs]] = Recent(_STATFS_MAX)  # inode -> time of the answer, answer
+
+    # attributes
+
+    def getattr(self, ino: int, fh: int | None) -> Attr | Awaitable[Attr]:
+        attr = self._attrs.get(ino)
+        if attr is None or self._known.always_asks:
+            asked = self.ask_server(ino)
+            return self._unless_cut_off(asked, lambda: self._known.root_attr) if ino == self._known.root else asked
+        file = self._files.get(ino)
+        return attr if file is None else file.local(attr)
+
+    async def learn_root(self) -> None:
+        """Fetch the root's attributes and statfs, to answer from them while the service is unreachable."""
+        await self.ask_server(self._known.root)
+        await self._ask_statfs(self._known.root)
+
+    async def _unless_cut_off(self, asked: Coroutine[object, object, T], remembered: Callable[[], T | None]) -> T:
+        """Wait for the answer, but return the remembered one if the service is unreachable."""
+        answer = asyncio.ensure_future(asked)
+        try:
+            while not (await asyncio.wait({answer}, timeout=_CUT_OFF_S))[0]:
+                known = None if self._meta.connected else remembered()
+                if known is not None:
+                    return known
+            return answer.result()
+        finally:
+            answer.cancel()
+
+    async def ask_server(self, ino: int) -> Attr:
+        """Fetch the attributes from the server, even if they are cached."""
+        telling = self._idle.told(ino)
+        if telling is not None:
+            await telling
+        tick = self._attrs.tick
+        try:
+            response = await self._meta.read(pb.Request(getattr=pb.GetAttr(ino=ino)))
+        except FsError as error:
+            if error.errno != errno.ENOENT:
+                raise
+            return self._removed(ino, error)
+        return self._known.local(self._known.learn(response.attr, tick))
+
+    def _removed(self, ino: int, error: FsError) -> Attr:
+        """The attributes of a removed directory, for programs that have it open or as working directory.
+
+        While the kernel may still find the directory by its old name, the first request fails. The kernel then looks the name
+        up again. So a program that uses the name gets the inode that has it now, and one that is in the directory asks again.
+        """
+        last = self._attrs.former.get(ino)
+        if last is None:
+            raise error
+        left = without_names(last)
+        self._attrs.former.put(ino, left)
+        if is_named(last) and self._known.kernel_is_behind():
+            raise error
+        return self._attrs.put(ino, left, self._attrs.tick)
+
+    async def setattr(self, ino: int, changes: Changes, fh: int | None, caller: Caller) -> Attr:
+        """An empty change clears setuid and setgid. It comes from chown(path, -1, -1), or precedes a write that carries its own
+        flag for that. Only the owner or root may do it, and the kernel leaves this check to us."""
+        valid = changes.valid & _SENT
+        if not valid:
+            attr = await self.ask_server(ino)
+            if caller.uid != attr.fields.uid and not is_capable(caller, CAP_CHOWN):
+                return attr
+            valid = FATTR_KILL_SUIDGID
+        (atime_s, atime_ns), (mtime_s, mtime_ns) = wide_times.split(changes.atime_ns), wide_times.split(changes.mtime_ns)
+        change = pb.SetAttr(
+            ino=ino,
+            valid=valid,
+            mode=changes.mode,
+            uid=changes.uid,
+            gid=changes.gid,
+            size=changes.size if valid & FATTR_SIZE else 0,
+            atime_s=atime_s,
+            atime_ns=atime_ns,
+            mtime_s=mtime_s,
+            mtime_ns=mtime_ns,
+            ctime_ns=changes.ctime_ns,
+            cred=cred_of(caller),
+        )
+        kept = self._idle.keep(change)
+        file = self._files.get(ino)
+        if file is None:
+            return kept or await self._send(change)
+        return file.local(kept or await self._change_open(file, change, caller))
+
+    async def _change_open(self, file: OpenFile, change: pb.SetAttr, caller: Caller) -> Attr:
+        valid = change.valid
+        if valid & FATTR_SIZE:
+            return await self._io.resize(file, change)
+        if not file.dirty or not (valid & _TIMES or (valid & FATTR_MODE and file.killing)):
+            return await self._send(change)
+        if _commit_can_tell(file, change, caller):
+            return await self._beside_commit(file, pb.Request(setattr=change))
+        return await self._after_commit(file, pb.Request(setattr=change))
+
+    async def _send(self, change: pb.SetAttr) -> Attr:
+        attr = await self._send_change(pb.Request(setattr=change))
+        if change.valid & FATTR_SIZE:
+            self._known.resized(attr)
+            await self._io.visible(change.ino)
+        return attr
+
+    async def _send_change(self, request: pb.Request) -> Attr:
+        while True:
+            tick = self._attrs.tick
+            response = await self._meta.change(request)
+            attr = self._known.learn(response.attr, tick)
+            if not response.count:  # a long file is truncated in several steps
+                return attr
+
+    async def _after_commit(self, file: OpenFile, request: pb.Request) -> Attr:
+        """Store written data first, so that its commit does not undo the change."""
+        async with file.exclusive:
+            await self._io.store(file)
+            return await self._send_change(request)
+
+    async def _beside_commit(self, file: OpenFile, request: pb.Request) -> Attr:
+        """Set the mtime of a file that was just written, as tar, cp -p and rsync do before they close it. The commit carries
+        that time and starts at once, in parallel. If only the mtime changes and the commit waits for no upload, no other
+        request is needed."""
+        change = request.setattr
+        file.data.mtime_ns = change.mtime_ns
+        storing = self._known.start_now(self._store_meanwhile(file), f"storing the written data of inode {file.ino}")
+        if change.valid == FATTR_MTIME and (storing is None or file.data.is_inline):
+            if storing is not None:
+                await storing
+            attr = self._attrs.get(file.ino)
+            if attr is not None and times_of(attr)[1] == change.mtime_ns:
+                return attr
+        return await self._send_change(request)
+
+    async def _store_meanwhile(self, file: OpenFile) -> None:
+        async with file.exclusive:
+            await self._io.store(file)
+
+    # inode flags
+
+    def getflags(self, ino: int) -> int | Awaitable[int]:
+        attr = self._attrs.get(ino)
+        return self._getflags(ino) if attr is None else inode_flags_of(attr) & KNOWN_FL
+
+    async def _getflags(self, ino: int) -> int:
+        return inode_flags_of(await self.ask_server(ino)) & KNOWN_FL
+
+    async def setflags(self, ino: int, flags: int, caller: Caller) -> int:
+        if flags & ~KNOWN_FL:
+            raise FsError(errno.EOPNOTSUPP)
+        attr = self._attrs.get(ino) or await self.ask_server(ino)
+        # The kernel has checked this for chattr(1), but not for a 64-bit program that uses the ioctl of a 32-bit one.
+        if caller.uid != attr.fields.uid and not is_capable(caller, CAP_FOWNER):
+            raise FsError(errno.EPERM)
+        if (flags ^ inode_flags_of(attr)) & FIXED_FL and not is_capable(caller, CAP_LINUX_IMMUTABLE):
+            raise FsError(errno.EPERM)
+        self._idle.told(ino)
+        change = pb.Request(set_flags=pb.SetFlags(ino=ino, flags=flags, cred=cred_of(caller)))
+        file = self._files.get(ino)
+        # Data written before the change belongs to the file, even if the file becomes immutable.
+        attr = await (self._send_change(change) if file is None or not file.dirty else self._after_commit(file, change))
+        if self._known.kernel is not None:  # it does not know that this ioctl changes the ctime
+            self._known.kernel.invalidate_inode(ino, data=False)
+        return inode_flags_of(attr)
+
+    def access(self, ino: int, mask: int, caller: Caller) -> Awaitable[None] | None:
+        """The kernel decides by mode, owner and ACL (default_permissions)."""
+        return None
+
+    # extended attributes
+
+    def getxattr(self, ino: int, name: bytes, caller: Caller) -> bytes | Awaitable[bytes]:
+        if name in _ACLS and not self._acl:
+            raise FsError(errno.EOPNOTSUPP)
+        if name.startswith(_VIRTUAL):
+            return self._getxattr(ino, name, caller)
+        if name == _CAPABILITY and self._is_dirty(ino):
+            raise FsError(errno.ENODATA)
+        attr = self._attrs.get(ino)
+        is_absent = (attr is not None and lacks_xattrs(attr)) or self._known.xattrs.knows(ino, name)
+        if is_absent and not self._known.always_asks:
+            raise FsError(errno.ENODATA if name.startswith(_NAMESPACES) else errno.EOPNOTSUPP)
+        return self._getxattr(ino, name, caller)
+
+    def _is_dirty(self, ino: int) -> bool:
+        """Whether the file has written data whose commit will remove its capabilities."""
+        file = self._files.get(ino)
+        return file is not None and file.dirty
+
+    async def _getxattr(self, ino: int, name: bytes, caller: Caller) -> bytes:
+        tick = self._attrs.tick
+        request = pb.Request(getxattr=pb.GetXattr(ino=ino, name=name, cred=cred_of(caller)))
+        try:
+            response = await self._meta.read(request)
+        except FsError as error:
+            if error.errno == errno.EOPNOTSUPP and name in _ACLS:
+                # ACLs were disabled after we mounted. The kernel still asks on every check, and EOPNOTSUPP would deny access.
+                raise FsError(errno.ENODATA) from error
+            if error.errno == errno.ENODATA and self._attrs.fresh(ino, tick) and not name.startswith(_VIRTUAL):
+                self._known.xattrs.note(ino, name)
+            raise
+        return bytes(response.data)
+
+    def listxattr(self, ino: int, caller: Caller) -> bytes | Awaitable[bytes]:
+        attr = self._attrs.get(ino)
+        return b"" if attr is not None and lacks_xattrs(attr) else self._listxattr(ino, caller)
+
+    async def _listxattr(self, ino: int, caller: Caller) -> bytes:
+        hidden = (b"", _CAPABILITY) if self._is_dirty(ino) else (b"",)
+        response = await self._meta.read(pb.Request(listxattr=pb.ListXattr(ino=ino)))
+        names = [name for name in response.data.split(b"\0") if name not in hidden]
+        if _TRUSTED in response.data and not is_capable(caller, CAP_SYS_ADMIN):
+            names = [name for name in names if not name.startswith(_TRUSTED)]
+        return b"".join(name + b"\0" for name in names)
+
+    async def setxattr(self, ino: int, name: bytes, value: bytes, flags: int, caller: Caller, kill_sgid: bool = False) -> None:
+        if name in _ACLS and not self._acl:
+            raise FsError(errno.EOPNOTSUPP)  # an ACL that is not enforced must not be stored
+        if name == _CAPABILITY and self._is_dirty(ino):  # tar and cp set it before they close the file
+            await self._store_meanwhile(self._files[ino])
+        cred = cred_of(caller)
+        change = pb.SetXattr(ino=ino, name=name, value=value, flags=flags, cred=cred, clear_setgid=kill_sgid)
+        await self._change_xattr(ino, pb.Request(setxattr=change))
+
+    async def removexattr(self, ino: int, name: bytes, caller: Caller) -> None:
+        if name in _ACLS and not self._acl:
+            raise FsError(errno.EOPNOTSUPP)
+        change = pb.RemoveXattr(ino=ino, name=name, cred=cred_of(caller))
+        await self._change_xattr(ino, pb.Request(removexattr=change))
+
+    async def _change_xattr(self, ino: int, request: pb.Request) -> None:
+        self._idle.told(ino)  # first, because a chown clears capabilities
+        tick = self._attrs.tick
+        try:
+            response = await self._meta.change(request)
+        finally:
+            self._known.xattrs.drop(ino)
+        if response.attr:
+            self._known.learn(response.attr, tick)
+        else:
+            self._attrs.drop(ino)
+
+    # the volume
+
+    def statfs(self, ino: int) -> StatFs | Awaitable[StatFs]:
+        """Space and inodes under the tightest limit that applies to the inode."""
+        known = self._statfs.get(ino)
+        if known is not None and self._clock() - known[0] < _STATFS_S:
+            return known[1]
+        return self._unless_cut_off(self._ask_statfs(ino), lambda: self._remembered_statfs(ino))
+
+    def _remembered_statfs(self, ino: int) -> StatFs | None:
+        known = self._statfs.get(ino) or self._statfs.get(self._known.root)
+        return None if known is None else known[1]
+
+    async def _ask_statfs(self, ino: int) -> StatFs:
+        try:
+            response = await self._meta.read(pb.Request(statfs=pb.StatFs(ino=ino)))
+        except FsError as error:
+            if error.errno not in (errno.ENOENT, errno.ESTALE) or ino == self._known.root:
+                raise
+            return await self._ask_statfs(self._known.root)  # a removed working directory still belongs to this volume
+        found = response.statfs
+        used = -(-found.bytes_used // BLOCK_BYTES)
+        blocks = found.bytes_total // BLOCK_BYTES if found.bytes_total else max(_UNLIMITED_BLOCKS, 2 * used)
+        files = found.inodes_total or found.inodes_used + _UNLIMITED_FILES
+        told = StatFs(BLOCK_BYTES, blocks, max(0, blocks - used), files, max(0, files - found.inodes_used), NAME_MAX)
+        self._statfs.put(ino, (self._clock(), told))
+        return told
+
+
+def _commit_can_tell(file: OpenFile, change: pb.SetAttr, caller: Caller) -> bool:
+    """Whether the commit of written data can carry the change, so that neither undoes the other: the change sets an explicit
+    mtime that fits into a commit and that the service will not refuse to the caller."""
+    is_time = change.valid & _TIMES == FATTR_MTIME and change.mtime_ns != 0 and not change.mtime_s
+    is_killed = change.valid & FATTR_MODE and file.killing
+    return is_time and not (is_killed or file.fixed or caller.enforce)

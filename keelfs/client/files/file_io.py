@@ -1,0 +1,759 @@
+"""Open files: open, create, read, write, flush, release.
+
+- An open asks the metadata service, which returns the newest attributes and, for a small file, everything needed to read it.
+  The mount knows the answer itself under an exclusive lease, and for reading a file that has not changed (open_cache.py).
+- The first open of a removed file by a process fails with ESTALE. The kernel then looks the name up again, and finds or creates
+  the file that has it now. A process that wants the removed file, by its path in the trash or through /proc/PID/fd, gets it at
+  the second attempt.
+- Written data is stored by flush (close(2)), fsync, O_SYNC, or when the data path's buffer fills. The next flush or fsync
+  reports errors. `release` never waits: remaining dirty data is stored in the background.
+- Under a lease, a flush that has waited for the store also waits until the service has the commit. That adds little, and the
+  file then survives the mount. So does the flush of a large copy, or of one beside its source (`cp f f.bak`): until the
+  service has a copy, another mount's write to the source destroys it. Waiting for every copy would slow `cp -r`.
+- flush, fsync, truncation, fallocate and copy_range return when other mounts show the change. A synchronous write waits for
+  that only with direct I/O. Otherwise it may hold a page, and the kernel follows it with an fsync.
+- A write with O_WRONLY | O_APPEND is direct. It returns when the kernel has dropped the pages that readers have filled.
+- The kernel keeps its cached pages across an open if they were filled from the file's current data_version.
+- If the session ends, writes that are not stored yet are lost: each writable handle reports EIO once.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import errno
+import os
+import stat
+from collections.abc import Awaitable
+from typing import TYPE_CHECKING, Final
+
+from keelfs.base.errors import FsError
+from keelfs.client.cache.attr import Attr, data_version_of, inode_flags_of, is_named, lacks_xattrs, mode_of, size_of, version_of
+from keelfs.client.cache.recent import Recent
+from keelfs.client.data.writer import RELIEFS_MAX
+from keelfs.client.files.namespace import cred_of
+from keelfs.client.files.open_files import Handle, OpenFile, flags_of, only_appends
+from keelfs.client.operations import FATTR_KILL_SUIDGID, FATTR_SIZE, IMMUTABLE_FL, OPEN_KILL_PRIV, SYNC_FL, Caller, Opened
+from keelfs.client.permission import enforced_cred, flags_allow, keeps_set_id, may_open, wanted_by
+from keelfs.objects.slices import CHUNK_BYTES, ChunkMap, Extent
+from keelfs.protos import meta_pb2 as pb
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable, Sequence
+
+    from keelfs.client.cache.metadata_cache import MetadataCache
+    from keelfs.client.files.access_times import AccessTimes
+    from keelfs.client.files.namespace import Namespace
+    from keelfs.client.files.open_cache import Described
+    from keelfs.client.files.shelter import Shelter
+    from keelfs.client.operations import Buffer
+    from keelfs.client.session.terms import Terms
+
+_FMODE_EXEC: Final = 0o40  # the kernel adds this to the flags of open(2) to execute a program
+_FLAGS_SENT: Final = os.O_ACCMODE | os.O_APPEND | os.O_TRUNC | _FMODE_EXEC
+_DOUBTED_MAX: Final = 1000
+_SMALL_BYTES: Final = 1 << 20  # the largest file whose commit can carry its data
+_SYSTEM: Final = Caller(0, 0, 0)
+
+
+class FileIo:
+    def __init__(self, known: MetadataCache, names: Namespace, times: AccessTimes, open_cache_s: float = 0.0) -> None:
+        """`open_cache_s`: how long the open cache is used even if the service does not offer cached opens."""
+        self._late = known.late_holds
+        self._late.on_due = self._hold_behind
+        self._cached = known.opens
+        self._known = known
+        self._times = times
+        self._open_cache_s = open_cache_s
+        self.sync = False  # every file is written as with O_SYNC
+        self.terms: Terms | None = None  # of a grant that is not read-write
+        self.shelter: Shelter | None = None  # without one, written data that cannot be committed is discarded
+        self.denied = False  # the server denies all access
+        #: Removed files, and the processes that got ESTALE for them.
+        self._doubted: Recent[tuple[int, int], bool] = Recent(_DOUBTED_MAX)
+        self._meta = known.meta
+        self._attrs = known.attrs
+        self._files = known.files
+        self._handles = known.handles
+        self._names = names
+        self._room = known.room
+
+    # open and close
+
+    async def create(self, parent: int, name: bytes, mode: int, umask: int, flags: int, caller: Caller) -> tuple[Attr, Opened]:
+        tick = self._attrs.tick
+        attr, response = await self._names.create(parent, name, mode, umask, bool(flags & os.O_EXCL), caller)
+        file = self._opening(attr)
+        file.holds += 1
+        file.stale |= not self._attrs.fresh(attr.ino, tick)
+        try:
+            if response.existed:
+                await self._require_open(attr, flags, caller)
+                if flags & os.O_TRUNC:
+                    attr = await self._cut(file, flags, caller)
+        except BaseException:
+            self._closed(file)
+            raise
+        return file.local(attr), self._opened(file, flags, attr)
+
+    async def _require_open(self, attr: Attr, flags: int, caller: Caller) -> None:
+        """Check permissions on an existing file: the kernel thought that the name was free and checked only the directory."""
+        if not stat.S_ISREG(mode_of(attr)):
+            raise FsError(errno.EACCES)
+        self._require_mode(attr, flags)
+        if caller.enforce or not lacks_xattrs(attr):
+            asking = pb.Access(ino=attr.ino, mask=wanted_by(flags), cred=enforced_cred(caller))
+            await self._meta.read(pb.Request(access=asking))
+        elif not may_open(attr, flags, caller):
+            raise FsError(errno.EACCES)
+        if not flags_allow(attr, flags):
+            raise FsError(errno.EPERM)
+
+    def _require_mode(self, attr: Attr, flags: int) -> None:
+        if self.terms is not None and not self.terms.allows_open(flags, size_of(self._known.local(attr))):
+            raise self.terms.wrong_mode()
+
+    async def _ask_attr(self, ino: int) -> Attr:
+        tick = self._attrs.tick
+        response = await self._meta.read(pb.Request(getattr=pb.GetAttr(ino=ino)))
+        return self._known.learn(response.attr, tick)
+
+    async def tmpfile(self, parent: int, mode: int, umask: int, flags: int, caller: Caller) -> tuple[Attr, Opened]:
+        """Create a file without a name. Dirty data at its last close is stored only if the file got a name by then."""
+        tick = self._attrs.tick
+        making = pb.TmpFile(parent=parent, mode=mode, umask=umask, cred=cred_of(caller))
+        response = await self._meta.change(pb.Request(tmpfile=making))
+        attr = self._known.learn(response.attr, tick)
+        file = self._opening(attr)
+        file.holds += 1
+        file.gone = True
+        return attr, self._opened(file, flags, attr)
+
+    async def open(self, ino: int, flags: int, caller: Caller) -> Opened:
+        attr = self._attrs.get(ino)
+        if attr is not None and not caller.enforce and flags & (os.O_ACCMODE | os.O_TRUNC) == os.O_RDONLY:
+            version = data_version_of(attr)
+            leased = self._meta.is_leased(ino)
+            if leased and self._known.pages.get(ino) == version:
+                return self._open_leased(attr, flags)
+            known = None if leased or self._late.removals else self._cached.get(ino)
+            if known is not None and known.data_version == version and self._is_trusted(known):
+                return self._open_cached(attr, flags, known.first)
+        if self.terms is not None and flags & (os.O_ACCMODE | os.O_TRUNC):
+            self._require_mode(attr or await self._ask_attr(ino), flags)
+        file, attr = await self._ask_open(ino, flags, caller)
+        try:
+            if flags & os.O_TRUNC:
+                attr = await self._cut(file, flags, caller)
+        except BaseException:
+            self._closed(file)
+            raise
+        return self._opened(file, flags, attr)
+
+    def _is_trusted(self, known: Described) -> bool:
+        return self._meta.cached_opens or self._cached.age_s(known) < self._open_cache_s
+
+    def _open_leased(self, attr: Attr, flags: int) -> Opened:
+        """Open without a request: no other mount can have changed the file, and the kernel may still have its pages."""
+        file = self._opening(attr)
+        file.refresh(attr)
+        if not file.holds:
+            self._meta.hold(file.ino)
+            file.holds = 1
+        return self._opened(file, flags, attr)
+
+    def _open_cached(self, attr: Attr, flags: int, first: ChunkMap | None) -> Opened:
+        """Open without waiting for the server, which is told in the background if the file stays open."""
+        file = self._opening(attr)
+        file.refresh(attr)
+        if file.attr is attr:
+            file.first_map = first
+        if not file.holds:
+            self._late.add(file)
+        return self._opened(file, flags, attr)
+
+    def _hold_behind(self, file: OpenFile) -> asyncio.Task[object]:
+        """The session counts the hold at once, so that an attach lists the file."""
+        self._meta.hold(file.ino)
+        file.holds += 1
+        file.opens += 1
+        return self._known.run_in_background(self._hold(file), f"holding inode {file.ino} open")
+
+    async def _hold(self, file: OpenFile) -> None:
+        try:
+            tick = self._attrs.tick
+            response = await self._meta.read(pb.Request(open=pb.Open(ino=file.ino, cred=cred_of(_SYSTEM))))
+            self._meta.release(file.ino)  # the answer has added a second hold
+            self._known.learn(response.attr, tick)
+        except FsError:
+            file.stale = True  # the file is gone; the next read reports it
+            raise
+        finally:
+            self._late.remove(file)
+            self._closed(file)
+
+    async def _ask_open(self, ino: int, flags: int, caller: Caller) -> tuple[OpenFile, Attr]:
+        """Open at the server. Increments the file's `opens`; the caller must create a handle or call `_closed`."""
+        tick = self._attrs.tick
+        known = self._attrs.get(ino)
+        reads = flags & os.O_ACCMODE != os.O_WRONLY and not flags & os.O_TRUNC
+        wanted = reads and (known is None or 0 < size_of(known) <= CHUNK_BYTES)
+        if known is not None and self._known.pages.get(ino) == data_version_of(known):
+            wanted = False  # the kernel probably has the pages, and sends no read
+        asking = pb.Open(ino=ino, flags=flags & _FLAGS_SENT, want_slices=wanted, cred=cred_of(caller))
+        try:
+            response = await self._meta.read(pb.Request(open=asking))
+        except FsError:
+            self._attrs.drop(ino)  # if the file is gone, the kernel repeats the lookup, which must not find it in the cache
+            raise
+        if response.removed and self._is_doubtful(ino, caller):
+            self._attrs.drop(ino)
+            self._meta.release(ino)
+            raise FsError(errno.ESTALE, "the file was removed; its name may belong to another file now")
+        attr = self._known.learn(response.attr, tick)
+        if self._known.kernel is not None and (known is None or version_of(known) != version_of(attr)):
+            self._known.kernel.invalidate_inode(ino, data=False)  # it may have an old size, and would read no further
+        file = self._opening(attr)
+        file.holds += 1
+        file.stale |= not self._attrs.fresh(ino, tick)  # an invalidation that overtook the answer found no open file
+        file.refresh(attr)
+        if not (file.stale or response.removed or flags & os.O_ACCMODE or self._meta.is_leased(ino)):
+            self._cached.put(ino, data_version_of(attr))
+        if response.extents and not file.dirty and attr.raw == response.attr and file.version == version_of(attr):
+            extents = [Extent(e.pos, e.len, e.slice, e.off, e.size, e.inline) for e in response.extents if e.chunk == 0]
+            file.data.prime(ChunkMap(tuple(extents), {inline.slice: inline.data for inline in response.inline_data}))
+        return file, attr
+
+    def _is_doubtful(self, ino: int, caller: Caller) -> bool:
+        """Whether the process may have found the removed file by a name that the kernel has cached."""
+        file, asking = self._files.get(ino), (ino, caller.pid)
+        if caller is _SYSTEM or (file is not None and file.gone) or self._doubted.get(asking):
+            return False
+        if self._known.again.has_found(ino, caller.pid):
+            return False  # found by a repeated lookup, which the kernel does only once
+        self._doubted.put(asking, True)
+        return True
+
+    def _opening(self, attr: Attr) -> OpenFile:
+        """Return the open file for these attributes and increment its `opens`."""
+        ino = attr.ino
+        file = self._files.get(ino)
+        if file is None:
+            file = self._files[ino] = OpenFile(ino, self._known.data, attr, attr.version)
+        file.opens += 1
+        return file
+
+    def _opened(self, file: OpenFile, flags: int, attr: Attr) -> Opened:
+        ino = file.ino
+        version = data_version_of(attr)
+        keep = self._known.pages.get(ino) == version
+        if not keep:
+            self._known.pages.put(ino, version)
+        if inode_flags_of(attr) & SYNC_FL:
+            flags |= os.O_SYNC
+        times = self._times
+        if times.counted and flags & os.O_ACCMODE != os.O_WRONLY and not flags & os.O_NOATIME and times.due(attr):
+            if keep and size_of(attr):
+                times.note_unasked(ino)
+            else:
+                file.unread = True
+        file.paged |= keep and flags & os.O_ACCMODE != os.O_WRONLY
+        return Opened(self._handles.open_file(file, flags), keep, _is_direct(flags))
+
+    def release(self, ino: int, fh: int) -> None:
+        handle = self._handles.files.pop(fh, None)
+        if handle is not None:
+            self._closed(handle.file)
+
+    def _closed(self, file: OpenFile) -> None:
+        file.opens -= 1
+        if file.opens:
+            return
+        if file.busy or (file.dirty and not file.gone):
+            self._known.run_in_background(self._store_behind(file), f"storing the written data of inode {file.ino}")
+        else:
+            self._drop(file)
+
+    async def _store_behind(self, file: OpenFile) -> None:
+        try:
+            await self._flush(file)
+        finally:
+            if not file.opens and self._files.get(file.ino) is file:
+                self._drop(file)
+
+    def _drop(self, file: OpenFile) -> None:
+        del self._files[file.ino]
+        self._late.remove(file)
+        self._room.clean(file.ino)
+        for _ in range(file.holds):
+            self._meta.release(file.ino)
+        if file.used is None:
+            return
+        if not self._meta.is_leased(file.ino):
+            self._cached.update(file.ino, file.used.version, file.used.first_map)
+        if (closing := file.used.close()) is not None:
+            self._known.run_in_background(closing, f"closing inode {file.ino}")
+
+    async def handle(self, ino: int, fh: int) -> Handle:
+        """Reopen a file whose handle number another process issued."""
+        file, _ = await self._ask_open(ino, flags_of(fh), _SYSTEM)
+        made = self._handles.files.get(fh)
+        if made is not None:  # another request was faster
+            self._closed(file)
+            return made
+        made = self._handles.files[fh] = Handle(file, flags_of(fh))
+        if self._handles.is_lost(fh):
+            self.fence(fh)
+            made.losses = -1
+        return made
+
+    def adopt(self, attr: Attr, handles: Iterable[int]) -> OpenFile:
+        """Take over a file that the session holds open, with the handles of another process. Call `adopted` afterwards."""
+        file = self._opening(attr)
+        file.holds, file.paged, file.gone = 1, True, not is_named(attr)
+        file.refresh(attr)
+        for fh in handles:
+            file.opens += 1
+            self._handles.files[fh] = Handle(file, flags_of(fh))
+        return file
+
+    def adopted(self, file: OpenFile) -> None:
+        self._closed(file)
+
+    async def open_own(self, ino: int, flags: int = os.O_RDONLY) -> int:
+        """Open a file for the mount's own use. Returns a handle that the kernel does not know."""
+        file, _ = await self._ask_open(ino, os.O_RDONLY, _SYSTEM)
+        return self._handles.open_file(file, flags)
+
+    def share(self, file: OpenFile) -> int:
+        """The same for a file that is open. This handle can write, too."""
+        file.opens += 1
+        return self._handles.open_file(file, os.O_RDWR)
+
+    # reading
+
+    def read_unseen(self, ino: int) -> None:
+        """The kernel will send no READ for an open file, so the open counts for the access time."""
+        file = self._files[ino]
+        if file.unread:
+            file.unread = False
+            self._times.note_unasked(ino)
+
+    def read(self, ino: int, fh: int, offset: int, size: int) -> Sequence[Buffer] | Awaitable[Sequence[Buffer]]:
+        file = self._files.get(ino)
+        if file is None or file.stale or file.shrunk or offset > file.data.size:
+            return self._read(ino, fh, offset, size)
+        if file.unread:
+            self._first_read(file)
+        file.paged = True
+        return file.data.read(offset, size)
+
+    def _first_read(self, file: OpenFile) -> None:
+        file.unread = False
+        self._times.note(file.ino)
+
+    async def _read(self, ino: int, fh: int, offset: int, size: int) -> Sequence[Buffer]:
+        """The kernel learns from a short read that another mount has shortened the file. It ignores that read if its own
+        attributes have changed since the request, and then gives programs zeros up to the size that it knows."""
+        tick = self._attrs.tick
+        file = await self._current(ino, fh)
+        if file.unread:
+            self._first_read(file)
+        file.paged = True
+        if offset > file.data.size:
+            # This answer sets the kernel's size to `offset`. So it must not overtake the read that has the real end.
+            await asyncio.sleep(0)
+            async with file.at_end:
+                return await _contents(file, offset, size)
+        if not file.shrunk or offset + size <= file.data.size or flags_of(fh) & os.O_DIRECT:
+            return await _contents(file, offset, size)
+        async with file.at_end:
+            pieces = await _contents(file, offset, size)
+        if file.shrunk:
+            file.shrunk = False
+            if not self._attrs.fresh(ino, tick):
+                raise FsError(errno.EINTR)  # the kernel's first try is a read-ahead, so after an error it reads the page again
+        return pieces
+
+    async def _current(self, ino: int, fh: int) -> OpenFile:
+        """Return the file with current attributes: another mount may have changed it, or another process issued the handle."""
+        file = self._files.get(ino)
+        if file is None:
+            file = (self._handles.files.get(fh) or await self.handle(ino, fh)).file
+        if file.stale:
+            async with file.exclusive:
+                if file.stale:
+                    await self._refresh(file)
+        return file
+
+    async def _refresh(self, file: OpenFile) -> None:
+        tick = self._attrs.tick
+        response = await self._meta.read(pb.Request(getattr=pb.GetAttr(ino=file.ino)))
+        self._known.learn(response.attr, tick)
+        file.stale = not self._attrs.fresh(file.ino, tick)
+
+    # writing
+
+    def write(self, ino: int, fh: int, offset: int, data: memoryview, kill_priv: bool) -> int | Awaitable[int]:
+        handle = self._handles.files.get(fh)
+        if handle is None or handle.sync or self.sync or handle.file.busy or handle.file.fixed or self.terms is not None:
+            return self._write_slowly(ino, fh, offset, bytes(data), kill_priv)
+        file, count = handle.file, len(data)
+        if (file.stale and self._can_refresh(handle)) or (handle.only_appends and file.paged):
+            return self._write_slowly(ino, fh, offset, bytes(data), kill_priv)
+        place = _place(handle, offset)
+        if file.data.mixes(place, count, handle.append) or (self._room.limited and not self._room.take(file, place, count)):
+            return self._write_slowly(ino, fh, offset, bytes(data), kill_priv)
+        waiting = self._put(handle, offset, data, kill_priv)
+        return count if waiting is None else _counted(waiting, count)
+
+    def _can_refresh(self, handle: Handle) -> bool:
+        """Whether a write has to wait for the file's new attributes. While the service is unreachable, only appends wait: a
+        process that has written to a mapping cannot exit before the kernel has written its pages back."""
+        return handle.append or self._meta.connected or self.denied
+
+    def _put(self, handle: Handle, offset: int, data: memoryview, kill_priv: bool) -> Awaitable[None] | None:
+        file = handle.file
+        if handle.append and offset != file.data.size:  # the kernel caches the data at `offset`
+            self._known.misplaced(file.ino)
+        if handle.only_appends:
+            self._known.pages.drop(file.ino)  # before Linux 6.6, the kernel keeps the old last page
+        offset = _place(handle, offset)
+        waiting = file.data.write(offset, data, kill_priv, append=handle.append)
+        file.killing = file.killing or kill_priv
+        return waiting
+
+    async def _write_slowly(self, ino: int, fh: int, offset: int, data: bytes, kill_priv: bool) -> int:
+        handle = self._handles.files.get(fh) or await self.handle(ino, fh)
+        if handle.fenced:
+            self._known.misplaced(ino)
+            raise FsError(errno.EIO, "a lock of this handle was lost, or its file was set aside")
+        file = await self._current(ino, fh)
+        if file.fixed & IMMUTABLE_FL:
+            self._known.misplaced(ino)
+            raise FsError(errno.EPERM)
+        count = len(data)
+        async with file.exclusive:
+            if self.terms is not None and (self.terms.read_only or (not handle.append and offset < file.data.size)):
+                self._known.misplaced(ino)
+                raise self.terms.wrong_mode()
+            if file.data.mixes(_place(handle, offset), count, handle.append):
+                await self.store(file)
+            if self._room.limited and count:
+                count = await self._room.claim(file, _place(handle, offset), count)
+            waiting = self._put(handle, offset, memoryview(data)[:count], kill_priv)
+        if waiting is not None:
+            await waiting
+        return await self._finish_write(handle, fh, count)
+
+    async def written_before(self, ino: int, fh: int, count: int) -> int:
+        """Complete a write whose data another process has taken."""
+        return await self._finish_write(self._handles.files.get(fh) or await self.handle(ino, fh), fh, count)
+
+    async def _finish_write(self, handle: Handle, fh: int, count: int) -> int:
+        file, ino = handle.file, handle.file.ino
+        if handle.only_appends and file.paged:
+            await self._drop_pages(file)
+        if handle.sync or self.sync:
+            await self._flush(file, handle)
+            settled = self._meta.settled(ino)
+            if settled is not None:
+                await settled
+            if _is_direct(flags_of(fh)):
+                await self.visible(ino)
+        return count
+
+    async def _drop_pages(self, file: OpenFile) -> None:
+        """The kernel raises the size as soon as a direct append is answered. The old last page ends in zeros, and a reader
+        would get these for the appended data. A direct write holds no page, so it can wait for the drop."""
+        file.paged = False
+        kernel = self._known.kernel
+        if kernel is not None:
+            kernel.invalidate_inode(file.ino, data=True)
+            cleared = kernel.cleared([file.ino])
+            if cleared is not None:
+                await cleared
+
+    def flush(self, ino: int, fh: int, lock_owner: int) -> Awaitable[None] | None:
+        handle = self._handles.files.get(fh)
+        if handle is None:
+            return self._report_loss(ino, fh) if self._handles.is_lost(fh) else None
+        if not handle.writable:
+            return None
+        file = handle.file
+        if handle.losses == file.losses and (not file.dirty or file.gone):
+            return self._closing(file, handle)
+        return self._publish_closed(file, handle)
+
+    async def _publish_closed(self, file: OpenFile, handle: Handle) -> None:
+        await self._flush(file, handle)
+        if (waiting := self._closing(file, handle)) is not None:
+            await waiting
+
+    def _closing(self, file: OpenFile, handle: Handle) -> Awaitable[None] | None:
+        """What a close waits for when the data is committed."""
+        drained = self._meta.drained() if file.is_bulky and not file.gone else None
+        return self._meta.visible(file.ino) if drained is None else self._visible_after(drained, handle)
+
+    async def _visible_after(self, drained: Awaitable[None], handle: Handle) -> None:
+        await drained
+        if handle.losses != handle.file.losses:  # the commit was refused: `mv` must keep its source
+            await self._flush(handle.file, handle)
+        await self.visible(handle.file.ino)
+
+    def fsync(self, ino: int, fh: int, datasync: bool) -> Awaitable[None] | None:
+        handle = self._handles.files.get(fh)
+        if handle is None:
+            return self._report_loss(ino, fh) if self._handles.is_lost(fh) else None
+        file = handle.file
+        if handle.losses == file.losses and not file.dirty:
+            return self._meta.visible(ino)
+        return self._publish(file, handle)
+
+    async def _report_loss(self, ino: int, fh: int) -> None:
+        handle = await self.handle(ino, fh)
+        await self._publish(handle.file, handle)
+
+    async def _publish(self, file: OpenFile, handle: Handle) -> None:
+        await self._flush(file, handle)
+        await self.visible(file.ino)
+
+    async def visible(self, ino: int) -> None:
+        """Wait until other mounts show the stored contents. The caller must not hold `file.exclusive`."""
+        waiting = self._meta.visible(ino)
+        if waiting is not None:
+            await waiting
+
+    async def _flush(self, file: OpenFile, handle: Handle | None = None) -> None:
+        """Store all data written so far."""
+        if file.busy:
+            async with file.exclusive:
+                pass
+        if handle is not None and handle.losses != file.losses:
+            handle.losses = file.losses
+            if handle.writable:
+                raise FsError(errno.EIO, "written data could not be stored in the file; see the log")
+        if file.used is not None:
+            await file.used.flush()
+        if not file.dirty:
+            file.killing = False
+
+    async def store(self, file: OpenFile) -> None:
+        """Store written data. The caller holds `file.exclusive`."""
+        await file.data.flush()
+        file.killing = False
+
+    # size
+
+    async def _cut(self, file: OpenFile, flags: int, caller: Caller) -> Attr:
+        """O_TRUNC."""
+        valid = FATTR_SIZE | FATTR_KILL_SUIDGID if flags & OPEN_KILL_PRIV else FATTR_SIZE
+        return await self.resize(file, pb.SetAttr(ino=file.ino, valid=valid, size=0, cred=cred_of(caller)))
+
+    async def resize(self, file: OpenFile, change: pb.SetAttr) -> Attr:
+        """Apply a SetAttr with a size. Before a truncation, dirty data beyond the new size is dropped, so that it need not be
+        stored. The rest is stored first, so that no later commit sets the times back."""
+        if self.terms is not None:
+            if self.terms.read_only or change.size != file.data.size:
+                raise self.terms.wrong_mode()
+            return await self._ask_attr(file.ino)  # O_TRUNC of an empty file, for example
+        async with file.exclusive:
+            if file.fixed and file.stale:
+                await self._refresh(file)
+            if file.fixed:  # the server would refuse the change: check before dropping data
+                raise FsError(errno.EPERM)
+            if change.size < file.data.size:
+                await file.data.truncate(change.size)
+                if not file.dirty:
+                    self._room.clean(file.ino)
+            while True:
+                attr, response = await self._change(file, pb.Request(setattr=change))
+                if not response.count:  # a long file is truncated in several steps
+                    break
+        await self.visible(file.ino)
+        return attr
+
+    # ranges
+
+    def fallocate(self, ino: int, fh: int, offset: int, length: int, mode: int, caller: Caller) -> Awaitable[None]:
+        """The kernel itself drops its pages of a range that is zeroed or punched out."""
+        change = pb.Fallocate(ino=ino, mode=mode, offset=offset, length=length, kill_priv=not keeps_set_id(caller))
+        return self._fallocate(ino, fh, change)
+
+    async def _fallocate(self, ino: int, fh: int, change: pb.Fallocate) -> None:
+        """Repeat the request until the whole range is done: each one changes a limited number of chunks."""
+        file = await self._current(ino, fh)
+        async with file.exclusive:
+            while True:
+                _, response = await self._change_range(file, change.offset, pb.Request(fallocate=change))
+                if not 0 < response.count < change.length:
+                    break
+                change.offset += response.count
+                change.length -= response.count
+        await self.visible(ino)
+
+    async def copy_range(
+        self, ino: int, fh: int, offset: int, ino2: int, fh2: int, offset2: int, length: int, caller: Caller
+    ) -> int:
+        """Store the dirty data of both files first: the copy shares slices, so they must exist."""
+        source, target = await self._current(ino, fh), await self._current(ino2, fh2)
+        if source is not target:
+            await self._flush(source)
+        killing = not keeps_set_id(caller)
+        change = pb.CopyRange(ino=ino, offset=offset, ino2=ino2, offset2=offset2, length=length, kill_priv=killing)
+        async with target.exclusive:
+            attr, response = await self._change_range(target, offset2, pb.Request(copy_range=change))
+        if response.count:
+            target.copied |= size_of(attr) > _SMALL_BYTES or attr.fields.parent == source.attr.fields.parent
+            self._times.note_unasked_if_due(ino)
+        await self.visible(ino2)
+        return response.count
+
+    async def _change_range(self, file: OpenFile, offset: int, change: pb.Request) -> tuple[Attr, pb.Response]:
+        """Like `_change`. If the chunk at `offset` has too many extents, compact it and try again."""
+        for _ in range(RELIEFS_MAX):
+            try:
+                return await self._change(file, change)
+            except FsError as error:
+                if error.errno != errno.EFBIG or not await file.data.relieve(offset):
+                    raise
+        return await self._change(file, change)
+
+    async def _change(self, file: OpenFile, change: pb.Request) -> tuple[Attr, pb.Response]:
+        """Have the metadata service change a file's contents. The caller holds `file.exclusive`. Dirty data is stored first:
+        the change must apply on top of it, and no later commit may set the times back."""
+        if file.dirty:
+            await self.store(file)
+        tick = self._attrs.tick
+        try:
+            response = await self._meta.change(change)
+        except BaseException:
+            file.stale = True
+            raise
+        attr = self._known.learn(response.attr, tick)
+        self._known.resized(attr)
+        return attr, response
+
+    # the rest
+
+    def lseek(self, ino: int, fh: int, offset: int, whence: int) -> int | Awaitable[int]:
+        file = self._files.get(ino)
+        if file is None or file.stale:
+            return self._lseek(ino, fh, offset, whence)
+        return file.data.seek(offset, whence)
+
+    async def _lseek(self, ino: int, fh: int, offset: int, whence: int) -> int:
+        file = await self._current(ino, fh)
+        found = file.data.seek(offset, whence)
+        return found if isinstance(found, int) else await found
+
+    # a session that has ended
+
+    def fence(self, fh: int) -> None:
+        """Refuse all further writes through this handle. `sync` sends them through `_write_slowly`, which checks `fenced`."""
+        handle = self._handles.files.get(fh)
+        if handle is not None:
+            handle.fenced = handle.sync = True
+
+    def session_ended(self, *, wakes: bool) -> None:
+        """The server no longer holds any file open for us: reopen the files that are open here. Unstored writes are committed
+        if nobody else has written the file. They are set aside if their session or their lock is gone."""
+        unlocked = {handle.file for handle in self._handles.files.values() if handle.fenced}
+        conditions = {}
+        for file in self._files.values():
+            file.holds, file.stale = 0, True
+            file.opens += 1
+            why = ""
+            if file.dirty and file.data.written_ns:
+                conditions[file.ino] = 0 if file in unlocked else file.data.version
+                if not wakes or file in unlocked or self.shelter is None:
+                    why = "its lock was lost with the session" if wakes else "the session has ended"
+                    self.forsake(file)
+            self._known.run_in_background(self._revive(file, why), f"opening inode {file.ino} again")
+        if wakes and self.shelter is not None:
+            self.shelter.meta.make_conditional(conditions)
+
+    def suspend(self, ino: int) -> OpenFile | None:
+        """If the file is open, keep its written data from being committed or discarded until `resume`."""
+        file = self._files.get(ino)
+        if file is not None:
+            file.opens += 1
+            file.suspended = True
+            self.forsake(file, fences=True)
+        return file
+
+    def resume(self, file: OpenFile) -> None:
+        """The file was set aside: show the volume's version of it."""
+        self._known.run_in_background(self._revive(file, "", resumes=True), f"opening inode {file.ino} again")
+
+    def forsake(self, file: OpenFile, *, fences: bool = False) -> None:
+        """Never commit the file's written data: a running flush would overwrite newer writes of other mounts. `fences`: its
+        open handles take no more writes either."""
+        file.losses += 1
+        file.killing = False
+        file.data.forsake()
+        for fh in [fh for fh, handle in self._handles.files.items() if handle.file is file] if fences else ():
+            self.fence(fh)
+
+    async def _revive(self, file: OpenFile, why: str, *, resumes: bool = False) -> None:
+        """Open the file at the server again, and give up one of its `opens`. `why`: if set, the reason for which its written
+        data must be set aside. `resumes`: the journal has done that already."""
+        try:
+            async with file.exclusive:
+                if resumes or await self._rescue(file, why):
+                    await self._start_over(file, file.attr)
+                    file.version, file.suspended, file.stale = 0, False, True
+                tick = self._attrs.tick
+                response = await self._meta.read(pb.Request(open=pb.Open(ino=file.ino, cred=cred_of(_SYSTEM))))
+                file.holds += 1
+                attr = self._known.learn(response.attr, tick)
+                if not file.suspended and (resumes or why or (version_of(attr) < file.version and not file.dirty)):
+                    await self._start_over(file, attr)
+        finally:
+            self._closed(file)
+
+    async def _rescue(self, file: OpenFile, why: str) -> bool:
+        """Commit what was written before the session ended, or set it aside. Returns whether the file's data is useless now."""
+        if self.shelter is None:
+            return False
+        try:
+            if file.dirty and not why:
+                await self.store(file)
+        except FsError as error:
+            why = error.detail or str(error)
+            self.forsake(file, fences=True)
+        if why and (drained := self._meta.drained()) is not None:
+            await drained  # the journal may have a part of the file, and then makes the copy
+        is_useless = bool(why) and not file.suspended
+        if is_useless and file.dirty and not file.gone:
+            await self.shelter.keep_unsaved(file, why)
+        if not why:  # otherwise a refused commit may still wait for the next stream
+            self.shelter.meta.make_unconditional(file.ino)
+        return is_useless
+
+    async def _start_over(self, file: OpenFile, attr: Attr) -> None:
+        if (closing := file.data.close()) is not None:
+            await closing
+        if self.shelter is not None:
+            self.shelter.meta.make_unconditional(file.ino)
+        file.used = self._known.data.file(attr)
+        file.attr, file.version = attr, version_of(attr)
+
+
+def _is_direct(flags: int) -> bool:
+    """Whether a handle bypasses the page cache. The kernel would cache appended data where it assumes the end of the file."""
+    return bool(flags & os.O_DIRECT) or only_appends(flags)
+
+
+def _place(handle: Handle, offset: int) -> int:
+    """The offset of a write. For an append it is the end of the file as this mount knows it, maybe newer than the kernel's."""
+    return handle.file.data.append_at if handle.append else offset
+
+
+async def _contents(file: OpenFile, offset: int, size: int) -> Sequence[Buffer]:
+    found = file.data.read(offset, size)
+    return await found if isinstance(found, Awaitable) else found
+
+
+async def _counted(waiting: Awaitable[None], count: int) -> int:
+    await waiting
+    return count

@@ -1,0 +1,117 @@
+"""Idle changes: a chown or chmod to the current owner or mode, which changes only the ctime.
+
+tar, cp -p and rsync make one for every file that they create. It is answered at once, and sent later: together with the next
+SetAttr of the inode, which usually follows, so that it costs nothing extra, or alone after DELAY_S. POSIX (Base Definitions
+4.9, File Times Update) allows this: a time marked for update must be correct when it is read, after fsync and after the last
+close. Programs on this mount see the new time at once, because the cached attributes are updated.
+
+Only the time is sent. Another mount may have changed the owner or the mode meanwhile, and its change came later.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import errno
+from typing import TYPE_CHECKING, Final
+
+from keelfs.base.errors import FsError
+from keelfs.client.cache.attr import Attr, inode_flags_of, lacks_xattrs, with_ctime
+from keelfs.client.operations import FATTR_CTIME, FATTR_GID, FATTR_KILL_SUIDGID, FATTR_MODE, FATTR_UID, FIXED_FL
+from keelfs.protos import meta_pb2 as pb
+
+if TYPE_CHECKING:
+    from keelfs.client.cache.metadata_cache import MetadataCache
+
+DELAY_S: Final = 0.01
+UNTOLD_MAX: Final = 1000  # with this many unanswered, further changes wait for the server
+_SET_ID: Final = 0o6000
+
+
+class IdleChanges:
+    def __init__(self, known: MetadataCache, untold_max: int = UNTOLD_MAX) -> None:
+        self.sync = False  # no change is kept
+        self.restricted = False  # the same, because the grant may not allow the change
+        self._known = known
+        self._untold_max = untold_max
+        self._kept: dict[int, pb.SetAttr] = {}
+        self._telling: dict[int, asyncio.Task[object]] = {}  # the latest of each inode
+        self._timer: asyncio.TimerHandle | None = None
+
+    def keep(self, change: pb.SetAttr) -> Attr | None:
+        """Keep an idle change to send its time later, and return the new attributes. None: the caller must send the change. It
+        replaces a kept one."""
+        attrs, ino = self._known.attrs, change.ino
+        self._kept.pop(ino, None)
+        attr = attrs.get(ino)
+        if self.sync or self.restricted or attr is None:
+            return None
+        if not _is_idle(change, attr) or len(self._kept) + len(self._telling) >= self._untold_max:
+            return None
+        ctime_ns = self._known.meta.time.now_ns()
+        self._kept[ino] = pb.SetAttr(ino=ino, valid=FATTR_CTIME, ctime_ns=ctime_ns, cred=change.cred)
+        if self._timer is None:
+            self._timer = asyncio.get_running_loop().call_later(DELAY_S, self.tell)
+        return attrs.put(ino, with_ctime(attr, ctime_ns), attrs.tick)
+
+    def tell(self) -> None:
+        """Send all kept changes."""
+        if self._timer is not None:
+            self._timer.cancel()
+            self._timer = None
+        kept, self._kept = self._kept, {}
+        for change in kept.values():
+            self._tell(change)
+
+    def all_told(self) -> list[asyncio.Task[object]]:
+        """Send all kept changes. Returns the tasks to await until the service has answered."""
+        self.tell()
+        return list(self._telling.values())
+
+    def told(self, ino: int) -> asyncio.Task[object] | None:
+        """Send the kept change of an inode. Returns a task to await until the service has answered, or None."""
+        if self._kept:
+            kept = self._kept.pop(ino, None)
+            if kept is not None:
+                self._tell(kept)
+        return self._telling.get(ino)
+
+    def _tell(self, change: pb.SetAttr) -> None:
+        ino, tick = change.ino, self._known.attrs.tick
+        answer = self._known.meta.change(pb.Request(setattr=change))
+        task = self._known.start_now(self._learn(answer, tick), f"changing the ctime of inode {ino}")
+        if task is not None:
+            self._telling[ino] = task
+            task.add_done_callback(lambda done: self._heard(ino, done))
+
+    def _heard(self, ino: int, task: asyncio.Task[object]) -> None:
+        if self._telling.get(ino) is task:
+            del self._telling[ino]
+
+    async def _learn(self, answer: asyncio.Future[pb.Response], tick: int) -> None:
+        try:
+            response = await answer
+        except FsError as error:
+            if error.errno not in (errno.ENOENT, errno.ESTALE):  # it was removed meanwhile
+                raise
+        else:
+            self._known.learn(response.attr, tick)
+
+
+def _is_idle(change: pb.SetAttr, attr: Attr) -> bool:
+    """Whether a change sets owner or mode to the current values and would not be refused. Not if the inode has set-id bits or
+    capabilities (an extended attribute): the change would clear them."""
+    if (
+        change.valid & ~(FATTR_MODE | FATTR_UID | FATTR_GID | FATTR_KILL_SUIDGID)
+        or change.cred.enforce
+        or not lacks_xattrs(attr)
+        or inode_flags_of(attr) & FIXED_FL
+    ):
+        return False
+    now = attr.fields
+    return (
+        not now.mode & _SET_ID
+        and change.cred.uid in (0, now.uid)
+        and (not change.valid & FATTR_MODE or change.mode & 0o7777 == now.mode & 0o7777)
+        and (not change.valid & FATTR_UID or change.uid == now.uid)
+        and (not change.valid & FATTR_GID or change.gid == now.gid)
+    )

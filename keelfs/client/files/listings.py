@@ -1,0 +1,285 @@
+"""Directory listings: answers readdir, and prefetches pages of entries with their attributes.
+
+A page is requested once for all that need it: a reader at the end of the known part, a concurrent lookup, and the prefetch.
+Prefetching starts after a few lookups within a second that could not be answered from the cache, and continues page by page
+while the directory is in use.
+
+A directory that is too large for the cache (dir_cache.py) is listed through a window that belongs to the handle.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import errno
+from typing import TYPE_CHECKING, Final
+
+from keelfs.base.errors import FsError
+from keelfs.client.cache.attr import Attr, parent_of
+from keelfs.client.cache.directory import END
+from keelfs.client.files.open_files import DirHandle
+from keelfs.client.operations import DirItem, Opened
+from keelfs.protos import meta_pb2 as pb
+
+if TYPE_CHECKING:
+    from collections.abc import Awaitable, Callable, Sequence
+
+    from keelfs.client.cache.directory import Directory
+    from keelfs.client.cache.metadata_cache import MetadataCache
+    from keelfs.client.files.access_times import AccessTimes
+    from keelfs.client.operations import Caller
+
+PAGE_ENTRIES: Final = 1000
+MISSES: Final = 3
+MISSES_WITHIN_S: Final = 1.0
+PAGES_ON_TRUST: Final = 2  # pages that are prefetched without the directory being used again
+_PACKED_PAGES: Final = 3  # the leader may send this many at once when many mounts read a directory
+_DOTS_END: Final = 2
+_BATCH_MIN: Final = 32
+_LACKING_MAX: Final = 8
+_DIRECTORY: Final = 4  # S_IFDIR >> 12
+
+
+def page_request(ino: int, after: int, entries: int = PAGE_ENTRIES) -> pb.Request:
+    """For entries with their attributes."""
+    return pb.Request(readdir=pb.ReadDir(ino=ino, after=after, limit=entries, attrs=True, packed_limit=_PACKED_PAGES * entries))
+
+
+class Listings:
+    def __init__(
+        self,
+        known: MetadataCache,
+        times: AccessTimes,
+        clock: Callable[[], float],
+        page_entries: int = PAGE_ENTRIES,
+        dir_cache_s: float = 0.0,
+    ) -> None:
+        self._known = known
+        self._times = times
+        self._dir_cache_s = dir_cache_s
+        self._meta = known.meta
+        self._attrs = known.attrs
+        self._dirs = known.dirs
+        self._handles = known.handles
+        self._clock = clock
+        self._page_entries = page_entries
+
+    # directory handles
+
+    def opendir(self, ino: int, caller: Caller) -> Opened:
+        fh = self._handles.open_dir(ino)
+        if self._known.always_asks:
+            self._dirs.drop(ino)
+        if not self._dir_cache_s or self._known.always_asks:
+            return Opened(fh)
+        # The kernel caches the listing read through this handle, and answers from it while it is recent enough.
+        kept, now = self._known.kept_listings, self._clock()
+        since = kept.get(ino)
+        keep = since is not None and now - since < self._dir_cache_s
+        if keep:
+            self._times.note_unasked_if_due(ino)
+        else:
+            kept.put(ino, now)
+        return Opened(fh, keep_cache=keep, cache_dir=True)
+
+    def releasedir(self, ino: int, fh: int) -> None:
+        handle = self._handles.dirs.pop(fh, None)
+        if handle is not None and handle.window is not None:
+            self._dirs.close_window(handle.window)
+
+    def readdir(self, ino: int, fh: int, cookie: int, *, plus: bool) -> Sequence[DirItem] | Awaitable[Sequence[DirItem]]:
+        handle = self._handles.dirs.get(fh)
+        if handle is None:
+            handle = self._handles.dirs[fh] = DirHandle(ino)
+        if not cookie and self._times.counted:
+            self._times.note_if_due(ino)
+        directory = handle.window or self._dirs.at(ino)
+        directory.used = True
+        if directory.exact and directory.covers(cookie):
+            items, lacking = self._serve(handle, directory, cookie, plus)
+            if lacking:
+                return self._relearn(handle, directory, cookie)
+            if items or directory.cursor == END:
+                return items
+        return self._read_on(handle, cookie, plus)
+
+    async def _read_on(self, handle: DirHandle, cookie: int, plus: bool) -> Sequence[DirItem]:
+        """Read pages until one has entries after `cookie`. A page that changed while it was being read is good enough for this
+        reader, which started before the change."""
+        strict = True
+        while True:
+            directory = self._source(handle, cookie, strict)
+            if directory.covers(cookie) and (directory.exact or not strict):
+                items, _ = self._serve(handle, directory, cookie, plus)
+                if items or directory.cursor == END:
+                    return items
+            await self.page(directory, raising=True)
+            strict = False
+
+    def _source(self, handle: DirHandle, cookie: int, strict: bool) -> Directory:
+        """The listing in which the reader at `cookie` continues: the shared one, or a window of its own."""
+        kept, window = self._dirs.at(handle.ino), handle.window
+        if cookie <= _DOTS_END and not kept.huge:
+            self._close_window(handle)
+            if strict and not kept.exact:
+                kept.relist()
+            return kept
+        source = kept if window is None and not kept.huge else window
+        if (
+            source is not None
+            and source.base <= cookie <= source.cursor
+            and (source.exact or not strict)
+            and (window is None or source.covers(cookie) or len(source.names) <= self._page_entries)
+        ):
+            return source
+        self._close_window(handle)
+        handle.window = self._dirs.window(handle.ino, 0 if cookie <= _DOTS_END else cookie)
+        return handle.window
+
+    def _close_window(self, handle: DirHandle) -> None:
+        if handle.window is not None:
+            self._dirs.close_window(handle.window)
+            handle.window = None
+
+    async def _relearn(self, handle: DirHandle, directory: Directory, cookie: int) -> Sequence[DirItem]:
+        """Fetch missing attributes of known entries with one request, instead of one for each."""
+        tick = self._attrs.tick
+        response = await self._meta.read(page_request(directory.ino, cookie, self._page_entries))
+        for entry in response.entries:
+            if entry.attr:
+                self._learn(entry.ino, entry.attr, tick)
+        items, _ = self._serve(handle, directory, cookie, True)
+        return items
+
+    # handing out
+
+    def _dots(self, ino: int, cookie: int) -> list[DirItem]:
+        attr = self._attrs.get(ino)
+        above = parent_of(attr) if attr is not None and ino != self._known.root else 0
+        dots = [DirItem(b".", ino, _DIRECTORY, 1, None), DirItem(b"..", above or ino, _DIRECTORY, 2, None)]
+        return dots[cookie:]
+
+    def _serve(self, handle: DirHandle, directory: Directory, cookie: int, plus: bool) -> tuple[Sequence[DirItem], bool]:
+        """Return known entries, and whether too many lack attributes. Returns about as many entries as the driver used the last
+        time, since it drops the rest."""
+        batch = handle.batch
+        if cookie and cookie == handle.expected:
+            batch = min(batch * 2, self._page_entries)
+        elif batch > _BATCH_MIN:
+            batch = max(_BATCH_MIN, batch * 3 // 4)
+        handle.batch = batch
+        items = directory.after(cookie, batch)
+        lacking = self._renew_attrs(items) if plus else 0
+        if items:
+            handle.expected = items[-1].cookie
+            if directory.cursor != END and directory.page is None and directory.left(handle.expected) < self._page_entries // 2:
+                self._start_page(directory)
+        if cookie < _DOTS_END:
+            items = self._dots(handle.ino, cookie) + items
+        return items, lacking > _LACKING_MAX
+
+    def _renew_attrs(self, items: list[DirItem]) -> int:
+        """Update the entries with the currently cached attributes, which are nearly always the same. Returns the number of
+        entries without attributes."""
+        get = self._attrs.get
+        files = self._known.files
+        lacking = 0
+        for at, item in enumerate(items):
+            ino = item.ino
+            attr = get(ino)
+            if attr is None:
+                lacking += 1
+            elif files and ino in files:
+                attr = files[ino].local(attr)
+            if attr is not item.attr:
+                items[at] = item._replace(attr=attr)
+        return lacking
+
+    # pages
+
+    async def page(self, directory: Directory, *, raising: bool = False) -> None:
+        """Fetch the next page of the listing, or join the request if one is under way."""
+        task = directory.page or self._start_page(directory)
+        error = await asyncio.shield(task)
+        if raising and error is not None:
+            raise FsError(error.errno, error.detail)
+
+    def _start_page(self, directory: Directory) -> asyncio.Task[FsError | None]:
+        task = asyncio.get_running_loop().create_task(self._fetch(directory))
+        directory.page = task
+        return task
+
+    async def _fetch(self, directory: Directory) -> FsError | None:
+        tick = self._attrs.tick
+        asked = directory.ask()
+        era = directory.era
+        try:
+            response = await self._meta.read(page_request(directory.ino, directory.cursor, self._page_entries))
+            if response.attr:
+                self._known.learn(response.attr, tick)
+            if era == directory.era:
+                self._take(directory, response, tick, asked)
+        except FsError as error:
+            return error
+        except ValueError as error:  # malformed attributes
+            return FsError(errno.EIO, f"the metadata service sent a listing that cannot be read: {error}")
+        finally:
+            directory.page = None
+            directory.answered()
+        return None
+
+    def _take(self, directory: Directory, response: pb.Response, tick: int, asked: int) -> None:
+        """Add a page to the listing. The loop runs for every entry of every listing, so it avoids unnecessary calls."""
+        entries = response.entries
+        last = 0
+        still = asked == directory.marks.tick
+        hit = directory.marks.hit
+        place = directory.set
+        for entry in entries:
+            name, ino, last, raw = entry.name, entry.ino, entry.cookie, entry.attr
+            attr = self._learn(ino, raw, tick) if raw else None
+            if still or not hit(name, asked):
+                place(DirItem(name, ino, entry.type, last, attr))
+        directory.page_done(last, response.eof or not entries)
+        self._dirs.grown(directory, len(entries))
+
+    def _learn(self, ino: int, raw: bytes, tick: int) -> Attr:
+        attr = self._attrs.put(ino, Attr(raw), tick)
+        files = self._known.files
+        if files and ino in files:
+            files[ino].refresh(attr)
+        return attr
+
+    # prefetch
+
+    def missed(self, directory: Directory, name: bytes) -> None:
+        """A lookup missed the cache. After several misses, start to prefetch the directory."""
+        if directory.filling or directory.huge:
+            return
+        if directory.complete and name not in directory.names:
+            return  # only this name is in doubt: no reason to read the others
+        now = self._clock()
+        if now - directory.missed_at_s > MISSES_WITHIN_S:
+            directory.misses = 0
+            directory.missed_at_s = now
+        directory.misses += 1
+        if directory.misses >= max(MISSES, len(directory.names) // 10 if directory.complete else 0):
+            directory.filling = True
+            self._known.run_in_background(self._prefetch(directory), "reading a directory ahead")
+
+    async def _prefetch(self, directory: Directory) -> None:
+        pages = 0
+        try:
+            if directory.page is None and directory.cursor == END:
+                directory.relist()
+            while directory.cursor != END and not directory.huge and (directory.used or pages < PAGES_ON_TRUST):
+                directory.used = False
+                before = directory.cursor
+                await self.page(directory, raising=True)
+                pages += 1
+                if directory.cursor == before:
+                    return
+        except FsError:
+            return  # the next listing will report it
+        finally:
+            directory.filling = False
+            directory.misses = 0

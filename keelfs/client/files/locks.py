@@ -1,0 +1,315 @@
+"""Locks that hold between all mounts: flock(2), and record locks of processes and of open file descriptions.
+
+The metadata service grants them. This module keeps track of the locks of this mount's owners, so that closing a file without
+locks sends no request.
+
+ - The new holder of a lock sees what previous holders wrote: the grant carries the file's current attributes, and the kernel
+   drops older pages first. Before a lock is released, data written here is stored.
+ - A waiting request only occupies a place in the service's queue. The grant is pushed (LockGranted). After a lost stream the
+   client asks once for each waiting lock, since its notification may have been lost.
+ - close(2) releases a process's record locks on the file. The kernel sends FLUSH with the owner, and close waits for the
+   answer. Locks of an open file description, flock included, end with its RELEASE. The last close does not wait for that
+   answer, but RELEASE has been sent when it returns. So later lock requests on this mount wait until these locks are released.
+   RELEASE has no owner, so the handles through which each owner locked are recorded.
+ - A process that is killed does not wait for its lock. When the lock is granted after the FLUSH or RELEASE of its handle, it is
+   released again.
+ - When the session ends, its locks are lost and may be granted to others. Each owner gets EIO once, at its next lock call for
+   that file, and the handles through which it locked accept no more writes.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import errno
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Final, NamedTuple, Protocol
+
+from keelfs.base.errors import FsError
+from keelfs.client.cache.attr import data_version_of
+from keelfs.client.operations import LockRange
+from keelfs.protos import meta_pb2 as pb
+
+if TYPE_CHECKING:
+    from collections.abc import Awaitable, Collection
+
+    from keelfs.client.cache.metadata_cache import MetadataCache
+    from keelfs.client.files.file_io import FileIo
+
+F_UNLCK: Final = 2
+LOCK_RECORD: Final = 0
+LAST: Final = 2**63 - 1
+#: How long a lock request waits for locks of closed handles to be released.
+CLOSING_MAX_S: Final = 5.0
+
+
+class Key(NamedTuple):
+    """Identifies the locks of one owner on one file."""
+
+    ino: int
+    kind: int
+    owner: int
+
+
+@dataclass(slots=True, eq=False)
+class Asked:
+    """A lock request in progress. `closed`: its handle was closed, so the lock has to be released when it is granted."""
+
+    key: Key
+    fh: int
+    closed: bool = False
+
+
+class LockLog(Protocol):
+    """Learns of every lock that the service may hold for this mount, so that another process could release it."""
+
+    def locking(self, key: Key, fh: int) -> None:
+        """A lock is about to be requested."""
+
+    def locked_through(self, key: Key, handles: Collection[int]) -> None:
+        """The owner has locks through these handles at most."""
+
+    def waiting(self, seq: int) -> None: ...
+    def waited(self, seq: int) -> None: ...
+
+
+class Locks:
+    """Wraps the flush and release of `files`."""
+
+    def __init__(self, known: MetadataCache, files: FileIo) -> None:
+        self._known = known
+        self._meta = known.meta
+        self._files = files
+        self._held: dict[Key, set[int]] = {}  # the handles through which each key was locked
+        self._by_handle: dict[int, set[Key]] = {}
+        self._lost: dict[Key, set[int]] = {}
+        self._closing: dict[int, set[asyncio.Task[object]]] = {}  # by inode: releases of closed handles' locks
+        self._asked: set[Asked] = set()
+        #: by seq: True when the lock is granted, False when it never will be
+        self._waits: dict[int, asyncio.Future[bool]] = {}
+        self._queued: set[int] = set()  # the waits that the service has confirmed
+        self._resets = 0
+        self.log: LockLog | None = None
+        known.on_lock_granted = self._granted
+
+    # calls
+
+    async def getlk(self, ino: int, fh: int, lock: LockRange) -> LockRange:
+        await self._closed(ino)
+        asked = pb.GetLock(ino=ino, owner=lock.owner, kind=lock.kind, type=lock.type, first=lock.first, last=lock.last)
+        found = (await self._meta.read(pb.Request(get_lock=asked))).lock
+        if found.type == F_UNLCK:
+            return lock._replace(type=F_UNLCK)
+        return LockRange(0, lock.kind, found.type, found.first, found.last, found.pid)
+
+    def setlk(self, ino: int, fh: int, lock: LockRange, *, wait: bool) -> Awaitable[None] | None:
+        key = Key(ino, lock.kind, lock.owner)
+        if self._lost.pop(key, None) is not None:
+            raise FsError(errno.EIO, "the session ended, and with it the locks")
+        if lock.type != F_UNLCK:
+            return self._take(key, fh, lock, wait=wait)
+        return self._give_back(key, fh, lock) if key in self._held else None
+
+    def flush(self, ino: int, fh: int, lock_owner: int) -> Awaitable[None] | None:
+        if self._held or self._asked:
+            key = Key(ino, LOCK_RECORD, lock_owner)
+            for asked in self._asked:  # closing another handle of the file leaves the wait alone, as in Linux
+                asked.closed = asked.closed or (asked.key == key and asked.fh == fh)
+            if key in self._held:
+                return self._give_back(key, fh, _everything(key))
+        if self._lost:
+            self._lost.pop(Key(ino, LOCK_RECORD, lock_owner), None)
+        return self._files.flush(ino, fh, lock_owner)
+
+    def release(self, ino: int, fh: int) -> None:
+        if self._lost:
+            self._lost = {key: handles for key, handles in self._lost.items() if handles != {fh}}
+        for asked in self._asked:
+            asked.closed = asked.closed or asked.fh == fh
+        keys = self._by_handle.pop(fh, None) if self._by_handle else None
+        if not keys:
+            self._files.release(ino, fh)
+            return
+        stored = self._files.fsync(ino, fh, False)
+        giving = self._known.run_in_background(self._release(ino, fh, keys, stored), f"releasing the locks of inode {ino}")
+        self._closing.setdefault(ino, set()).add(giving)
+        giving.add_done_callback(lambda done: self._given_up(ino, done))
+
+    # taking
+
+    async def _take(self, key: Key, fh: int, lock: LockRange, *, wait: bool) -> None:
+        """Store written data first if the owner already holds a lock: this may downgrade it."""
+        await self._closed(key.ino)
+        if key in self._held:
+            await self._store(key.ino, fh)
+        tick = self._known.attrs.tick
+        request = _set(key.ino, lock, wait=wait)
+        self._asked.add(asked := Asked(key, fh))
+        try:
+            if self.log is not None:
+                self.log.locking(key, fh)
+            if wait and (drained := self._meta.drained()) is not None:  # the service may not know the file yet
+                await drained
+            attr = bytes((await (self._wait(request) if wait else self._meta.change(request))).attr)
+            if asked.closed:
+                await self._meta.change(_set(key.ino, _everything(key), wait=False))
+                raise FsError(errno.EINTR, "the file was closed before the lock was granted")
+            self.adopt(key, fh)
+        finally:
+            self._asked.remove(asked)
+            self._note(key)
+        if not attr:
+            tick = self._known.attrs.tick
+            attr = bytes((await self._meta.read(pb.Request(getattr=pb.GetAttr(ino=key.ino)))).attr)
+        await self._see(attr, tick)
+
+    def adopt(self, key: Key, fh: int) -> None:
+        """The owner holds a lock through this handle."""
+        self._held.setdefault(key, set()).add(fh)
+        self._by_handle.setdefault(fh, set()).add(key)
+
+    def _note(self, key: Key) -> None:
+        """Call this when the service has answered."""
+        if self.log is not None:
+            self.log.locked_through(key, {*self._held.get(key, ()), *(one.fh for one in self._asked if one.key == key)})
+
+    async def _wait(self, request: pb.Request) -> pb.Response:
+        """Send `request` and return the answer once the lock is held. If cancelled: FsError EINTR, or the lock after all."""
+        asked = self._meta.change(request)
+        seq, resets = request.seq, self._resets
+        granted = self._waits[seq] = asyncio.get_running_loop().create_future()
+        if self.log is not None:
+            self.log.waiting(seq)
+        try:
+            response = await asyncio.shield(asked)
+            if response.count:
+                self._queued.add(seq)
+                if resets != self._resets:
+                    self._ask(seq)
+                if not await asyncio.shield(granted):
+                    raise FsError(errno.EIO, "the session ended before the lock was granted")
+            return response
+        except asyncio.CancelledError:
+            return await self._give_up(asked, seq)
+        finally:
+            del self._waits[seq]
+            self._queued.discard(seq)
+            if self.log is not None:
+                self.log.waited(seq)
+
+    async def _give_up(self, asked: asyncio.Future[pb.Response], seq: int) -> pb.Response:
+        """Cancel the wait, unless the lock was granted before. The request must have its answer first: it may be waiting for
+        a lease, and the cancellation would overtake it."""
+        response = await asked
+        if response.count and not (await self._meta.change(pb.Request(cancel_lock=pb.CancelLock(seq=seq)))).count:
+            raise FsError(errno.EINTR)
+        return response
+
+    async def _see(self, raw: bytes, tick: int) -> None:
+        """Bring this mount's and the kernel's view of the file at least up to the state at the grant."""
+        attr = self._known.learn(raw, tick)
+        version = data_version_of(attr)
+        kernel, pages = self._known.kernel, self._known.pages
+        if kernel is None:
+            return
+        if pages.get(attr.ino) != version:
+            pages.put(attr.ino, version)
+            kernel.invalidate_inode(attr.ino, data=True)
+        settled = kernel.settled()
+        if settled is not None:
+            await settled
+
+    # giving back
+
+    async def _give_back(self, key: Key, fh: int, lock: LockRange) -> None:
+        """Store written data, then release the lock. If storing fails, release the lock all the same and raise the error."""
+        try:
+            await self._store(key.ino, fh)
+        finally:
+            if lock.first == 0 and lock.last == LAST:
+                self._forget(key)
+            await self._meta.change(_set(key.ino, lock, wait=False))
+            self._note(key)
+
+    async def _store(self, ino: int, fh: int) -> None:
+        storing = self._files.fsync(ino, fh, False)
+        if storing is not None:
+            await storing
+
+    async def _release(self, ino: int, fh: int, keys: set[Key], stored: Awaitable[None] | None) -> None:
+        try:
+            if stored is not None:
+                await stored
+        finally:
+            try:
+                for key in keys:
+                    self._forget(key)
+                await asyncio.gather(*(self._meta.change(_set(ino, _everything(key), wait=False)) for key in keys))
+                for key in keys:
+                    self._note(key)
+            finally:
+                self._files.release(ino, fh)  # after the locks: the service must not reap a file that is locked
+
+    def _given_up(self, ino: int, giving: asyncio.Task[object]) -> None:
+        self._closing[ino].discard(giving)
+        if not self._closing[ino]:
+            del self._closing[ino]
+
+    async def _closed(self, ino: int) -> None:
+        """Wait until the locks of closed handles are released: close(2) has returned, so they must not conflict. After
+        CLOSING_MAX_S they may still conflict, because data written under a lock could not be stored."""
+        closing = self._closing.get(ino)
+        if closing:
+            await asyncio.wait(closing, timeout=CLOSING_MAX_S)
+
+    def _forget(self, key: Key) -> None:
+        for fh in self._held.pop(key, ()):
+            keys = self._by_handle.get(fh)
+            if keys is not None:
+                keys.discard(key)
+                if not keys:
+                    del self._by_handle[fh]
+
+    # notifications
+
+    def _granted(self, seq: int) -> None:
+        waiting = self._waits.get(seq)
+        if waiting is not None and not waiting.done():
+            waiting.set_result(True)
+
+    def stream_lost(self) -> None:
+        """Grants may have been missed: ask for each queued lock. A request without an answer may not be in the queue yet, which
+        would look like a grant. `_wait` asks for it later."""
+        self._resets += 1
+        for seq in self._queued:
+            self._ask(seq)
+
+    def _ask(self, seq: int) -> None:
+        """Ask whether the lock is still waited for."""
+        self._known.run_in_background(self._look(seq), "requesting a lock that others hold")
+
+    async def _look(self, seq: int) -> None:
+        response = await self._meta.read(pb.Request(lock_wait=pb.LockWait(seq=seq)))
+        if not response.count:
+            self._granted(seq)
+
+    def session_ended(self) -> None:
+        """All locks are lost, and waiting requests fail."""
+        for waiting in self._waits.values():
+            if not waiting.done():
+                waiting.set_result(False)
+        self._lost.update(self._held)
+        for fh in self._by_handle:
+            self._files.fence(fh)
+        self._held.clear()
+        self._by_handle.clear()
+
+
+def _set(ino: int, lock: LockRange, *, wait: bool) -> pb.Request:
+    owner, kind, type_, first, last, pid = lock
+    return pb.Request(
+        set_lock=pb.SetLock(ino=ino, owner=owner, kind=kind, type=type_, first=first, last=last, pid=pid, wait=wait)
+    )
+
+
+def _everything(key: Key) -> LockRange:
+    return LockRange(key.owner, key.kind, F_UNLCK, 0, LAST, 0)

@@ -1,0 +1,293 @@
+"""Names: lookup, and every operation that creates, moves or removes a name.
+
+Lookups of cached names, and of names known not to exist, are answered at once. A change takes one request, and its answer
+updates the caches. If a change is refused, the cached names involved may be wrong and are checked again.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import errno
+import secrets
+import stat
+from functools import lru_cache
+from typing import TYPE_CHECKING, Final
+
+from keelfs.base.errors import FsError
+from keelfs.client.cache.attr import Attr, type_of
+from keelfs.client.operations import DirItem
+from keelfs.protos import meta_pb2 as pb
+
+if TYPE_CHECKING:
+    from collections.abc import Awaitable
+
+    from keelfs.client.cache.directory import Directory
+    from keelfs.client.cache.metadata_cache import MetadataCache
+    from keelfs.client.files.listings import Listings
+    from keelfs.client.operations import Caller
+
+NAME_MAX: Final = 255
+RENAME_NOREPLACE: Final = 1
+RENAME_EXCHANGE: Final = 2
+RENAME_WHITEOUT: Final = 4
+#: The start of the hidden name of `link_over`.
+STAGED: Final = b".keelfs-upload-"
+#: Names that exist although no listing contains them: always ask the metadata service.
+_UNLISTED: Final = (b".", b"..", b".trash")
+_DIRECTORY: Final = stat.S_IFDIR >> 12
+
+
+@lru_cache(1024)
+def cred_of(caller: Caller) -> pb.Cred:
+    """The result is shared: do not change it."""
+    return pb.Cred(uid=caller.uid, gid=caller.gid, groups=caller.groups, enforce=caller.enforce)
+
+
+class Namespace:
+    def __init__(self, known: MetadataCache, listings: Listings) -> None:
+        self._known = known
+        self._meta = known.meta
+        self._attrs = known.attrs
+        self._dirs = known.dirs
+        self._files = known.files
+        self._listings = listings
+        self._again = known.again
+
+    # lookup
+
+    def lookup(self, parent: int, name: bytes, caller: Caller) -> Attr | Awaitable[Attr | None] | None:
+        if (self._again.pids and self._again.expected(caller.pid)) or self._known.always_asks:
+            return self.ask_server(self._dirs.at(parent), name, caller)
+        directory = self._dirs.get(parent)
+        if directory is not None:
+            directory.used = True
+            item = directory.names.get(name)
+            if item is not None:
+                ino = item.ino
+                attr = self._attrs.get(ino)
+                if attr is not None:
+                    file = self._files.get(ino)
+                    return attr if file is None else file.local(attr)
+            elif len(name) <= NAME_MAX and directory.is_absent(name) and name not in _UNLISTED:
+                return None
+        if len(name) > NAME_MAX:
+            raise FsError(errno.ENAMETOOLONG)
+        return self._ask(parent, name, caller)
+
+    async def _ask(self, parent: int, name: bytes, caller: Caller) -> Attr | None:
+        directory = self._dirs.at(parent)
+        if directory.page is not None:
+            # The listing is being read anyway: the page under way may contain this name.
+            await self._listings.page(directory)
+            item = directory.names.get(name)
+            attr = None if item is None else self._attrs.get(item.ino)
+            if attr is not None:
+                return self._known.local(attr)
+            if item is None and directory.is_absent(name) and name not in _UNLISTED:
+                return None
+        self._listings.missed(directory, name)
+        return await self.ask_server(directory, name, caller)
+
+    async def ask_server(self, directory: Directory, name: bytes, caller: Caller) -> Attr | None:
+        """Look the name up at the server, even if it is cached."""
+        tick = self._attrs.tick
+        asked = directory.ask()
+        hold = self._again.expected(caller.pid)
+        try:
+            request = pb.Request(lookup=pb.Lookup(parent=directory.ino, name=name, cred=cred_of(caller), hold=hold))
+            response = await self._meta.read(request)
+            attr = self._known.learn(response.attr, tick)
+            if hold:
+                self._again.found(attr.ino)
+            if name not in _UNLISTED and not directory.marks.hit(name, asked):
+                directory.set(DirItem(name, attr.ino, type_of(attr), 0, attr))
+                self._dirs.grown(directory, 1)
+        except FsError as error:
+            if error.errno != errno.ENOENT:
+                raise
+            if not directory.marks.hit(name, asked):
+                directory.remove(name)
+            return None
+        finally:
+            directory.answered()
+        return self._known.local(attr)
+
+    # changes
+
+    async def _change(self, request: pb.Request, *names: tuple[int, bytes]) -> tuple[pb.Response, bool]:
+        """Send a change of these names. Returns the answer, and whether another client changed one of them meanwhile."""
+        answer = self._meta.change(request)
+        if answer.done() and answer.exception() is None:  # under a lease
+            return answer.result(), False
+        places = [(self._dirs.at(parent), name) for parent, name in names]
+        asked = [directory.ask() for directory, _ in places]
+        try:
+            response = await answer
+            overtaken = any(directory.marks.hit(name, tick) for (directory, name), tick in zip(places, asked, strict=True))
+        except BaseException:
+            for parent, name in names:
+                self._dirs.doubt(parent, name)
+            raise
+        finally:
+            for directory, _ in places:
+                directory.answered()
+        return response, overtaken
+
+    async def make(self, request: pb.Request, parent: int, name: bytes) -> tuple[Attr, pb.Response]:
+        """Send a change that creates `name`, and cache the result."""
+        tick = self._attrs.tick
+        response, overtaken = await self._change(request, (parent, name))
+        attr = self._known.learn(response.attr, tick)
+        self._known.learn(response.parent_attr, tick)
+        if overtaken:
+            self._dirs.doubt(parent, name)
+        else:
+            self._dirs.set(parent, DirItem(name, attr.ino, type_of(attr), response.first, attr))
+        return attr, response
+
+    def create(
+        self, parent: int, name: bytes, mode: int, umask: int, exclusive: bool, caller: Caller
+    ) -> Awaitable[tuple[Attr, pb.Response]]:
+        """Create the file only; file_io.py opens it."""
+        made = pb.Create(parent=parent, name=name, mode=mode, umask=umask, exclusive=exclusive, cred=cred_of(caller))
+        return self.make(pb.Request(create=made), parent, name)
+
+    async def mkdir(self, parent: int, name: bytes, mode: int, umask: int, caller: Caller) -> Attr:
+        made = pb.MkDir(parent=parent, name=name, mode=mode, umask=umask, cred=cred_of(caller))
+        tick = self._attrs.tick
+        attr, _ = await self.make(pb.Request(mkdir=made), parent, name)
+        self._known.room.made(attr.ino, parent)
+        if self._attrs.fresh(attr.ino, tick):  # otherwise it may have been changed already
+            self._dirs.made(attr.ino)
+        return attr
+
+    async def mknod(self, parent: int, name: bytes, mode: int, umask: int, rdev: int, caller: Caller) -> Attr:
+        made = pb.MkNod(parent=parent, name=name, mode=mode, umask=umask, rdev=rdev, cred=cred_of(caller))
+        attr, _ = await self.make(pb.Request(mknod=made), parent, name)
+        return attr
+
+    async def symlink(self, parent: int, name: bytes, target: bytes, caller: Caller) -> Attr:
+        made = pb.SymLink(parent=parent, name=name, target=target, cred=cred_of(caller))
+        attr, _ = await self.make(pb.Request(symlink=made), parent, name)
+        self._known.targets.put(attr.ino, target)
+        return attr
+
+    async def link(self, ino: int, parent: int, name: bytes, caller: Caller) -> Attr:
+        made = pb.Link(ino=ino, parent=parent, name=name, cred=cred_of(caller))
+        attr, _ = await self.make(pb.Request(link=made), parent, name)
+        file = self._files.get(ino)
+        if file is not None:
+            file.gone = False
+        return self._known.local(attr)
+
+    async def clone(self, ino: int, parent: int, name: bytes, caller: Caller) -> None:
+        """Only the Python API calls this: the kernel has no such request."""
+        await self.make(pb.Request(clone=pb.Clone(ino=ino, parent=parent, name=name, cred=cred_of(caller))), parent, name)
+
+    async def unlink(self, parent: int, name: bytes, caller: Caller) -> None:
+        await self._remove(pb.Request(unlink=pb.Unlink(parent=parent, name=name, cred=cred_of(caller))), parent, name)
+
+    async def rmdir(self, parent: int, name: bytes, caller: Caller) -> None:
+        request = pb.Request(rmdir=pb.RmDir(parent=parent, name=name, cred=cred_of(caller)))
+        self._dirs.drop(await self._remove(request, parent, name))
+
+    async def _remove(self, request: pb.Request, parent: int, name: bytes) -> int:
+        tick = self._attrs.tick
+        async with self._known.late_holds:
+            response, overtaken = await self._change(request, (parent, name))
+        self._known.learn(response.parent_attr, tick)
+        if overtaken:
+            self._dirs.doubt(parent, name)
+        else:
+            self._dirs.remove(parent, name)
+        return self._known.unlinked(response.attr, tick)
+
+    async def rename(self, parent: int, name: bytes, parent2: int, name2: bytes, flags: int, caller: Caller) -> None:
+        if self._files:
+            await self._store_named(parent, name, caller)
+        await self._rename(parent, name, parent2, name2, flags, caller)
+
+    async def link_over(self, ino: int, parent: int, name: bytes, caller: Caller) -> None:
+        """Give a file whose data is stored a name that another file may have. No request does that, so it gets a hidden name
+        first. Link and rename are queued together, and share a frame unless the limit of requests in flight parts them. Only
+        then can a crash of this process leave the hidden name."""
+        hidden = STAGED + secrets.token_hex(8).encode()
+        async with self._known.late_holds:  # so that the rename need not wait for reports
+            steps = self.link(ino, parent, hidden, caller), self._rename(parent, hidden, parent, name, 0, caller)
+            outcomes = await asyncio.gather(*steps, return_exceptions=True)
+        for outcome in outcomes:
+            if isinstance(outcome, BaseException):
+                with contextlib.suppress(FsError):
+                    await self.unlink(parent, hidden, caller)
+                raise outcome
+
+    async def _rename(self, parent: int, name: bytes, parent2: int, name2: bytes, flags: int, caller: Caller) -> None:
+        tick = self._attrs.tick
+        moving = pb.Rename(parent=parent, name=name, parent2=parent2, name2=name2, flags=flags, cred=cred_of(caller))
+        async with self._known.late_holds:
+            response, overtaken = await self._change(pb.Request(rename=moving), (parent, name), (parent2, name2))
+        learn = self._known.learn
+        learn(response.parent_attr, tick)
+        if response.parent2_attr:
+            learn(response.parent2_attr, tick)
+        moved = learn(response.attr, tick)
+        if response.parent2_attr and (type_of(moved) == _DIRECTORY or flags & RENAME_EXCHANGE):
+            self._known.room.moved()
+        if overtaken or (flags & RENAME_EXCHANGE and not response.other_attr):
+            self._dirs.doubt(parent, name)
+            self._dirs.doubt(parent2, name2)
+            if response.other_attr:  # no invalidation tells the author of it
+                self._known.unlinked(response.other_attr, tick)
+        elif flags & RENAME_EXCHANGE:
+            self._exchanged((parent, name), (parent2, name2), moved, learn(response.other_attr, tick))
+        else:
+            self._moved((parent, name), (parent2, name2), moved, response, tick)
+            if flags & RENAME_WHITEOUT:
+                self._dirs.doubt(parent, name)  # now names a new inode, which the answer does not include
+
+    async def _store_named(self, parent: int, name: bytes, caller: Caller) -> None:
+        """A program may publish a file by a rename before it closes the file. The new name must not come before the data."""
+        found: DirItem | Attr | None = self._dirs.at(parent).names.get(name)
+        if found is None and any(file.dirty for file in self._files.values()):
+            found = await self._ask(parent, name, caller)
+        file = None if found is None else self._files.get(found.ino)
+        if file is not None and file.dirty:
+            async with file.exclusive:
+                await file.data.flush()
+
+    def _exchanged(self, place: tuple[int, bytes], place2: tuple[int, bytes], moved: Attr, other: Attr) -> None:
+        """Exchange two entries. The cookies stay with the names."""
+        for (parent, name), attr in ((place, other), (place2, moved)):
+            item = self._dirs.at(parent).names.get(name)
+            cookie = 0 if item is None else item.cookie
+            self._dirs.set(parent, DirItem(name, attr.ino, type_of(attr), cookie, attr))
+
+    def _moved(
+        self, place: tuple[int, bytes], place2: tuple[int, bytes], moved: Attr, response: pb.Response, tick: int
+    ) -> None:
+        (parent, name), (parent2, name2) = place, place2
+        replaced = self._dirs.at(parent2).names.get(name2)
+        if replaced is not None and replaced.ino == moved.ino:  # two names of one file: rename(2) does nothing
+            self._dirs.doubt(parent, name)
+            self._dirs.doubt(parent2, name2)
+            return
+        self._dirs.remove(parent2, name2)
+        item = self._dirs.remove(parent, name)
+        # Within a directory an entry keeps its cookie.
+        cookie = response.first or (item.cookie if item is not None and parent == parent2 else 0)
+        self._dirs.set(parent2, DirItem(name2, moved.ino, type_of(moved), cookie, moved))
+        if response.other_attr:
+            self._dirs.drop(self._known.unlinked(response.other_attr, tick))
+
+    # symbolic links
+
+    def readlink(self, ino: int) -> bytes | Awaitable[bytes]:
+        target = self._known.targets.get(ino)
+        return self._readlink(ino) if target is None else target
+
+    async def _readlink(self, ino: int) -> bytes:
+        response = await self._meta.read(pb.Request(readlink=pb.ReadLink(ino=ino)))
+        target = bytes(response.data)
+        self._known.targets.put(ino, target)
+        return target

@@ -1,0 +1,107 @@
+"""Lets a mount open a file for reading without waiting for the metadata service (docs/concepts/leases.md, "Cached opens").
+
+OpenCache knows the files that have not changed since the service last described them. LateHolds tells the service of such an
+open only if it lasts. So a program that reads millions of small files again sends the leader nothing.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from typing import TYPE_CHECKING, Final, NamedTuple
+
+from keelfs.client.cache.recent import Recent
+
+if TYPE_CHECKING:
+    from collections.abc import Awaitable, Callable
+
+    from keelfs.client.files.open_files import OpenFile
+    from keelfs.objects.slices import ChunkMap
+
+#: An open that lasts this long is reported.
+HOLD_AFTER_S: Final = 0.01
+_FILES_MAX: Final = 160_000  # about 600 bytes each
+_EXTENTS_MAX: Final = 2
+
+
+class Described(NamedTuple):
+    """What the service said about a file at `asked_s`. `first`: the map of chunk 0 at `data_version`, if it is small."""
+
+    asked_s: float
+    data_version: int
+    first: ChunkMap | None
+
+
+class OpenCache:
+    """An entry is valid until the file is invalidated."""
+
+    def __init__(self, clock: Callable[[], float]) -> None:
+        self._clock = clock
+        self._files: Recent[int, Described] = Recent(_FILES_MAX)
+        self.get, self.drop, self.clear = self._files.get, self._files.drop, self._files.clear
+
+    def put(self, ino: int, data_version: int, first: ChunkMap | None = None) -> None:
+        """The service has described a file that has a name, and no invalidation has overtaken the answer."""
+        self._files.put(ino, Described(self._clock(), data_version, _kept(first)))
+
+    def update(self, ino: int, data_version: int, first: ChunkMap | None) -> None:
+        """Keep the map with which a file is closed. Compaction changes maps without an invalidation."""
+        known = self.get(ino)
+        if known is not None and first is not None and first is not known.first:
+            self._files.put(ino, Described(known.asked_s, data_version, _kept(first)))
+
+    def age_s(self, known: Described) -> float:
+        return self._clock() - known.asked_s
+
+
+def _kept(first: ChunkMap | None) -> ChunkMap | None:
+    return None if first is None or first.inline or len(first.extents) > _EXTENTS_MAX else first
+
+
+class LateHolds:
+    """The open files that the service does not hold yet.
+
+    Use `async with` around a change that may leave a file without a name. The service does not wait for the reports of a
+    change's author. So this sends them first, and every open asks until the change has its answer."""
+
+    def __init__(self, after_s: float) -> None:
+        self.on_due: Callable[[OpenFile], asyncio.Task[object]]  # starts the request for a file
+        self._after_s = after_s
+        self._timer: asyncio.TimerHandle | None = None
+        self.files: dict[OpenFile, asyncio.Task[object] | None] = {}  # with the request, once it is sent
+        self.removals = 0  # such changes that are under way
+
+    async def __aenter__(self) -> None:
+        self.removals += 1
+        if self.files:
+            try:
+                await self.reported()
+            except BaseException:
+                self.removals -= 1
+                raise
+
+    async def __aexit__(self, *_: object) -> None:
+        self.removals -= 1
+
+    def add(self, file: OpenFile) -> None:
+        self.files.setdefault(file)
+        if not self._after_s:
+            self.report()
+        elif self._timer is None:
+            self._timer = asyncio.get_running_loop().call_later(self._after_s, self.report)
+
+    def remove(self, file: OpenFile) -> None:
+        """The file is closed, or its request has been answered."""
+        self.files.pop(file, None)
+
+    def report(self) -> None:
+        """Send the requests now."""
+        if self._timer is not None:
+            self._timer.cancel()
+            self._timer = None
+        for file in [file for file, task in self.files.items() if task is None]:
+            self.files[file] = self.on_due(file)
+
+    def reported(self) -> Awaitable[object]:
+        """Completes when the service holds all of them. There must be some."""
+        self.report()
+        return asyncio.wait([task for task in self.files.values() if task is not None])

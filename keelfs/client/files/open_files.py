@@ -1,0 +1,192 @@
+"""Open files and directories, and the handle numbers by which the kernel identifies them.
+
+A mount has one OpenFile per inode, which also orders the operations on it. It lives from the first open to the last release,
+and until its written data has been stored in the background. Reads wait only for `at_end`. Writes, flushes and truncations wait
+only while a truncation (or the start of a new session) holds the `exclusive` lock.
+
+A handle can be rebuilt from its number and the inode, so that another process can take over a live mount. The low byte of the
+number holds the relevant open flags (`_FLAGS`), the rest is a counter.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+from dataclasses import dataclass, field
+from functools import lru_cache
+from typing import TYPE_CHECKING, Final
+
+from keelfs.client.cache.attr import Attr, data_version_of, inode_flags_of, size_of, with_local_writes
+from keelfs.client.operations import FIXED_FL
+
+if TYPE_CHECKING:
+    from keelfs.client.cache.directory import Directory
+    from keelfs.client.data.data_api import DataPath, FileData
+    from keelfs.objects.slices import ChunkMap
+
+_ACCMODE: Final = 3
+_FLAGS: Final = ((os.O_APPEND, 4), (os.O_SYNC, 8), (os.O_DSYNC, 8), (os.O_DIRECT, 16))  # flags of open(2), and their bits
+_FLAG_BITS: Final = 8
+
+
+@dataclass(slots=True, eq=False)
+class OpenFile:
+    ino: int
+    path: DataPath
+    attr: Attr  # the last ones passed to `refresh`
+    version: int  # of the newest attributes, also those of commits
+    used: FileData | None = None  # `data`, once it exists
+    first_map: ChunkMap | None = None  # at `attr`, from the open cache; for `data` to start with
+    opens: int = 0  # handles, and calls that are about to create one
+    holds: int = 0  # references that keep the inode open at the server (MetaApi.hold)
+    stale: bool = False  # another client changed the file: fetch its attributes before using it
+    paged: bool = False  # the kernel may have filled or kept pages for a reader since the last direct append
+    pages_dropped: bool = False  # after a lost connection, and nothing was read since
+    shrunk: bool = False  # another client made it shorter, and no read has reached the new end yet
+    fixed: int = 0  # its immutable and append-only flags
+    unread: bool = False  # the next read counts for the access time
+    gone: bool = False  # no name is left: dirty data need not be stored at the last close
+    killing: bool = False  # a write that clears setuid and setgid is not committed yet
+    copied: bool = False  # copy_range has made it large, or a copy of a file beside it
+    losses: int = 0  # how often writes could not be stored
+    suspended: bool = False  # the journal is setting it aside
+    _turn: asyncio.Lock | None = field(default=None, init=False)
+    _at_end: asyncio.Lock | None = field(default=None, init=False)
+    _merged: tuple[Attr, int, int, Attr] | None = field(default=None, init=False)
+
+    @property
+    def data(self) -> FileData:
+        """The contents, created at their first use. Empty files, and those that the kernel has cached, need none."""
+        if self.used is None:
+            self.used = self.path.file(self.attr)
+            if self.first_map is not None:
+                self.used.prime(self.first_map)
+        return self.used
+
+    @property
+    def dirty(self) -> bool:
+        return self.used is not None and self.used.dirty
+
+    @property
+    def is_bulky(self) -> bool:
+        """Whether `close` waits for the metadata service even under a lease."""
+        return self.copied or (self.used is not None and self.used.has_uploads)
+
+    @property
+    def exclusive(self) -> asyncio.Lock:
+        """The lock that keeps others from writing, flushing and truncating."""
+        if self._turn is None:
+            self._turn = asyncio.Lock()
+        return self._turn
+
+    @property
+    def at_end(self) -> asyncio.Lock:
+        """The lock that keeps reads at and beyond a new end in order."""
+        if self._at_end is None:
+            self._at_end = asyncio.Lock()
+        return self._at_end
+
+    @property
+    def busy(self) -> bool:
+        return self._turn is not None and self._turn.locked()
+
+    def refresh(self, attr: Attr) -> None:
+        """Apply attributes unless they are older than the known ones."""
+        if attr.version >= self.version:
+            if self.stale and size_of(attr) < (size_of(self.attr) if self.used is None or self.used.dirty else self.used.size):
+                self.shrunk = True
+            if self.first_map is not None and data_version_of(attr) != data_version_of(self.attr):
+                self.first_map = None
+            self.attr, self.version = attr, attr.version
+            self.fixed = inode_flags_of(attr) & FIXED_FL
+            if self.used is not None:
+                self.used.refresh(attr)
+
+    def local(self, attr: Attr) -> Attr:
+        """The attributes, updated with local writes that are not committed yet."""
+        data = self.used
+        if data is None or not data.dirty or not data.written_ns:
+            return attr
+        size, mtime_ns = data.size, data.mtime_ns
+        merged = self._merged
+        if merged is None or merged[0] is not attr or merged[1] != size or merged[2] != mtime_ns:
+            known = size_of(attr)
+            written = data.dirty_bytes if size > known else 0
+            seen = with_local_writes(attr, max(size, known), mtime_ns, data.written_ns, self.killing, written)
+            merged = self._merged = (attr, size, mtime_ns, seen)
+        return merged[3]
+
+
+@lru_cache(256)
+def _bits_of(flags: int) -> int:
+    """The low byte of a file handle with these flags of open(2)."""
+    return flags & _ACCMODE | sum({bit for flag, bit in _FLAGS if flags & flag == flag})
+
+
+def flags_of(fh: int) -> int:
+    """The relevant open(2) flags of a file handle."""
+    flags = fh & _ACCMODE
+    for flag, bit in _FLAGS:
+        if fh & bit:
+            flags |= flag
+    return flags
+
+
+def only_appends(flags: int) -> bool:
+    """Whether a handle with these flags of open(2) can neither read nor overwrite."""
+    return flags & (os.O_ACCMODE | os.O_APPEND) == os.O_WRONLY | os.O_APPEND
+
+
+class Handle:
+    """An open file. `losses`: how many of the file's losses this handle has reported. `fenced`: a lock taken through this
+    handle was lost, so writes are refused."""
+
+    __slots__ = ("append", "fenced", "file", "losses", "only_appends", "sync", "writable")
+
+    def __init__(self, file: OpenFile, flags: int) -> None:
+        self.file = file
+        self.append = bool(flags & os.O_APPEND)
+        self.only_appends = only_appends(flags)
+        self.sync = bool(flags & (os.O_SYNC | os.O_DSYNC))
+        self.writable = flags & os.O_ACCMODE != os.O_RDONLY
+        self.losses = file.losses
+        self.fenced = False
+
+
+@dataclass(slots=True, eq=False)
+class DirHandle:
+    """An open directory: the reader's batch size, and a listing of its own if the directory is too large to cache."""
+
+    ino: int
+    batch: int = 64
+    expected: int = 0  # the cookie of the last entry returned
+    window: Directory | None = None
+
+
+class Handles:
+    def __init__(self) -> None:
+        self._next = 1
+        self.files: dict[int, Handle] = {}
+        self.dirs: dict[int, DirHandle] = {}
+        self._first = 0
+
+    def begin_at(self, number: int, *, above: int) -> None:
+        """Count on from `number`, and above a handle. Lower handles are those of other processes."""
+        self._next = max(number, (above >> _FLAG_BITS) + 1)
+        self._first = self._next << _FLAG_BITS
+
+    def is_lost(self, fh: int) -> bool:
+        """For a handle that is not in `files`: whether another process may have lost writes or locks that went through it."""
+        return fh < self._first and fh & _ACCMODE != os.O_RDONLY
+
+    def open_file(self, file: OpenFile, flags: int) -> int:
+        fh = self._next << _FLAG_BITS | _bits_of(flags)
+        self._next += 1
+        self.files[fh] = Handle(file, flags)
+        return fh
+
+    def open_dir(self, ino: int) -> int:
+        fh = self._next << _FLAG_BITS
+        self._next += 1
+        self.dirs[fh] = DirHandle(ino)
+        return fh

@@ -1,0 +1,323 @@
+"""Quota reservations of a mount: they let write(2) fail when a byte limit is reached, instead of the later close.
+
+Before a write to a file under a limit is buffered, the mount must have reserved room for the file's growth. The metadata
+service grants room in pieces that last for many writes, into one pool for each set of limits. Each commit uses up its share.
+If the volume has no limits, `limited` is false, and a write checks nothing else.
+
+Rules
+ - Limits are enforced without reservations, too (docs/concepts/quotas.md).
+ A fault here only delays the error to fsync or close.
+ - Growth is data where nothing was stored or dirty before, in units of 4 KiB. Overwriting needs no room, and still works when
+   none is left.
+ - A write that fits only in part is short, as on a local file system; the next one is refused.
+ - Unused room is returned when other mounts ask for it, and after a while without writes.
+"""
+
+from __future__ import annotations
+
+import errno
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Final
+
+from keelfs.base.clock import LoopClock
+from keelfs.base.errors import FsError
+from keelfs.client.cache.attr import Attr, data_bytes_of, parent_of, size_of
+from keelfs.client.session.meta_api import EXPIRED
+from keelfs.protos import meta_pb2 as pb
+
+if TYPE_CHECKING:
+    from collections.abc import Awaitable, Callable
+
+    from keelfs.base.clock import Clock
+    from keelfs.client.files.open_files import OpenFile
+    from keelfs.client.session.meta_api import MetaApi
+
+    Place = tuple[int, int, int]
+
+UNIT: Final = 4096
+STEP_MIN: Final = 1 << 20
+STEP_MAX: Final = 64 << 20
+#: How long the pool of a directory is cached: the directory may have been moved.
+PLACE_S: Final = 30.0
+PLACES_MAX: Final = 10_000
+IDLE_S: Final = 2.0
+PAUSE_S: Final = 0.01  # first pause between requests while other mounts are asked to return room; doubles
+GIVE_UP_S: Final = 10.0
+
+
+def units(size: int) -> int:
+    """Round bytes up to the units in which they are charged."""
+    return (size + UNIT - 1) & -UNIT
+
+
+@dataclass(slots=True, eq=False)
+class Pool:
+    """The room that the mount has reserved under one set of limits. Number 0: no limits, unlimited room."""
+
+    number: int
+    grants: int = 0  # number of grants received
+    idle: int = 0  # bytes not assigned to a file
+    step: int = STEP_MIN  # extra bytes to request next time
+    used: bool = True  # since the last `_tick`
+
+
+@dataclass(slots=True, eq=False)
+class Cover:
+    """A file's share of a pool, for its dirty data: `held` bytes reserved for `fresh` bytes of growth. They follow `tail` bytes
+    in a unit that is charged already."""
+
+    pool: Pool
+    tail: int
+    held: int = 0
+    fresh: int = 0
+
+    def lacks(self, growth: int) -> int:
+        """Bytes to take from the pool before the file may grow by `growth` more."""
+        return units(self.tail + self.fresh + growth) - units(self.tail) - self.held
+
+    def fits(self) -> int:
+        """By how many bytes the file may still grow if it gets the whole pool."""
+        return self.held + self.pool.idle + units(self.tail) - self.tail - self.fresh
+
+
+class QuotaReservation:
+    """One per mount. The file system sets `run_in_background`, and `attr_of`, which returns cached attributes."""
+
+    def __init__(self, meta: MetaApi, clock: Clock | None = None) -> None:
+        self._meta = meta
+        self._clock = clock
+        self._pools: dict[int, Pool] = {0: Pool(0)}
+        self._places: dict[Place, tuple[Pool, float]] = {}
+        self._made: dict[int, int] = {}  # directories created here -> parent: they have no limits of their own
+        self._covers: dict[int, Cover] = {}
+        self._ticking = False
+        self.limited = meta.limited
+        self.run_in_background: Callable[[Awaitable[object], str], object] = lambda work, what: None
+        self.attr_of: Callable[[int], Attr | None] = lambda ino: None
+
+    # --- writing ------------------------------------------------------------------------------------------------------
+
+    def take(self, file: OpenFile, offset: int, length: int) -> bool:
+        """Take room for a write, without waiting. False: there is not enough, or the growth is not known."""
+        growth = file.data.growth(offset, length)
+        if not growth:
+            return growth is not None
+        cover = self._covers.get(file.ino)
+        if cover is None:
+            pool = self._pool_of(file)
+            if pool is None:
+                return False
+            if not pool.number:
+                return True
+            cover = self._cover(file, pool)
+        return self._draw(cover, growth)
+
+    async def claim(self, file: OpenFile, offset: int, length: int) -> int:
+        """Take room for a write, waiting if necessary, and return how many bytes may be written, at least one. The caller holds
+        `file.exclusive`. Raises FsError: EDQUOT or ENOSPC if there is no room, or any other error of the metadata service."""
+        until, pause_s = self._now() + GIVE_UP_S, PAUSE_S
+        while True:
+            growth = file.data.growth(offset, length)
+            if growth is None:
+                await file.data.locate(offset, length)
+                continue
+            if self.take(file, offset, length):
+                return length
+            try:
+                pool, short = await self._ask(file, growth)
+            except FsError as error:
+                if error.errno == errno.EAGAIN and self._now() < until:
+                    await self._time.sleep(pause_s)
+                    pause_s = min(2 * pause_s, 0.2)
+                    continue
+                if error.errno not in (errno.EAGAIN, errno.EDQUOT, errno.ENOSPC):
+                    raise
+                refusal = FsError(errno.EDQUOT if error.errno == errno.EAGAIN else error.errno, error.detail)
+            else:
+                if not pool.number:
+                    return length
+                if not short:
+                    continue
+                refusal = FsError(errno.EDQUOT, "a quota is exhausted")
+            count = self._part(file, offset, length)
+            if not count:
+                raise refusal
+            return count
+
+    def _part(self, file: OpenFile, offset: int, length: int) -> int:
+        """Take room for as much of a write as fits, and return its length."""
+        cover = self._covers.get(file.ino)
+        if cover is None:
+            return 0
+        fits, low, high = cover.fits(), 0, length
+        while low < high:
+            middle = (low + high + 1) // 2
+            if (file.data.growth(offset, middle) or 0) <= fits:
+                low = middle
+            else:
+                high = middle - 1
+        return low if low and self.take(file, offset, low) else 0
+
+    async def _ask(self, file: OpenFile, growth: int) -> tuple[Pool, bool]:
+        """Request room for a file's growth. Returns the pool, and whether the grant was less than needed."""
+        cover = self._covers.get(file.ino)
+        least = units(growth) if cover is None else cover.lacks(growth) - cover.pool.idle
+        wanted = least + (cover.pool.step if cover is not None else STEP_MIN)
+        response = await self._meta.read(pb.Request(reserve_room=pb.ReserveRoom(ino=file.ino, least=least, wanted=wanted)))
+        pool = self._pools.get(response.first)
+        if pool is None:
+            pool = self._pools[response.first] = Pool(response.first)
+        pool.idle += response.count
+        pool.grants += 1
+        pool.step = min(2 * pool.step, STEP_MAX) if response.count >= wanted else STEP_MIN
+        attr = self.attr_of(file.ino)
+        if attr is not None:
+            if len(self._places) >= PLACES_MAX:
+                self._places.clear()
+            self._places[self._place(attr)] = (pool, self._now() + PLACE_S)
+        cover = self._covers.get(file.ino)
+        if cover is None or cover.pool is not pool:
+            self.clean(file.ino)
+            if pool.number:
+                self._cover(file, pool)
+            return pool, False
+        self._watch()
+        return pool, response.count < least
+
+    def _pool_of(self, file: OpenFile) -> Pool | None:
+        attr = self.attr_of(file.ino)
+        known = self._places.get(self._place(attr)) if attr is not None else None
+        return known[0] if known is not None and known[1] > self._now() else None
+
+    def _place(self, attr: Attr) -> Place:
+        """A key for files under the same limits. A file with several names has a key of its own."""
+        fields = attr.fields
+        directory = parent_of(attr) or -fields.ino
+        while (above := self._made.get(directory)) is not None:
+            directory = above
+        return (directory, fields.uid, fields.gid)
+
+    def _cover(self, file: OpenFile, pool: Pool) -> Cover:
+        attr = self.attr_of(file.ino)
+        dense = attr is not None and not file.dirty and data_bytes_of(attr) == units(size_of(attr))
+        made = self._covers[file.ino] = Cover(pool, size_of(attr) % UNIT if attr is not None and dense else 0)
+        return made
+
+    def _draw(self, cover: Cover, growth: int) -> bool:
+        pool = cover.pool
+        more = max(cover.lacks(growth), 0)
+        if more > pool.idle:
+            return False
+        pool.idle -= more
+        pool.used = True
+        cover.held += more
+        cover.fresh += growth
+        return True
+
+    # --- commits ------------------------------------------------------------------------------------------------------
+
+    def leaves(self, ino: int, length: int) -> tuple[int, int]:
+        """A commit of `length` bytes is about to be sent. Returns the pool's number and the room that the commit uses up."""
+        cover = self._covers.get(ino)
+        if cover is None:
+            return 0, 0
+        cover.fresh = max(cover.fresh - length, 0)
+        cover.tail = (cover.tail + length) % UNIT
+        room = max(-cover.lacks(0), 0)
+        cover.held -= room
+        return cover.pool.number, room
+
+    def came_back(self, ino: int, length: int, number: int, room: int) -> None:
+        """The commit was refused: its data is still dirty."""
+        cover = self._covers.get(ino)
+        if cover is not None and cover.pool.number == number:
+            cover.held += room
+            cover.fresh += length
+            cover.tail = (cover.tail - length) % UNIT
+
+    def clean(self, ino: int) -> None:
+        """The file has no dirty data any more: return its room to the pool."""
+        cover = self._covers.pop(ino, None)
+        if cover is not None:
+            cover.pool.idle += cover.held
+            self._watch()
+
+    # --- directories --------------------------------------------------------------------------------------------------
+
+    def made(self, directory: int, parent: int) -> None:
+        """A directory was created: the limits of its parent apply below it."""
+        if self.limited:
+            if len(self._made) >= PLACES_MAX:
+                self._made.clear()
+            self._made[directory] = parent
+
+    def moved(self) -> None:
+        """A directory was moved to another parent: forget which limits apply where."""
+        self._places.clear()
+        self._made.clear()
+
+    # --- notifications ------------------------------------------------------------------------------------------------
+
+    def limits_changed(self, limited: bool) -> None:
+        self.limited = limited
+        self.moved()
+
+    def wanted(self, number: int) -> None:
+        """Other mounts need room: return what is not assigned to a file. Answer even if that is nothing."""
+        self._return(number, self._pools.get(number))
+
+    def reset(self, reason: str) -> None:
+        """The stream was lost or replaced, and all pools with it. Reserve room for dirty data again."""
+        self.limited = self._meta.limited
+        self.moved()
+        self._pools = {0: Pool(0)}
+        if reason == EXPIRED:
+            self._covers.clear()
+        for ino, cover in self._covers.items():
+            lost, cover.pool, cover.held = cover.held, Pool(-1), 0
+            if lost:
+                self.run_in_background(self._renew(ino, cover, lost), f"reserving quota for the written data of inode {ino}")
+
+    async def _renew(self, ino: int, cover: Cover, size: int) -> None:
+        response = await self._meta.read(pb.Request(reserve_room=pb.ReserveRoom(ino=ino, least=size, wanted=size)))
+        pool = self._pools.setdefault(response.first, Pool(response.first))
+        pool.grants += 1
+        if self._covers.get(ino) is cover and cover.pool.number < 0:
+            cover.pool, cover.held = pool, response.count
+        else:
+            pool.idle += response.count
+        self._watch()
+
+    # --- returning ----------------------------------------------------------------------------------------------------
+
+    def _return(self, number: int, pool: Pool | None) -> None:
+        size = grants = 0
+        if pool is not None:
+            size, grants = pool.idle, pool.grants
+            pool.idle, pool.step = 0, STEP_MIN
+        returning = pb.Request(return_room=pb.ReturnRoom(pool=number, bytes=size, grants=grants))
+        self.run_in_background(self._meta.read(returning), "returning reserved quota")
+
+    def _watch(self) -> None:
+        if not self._ticking:
+            self._ticking = True
+            self._time.call_later(IDLE_S, self._tick)
+
+    def _tick(self) -> None:
+        self._ticking = False
+        for pool in self._pools.values():
+            if pool.number and pool.idle:
+                if pool.used:
+                    pool.used = False
+                    self._watch()
+                else:
+                    self._return(pool.number, pool)
+
+    @property
+    def _time(self) -> Clock:
+        if self._clock is None:
+            self._clock = LoopClock()
+        return self._clock
+
+    def _now(self) -> float:
+        return self._time.time()

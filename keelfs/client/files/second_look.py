@@ -1,0 +1,66 @@
+"""Keeps the inode found by a repeated lookup alive until it can be opened.
+
+If an inode is gone, the kernel gets ESTALE and looks the name up again, once per system call. If the inode found then is also
+removed before the open, the program gets ESTALE. If another mount keeps replacing a file, as Kubernetes does with config maps,
+that would happen every few thousand opens. So the server holds the inode found by such a lookup: it is not reaped until the
+client releases it, HOLD_S later.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Callable
+from typing import Final
+
+#: How long a process is expected to repeat its lookup, and how long the result is held. It takes milliseconds on an idle
+#: machine.
+HOLD_S: Final = 5.0
+_PIDS_MAX: Final = 1000
+
+
+class SecondLooks:
+    """`release` gives up one hold of the session on an inode."""
+
+    def __init__(self, release: Callable[[int], None]) -> None:
+        self._release = release
+        self._held: dict[int, asyncio.TimerHandle] = {}
+        self.pids: dict[int, float] = {}  # processes that are expected to repeat a lookup, and until when
+
+    def expect(self, pid: int) -> None:
+        """The kernel got ESTALE for a system call of this process."""
+        if len(self.pids) >= _PIDS_MAX:
+            self.pids.clear()
+        self.pids[pid] = time.monotonic() + HOLD_S
+
+    def expected(self, pid: int) -> bool:
+        """Whether a lookup of this process has to hold the inode that it finds."""
+        until = self.pids.get(pid)
+        if until is None:
+            return False
+        if time.monotonic() > until:
+            del self.pids[pid]
+            return False
+        return True
+
+    def found(self, ino: int) -> None:
+        """A lookup has given the session a hold on the inode. Release it after HOLD_S."""
+        before = self._held.get(ino)
+        if before is not None:
+            before.cancel()
+            self._release(ino)
+        self._held[ino] = asyncio.get_running_loop().call_later(HOLD_S, self._let_go, ino)
+
+    def has_found(self, ino: int, pid: int) -> bool:
+        """Whether the process may have found the inode by a repeated lookup."""
+        return ino in self._held and self.expected(pid)
+
+    def session_ended(self) -> None:
+        """The holds ended with the session. Releasing them now would release those of the next one."""
+        for timer in self._held.values():
+            timer.cancel()
+        self._held.clear()
+
+    def _let_go(self, ino: int) -> None:
+        del self._held[ino]
+        self._release(ino)

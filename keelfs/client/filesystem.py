@@ -1,0 +1,264 @@
+"""The file system of a mount: implements the interface that drivers call (operations.py), assembled from its parts.
+
+    namespace.py    names: lookup, create, mkdir, link, unlink, rename, readlink
+    listings.py     directories: readdir, prefetch
+    attributes.py   getattr, setattr, extended attributes, statfs
+    idle_changes.py attribute changes that have no effect
+    file_io.py      open files: open, read, write, flush, release
+    locks.py        locks between mounts, and their handling in flush and release
+    metadata_cache.py    the caches they share, and how notifications and answers update them
+
+The parts' methods are assigned directly as attributes, with no wrapper call: every request takes this path.
+"""
+
+from __future__ import annotations
+
+import errno
+import time
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Final, Protocol
+
+from keelfs.base.errors import FsError
+from keelfs.client.cache.attr_cache import LIMIT as ATTRS_MAX
+from keelfs.client.cache.dir_cache import HUGE
+from keelfs.client.cache.dir_cache import LIMIT as ENTRIES_MAX
+from keelfs.client.cache.metadata_cache import MetadataCache
+from keelfs.client.files.access_times import RELATIME, AccessTimes
+from keelfs.client.files.attributes import Attributes
+from keelfs.client.files.file_io import FileIo
+from keelfs.client.files.idle_changes import UNTOLD_MAX, IdleChanges
+from keelfs.client.files.listings import PAGE_ENTRIES, Listings
+from keelfs.client.files.locks import Locks
+from keelfs.client.files.namespace import Namespace
+from keelfs.client.files.open_cache import HOLD_AFTER_S
+from keelfs.client.session.meta_api import DENIED, DORMANT, EXPIRED, RECONNECTED
+
+if TYPE_CHECKING:
+    from collections.abc import Awaitable, Callable, Sequence
+
+    from keelfs.client.data.data_api import DataPath
+    from keelfs.client.files.quota_reservation import QuotaReservation
+    from keelfs.client.operations import Caller, KernelCache
+    from keelfs.client.session.meta_api import MetaApi
+    from keelfs.client.session.terms import Terms
+    from keelfs.fuseclient.passthrough.copies import Copies
+
+
+@dataclass(frozen=True, slots=True)
+class Options:
+    """Cache lifetimes in seconds, the access time policy, and cache limits."""
+
+    entry_ttl_s: float = 1.0
+    attr_ttl_s: float = 1.0
+    negative_ttl_s: float = 1.0
+    dir_cache_s: float = 0.0
+    open_cache_s: float = 0.0
+    hold_after_s: float = HOLD_AFTER_S
+    atime: str = RELATIME
+    attrs_max: int = ATTRS_MAX
+    entries_max: int = ENTRIES_MAX
+    huge_directory: int = HUGE
+    page_entries: int = PAGE_ENTRIES
+    strong: bool = False  # lookup, getattr and opendir always ask the server, even when the answer is cached
+    acl: bool = False  # POSIX ACLs: enabled on the volume, and the driver makes the kernel enforce them
+
+
+DEFAULTS: Final = Options()
+
+
+def _caches(
+    meta: MetaApi, data: DataPath, room: QuotaReservation | None, options: Options, clock: Callable[[], float]
+) -> MetadataCache:
+    return MetadataCache(
+        meta,
+        data,
+        room,
+        attrs_max=options.attrs_max,
+        entries_max=options.entries_max,
+        huge=options.huge_directory,
+        kernel_ttl_s=max(options.entry_ttl_s, options.attr_ttl_s),
+        clock=clock,
+        hold_after_s=options.hold_after_s,
+    )
+
+
+class VirtualXattrs(Protocol):
+    """Extended attributes that the mount computes. Their names begin with `prefix`, and their callers are not squashed."""
+
+    prefix: bytes
+
+    def answer(self, ino: int, name: bytes, caller: Caller) -> Awaitable[bytes]: ...
+
+
+class FileSystem:
+    """Implements Operations. Create it on the event loop that makes all calls. `room`: the quota that data commits draw on."""
+
+    has_lost = False
+    copies: Copies | None = None  # with passthrough
+    virtual: VirtualXattrs | None = None  # with warm-up
+
+    def __init__(
+        self,
+        meta: MetaApi,
+        data: DataPath,
+        options: Options = DEFAULTS,
+        *,
+        clock: Callable[[], float] = time.monotonic,
+        room: QuotaReservation | None = None,
+    ) -> None:
+        self.root = meta.root
+        self.acl = options.acl
+        self.entry_ttl_s, self.negative_ttl_s, self.attr_ttl_s = options.entry_ttl_s, options.negative_ttl_s, options.attr_ttl_s
+        self._data = data
+        known = self.known = _caches(meta, data, room, options, clock)
+        times = self._times = AccessTimes(known, options.atime)
+        names = Namespace(known, listings := Listings(known, times, clock, options.page_entries, options.dir_cache_s))
+        files = self.io = FileIo(known, names, times, options.open_cache_s)
+        locks = self.locks = Locks(known, files)
+        idle = self._idle = IdleChanges(known, 0 if options.strong else UNTOLD_MAX)
+        attributes = Attributes(known, files, idle, clock, options.acl)
+        meta.on_reset = self._reset
+        self.check_lease = meta.check_lease
+
+        self.lookup = names.lookup
+        self.mkdir = names.mkdir
+        self.mknod = names.mknod
+        self.symlink = names.symlink
+        self.link, self.link_over = names.link, names.link_over
+        self.clone = names.clone
+        self.unlink = names.unlink
+        self.rmdir = names.rmdir
+        self.rename = names.rename
+        self.readlink = names.readlink
+
+        self.getattr = attributes.getattr
+        self.setattr = attributes.setattr
+        self.access = attributes.access
+        self.stored_xattr = attributes.getxattr
+        self.listxattr = attributes.listxattr
+        self.setxattr = attributes.setxattr
+        self.removexattr = attributes.removexattr
+        self.getflags = attributes.getflags
+        self.setflags = attributes.setflags
+        self.statfs, self.learn_root = attributes.statfs, attributes.learn_root
+
+        self.create = files.create
+        self.tmpfile = files.tmpfile
+        self.open = files.open
+        self.read = files.read
+        self.write = files.write
+        self.flush = locks.flush
+        self.release = locks.release
+        self.getlk = locks.getlk
+        self.setlk = locks.setlk
+        self.lseek = files.lseek
+        self.fallocate = files.fallocate
+        self.copy_range = files.copy_range
+
+        self.opendir = listings.opendir
+        self.readdir = listings.readdir
+        self.releasedir = listings.releasedir
+        known.always_asks = self._is_strong = options.strong
+        self._is_uncached = False
+        self._follow_right_to_cache()
+
+    def _follow_right_to_cache(self) -> None:
+        known = self.known
+        if known.meta.uncached != self._is_uncached:
+            self._is_uncached = known.meta.uncached
+            known.always_asks = self._is_strong or self._is_uncached
+            if known.kernel is not None:
+                known.kernel.allow_caching(not self._is_uncached)
+
+    def set_sync(self, sync: bool) -> None:
+        """Choose whether every change is durable when its call returns, as with O_SYNC. Applies to open files too."""
+        self.io.sync = self._idle.sync = sync
+
+    def set_terms(self, terms: Terms) -> None:
+        """Refuse at once what the grant does not allow. Applies to open files too."""
+        self.io.terms = None if terms.read_write else terms
+        self._idle.restricted = terms.restricts
+
+    def attach_kernel(self, cache: KernelCache) -> None:
+        self.known.kernel = cache
+        if self._is_uncached:
+            cache.allow_caching(False)
+
+    def looks_again(self, pid: int) -> None:
+        self.known.again.expect(pid)
+
+    def is_cut_off(self) -> bool:
+        return not self.known.meta.connected
+
+    def forget(self, inodes: Sequence[int]) -> None:
+        """The kernel has dropped these inodes and their pages."""
+        pages, former = self.known.pages, self.known.attrs.former
+        for ino in inodes:
+            pages.drop(ino)
+            former.drop(ino)
+
+    def getxattr(self, ino: int, name: bytes, caller: Caller) -> bytes | Awaitable[bytes]:
+        if self.virtual is not None and name.startswith(self.virtual.prefix):
+            return self.virtual.answer(ino, name, caller)
+        return self.stored_xattr(ino, name, caller)
+
+    def written_before(self, ino: int, fh: int, offset: int, count: int) -> Awaitable[int]:
+        return self.io.written_before(ino, fh, count)
+
+    def fsync(self, ino: int, fh: int, datasync: bool) -> Awaitable[None] | None:
+        telling = self._idle.told(ino)
+        storing = self.io.fsync(ino, fh, datasync)
+        return self._durably(ino, telling, storing)
+
+    def fsyncdir(self, ino: int, fh: int) -> Awaitable[None] | None:
+        """Only idle changes need sending: the others were sent when they were made."""
+        return self._durably(ino, self._idle.told(ino), None)
+
+    async def syncfs(self) -> None:
+        """Make all changes so far durable, including the dirty data of open files. EIO if a file cannot be stored."""
+        telling = self._idle.all_told()
+        failed = await self._data.store()
+        await self._settle(self.root, *telling)
+        if failed:
+            raise FsError(errno.EIO, f"the data of {failed} files could not be stored")
+
+    def _durably(self, ino: int, telling: Awaitable[object] | None, storing: Awaitable[None] | None) -> Awaitable[None] | None:
+        """Wait for both, and until the metadata service has everything."""
+        if telling is None and storing is None:
+            return self.known.meta.settled(ino)
+        return self._settle(ino, telling, storing)
+
+    async def _settle(self, ino: int, *first: Awaitable[object] | None) -> None:
+        for one in first:
+            if one is not None:
+                await one
+        settled = self.known.meta.settled(ino)
+        if settled is not None:
+            await settled
+
+    async def close(self) -> None:
+        """Store dirty data and finish pending operations. Then `has_lost` tells whether anything could not be stored."""
+        self._times.close()
+        self._idle.tell()
+        await self.known.settled()
+        self.has_lost |= bool(await self._data.close())
+        await self.known.settled()
+        try:
+            await self._settle(self.root)
+        except FsError:  # logged when it happened
+            self.has_lost = True
+
+    def _reset(self, reason: str) -> None:
+        self.io.denied = reason == DENIED
+        self.known.forget_all()
+        self.known.room.reset(reason)
+        if reason in (DORMANT, EXPIRED):
+            self.known.again.session_ended()
+            self.locks.session_ended()
+            self.io.session_ended(wakes=reason == DORMANT)
+        else:
+            self.locks.stream_lost()
+            self.known.late_holds.report()
+        if reason == RECONNECTED:
+            self._follow_right_to_cache()
+            self.known.reconnected()

@@ -1,0 +1,302 @@
+"""This process as a member of a cache group: what the data path and warm-ups ask of the group.
+
+Rules
+ - A block's owner is the first member of its ranking that is not avoided. Only the owner keeps it on disk.
+ - The group never fails a read. If it has no verified bytes, the result is None, and the caller reads from the store.
+ - Every byte is verified against the block's digest from the metadata service. A block without one bypasses the group.
+ - After damage, the owner fetches the block from the store again. If its answer is still wrong, it is avoided.
+ - Written blocks go to their owners in the background, after the store has them.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import errno
+from concurrent.futures import ThreadPoolExecutor
+from functools import lru_cache
+from typing import TYPE_CHECKING, Final
+
+from keelfs.base.errors import ClientError, FsError
+from keelfs.base.tasks import cancel_all
+from keelfs.client.group.answers import Answers, getter, parts_for
+from keelfs.client.group.channel import MemberUnfit
+from keelfs.client.group.digests import NO_DIGEST, Digests
+from keelfs.client.group.holdings import Holdings
+from keelfs.client.group.listener import Listener, open_port
+from keelfs.client.group.membership import Membership
+from keelfs.client.group.peers import Peers
+from keelfs.client.group.placement import RANKS
+from keelfs.client.group.protocol import SMALL_BYTES, Op, Request
+from keelfs.client.group.relay import Lingering, Transfer
+from keelfs.client.group.rights import Rights
+from keelfs.objects import block
+from keelfs.objects.block import BlockCorrupt
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+    from keelfs.client.data.block_cache import BlockCache
+    from keelfs.client.data.memory import BlockRef
+    from keelfs.client.data.settings import DataSettings
+    from keelfs.client.data.url_source import Place, UrlSource
+    from keelfs.client.group.placement import Member
+    from keelfs.client.group.settings import GroupSettings
+    from keelfs.client.session.meta_client import MetaClient
+    from keelfs.objects.block import Buffer, Trailer
+    from keelfs.objects.object_store import ObjectStore
+
+_JOIN_S: Final = 3.0
+_LISTEN_AGAIN_S: Final = 1.0
+_OFFERS_BYTES_MAX: Final = 64 << 20
+_OFFER_BYTES_MIN: Final = 1 << 20  # each takes a connection
+_VERIFYING_THREADS: Final = 4
+_TRAILERS_MAX: Final = 1024
+
+
+class CacheGroup:
+    """Call `start`, and `close` after the data path's. `seed`: see `seed_of`. `hits` and `misses` count reads."""
+
+    def __init__(
+        self,
+        settings: GroupSettings,
+        seed: int,
+        meta: MetaClient,
+        store: ObjectStore,
+        data: DataSettings,
+        cache: BlockCache | None,
+        urls: UrlSource | None = None,
+    ) -> None:
+        self.settings = settings
+        self.membership = Membership(meta, settings, seed)
+        self.hits = self.misses = 0
+        self._servers = meta.url.addresses
+        self._objects, self.codec = data.objects, data.codec
+        self._loop = asyncio.get_running_loop()
+        self.peers = Peers(self.membership, settings)
+        self.digests = Digests(meta, settings)
+        self.holdings = None
+        if cache is not None and settings.weight:
+            self.holdings = Holdings(store, data, cache, urls, self.membership, self.peers)
+        self.receiving: Lingering[Transfer] = Lingering()
+        self.answers = Answers(data, settings, self.holdings, self.receiving, Rights(meta, settings.silence_s / 2))
+        self._trailer = lru_cache(_TRAILERS_MAX)(self._proven_trailer)
+        self._threads = ThreadPoolExecutor(_VERIFYING_THREADS, thread_name_prefix="group-verify")
+        self._listener: Listener | None = None
+        self._starting: asyncio.Task[None] | None = None
+        self._offers: set[asyncio.Task[None]] = set()
+        self._offered_bytes = 0
+        self._is_behind = False  # the group is so far behind that writers leave blocks out
+
+    @property
+    def fetched_bytes(self) -> int:
+        """From the store, as an owner."""
+        return 0 if self.holdings is None else self.holdings.fetched_bytes
+
+    async def start(self) -> None:
+        """Listen and join; wait a few seconds for the list of members. Raises ClientError if it cannot listen."""
+        sock, host = await asyncio.to_thread(open_port, self.settings.listen, self._servers)
+        self._listener = Listener(sock, self.membership, self.settings, self.answers)
+        self.membership.join(host, sock.getsockname()[1])
+        await self.membership.find(self.membership.key, _JOIN_S + self.settings.silence_s)
+
+    def start_behind(self) -> None:
+        """Start in the background, and keep trying: after a takeover, the former process may still have the port."""
+
+        async def insist() -> None:
+            while True:
+                with contextlib.suppress(ClientError):
+                    return await self.start()
+                await asyncio.sleep(_LISTEN_AGAIN_S)
+
+        self._starting = asyncio.create_task(insist())
+
+    async def close(self) -> None:
+        """Hand over the written blocks, and stop."""
+        if self._offers:
+            await asyncio.wait(self._offers, timeout=self.settings.deadline_s)
+        await cancel_all([*self._offers, self._starting])
+        self.membership.leave()
+        for part in (self._listener, self.holdings, self.peers, self.digests):
+            if part is not None:
+                await part.close()
+        self.answers.close()
+        self._threads.shutdown(wait=False)
+
+    # reading
+
+    async def read(self, ref: BlockRef, place: Place | None, first: int, count: int) -> list[Buffer] | None:
+        """The verified payload of `count` segments from number `first` on. Raises FsError only for a missing key."""
+        found = await self._read(Request(Op.FETCH, ref, place, first, count))
+        return None if found is None else found[1]
+
+    async def read_whole(self, ref: BlockRef, place: Place | None) -> tuple[Buffer, list[Buffer]] | None:
+        """The verified object as stored, and the payload of its segments. Raises FsError only for a missing key."""
+        found = await self._read(Request(Op.FETCH, ref, place))
+        return None if found is None else (found[0][: -block.hashes_bytes(ref.size)], found[1])
+
+    async def _read(self, request: Request) -> tuple[memoryview, list[Buffer]] | None:
+        """The answer, and the payload of its segments."""
+        owner = self.owner(request.ref)
+        digest = b"" if owner is None else self.digests.known(request.ref) or await self.digests.of(request.ref, request.place)
+        since_s = self._loop.time()
+        while owner is not None and digest:
+            is_mine = owner.key == self.membership.key
+            data, relay = (await self._load(request), None) if is_mine else await self._receive(owner, request, since_s)
+            if data is None:
+                if relay is None or self._loop.time() >= self.peers.patience.due_s(since_s, request.ref):
+                    break
+                request = request._replace(op=Op.DIRECT)
+                continue
+            try:
+                segments = await self._verify(request, digest, data)
+            except BlockCorrupt as error:
+                self.receiving.drop(request.ref)
+                if relay is not None:
+                    self.peers.shun(relay)
+                if request.op != Op.FRESH:
+                    request = request._replace(op=Op.FRESH if relay is None else Op.DIRECT)
+                    continue
+                if not is_mine:
+                    self.peers.blame(owner, MemberUnfit(f"it sends wrong data: {error}"))
+                break
+            self.hits += 1
+            return data, segments
+        self.misses += 1
+        return None
+
+    async def _verify(self, request: Request, digest: bytes, data: memoryview) -> list[Buffer]:
+        if len(data) <= SMALL_BYTES:
+            try:
+                return self._verified(request, digest, data)
+            except FsError:
+                pass  # the key is new, and only a thread may read it
+        return await self._loop.run_in_executor(self._threads, self._verified, request, digest, data)
+
+    def _verified(self, request: Request, digest: bytes, data: memoryview) -> list[Buffer]:
+        trailer, hashes = self._trailer(request.ref, digest, bytes(data[-request.end_bytes :]))
+        if request.segments:
+            return block.verify_by_hashes(trailer, hashes, request.first, request.segments, data)
+        if len(data) != trailer.starts[-1] + block.trailer_bytes(request.ref.size, trailer.flags) + len(hashes):
+            raise BlockCorrupt(f"the object and its hashes cannot have {len(data)} bytes")
+        return block.verify_by_hashes(trailer, hashes, 0, len(trailer.starts) - 1, data)
+
+    def _proven_trailer(self, ref: BlockRef, digest: bytes, end: bytes) -> tuple[Trailer, bytes]:
+        """The trailer and the hashes at the end of an answer."""
+        length = block.hashes_bytes(ref.size)
+        tail, hashes = end[:-length], end[-length:]
+        if block.digest_of(tail, hashes, ref.size) != digest:
+            raise BlockCorrupt("the object does not match the block's digest")
+        if not self.codec.is_encrypted and (plain := block.plain_layout(tail, ref.size)) is not None:
+            return plain, hashes
+        return self.codec.parse_trailer(tail, self._objects.block(self._objects.key(*ref))), hashes
+
+    def owner(self, ref: BlockRef) -> Member | None:
+        """None if the group has no member with a weight that is not avoided."""
+        for member in self.membership.placement.ranked(ref):
+            if member.key not in self.peers.avoided:
+                return member
+        return None
+
+    async def _load(self, request: Request) -> memoryview | None:
+        """As the owner."""
+        holdings, ref = self.holdings, request.ref
+        if holdings is None:
+            return None
+        load = holdings.reload(ref, request.place) if request.op == Op.FRESH else holdings.loading(ref)
+        parts = None if load is not None else await self.answers.from_disk(holdings, request)
+        if parts is None:
+            if load is None and request.segments and holdings.is_full:
+                return None
+            load = load or holdings.load(ref, request.place)
+            await asyncio.wait([load.data], timeout=self.settings.deadline_s)
+            if not load.data.done() or (data := load.data.result()) is None:
+                return None
+            parts = parts_for(request, getter(data))
+        return memoryview(b"".join(parts) if request.segments else parts[0])
+
+    async def _receive(self, owner: Member, request: Request, since_s: float) -> tuple[memoryview | None, Member | None]:
+        """The answer, and the relay that the owner has named. A large block is passed on to others while it arrives."""
+        ref, transfer, relay = request.ref, Transfer(request.answer_bytes_max), None
+        if request.segments or ref.size <= SMALL_BYTES:
+            has_arrived = await self.peers.ask(owner, request, transfer, (), since_s) is True
+            return (transfer.data if has_arrived else None), None
+        self.receiving.begin(ref, transfer)
+        try:
+            answer = await self.peers.ask(owner, request, transfer, (), since_s)
+            if isinstance(answer, bytes) and request.op == Op.FETCH:
+                relay = self.membership.members.get(answer, owner)
+                if relay is not owner and relay.key not in self.peers.shunned:
+                    await self.peers.ask(relay, Request(Op.RELAY, ref), transfer, (), since_s)
+        finally:
+            if not transfer.is_complete:
+                transfer.fail()
+            self.receiving.end(ref, transfer, keep=transfer.is_complete)
+        return (transfer.data if transfer.is_complete else None), relay
+
+    # writing
+
+    async def offer(self, ref: BlockRef, parts: Sequence[Buffer]) -> None:
+        """Send an object that is in the store, followed by its hashes, to its owner. The parts must not change any more. This
+        waits only while too much is on its way; if that takes long, objects are left out until the group has caught up."""
+        while self._offered_bytes >= _OFFERS_BYTES_MAX:
+            if self._is_behind:
+                return
+            done, _ = await asyncio.wait(self._offers, timeout=self.settings.silence_s, return_when=asyncio.FIRST_COMPLETED)
+            self._is_behind = self._is_behind or not done
+        size = max(ref.size, _OFFER_BYTES_MIN)
+
+        def release(task: asyncio.Task[None]) -> None:
+            self._offers.discard(task)
+            self._offered_bytes -= size
+            self._is_behind = self._is_behind and self._offered_bytes > _OFFERS_BYTES_MAX // 2
+
+        self._offered_bytes += size
+        task = asyncio.create_task(self._hand_over(ref, parts))
+        self._offers.add(task)
+        task.add_done_callback(release)
+
+    async def _hand_over(self, ref: BlockRef, parts: Sequence[Buffer]) -> None:
+        owner = self.owner(ref)
+        if self.holdings is not None and (owner is None or owner.key == self.membership.key):
+            await self.holdings.keep(ref, parts)
+        elif owner is not None:
+            await self.peers.ask(owner, Request(Op.PUT, ref), body=parts)
+
+    # warm-ups
+
+    async def warm(self, ref: BlockRef, place: Place) -> None:
+        """Return when the block's owner has it on disk. No bytes come here. Raises FsError."""
+        if not await self.digests.of(ref, place):
+            raise FsError(errno.EIO, NO_DIGEST)
+        for _ in range(RANKS):  # after a failure, the next member stands in
+            owner = self.owner(ref)
+            if owner is None:
+                raise FsError(errno.EIO, f"no member of the cache group {self.settings.name} can keep it")
+            if self.holdings is not None and owner.key == self.membership.key:
+                is_kept = await asyncio.shield(self.holdings.warm(ref, place))
+            else:
+                is_kept = await self.peers.ask(owner, Request(Op.WARM, ref, place)) is True
+            if is_kept:
+                return
+            if owner.key not in self.peers.avoided:
+                break
+        assert owner is not None
+        raise FsError(errno.EIO, f"the member at {owner.host}:{owner.port} cannot fetch it, or has no room for it")
+
+    async def holds(self, ref: BlockRef, place: Place) -> bool:
+        """Whether the block's owner has it, and readers can verify it."""
+        if not await self.digests.of(ref, place):
+            return False
+        owner = self.owner(ref)
+        if owner is not None and owner.key != self.membership.key:
+            return await self.peers.ask(owner, Request(Op.HOLDS, ref, place)) is True
+        return self.holdings is not None and self.holdings.holds(ref)
+
+    async def evict(self, ref: BlockRef, place: Place) -> None:
+        """Remove a block from its owner, and from the members that stand in for it."""
+        for member in self.membership.placement.ranked(ref):
+            if member.key != self.membership.key:
+                await self.peers.ask(member, Request(Op.EVICT, ref, place))
+            elif self.holdings is not None:
+                self.holdings.evict(ref)

@@ -1,0 +1,74 @@
+"""The digests of blocks, from the metadata service. They never change, so they are remembered."""
+
+from __future__ import annotations
+
+import asyncio
+from typing import TYPE_CHECKING, Final
+
+from keelfs.base.errors import FsError
+from keelfs.base.log import get_logger
+from keelfs.base.tasks import cancel_all
+from keelfs.client.session.slice_service import MetaSliceService
+from keelfs.objects.block import DIGEST_BYTES
+from keelfs.objects.slices import CHUNK_BYTES
+
+if TYPE_CHECKING:
+    from keelfs.client.data.memory import BlockRef
+    from keelfs.client.data.url_source import Place
+    from keelfs.client.group.settings import GroupSettings
+    from keelfs.client.session.meta_client import MetaClient
+
+_KNOWN_BYTES_MAX: Final = 32 << 20  # for some 3 TiB of large files
+_ENTRY_BYTES: Final = 128
+
+NO_DIGEST: Final = "it has no digest, so the cache group cannot verify it; `keelfs compact --digests` adds them"
+
+_log = get_logger(__name__)
+
+
+class Digests:
+    """For the event loop."""
+
+    def __init__(self, meta: MetaClient, settings: GroupSettings) -> None:
+        self._meta = meta
+        self._settings = settings
+        self._loop = asyncio.get_running_loop()
+        self._known: dict[int, bytes] = {}  # by slice; empty if it has none
+        self._known_bytes = 0
+        self._asking: dict[int, asyncio.Task[None]] = {}
+        self._has_warned = False
+
+    def known(self, ref: BlockRef) -> bytes:
+        """Empty if the block has none, or if it has not been asked for."""
+        return self._known.get(ref.slice, b"")[ref.number * DIGEST_BYTES : (ref.number + 1) * DIGEST_BYTES]
+
+    async def of(self, ref: BlockRef, place: Place | None) -> bytes:
+        """Empty if the block has none, or if the service does not answer within the group's timeout."""
+        if ref.slice not in self._known and place is not None and self._meta.connected:
+            if ref.slice not in self._asking:
+                self._asking[ref.slice] = asyncio.create_task(self._ask(ref.slice, place))
+            await asyncio.shield(self._asking[ref.slice])
+        return self.known(ref)
+
+    async def close(self) -> None:
+        await cancel_all(self._asking.values())
+
+    async def _ask(self, slice_id: int, place: Place) -> None:
+        try:
+            async with asyncio.timeout(self._settings.silence_s):
+                found = await MetaSliceService(self._meta).digests(place.ino, place.offset // CHUNK_BYTES, slice_id)
+        except (FsError, TimeoutError):
+            return
+        finally:
+            del self._asking[slice_id]
+        if found.get(slice_id) == b"":
+            self._warn(NO_DIGEST)
+        if self._known_bytes > _KNOWN_BYTES_MAX:
+            self._known, self._known_bytes = {}, 0
+        self._known_bytes += sum(_ENTRY_BYTES + len(one) for one in found.values())
+        self._known.update(found)
+
+    def _warn(self, why: str) -> None:
+        if not self._has_warned:
+            self._has_warned = True
+            _log.warning("some data is read from the store, and not shared with the cache group", why=why)

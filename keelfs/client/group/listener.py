@@ -1,0 +1,139 @@
+"""The port of a member: accepts connections, authenticates them, and passes their requests on.
+
+Strangers and members have separate limits on connections. At a limit, the connection that has waited longest is closed.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import ipaddress
+import math
+import resource
+import socket
+from typing import TYPE_CHECKING, Final
+
+from keelfs.base.errors import ClientError
+from keelfs.base.tasks import cancel_all
+from keelfs.client.group import protocol
+from keelfs.client.group.channel import Channel, MemberFailed
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+    from keelfs.client.group.answers import Answers
+    from keelfs.client.group.membership import Membership
+    from keelfs.client.group.settings import GroupSettings
+    from keelfs.client.volume_url import Address
+
+_STRANGERS_MAX: Final = 1024
+_CONNECTIONS_MAX: Final = 8192
+_IDLE_S: Final = 600.0
+_ACCEPT_PAUSE_S: Final = 0.1
+
+
+def open_port(listen: Address | None, servers: Sequence[Address]) -> tuple[socket.socket, str]:
+    """A listening socket, and the IP address under which others reach it. Blocks. Raises ClientError."""
+    try:
+        host, port = (_route_to(servers), 0) if listen is None else (listen.host, listen.port)
+        family, _, _, _, where = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)[0]
+        host = _route_to(servers) if ipaddress.ip_address(where[0]).is_unspecified else str(where[0])
+        return socket.create_server(where, family=family, backlog=_STRANGERS_MAX), host
+    except OSError as error:
+        why = f"cannot listen for the cache group{f' on {listen}' if listen else ''}: {error.strerror}"
+        raise ClientError(f"{why}; choose another address with --group-listen", exit_code=2) from error
+
+
+def _route_to(servers: Sequence[Address]) -> str:
+    """This machine's address on the way to the first server that has a route. It sends nothing. Raises OSError."""
+    try:
+        family, kind, _, _, where = socket.getaddrinfo(servers[0].host, servers[0].port, type=socket.SOCK_DGRAM)[0]
+        with socket.socket(family, kind) as probe:
+            probe.connect(where)
+            return str(probe.getsockname()[0])
+    except OSError:
+        if len(servers) == 1:
+            raise
+        return _route_to(servers[1:])
+
+
+def raise_descriptor_limit() -> int:
+    """Raise the limit on open files as far as allowed, and return it."""
+    _, most = resource.getrlimit(resource.RLIMIT_NOFILE)
+    with contextlib.suppress(OSError, ValueError):
+        resource.setrlimit(resource.RLIMIT_NOFILE, (most, most))
+    return resource.getrlimit(resource.RLIMIT_NOFILE)[0]
+
+
+class Listener:
+    """Serves `sock`, and closes it in the end."""
+
+    def __init__(self, sock: socket.socket, membership: Membership, settings: GroupSettings, answers: Answers) -> None:
+        self._sock = sock
+        self._membership = membership
+        self._settings = settings
+        self._answers = answers
+        self._loop = asyncio.get_running_loop()
+        descriptors = raise_descriptor_limit()
+        self._strangers_max, self._members_max = min(_STRANGERS_MAX, descriptors // 8), min(_CONNECTIONS_MAX, descriptors // 4)
+        self._strangers: dict[Channel, None] = {}
+        self._members: dict[Channel, None] = {}  # least recently used first
+        self._tasks: set[asyncio.Task[None]] = set()
+        self._pause: asyncio.TimerHandle | None = None
+        sock.setblocking(False)
+        self._listen()
+
+    async def close(self) -> None:
+        if self._pause is not None:
+            self._pause.cancel()
+        self._loop.remove_reader(self._sock.fileno())
+        self._sock.close()
+        await asyncio.sleep(0)  # a task that has not begun would not close its connection
+        await cancel_all(self._tasks)
+
+    def _listen(self) -> None:
+        self._loop.add_reader(self._sock.fileno(), self._accept)
+
+    def _accept(self) -> None:
+        try:
+            sock, _ = self._sock.accept()
+        except (BlockingIOError, ConnectionError):
+            return
+        except OSError:  # no descriptor is left
+            self._loop.remove_reader(self._sock.fileno())
+            self._pause = self._loop.call_later(_ACCEPT_PAUSE_S, self._listen)
+            return
+        task = asyncio.create_task(self._serve(Channel(sock, self._settings.silence_s)))
+        self._tasks.add(task)
+        task.add_done_callback(self._tasks.discard)
+
+    async def _serve(self, channel: Channel) -> None:
+        try:
+            _mark_used(self._strangers, channel, self._strangers_max)
+            channel.until_s = self._loop.time() + 2 * self._settings.silence_s
+            key = (await protocol.admit(channel, self._membership)).key
+            self._strangers.pop(channel, None)
+            while True:
+                _mark_used(self._members, channel, self._members_max)
+                channel.until_s = math.inf
+                request = protocol.decode(await channel.receive(protocol.REQUEST.size, _IDLE_S))
+                if key not in self._membership.members:
+                    return
+                channel.until_s = self._loop.time() + self._settings.deadline_s
+                await self._answers.answer(channel, key, request)
+        except MemberFailed:
+            pass  # only the side that asks has something to do about it
+        finally:
+            self._strangers.pop(channel, None)
+            self._members.pop(channel, None)
+            channel.close()
+
+
+def _mark_used(channels: dict[Channel, None], channel: Channel, limit: int) -> None:
+    """Move the channel to the end. Above the limit, close the one that was used least recently."""
+    channels.pop(channel, None)
+    channels[channel] = None
+    if len(channels) > limit:
+        oldest = next(iter(channels))
+        del channels[oldest]
+        oldest.interrupt()

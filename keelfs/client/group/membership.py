@@ -1,0 +1,122 @@
+"""Joins a cache group at the metadata service, and follows its list of members.
+
+The list is all that members need to authenticate each other: it has their public keys. Without a leader, the last list stays
+in use. A mount whose grant gets another scope leaves the group, because its cache was filled under the old one.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import errno
+from typing import TYPE_CHECKING, Final
+
+from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey, X25519PublicKey
+
+from keelfs.base.errors import FsError
+from keelfs.base.log import get_logger
+from keelfs.client.group.placement import Member, Placement
+from keelfs.protos import meta_pb2 as pb
+
+if TYPE_CHECKING:
+    from keelfs.client.group.settings import GroupSettings
+    from keelfs.client.session.meta_client import MetaClient
+
+_RETRY_S: Final = 10.0
+
+_log = get_logger(__name__)
+
+
+class Membership:
+    """`key` is this process's public key; the private one never leaves its memory. `members`: by key, this one included."""
+
+    def __init__(self, meta: MetaClient, settings: GroupSettings, seed: int) -> None:
+        self._meta = meta
+        self._name = settings.name
+        self._scope = meta.terms.scope
+        self._private = X25519PrivateKey.generate()
+        self.key = self._private.public_key().public_bytes_raw()
+        self._entry = pb.GroupMember(key=self.key, weight=settings.weight, seed=seed)
+        self.members: dict[bytes, Member] = {}
+        self.placement = Placement(())
+        self.refusal = ""  # why the service has refused the last attempt
+        self.has_left = asyncio.Event()
+        self._digest = 0
+        self._changed = asyncio.Event()  # never stays set
+        self._joining: asyncio.Task[None] | None = None
+
+    def join(self, host: str, port: int) -> None:
+        """Join now, and on each new stream."""
+        self._entry.host, self._entry.port = host, port
+        self._meta.membership = self
+        self.join_again()
+
+    def leave(self) -> None:
+        """Stop following. The service removes the member with its stream."""
+        self._meta.membership = None
+        if self._joining is not None:
+            self._joining.cancel()
+        self._set({})
+        self.has_left.set()
+
+    async def find(self, key: bytes, wait_s: float) -> Member | None:
+        """The member with this key. Its entry may still be on its way here."""
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(wait_s):
+                while key not in self.members and not self.refusal:
+                    await self._changed.wait()
+        return self.members.get(key)
+
+    async def changed(self) -> None:
+        """Wait for the next list."""
+        await self._changed.wait()
+
+    def secret_with(self, member: Member) -> bytes | None:
+        """What only this process and the member know. None if its key is not valid."""
+        try:
+            return self._private.exchange(X25519PublicKey.from_public_bytes(member.key))
+        except ValueError:
+            return None
+
+    def join_again(self) -> None:
+        """The session has a new stream."""
+        if self._meta.terms.scope != self._scope:
+            _log.warning("the grant has changed, so this process leaves its cache group; start it again", group=self._name)
+            self.leave()
+            return
+        if self._joining is not None:
+            self._joining.cancel()
+        self._joining = asyncio.create_task(self._insist())
+
+    async def _insist(self) -> None:
+        while True:
+            try:
+                await self._meta.read(
+                    pb.Request(join_group=pb.JoinGroup(name=self._name, member=self._entry, known=self._digest))
+                )
+            except FsError as error:
+                why = "the metadata servers have no cache groups; upgrade them" if error.errno == errno.ENOSYS else error.detail
+                if why != self.refusal:
+                    _log.warning("cannot join the cache group; reading from the store meanwhile", group=self._name, why=why)
+                self.refusal, self._digest = why, 0
+                self._set({})
+                await asyncio.sleep(_RETRY_S)
+            else:
+                self.refusal = ""
+                return
+
+    def take(self, raw: bytes) -> None:
+        """Apply a GroupChange from the leader."""
+        change = pb.GroupChange.FromString(raw)
+        members = {} if change.whole else dict(self.members)
+        for key in change.left:
+            members.pop(key, None)
+        members.update({one.key: Member(one.key, one.host, one.port, one.weight, one.seed) for one in change.joined})
+        self._digest = change.digest
+        self._set(members)
+        _log.info("the cache group has changed", group=self._name, members=len(members))
+
+    def _set(self, members: dict[bytes, Member]) -> None:
+        self.members, self.placement = members, Placement(members.values())
+        self._changed.set()
+        self._changed.clear()

@@ -1,0 +1,86 @@
+"""Decides how long a read waits for other members, and whether a late owner is to blame. Pure logic: no I/O.
+
+A read waits one timeout for all members together, whatever they send. But an owner may be late because the store is slow, and
+its word proves nothing. So this process trusts only its own fetches from the store:
+ - While these take more than half a timeout, a read waits twice as long as the slowest, up to `deadline_s`. Otherwise all
+   readers would turn to a store that is overloaded already.
+ - A late owner is to blame only if the store then delivers the block clearly faster.
+
+For read-ahead, the time counts from when a program needs the block. A busy group queues such requests for seconds, and readers
+that gave up on them would fetch the blocks a second time.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import math
+from typing import TYPE_CHECKING, Final
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterator
+
+    from keelfs.client.data.memory import BlockRef
+    from keelfs.client.group.placement import Member
+    from keelfs.client.group.settings import GroupSettings
+
+_SUSPECTS_MAX: Final = 4096
+
+
+class Patience:
+    """`clock` returns monotonic seconds. `blame` is told of each owner that was slower than the store."""
+
+    def __init__(self, settings: GroupSettings, clock: Callable[[], float], blame: Callable[[Member], None]) -> None:
+        self.clock = clock
+        self._settings = settings
+        self._blame = blame
+        self._suspects: dict[BlockRef, tuple[Member, float]] = {}  # owners that have not delivered, and the seconds lost
+        self._fetching: dict[object, float] = {}  # when own fetches began, oldest first
+        self._ahead: dict[BlockRef, float | None] = {}  # blocks that are read ahead, and since when a program needs them
+        self._slowest_s = 0.0  # of the recent ones
+        self._slowest_counts_until_s = -math.inf
+
+    def due_s(self, since_s: float, ref: BlockRef | None = None) -> float:
+        """When a read that began at `since_s` stops waiting for members. A later call may give a later time. Without `ref`,
+        read-ahead gets no more time than other reads."""
+        now_s, timeout_s = self.clock(), self._settings.silence_s
+        store_s = max(self._recent_s(now_s), now_s - next(iter(self._fetching.values()), now_s))
+        wait_s = max(timeout_s, 2 * store_s)
+        due_s = since_s + wait_s
+        if ref is not None and ref in self._ahead:
+            needed_s = self._ahead[ref]
+            due_s = max(due_s, now_s + timeout_s / 8 if needed_s is None else needed_s + wait_s)
+        return min(due_s, since_s + self._settings.deadline_s)
+
+    def read_ahead(self, ref: BlockRef) -> Callable[[object], object]:
+        """No program needs the block yet. Call the result when its fetch has ended."""
+        self._ahead[ref] = None
+        return lambda _: self._ahead.pop(ref, None)
+
+    def needed(self, ref: BlockRef) -> None:
+        """A program waits for the block."""
+        if self._ahead.get(ref, 0.0) is None:
+            self._ahead[ref] = self.clock()
+
+    def suspect(self, ref: BlockRef, owner: Member, lost_s: float) -> None:
+        """A read has waited for the owner in vain."""
+        if len(self._suspects) >= _SUSPECTS_MAX:
+            self._suspects.clear()
+        self._suspects[ref] = (owner, lost_s)
+
+    @contextlib.contextmanager
+    def own_fetch(self, ref: BlockRef) -> Iterator[None]:
+        """Times a fetch from the store. One that fails says nothing."""
+        suspect, token = self._suspects.pop(ref, None), object()
+        self._fetching[token] = self.clock()
+        try:
+            yield
+        finally:
+            began_s = self._fetching.pop(token)
+        now_s = self.clock()
+        if now_s - began_s >= self._recent_s(now_s):
+            self._slowest_s, self._slowest_counts_until_s = now_s - began_s, now_s + self._settings.deadline_s
+        if suspect is not None and now_s - began_s < suspect[1] * 2 / 3:
+            self._blame(suspect[0])
+
+    def _recent_s(self, now_s: float) -> float:
+        return self._slowest_s if now_s < self._slowest_counts_until_s else 0.0

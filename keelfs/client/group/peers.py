@@ -1,0 +1,217 @@
+"""Sends requests to other members, keeps the connections, and avoids members that have failed.
+
+A member that fails is left alone. After a pause a background task pings it, so readers never wait for it a second time while
+it is dead or frozen. The pause doubles with each failure. It is long for a slow or lying member, which would answer a ping.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from functools import partial
+from typing import TYPE_CHECKING, Final
+
+from keelfs.base.log import get_logger
+from keelfs.base.tasks import cancel_all
+from keelfs.client.data.memory import BlockRef
+from keelfs.client.group import protocol
+from keelfs.client.group.channel import Channel, MemberFailed, MemberLate, MemberSilent, MemberUnfit
+from keelfs.client.group.patience import Patience
+from keelfs.client.group.protocol import Op, Request
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+    from keelfs.client.group.membership import Membership
+    from keelfs.client.group.placement import Member
+    from keelfs.client.group.relay import Transfer
+    from keelfs.client.group.settings import GroupSettings
+    from keelfs.objects.block import Buffer
+
+PAUSE_S: Final = 1.0
+UNFIT_PAUSE_S: Final = 30.0
+_PAUSE_MAX_S: Final = 300.0
+_FORGIVEN_S: Final = 900.0
+_PING_PAUSE_MAX_S: Final = 10.0
+_SHUNNED_S: Final = 30.0
+_IDLE_MAX: Final = 512  # connections
+_IDLE_OF_MEMBER_MAX: Final = 32
+_CONNECT_AHEAD_MAX: Final = 16  # owners
+_PING: Final = Request(Op.PING, BlockRef(0, 0, 0))
+
+_log = get_logger(__name__)
+
+
+class Peers:
+    """`avoided`: the keys of members that are left alone. `shunned`: of those that are used as owners only, and not as relays
+    or for copies. No method raises MemberFailed."""
+
+    def __init__(self, membership: Membership, settings: GroupSettings) -> None:
+        self._membership = membership
+        self._settings = settings
+        self._loop = asyncio.get_running_loop()
+        self._idle: dict[bytes, list[Channel]] = {}  # least recently used first
+        self._idle_count = 0
+        self._connecting: asyncio.Task[None] | None = None
+        self._failures: dict[bytes, tuple[int, float]] = {}  # how many, and when the last one was
+        self.patience = Patience(settings, self._loop.time, lambda one: self.blame(one, MemberUnfit("the store is faster")))
+        self.shunned: set[bytes] = set()
+        self.avoided: dict[bytes, asyncio.Task[None]] = {}
+
+    async def ask(
+        self,
+        member: Member,
+        request: Request,
+        into: Transfer | None = None,
+        body: Sequence[Buffer] = (),
+        since_s: float | None = None,
+    ) -> bool | bytes:
+        """The member's answer, as from `read_answer`; False if it fails. `body`: the object of a PUT. `since_s`: by the loop's
+        clock, when the read began that waits for the answer; None for work in the background."""
+        if member.key in self.avoided:
+            return False
+        answer: bool | bytes = False
+        try:
+            answer = await self._exchange(member, request, self._settings.silence_s, into, body, since_s)
+        except MemberFailed as error:
+            if since_s is None or not isinstance(error, MemberLate):
+                self.blame(member, error)
+        lost_s = 0.0 if answer is True or since_s is None else self._loop.time() - since_s
+        if lost_s > self._settings.silence_s * 3 / 4:
+            if request.op in (Op.RELAY, Op.COPY):
+                self.shun(member)
+            else:
+                self.patience.suspect(request.ref, member, lost_s)
+        return answer
+
+    async def peek(self, member: Member, request: Request) -> bool:
+        """Whether the member says YES at once. A late answer is not a failure: the member may only be busy."""
+        if member.key in self.avoided or member.key in self.shunned:
+            return False
+        try:
+            return await self._exchange(member, request, self._settings.peek_s, since_s=self.half_spent()) is True
+        except MemberFailed:
+            self.shun(member)
+            return False
+
+    def half_spent(self) -> float:
+        """A `since_s` that leaves half a timeout. An owner needs the other half for the store."""
+        return self._loop.time() - self._settings.silence_s / 2
+
+    def shun(self, member: Member) -> None:
+        """For a member that passes on blocks late or wrong. Its source may be at fault."""
+        if member.key not in self.shunned:
+            self.shunned.add(member.key)
+            self._loop.call_later(_SHUNNED_S, self.shunned.discard, member.key)
+
+    def blame(self, member: Member, error: MemberFailed) -> None:
+        """Avoid a member for a while."""
+        if member.key in self.avoided:
+            return
+        now_s = self._loop.time()
+        self._failures = {key: known for key, known in self._failures.items() if now_s - known[1] < _FORGIVEN_S}
+        count, _ = self._failures.get(member.key, (0, 0.0))
+        self._failures[member.key] = (min(count + 1, 16), now_s)
+        pause_s = min((UNFIT_PAUSE_S if isinstance(error, MemberUnfit) else PAUSE_S) * 2**count, _PAUSE_MAX_S)
+        _log.warning("avoiding a member of the cache group", host=member.host, port=member.port, why=str(error))
+        self._close_idle(member.key)
+        self.avoided[member.key] = asyncio.create_task(self._await_return(member, pause_s))
+
+    def connect_ahead(self) -> None:
+        """From now on, connect to each new owner of a small group. A handshake would triple the time of the first read."""
+        self._connecting = asyncio.create_task(self._connect_to_new())
+
+    async def _connect_to_new(self) -> None:
+        known: set[Member] = set()
+        while True:
+            owners = {one for one in self._membership.members.values() if one.weight and one.key != self._membership.key}
+            new, known = owners - known, owners
+            if new and len(owners) <= _CONNECT_AHEAD_MAX:
+                await asyncio.gather(*map(self._answers_ping, new))
+            else:
+                await self._membership.changed()
+
+    async def _answers_ping(self, member: Member) -> bool:
+        try:
+            await self._exchange(member, _PING, self._settings.silence_s)
+        except MemberFailed:
+            return False
+        return True
+
+    async def close(self) -> None:
+        await cancel_all([*self.avoided.values(), self._connecting])
+        for key in list(self._idle):
+            self._close_idle(key)
+
+    async def _await_return(self, member: Member, pause_s: float) -> None:
+        while member.key in self._membership.members:
+            await asyncio.sleep(pause_s)
+            if await self._answers_ping(member):
+                _log.info("a member of the cache group answers again", host=member.host, port=member.port)
+                break
+            pause_s = min(2 * pause_s, _PING_PAUSE_MAX_S)
+        del self.avoided[member.key]
+
+    async def _exchange(
+        self,
+        member: Member,
+        request: Request,
+        silence_s: float,
+        into: Transfer | None = None,
+        body: Sequence[Buffer] = (),
+        since_s: float | None = None,
+    ) -> bool | bytes:
+        """Raises MemberFailed. A kept connection may have been closed meanwhile; then a new one is tried."""
+        if since_s is None:
+            until_s, extend = self._loop.time() + self._settings.deadline_s, None
+        else:
+            until_s, extend = since_s + self._settings.silence_s, partial(self._due_s, member, request, since_s)
+        while True:
+            kept = self._take_idle(member.key)
+            channel = kept or await Channel.connect(member.host, member.port, silence_s, extend() if extend else until_s)
+            channel.silence_s, channel.until_s, channel.extend = silence_s, until_s, extend
+            try:
+                if kept is None:
+                    await protocol.greet(channel, self._membership, member)
+                await channel.send(request.encode())
+                answer = await protocol.read_answer(channel, into)
+                if body and answer:
+                    size = sum(map(len, body))
+                    await channel.send(protocol.data_frame(size, size), *body)
+                    answer = await protocol.read_answer(channel, None)
+            except BaseException as error:
+                channel.close()
+                is_closed = isinstance(error, MemberFailed) and not isinstance(error, MemberSilent | MemberUnfit)
+                if kept is None or not is_closed or (into is not None and into.data):
+                    raise
+                self._close_idle(member.key)
+            else:
+                self._keep_idle(member.key, channel)
+                return answer
+
+    def _due_s(self, member: Member, request: Request, since_s: float) -> float:
+        """Once a member is avoided, its other requests get no more time: each would cost the program another timeout."""
+        is_patient = request.op in (Op.FETCH, Op.DIRECT, Op.RELAY) and member.key not in self.avoided
+        is_patient = is_patient and (request.op != Op.RELAY or member.key not in self.shunned)
+        return self.patience.due_s(since_s, request.ref if is_patient else None)
+
+    def _take_idle(self, key: bytes) -> Channel | None:
+        idle = self._idle.get(key)
+        if not idle:
+            return None
+        self._idle_count -= 1
+        return idle.pop()
+
+    def _keep_idle(self, key: bytes, channel: Channel) -> None:
+        idle = self._idle[key] = self._idle.pop(key, [])
+        if len(idle) >= _IDLE_OF_MEMBER_MAX:
+            channel.close()
+            return
+        idle.append(channel)
+        self._idle_count += 1
+        while self._idle_count > _IDLE_MAX:
+            self._close_idle(next(iter(self._idle)))
+
+    def _close_idle(self, key: bytes) -> None:
+        for channel in self._idle.pop(key, ()):
+            self._idle_count -= 1
+            channel.close()

@@ -1,0 +1,55 @@
+"""Decides which member keeps a block, by rendezvous hashing with weights. Pure logic: no I/O.
+
+Each member draws a number for a block, and the lowest one wins. So all members agree without asking, and a member that joins or
+leaves takes or gives up only its own share. Blocks are hashed to slots first, so that the result can be remembered.
+"""
+
+from __future__ import annotations
+
+from math import log
+from typing import TYPE_CHECKING, Final, NamedTuple
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable
+
+    from keelfs.client.data.memory import BlockRef
+
+#: The owner, and the members that stand in for it.
+RANKS: Final = 3
+_SLOT_BITS: Final = 16
+_MASK: Final = (1 << 64) - 1
+
+
+class Member(NamedTuple):
+    """See meta.proto's GroupMember."""
+
+    key: bytes
+    host: str
+    port: int
+    weight: int
+    seed: int
+
+
+def _mixed(number: int) -> int:
+    """64 bits, each of which depends on all 64 bits of the number."""
+    number = (number ^ number >> 32) * 0xBF58476D1CE4E5B9 & _MASK
+    return (number ^ number >> 32) * 0x94D049BB133111EB & _MASK
+
+
+class Placement:
+    """For one list of members."""
+
+    def __init__(self, members: Iterable[Member]) -> None:
+        self._keepers = [member for member in members if member.weight]
+        self._ranked: dict[int, tuple[Member, ...]] = {}
+
+    def ranked(self, ref: BlockRef) -> tuple[Member, ...]:
+        """Up to RANKS members for a block, its owner first."""
+        slot = _mixed(_mixed(ref.slice) + ref.number & _MASK) >> 64 - _SLOT_BITS
+        found = self._ranked.get(slot)
+        if found is None:
+            point = _mixed(slot + 1)
+            # Exponentially distributed, so a member's chance to draw the lowest is its share of the weights.
+            draws = [(-log((_mixed(one.seed ^ point) + 1) / 2.0**64) / one.weight, one) for one in self._keepers]
+            found = self._ranked[slot] = tuple([member for _, member in sorted(draws)[:RANKS]])
+        return found

@@ -1,0 +1,112 @@
+"""Lets members pass on a block while they receive it, so that an owner sends only a few copies, however many members ask.
+
+The owner sends a block to FANOUT members at a time. It refers the others to those that asked earlier, FANOUT to each. So a
+thousand members form a tree of five levels, through which the bytes flow at once.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING, Final, Generic, TypeVar
+
+if TYPE_CHECKING:
+    from keelfs.client.data.memory import BlockRef
+
+FANOUT: Final = 4
+#: How long, and within how much memory, a member keeps blocks for those that ask a moment later.
+LINGER_S: Final = 2.0
+LINGER_BYTES: Final = 32 << 20
+_NOTHING: Final = memoryview(b"")
+
+T = TypeVar("T")
+
+
+class Transfer:
+    """The bytes of an answer as they arrive, at most `limit`. They are not verified."""
+
+    __slots__ = ("_changed", "_limit", "data", "filled", "has_failed")
+
+    def __init__(self, limit: int) -> None:
+        self._limit = limit
+        self._changed: asyncio.Future[bool] | None = None
+        self.data = _NOTHING
+        self.filled = 0
+        self.has_failed = False
+
+    @property
+    def is_complete(self) -> bool:
+        return 0 < self.filled == len(self.data)
+
+    def room(self, total: int, length: int) -> memoryview | None:
+        """Where the next `length` of `total` bytes go. None if the numbers are impossible."""
+        if not self.data and total <= self._limit:
+            self.data = memoryview(bytearray(total))
+        is_valid = total == len(self.data) and 0 < length <= total - self.filled
+        return self.data[self.filled : self.filled + length] if is_valid else None
+
+    def advance(self, count: int) -> None:
+        self.filled += count
+        if self._changed is not None:
+            self._changed.set_result(True)
+            self._changed = None
+
+    def fail(self) -> None:
+        self.has_failed = True
+        self.advance(0)
+
+    def changed(self) -> asyncio.Future[bool]:
+        """Done at the next `advance` or `fail`. It is shared: do not cancel it."""
+        if self._changed is None:
+            self._changed = asyncio.get_running_loop().create_future()
+        return self._changed
+
+
+@dataclass(slots=True, eq=False)
+class Wave:
+    """The members that ask an owner for one block at about the same time."""
+
+    began_s: float
+    sending: int = 0  # copies that the owner sends now
+    receivers: list[bytes] = field(default_factory=list)  # their keys, in the order of arrival
+    referred: int = 0
+
+    def relay_for(self, key: bytes) -> bytes | None:
+        """Add a member. Returns the key of its relay, or None if the owner is to send the block."""
+        self.receivers.append(key)
+        if self.sending < FANOUT:
+            return None
+        self.referred += 1
+        relay = self.receivers[(self.referred - 1) // FANOUT]
+        return None if relay == key else relay
+
+
+class Lingering(Generic[T]):
+    """Work on blocks: what is under way, and what has just ended."""
+
+    def __init__(self) -> None:
+        self._items: dict[BlockRef, T] = {}
+        self._ended: dict[BlockRef, asyncio.TimerHandle] = {}  # oldest first
+        self._ended_bytes = 0
+        self.get = self._items.get
+
+    def begin(self, ref: BlockRef, item: T) -> None:
+        self.drop(ref)
+        self._items[ref] = item
+
+    def end(self, ref: BlockRef, item: T, *, keep: bool) -> None:
+        if self._items.get(ref) is not item:
+            return
+        self.drop(ref)
+        if keep:
+            while self._ended and self._ended_bytes + ref.size > LINGER_BYTES:
+                self.drop(next(iter(self._ended)))
+            self._items[ref] = item
+            self._ended[ref] = asyncio.get_running_loop().call_later(LINGER_S, self.drop, ref)
+            self._ended_bytes += ref.size
+
+    def drop(self, ref: BlockRef) -> None:
+        self._items.pop(ref, None)
+        if (timer := self._ended.pop(ref, None)) is not None:
+            timer.cancel()
+            self._ended_bytes -= ref.size

@@ -1,0 +1,58 @@
+"""Decides whether a block may be given to other members.
+
+They have the same grant as this member. But this member may have the keys of the whole bucket, and a block may hold bytes of
+other tenants. So under a grant for a directory or for certain users, the leader must confirm that every byte may be read.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from typing import TYPE_CHECKING, Final
+
+from keelfs.base.errors import FsError
+from keelfs.protos import meta_pb2 as pb
+from keelfs.protos.url_limits import REQUESTS_MAX, URL_LIFE_S
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from keelfs.client.data.memory import BlockRef
+    from keelfs.client.data.url_source import Place
+    from keelfs.client.session.meta_client import MetaClient
+
+_KNOWN_MAX: Final = 1 << 16
+
+
+class Rights:
+    """A confirmation lasts as long as a presigned URL. `clock` returns monotonic seconds."""
+
+    def __init__(self, meta: MetaClient, wait_s: float, clock: Callable[[], float] = time.monotonic) -> None:
+        self._meta = meta
+        self._wait_s = wait_s
+        self._clock = clock
+        self._is_whole = not (meta.terms.confined or meta.terms.users)
+        self._until_s: dict[tuple[int, int], float] = {}  # by slice and block
+        self._requests = asyncio.Semaphore(REQUESTS_MAX // 4)
+
+    def is_known(self, ref: BlockRef) -> bool:
+        """Whether the block may be given without asking."""
+        return self._is_whole or self._until_s.get(ref[:2], 0.0) > self._clock()
+
+    async def confirm(self, ref: BlockRef, place: Place | None) -> bool:
+        """Ask the leader. False also if it does not answer in time."""
+        if place is None or not self._meta.connected:
+            return False
+        wanted = pb.FileUrls(ino=place.ino, offset=place.offset, slice=ref.slice, block=ref.number, check=True)
+        try:
+            async with asyncio.timeout(self._wait_s), self._requests:
+                if self.is_known(ref):
+                    return True
+                count = (await self._meta.read(pb.Request(file_urls=wanted))).count
+        except (FsError, TimeoutError):
+            return False
+        if len(self._until_s) >= _KNOWN_MAX:
+            self._until_s.clear()
+        for number in range(ref.number, ref.number + count):
+            self._until_s[ref.slice, number] = self._clock() + URL_LIFE_S
+        return count > 0

@@ -1,0 +1,81 @@
+"""`keelfs cache`: a member of a cache group without a mount. It needs neither FUSE nor the volume's key."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import os
+import signal
+import socket
+from collections.abc import Callable
+from dataclasses import dataclass
+from pathlib import Path
+
+import structlog
+
+from keelfs.base.errors import ClientError
+from keelfs.client.assembly import open_cache, open_store
+from keelfs.client.data.settings import DataSettings
+from keelfs.client.group.cache_group import CacheGroup
+from keelfs.client.group.settings import GroupSettings, seed_of
+from keelfs.client.session.certificate_watch import CertificateWatch
+from keelfs.client.session.meta_client import MetaClient
+from keelfs.client.tls import Access
+from keelfs.client.volume_url import VolumeUrl
+
+_log = structlog.get_logger(__name__)
+
+
+@dataclass(frozen=True, slots=True)
+class CacheConfig:
+    """The arguments of `keelfs cache`."""
+
+    url: VolumeUrl
+    group: GroupSettings
+    cache_dir: Path
+    cache_bytes: int
+    access: Access
+
+
+async def serve(config: CacheConfig, ready: Callable[[], None]) -> None:
+    """Serve the group until SIGTERM or SIGINT. Calls `ready` once it is a member. Raises ClientError."""
+    async with contextlib.AsyncExitStack() as stack:
+        group = await join(config, stack)
+        stop = asyncio.Event()
+        for number in (signal.SIGTERM, signal.SIGINT):
+            asyncio.get_running_loop().add_signal_handler(number, stop.set)
+        _log.info("serving the cache group", url=str(config.url), group=config.group.name, weight=config.group.weight)
+        ready()
+        await _first_of(stop, group.membership.has_left)
+        if not stop.is_set():
+            raise ClientError("this process is no longer a member, because its grant has changed; start it again")
+
+
+async def join(config: CacheConfig, stack: contextlib.AsyncExitStack) -> CacheGroup:
+    """Start the parts of a member; `stack` shuts them down. Raises ClientError."""
+    name = f"{socket.gethostname()}: cache of {config.group.name} (process {os.getpid()})"
+    meta = await MetaClient.connect(config.url, name, access=config.access)
+    stack.push_async_callback(meta.close)
+    if config.access.tls is not None:
+        stack.callback(asyncio.create_task(CertificateWatch(meta, config.access.tls, config.access.token).run()).cancel)
+    volume = meta.settings
+    prefix = volume.objects(config.url.volume).prefix
+    store = await open_store(meta, prefix, None)
+    stack.callback(store.close)
+    meta.on_settings = store.follow
+    cache = open_cache(config.cache_dir, config.cache_bytes, meta)
+    stack.callback(cache.close)
+    data = DataSettings(prefix, volume.block_bytes, origins=volume.origins, uuid=volume.uuid)
+    group = CacheGroup(config.group, seed_of(config.cache_dir, ""), meta, store, data, cache, store.urls)
+    stack.push_async_callback(group.close)
+    await group.start()
+    if group.membership.refusal:
+        raise ClientError(f"cannot join the cache group {config.group.name}: {group.membership.refusal}")
+    return group
+
+
+async def _first_of(*events: asyncio.Event) -> None:
+    tasks = [asyncio.create_task(event.wait()) for event in events]
+    await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
+    for task in tasks:
+        task.cancel()

@@ -1,0 +1,204 @@
+"""The exclusive leases of a mount: takes them, and returns them when the service has all changes (docs/concepts/leases.md).
+
+When an inode leaves the local state, the service answers for it again. Two things must happen first:
+ - The service must have the inode's changes. So reads wait until the journal has reached `gate`.
+ - The service must know whether the file is open here. Otherwise it would delete the data of a removed file.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from functools import partial
+from typing import TYPE_CHECKING, Protocol
+
+from keelfs.base.errors import FsError
+from keelfs.base.log import get_logger
+from keelfs.client.cache.attr import Attr, version_of
+from keelfs.client.lease.demand import Demand
+from keelfs.client.lease.journal import Journal, Sending
+from keelfs.client.lease.local_state import LocalState
+from keelfs.core.cluster import formats
+from keelfs.protocol.wire import RELEASED_MAX
+from keelfs.protos import meta_pb2 as pb
+from keelfs.protos.attr_layout import VERSION_SHIFT
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Collection, Iterable
+
+    from keelfs.client.session.id_ranges import IdRanges
+    from keelfs.client.session.server_time import ServerTime
+    from keelfs.objects.volume_settings import VolumeSettings
+
+    _Answer = asyncio.Future[pb.Response]
+
+_log = get_logger(__name__)
+
+
+class Link(Sending, Protocol):
+    """The session, as the leases use it."""
+
+    inode_ids: IdRanges
+    settings: VolumeSettings
+    time: ServerTime
+    on_notification: Callable[[pb.Notification], None] | None
+
+    def hold(self, ino: int) -> None: ...
+    def release(self, ino: int) -> None: ...
+    def is_open(self, ino: int) -> bool: ...
+    def tell(self, frame: pb.ClientFrame) -> None:
+        """Send a frame on the current stream, ahead of queued requests. Does nothing without a stream."""
+
+
+class HeldDirectories:
+    """The leases of one mount. `clock_ns` is monotonic."""
+
+    def __init__(self, link: Link, clock_ns: Callable[[], int]) -> None:
+        self.state = LocalState()
+        self.journal = Journal(link, self._applied, self.return_all)
+        self.demand = Demand(lambda: clock_ns() / 1e9)
+        self.acquiring: dict[int, asyncio.Task[None]] = {}  # by directory
+        self.gate = 0
+        self.may_spill = False  # whether the service takes the data of a pack that cannot be stored
+        self._link = link
+        self._stream: object | None = object()  # stands for the current stream; leases and recalls end with it
+        self._remote: dict[_Answer, list[int]] = {}  # changes that the service is deciding, and the inodes that they name
+        self._touched: dict[int, set[int]] = {}  # by directory that is being acquired: what such changes have named meanwhile
+
+    # --- taking ---
+
+    def acquire(self, ino: int, entries_max: int) -> None:
+        """Ask for an existing directory. It is in `acquiring` until the service has answered."""
+        self._touched[ino] = set()
+        self.acquiring[ino] = asyncio.ensure_future(self._acquire(ino, entries_max))
+
+    async def _acquire(self, ino: int, entries_max: int) -> None:
+        try:
+            reached = self.journal.reached(self.gate)
+            if reached is not None:
+                await reached
+            request = pb.Request(acquire_lease=pb.AcquireLease(ino=ino, entries_max=entries_max))
+            self._take((await self._link.send(request, change=False)).lease, self._touched[ino])
+        except FsError as error:
+            _log.debug("no lease", directory=ino, why=str(error))
+        finally:
+            del self.acquiring[ino], self._touched[ino]
+
+    def follow(self, answer: _Answer, kind: str, named: list[int]) -> None:
+        """Follow a change that the service decides. Its answer may bring a lease, or make one outdated."""
+        self._remote[answer] = named
+        answer.add_done_callback(partial(self._decided, kind))
+
+    def _decided(self, kind: str, answer: _Answer) -> None:
+        named = self._remote.pop(answer)
+        if not answer.cancelled() and answer.exception() is None:
+            response = answer.result()
+            if kind == "mkdir" and response.HasField("lease"):
+                self._take(response.lease, set())
+            elif kind in ("rename", "rmdir"):  # without the parent's lease, only the answer tells which inodes these were
+                moved = [Attr(raw).ino for raw in (response.attr, response.other_attr) if raw]
+                self.hand_over(moved)
+                named = named + moved
+        for touched in self._touched.values():
+            touched.update(named)
+
+    def _take(self, lease: pb.Lease, touched: set[int]) -> None:
+        """`touched`: inodes that this mount may have changed at the service after it collected the lease's records."""
+        if self._stream is None:
+            return
+        touched = touched.union(*self._remote.values())
+        if lease.ino in touched or self.journal.has_failed or not formats.OLDEST <= lease.format <= formats.NEWEST:
+            self._give_back(lease.ino)
+            return
+        settings = self._link.settings
+        self.may_spill = bool(settings.encryption) or settings.inline_bytes > 0
+        self.state.load(lease, settings.inline_bytes or int(self.may_spill), acl=settings.acl)  # 0 would refuse spills
+        self.hand_over(touched - self.state.directories.keys())
+        self.trim()
+
+    # --- returning ---
+
+    def notified(self, notification: pb.Notification) -> None:
+        """Call this after delivering the answers of the same frame."""
+        if notification.HasField("inval_entry"):
+            self.demand.changed_elsewhere(notification.inval_entry.parent)
+        elif notification.HasField("recall"):  # after the answers' callbacks, which may take the lease
+            asyncio.get_running_loop().call_soon(self.recall, notification.recall.ino)
+
+    def recall(self, what: int) -> None:
+        """The service asks for a directory, a report, or everything. A directory that is not here is on its way back."""
+        if what == pb.Recall.EVERYTHING:
+            self._forget_all()
+        if what in (pb.Recall.REPORT, pb.Recall.EVERYTHING):
+            self._give_back(what)
+        else:
+            self.demand.recalled(what)
+            self.hand_over((what,))
+        self.journal.hurry()
+
+    def hand_over(self, inodes: Iterable[int]) -> None:
+        """Let the service answer for these files and directories. Ignores those that are not here."""
+        state = self.state
+        for ino in inodes:
+            if ino in state.directories:
+                self._left(state.drop(ino), (ino,))
+                self._give_back(ino)
+            elif ino in state.inodes:
+                self._left(state.drop(ino), ())
+
+    def removed(self, ino: int) -> None:
+        """The change that is about to enter the journal has removed an inode's last name. That also ends its lease."""
+        self.state.drop(ino)
+        self.gate = self.state.version
+        if self._link.is_open(ino):
+            self._link.tell(pb.ClientFrame(opened=[ino]))
+
+    def return_all(self) -> None:
+        """Return every directory, without relying on the records in the local state."""
+        directories = list(self.state.directories)
+        self._forget_all()
+        for ino in directories:
+            self._give_back(ino)
+
+    def trim(self) -> None:
+        """Return the least recently changed directories while the state is too large."""
+        while self.state.is_full and self.state.directories:
+            self.hand_over((next(iter(self.state.directories)),))
+
+    def reset(self, *, connected: bool) -> None:
+        """A stream has ended or begun. The service recalls everything on the new one."""
+        self._stream = object() if connected else None
+        self.journal.leases_ended(self.state.version >> VERSION_SHIFT)
+        self.state.clear()
+        self.gate = self.journal.last
+
+    def _forget_all(self) -> None:
+        inodes, directories = list(self.state.inodes), list(self.state.directories)
+        self.state.clear()
+        self._left(inodes, directories)
+
+    def _left(self, inodes: Iterable[int], directories: Collection[int]) -> None:
+        """These inodes have left the state."""
+        self.gate = self.journal.last
+        opened = list(filter(self._link.is_open, inodes))
+        for at in range(0, len(opened), RELEASED_MAX):
+            self._link.tell(pb.ClientFrame(opened=opened[at : at + RELEASED_MAX]))
+        if self._link.on_notification is not None:
+            for ino in (*directories, *opened):  # an answer under way may have older attributes, and must not be cached
+                self._link.on_notification(pb.Notification(inval_inode=pb.InvalInode(ino=ino)))
+
+    def _give_back(self, what: int) -> None:
+        stream = self._stream
+
+        def tell() -> None:
+            if stream is self._stream:
+                self._link.tell(pb.ClientFrame(returned=[what]))
+
+        self.journal.when_answered(self.journal.last, tell)
+
+    # --- answers to the journal ---
+
+    def _applied(self, request: pb.Request, response: pb.Response) -> None:
+        attr = Attr(response.attr)
+        self.state.advance(version_of(attr))
+        if request.HasField("create"):  # the session has counted the open file a second time
+            self._link.release(attr.ino)

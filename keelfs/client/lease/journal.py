@@ -1,0 +1,420 @@
+"""The journal: the changes that a mount has answered itself and the metadata service has not answered yet.
+
+The service gets all changes of a mount in the order in which the mount made them (invariant L2). The session guarantees that
+for the requests that it has: it sends them again after a lost connection, and they are applied exactly once. A commit whose
+pack is not stored yet cannot go to the session. It waits in a queue here, and so does every later change.
+
+Each change names the unanswered one before it, so the service applies nothing after a change that it has refused. When all
+these have come back, replay.py sends them and the queue one by one.
+
+A change is identified by the local version that it made, so an inode's version tells whether the service knows its state.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import errno
+from bisect import insort
+from collections import deque
+from functools import partial
+from operator import itemgetter
+from typing import TYPE_CHECKING, Final, NamedTuple, Protocol
+
+from keelfs.base.errors import FsError, Refusal
+from keelfs.base.log import get_logger
+from keelfs.client.lease.replay import Made, Replay
+from keelfs.client.session.session import OF_LOCKS
+from keelfs.core import footprint
+
+if TYPE_CHECKING:
+    from collections.abc import Awaitable, Callable
+
+    from keelfs.client.files.shelter import Shelter
+    from keelfs.client.lease.packer import FilePack, Packer
+    from keelfs.protos import meta_pb2 as pb
+
+    _Answer = asyncio.Future[pb.Response]
+
+#: Callers wait when this many changes have no answer. The service applies that many well within a lease period.
+CHANGES_MAX: Final = 2048
+ANY: Final = 0  # instead of an inode
+
+_log = get_logger(__name__)
+
+
+class Sending(Protocol):
+    """The session, as the journal uses it."""
+
+    root: int
+
+    def send(self, request: pb.Request, *, change: bool, answer: _Answer | None = None) -> _Answer:
+        """Send a request now, after all earlier ones. `answer`: the future to complete, instead of a new one."""
+
+    def change_behind(self, request: pb.Request) -> _Answer:
+        """Send a change with the next batch, after all earlier ones."""
+
+    def push(self) -> None:
+        """Send at once what `change_behind` has put off."""
+
+    def forget_all(self) -> None:
+        """Drop all caches."""
+
+
+class _Queued(NamedTuple):
+    """A local change with its `version`, `attr` and `name` (see Made). Or another change that follows that version, with the
+    `answer` that its caller waits for, and the `id` that the caller gave it."""
+
+    request: pb.Request
+    version: int
+    pack: FilePack | None = None
+    attr: bytes = b""
+    name: bytes = b""
+    answer: _Answer | None = None
+    id: int = 0
+
+
+class Journal:
+    """`last`: the newest change. `cost_bytes`: the most that the unanswered changes add to a quota. `lost`: how many replays
+    have set changes aside."""
+
+    def __init__(
+        self, sending: Sending, applied: Callable[[pb.Request, pb.Response], None], failed: Callable[[], None]
+    ) -> None:
+        """`applied` gets each answer of the service. `failed` must end all local changes."""
+        self._sending = sending
+        self._on_applied = applied
+        self._on_failed = failed
+        self._loop = asyncio.get_running_loop()
+        self._order: deque[int] = deque()  # from the oldest unanswered change on
+        self._costs: dict[int, int] = {}  # of the unanswered changes
+        self._queue: deque[_Queued] = deque()
+        self._flying = 0  # local changes that the session has
+        self._last_seq = 0  # of the newest of them
+        self._following: dict[_Answer, _Queued] = {}  # other changes that were sent after them
+        self._failed: list[_Queued] = []
+        self._is_stopped = False  # from a failure until the replay has emptied the queue
+        self._replay: Replay | None = None
+        self._replaying: asyncio.Task[None] | None = None
+        self._pack_ready = asyncio.Event()
+        self._ended: tuple[int, FsError | None] = (0, None)  # the changes up to this one belong to a session that is over
+        self._given_up: dict[int, FsError] = {}  # changes that must not be sent again, such as one that has stalled a leader
+        self._seen = (0, 0)  # the leases covered the changes up to this one until that version of the service
+        self._shelter: Shelter | None = None
+        self._filling: FilePack | None = None  # the newest pack
+        self._filling_since = 0  # and its first change
+        self._waiters: list[tuple[int, Callable[[], None]]] = []  # sorted by the change that they wait for
+        self._unreported: set[int] = set()  # inodes with lost changes that no fsync has reported; ANY for the mount as a whole
+        self._why_lost = ""
+        self.on_reported: Callable[[], None] = lambda: None  # an fsync has reported a loss
+        self.on_set_aside: Callable[[list[pb.Request]], None] = lambda requests: None  # those of them that are not applied
+        self.packer: Packer | None = None
+        self.last = 0
+        self.cost_bytes = 0
+        self.lost = 0
+
+    def __len__(self) -> int:
+        return len(self._costs)
+
+    @property
+    def is_queueing(self) -> bool:
+        """Whether changes wait for a pack or a replay."""
+        return bool(self._queue) or self._is_stopped
+
+    @property
+    def has_failed(self) -> bool:
+        """Whether the service has refused a change, and the replay is not over."""
+        return self._is_stopped or self._replaying is not None
+
+    def use(self, packer: Packer) -> None:
+        self.packer = packer
+        packer.on_ready = self._ship_queue
+
+    def set_aside_in(self, shelter: Shelter) -> None:
+        """No replay begins before this call."""
+        self._shelter = shelter
+        self._replay_if_due()
+
+    # --- adding ---
+
+    def add(self, request: pb.Request, version: int, cost_bytes: int, pack: FilePack | None, attr: bytes, name: bytes) -> None:
+        """Add a change that was applied locally. `pack` has its data."""
+        self.last = version
+        self._order.append(version)
+        self._costs[version] = cost_bytes
+        self.cost_bytes += cost_bytes
+        change = tuple.__new__(_Queued, (request, version, pack, attr, name, None, 0))  # half the time of _Queued(...)
+        if pack is None and not self._queue and not self._is_stopped:
+            self._ship(change)
+            return
+        if pack is not None and pack is not self._filling:
+            self._filling, self._filling_since = pack, version
+        self._queue.append(change)
+
+    def adopt(self, request: pb.Request, attr: bytes, answer: _Answer | None) -> None:
+        """Add a change that another process has applied locally. With an `answer`, the session has it already. Otherwise it
+        waits for a replay."""
+        self.last += 1
+        self._order.append(self.last)
+        self._costs[self.last] = 0
+        change = _Queued(request, self.last, attr=attr)
+        if answer is None:
+            self._fail(change)
+        else:
+            self._flying, self._last_seq = self._flying + 1, request.seq
+            answer.add_done_callback(partial(self._answered, change))
+
+    def report_loss(self, why: str) -> None:
+        """Changes of another process are lost, and no fsync has reported it."""
+        self._unreported.add(ANY)
+        self._why_lost = why
+
+    def send(self, request: pb.Request, *, urgent: bool = True) -> _Answer:
+        """Send a change that the service decides, after all local ones so far."""
+        if not self._order and not self.is_queueing:
+            return self._sending.send(request, change=True)
+        answer: _Answer = self._loop.create_future()
+        change = _Queued(request, self.last, answer=answer, id=request.id)
+        if not self.is_queueing:
+            self._pass_on(change, answer)
+            return answer
+        self._queue.append(change)
+        if urgent:
+            self._push(self.last)
+        return answer
+
+    def overload(self) -> int:
+        """The change whose answer callers should wait for, because the journal is too long; 0 if it is not."""
+        if len(self._order) >= CHANGES_MAX or self.cost_bytes > footprint.WINDOW_BYTES // 2:
+            return self._order[len(self._order) // 4]
+        return self._queue[0].version if self._queue and self.packer is not None and self.packer.is_behind else 0
+
+    def abandon(self, error: FsError) -> None:
+        """The session has ended. The next one cannot use its numbers, so all unanswered changes are set aside."""
+        self._ended = (self.last, error)
+        if self.packer is not None:
+            self.packer.clear()
+        self._refuse_waiting(error, lambda request: True)
+        self._pack_ready.set()
+        if self._queue and not self._is_stopped:
+            self._fail(self._queue.popleft())
+            self._replay_if_due()
+
+    def leases_ended(self, seen: int) -> None:
+        """The leases held until the log index `seen`, so no other mount had changed their files by then. A replay sends this
+        index if it is later than a change's own. Otherwise the change would conflict with earlier ones of this mount."""
+        if self._order and self._seen[0] < self._order[0]:
+            self._seen = (self.last, seen)
+
+    def fail_locks(self, error: FsError) -> None:
+        """The session has lost its locks."""
+        self._refuse_waiting(error, lambda request: request.WhichOneof("op") in OF_LOCKS)
+
+    def _refuse_waiting(self, error: FsError, is_meant: Callable[[pb.Request], bool]) -> None:
+        for one in (*self._failed, *self._queue):
+            if one.answer is not None and is_meant(one.request):
+                one.request.Clear()
+                if not one.answer.done():
+                    one.answer.set_exception(error)
+
+    # --- shipping ---
+
+    def _ship(self, change: _Queued) -> None:
+        request = change.request
+        request.after = self._last_seq if self._flying else 0
+        answer = self._sending.change_behind(request)
+        self._flying, self._last_seq = self._flying + 1, request.seq
+        answer.add_done_callback(partial(self._answered, change))
+
+    def _pass_on(self, change: _Queued, answer: _Answer) -> None:
+        request = change.request
+        if request.WhichOneof("op") is None:  # refused while it waited
+            return
+        if self._replay is not None and self._replay.forbids(request):
+            if not answer.done():
+                answer.set_exception(Refusal(errno.EIO, f"an earlier change was set aside: {self._replay.why}"))
+            return
+        request.id, request.after = change.id, self._last_seq if self._flying else 0
+        if request.after:
+            self._following[answer] = change
+            answer.add_done_callback(self._followed)
+        self._sending.send(request, change=True, answer=answer)
+
+    def _ship_queue(self) -> None:
+        self._pack_ready.set()
+        queue = self._queue
+        while queue and not self._is_stopped and (queue[0].pack is None or queue[0].pack.ready):
+            change = queue.popleft()
+            if change.answer is None:
+                self._ship(change)
+            else:
+                self._pass_on(change, change.answer)
+            if change.pack is not None and self.packer is not None:
+                self.packer.sent(change.pack)
+        self._sending.push()
+
+    def _push(self, last: int) -> None:
+        if self.packer is not None and self._filling_since <= last:
+            self.packer.seal()
+        self._sending.push()
+
+    def hurry(self) -> None:
+        """Another mount waits for all changes so far."""
+        if self.packer is not None:
+            self.packer.hurry()
+        self._sending.push()
+
+    def _answered(self, change: _Queued, answer: _Answer) -> None:
+        self._flying -= 1
+        error = answer.exception()
+        if isinstance(error, FsError) and not isinstance(error, Refusal):
+            self._given_up[change.version] = error
+        if error is None:
+            self._on_applied(change.request, answer.result())
+            self._remove(change.version)
+        else:
+            self._fail(change)
+        if self._is_stopped:
+            self._replay_if_due()
+
+    def _followed(self, answer: _Answer) -> None:
+        self._following.pop(answer, None)
+        self._replay_if_due()
+
+    def cancelled(self, answer: _Answer) -> bool:
+        """The service has refused a change because of an earlier one. Returns whether its caller has to go on waiting."""
+        change = self._following.pop(answer, None)
+        if change is not None:
+            self._fail(change)
+            self._replay_if_due()
+        return change is not None
+
+    # --- after a refusal ---
+
+    def _fail(self, change: _Queued) -> None:
+        self._failed.append(change._replace(pack=None))
+        if not self._is_stopped:
+            self._is_stopped = True
+            self._on_failed()
+
+    def _replay_if_due(self) -> None:
+        if self._failed and not (self._flying or self._following or self._replaying) and self._shelter is not None:
+            self._queue.extendleft(sorted(self._failed, key=lambda one: (one.version, one.answer is not None))[::-1])
+            self._failed.clear()
+            self._replaying = asyncio.create_task(self._run_replay(self._shelter), name="replay of the journal")
+
+    async def _run_replay(self, shelter: Shelter) -> None:
+        """Changes count as answered only at the end, so fsync and `keelfs umount` wait for the copies."""
+        done: list[_Queued] = []
+        replay = self._replay = Replay(shelter, lambda request: self._send_again(request, done[-1].version))
+        while self._queue:
+            change = self._queue[0]
+            while change.pack is not None and not change.pack.ready:
+                self._pack_ready.clear()
+                self._push(self.last)
+                await self._pack_ready.wait()
+            self._queue.popleft()
+            if change.answer is not None:
+                self._pass_on(change, change.answer)
+                continue
+            done.append(change)
+            await _survive(replay.change(Made(change.request, change.attr, change.name)), replay)
+            if change.pack is not None and self.packer is not None:
+                self.packer.sent(change.pack)
+        self._is_stopped = False
+        await _survive(replay.finish(), replay)
+        if replay.affected:
+            self._unreported |= {ANY, self._sending.root, *replay.affected}
+            self._why_lost = replay.why
+            self.lost += 1
+            self.on_set_aside([change.request for change in done])
+            self._sending.forget_all()
+        self._replay = self._replaying = None
+        for change in done:
+            self._given_up.pop(change.version, None)
+            self._remove(change.version)
+        self._replay_if_due()
+
+    async def _send_again(self, request: pb.Request, version: int) -> None:
+        last, error = self._ended
+        if (error := self._given_up.get(version, error if version <= last else None)) is not None:
+            raise FsError(error.errno, error.detail)
+        request.after = 0
+        if version <= self._seen[0]:
+            request.seen = max(request.seen, self._seen[1])
+        answer = self._sending.change_behind(request)
+        self._sending.push()
+        self._on_applied(request, await answer)
+
+    def _remove(self, version: int) -> None:
+        self.cost_bytes -= self._costs.pop(version)
+        while self._order and self._order[0] not in self._costs:
+            self._order.popleft()
+        while self._waiters and self.has_answers(self._waiters[0][0]):
+            self._waiters.pop(0)[1]()
+
+    # --- barriers ---
+
+    def has_answers(self, last: int) -> bool:
+        """Whether the service has answered every change up to this one."""
+        return not self._order or self._order[0] > last
+
+    def when_answered(self, last: int, then: Callable[[], None]) -> None:
+        """Call `then` when the changes up to `last` are answered. This does not speed them up."""
+        if self.has_answers(last):
+            then()
+        else:
+            insort(self._waiters, (last, then), key=itemgetter(0))
+
+    def reached(self, last: int) -> asyncio.Future[None] | None:
+        """Send the changes up to `last` now. Completes when they are answered. None: they are."""
+        if self.has_answers(last):
+            return None
+        future = self._loop.create_future()
+        self.when_answered(last, partial(_finish, future))
+        self._push(last)
+        return future
+
+    def after(self, last: int, send: Callable[[], _Answer]) -> _Answer:
+        """The answer to a request that is sent when the changes up to `last` are answered."""
+        reached = self.reached(last)
+        return send() if reached is None else asyncio.ensure_future(_after(reached, send))
+
+    def settled(self, ino: int = ANY) -> asyncio.Future[None] | None:
+        """Completes when all changes so far are durable. None: they are. After a loss it raises EIO: for the next caller, and
+        once for each inode concerned, so that one program's fsync does not hide the loss from another."""
+        if not self._order and self._unreported.isdisjoint((ANY, ino)):
+            return None
+        future = self._loop.create_future()
+        self.when_answered(self.last, partial(self._settle, future, ino, self.lost))
+        self._push(self.last)
+        return future
+
+    def _settle(self, future: asyncio.Future[None], ino: int, lost_before: int) -> None:
+        if future.done():
+            return
+        if self.lost == lost_before and self._unreported.isdisjoint((ANY, ino)):
+            future.set_result(None)
+        else:
+            self._unreported -= {ANY, ino}
+            self.on_reported()
+            future.set_exception(FsError(errno.EIO, f"changes were set aside or lost; see the log: {self._why_lost}"))
+
+
+async def _survive(step: Awaitable[None], replay: Replay) -> None:
+    """A bug in one step must not block the mount, nor cost the other files."""
+    try:
+        await step
+    except Exception as error:
+        _log.exception("a change is lost: it could neither be applied nor set aside")
+        replay.affected.add(ANY)
+        replay.why = repr(error)
+
+
+async def _after(reached: asyncio.Future[None], send: Callable[[], _Answer]) -> pb.Response:
+    await reached
+    return await send()
+
+
+def _finish(future: asyncio.Future[None]) -> None:
+    if not future.done():  # nobody waits any more
+        future.set_result(None)

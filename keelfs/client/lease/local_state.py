@@ -1,0 +1,286 @@
+"""The metadata that a mount's leases cover, and the servers' state machine on it.
+
+The state has the leased directories, all their entries, and the files whose names are all in leased directories. An entry may
+lead to an inode that is not here; then the service answers for that inode.
+
+The same operations in the same order give the same results here and at the servers. The differences are invisible to programs:
+usage is not accounted, ACLs have other numbers, removed files are forgotten at once, and packed data is inline.
+
+Versions: on the wire, the service's versions are shifted by VERSION_SHIFT. Local changes count up from one that is already
+applied. So they are newer than everything before, and older than their own copies at the servers.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from typing import TYPE_CHECKING, Any, Final
+
+from keelfs.client.lease.local_store import LocalStore
+from keelfs.core import codec, entry, keys
+from keelfs.core.context import Context, load_known
+from keelfs.core.inode import acl_store, inode_removal
+from keelfs.core.model import LEASED_LEVELS, Settings
+from keelfs.core.ops import (
+    commit_slices,
+    copy_range,
+    create,
+    fallocate,
+    link,
+    note_reads,
+    remove,
+    rename,
+    set_flags,
+    setattr,
+    xattr,
+)
+from keelfs.core.space.accounts import UsageAccounting
+from keelfs.core.space.budgets import Stage
+from keelfs.core.space.usage import Cost
+from keelfs.core.tree import directory
+from keelfs.protos.attr_layout import VERSION_SHIFT
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Mapping, Sequence
+
+    from keelfs.core.entry import Op, Result
+    from keelfs.core.model import Inode
+    from keelfs.core.txn import WriteTxn
+    from keelfs.protos import meta_pb2 as pb
+
+#: Bounds on memory. An inode takes about 1 KiB.
+DIRECTORIES_MAX: Final = 20_000
+INODES_MAX: Final = 100_000
+VARIABLE_BYTES_MAX: Final = 64 << 20
+#: Beyond this, the oldest contents of small files are dropped. The service or the object store has them.
+CONTENTS_MAX: Final = 64 << 20
+
+_NOTHING: Final = Cost()
+_ANY_SESSION: Final = 1  # not 0, which is the service
+
+#: The operations of a mount. Not machine.OPS, because a mount should not load what repairs and loads volumes.
+_APPLY: Final[dict[type, Callable[[WriteTxn, Context, Any], Result]]] = {
+    entry.Create: create.create,
+    entry.MkDir: create.mkdir,
+    entry.MkNod: create.mknod,
+    entry.SymLink: create.symlink,
+    entry.Link: link.apply,
+    entry.Unlink: remove.unlink,
+    entry.RmDir: remove.rmdir,
+    entry.Rename: rename.apply,
+    entry.SetAttr: setattr.apply,
+    entry.CommitSlices: commit_slices.apply,
+    entry.SetXattr: xattr.set_xattr,
+    entry.RemoveXattr: xattr.remove_xattr,
+    entry.SetFlags: set_flags.apply,
+    entry.Fallocate: fallocate.apply,
+    entry.CopyRange: copy_range.apply,
+    entry.NoteReads: note_reads.apply,
+}
+
+
+def _alone(directory: int) -> list[int]:
+    return [directory]
+
+
+class _Unlimited(UsageAccounting):
+    """Accepts everything and counts nothing. The leader keeps room below quotas (metaserver/lease/room.py)."""
+
+    def __init__(self, settings: Settings, above: Callable[[int], list[int]]) -> None:
+        self._settings = settings
+        self._above = above
+
+    def settings(self, volume: int) -> Settings:
+        return self._settings
+
+    def above(self, directory: int) -> list[int]:
+        return self._above(directory)
+
+    def cost_with_contents(self, inode: Inode) -> Cost:
+        return _NOTHING
+
+    def require_new_inode(self, inode: Inode, parent: int) -> None: ...
+
+    def require_new_inodes(self, volume: int, costs: Mapping[tuple[int, int], Cost], names: int) -> None: ...
+
+    def require_change(self, old: Inode, new: Inode) -> None: ...
+
+    def require_further_name(self, volume: int) -> None: ...
+
+    def require_directories(self, places: Sequence[tuple[int, Cost]], *, orphans: bool = True) -> None: ...
+
+    def require_height(self, ino: int, levels: int) -> None: ...
+
+    def add_inode(self, inode: Inode, parent: int = 0) -> None: ...
+
+    def remove_inode(self, inode: Inode) -> None: ...
+
+    def add_names(self, volume: int, count: int) -> None: ...
+
+    def change_inode(self, old: Inode, new: Inode) -> None: ...
+
+    def add_to_directory(self, directory: int, cost: Cost, sign: int = 1) -> None: ...
+
+    def abandon(self, inode: Inode, parent: int, stage: Stage = Stage.ORPHAN) -> Inode:
+        return inode
+
+    def release(self, inode: Inode) -> Inode:
+        return inode
+
+    def open_trees(self, opened: Sequence[tuple[int, int]]) -> None: ...
+
+    def move_tree(self, ino: int, parent: int) -> None: ...
+
+    def close_tree(self, inode: Inode) -> None: ...
+
+
+class LocalState:
+    """`directories`: the leased ones, least recently changed first, each with the innermost limit that applies (Lease.limit).
+    `levels`: how many levels the mount may add below each; the service has room for them. `inodes`: everything that is here.
+    `version`: of the last change."""
+
+    def __init__(self) -> None:
+        self.store = LocalStore()
+        self.directories: dict[int, bytes] = {}
+        self.levels: dict[int, int] = {}
+        self.inodes: set[int] = set()
+        self.names: dict[int, bytes] = {}  # one of each inode, to tell users which file was set aside
+        self.version = 0
+        self.has_limits = False  # False: no directory is under a limit
+        self._volume = 0
+        self._accounting = _Unlimited(Settings(0, 0, 0), _alone)
+        self._contents: deque[tuple[int, int]] = deque()  # inline slices and their sizes, oldest first
+        self._contents_bytes = 0
+
+    @property
+    def is_full(self) -> bool:
+        """Whether a directory has to be returned to save memory."""
+        too_many = len(self.inodes) > INODES_MAX or len(self.directories) > DIRECTORIES_MAX
+        return too_many or self.store.variable_bytes > VARIABLE_BYTES_MAX
+
+    def inode(self, ino: int) -> Inode:
+        """One of `inodes`."""
+        return load_known(self.store, ino)
+
+    def has_contents(self, number: int) -> bool:
+        """Whether the bytes of an inline slice are here. If so, some file still uses the slice."""
+        return self.store.get(keys.inline(number)) is not None
+
+    def above(self, ino: int) -> list[int]:
+        """A leased directory and those that it reaches through leased parents, upwards."""
+        found = [ino]
+        while (ino := self.inode(ino).parent) in self.directories:
+            found.append(ino)
+        return found
+
+    def advance(self, version: int) -> None:
+        """Count on from a version of the service, so that the count never reaches its next one."""
+        self.version = max(self.version, version)
+
+    # --- leases ---
+
+    def load(self, lease: pb.Lease, inline_bytes: int, *, acl: bool) -> None:
+        """Add the records of a lease (metaserver/lease/records.py). `inline_bytes`, `acl`: the volume's settings."""
+        store, records = self.store, dict(zip(lease.keys, lease.values, strict=True))
+        for key, value in records.items():
+            if key.startswith(keys.INODE):
+                self._load_inode(codec.decode_inode(keys.number_at(key), value), records)
+            elif key.startswith(keys.LISTING):
+                ino, kind, name = codec.decode_listing(value)
+                directory.put_entry(store, lease.ino, name, ino, kind, keys.number_at(key, 9))
+                if keys.inode(ino) in records:
+                    self.names[ino] = name
+            elif not key.startswith(keys.ACL):
+                store.put(key, value)
+        settings = Settings(0, 0, inline_bytes, acl)
+        self._volume = self.inode(lease.ino).volume
+        self._accounting = _Unlimited(settings, _alone)
+        store.put(keys.ledger(self._volume), codec.encode_ledger_of(0, 0, settings))
+        self.directories[lease.ino] = lease.limit
+        self.levels[lease.ino] = LEASED_LEVELS
+        self.has_limits |= bool(lease.limit)
+
+    def _load_inode(self, inode: Inode, records: Mapping[bytes, bytes]) -> None:
+        acl, default_acl = [
+            number and acl_store.use(self.store, inode.volume, codec.decode_acl(records[keys.acl(number)]).value)
+            for number in (inode.acl, inode.default_acl)
+        ]
+        version, data_version = inode.version << VERSION_SHIFT, inode.data_version << VERSION_SHIFT
+        loaded = inode._replace(version=version, data_version=data_version, acl=acl, default_acl=default_acl)
+        directory.store(self.store, loaded)
+        self.inodes.add(inode.ino)
+        self.advance(version)
+
+    def drop(self, ino: int) -> list[int]:
+        """Forget a file, or a directory with its entries and files. Returns the inodes that are gone."""
+        store, dropped = self.store, [ino]
+        if self.directories.pop(ino, None) is not None:
+            del self.levels[ino]
+            for key, value in store.scan(keys.listings(ino)):
+                child, _, name = codec.decode_listing(value)
+                directory.delete_entry(store, ino, name, keys.number_at(key, 9))
+                if child in self.inodes and child not in self.directories:
+                    dropped += self.drop(child)
+        inode = self.inode(ino)
+        if inode.is_dir and inode.nlink and not inode.parent:
+            store.delete(keys.trash(inode.volume))
+        elif inode.nlink > 1:
+            for key, _ in store.scan(keys.links(ino)):
+                store.delete(key)
+        inode_removal.remove(store, self._context(0), inode)
+        self.inodes.remove(ino)
+        self.names.pop(ino, None)
+        return dropped
+
+    def clear(self) -> None:
+        """Forget everything."""
+        self.store = LocalStore()
+        self.directories.clear()
+        self.levels.clear()
+        self.inodes.clear()
+        self.names.clear()
+        self._contents.clear()
+        self._contents_bytes = 0
+
+    # --- changes ---
+
+    def apply(self, op: Op, now_ns: int) -> Result:
+        """Carry out an operation whose whole footprint is here. Raises FsError if it is refused; then nothing has changed. An
+        inode that has lost its last name stays until the caller drops it."""
+        self.version += 1
+        if type(op) is entry.Rename and op.parent != op.parent2:
+            result = self._move(op, now_ns)
+        else:
+            result = _APPLY[type(op)](self.store, self._context(now_ns), op)
+        if result.parent is not None and result.inode is not None:
+            self.inodes.add(result.inode.ino)
+            self.names[result.inode.ino] = op.name2 if type(op) is entry.Rename else getattr(op, "name", b"")
+            limit = self.directories[result.parent.ino] = self.directories.pop(result.parent.ino)
+            if type(op) is entry.MkDir:
+                self.directories[result.inode.ino] = limit
+                self.levels[result.inode.ino] = self.levels[result.parent.ino] - 1
+        elif type(op) is entry.CommitSlices:
+            self._count_contents(op)
+        return result
+
+    def _move(self, op: entry.Rename, now_ns: int) -> Result:
+        """Before the core moves a directory, it looks at those above to rule out a cycle. Both parents have the same leased
+        top then, so nothing above that matters."""
+        accounting = _Unlimited(self._accounting.settings(self._volume), self.above)
+        result = rename.apply(self.store, self._context(now_ns)._replace(accounting=accounting), op)
+        for moved in (result.inode, result.other):
+            if moved is not None and moved.ino in self.levels and moved.parent:
+                self.levels[moved.ino] = min(self.levels[moved.ino], self.levels[moved.parent] - 1)
+        return result
+
+    def _count_contents(self, op: entry.CommitSlices) -> None:
+        for piece in op.slices:
+            if piece.data:
+                self._contents.append((piece.slice, piece.size))
+                self._contents_bytes += piece.size
+        while self._contents_bytes > CONTENTS_MAX or len(self._contents) > INODES_MAX:
+            number, size = self._contents.popleft()
+            self.store.delete(keys.inline(number))
+            self._contents_bytes -= size
+
+    def _context(self, now_ns: int) -> Context:
+        return Context(self.version, now_ns, _ANY_SESSION, self._volume, 0, self._accounting, now_ns, now_ns)

@@ -1,0 +1,68 @@
+"""The store of the state machine in a mount: the metadata that its leases cover, in memory.
+
+The state machine reads more than a mount knows. What has no meaning here is fixed: every inode and slice number counts as
+leased to the session, because the mount takes them from its ranges. What only the servers use is dropped: used numbers,
+orphans, digests and the delete queue.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Final
+
+from keelfs.core import codec, keys
+
+_ANY_NUMBER: Final = codec.encode_ranges([(1, 1 << 62)])
+_FIXED: Final = {
+    keys.LEASE[0]: _ANY_NUMBER,
+    keys.SLICE_LEASE[0]: _ANY_NUMBER,
+    keys.SLICE_USES[0]: None,
+    keys.ORPHAN[0]: None,
+    keys.DOOMED[0]: None,
+    keys.DIGESTS[0]: None,
+}
+#: The kinds of keys that are scanned, always those of one inode.
+_SCANNED: Final = frozenset((keys.LISTING[0], keys.CHUNK[0], keys.XATTR[0], keys.LINK[0]))
+#: The kinds of values that can be large, apart from the contents of files.
+_VARIABLE: Final = frozenset((keys.CHUNK[0], keys.XATTR[0], keys.ACL[0], keys.SYMLINK[0], keys.LISTING[0]))
+_GROUP: Final = 9  # bytes: the kind and the inode
+
+
+class LocalStore:
+    """Implements txn.WriteTxn. `variable_bytes`: the size of extents, extended attributes, link targets and names."""
+
+    def __init__(self) -> None:
+        self._values: dict[bytes, bytes] = {}
+        self._groups: dict[bytes, dict[bytes, None]] = {}  # the keys that scans look for, by their first 9 bytes
+        self.variable_bytes = 0
+
+    def get(self, key: bytes) -> bytes | None:
+        value = self._values.get(key)
+        return _FIXED.get(key[0]) if value is None else value
+
+    def scan(self, prefix: bytes, after: bytes = b"") -> Iterator[tuple[bytes, bytes]]:
+        group = self._groups.get(prefix[:_GROUP], ())
+        found = sorted([key for key in group if key > after and key.startswith(prefix)])
+        return iter([(key, self._values[key]) for key in found])
+
+    def put(self, key: bytes, value: bytes) -> None:
+        kind = key[0]
+        if kind in _FIXED:
+            return
+        if kind in _VARIABLE:
+            self.variable_bytes += len(value) - len(self._values.get(key, b""))
+        self._values[key] = value
+        if kind in _SCANNED:
+            self._groups.setdefault(key[:_GROUP], {})[key] = None
+
+    def delete(self, key: bytes) -> None:
+        value = self._values.pop(key, None)
+        if value is None:
+            return
+        if key[0] in _VARIABLE:
+            self.variable_bytes -= len(value)
+        if key[0] in _SCANNED:
+            group = self._groups[key[:_GROUP]]
+            del group[key]
+            if not group:
+                del self._groups[key[:_GROUP]]

@@ -1,0 +1,206 @@
+"""Stores the data of small files in the background, many files to an object (docs/concepts/leases.md, "Small files").
+
+Under a lease, the commit of a small file carries its data (`CommitSlices.spills`). The packer collects such commits in a pack,
+uploads the pack as one slice, and rewrites the commits to refer to it. The journal holds them back until then.
+
+`close` has returned by that time, so the data must not be lost, and a recall must not wait for a broken store. If the upload
+fails or takes too long, the commits stay as they are, and the data spills into the metadata. Then the packer pauses: `close`
+waits for the store and reports its errors.
+
+On an encrypted volume, a commit's data is encrypted before anything records it. So a spill needs no further step, not even
+after a takeover. Only the pack has the plain data, in memory.
+"""
+
+from __future__ import annotations
+
+import math
+from dataclasses import dataclass, field
+from functools import partial
+from typing import TYPE_CHECKING, Final
+
+from keelfs.base.errors import FsError
+from keelfs.base.log import get_logger
+from keelfs.core.model import SPILL_MAX
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from keelfs.base.clock import Clock, Timer
+    from keelfs.client.data.settings import DataSettings
+    from keelfs.client.data.uploader import Uploader
+    from keelfs.client.session.id_ranges import IdRanges
+    from keelfs.protos import meta_pb2 as pb
+
+#: How long a pack accepts more files.
+OPEN_S: Final = 0.5
+#: How long an upload may take, and how long once another mount waits for it. The latter is well within a lease period.
+UPLOAD_S: Final = 10.0
+RECALLED_S: Final = 2.0
+#: The pause after a spill. It doubles with each one, so that a slow store cannot fill the metadata.
+PAUSE_S: Final = 30.0
+PAUSE_MAX_S: Final = 3600.0
+#: How much data may be waiting for the store, and so how much can spill at a time.
+UNSTORED_MAX: Final = 12 << 20
+PACK_MAX: Final = 4 << 20
+
+_log = get_logger(__name__)
+
+
+@dataclass(slots=True, eq=False)
+class FilePack:
+    """`first`: the local slice of its first commit. `ready`: its commits can be sent. `parts`: the data of their slices."""
+
+    slice: int
+    first: int
+    size: int = 0
+    ready: bool = False
+    commits: list[pb.CommitSlices] = field(default_factory=list)
+    parts: list[bytes] = field(default_factory=list)
+    timers: list[Timer] = field(default_factory=list)
+
+
+class Packer:
+    """The packs of one mount. `on_ready` is called when a pack's commits can be sent."""
+
+    def __init__(self, uploader: Uploader, slice_ids: IdRanges, clock: Clock, settings: DataSettings) -> None:
+        self.on_ready: Callable[[], None] = lambda: None
+        self.pack_bytes = min(settings.block_bytes, PACK_MAX)
+        self.filling: FilePack | None = None
+        self.unstored_bytes = 0
+        self._unstored_max = min(UNSTORED_MAX, settings.dirty_bytes_max)
+        self._codec = settings.codec
+        self._uploader = uploader
+        self._slice_ids = slice_ids
+        self._clock = clock
+        self._uploading: set[FilePack] = set()
+        self._next_slice: int | None = None
+        self._pause_s = PAUSE_S
+        self._paused_until_s = -math.inf
+
+    @property
+    def is_paused(self) -> bool:
+        return self._clock.time() < self._paused_until_s
+
+    @property
+    def is_behind(self) -> bool:
+        """Whether writers should wait for an upload."""
+        return 3 * self.unstored_bytes > 2 * self._unstored_max
+
+    def admit(self, commit: pb.CommitSlices) -> list[bytes] | None:
+        """Make a commit fit to spill, and return its plain data for `add`. None: no pack takes it now, so discard it."""
+        parts = [piece.data for piece in commit.slices]
+        size = sum(map(len, parts))
+        if self._next_slice is not None and self._next_slice < self._slice_ids.floor:  # it has an old data key
+            self._slice_ids.settled(self._next_slice)
+            self._next_slice = None
+        if self._next_slice is None:
+            self._next_slice = self._slice_ids.take()
+        fits = size <= self.pack_bytes and self.unstored_bytes + size <= self._unstored_max
+        if not fits or self._next_slice is None or self.is_paused:
+            return None
+        return parts if not self._codec.is_encrypted or self._encrypt(commit, parts) else None
+
+    def _encrypt(self, commit: pb.CommitSlices, parts: list[bytes]) -> bool:
+        try:
+            encrypted = [self._codec.encode_inline(part) for part in parts]
+        except FsError:  # the key is new; the writer's own upload reads it
+            return False
+        for piece, data in zip(commit.slices, encrypted, strict=True):
+            piece.data, piece.size = data, len(data)
+        return sum(map(len, encrypted)) <= SPILL_MAX
+
+    def add(self, commit: pb.CommitSlices, parts: list[bytes], is_used: Callable[[int], bool]) -> FilePack:
+        """Add a commit that is applied locally. `is_used`: whether a file still has this local slice. A commit joins a pack
+        only while the pack's first data is in use: the service deletes a pack as soon as it has no owner (invariant L5)."""
+        pack, size = self.filling, sum(map(len, parts))
+        if pack is None or pack.size + size > self.pack_bytes or not is_used(pack.first):
+            self.seal()
+            assert self._next_slice is not None
+            pack = self.filling = FilePack(self._next_slice, commit.slices[0].slice)
+            pack.timers.append(self._clock.call_later(OPEN_S, self.seal))
+            self._next_slice = None
+        pack.commits.append(commit)
+        pack.parts += parts
+        pack.size += size
+        self.unstored_bytes += size
+        return pack
+
+    def seal(self) -> None:
+        """Upload the pack that is being filled."""
+        pack, self.filling = self.filling, None
+        if pack is not None:
+            pack.timers.pop().cancel()
+            self._uploading.add(pack)
+            self._limit(pack, UPLOAD_S)
+            self._uploader.run_in_background(self._upload(pack, b"".join(pack.parts)))
+
+    def hurry(self) -> None:
+        """Another mount waits for everything so far."""
+        self.seal()
+        for pack in self._uploading:
+            if len(pack.timers) == 1:
+                self._limit(pack, RECALLED_S)
+
+    def sent(self, pack: FilePack) -> None:
+        """One of the pack's commits has gone to the session. After the last one, the pack's number is settled."""
+        pack.commits.pop()
+        if not pack.commits:
+            self._slice_ids.settled(pack.slice)
+
+    def clear(self) -> None:
+        """The session has ended: no pack will be committed. Those that are not stored keep their data in their commits."""
+        for pack in [*self._uploading, *filter(None, [self.filling])]:
+            self._finish(pack)
+        self.filling = self._next_slice = None
+
+    def _limit(self, pack: FilePack, seconds: float) -> None:
+        pack.timers.append(self._clock.call_later(seconds, partial(self._spill, pack, f"no answer within {seconds:g} s")))
+
+    async def _upload(self, pack: FilePack, payload: bytes) -> None:
+        try:
+            digest = await self._uploader.put(pack.slice, 0, payload, lambda: pack.ready)
+        except FsError as error:
+            self._spill(pack, str(error))
+            return
+        if pack.ready:  # too late
+            await self._uploader.discard(pack.slice, pack.size)
+            return
+        _refer_to(pack)
+        pack.commits[0].slices[0].digests = digest
+        self._finish(pack)
+        self.on_ready()
+
+    def _spill(self, pack: FilePack, why: str) -> None:
+        if pack.ready:
+            return
+        now_s = self._clock.time()
+        if not self.is_paused:
+            is_repeated = now_s < self._paused_until_s + PAUSE_MAX_S
+            self._pause_s = min(2 * self._pause_s, PAUSE_MAX_S) if is_repeated else PAUSE_S
+            self._paused_until_s = now_s + self._pause_s
+        _log.warning(
+            "the object store did not take the data of closed files, so it goes into the metadata. Check the store; "
+            "`keelfs compact` moves the data there later",
+            why=why,
+            bytes=pack.size,
+            close_waits_for_s=self._pause_s,
+        )
+        self._finish(pack)
+        self.on_ready()
+
+    def _finish(self, pack: FilePack) -> None:
+        for timer in pack.timers:
+            timer.cancel()
+        self._uploading.discard(pack)
+        self.unstored_bytes -= pack.size
+        pack.ready, pack.parts = True, []
+
+
+def _refer_to(pack: FilePack) -> None:
+    """Replace the data in a pack's commits by its place in the pack."""
+    at, sizes = 0, map(len, pack.parts)
+    for commit in pack.commits:
+        commit.spills, joins = False, at > 0
+        for piece in commit.slices:
+            piece.slice, piece.size, piece.off, piece.data, piece.joins = pack.slice, pack.size, at + piece.off, b"", joins
+            at += next(sizes)

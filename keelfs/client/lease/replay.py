@@ -1,0 +1,334 @@
+"""Sends a journal's changes one by one after the service has refused one, and sets aside what it refuses again (invariant L7).
+
+    a name cannot be made       the inode gets another name. It keeps its number, so later changes of it apply as they are
+    contents cannot be changed  this and all later changes of the file go into a copy (files/shelter.py)
+    a file could not be moved   or linked: no later change may remove or replace it at its old name
+    anything else               the change is left out, with a warning. It has no data
+
+Files are named at the end, because a later rename may still bring one to the place where its program wants it.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import errno
+import stat
+from collections.abc import Awaitable, Callable
+from itertools import zip_longest
+from typing import Final, NamedTuple
+
+from keelfs.base.errors import FsError
+from keelfs.base.log import get_logger
+from keelfs.client.cache.attr import Attr
+from keelfs.client.data.draft import Draft, Piece
+from keelfs.client.files.open_files import OpenFile
+from keelfs.client.files.shelter import Name, Shelter, name_aside, unknown_name
+from keelfs.core import footprint
+from keelfs.core.entry import RENAME_EXCHANGE, RENAME_NOREPLACE, SetAttrValid
+from keelfs.core.ops.fallocate import COLLAPSE_RANGE, INSERT_RANGE, PUNCH_HOLE, ZERO_RANGE
+from keelfs.protos import meta_pb2 as pb
+
+#: While another mount holds a directory or changes the same file, a change is tried again for a minute.
+AGAIN_S: Final = 0.05
+TRIES: Final = 1200
+
+_MAKING: Final = frozenset(("create", "mkdir", "mknod", "symlink"))
+_NAMING: Final = _MAKING | {"link", "rename"}
+_REMOVING: Final = frozenset(("unlink", "rmdir"))
+_WRITING: Final = frozenset(("commit_slices", "fallocate", "copy_range"))
+
+_log = get_logger(__name__)
+
+
+class Made(NamedTuple):
+    """A change that the mount has answered. `attr`, `name`: of the inode that it concerns, after the change."""
+
+    request: pb.Request
+    attr: bytes
+    name: bytes = b""
+
+
+class _Copy(NamedTuple):
+    draft: Draft
+    file: OpenFile | None
+
+
+class Replay:
+    """`send` has a change applied, or raises FsError. `affected`: the inodes whose changes are not all in place."""
+
+    def __init__(self, shelter: Shelter, send: Callable[[pb.Request], Awaitable[None]]) -> None:
+        self.affected: set[int] = set()
+        self.why = ""
+        self._shelter = shelter
+        self._send = send
+        self._known = shelter.names()
+        self._wanted: dict[int, Name] = {}  # where programs believe the inodes to be
+        self._real: dict[int, Name] = {}  # where some of them are instead
+        self._reasons: dict[int, str] = {}  # and why
+        self._occupied: dict[Name, int] = {}  # the old names of inodes whose renames were not applied
+        self._unlinked: set[int] = set()  # inodes that lack a name which their program has given them
+        self._directories: set[int] = set()
+        self._copies: dict[int, _Copy] = {}
+        self._ownerless: dict[int, bytes] = {}  # packs whose first commit was refused, and their digests
+
+    async def change(self, made: Made) -> None:
+        request, attr = made.request, Attr(made.attr)
+        kind = request.WhichOneof("op") or ""
+        message, ino = getattr(request, kind), attr.ino
+        if stat.S_ISDIR(attr.fields.mode):
+            self._directories.add(ino)
+        if kind in ("rename", *_REMOVING) and ino in self._real and self._wanted.get(ino) == (message.parent, message.name):
+            message.parent, message.name = self._real[ino]
+        if kind in _NAMING:
+            await self._name(request, kind, attr)
+        elif kind in _REMOVING:
+            await self._remove(request, kind, attr)
+        else:
+            if made.name:
+                self._wanted.setdefault(ino, (attr.fields.parent, made.name))
+            await self._alter(request, kind, attr)
+
+    def forbids(self, request: pb.Request) -> bool:
+        """Whether a change whose caller still waits builds on one that was set aside."""
+        kind = request.WhichOneof("op") or ""
+        if kind not in footprint.FIELDS or kind in footprint.NEUTRAL:
+            return False
+        message = getattr(request, kind)
+        astray = {self._wanted.get(ino) for ino in (*self._real, *self._copies)} | self._occupied.keys()
+        is_copied = not self._copies.keys().isdisjoint(footprint.inodes(kind, message))
+        return is_copied or (kind in ("rename", *_REMOVING) and not astray.isdisjoint(footprint.names(kind, message)))
+
+    async def _try(self, request: pb.Request) -> FsError | None:
+        if await self._hits_unmoved(request) or await self._hits_unlinked(request):
+            return FsError(errno.EIO, "the name belongs to a file that could not be moved away")
+        for left in reversed(range(TRIES)):
+            try:
+                await self._send(request)
+            except FsError as error:
+                if error.errno != errno.EAGAIN or not left:
+                    return error
+                await asyncio.sleep(AGAIN_S)
+            else:
+                break
+        return None
+
+    async def _hits_unmoved(self, request: pb.Request) -> bool:
+        """The service cannot tell: it compares `Request.found` only with what other mounts have changed."""
+        kind = request.WhichOneof("op") or ""
+        names = footprint.names(kind, getattr(request, kind)) if kind in ("rename", *_REMOVING) else ()
+        for name, meant in zip_longest(names, request.found[: len(names)]):
+            ino = self._occupied.get(name, meant)
+            if ino is not None and ino != meant and await self._leads_to(name, ino):
+                return True
+        return False
+
+    async def _hits_unlinked(self, request: pb.Request) -> bool:
+        """Whether the change would take what may be a file's last name. That name then counts as its place."""
+        if request.HasField("unlink"):
+            name, victims = (request.unlink.parent, request.unlink.name), request.found[:1]
+        elif request.HasField("rename") and not request.rename.flags & RENAME_EXCHANGE:
+            name, victims = (request.rename.parent2, request.rename.name2), request.found[1:2]
+        else:
+            return False
+        if self._unlinked.isdisjoint(victims) or not await self._leads_to(name, victims[0]):
+            return False
+        self._real[victims[0]], self._occupied[name] = name, victims[0]
+        return True
+
+    def _note_unmoved(self, request: pb.Request) -> dict[Name, int]:
+        """Returns the names that a rename should have taken from their inodes."""
+        moved = request.found[: 2 if request.rename.flags & RENAME_EXCHANGE else 1]
+        kept = dict(zip(footprint.names("rename", request.rename), moved, strict=False))
+        self._occupied |= kept
+        return kept
+
+    def _note(self, attr: Attr, error: FsError) -> str:
+        self.affected.update((attr.ino, attr.fields.parent))
+        self.why = error.detail or str(error)
+        return self.why
+
+    def _leave_out(self, kind: str, attr: Attr, error: FsError) -> None:
+        name = self._wanted.get(attr.ino) or self._known.get(attr.ino) or (0, unknown_name(attr.ino))
+        path = self._shelter.path(name, self._known | self._wanted)
+        _log.warning("a change without data was not applied", change=kind, path=path, why=self._note(attr, error))
+
+    # --- names ---
+
+    async def _name(self, request: pb.Request, kind: str, attr: Attr) -> None:
+        message, ino = getattr(request, kind), attr.ino
+        fields = ("parent2", "name2") if kind == "rename" else ("parent", "name")
+        wanted: Name = (getattr(message, fields[0]), getattr(message, fields[1]))
+        if kind == "rename" and len(request.found) > 1 and not message.flags & RENAME_EXCHANGE and ino not in self._copies:
+            self._forget_if_in_place(request.found[1])
+        if ino in self._copies:  # the name must not lead to what the volume has of the file
+            self._wanted[ino] = wanted
+            self.affected.add(wanted[0])
+            self._note_unmoved(request)
+            return
+        error = await self._try(request)
+        if error is None:
+            if kind != "link" or ino not in self._real:
+                self._wanted[ino] = wanted
+                self._real.pop(ino, None)
+            return
+        if kind == "rename" and message.flags & RENAME_EXCHANGE:
+            await self._refuse_exchange(request, attr, error)
+            return
+        self._wanted[ino], self._reasons[ino] = wanted, self._note(attr, error)
+        real = await self._name_aside(request, kind, attr, fields)
+        if real is not None:
+            self._real[ino] = real
+        elif kind in _MAKING and (kind == "symlink" or stat.S_ISREG(attr.fields.mode)):
+            draft = await self._copy(attr, error, 0)
+            if kind == "symlink":  # the copy is a file with its target
+                draft.size = len(target := message.target)
+                draft.put(0, draft.size, [Piece(0, draft.size, 0, lambda off, length: _part(target, off, length))])
+        elif kind == "rename" and await self._leads_to((message.parent, message.name), ino):
+            self._real[ino] = (message.parent, message.name)
+            self._note_unmoved(request)
+        else:
+            if kind == "link":
+                self._unlinked.add(ino)
+            else:
+                self._real.pop(ino, None)
+            self._leave_out(kind, attr, error)
+
+    async def _refuse_exchange(self, request: pb.Request, attr: Attr, error: FsError) -> None:
+        """Either file may have the new data, so both stay where they are."""
+        shelter, names, why = self._shelter, self._known | self._wanted, self._note(attr, error)
+        kept = self._note_unmoved(request)
+        for (real, ino), wanted in zip(kept.items(), reversed(kept), strict=True):
+            if await self._leads_to(real, ino):
+                shelter.tell(shelter.path(wanted, names), shelter.place(real, names | self._real), why)
+
+    def _forget_if_in_place(self, ino: int) -> None:
+        """A rename is about to replace this inode."""
+        if ino not in self._real and ino not in self._copies and ino not in self._unlinked:
+            self._wanted.pop(ino, None)
+
+    async def _name_aside(self, request: pb.Request, kind: str, attr: Attr, fields: tuple[str, str]) -> Name | None:
+        message = getattr(request, kind)
+        parent, name = self._wanted[attr.ino][0], name_aside(self._wanted[attr.ino][1])
+        if kind == "rename":
+            message.flags = RENAME_NOREPLACE
+            del request.found[1:]
+        setattr(message, fields[1], name)
+        error = await self._try(request)
+        if error is not None and error.errno in (errno.ENOENT, errno.EDQUOT) and kind in _MAKING:
+            try:
+                parent = message.parent = await self._shelter.private_directory(attr)
+            except FsError:
+                return None
+            error = await self._try(request)
+        return (parent, name) if error is None else None
+
+    async def _leads_to(self, name: Name, ino: int) -> bool:
+        try:
+            return Attr((await self._shelter.ask(lookup=pb.Lookup(parent=name[0], name=name[1]))).attr).ino == ino
+        except FsError:
+            return False
+
+    async def _remove(self, request: pb.Request, kind: str, attr: Attr) -> None:
+        message, ino = getattr(request, kind), attr.ino
+        name = (message.parent, message.name)
+        error = await self._try(request)
+        if error is not None and error.errno != errno.ENOENT:
+            self._wanted.setdefault(ino, name)
+            self._leave_out(kind, attr, error)
+        if error is None and not attr.fields.nlink and ino not in self._copies:
+            self._wanted.pop(ino, None)
+            self._real.pop(ino, None)
+
+    # --- contents and attributes ---
+
+    async def _alter(self, request: pb.Request, kind: str, attr: Attr) -> None:
+        copy = self._copies.get(attr.ino)
+        source = self._copies.get(request.copy_range.ino) if kind == "copy_range" else None
+        first = self._give_pack_an_owner(request.commit_slices) if kind == "commit_slices" else None
+        if copy is not None:
+            draft = copy.draft
+        else:
+            error = FsError(errno.EIO, source.draft.why) if source is not None else await self._try(request)
+            if error is None:
+                return
+            if kind not in _WRITING and not (kind == "setattr" and request.setattr.valid & SetAttrValid.SIZE):
+                if kind != "setattr" or request.setattr.valid != SetAttrValid.CTIME:
+                    self._leave_out(kind, attr, error)
+                return
+            is_collapse = kind == "fallocate" and request.fallocate.mode == COLLAPSE_RANGE
+            draft = await self._copy(attr, error, attr.fields.size + (request.fallocate.length if is_collapse else 0))
+        if first is not None:
+            self._ownerless[first.slice] = first.digests
+        await self._write(draft, request, kind, source)
+        draft.attr = attr
+        draft.resize(attr.fields.size)
+
+    def _give_pack_an_owner(self, commit: pb.CommitSlices) -> pb.NewSlice | None:
+        """A commit takes the place of its pack's first one, if that was refused. Returns its slice if it is the first."""
+        first = commit.slices[0] if commit.slices else None
+        if first is not None and first.slice in self._ownerless:
+            first.digests = self._ownerless.pop(first.slice)
+            for one in commit.slices:
+                one.joins = False
+        return first if first is not None and first.slice and not first.joins and not first.data else None
+
+    async def _copy(self, attr: Attr, error: FsError, size: int) -> Draft:
+        file = self._shelter.files.suspend(attr.ino)
+        draft = await self._shelter.draft(attr, self._note(attr, error), size)
+        self._copies[attr.ino] = _Copy(draft, file)
+        return draft
+
+    async def _write(self, draft: Draft, request: pb.Request, kind: str, source: _Copy | None) -> None:
+        if kind == "commit_slices":
+            self._shelter.commit(draft, request.commit_slices)
+        elif kind == "fallocate":
+            mode, start, length = request.fallocate.mode, request.fallocate.offset, request.fallocate.length
+            if mode == COLLAPSE_RANGE:
+                draft.shift(start + length, -length)
+            elif mode == INSERT_RANGE:
+                draft.shift(start, length)
+            elif mode & (PUNCH_HOLE | ZERO_RANGE):
+                draft.put(start, start + length)
+        elif kind == "copy_range":
+            op = request.copy_range
+            try:
+                origin = source.draft if source is not None else await self._shelter.draft_of(op.ino)
+            except FsError:
+                draft.is_torn = True
+                return
+            length = max(min(op.length, origin.size - op.offset), 0)
+            draft.put(op.offset2, op.offset2 + length, origin.between(op.offset, op.offset + length, op.offset2 - op.offset))
+            draft.is_torn |= origin.lacks_base
+            draft.has_source = True
+
+    # --- the end ---
+
+    async def finish(self) -> None:
+        """Make the copies, and name every file that is not where its program has put it."""
+        shelter, wanted = self._shelter, self._known | self._wanted
+        for ino in (*self._copies, *self._real):
+            await shelter.learn(wanted, ino, self._copies[ino].draft.attr.fields.parent if ino in self._copies else 0)
+        real = wanted | self._real
+        for ino, (draft, file) in self._copies.items():
+            try:
+                await shelter.keep(draft, wanted.get(ino, (0, unknown_name(ino))), wanted, real, file)
+            finally:
+                if file is not None:
+                    shelter.files.resume(file)
+        for ino, name in self._wanted.items() if self._real else ():
+            why = self._reason(ino, wanted)
+            if why and ino not in self._copies and (ino in self._real or ino not in self._directories):
+                self.affected.add(ino)
+                shelter.tell(shelter.path(name, wanted), shelter.place(real[ino], real), why)
+
+    def _reason(self, ino: int, names: dict[int, Name]) -> str:
+        """Why the inode or a directory above it has another name; empty if none has."""
+        seen = set()
+        while ino not in self._real and ino in names and ino not in seen:
+            seen.add(ino)
+            ino = names[ino][0]
+        return self._reasons[ino] if ino in self._real else ""
+
+
+async def _part(data: bytes, off: int, length: int) -> bytes:
+    return data[off : off + length]

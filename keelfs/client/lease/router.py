@@ -1,0 +1,280 @@
+"""Decides who answers a request: this mount from its local state, or the metadata service (docs/concepts/leases.md).
+
+A change is local if the mount holds its whole footprint. It is applied, answered and added to the journal. A local refusal is
+final, because no other mount can have changed anything.
+
+Otherwise the mount may first ask for the missing directories (demand.py). If the change still is not local, the mount hands
+over the part of the footprint that it holds, and the change follows the journal to the service.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import errno
+import time
+from collections.abc import Callable
+from functools import partial
+from typing import Any, Final
+
+from keelfs.base.errors import Refusal
+from keelfs.base.log import get_logger
+from keelfs.client.cache.attr import Attr
+from keelfs.client.lease import local_reads
+from keelfs.client.lease.held_directories import HeldDirectories, Link
+from keelfs.core import errors, footprint
+from keelfs.core.entry import RENAME_WHITEOUT, NoteReads
+from keelfs.core.model import SPILL_MAX, Ino
+from keelfs.core.tree import directory
+from keelfs.protocol.wire import accept, encode_result
+from keelfs.protos import meta_pb2 as pb
+from keelfs.protos.attr_layout import VERSION_SHIFT
+
+_Answer = asyncio.Future[pb.Response]
+
+_NUMBERED: Final = frozenset(("create", "mkdir", "mknod", "symlink"))
+_FINDING: Final = frozenset(("unlink", "rmdir", "rename"))  # they name existing entries
+#: Changes that do not depend on the journal.
+_INDEPENDENT: Final = frozenset(("cancel_lock", "finish_deletes"))
+
+_log = get_logger(__name__)
+
+
+class Router:
+    """The requests of one mount. `read`, `change` and `behind_bytes` are those of MetaApi."""
+
+    def __init__(self, link: Link, clock_ns: Callable[[], int] = time.monotonic_ns) -> None:
+        self.held = HeldDirectories(link, clock_ns)
+        self.state = self.held.state
+        self.journal = self.held.journal
+        #: Gets each local change before the journal does, with its answer, and whether it has to wait for a pack.
+        self.on_change: Callable[[pb.Request, pb.Response, bool], None] | None = None
+        self._link = link
+        self._loop = asyncio.get_running_loop()
+
+    def behind_bytes(self, ino: int) -> int:
+        packer = self.journal.packer
+        if packer is None or ino not in self.state.inodes or not self.held.may_spill or packer.is_paused:
+            return 0
+        return min(SPILL_MAX, packer.pack_bytes)
+
+    # --- reads ---
+
+    def read(self, request: pb.Request) -> _Answer:
+        kind = request.WhichOneof("op") or ""
+        message = getattr(request, kind, None)
+        if local_reads.sums_up(kind, message):
+            return self.journal.after(self.journal.last, partial(self._ask, request))
+        if kind not in footprint.FIELDS:
+            return self._link.send(request, change=False)
+        ino = request.lookup.parent if kind == "lookup" else getattr(request, kind).ino
+        answer = self._read_here(kind, message) if ino in self.state.inodes else None
+        return answer or self.journal.after(self._needed(ino, request), partial(self._ask, request))
+
+    def _needed(self, ino: int, request: pb.Request) -> int:
+        """The change up to which the service must have the journal before it can answer a read of this inode.
+
+        Changes are numbered by the version that they give to inodes. Say change 7 writes `a`, change 8 removes `b`, and change
+        9 creates `c`. To read `a` at the service, 7 must be there. `b` has left the local state, so it needs the gate, which is
+        8. Neither read waits for 9.
+        """
+        if ino not in self.state.inodes:
+            return self.held.gate
+        changed = min(self.state.inode(ino).version, self.journal.last)
+        if not request.HasField("lookup"):
+            return changed
+        # The name leads to an inode that is not here. Only ".." also depends on the directory's newer changes.
+        return max(self.held.gate, changed) if request.lookup.name == b".." else self.held.gate
+
+    def _read_here(self, kind: str, message: Any) -> _Answer | None:
+        """None: only the service has the answer."""
+        answer = local_reads.ANSWERS.get(kind)
+        if answer is None or (kind == "read_slices" and message.owners):  # compaction needs the packs, which are not here
+            return None
+        try:
+            response = answer(self.state.store, message)
+        except errors.FsError as refusal:
+            return self._refused(refusal.errno, refusal.detail)
+        except errors.CorruptState:
+            return None
+        if kind == "open" or (kind == "lookup" and message.hold):
+            self._link.hold(Attr(response.attr).ino)
+        return self._done(response)
+
+    def _ask(self, request: pb.Request) -> _Answer:
+        answer = self._link.send(request, change=False)
+        answer.add_done_callback(self._correct)
+        return answer
+
+    def _correct(self, answer: _Answer) -> None:
+        """Replace the attributes of local inodes in an answer: the service may not have the newest ones."""
+        if answer.cancelled() or answer.exception() is not None or not self.state.inodes:
+            return
+        response = answer.result()
+        places: list[pb.Response | pb.DirEntry] = [response, *response.entries]
+        for place in places:
+            ino = int.from_bytes(place.attr[:8], "little")
+            if ino in self.state.inodes:
+                place.attr = local_reads.attr_of(self.state.inode(ino))
+
+    # --- changes ---
+
+    def change(self, request: pb.Request, *, may_acquire: bool = True) -> _Answer:
+        kind = request.WhichOneof("op") or ""
+        if kind not in footprint.FIELDS or kind in footprint.NEUTRAL:
+            return self._pass_through(request, kind)
+        message, state = getattr(request, kind), self.state
+        named, subdirectories = footprint.reach(state.store, kind, message)
+        if not state.inodes.issuperset(named):
+            waiting = self._acquire(footprint.parents(kind, message) + subdirectories, named) if may_acquire else []
+            if waiting:
+                return asyncio.ensure_future(self._after_acquiring(waiting, request))
+        elif (cost_bytes := self._local_cost(kind, message, named, subdirectories)) is not None:
+            answer = self._change_here(request, kind, cost_bytes, named)
+            if answer is not None:
+                return answer
+        return self._change_there(request, kind, named)
+
+    def _acquire(self, directories: list[int], named: list[int]) -> list[asyncio.Task[None]]:
+        """Ask for those of a change's directories that are worth it. Returns what the change has to wait for."""
+        held = self.held
+        missing = set(directories) - self.state.inodes
+        for ino in missing - held.acquiring.keys():
+            entries_max = held.demand.count(ino, saves_lease=not missing.issuperset(directories))
+            if entries_max:
+                held.acquire(ino, entries_max)
+        return [held.acquiring[ino] for ino in named if ino in held.acquiring]
+
+    async def _after_acquiring(self, waiting: list[asyncio.Task[None]], request: pb.Request) -> pb.Response:
+        held = len(self.state.directories)
+        await asyncio.wait(waiting)
+        # A new lease may show that the change needs a subdirectory as well.
+        return await self.change(request, may_acquire=len(self.state.directories) > held)
+
+    def _local_cost(self, kind: str, message: Any, named: list[int], subdirectories: list[int]) -> int | None:
+        """What a change of local inodes takes of the journal's window. None: the service has to decide the change."""
+        state = self.state
+        if kind in footprint.REMOTE or (kind == "rename" and not self._is_plain_rename(message, subdirectories)):
+            return None
+        if kind == "mkdir" and state.levels.get(message.parent, 1) < 1:
+            return None
+        if kind == "link" and state.inode(message.ino).nlink >= footprint.LEASED_NAMES_MAX:
+            return None
+        cost_bytes = len(message.value) if kind == "setxattr" else 0  # bounds the journal's memory
+        if state.has_limits and any(map(self._is_limited, named)):
+            cost_bytes = footprint.cost_bytes(state.store, kind, message)
+        return cost_bytes if self.journal.cost_bytes + cost_bytes <= footprint.WINDOW_BYTES else None
+
+    def _is_limited(self, ino: int) -> bool:
+        state = self.state
+        places = (ino,) if ino in state.directories else directory.parents_of(state.store, state.inode(ino))
+        return any(state.directories[place] for place in places)
+
+    def _is_plain_rename(self, rename: pb.Rename, subdirectories: list[int]) -> bool:
+        """The service numbers whiteouts, and checks a directory's move for other limits, for cycles beyond the leases, and for
+        the depth of a tree that moves down."""
+        if rename.flags & RENAME_WHITEOUT:
+            return False
+        if not subdirectories or rename.parent == rename.parent2:
+            return True
+        state = self.state
+        limit = state.directories.get(rename.parent)
+        if limit is None or limit != state.directories.get(rename.parent2):
+            return False
+        source, target = state.above(rename.parent), state.above(rename.parent2)
+        for moved in map(state.inode, subdirectories):
+            here, there = (source, target) if moved.parent == rename.parent else (target, source)
+            if len(there) > len(here) and (moved.nlink > 2 or state.levels[there[0]] < 1):
+                return False
+        return source[-1] == target[-1]
+
+    def _change_here(self, request: pb.Request, kind: str, cost_bytes: int, named: list[int]) -> _Answer | None:
+        """None: the state machine has failed."""
+        if kind in _NUMBERED:
+            number = self._link.inode_ids.take()
+            if number is None:
+                return asyncio.ensure_future(self._with_number(request))
+            getattr(request, kind).ino = number
+        try:
+            answer = self._done(self._apply(request, kind, cost_bytes, named))
+        except errors.FsError as refusal:
+            return self._refused(refusal.errno, refusal.detail)
+        except errors.DETERMINISTIC:
+            _log.exception("a change failed in the local state; the metadata service decides it", change=kind)
+            self.held.return_all()
+            return None
+        overload = self.journal.overload()
+        return self.journal.after(overload, lambda: answer) if overload else answer
+
+    async def _with_number(self, request: pb.Request) -> pb.Response:
+        await self._link.inode_ids.available()
+        return await self.change(request)
+
+    def _apply(self, request: pb.Request, kind: str, cost_bytes: int, named: list[int]) -> pb.Response:
+        state, packer, pack = self.state, self.journal.packer, None
+        spills = kind == "commit_slices" and request.commit_slices.spills
+        parts = packer.admit(request.commit_slices) if spills and packer is not None else None
+        if spills and parts is None:
+            raise errors.FsError(errno.EOPNOTSUPP, "no pack takes the data now")
+        now_ns = self._link.time.now_ns()
+        op = accept(request, kind)
+        before = footprint.replaced(state.store, kind, getattr(request, kind)) if kind in footprint.REPLACING else b""
+        result = state.apply(op, now_ns)
+        request.at_ns, request.seen = now_ns, state.version >> VERSION_SHIFT
+        if before:
+            request.before = before
+        elif kind == "create":
+            request.create.exclusive = True  # a late one must not open another mount's file
+        elif kind in _FINDING:
+            request.found.extend(named[2 if kind == "rename" else 1 :])
+        for inode in (result.inode, result.other):
+            if inode is not None and not inode.nlink:
+                self.held.removed(inode.ino)
+        if parts is not None and packer is not None:
+            pack = packer.add(request.commit_slices, parts, state.has_contents)
+        elif kind == "create" and result.inode is not None:
+            self._link.hold(result.inode.ino)
+        frame = pb.ServerFrame()
+        encode_result(frame, 0, result, shift=0)
+        response = frame.responses[0]
+        if result.existed:  # nothing has changed
+            return response
+        if self.on_change is not None:
+            self.on_change(request, response, pack is not None or self.journal.is_queueing)
+        name = state.names.get(result.inode.ino, b"") if result.inode is not None else b""
+        self.journal.add(request, state.version, cost_bytes, pack, response.attr, name)
+        self.held.trim()
+        return response
+
+    def _change_there(self, request: pb.Request, kind: str, named: list[int]) -> _Answer:
+        if kind == "commit_slices" and request.commit_slices.spills:
+            return self._refused(errno.EOPNOTSUPP, "no lease covers the file any more")  # the writer uploads the data itself
+        self.held.hand_over(named)
+        if kind == "clone":  # it copies what the service has applied when the request arrives
+            answer = self.journal.after(self.journal.last, partial(self.journal.send, request))
+        else:
+            answer = self.journal.send(request)
+        self.held.follow(answer, kind, named)
+        return asyncio.shield(answer) if kind == "mkdir" else answer  # its lease must be taken even if the caller is gone
+
+    def _pass_through(self, request: pb.Request, kind: str) -> _Answer:
+        """Send a change that leaves the local state valid."""
+        if kind == "note_reads" and self.state.inodes:
+            reads = request.note_reads
+            self.state.apply(NoteReads(tuple(map(Ino, reads.inodes)), reads.atime_ns), self._link.time.now_ns())
+        # A caller that waits for a lock needs the request's seq at once. It has waited for the journal itself.
+        if kind in _INDEPENDENT or (kind == "set_lock" and request.set_lock.wait):
+            answer = self._link.send(request, change=True)
+        else:
+            answer = self.journal.send(request, urgent=kind != "note_reads")
+        answer.add_done_callback(self._correct)
+        return answer
+
+    def _done(self, response: pb.Response) -> _Answer:
+        future: _Answer = self._loop.create_future()
+        future.set_result(response)
+        return future
+
+    def _refused(self, number: int, detail: str) -> _Answer:
+        future: _Answer = self._loop.create_future()
+        future.set_exception(Refusal(number, detail))
+        return future

@@ -1,0 +1,230 @@
+"""The interface between a FUSE driver and the file system, independent of any kernel's wire format.
+
+Drivers (fuseclient/kernel, the pyfuse3 adapter) translate kernel requests into these calls and results into replies.
+FileSystem (filesystem.py) implements them. A method returns its result directly if it can, because a task per request would
+cost more than the request; if it must wait, it returns an awaitable: Answer[T]. Errors are FsError, raised by the call or
+by the awaitable.
+
+Inode numbers here are KeelFS's own. The driver maps the kernel's FUSE_ROOT_ID to `root`, keeps the kernel's reference
+counts, and calls `forget` when one drops to zero. All methods are called on the event loop.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Final, NamedTuple, Protocol, TypeVar
+
+if TYPE_CHECKING:
+    from collections.abc import Awaitable, Sequence
+
+    from keelfs.client.cache.attr import Attr
+
+T = TypeVar("T")
+Answer = "Awaitable[T] | T"  # for documentation only; annotations spell it out
+
+Buffer = bytes | bytearray | memoryview
+
+#: Set with O_TRUNC in the flags of `open` and `create` if the truncation clears the set-id bits. No O_* flag uses this bit.
+OPEN_KILL_PRIV: Final = 1 << 31
+
+
+#: Inode flags, with the values of ioctl_iflags(2).
+IMMUTABLE_FL: Final = 0x10
+APPEND_FL: Final = 0x20
+NODUMP_FL: Final = 0x40
+NOATIME_FL: Final = 0x80
+SYNC_FL: Final = 0x08
+#: Either of these forbids most changes.
+FIXED_FL: Final = IMMUTABLE_FL | APPEND_FL
+#: All other flags are refused: they promise behaviour that KeelFS does not have (docs/internals/decisions/0008).
+KNOWN_FL: Final = FIXED_FL | NODUMP_FL | NOATIME_FL | SYNC_FL
+
+#: Which attributes a setattr changes, in `Changes.valid` and in meta.proto's SetAttr. From include/uapi/linux/fuse.h.
+FATTR_MODE: Final = 1 << 0
+FATTR_UID: Final = 1 << 1
+FATTR_GID: Final = 1 << 2
+FATTR_SIZE: Final = 1 << 3
+FATTR_ATIME: Final = 1 << 4
+FATTR_MTIME: Final = 1 << 5
+FATTR_ATIME_NOW: Final = 1 << 7
+FATTR_MTIME_NOW: Final = 1 << 8
+FATTR_CTIME: Final = 1 << 10
+FATTR_KILL_SUIDGID: Final = 1 << 11
+
+
+class Caller(NamedTuple):
+    """The process that made a request, as the kernel names it. `enforce`: the kernel did not check permissions (squash.py)."""
+
+    uid: int
+    gid: int
+    pid: int
+    enforce: bool = False
+    groups: tuple[int, ...] = ()  # supplementary ones, for `enforce`; the kernel does not tell them
+
+
+class Opened(NamedTuple):
+    """An open file or directory. Another process can rebuild `fh` from the inode number and flags."""
+
+    fh: int
+    keep_cache: bool = False  # the kernel's cached pages are still valid
+    direct_io: bool = False
+    cache_dir: bool = False  # the kernel may cache the listing
+    backing: int = 0  # the kernel's number of a local file that it uses instead (docs/concepts/passthrough.md)
+
+
+class DirItem(NamedTuple):
+    """One entry of a listing. `attr` is set if known (readdirplus). `cookie` resumes the listing after this entry."""
+
+    name: bytes
+    ino: int
+    type: int  # st_mode >> 12
+    cookie: int
+    attr: Attr | None
+
+
+class Changes(NamedTuple):
+    """The changes of a setattr: `valid` holds FATTR_* bits."""
+
+    valid: int
+    mode: int
+    uid: int
+    gid: int
+    size: int
+    atime_ns: int
+    mtime_ns: int
+    ctime_ns: int
+
+
+class StatFs(NamedTuple):
+    block_bytes: int
+    blocks: int
+    blocks_free: int
+    files: int
+    files_free: int
+    name_max: int
+
+
+class LockRange(NamedTuple):
+    """A requested or conflicting lock. `owner`: the kernel's lock owner; locks of one owner never conflict."""
+
+    owner: int
+    kind: int  # 0 record lock, 1 flock
+    type: int  # F_RDLCK, F_WRLCK, F_UNLCK
+    first: int
+    last: int  # inclusive; 2^63-1 is the end of every file
+    pid: int  # 0: no process
+
+
+class KernelCache(Protocol):
+    """Invalidates the kernel's caches; the driver implements it. Never blocks, and ignores unknown inodes."""
+
+    def invalidate_inode(self, ino: int, *, data: bool) -> None:
+        """Drop the attributes, and with `data` also the pages."""
+
+    def invalidate_entry(self, parent: int, name: bytes) -> None:
+        """Drop the name in that directory, and the directory's cached listing."""
+
+    def look_up_again(self) -> bool:
+        """Every name is looked up again when it is used next, which also renews the attributes. Kernels before protocol 7.44
+        use what they have cached until it expires: then this returns False."""
+
+    def allow_caching(self, allowed: bool) -> None:
+        """Whether the kernel may keep the names and attributes of later answers."""
+
+    def cleared(self, inodes: Sequence[int]) -> Awaitable[None] | None:
+        """Wait until the kernel shows no outdated name, and no outdated page of these inodes. None: it shows none."""
+
+    def settled(self) -> Awaitable[None] | None:
+        """Wait until the kernel has processed all invalidations so far. None: it already has."""
+
+
+class Operations(Protocol):
+    """See the module docstring. Every `-> A | Awaitable[A]` is an Answer."""
+
+    root: int
+    entry_ttl_s: float
+    attr_ttl_s: float
+    negative_ttl_s: float
+
+    def attach_kernel(self, cache: KernelCache) -> None: ...
+    def check_lease(self) -> None:
+        """Drop the caches if their lease has lapsed. Call this before each request: the process may have been stopped."""
+
+    def is_cut_off(self) -> bool:
+        """Whether the metadata service is unreachable, so that requests wait."""
+
+    # names. lookup returns None if the name does not exist and the kernel may cache that.
+    def lookup(self, parent: int, name: bytes, caller: Caller) -> Attr | Awaitable[Attr | None] | None: ...
+    def looks_again(self, pid: int) -> None:
+        """The kernel got ESTALE for a system call of this process and is about to repeat the lookups."""
+
+    def forget(self, inodes: Sequence[int]) -> None: ...
+    def create(
+        self, parent: int, name: bytes, mode: int, umask: int, flags: int, caller: Caller
+    ) -> Awaitable[tuple[Attr, Opened]]: ...
+    def tmpfile(self, parent: int, mode: int, umask: int, flags: int, caller: Caller) -> Awaitable[tuple[Attr, Opened]]:
+        """O_TMPFILE: create and open a file without a name."""
+
+    def mkdir(self, parent: int, name: bytes, mode: int, umask: int, caller: Caller) -> Awaitable[Attr]: ...
+    def mknod(self, parent: int, name: bytes, mode: int, umask: int, rdev: int, caller: Caller) -> Awaitable[Attr]: ...
+    def symlink(self, parent: int, name: bytes, target: bytes, caller: Caller) -> Awaitable[Attr]: ...
+    def link(self, ino: int, parent: int, name: bytes, caller: Caller) -> Awaitable[Attr]: ...
+    def unlink(self, parent: int, name: bytes, caller: Caller) -> Awaitable[None]: ...
+    def rmdir(self, parent: int, name: bytes, caller: Caller) -> Awaitable[None]: ...
+    def rename(self, parent: int, name: bytes, parent2: int, name2: bytes, flags: int, caller: Caller) -> Awaitable[None]: ...
+    def readlink(self, ino: int) -> bytes | Awaitable[bytes]: ...
+
+    # attributes. `fh` is the open file that the call was made on, or None.
+    def getattr(self, ino: int, fh: int | None) -> Attr | Awaitable[Attr]: ...
+    def setattr(self, ino: int, changes: Changes, fh: int | None, caller: Caller) -> Awaitable[Attr]: ...
+    def access(self, ino: int, mask: int, caller: Caller) -> Awaitable[None] | None: ...
+    def getxattr(self, ino: int, name: bytes, caller: Caller) -> bytes | Awaitable[bytes]: ...
+    def listxattr(self, ino: int, caller: Caller) -> bytes | Awaitable[bytes]:
+        """NUL-terminated names; includes `trusted.` names only for callers with CAP_SYS_ADMIN."""
+
+    def setxattr(
+        self, ino: int, name: bytes, value: bytes, flags: int, caller: Caller, kill_sgid: bool = False
+    ) -> Awaitable[None]:
+        """`kill_sgid`: the caller sets an access ACL and must lose the setgid bit."""
+
+    def removexattr(self, ino: int, name: bytes, caller: Caller) -> Awaitable[None]: ...
+    def getflags(self, ino: int) -> int | Awaitable[int]: ...
+    def setflags(self, ino: int, flags: int, caller: Caller) -> Awaitable[int]: ...
+    def statfs(self, ino: int) -> StatFs | Awaitable[StatFs]: ...
+
+    # files
+    def open(self, ino: int, flags: int, caller: Caller) -> Opened | Awaitable[Opened]: ...
+    def read(self, ino: int, fh: int, offset: int, size: int) -> Sequence[Buffer] | Awaitable[Sequence[Buffer]]: ...
+    def write(self, ino: int, fh: int, offset: int, data: memoryview, kill_priv: bool) -> int | Awaitable[int]:
+        """`data` is valid only until this call returns: copy it before awaiting anything."""
+
+    def written_before(self, ino: int, fh: int, offset: int, count: int) -> Awaitable[int]:
+        """Complete a write whose data an earlier worker has taken (docs/concepts/takeover.md)."""
+
+    def flush(self, ino: int, fh: int, lock_owner: int) -> Awaitable[None] | None: ...
+    def fsync(self, ino: int, fh: int, datasync: bool) -> Awaitable[None] | None: ...
+    def release(self, ino: int, fh: int) -> None:
+        """Never fails and never waits: remaining work is done in the background."""
+
+    def lseek(self, ino: int, fh: int, offset: int, whence: int) -> int | Awaitable[int]:
+        """SEEK_DATA and SEEK_HOLE only."""
+
+    def fallocate(self, ino: int, fh: int, offset: int, length: int, mode: int, caller: Caller) -> Awaitable[None] | None: ...
+    def copy_range(
+        self, ino: int, fh: int, offset: int, ino2: int, fh2: int, offset2: int, length: int, caller: Caller
+    ) -> Awaitable[int]:
+        """Copy from `ino` to `ino2` within one mount; return the number of bytes. EOPNOTSUPP: the kernel copies them itself."""
+
+    # locks. Errors: EAGAIN (without `wait`), EDEADLK, ENOLCK. A cancelled wait ends with EINTR, or with the lock.
+    def getlk(self, ino: int, fh: int, lock: LockRange) -> Awaitable[LockRange]:
+        """Return the conflicting lock, or the given one with F_UNLCK if there is no conflict."""
+
+    def setlk(self, ino: int, fh: int, lock: LockRange, *, wait: bool) -> Awaitable[None] | None: ...
+
+    # directories. A listing starts after `cookie`; "." and ".." are entries with the cookies 1 and 2.
+    def opendir(self, ino: int, caller: Caller) -> Opened | Awaitable[Opened]: ...
+    def readdir(self, ino: int, fh: int, cookie: int, *, plus: bool) -> Sequence[DirItem] | Awaitable[Sequence[DirItem]]:
+        """Return some entries after `cookie`, at least one unless at the end. The driver uses as many as fit."""
+
+    def releasedir(self, ino: int, fh: int) -> None: ...
+    def fsyncdir(self, ino: int, fh: int) -> Awaitable[None] | None: ...
+    def syncfs(self) -> Awaitable[None] | None: ...

@@ -1,0 +1,60 @@
+"""Acknowledges invalidations to the service, which holds back the answers to other mounts' changes until then.
+
+The frames with invalidations are numbered. One number acknowledges all frames up to it, so a frame is reported when its own
+invalidations and those of all earlier ones are in effect.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable, Sequence
+from functools import partial
+
+from keelfs.protos import meta_pb2 as pb
+
+#: Returns what to wait for until these invalidations are in effect; None: they are.
+InEffect = Callable[[Sequence[pb.Notification]], Awaitable[None] | None]
+
+
+class Acknowledger:
+    """For one stream. `write` sends a frame."""
+
+    def __init__(self, write: Callable[[bytes], None], in_effect: InEffect) -> None:
+        self._holds_until = 0  # the last notice that concerned a file without a hold
+        self._write = write
+        self._in_effect = in_effect
+        self._pending: dict[int, bool] = {}  # notices in order, and whether they are in effect
+        self._tasks: set[asyncio.Future[None]] = set()
+
+    def take(self, frame: pb.ServerFrame, *, holds_follow: bool = False) -> None:
+        """Acknowledge a frame, now or when its invalidations are in effect. `holds_follow`: see MetaApi."""
+        if holds_follow:
+            self._holds_until = frame.notice
+        waiting = self._in_effect(frame.notifications)
+        self._pending[frame.notice] = waiting is None
+        if waiting is None:
+            self._report()
+        else:
+            task = asyncio.ensure_future(waiting)
+            self._tasks.add(task)
+            task.add_done_callback(partial(self._finished, frame.notice))
+
+    def close(self) -> None:
+        """The stream has ended."""
+        for task in self._tasks:
+            task.cancel()
+
+    def _finished(self, notice: int, task: asyncio.Future[None]) -> None:
+        self._tasks.discard(task)
+        if not task.cancelled():
+            self._pending[notice] = True
+            self._report()
+
+    def _report(self) -> None:
+        pending, heard = self._pending, 0
+        holds_follow = next(iter(pending)) <= self._holds_until
+        while pending and pending[first := next(iter(pending))]:
+            del pending[first]
+            heard = first
+        if heard:
+            self._write(pb.ClientFrame(heard=heard, holds_follow=holds_follow).SerializeToString())

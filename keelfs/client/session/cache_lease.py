@@ -1,0 +1,61 @@
+"""The lease under which a mount answers from its caches. Pure logic: the caller supplies the time.
+
+- A lease counts from when the attach or the renewal was sent, so a delayed answer does not extend it.
+- The leader grants a renewal in the stream, behind all earlier notifications. A mount that misses those gets no renewal.
+- The lease cannot lapse before the stream has delivered an answer, because nothing is cached until then. So each stream makes
+  progress, even if the cluster needs longer than a lease for every answer.
+"""
+
+from __future__ import annotations
+
+import math
+import time
+from functools import partial
+from typing import Final
+
+from keelfs.protos.lease_times import LEASE_MAX_S, LEASE_S, TRUSTED_S
+
+#: A renewal is due after so long. Slightly less than two ticks (redial.py), so that every second tick sends one.
+RENEW_S: Final = 0.9
+#: So much of the time that a longer lease adds goes into the interval of renewals. The rest allows for a slow leader.
+_RENEW_PART: Final = 0.6
+
+#: Seconds. The event loop's clock is cached, and does not count the time for which the machine was suspended.
+lease_time: Final = partial(time.clock_gettime, time.CLOCK_BOOTTIME)
+
+
+class CacheLease:
+    """The lease of one stream, whose attach was sent at `attached_s`. Without that time, it never lapses and needs no renewal.
+    From `lapses_s` on, nothing that the stream has delivered may be used. `period_s`: what the leader has announced.
+    `scale`: how many times as long as the usual one the lease is."""
+
+    __slots__ = ("_asked_s", "_due_s", "_trusted_s", "_until_s", "lapses_s", "scale")
+
+    def __init__(self, attached_s: float = math.inf, period_s: float = LEASE_S) -> None:
+        self.scale = min(max(period_s, LEASE_S), LEASE_MAX_S) / LEASE_S
+        self.lapses_s = math.inf
+        self._trusted_s = TRUSTED_S * self.scale
+        self._until_s = attached_s + self._trusted_s
+        self._due_s = attached_s  # the first renewal tells the leader that the caches of earlier streams are gone
+        self._asked_s: float | None = None
+
+    @property
+    def is_renewing(self) -> bool:
+        return self._asked_s is not None
+
+    def used(self) -> None:
+        """The stream has delivered an answer, which may be cached."""
+        self.lapses_s = self._until_s
+
+    def ask(self, now_s: float) -> bool:
+        """Whether the caller must send a renewal now. At most one is under way."""
+        if self.is_renewing or now_s < self._due_s:
+            return False
+        self._asked_s, self._due_s = now_s, now_s + RENEW_S + _RENEW_PART * (self._trusted_s - TRUSTED_S)
+        return True
+
+    def renewed(self) -> None:
+        """The leader has granted the renewal."""
+        if self._asked_s is not None:
+            self._until_s, self._asked_s = self._asked_s + self._trusted_s, None
+            self.lapses_s = max(self.lapses_s, self._until_s)

@@ -1,0 +1,101 @@
+"""Makes a mount use renewed certificates, and warns before the one in use, or its grant, expires.
+
+    a new certificate     reconnect, once the leader has accepted it on a trial connection
+    a new token           the same, if another certificate signed it; otherwise it is used when the old one expires
+    a CA was removed      reconnect: the server may be one that only this CA vouched for
+    a CA was added        nothing
+
+The mount looks at its files at random intervals of up to half a session's lifetime, so mounts do not reconnect all at once.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import base64
+import json
+import random
+import time
+from typing import TYPE_CHECKING
+
+from keelfs.base.log import get_logger
+from keelfs.tls.certificate_expiry import Reminder
+
+if TYPE_CHECKING:
+    from keelfs.client.session.meta_client import MetaClient
+    from keelfs.client.session.token_source import TokenSource
+    from keelfs.client.tls import TlsContext
+
+_log = get_logger(__name__)
+
+
+class CertificateWatch:
+    """For a client that has just connected with `tls`. `run` lasts until cancelled."""
+
+    def __init__(self, meta: MetaClient, tls: TlsContext, token: TokenSource | None = None) -> None:
+        self._meta = meta
+        self._tls = tls
+        self._token = token
+        self._trusted, self._credential = self._read()
+        self._reminder = Reminder()
+        self._grant_reminder = Reminder(
+            "the grant", "an administrator can repeat its `keelfs grant add` with a later --expires"
+        )
+        self._obstacle = ""
+
+    async def run(self) -> None:
+        while True:
+            await self.look(time.time())
+            await asyncio.sleep(self._meta.ttl_s * random.uniform(0.1, 0.5))
+
+    async def look(self, now_s: float) -> None:
+        """Check the files once. `now_s`: since the epoch."""
+        trusted, credential = await asyncio.to_thread(self._read)
+        dropped, self._trusted = self._trusted - trusted, trusted
+        if dropped or (self._is_renewed(credential) and await self._is_usable(credential)):
+            self._credential = credential
+            self._meta.reconnect("reconnecting with the renewed certificates")
+        elif warning := self._reminder.due(self._meta.certificate_expires_s, now_s):
+            _log.warning(warning, certificate=str(self._tls.files.cert or "the one that signed the token"))
+        if warning := self._grant_reminder.due(self._meta.terms.expires_s, now_s):
+            _log.warning(warning)
+
+    def _read(self) -> tuple[set[bytes], bytes]:
+        """The CAs, and the token or certificate."""
+        credential = self._token.current().encode() if self._token is not None else self._tls.contents()[2]
+        return set(self._tls.current().get_ca_certs(binary_form=True)), credential or b""
+
+    def _is_renewed(self, credential: bytes) -> bool:
+        if self._token is None:
+            return credential != self._credential
+        return credential.partition(b".")[0] != self._credential.partition(b".")[0]  # the header holds the signer's certificate
+
+    async def _is_usable(self, credential: bytes) -> bool:
+        names = _certificate_names if self._token is None else _token_names
+        if await asyncio.to_thread(lambda: names(credential) == names(self._credential)):
+            obstacle = await self._meta.try_credentials()
+        else:
+            obstacle = "it has another name, and a session cannot change its name; mount again, or put the old files back"
+        if obstacle and obstacle != self._obstacle:
+            _log.warning(
+                "the new certificate or token cannot be used; keeping the connection, but the next one will fail", why=obstacle
+            )
+        self._obstacle = obstacle
+        return not obstacle
+
+
+def _token_names(token: bytes) -> list[str]:
+    try:
+        claims = json.loads(base64.urlsafe_b64decode(token.split(b".")[1] + b"=="))
+        return [claims["limit"]["name"], claims["label"]]
+    except (ValueError, LookupError, TypeError):
+        return []
+
+
+def _certificate_names(certificate: bytes) -> list[str]:
+    from cryptography import x509  # here, because it loads slowly and is needed only after a renewal
+
+    try:
+        names = x509.load_pem_x509_certificate(certificate).extensions.get_extension_for_class(x509.SubjectAlternativeName)
+    except (ValueError, x509.ExtensionNotFound):
+        return []
+    return names.value.get_values_for_type(x509.UniformResourceIdentifier)

@@ -1,0 +1,123 @@
+"""Inode and slice numbers, leased from the metadata service in ranges so that taking one seldom waits.
+
+Each number is issued once. A range belongs to the session that leased it: when the session ends, `clear` drops the rest. A
+slice number is settled once the slice is committed or never will be. When all numbers of a range are settled, it is returned
+with the next lease. The service then knows that any uncommitted objects left in that range are garbage.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import errno
+from bisect import bisect_right
+from collections import deque
+from typing import Final
+
+from keelfs.base.errors import FsError
+from keelfs.client.session.meta_api import MetaApi
+from keelfs.protos import meta_pb2 as pb
+
+INODES: Final = 1
+SLICES: Final = 2
+RANGE: Final = 4096
+LOW_WATER: Final = 1024
+_RETURNED_MAX: Final = 1024  # the service accepts no more at a time
+
+
+class IdRanges:
+    def __init__(self, client: MetaApi, kind: int, count: int = RANGE, low_water: int = LOW_WATER) -> None:
+        self.floor = 0  # lower numbers are given up
+        self._client = client
+        self._kind = kind
+        self._count = count
+        self._low_water = low_water
+        self._ranges: deque[range] = deque()
+        self._left = 0
+        self._lease: asyncio.Future[pb.Response] | None = None
+        self._firsts: list[int] = []  # of slice ranges with numbers that are not settled, ascending
+        self._unsettled: dict[int, int] = {}  # first -> how many
+        self._returned: list[int] = []
+
+    def take(self) -> int | None:
+        """Return a number never issued before, or None if there is none right now (a lease is then under way)."""
+        if self._left <= self._low_water and self._lease is None:
+            self._begin_lease()
+        if not self._left:
+            return None
+        first = self._ranges[0]
+        number = first[0]
+        self._left -= 1
+        if len(first) == 1:
+            self._ranges.popleft()
+        else:
+            self._ranges[0] = first[1:]
+        return number
+
+    async def next(self) -> int:
+        """Return a number never issued before, waiting for a lease if necessary. Raises FsError if none can be leased."""
+        while (number := self.take()) is None:
+            await self.available()
+        return number
+
+    async def available(self) -> None:
+        """After `take` has returned None: wait for the lease that is under way. Raises FsError if it fails."""
+        if self._lease is not None:
+            await _answered(self._lease)
+
+    def settled(self, number: int) -> None:
+        """The slice is committed, or will never be."""
+        at = bisect_right(self._firsts, number) - 1
+        if at < 0:
+            return  # from a previous session
+        first = self._firsts[at]
+        self._unsettled[first] -= 1
+        if not self._unsettled[first]:
+            del self._unsettled[first], self._firsts[at]
+            self._returned.append(first)
+
+    def skip_to(self, first: int) -> None:
+        """Give up the slice numbers below `first`, also those that arrive later."""
+        self.floor = first
+        while self._ranges and self._ranges[0][0] < first:
+            skipped = self._ranges.popleft()
+            self._left -= len(skipped)
+            for number in skipped:
+                self.settled(number)
+
+    def clear(self) -> None:
+        """The session has ended, and its ranges with it."""
+        self._ranges.clear()
+        self._firsts.clear()
+        self._unsettled.clear()
+        self._returned.clear()
+        self._left = 0
+        self._lease = None
+
+    def _begin_lease(self) -> None:
+        returned, self._returned = self._returned[:_RETURNED_MAX], self._returned[_RETURNED_MAX:]
+        wanted = pb.LeaseIds(kind=self._kind, count=self._count, returned=returned)
+        lease = self._client.change(pb.Request(lease_ids=wanted))
+        self._lease = lease
+        lease.add_done_callback(self._leased)
+
+    def _leased(self, lease: asyncio.Future[pb.Response]) -> None:
+        current = lease is self._lease
+        if current:
+            self._lease = None
+        if lease.cancelled() or lease.exception() is not None or not current:
+            return
+        response = lease.result()
+        if response.count:
+            self._ranges.append(range(response.first, response.first + response.count))
+            self._left += response.count
+            if self._kind == SLICES:
+                self._firsts.append(response.first)
+                self._unsettled[response.first] = response.count
+                self.skip_to(self.floor)  # a repeated request gets its first answer
+
+
+async def _answered(lease: asyncio.Future[pb.Response]) -> None:
+    """Wait for a shared lease. Cancelling one waiter does not cancel the lease for the others."""
+    await asyncio.wait([lease])
+    if not lease.result().count:
+        raise FsError(errno.EIO, "the metadata service leased no numbers")

@@ -1,0 +1,190 @@
+"""Attaches to a node, and classifies and explains the ends of streams, so that the rest of the client knows what to do next."""
+
+from __future__ import annotations
+
+import asyncio
+import enum
+import errno
+import socket
+import ssl
+from collections.abc import Callable
+from typing import Final
+
+from google.protobuf.message import DecodeError
+
+from keelfs.base.errors import ClientError
+from keelfs.client.session.cache_lease import lease_time
+from keelfs.client.tls import TLS_ADVICE, Access
+from keelfs.client.volume_url import Address, parse_address
+from keelfs.protocol.client_stream import ClientStream, Disconnected, NotANode
+from keelfs.protos import meta_pb2 as pb
+from keelfs.protos.framing import FrameTooLong, NotOurs
+
+PROTOCOL: Final = 1
+_TLS_ALERT: Final = b"\x15\x03"
+_EXPIRED: Final = 10  # OpenSSL's X509_V_ERR_CERT_HAS_EXPIRED
+_CLOSED: Final = "the server ended the connection"
+
+
+class StreamEnd(enum.Enum):
+    """Why there is no stream (any more), classified by what to do next."""
+
+    LOST = "lost"  # reconnect and resume the session
+    SESSION_OVER = "session over"  # attach with a new session
+    REPLACED = "replaced"  # another process has the session
+    NO_VOLUME = "no volume"
+    NO_DIRECTORY = "no directory"
+    DENIED = "denied"
+    NO_GRANT = "no grant"  # or no valid token; the server's text says what to do
+    FULL = "full"  # a limit of sessions is reached; try again later
+    STALLED = "stalled"  # a request of this client has stalled the leader; try again later, without that request
+    INCOMPATIBLE = "incompatible"  # the two sides do not speak the same protocol
+
+
+_BY_REASON: Final = {
+    "no-session": StreamEnd.SESSION_OVER,
+    "session-expired": StreamEnd.SESSION_OVER,
+    "bad-frame": StreamEnd.SESSION_OVER,  # a bug of ours: sending the same frame again would fail again
+    "replaced": StreamEnd.REPLACED,
+    "no-volume": StreamEnd.NO_VOLUME,
+    "no-subdir": StreamEnd.NO_DIRECTORY,
+    "not-a-directory": StreamEnd.NO_DIRECTORY,
+    "denied": StreamEnd.NO_GRANT,
+    "too-many-sessions": StreamEnd.FULL,
+    "stalled": StreamEnd.STALLED,
+    "wrong-secret": StreamEnd.DENIED,
+    "protocol": StreamEnd.INCOMPATIBLE,
+}
+#: For an end without a known reason.
+_BY_CODE: Final = {
+    pb.End.INVALID_ARGUMENT: StreamEnd.INCOMPATIBLE,
+    pb.End.NOT_FOUND: StreamEnd.NO_VOLUME,
+    pb.End.PERMISSION_DENIED: StreamEnd.DENIED,
+}
+
+#: A node that rejects a certificate closes the connection each time. A crowded one does that to a slow connection, once.
+_TRIES_IF_CUT: Final = 2
+
+
+class StreamEnded(ClientError):
+    """The stream has ended. `end` classifies the cause, the text is for people. `verdict`: the service itself reported it, so
+    it applies to the whole cluster, not only to this connection. `hint`: the leader, according to this node. `pending`: there
+    was no answer, and the attach may still take effect. `reset`: the node has reset the connection, as a busy follower does."""
+
+    def __init__(
+        self,
+        end: StreamEnd,
+        text: str,
+        *,
+        verdict: bool = False,
+        hint: Address | None = None,
+        pending: bool = False,
+        reset: bool = False,
+        request: int = 0,
+    ) -> None:
+        super().__init__(text)
+        self.end = end
+        self.verdict = verdict
+        self.hint = hint
+        self.pending = pending
+        self.reset = reset
+        self.request = request  # as in End
+
+
+async def open_stream(
+    address: Address, attach: pb.Attach, timeout_s: float, access: Access, on_cut: Callable[[], None]
+) -> tuple[ClientStream, pb.Attached, float]:
+    """Connect to a node and attach. Also returns the `lease_time` at which the attach was sent. Raises StreamEnded.
+    `on_cut`: a connection was closed without an answer, and its attach may still take effect."""
+    if (why := access.refusal(address)) is not None:
+        raise StreamEnded(StreamEnd.DENIED, why)
+    tls = access.tls.current() if access.tls is not None else None
+    for _ in range(_TRIES_IF_CUT):
+        if (opened := await _open(address, attach, timeout_s, tls, on_cut)) is not None:
+            return opened
+    why = "it does not accept this client's certificate (--tls-cert), or this is not its port for clients"
+    raise StreamEnded(StreamEnd.DENIED, f"{_CLOSED}: {why}")
+
+
+async def _open(
+    address: Address, attach: pb.Attach, timeout_s: float, tls: ssl.SSLContext | None, on_cut: Callable[[], None]
+) -> tuple[ClientStream, pb.Attached, float] | None:
+    """None: the node has closed a TLS connection without a word."""
+    stream = None
+    try:
+        async with asyncio.timeout(timeout_s):
+            stream = await ClientStream.connect(address.host, address.port, tls)
+            asked_s = lease_time()  # only now: a busy node lets a connection wait for longer than a lease lasts
+            attached = await stream.attach(attach)
+    except TimeoutError:
+        raise StreamEnded(StreamEnd.LOST, f"no answer within {timeout_s:g} s", pending=True) from None
+    except Disconnected as ended:
+        # A server closes the connection if it expects TLS, or rejects our certificate after our side of the handshake. Whether
+        # the client sees that or a reset depends on the timing.
+        is_cut = (tls is None or stream is not None) and isinstance(ended.cause, (ConnectionResetError, BrokenPipeError))
+        if ended.end is not None or (ended.cause is not None and not is_cut):
+            raise explained(ended) from None
+        on_cut()
+        if tls is None:
+            raise StreamEnded(StreamEnd.LOST, f"{_CLOSED} without an answer. {TLS_ADVICE}") from None
+        return None
+    if attached.protocol != PROTOCOL or not attached.session or not attached.root:
+        stream.abort()
+        raise StreamEnded(StreamEnd.INCOMPATIBLE, f"it uses protocol {attached.protocol}, and this client uses {PROTOCOL}")
+    return stream, attached, asked_s
+
+
+def explained(ended: Disconnected) -> StreamEnded:
+    """Say what the end of a stream means and what to do about it."""
+    if ended.end is not None:
+        return _told(ended.end)
+    match ended.cause:
+        case NotOurs(received=received):
+            return _not_ours(received)
+        case NotANode():
+            return StreamEnded(StreamEnd.DENIED, str(ended.cause))
+        case ssl.SSLError() as error:
+            return _tls_failure(error)
+        case socket.gaierror() as error:
+            return StreamEnded(StreamEnd.LOST, f"its name cannot be resolved: {error.strerror}")
+        case FrameTooLong() | DecodeError():
+            return StreamEnded(StreamEnd.LOST, f"the server sent what cannot be understood: {ended.cause}")
+        case OSError() as error:
+            return StreamEnded(StreamEnd.LOST, error.strerror or str(error) or _CLOSED, reset=error.errno == errno.ECONNRESET)
+        case _:
+            return StreamEnded(StreamEnd.LOST, _CLOSED)
+
+
+def _told(end: pb.End) -> StreamEnded:
+    """Translate the server's last frame."""
+    what = _BY_REASON.get(end.reason)
+    if what is None:
+        what = StreamEnd.LOST if end.reason else _BY_CODE.get(end.code, StreamEnd.LOST)
+    detail = end.detail or _CLOSED
+    hint = None
+    if end.leader:
+        try:
+            hint = parse_address(end.leader)
+        except ClientError:
+            detail = f"{detail} (it names {end.leader[:80]!r} as the leader, which is not an address)"
+    return StreamEnded(what, f"{detail} ({end.reason})" if end.reason else detail, verdict=True, hint=hint, request=end.request)
+
+
+def _tls_failure(error: ssl.SSLError) -> StreamEnded:
+    if isinstance(error, ssl.SSLCertVerificationError):
+        why = error.verify_message
+        if error.verify_code == _EXPIRED:
+            return StreamEnded(
+                StreamEnd.DENIED, "its certificate has expired; make a new one for the node with: keelfs certs renew"
+            )
+        return StreamEnded(StreamEnd.DENIED, f"its certificate was not signed by the CA in --tls-ca: {why}")
+    reason = (error.reason or str(error)).lower().replace("_", " ")
+    if "alert" in reason:
+        return StreamEnded(StreamEnd.DENIED, f"it does not accept this client's certificate (--tls-cert): {reason}")
+    return StreamEnded(StreamEnd.LOST, f"it does not use TLS ({reason}); omit --tls-ca, or set up TLS on the server")
+
+
+def _not_ours(received: bytes) -> StreamEnded:
+    if received.startswith(_TLS_ALERT):
+        return StreamEnded(StreamEnd.LOST, "it expects TLS: give --tls-ca (and --tls-cert, --tls-key)")
+    return StreamEnded(StreamEnd.INCOMPATIBLE, "it is not the port for clients of a KeelFS server")

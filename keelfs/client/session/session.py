@@ -1,0 +1,415 @@
+"""The state of a session with the metadata service, without I/O: requests, answers, and inodes that are held open.
+
+It turns requests into frames, and responses into results; meta_client.py sends and receives the frames. Rules:
+ - A request is encoded once, when it is submitted. After a lost connection the same bytes are sent again: same seq, same
+   operation, in the order of submission. So the service's exactly-once rule (meta.proto) covers every change.
+ - A change keeps its place until it is answered, even if its caller is gone. Only then may the watermark of answered seqs pass
+   it, which lets the service forget results. A read whose caller is gone is dropped if it was not sent yet.
+ - Requests beyond the limits wait in a queue, first in, first out.
+ - `_held` counts open handles per inode. The response to a request with `opens` adds one before the caller gets it.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import errno
+import secrets
+import struct
+from collections import deque
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Final
+
+from keelfs.base.errors import FsError, Refusal
+from keelfs.protos import meta_pb2 as pb
+from keelfs.protos import packed_entries
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterable
+
+    from keelfs.protos.latency import Durations
+
+SECRET_BYTES: Final = 32
+_REQUESTS: Final = 0x12  # field 2, length-delimited
+_ACKED_SEQ: Final = b"\x18"  # field 3, varint
+_RELEASED: Final = b"\x22"  # field 4, packed fixed64
+#: Changes that do not depend on their session: they concern neither locks nor the contents of open files.
+_OF_NAMES: Final = frozenset(("create", "tmpfile", "mkdir", "mknod", "symlink", "link", "unlink", "rmdir", "rename"))
+_FREE: Final = _OF_NAMES | {"setattr", "setxattr", "removexattr", "set_flags"}
+#: Changes that are safe to repeat, whether or not the first one took effect.
+_REPEATABLE: Final = frozenset(("lease_ids", "note_reads"))
+_BOUND: Final = frozenset(("lock_wait", "await_heard"))  # reads that depend on the session, because they name a seq
+#: Requests that end when the session expires, even if it is woken later: their results would name locks that are lost.
+OF_LOCKS: Final = frozenset(("set_lock", "cancel_lock", "lock_wait"))
+#: Requests that open a file in the session.
+_OPENING: Final = frozenset(("open", "create", "tmpfile"))
+#: Requests whose duration says nothing about the service's speed, or for which no program waits.
+_UNTIMED: Final = frozenset(
+    ("lock_wait", "clone", "note_reads", "check_copy", "compact_chunk", "repack", "claim_deletes", "finish_deletes")
+)
+_DETACH: Final = b"\x28\x01"  # field 5 = true
+
+NEVER: Final = float("inf")
+
+
+@dataclass(frozen=True, slots=True)
+class Limits:
+    """Limits for requests and frames, lower than those of the service (docs/internals/client-protocol.md)."""
+
+    in_flight_requests: int = 4096
+    in_flight_bytes: int = 32 << 20
+    frame_requests: int = 1024
+    frame_bytes: int = 4 << 20  # a single larger request has a frame of its own
+    request_bytes: int = 7 << 20
+    frame_released: int = 4096
+
+
+@dataclass(slots=True, eq=False)
+class _Pending:
+    id: int
+    seq: int
+    raw: bytes  # as encoded in a ClientFrame: tag, length, Request
+    opens: bool
+    deadline_s: float
+    future: asyncio.Future[pb.Response]
+    asked_s: float  # 0: its round trip is not timed
+    sent: bool = False  # on any stream, so it may have happened
+
+
+class Session:
+    def __init__(self, limits: Limits) -> None:
+        self._limits = limits
+        self._loop = asyncio.get_running_loop()
+        #: Called with inode and seq for an answer that says `unheard`, before its caller continues.
+        self.on_unheard: Callable[[int, int], None] = lambda ino, seq: None
+        #: Gets the future of a change that was refused with ECANCELED. True: it is sent again, so the future stays open.
+        self.on_cancelled: Callable[[asyncio.Future[pb.Response]], bool] = lambda future: False
+        self.round_trips: Durations | None = None
+        self.unpack: Callable[[pb.Response], None] = packed_entries.unpack
+        self._last_id = 0
+        self._pending: dict[int, _Pending] = {}  # unanswered, by id, so in the order of submission
+        self.id = 0
+        self.secret = b""
+        self._begin()
+
+    def _begin(self) -> None:
+        self._new_secret = secrets.token_bytes(SECRET_BYTES)  # of the next session: attaching twice with it creates only one
+        self.is_dormant = False
+        self._conditions: dict[int, int] = {}  # `Request.seen` for the commits of some files
+        self._last_seq = 0
+        self.acked_seq = 0  # every seq up to this one is answered
+        self._answered: set[int] = set()  # seqs above the watermark
+        self._waiting: deque[_Pending] = deque()  # not sent on this stream, a subset of _pending
+        self.in_flight = 0  # requests that were sent on this stream and have no answer
+        self._in_flight_bytes = 0
+        self._held: dict[int, int] = {}
+        self._released: dict[int, None] = {}  # no longer held, but the service was not told yet
+        self._openings_in_flight = 0
+        self._insist = False
+
+    @property
+    def unanswered(self) -> int:
+        return len(self._pending)
+
+    @property
+    def wants_frame(self) -> bool:
+        """Whether there are requests to send, or releases that must not wait any longer."""
+        return bool(self._waiting) or (self._insist and bool(self._released) and not self._openings_in_flight)
+
+    @property
+    def has_releases(self) -> bool:
+        return bool(self._released)
+
+    def held(self) -> dict[int, int]:
+        """Open handles per inode."""
+        return dict(self._held)
+
+    def is_open(self, ino: int) -> bool:
+        return ino in self._held
+
+    # requests
+
+    def submit(
+        self,
+        request: pb.Request,
+        *,
+        change: bool,
+        deadline_s: float = NEVER,
+        answer: asyncio.Future[pb.Response] | None = None,
+        asked_s: float = 0.0,
+    ) -> asyncio.Future[pb.Response]:
+        """Queue `request`. Sets its id, and its seq if it is a change. `answer`: the future to complete, instead of a new
+        one. `asked_s`: the time, if the round trip is to be timed."""
+        future: asyncio.Future[pb.Response] = answer or self._loop.create_future()
+        self._last_id = request.id = id = self._last_id + 1
+        seq = self._last_seq + 1 if change else 0
+        request.seq = seq
+        if self._conditions:
+            self._add_condition(request)
+        body = request.SerializeToString()
+        if len(body) > self._limits.request_bytes:
+            future.set_exception(FsError(errno.E2BIG, f"a request of {len(body)} bytes"))
+            return future
+        if change:
+            self._last_seq = seq
+        kind = request.WhichOneof("op")
+        opens = kind in _OPENING or (kind == "lookup" and request.lookup.hold)
+        pending = _Pending(
+            id, seq, _delimited(body), opens, deadline_s, future, 0.0 if asked_s and kind in _UNTIMED else asked_s
+        )
+        self._pending[id] = pending
+        self._waiting.append(pending)
+        return future
+
+    def make_conditional(self, conditions: dict[int, int]) -> None:
+        """From now on, a commit of one of these files takes effect only if nobody else has written the file after a log index.
+        That includes unanswered commits."""
+        self._conditions |= conditions
+        for one in self._pending.values() if conditions else ():
+            if one.seq and self._add_condition(request := _request_of(one)):
+                one.raw = _delimited(request.SerializeToString())
+
+    def make_unconditional(self, ino: int) -> None:
+        self._conditions.pop(ino, None)
+
+    def _add_condition(self, request: pb.Request) -> bool:
+        seen = 0 if request.at_ns else self._conditions.get(request.commit_slices.ino, 0)
+        if seen:
+            request.seen = seen
+        return bool(seen)
+
+    def time_batch(self, now_s: float) -> None:
+        """Time the queued requests as one round trip, from now on."""
+        if self._waiting and not self._waiting[-1].asked_s:
+            self._waiting[-1].asked_s = now_s
+
+    def next_frame(self, *, due: bool = False) -> bytes | None:
+        """The next frame, or None if there is nothing to send. `due`: always return a frame, even an empty one."""
+        releases = b""
+        if self._released and not self._openings_in_flight and (due or self._insist or self._waiting):
+            releases = self._next_releases()
+        parts = self._next_requests()
+        if releases:
+            parts.append(releases)
+        elif not parts and not due:
+            return None
+        if self.acked_seq:
+            parts.append(_ACKED_SEQ + _varint(self.acked_seq))
+        return b"".join(parts)
+
+    def detach_frame(self) -> bytes:
+        return (_ACKED_SEQ + _varint(self.acked_seq) if self.acked_seq else b"") + _DETACH
+
+    def _next_requests(self) -> list[bytes]:
+        limits, waiting = self._limits, self._waiting
+        parts: list[bytes] = []
+        size = 0
+        while waiting and self.in_flight < limits.in_flight_requests and len(parts) < limits.frame_requests:
+            pending = waiting[0]
+            cost = len(pending.raw)
+            if parts and size + cost > limits.frame_bytes:
+                break
+            if self.in_flight and self._in_flight_bytes + cost > limits.in_flight_bytes:
+                break
+            if pending.opens and self._insist and self._released:
+                break
+            waiting.popleft()
+            if pending.seq == 0 and pending.future.done():
+                del self._pending[pending.id]
+                continue
+            parts.append(pending.raw)
+            pending.sent = True
+            size += cost
+            self._openings_in_flight += pending.opens
+            self.in_flight += 1
+            self._in_flight_bytes += cost
+        return parts
+
+    def _next_releases(self) -> bytes:
+        inodes = list(self._released)[: self._limits.frame_released]
+        for ino in inodes:
+            del self._released[ino]
+        self._insist = self._insist and bool(self._released)
+        return _RELEASED + _varint(8 * len(inodes)) + struct.pack(f"<{len(inodes)}Q", *inodes)
+
+    # responses
+
+    def take(self, responses: Iterable[pb.Response], now_s: float = 0.0) -> None:
+        """Complete the requests that these responses answer. Responses to unknown requests are ignored."""
+        pop = self._pending.pop
+        for response in responses:
+            pending = pop(response.id, None)
+            if pending is None:
+                continue
+            self.in_flight -= 1
+            self._in_flight_bytes -= len(pending.raw)
+            if pending.asked_s and self.round_trips is not None:
+                self.round_trips.observe(now_s - pending.asked_s)
+            if pending.seq:
+                self._settle(pending.seq)
+                if response.unheard:
+                    self.on_unheard(int.from_bytes(response.attr[:8], "little"), pending.seq)
+            if pending.opens:
+                self._opened(pending, response)
+            future = pending.future
+            if future.done() or (response.errno == errno.ECANCELED and self.on_cancelled(future)):
+                continue
+            if response.packed_entries:
+                self.unpack(response)
+            if response.errno:
+                # ESTALE: the session had already ended. If the change was sent before, it may have taken effect then.
+                kind = FsError if response.errno == errno.ESTALE else Refusal
+                future.set_exception(kind(response.errno, response.detail))
+            else:
+                future.set_result(response)
+
+    def _settle(self, seq: int) -> None:
+        if seq != self.acked_seq + 1:
+            self._answered.add(seq)
+            return
+        answered = self._answered
+        while seq + 1 in answered:
+            seq += 1
+            answered.remove(seq)
+        self.acked_seq = seq
+
+    def _opened(self, pending: _Pending, response: pb.Response) -> None:
+        self._openings_in_flight -= 1
+        if response.errno or not response.attr:
+            return
+        ino = int.from_bytes(response.attr[:8], "little")
+        self.hold(ino)
+        if pending.future.done():  # the caller is gone and will not close it
+            self.release(ino)
+
+    def pass_deadlines(self, now_s: float) -> None:
+        """Fail requests past their deadline. A change stays pending: it may have taken effect, and needs its answer."""
+        for pending in self._pending.values():
+            if pending.deadline_s <= now_s and not pending.future.done():
+                pending.future.set_exception(FsError(errno.ETIMEDOUT, "the metadata service did not answer in time"))
+
+    # open inodes
+
+    def hold(self, ino: int) -> None:
+        """Count one more open handle."""
+        self._held[ino] = self._held.get(ino, 0) + 1
+        self._released.pop(ino, None)
+
+    def release(self, ino: int) -> None:
+        """Count one open handle less. Does nothing if the inode is not held, because its session has expired."""
+        count = self._held.get(ino, 0)
+        if count > 1:
+            self._held[ino] = count - 1
+        elif count:
+            del self._held[ino]
+            self._released[ino] = None
+
+    def insist_on_releases(self) -> None:
+        """Releases have waited long enough: send no more opening requests until they are sent."""
+        self._insist = bool(self._released)
+
+    # streams
+
+    def attach(self, volume: str, subdir: bytes, client: str, consistency: pb.Consistency.ValueType = pb.SESSION) -> pb.Attach:
+        """The first message of a stream: begins a new session, or resumes this one with the inodes that it holds open."""
+        return pb.Attach(
+            volume=volume,
+            subdir=subdir,
+            session=self.id,
+            secret=self.secret,
+            client=client,
+            open_inodes=list(self._held) if self.id else (),
+            protocol=1,
+            acknowledges=True,
+            unseals=2,
+            consistency=consistency,
+            wakes=self.is_dormant,
+            new_secret=b"" if self.id else self._new_secret,
+        )
+
+    def holds_only(self, told: Iterable[int]) -> bool:
+        """Whether all held inodes are among those that an attach has listed."""
+        return self._held.keys() <= set(told)
+
+    def resume(self, told: Iterable[int]) -> None:
+        """A new stream has resumed the session: send all unanswered requests again. `told`: the inodes that the attach listed
+        as held open. Only those of them that were released since then have to be reported as released."""
+        self.is_dormant = False
+        self._released = {ino: None for ino in told if ino not in self._held}
+        self._insist = False
+        self.in_flight = self._in_flight_bytes = self._openings_in_flight = 0
+        for pending in [p for p in self._pending.values() if p.seq == 0 and p.future.done()]:
+            del self._pending[pending.id]
+        self._waiting = deque(self._pending.values())
+
+    def give_up(self, id: int, error: FsError) -> None:
+        """Fail a request between two streams, if it is unanswered. It is not sent again."""
+        if (pending := self._pending.pop(id, None)) is None:
+            return
+        if pending.seq:
+            self._settle(pending.seq)
+        if not pending.future.done():
+            pending.future.set_exception(FsError(error.errno, error.detail))
+
+    def expire(self, error: FsError) -> None:
+        """The session has expired: nothing is held, and requests about locks fail. The next attach wakes the session."""
+        self.is_dormant = True
+        self._held.clear()
+        for one in [one for one in self._pending.values() if _request_of(one).WhichOneof("op") in OF_LOCKS]:
+            self.give_up(one.id, error)
+
+    def end(self, error: FsError, *, go_on: bool = False) -> None:
+        """The session is over: unanswered requests fail, nothing is held, and the next attach begins a new session. `go_on`:
+        move requests to the new one if they do not depend on the old one, and were never applied or may be repeated."""
+        pending, self._pending = self._pending, {}
+        self.id = 0
+        self.secret = b""
+        self._begin()
+        has_gap = False  # a change under a lease is lost, and later changes may build on it
+        for one in pending.values():
+            if one.future.done():
+                continue
+            request = _request_of(one)
+            has_gap = has_gap or bool(request.at_ns or request.after)
+            if go_on and self._ask_again(one, request, has_gap):
+                continue
+            one.future.set_exception(FsError(error.errno, error.detail))
+
+    def _ask_again(self, pending: _Pending, request: pb.Request, has_gap: bool) -> bool:
+        """Queue a request of the old session for the next one, if allowed. Returns whether it was."""
+        op = request.WhichOneof("op")
+        if pending.seq:
+            if op not in _REPEATABLE and (has_gap or pending.sent or op not in _FREE):
+                return False
+            request.after = 0
+            self._last_seq = pending.seq = request.seq = self._last_seq + 1
+            pending.raw = _delimited(request.SerializeToString())
+        elif op in _BOUND:
+            return False
+        self._pending[pending.id] = pending
+        self._waiting.append(pending)
+        return True
+
+
+def _request_of(pending: _Pending) -> pb.Request:
+    (raw,) = pb.ClientFrame.FromString(pending.raw).requests
+    return pb.Request.FromString(raw)
+
+
+def _varint(value: int) -> bytes:
+    if value < 0x80:
+        return bytes((value,))
+    out = bytearray()
+    while value >= 0x80:
+        out.append(value & 0x7F | 0x80)
+        value >>= 7
+    out.append(value)
+    return bytes(out)
+
+
+def _delimited(body: bytes) -> bytes:
+    """Encode `body` as an element of ClientFrame.requests. Serialized messages can be concatenated, so a frame is a join of
+    these. Measured, that costs a third of building a ClientFrame around a single request."""
+    size = len(body)
+    if size < 0x80:
+        return bytes((_REQUESTS, size)) + body
+    return b"\x12" + _varint(size) + body

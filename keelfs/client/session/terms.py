@@ -1,0 +1,126 @@
+"""The terms of a mount's grant, which the server sends at each attach.
+
+The server enforces them (metaserver/access/guard.py). A mount follows them too, for two reasons. Programs get their errors
+early, and the server counts no refusals. And under a lease, the mount must give each change the result that the server will.
+"""
+
+from __future__ import annotations
+
+import errno
+import json
+import os
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING, Final
+
+from keelfs.base.errors import ClientError, Refusal
+from keelfs.client.operations import (
+    FATTR_ATIME,
+    FATTR_ATIME_NOW,
+    FATTR_CTIME,
+    FATTR_KILL_SUIDGID,
+    FATTR_MTIME,
+    FATTR_MTIME_NOW,
+    FATTR_SIZE,
+)
+
+if TYPE_CHECKING:
+    from keelfs.protos import meta_pb2 as pb
+
+#: Requests that need a read-write grant.
+REWRITING: Final = frozenset(
+    (
+        *("unlink", "rmdir", "rename", "setxattr", "removexattr", "set_flags"),
+        *("repack", "claim_deletes", "finish_deletes"),
+    )
+)
+#: Requests that need at least an append-only grant.
+ADDING: Final = frozenset(
+    (
+        *("create", "mkdir", "mknod", "symlink", "tmpfile", "link", "clone", "setattr"),
+        *("commit_slices", "reserve_room", "fallocate", "copy_range", "lease_ids", "note_reads", "slice_urls"),
+        *("report_owner", "check_copy", "compact_chunk"),
+    )
+)
+_NOW: Final = FATTR_ATIME_NOW | FATTR_MTIME_NOW
+_TOUCHES: Final = (_NOW, _NOW | FATTR_ATIME | FATTR_MTIME)
+_TRUNCATIONS: Final = (FATTR_SIZE, FATTR_SIZE | FATTR_MTIME | FATTR_MTIME_NOW)
+
+
+@dataclass(frozen=True, slots=True)
+class Terms:
+    """The defaults allow everything."""
+
+    read_only: bool = False
+    append_only: bool = False
+    users: tuple[int, ...] = ()  # empty: any
+    groups: tuple[int, ...] = ()
+    squash: bool = False  # every caller acts as the only one of `users`
+    confined: bool = False  # to a directory
+    expires_s: int = 0  # since the epoch; 0: never
+    scope: str = field(default="", compare=False)  # who may do what, as text; empty if the grant allows everything
+    path: bytes = field(default=b"", compare=False)  # of the directory, below the volume's root
+
+    @classmethod
+    def parse(cls, grant_json: str) -> Terms:
+        """Raises ClientError."""
+        try:
+            grant = json.loads(grant_json or "{}")
+            users, groups = (tuple(map(int, grant.get(name, ()))) for name in ("users", "groups"))
+            mode, squash = grant.get("mode"), bool(grant.get("squash") and users and groups)
+            expires_s = int(grant.get("expires_s", 0))
+            path = grant.get("path", "").encode("utf-8", "surrogateescape")
+        except (ValueError, TypeError, OverflowError, AttributeError) as error:
+            raise ClientError("the server has sent a grant that this client cannot read; use the same release") from error
+        limits = [grant.get(name) for name in ("path", "mode", "users", "groups")]
+        scope = json.dumps([grant.get("name"), *limits]) if any(limits) else ""
+        return cls(mode == "read-only", mode == "append-only", users, groups, squash, "path" in grant, expires_s, scope, path)
+
+    @property
+    def read_write(self) -> bool:
+        return not (self.read_only or self.append_only)
+
+    @property
+    def restricts(self) -> bool:
+        """Whether the server may refuse a change that the kernel allows."""
+        return not self.read_write or bool(self.users)
+
+    def wrong_mode(self) -> Refusal:
+        """The error for a change that needs another mode."""
+        if self.read_only:
+            return Refusal(errno.EROFS, "the grant is read-only")
+        return Refusal(errno.EPERM, "the grant is append-only")
+
+    def allows_open(self, flags: int, size: int) -> bool:
+        """Whether a file of this size may be opened with these flags."""
+        if self.read_write or flags & (os.O_ACCMODE | os.O_TRUNC) == os.O_RDONLY:
+            return True
+        return self.append_only and (not size or flags & (os.O_APPEND | os.O_TRUNC) == os.O_APPEND)
+
+    def refusal(self, request: pb.Request, *, change: bool) -> Refusal | None:
+        """The server's answer, if the terms alone decide it."""
+        kind = request.WhichOneof("op") or ""
+        rewrites = kind in REWRITING or (kind == "setattr" and request.setattr.valid not in _TOUCHES)
+        rewrites = rewrites or (kind == "compact_chunk" and not request.compact_chunk.proof)
+        if (rewrites and not self.read_write) or (self.read_only and kind in ADDING):
+            return self.wrong_mode()
+        cred = getattr(getattr(request, kind), "cred", None)
+        if change and cred is not None and self.users and not self.squash and cred.uid not in self.users:
+            return Refusal(errno.EACCES, f"the grant does not allow changes as uid {cred.uid}")
+        return None
+
+    def map_user(self, request: pb.Request, *, change: bool) -> None:
+        """For `squash`: write the grant's user and groups into the request, as the server does for changes."""
+        kind = request.WhichOneof("op") or ""
+        message, uid = getattr(request, kind), self.users[0]
+        if uid and hasattr(message, "kill_priv"):
+            message.kill_priv = True
+        cred = getattr(message, "cred", None)
+        if cred is None or not (change or cred.enforce):
+            return
+        cred.uid, cred.gid, cred.groups[:] = uid, self.groups[0], self.groups
+        if kind == "setattr" and uid:
+            message.valid &= ~FATTR_CTIME
+        if kind == "setattr" and message.valid & ~FATTR_KILL_SUIDGID in _TRUNCATIONS and not cred.enforce:
+            message.valid |= FATTR_KILL_SUIDGID if uid else 0
+        else:
+            cred.enforce = True

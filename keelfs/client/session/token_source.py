@@ -1,0 +1,63 @@
+"""The token that a client shows instead of a certificate. The client does not verify it, and no message quotes it."""
+
+from __future__ import annotations
+
+import os
+import re
+from pathlib import Path
+from typing import Final
+
+from keelfs.base.errors import ClientError
+from keelfs.base.log import get_logger
+from keelfs.protos.framing import TOKEN_BYTES_MAX
+
+_FORM: Final = re.compile(rb"[\w-]+\.[\w-]+\.[\w-]+")
+_JWT_START: Final = re.compile(r"eyJ[\w-]{64}")
+_USAGE: Final = 2
+
+_log = get_logger(__name__)
+
+
+class TokenSource:
+    """A token, and the file in which newer ones may appear."""
+
+    def __init__(self, token: str, path: Path | None = None) -> None:
+        self._token = token
+        self.path = path
+        self._trouble = ""
+
+    @classmethod
+    def of_file(cls, path: Path) -> TokenSource:
+        """A pipe is read only once. Raises ClientError."""
+        if _JWT_START.match(path.name):
+            raise ClientError("give the name of a file with the token, not the token itself", exit_code=_USAGE)
+        return cls(read_token(path), path.absolute() if os.path.isfile(path) else None)
+
+    def current(self) -> str:
+        """The token for the next attach. While the file has none, the last one stays in use."""
+        if self.path is not None:
+            try:
+                self._token, self._trouble = read_token(self.path), ""
+            except ClientError as error:
+                if str(error) != self._trouble:
+                    _log.warning("the token file cannot be used; keeping the old token", why=str(error))
+                self._trouble = str(error)
+        return self._token
+
+
+def read_token(source: Path | int) -> str:
+    """The token in a file or behind a descriptor. Raises ClientError."""
+    where = f"descriptor {source}" if isinstance(source, int) else str(source)
+    try:
+        with open(source, "rb", closefd=not isinstance(source, int)) as file:
+            return token_in(file.read(2 * TOKEN_BYTES_MAX), where)
+    except OSError as error:
+        raise ClientError(f"cannot read the token from {where}: {error.strerror}", exit_code=_USAGE) from None
+
+
+def token_in(data: bytes, where: str) -> str:
+    """Check the form, so that a wrong file, such as a private key, is never sent. Raises ClientError."""
+    token = data.strip()
+    if len(token) > TOKEN_BYTES_MAX or not _FORM.fullmatch(token):
+        raise ClientError(f"{where} holds no token; create one with `keelfs token create`", exit_code=_USAGE)
+    return token.decode()

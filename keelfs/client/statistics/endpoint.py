@@ -1,0 +1,75 @@
+"""Answers questions about a mount on a Unix socket. Nothing here waits for the metadata service or the object store.
+
+A client sends one line of JSON, with a Filter (operation_log.py) as a list:
+
+    {"ask": "report"}                                   a serialized MountReport, up to the end of the connection
+    {"ask": "recent", "seconds": 10, "filter": [...]}   lines of JSON, each a Batch as a list
+    {"ask": "follow", "filter": [...]}                  the same, until the client leaves
+"""
+
+from __future__ import annotations
+
+import asyncio
+import json
+from typing import TYPE_CHECKING, Any, Final
+
+from keelfs.base.local_socket import listening
+from keelfs.base.log import get_logger
+from keelfs.client.statistics.operation_log import Batch, Filter, OperationLog
+
+if TYPE_CHECKING:
+    from contextlib import AbstractAsyncContextManager
+    from pathlib import Path
+
+    from keelfs.client.statistics.reports import Statistics
+
+CLIENTS_MAX: Final = 16
+UNSENT_BYTES_MAX: Final = 1 << 20  # beyond it, a reader that follows misses requests
+_QUESTION_S: Final = 10.0
+
+_log = get_logger(__name__)
+
+
+def serving(path: Path | None, statistics: Statistics) -> AbstractAsyncContextManager[None]:
+    """Serve the statistics at `path`, if there is one."""
+    clients = asyncio.Semaphore(CLIENTS_MAX)
+
+    async def answer(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        if clients.locked():
+            return
+        try:
+            async with clients:
+                async with asyncio.timeout(_QUESTION_S):
+                    question = json.loads(await reader.readline())
+                await _answer(statistics, question, reader, writer)
+        except (ValueError, TypeError, LookupError, ArithmeticError, RecursionError, TimeoutError) as error:
+            _log.warning("cannot answer a question on the statistics socket", why=repr(error)[:200])
+
+    return listening(path, answer, "`keelfs profile` and `keelfs log` cannot reach this mount")
+
+
+async def _answer(statistics: Statistics, question: Any, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+    if question["ask"] == "report":
+        writer.write(statistics.report().SerializeToString())
+        return
+    wanted = Filter(*question["filter"])
+    wanted = wanted._replace(from_s=max(0.0, float(wanted.from_s)))  # the driver compares with it
+
+    async def send(batch: Batch) -> None:
+        if writer.is_closing():
+            raise ConnectionResetError
+        writer.write(json.dumps(batch, separators=(",", ":")).encode() + b"\n")
+
+    async def send_and_wait(batch: Batch) -> None:
+        await send(batch)
+        await writer.drain()
+
+    def is_ready() -> bool:
+        if reader.at_eof() or writer.is_closing():
+            raise ConnectionResetError
+        return writer.transport.get_write_buffer_size() < UNSENT_BYTES_MAX
+
+    if question["ask"] == "recent":
+        await OperationLog(statistics, wanted, send_and_wait).recent(float(question["seconds"]))
+    elif question["ask"] == "follow":
+        await OperationLog(statistics, wanted, send).follow(is_ready)

@@ -1,0 +1,248 @@
+"""Counts and times the kernel's requests, at a cost that the fastest of them do not notice (docs/internals/decisions/0053).
+
+Every request is counted and timed. It is *recorded* (in a histogram and among the recent samples) only if it is slow, or if
+its lane's countdown ends. The fast requests that follow a sample in its lane add to that sample's weight. So counts are exact,
+and the durations of fast requests are estimates. The gaps between samples are random, and grow with the lane's number of
+requests in this period and the one before: rare requests are all recorded.
+
+A driver does this for a request that it has answered at once:
+
+    lane.countdown -= 1
+    if lane.countdown <= 0 or duration_s >= meter.record_from_s:
+        meter.record(...)
+
+and calls `begin` and `end` for one that has to wait.
+"""
+
+from __future__ import annotations
+
+import errno
+import random
+from collections import deque
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass
+from typing import Any, Final, NamedTuple, TypeAlias
+
+from keelfs.client.cache.attr import Attr
+from keelfs.client.statistics.processes import Process, Processes
+from keelfs.fuseclient.kernel.protocol import ROOT_ID
+from keelfs.objects.durations import Waits, messages
+from keelfs.protos import report_pb2
+from keelfs.protos.latency import MOUNT_OPERATIONS, Durations
+
+SLOW_S: Final = 0.005
+SAMPLES_MAX: Final = 20_000  # about 7 MB
+_GAP_MAX: Final = 256
+#: `Sample.errno` of a request that has no answer yet.
+WAITING: Final = -1
+
+#: The requests of each group in MOUNT_OPERATIONS, besides the one with the group's name.
+_MEMBERS: Final = {
+    "getattr": ("statx",),
+    "create": ("mknod", "tmpfile"),
+    "link": ("symlink",),
+    "readdir": ("readdirplus",),
+    "open": ("opendir",),
+    "fsync": ("fsyncdir", "syncfs"),
+    "release": ("releasedir",),
+    "xattr": ("getxattr", "listxattr", "setxattr", "removexattr"),
+    "lock": ("getlk", "setlk", "setlkw"),
+    "other": ("readlink", "statfs", "access", "fallocate", "lseek", "ioctl", "copy_file_range"),
+}
+#: The group of each request's name.
+GROUPS: Final = {name: group for group in MOUNT_OPERATIONS for name in (group, *_MEMBERS.get(group, ()))}
+#: Requests that may have to wait until written data is stored.
+_STORING: Final = frozenset(("write", "flush", "fsync", "syncfs", "setattr", "rename", "fallocate", "copy_file_range"))
+_CACHED: Final = ("lookup", "getattr")
+
+
+@dataclass(slots=True)
+class Totals:
+    """As in MountReport."""
+
+    read_bytes: int = 0
+    written_bytes: int = 0
+    errors: int = 0
+
+
+@dataclass(slots=True, eq=False)
+class Lane:
+    """The requests of one name that had to wait, or those that did not."""
+
+    name: str
+    waits: bool
+    latency: Durations  # of its group
+    store: Waits | None  # the transfers that it may wait for
+    countdown: int = 1
+    gap: int = 1  # the countdown when the lane was last settled
+    count: int = 0  # until then
+    counts_before: tuple[int, int] = (0, 0)  # at the start of the previous period, and of this one
+    last: Sample | None = None
+
+
+class Lanes(NamedTuple):
+    at_once: Lane
+    waiting: Lane
+
+
+#: Lane, start, inode, request, uid (None if unknown), thread. These attributes of the request are used if it has them: `name`,
+#: `newdir`, `newname`, `size`. A plain tuple, because every request that waits needs one.
+Call: TypeAlias = tuple[Lane, float, int, Any, int | None, int]
+
+
+@dataclass(slots=True, eq=False)
+class Sample:
+    """One request, which stands for `weight` requests. Times are monotonic."""
+
+    lane: Lane
+    began_s: float
+    duration_s: float
+    store_s: float  # the part in which a transfer that it may have needed was under way
+    errno: int
+    uid: int | None
+    process: Process
+    ino: int
+    name: bytes  # in the directory `ino`
+    found: int  # the inode with that name, if the answer has it
+    target: tuple[int, bytes] | None  # of a rename
+    size: int  # of a read or write
+    weight: int = 1
+
+
+class RequestMeter:
+    """`samples`: the recent ones, in the order of their ends. `root`: the mount's top inode. For the event loop only."""
+
+    def __init__(self, fetches: Waits, uploads: Waits, root: int, chance: Callable[[], float] = random.random) -> None:
+        self.totals = Totals()
+        self.samples: deque[Sample] = deque(maxlen=SAMPLES_MAX)
+        self.record_from_s = SLOW_S
+        self._root = root
+        self._chance = chance
+        self._processes = Processes()
+        self._taps: dict[Callable[[Sample], None], float] = {}
+        self._waiting: dict[object, tuple[Call, float]] = {}  # oldest first, each with the store's busy time at its start
+        self._latencies = {group: Durations() for group in MOUNT_OPERATIONS}
+        stores = {"read": fetches} | dict.fromkeys(_STORING, uploads)
+        self.lanes = {
+            name: Lanes(*(Lane(name, waits, self._latencies[group], stores.get(name)) for waits in (False, True)))
+            for name, group in GROUPS.items()
+        }
+
+    # --- for drivers
+
+    def begin(self, key: object, call: Call) -> None:
+        """The request has to wait."""
+        store = call[0].store
+        self._waiting[key] = call, 0.0 if store is None else store.busy_s(call[1])
+
+    def end(self, key: object, now_s: float, value: object, code: int) -> None:
+        """The request was answered with `value`, or with the errno `code`. Unknown keys are ignored."""
+        found = self._waiting.pop(key, None)
+        if found is not None:
+            call, busy_s = found
+            lane = call[0]
+            lane.countdown -= 1
+            if lane.countdown <= 0 or now_s - call[1] >= self.record_from_s:
+                self.record(call, now_s, value, code, _busy_since(lane, busy_s, now_s))
+
+    def record(self, call: Call, now_s: float, value: object, code: int, store_s: float = 0.0) -> None:
+        """See the module docstring. The caller has counted the lane down."""
+        sample = self._sample(call, now_s, value, code, store_s)
+        for tap, from_s in self._taps.items():
+            if sample.duration_s >= from_s:
+                tap(sample)
+        lane = sample.lane
+        is_slow = sample.duration_s >= SLOW_S
+        if not is_slow and lane.countdown > 0:
+            return
+        lane.countdown += 1  # it counts by itself, not in the weight of another sample
+        lane.count += 1
+        lane.latency.observe(sample.duration_s)
+        self.samples.append(sample)
+        if not is_slow:
+            _settle(lane)
+            lane.last = sample
+            lane.countdown = lane.gap = 1 + int(self._chance() * min((lane.count - lane.counts_before[0]) >> 2, _GAP_MAX))
+
+    def _sample(self, call: Call, now_s: float, value: object, code: int, store_s: float) -> Sample:
+        lane, began_s, ino, request, uid, thread = call
+        kind = lane.name
+        name = b"" if kind.endswith("xattr") else getattr(request, "name", b"")
+        attr = value[0] if kind == "create" and isinstance(value, tuple) else value
+        return Sample(
+            lane,
+            began_s,
+            now_s - began_s,
+            store_s,
+            code or (errno.ENOENT if kind == "lookup" and value is None else 0),
+            uid,
+            self._processes.of(thread, now_s),
+            ino,
+            name,
+            attr.ino if name and isinstance(attr, Attr) else 0,
+            (self._root if request.newdir == ROOT_ID else request.newdir, request.newname) if kind == "rename" else None,
+            request.size if kind in ("read", "write") else 0,
+        )
+
+    # --- for readers
+
+    def tap(self, take: Callable[[Sample], None], from_s: float) -> None:
+        """Give `take` every request that lasts at least so long, until `untap`. Below SLOW_S that has a cost."""
+        self._taps[take] = from_s
+        self.record_from_s = min(self.record_from_s, from_s)
+
+    def untap(self, take: Callable[[Sample], None]) -> None:
+        del self._taps[take]
+        self.record_from_s = min([SLOW_S, *self._taps.values()])
+
+    def waiting(self, now_s: float, least_s: float = 0.0, after_s: float = float("-inf")) -> list[Sample]:
+        """The requests without an answer that have waited for `least_s`, and began after `after_s`. Oldest first."""
+        return [
+            self._sample(call, now_s, None, WAITING, _busy_since(call[0], busy_s, now_s))
+            for call, busy_s in self._waiting.values()
+            if after_s < call[1] <= now_s - least_s
+        ]
+
+    def settle(self) -> int:
+        """Bring the weights and histograms up to date. Returns the number of all answered requests."""
+        return sum(map(_settle, self._all_lanes()))
+
+    def next_period(self) -> None:
+        """Call this every few seconds, so that the gaps between samples shrink when the load falls."""
+        for lane in self._all_lanes():
+            lane.counts_before = lane.counts_before[1], _settle(lane)
+            lane.countdown = lane.gap = 1
+
+    def report(self, now_s: float) -> report_pb2.MountReport:
+        """The requests' part of a report."""
+        self.settle()
+        cached = [lanes for name, lanes in self.lanes.items() if GROUPS[name] in _CACHED]
+        began = (call[1] for call, _ in self._waiting.values() if GROUPS[call[0].name] != "lock")
+        return report_pb2.MountReport(
+            operations=messages(self._latencies),
+            cache_hits={"metadata": sum(lanes.at_once.count for lanes in cached)},
+            cache_misses={"metadata": sum(lanes.waiting.count for lanes in cached)},
+            errors=self.totals.errors,
+            read_bytes=self.totals.read_bytes,
+            written_bytes=self.totals.written_bytes,
+            requests_waiting=len(self._waiting),
+            longest_wait_ms=round(1000 * (now_s - next(began, now_s))),
+        )
+
+    def _all_lanes(self) -> Iterator[Lane]:
+        return (lane for lanes in self.lanes.values() for lane in lanes)
+
+
+def _settle(lane: Lane) -> int:
+    """Add the requests that were not recorded to the last sample. Returns the lane's count."""
+    skipped = lane.gap - lane.countdown
+    if skipped and lane.last is not None:
+        lane.gap = lane.countdown
+        lane.count += skipped
+        lane.last.weight += skipped
+        lane.latency.observe(lane.last.duration_s, skipped)
+    return lane.count
+
+
+def _busy_since(lane: Lane, busy_s: float, now_s: float) -> float:
+    return 0.0 if lane.store is None else lane.store.busy_s(now_s) - busy_s

@@ -1,0 +1,55 @@
+"""Finds the process and program of the thread that made a request, while it still exists."""
+
+from __future__ import annotations
+
+import os
+import re
+from collections.abc import Callable
+from typing import Final, NamedTuple
+
+from keelfs.client.cache.recent import Recent
+
+_THREADS_MAX: Final = 4096
+_TRUST_MIN_S, _TRUST_MAX_S = 0.0005, 5.0
+_STATUS: Final = re.compile(rb"Name:\t(.*)\n(?:.*\n)*?Tgid:\t(\d+)\n")
+
+
+class Process(NamedTuple):
+    """`pid` is 0 for the kernel, and for a process in a namespace that the mount cannot see. `name` is empty if unknown."""
+
+    pid: int
+    name: str
+
+
+NOBODY: Final = Process(0, "")
+
+
+def read_process(thread: int) -> Process | None:
+    """None if the thread is gone. Other files in /proc take locks that the thread may hold while it waits for this mount."""
+    try:
+        fd = os.open(f"/proc/{thread}/status", os.O_RDONLY)
+        try:
+            found = _STATUS.match(os.read(fd, 256))
+        finally:
+            os.close(fd)
+    except OSError:
+        return None
+    return found and Process(int(found[2]), os.fsdecode(found[1]))
+
+
+class Processes:
+    """A cache, because reading /proc costs as much as a request. A young thread is read again sooner: it is likely to exec."""
+
+    def __init__(self, read: Callable[[int], Process | None] = read_process) -> None:
+        self._read = read
+        self._known: Recent[int, tuple[Process, float, float]] = Recent(_THREADS_MAX)  # first seen, trusted until
+
+    def of(self, thread: int, now_s: float) -> Process:
+        if not thread:
+            return NOBODY
+        process, first_s, until_s = self._known.get(thread) or (Process(thread, ""), now_s, now_s)
+        if now_s >= until_s:
+            process = self._read(thread) or process
+            trust_s = min(max(4 * (now_s - first_s), _TRUST_MIN_S), _TRUST_MAX_S)
+            self._known.put(thread, (process, first_s, now_s + trust_s))
+        return process

@@ -1,0 +1,136 @@
+"""Assembles the mount's report (protos/report.proto) from all its parts, and sends it to the leader."""
+
+from __future__ import annotations
+
+import os
+import random
+import socket
+import time
+from pathlib import Path
+from typing import TYPE_CHECKING, Final
+
+from keelfs.base.clock import LoopClock
+from keelfs.client.lease.leasing_client import LeasingClient
+from keelfs.client.statistics.meter import RequestMeter
+from keelfs.objects.durations import message
+from keelfs.protos import meta_pb2 as pb
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from keelfs.base.clock import Clock, Timer
+    from keelfs.client.cache.dir_cache import DirCache
+    from keelfs.client.data.data_path import StoreDataPath
+    from keelfs.client.files.shelter import Shelter
+    from keelfs.client.session.meta_client import MetaClient
+    from keelfs.objects.durations import StoreMeter
+    from keelfs.protos.report_pb2 import MountReport
+
+INTERVAL_S: Final = 5.0
+_JITTER: Final = 0.1  # mounts that attach together, as after a failover, drift apart
+_TEXT_MAX: Final = 255
+_REPORT_BYTES_MAX: Final = 8 << 10  # the leader ignores a larger one
+
+
+class Statistics:
+    """The sources of one mount's statistics. For the event loop only."""
+
+    def __init__(
+        self,
+        mountpoint: Path,
+        version: str,
+        meta: MetaClient,
+        store: StoreMeter,
+        data: StoreDataPath,
+        dirs: DirCache,
+        shelter: Shelter | None = None,
+    ) -> None:
+        self.mountpoint = mountpoint
+        self.meta = meta
+        self.dirs = dirs
+        self.requests = RequestMeter(data.fetches, data.uploads, meta.root)
+        self._shelter = shelter
+        self._version = version
+        self._store = store
+        self._data = data
+        self._round_trips = meta.time_round_trips()
+        self._began_s = time.monotonic()
+
+    def report(self) -> MountReport:
+        now_s, data = time.monotonic(), self._data.stats()
+        report = self.requests.report(now_s)
+        report.MergeFrom(self._store.report())
+        report.meta.CopyFrom(message(self._round_trips))
+        report.version = self._version
+        report.host = _text(socket.gethostname())
+        report.mountpoint = _text(self.mountpoint)
+        report.uptime_ms = round(1000 * (now_s - self._began_s))
+        for counts, outcome in ((report.cache_hits, "hits"), (report.cache_misses, "misses")):
+            found = {"memory": data[f"memory_{outcome}"], "disk": data[f"cache_{outcome}"], "group": data[f"group_{outcome}"]}
+            counts.update({cache: count for cache, count in found.items() if count})
+        report.dirty_bytes = data["dirty_bytes"]
+        if isinstance(self.meta, LeasingClient):
+            journal = self.meta.router.journal
+            report.journal_changes = len(journal)
+            report.dirty_bytes += 0 if journal.packer is None else journal.packer.unstored_bytes
+        report.longest_store_wait_ms = round(
+            1000 * max(self._data.fetches.longest_s(now_s), self._data.uploads.longest_s(now_s))
+        )
+        report.connected = self.meta.connected
+        report.rss_bytes = _rss_bytes()
+        report.cpu_s = time.process_time()
+        if self._shelter is not None:
+            _add_set_aside(report, self._shelter)
+        return report
+
+
+def _add_set_aside(report: MountReport, shelter: Shelter) -> None:
+    """The newest files, as far as the report has room."""
+    report.set_aside_files = shelter.count
+    for one in reversed(shelter.named):
+        report.set_aside.add(path=_text(one.path), place=_text(one.place))
+        if report.ByteSize() > _REPORT_BYTES_MAX:
+            del report.set_aside[-1]
+            return
+
+
+def _text(name: str | Path) -> str:
+    """A protobuf string must be valid UTF-8."""
+    return os.fsencode(name)[-_TEXT_MAX:].decode(errors="replace")
+
+
+def _rss_bytes() -> int:
+    try:
+        return int(Path("/proc/self/statm").read_bytes().split()[1]) * os.sysconf("SC_PAGE_SIZE")
+    except OSError:  # no descriptor is left
+        return 0
+
+
+class Reporter:
+    """Sends a report now, on each new stream, and about every INTERVAL_S. `close` adds the last one to the detach."""
+
+    def __init__(self, statistics: Statistics, clock: Clock | None = None, chance: Callable[[], float] = random.random) -> None:
+        self._statistics = statistics
+        self._clock = clock or LoopClock()
+        self._chance = chance
+        self._timer: Timer
+        statistics.meta.on_stream = self._send_again
+        self._send()
+
+    def close(self) -> None:
+        self._statistics.meta.on_stream = lambda: None
+        self._statistics.meta.last_words = self._frame().SerializeToString()
+        self._timer.cancel()
+
+    def _frame(self) -> pb.ClientFrame:
+        return pb.ClientFrame(report=self._statistics.report().SerializeToString())
+
+    def _send_again(self) -> None:
+        self._timer.cancel()
+        self._send()
+
+    def _send(self) -> None:
+        statistics = self._statistics
+        self._timer = self._clock.call_later(INTERVAL_S * (1 - _JITTER * self._chance()), self._send)
+        statistics.requests.next_period()
+        statistics.meta.tell_soon(self._frame())

@@ -1,0 +1,179 @@
+"""Client connections to nodes: TLS with the cluster's own authority, or plain text on a trusted network.
+
+A node's certificate is valid when the cluster's authority has signed it and it names a node (`keelfs:node:<name>` among its
+subjectAltNames, RFC 5280 4.2.1.6). Host names are not compared: addresses change, and the authority signs for one cluster only.
+Plain text is allowed on this machine, and in networks that the user trusts (`insecure`).
+
+Renewed files take effect for new connections. If they are not valid, the client continues with the old ones.
+"""
+
+from __future__ import annotations
+
+import datetime
+import ssl
+from dataclasses import dataclass
+from pathlib import Path
+from typing import TYPE_CHECKING, Final
+
+from keelfs.base.errors import ClientError
+from keelfs.base.log import get_logger
+
+if TYPE_CHECKING:
+    from keelfs.client.session.token_source import TokenSource
+    from keelfs.client.volume_url import Address
+
+log = get_logger(__name__)
+
+#: Advice if a server does not understand plain text.
+TLS_ADVICE: Final = (
+    "It may expect TLS: run this command as the user who runs the server, or give a certificate with --tls-ca, --tls-cert and "
+    "--tls-key"
+)
+_USAGE: Final = 2
+
+
+@dataclass(frozen=True, slots=True)
+class TlsFiles:
+    """PEM files: the cluster's authority, and this client's certificate and key if the cluster requires them."""
+
+    ca: Path
+    cert: Path | None = None
+    key: Path | None = None
+
+    @classmethod
+    def given(cls, ca: str, cert: str, key: str) -> TlsFiles | None:
+        """Create this from the user's options; empty = not set. Raises ClientError if they do not fit together."""
+        if not ca and not cert and not key:
+            return None
+        if not ca:
+            raise ClientError("--tls-cert and --tls-key need --tls-ca, the cluster's authority", exit_code=_USAGE)
+        if bool(cert) != bool(key):
+            raise ClientError("--tls-cert and --tls-key belong together: one of them is missing", exit_code=_USAGE)
+        # Absolute, because the files are read again later, perhaps with another working directory.
+        return cls(Path(ca).absolute(), Path(cert).absolute() if cert else None, Path(key).absolute() if key else None)
+
+    def read(self) -> tuple[bytes, bytes | None, bytes | None]:
+        """The files' contents: authority, key, certificate. Raises ClientError."""
+        return _read(self.ca), _read(self.key) if self.key else None, _read(self.cert) if self.cert else None
+
+    def context(self) -> TlsContext:
+        """The TLS context for connections to nodes. Raises ClientError."""
+        return TlsContext(self)
+
+    def expired(self, now: datetime.datetime | None = None) -> str:
+        """A message about an expired file: which, since when, and what to do. Empty if none has expired."""
+        from cryptography import x509  # here, because it loads slowly and is needed only after an error
+
+        now = now or datetime.datetime.now(datetime.UTC)
+        for path, what in ((self.cert, "this client's certificate"), (self.ca, "the cluster's authority")):
+            try:
+                found = x509.load_pem_x509_certificates(path.read_bytes()) if path is not None else []
+            except (OSError, ValueError):
+                continue
+            if found and all(one.not_valid_after_utc < now for one in found):
+                until = max(one.not_valid_after_utc for one in found)
+                return f"{path} ({what}) expired on {until:%Y-%m-%d %H:%M} UTC; make a new one with: keelfs certs renew"
+        return ""
+
+
+class TlsContext:
+    """The TLS context for a set of files, rebuilt when they change. If the new files are invalid, this is logged once, and the
+    context of the last valid ones stays in use."""
+
+    def __init__(self, files: TlsFiles) -> None:
+        """Raises ClientError."""
+        self.files = files
+        self._seen = self._signature()
+        self._context, self._contents = _context(files), files.read()
+
+    def current(self) -> ssl.SSLContext:
+        """The context for the next connection."""
+        self._refresh()
+        return self._context
+
+    def contents(self) -> tuple[bytes, bytes | None, bytes | None]:
+        """The contents of the same files: authority, key, certificate."""
+        self._refresh()
+        return self._contents
+
+    def _refresh(self) -> None:
+        now = self._signature()
+        if now == self._seen:
+            return
+        self._seen = now
+        try:
+            self._context, self._contents = _context(self.files), self.files.read()
+        except ClientError as error:
+            log.warning("the new certificates cannot be used; keeping the old ones", reason=str(error))
+        else:
+            log.info("the certificates were reloaded for new connections", authority=str(self.files.ca))
+
+    def _signature(self) -> tuple[tuple[int, int, int] | None, ...]:
+        return tuple(_identity(path) for path in (self.files.ca, self.files.cert, self.files.key) if path is not None)
+
+
+@dataclass(frozen=True, slots=True)
+class Access:
+    """How a client may connect to nodes."""
+
+    tls: TlsContext | None = None
+    insecure: bool = False  # allow plain text beyond loopback addresses
+    token: TokenSource | None = None
+
+    def __post_init__(self) -> None:
+        if self.token is not None and self.tls is None:
+            raise ClientError("a token is sent only over TLS; give --tls-ca, the cluster's authority", exit_code=_USAGE)
+
+    def refusal(self, address: Address) -> str | None:
+        """Why the client must not connect to this address, or None if it may."""
+        if self.tls is not None or self.insecure or address.is_loopback:
+            return None
+        return (
+            "without TLS, only loopback addresses are allowed, because others on the network could read and change everything; "
+            "give --tls-ca, --tls-cert and --tls-key, or --insecure if you trust the network"
+        )
+
+
+def _context(files: TlsFiles) -> ssl.SSLContext:
+    files.read()  # its errors name the file
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    context.minimum_version = ssl.TLSVersion.TLSv1_3
+    context.check_hostname = False
+    try:
+        context.load_verify_locations(files.ca)
+    except ssl.SSLError:
+        raise ClientError(f"{files.ca} (--tls-ca) holds no certificate in PEM form", exit_code=_USAGE) from None
+    if files.cert is not None:
+        try:
+            # A key with a passphrase is refused: a mount cannot ask for it.
+            context.load_cert_chain(files.cert, files.key, password=_no_passphrase)
+        except (ssl.SSLError, ValueError) as error:
+            why = f"{files.cert} (--tls-cert) and {files.key} (--tls-key) cannot be used together: {_reason(error)}"
+            raise ClientError(why, exit_code=_USAGE) from None
+    return context
+
+
+def _identity(path: Path) -> tuple[int, int, int] | None:
+    try:
+        found = path.stat()
+    except OSError:
+        return None
+    return found.st_ino, found.st_size, found.st_ctime_ns
+
+
+def _read(path: Path) -> bytes:
+    try:
+        return path.read_bytes()
+    except PermissionError:
+        why = f"no permission to read {path}: run this as root, or name your own files (--tls-ca, --tls-cert, --tls-key)"
+        raise ClientError(why, exit_code=_USAGE) from None
+    except OSError as error:
+        raise ClientError(f"{path} cannot be read: {error.strerror}", exit_code=_USAGE) from None
+
+
+def _no_passphrase() -> str:
+    raise ValueError("the key is protected by a passphrase")
+
+
+def _reason(error: Exception) -> str:
+    return str(getattr(error, "reason", None) or error).lower().replace("_", " ")

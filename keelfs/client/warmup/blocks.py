@@ -1,0 +1,75 @@
+"""Finds the blocks of files that need not be open."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, NamedTuple
+
+from keelfs.client.data.chunk_maps import HOLE
+from keelfs.client.data.memory import BlockRef
+from keelfs.client.data.url_source import Place
+from keelfs.objects.layout import block_ranges, extent_ranges
+from keelfs.objects.slices import CHUNK_BYTES, ZEROS
+
+if TYPE_CHECKING:
+    from keelfs.client.cache.metadata_cache import MetadataCache
+    from keelfs.client.data.block_source import BlockSource
+    from keelfs.client.data.settings import DataSettings
+    from keelfs.client.session.slice_service import MetaSliceService
+    from keelfs.objects.slices import ChunkMap
+
+
+class Block(NamedTuple):
+    """A block that holds `length` bytes of a range of a file, the first of them at `place`."""
+
+    ref: BlockRef
+    key: str
+    place: Place
+    length: int
+
+
+class Blocks:
+    """`known` gets the maps of small files, so that their opens need not ask again."""
+
+    def __init__(
+        self, service: MetaSliceService, source: BlockSource, settings: DataSettings, known: MetadataCache | None = None
+    ) -> None:
+        self._known = known
+        self._service = service
+        self._source = source
+        self._objects = settings.objects
+        self._block_bytes = settings.block_bytes
+        self._codec = settings.codec
+
+    async def of(self, ino: int, offset: int, length: int = CHUNK_BYTES) -> list[Block]:
+        """The blocks of a range within one chunk, each once. Raises FsError."""
+        chunk, pos = divmod(offset, CHUNK_BYTES)
+        found: dict[BlockRef, Block] = {}
+        for at, amount, extent, off in extent_ranges((await self._map(ino, chunk)).extents, pos, length):
+            if extent is None or extent.inline or extent.slice == ZEROS:
+                continue
+            for number, start, count, size in block_ranges(extent.size, off, amount, self._block_bytes):
+                ref = BlockRef(extent.slice, number, size)
+                place = Place(ino, chunk * CHUNK_BYTES + at + number * self._block_bytes + start - off)
+                known = found.get(ref) or Block(ref, self._objects.key(*ref), place, 0)
+                found[ref] = known._replace(length=known.length + count)
+        return list(found.values())
+
+    async def head(self, ino: int, length: int) -> bytes:
+        """At most `length` bytes from the start of a file. Raises FsError or ObjectMissing."""
+        known = await self._map(ino, 0)
+        _, amount, extent, off = next(extent_ranges(known.extents, 0, length))
+        if extent is None or extent.slice == ZEROS:
+            return b""
+        if extent.inline:
+            return (await self._codec.await_inline(known.inline.get(extent.slice, b"")))[off : off + amount]
+        number, start, count, size = next(block_ranges(extent.size, off, amount, self._block_bytes))
+        ref = BlockRef(extent.slice, number, size)
+        return b"".join(await self._source.read(ref, start, count, None, Place(ino, 0), whole=False))
+
+    async def _map(self, ino: int, chunk: int) -> ChunkMap:
+        tick = 0 if self._known is None else self._known.attrs.tick
+        attr, maps = await self._service.read(ino, chunk, 1)
+        found = maps.get(chunk, HOLE)
+        if self._known is not None and not chunk:
+            self._known.learn_map(attr, found, tick)
+        return found

@@ -1,0 +1,45 @@
+"""Passes the reads that miss the disk cache on to the prefetchers. `keelfs mount --no-prefetch` leaves it out."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from keelfs.client.warmup.models import ModelPrefetch
+from keelfs.client.warmup.samples import SAMPLE_BYTES_MAX, SamplePrefetch
+
+if TYPE_CHECKING:
+    from keelfs.base.clock import Clock
+    from keelfs.client.data.block_cache import BlockCache
+    from keelfs.client.data.file_data import StoredFile
+    from keelfs.client.data.memory import BlockRef
+    from keelfs.client.data.settings import DataSettings
+    from keelfs.client.session.meta_api import MetaApi
+    from keelfs.client.warmup.blocks import Blocks
+    from keelfs.client.warmup.loaders import Loader
+
+
+class Learning:
+    """Implements data_path.ReadObserver."""
+
+    def __init__(
+        self, meta: MetaApi, blocks: Blocks, loader: Loader, cache: BlockCache, settings: DataSettings, clock: Clock
+    ) -> None:
+        self._cache = cache
+        self._objects = settings.objects
+        self._models = ModelPrefetch(blocks, loader)
+        self._samples = SamplePrefetch(meta, blocks, loader, clock, settings.inline_bytes)
+
+    def waits(self, file: StoredFile, offset: int, ref: BlockRef) -> None:
+        if self._models.is_over(file.ino) or self._cache.holds(self._objects.key(*ref)):
+            return
+        if file.size > SAMPLE_BYTES_MAX:
+            self._models.missed(file.ino, file.size, offset, ref)
+        elif file.parent:
+            self._samples.missed(file.parent, file.ino)
+
+    def closed(self, ino: int) -> None:
+        self._models.closed(ino)
+
+    async def close(self) -> None:
+        await self._models.close()
+        await self._samples.close()

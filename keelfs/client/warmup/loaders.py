@@ -1,0 +1,139 @@
+"""Loads blocks into the disk cache, or into the caches of the group. Requested and learned warm-ups share one limit."""
+
+from __future__ import annotations
+
+import abc
+import asyncio
+import math
+from typing import TYPE_CHECKING, Final
+
+from keelfs.base.errors import FsError
+from keelfs.base.tasks import cancel_all
+from keelfs.client.warmup.requests import NO_ROOM, NOT_IN_GROUP, RELAYED
+
+if TYPE_CHECKING:
+    from keelfs.base.clock import Clock
+    from keelfs.client.data.block_cache import BlockCache
+    from keelfs.client.data.block_source import BlockSource
+    from keelfs.client.data.memory import BlockRef
+    from keelfs.client.data.settings import DataSettings
+    from keelfs.client.group.cache_group import CacheGroup
+    from keelfs.client.warmup.blocks import Block
+
+#: Loads at a time: half of the threads that fetch, so that readers need not wait for a thread.
+_LOADS_MAX: Final = 16
+_LOADING_BYTES_MAX: Final = 64 << 20
+_FULL_S: Final = 60.0
+
+
+class Loader(abc.ABC):
+    """`room_bytes`: about how much the destination can hold."""
+
+    def __init__(self, settings: DataSettings, clock: Clock) -> None:
+        self._clock = clock
+        loading_bytes = min(_LOADING_BYTES_MAX, settings.cached_bytes_max)
+        self._slots = asyncio.Semaphore(max(2, min(_LOADS_MAX, loading_bytes // settings.block_bytes)))
+        self._loading: dict[BlockRef, asyncio.Task[bool]] = {}
+        self._full_until_s = -math.inf
+
+    @property
+    @abc.abstractmethod
+    def room_bytes(self) -> int: ...
+
+    @abc.abstractmethod
+    async def holds(self, block: Block) -> bool: ...
+
+    @abc.abstractmethod
+    async def _load(self, block: Block) -> bool:
+        """Returns whether the block had to be fetched."""
+
+    def _renew(self, block: Block) -> bool:
+        """Whether the block is known to be there. Counts as a use."""
+        return False
+
+    @property
+    def has_room(self) -> bool:
+        """False for a while after a block was refused."""
+        return self._clock.time() >= self._full_until_s
+
+    async def start(self, block: Block) -> asyncio.Task[bool] | None:
+        """Wait for a turn, and begin to load a block. None: it is there. The task is shared, so do not cancel it. It returns
+        whether the block had to be fetched, or raises FsError or ObjectMissing."""
+        ref = block.ref
+        if ref not in self._loading and not self._renew(block):
+            await self._slots.acquire()
+            if ref in self._loading:
+                self._slots.release()
+            else:
+                self._loading[ref] = asyncio.create_task(self._load(block))
+                self._loading[ref].add_done_callback(lambda task: self._loaded(ref, task))
+        return self._loading.get(ref)
+
+    async def close(self) -> None:
+        await cancel_all(self._loading.values())
+
+    def _refused(self) -> None:
+        self._full_until_s = self._clock.time() + _FULL_S
+
+    def _loaded(self, ref: BlockRef, task: asyncio.Task[bool]) -> None:
+        del self._loading[ref]
+        self._slots.release()
+        if not task.cancelled():
+            task.exception()  # a prefetch has no one to tell: a reader of the block gets its own error
+
+
+class DiskLoader(Loader):
+    def __init__(self, cache: BlockCache, source: BlockSource, settings: DataSettings, clock: Clock) -> None:
+        super().__init__(settings, clock)
+        self.cache = cache
+        self._source = source
+
+    @property
+    def room_bytes(self) -> int:
+        return self.cache.limit_bytes
+
+    async def holds(self, block: Block) -> bool:
+        return self.cache.holds(block.key)
+
+    def _renew(self, block: Block) -> bool:
+        return self.cache.holds(block.key, renew=True)
+
+    async def _load(self, block: Block) -> bool:
+        refusals = self.cache.refusals
+        for _ in range(2):  # the first may join a reader's fetch, whose block is only queued for the cache, or not even that
+            if not await self._source.keep(block.ref, block.place):
+                raise FsError(RELAYED, f"the grant allows no URL for {block.key}")
+            if not self.cache.holds(block.key):
+                await asyncio.to_thread(self.cache.settle)
+            if self.cache.holds(block.key):
+                return True
+        if refusals == self.cache.refusals:
+            return True  # the other loads have evicted it already
+        self._refused()
+        raise FsError(NO_ROOM, f"the disk cache cannot keep {block.key}")
+
+
+class GroupLoader(Loader):
+    """`own_bytes`: the size of this member's cache. The others are assumed to have as much."""
+
+    def __init__(self, group: CacheGroup, own_bytes: int, settings: DataSettings, clock: Clock) -> None:
+        super().__init__(settings, clock)
+        self.group = group
+        self._own_bytes = own_bytes
+
+    @property
+    def room_bytes(self) -> int:
+        return self._own_bytes * sum(one.weight > 0 for one in self.group.membership.members.values())
+
+    async def holds(self, block: Block) -> bool:
+        return await self.group.holds(block.ref, block.place)
+
+    async def _load(self, block: Block) -> bool:
+        if await self.holds(block):
+            return False
+        try:
+            await self.group.warm(block.ref, block.place)
+        except FsError as error:
+            self._refused()
+            raise FsError(NOT_IN_GROUP, error.detail) from error
+        return True

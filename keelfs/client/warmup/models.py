@@ -1,0 +1,91 @@
+"""Loads a whole model file into the disk cache once a program reads more than its header.
+
+Loaders map the file and touch its tensors in any order, which read-ahead cannot follow. The format is recognized by its first
+bytes, because names say little: the Hugging Face cache names files by their hashes. Loading follows the reader, and ends with
+the last close of the file.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import re
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING, Final
+
+from keelfs.base.errors import FsError
+from keelfs.base.tasks import cancel_all
+from keelfs.client.warmup.pins import PINNED_SHARE
+from keelfs.objects.object_store import ObjectMissing
+from keelfs.objects.slices import CHUNK_BYTES
+
+if TYPE_CHECKING:
+    from keelfs.client.data.memory import BlockRef
+    from keelfs.client.warmup.blocks import Blocks
+    from keelfs.client.warmup.loaders import Loader
+
+#: How each format begins.
+FORMATS: Final = {
+    "safetensors": rb'.{4}\0{4}\{\s*"',
+    "GGUF": rb"GGUF",
+    "PyTorch": rb"PK\x03\x04.{26}[^/]*/data\.pkl",
+    "PyTorch before 1.6": rb"\x80[\x02-\x05]\x8a\x0al\xfc\x9cF\xf9 j\xa8P\x19",
+    "HDF5": rb"\x89HDF\r\n\x1a\n",
+}
+_MODEL: Final = re.compile(b"|".join(FORMATS.values()), re.DOTALL)
+_HEAD_BYTES: Final = 512
+#: A program that only lists the tensors needs fewer blocks than this.
+_MISSED_BLOCKS: Final = 3
+
+
+def is_model(head: bytes) -> bool:
+    return _MODEL.match(head) is not None
+
+
+@dataclass(slots=True)
+class _Reading:
+    missed: set[BlockRef] = field(default_factory=set)
+    chunk: int = 0  # of the last miss
+    task: asyncio.Task[None] | None = None
+
+
+class ModelPrefetch:
+    def __init__(self, blocks: Blocks, loader: Loader) -> None:
+        self._loader = loader
+        self._blocks = blocks
+        self._open: dict[int, _Reading] = {}
+
+    def missed(self, ino: int, size: int, offset: int, ref: BlockRef) -> None:
+        """A read at `offset` of an open file with `size` bytes waits for a block that is not cached."""
+        reading = self._open.get(ino) or self._open.setdefault(ino, _Reading())
+        reading.chunk = offset // CHUNK_BYTES
+        if reading.task is None and size <= PINNED_SHARE * self._loader.room_bytes:
+            reading.missed.add(ref)
+            if len(reading.missed) >= _MISSED_BLOCKS:
+                reading.task = asyncio.create_task(self._load(ino, size, reading))
+
+    def is_over(self, ino: int) -> bool:
+        """Whether further misses of an open file change nothing."""
+        reading = self._open.get(ino)
+        return reading is not None and reading.task is not None and reading.task.done()
+
+    def closed(self, ino: int) -> None:
+        reading = self._open.pop(ino, None)
+        if reading is not None and reading.task is not None:
+            reading.task.cancel()
+
+    async def close(self) -> None:
+        readings, self._open = self._open, {}
+        await cancel_all(one.task for one in readings.values())
+
+    async def _load(self, ino: int, size: int, reading: _Reading) -> None:
+        with contextlib.suppress(FsError, ObjectMissing):  # the reader gets its own error
+            if not is_model(await self._blocks.head(ino, _HEAD_BYTES)):
+                return
+            done = bytearray(-(-size // CHUNK_BYTES))
+            while (chunk := done.find(0, reading.chunk)) >= 0 or (chunk := done.find(0)) >= 0:
+                done[chunk] = True
+                for block in await self._blocks.of(ino, chunk * CHUNK_BYTES):
+                    if not self._loader.has_room:
+                        return
+                    await self._loader.start(block)

@@ -1,0 +1,97 @@
+"""Pins: blocks that the disk cache does not evict.
+
+    <cache directory>/pins/<identity>/<object's name>/<root>_<inode>_<chunk>
+
+A block is pinned while its directory exists. Each empty file in it names a chunk that needs the block, because files share
+blocks, and the root of the mount that can see that file. So pins outlast the mount, and mounts that share the cache need no
+lock. Calls block, and raise OSError.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import re
+import threading
+from typing import TYPE_CHECKING, Final, NamedTuple
+
+from keelfs.client.warmup.requests import TOO_MANY_PINS
+from keelfs.objects.layout import payload_bytes
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+
+    from keelfs.client.data.block_cache import BlockCache
+
+#: Of the cache's size. The rest stays for other data.
+PINNED_SHARE: Final = 0.9
+_PIN_NAME: Final = re.compile(r"(\d{1,19})_(\d{1,19})_(\d{1,9})", re.ASCII)
+
+
+class FileChunk(NamedTuple):
+    ino: int
+    number: int
+
+
+class Pins:
+    """Those of one volume. `root`: the inode that is mounted. Thread-safe."""
+
+    def __init__(self, cache: BlockCache, root: int) -> None:
+        self._cache = cache
+        self._root = root
+        self._lock = threading.Lock()
+        self._bytes: int | None = None  # of all volumes; None: count them again
+
+    def has(self, key: str, chunk: FileChunk) -> bool:
+        return os.path.exists(self._path(key, chunk))
+
+    def add(self, key: str, chunk: FileChunk) -> None:
+        """Pin a block, which need not be cached yet. TOO_MANY_PINS if that exceeds the share of pins."""
+        with self._lock:
+            if not os.path.isdir(directory := f"{self._cache.pins}/{key}"):
+                if self._bytes is None:
+                    self._bytes = sum(size for _, size in _pinned(os.path.dirname(self._cache.pins)))
+                size = payload_bytes(key) or 0
+                if self._bytes + size > PINNED_SHARE * self._cache.limit_bytes:
+                    raise OSError(TOO_MANY_PINS, "too much is pinned")
+                os.makedirs(os.path.dirname(self._cache.pins), mode=0o700, exist_ok=True)
+                os.makedirs(directory, exist_ok=True)
+                self._bytes += size
+            os.close(os.open(self._path(key, chunk), os.O_WRONLY | os.O_CREAT | os.O_NOFOLLOW | os.O_CLOEXEC, 0o600))
+
+    def remove(self, key: str, chunk: FileChunk) -> bool:
+        """Remove the chunk's pin, whichever mount has set it. Returns whether the block has no pins now."""
+        directory = f"{self._cache.pins}/{key}"
+        with self._lock, contextlib.suppress(FileNotFoundError):
+            names = os.listdir(directory)
+            own = [name for name in names if name.endswith(f"_{chunk.ino}_{chunk.number}")]
+            for name in own:
+                os.unlink(f"{directory}/{name}")
+            if len(own) < len(names):
+                return False
+            os.rmdir(directory)
+            self._bytes = None
+        return True
+
+    def by_chunk(self) -> dict[FileChunk, list[str]]:
+        """The pins of mounts with this root."""
+        self._bytes = None
+        found: dict[FileChunk, list[str]] = {}
+        for directory, _ in _pinned(self._cache.pins):
+            with contextlib.suppress(FileNotFoundError):
+                for name in filter(None, map(_PIN_NAME.fullmatch, os.listdir(directory))):
+                    if int(name[1]) == self._root:
+                        key = directory.removeprefix(f"{self._cache.pins}/")
+                        found.setdefault(FileChunk(int(name[2]), int(name[3])), []).append(key)
+        return found
+
+    def _path(self, key: str, chunk: FileChunk) -> str:
+        return f"{self._cache.pins}/{key}/{self._root}_{chunk.ino}_{chunk.number}"
+
+
+def _pinned(top: str) -> Iterator[tuple[str, int]]:
+    """The directories of the pinned blocks below `top`, and the sizes of the blocks."""
+    for above, names, _ in os.walk(top):
+        sizes = {name: payload_bytes("/".join([*above.split("/")[-4:], name])) for name in names}
+        yield from ((f"{above}/{name}", size) for name, size in sizes.items() if size is not None)
+        names[:] = [name for name, size in sizes.items() if size is None]

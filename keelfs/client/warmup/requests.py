@@ -1,0 +1,78 @@
+"""How a command asks a mount about its caches: it reads a virtual extended attribute of a file.
+
+    keel.cache.ACTION.OFFSET    acts on PIECE_BYTES of the file from OFFSET on. The value is an Answer: numbers and blanks
+
+So the kernel checks that the caller may read the file, and it works through bind mounts, in containers and with both drivers
+(docs/internals/decisions/0066-cache-groups.md). A mount of an older release answers ENODATA or EOPNOTSUPP.
+"""
+
+from __future__ import annotations
+
+import enum
+import errno
+import re
+from typing import Final, NamedTuple
+
+from keelfs.base.errors import FsError
+
+PREFIX: Final = b"keel.cache."
+#: A request goes on when its caller is killed, so it must be short. Divides a chunk.
+PIECE_BYTES: Final = 8 << 20
+
+#: The errors that have a special meaning.
+NO_CACHE: Final = errno.ENOMEDIUM
+NO_GROUP: Final = errno.ENXIO
+NOT_IN_GROUP: Final = errno.EHOSTDOWN  # the block's owner has not kept it
+NO_ROOM: Final = errno.ENOSPC
+TOO_MANY_PINS: Final = errno.EDQUOT
+STORE_AWAY: Final = errno.EAGAIN
+RELAYED: Final = errno.EREMOTE  # the grant allows no presigned URL for the whole block
+
+_NAME: Final = re.compile(re.escape(PREFIX) + rb"([a-z-]{1,20})\.(\d{1,17})")
+
+
+class Action(enum.StrEnum):
+    FETCH = "fetch"
+    PIN = "pin"  # and fetch
+    CHECK = "check"
+    EVICT = "evict"
+    FINISH = "finish"  # of a whole file, after all its pieces are fetched
+    GROUP_FETCH = "group-fetch"
+    GROUP_CHECK = "group-check"
+    GROUP_EVICT = "group-evict"
+
+    @property
+    def is_for_group(self) -> bool:
+        return self.startswith("group-")
+
+
+class Answer(NamedTuple):
+    """Bytes of the file, within the piece. Holes and inline data need no cache, and do not count."""
+
+    stored: int = 0
+    cached: int = 0  # after the action
+    pinned: int = 0
+    changed: int = 0  # fetched, or evicted
+    evictions: int = 0  # blocks that the cache has removed for lack of room, since the mount began
+    to_copy: int = 0  # 1 for FINISH on a mount with passthrough
+    copies: int = 0  # 1 for CHECK of the first piece, if the file has a passthrough copy
+
+    def encode(self) -> bytes:
+        return " ".join(map(str, self)).encode()
+
+    @classmethod
+    def decode(cls, value: bytes) -> Answer:
+        """Later releases may append numbers. Raises ValueError."""
+        return cls(*map(int, value.split()[: len(cls._fields)]))
+
+
+def name_of(action: Action, offset: int) -> bytes:
+    return PREFIX + f"{action}.{offset}".encode()
+
+
+def parse(name: bytes) -> tuple[Action, int]:
+    """The action and the offset. Raises FsError: ENODATA."""
+    found = _NAME.fullmatch(name)
+    if found is None or found[1].decode() not in set(Action) or int(found[2]) % PIECE_BYTES:
+        raise FsError(errno.ENODATA)
+    return Action(found[1].decode()), int(found[2])

@@ -1,0 +1,165 @@
+"""Loads the small files of a directory into the disk cache while programs read many of them.
+
+Each miss loads a window of the files that follow the missed one, in the order of their inodes. That is the order in which they
+were written, and so that of their packs. The window grows with the mount's misses. Only misses drive it, so it ends with the
+readers, and no file is loaded twice.
+
+A data set that is larger than the cache would push its own files out before they are read. So after half of the cache's size,
+only readers that follow the order get a window.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import math
+import stat
+from array import array
+from bisect import bisect_right
+from collections import deque
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING, Final
+
+from keelfs.base.errors import FsError
+from keelfs.base.tasks import cancel_all
+from keelfs.client.cache.attr import parse, size_of
+from keelfs.client.cache.recent import Recent
+from keelfs.client.files.listings import page_request
+
+if TYPE_CHECKING:
+    from keelfs.base.clock import Clock
+    from keelfs.client.data.memory import BlockRef
+    from keelfs.client.session.meta_api import MetaApi
+    from keelfs.client.warmup.blocks import Blocks
+    from keelfs.client.warmup.loaders import Loader
+
+SAMPLE_BYTES_MAX: Final = 16 << 20
+#: Nothing is loaded before the mount has missed this many files without a pause, and two in the directory.
+MISSES_MIN: Final = 32
+_PAUSE_S: Final = 10.0
+#: After this time without a miss, the mount forgets what it has loaded.
+_FORGET_S: Final = 600.0
+_FILES_PER_MISS: Final = 4
+_WINDOW_FILES_MAX: Final = 1024
+_WINDOW_BYTES_MAX: Final = 64 << 20
+_IN_ORDER: Final = 3  # misses in a row that show a reader who follows the order
+_LISTED_MAX: Final = 1 << 20  # files of one directory
+_KNOWN_MAX: Final = 4 << 20  # files of all directories, 13 bytes each
+_DIRECTORIES_MAX: Final = 20_000
+_PACKS_MAX: Final = 8192
+_WAITING_MAX: Final = 256  # misses
+_MAPS_AT_ONCE: Final = 64
+_REGULAR: Final = stat.S_IFREG >> 12
+
+
+@dataclass(slots=True)
+class Survey:
+    """The samples of a directory, by ascending inode, and which of them are taken care of. Pure logic."""
+
+    inodes: array[int] = field(default_factory=lambda: array("Q"))
+    sizes: array[int] = field(default_factory=lambda: array("I"))
+    done: bytearray = field(default_factory=bytearray)
+    last: int = 0  # the position after the last miss
+    ahead: int = 0  # the position after the last window
+    in_order: int = 0
+
+    def window(self, ino: int, files: int, *, any_order: bool) -> list[int]:
+        """Record a miss. Returns those of the next `files` that are not loaded yet."""
+        start = bisect_right(self.inodes, ino)
+        follows = 0 < start - self.last <= 2 or (self.in_order >= _IN_ORDER and self.last <= start <= self.ahead + 2)
+        self.in_order, self.last = self.in_order + 1 if follows else 0, start
+        if not any_order and self.in_order < _IN_ORDER:
+            return []
+        found, size = [], 0
+        for at in range(start, min(start + files, len(self.inodes))):
+            size += self.sizes[at]
+            if size > _WINDOW_BYTES_MAX:
+                break
+            self.ahead = at + 1
+            if not self.done[at]:
+                self.done[at] = True
+                found.append(self.inodes[at])
+        return found
+
+
+class SamplePrefetch:
+    """`inline_bytes`: files of at most this size have no blocks."""
+
+    def __init__(self, meta: MetaApi, blocks: Blocks, loader: Loader, clock: Clock, inline_bytes: int) -> None:
+        self._loader = loader
+        self._meta = meta
+        self._blocks = blocks
+        self._clock = clock
+        self._inline_bytes = inline_bytes
+        self._last: Recent[int, int] = Recent(_DIRECTORIES_MAX)  # directory -> the file that was missed last
+        self._surveys: dict[int, Survey] = {}  # oldest first
+        self._known = 0
+        self._started: Recent[BlockRef, bool] = Recent(_PACKS_MAX)  # many files share a pack
+        self._waiting: deque[tuple[int, int]] = deque(maxlen=_WAITING_MAX)  # directory, file
+        self._misses = 0
+        self._missed_s = -math.inf
+        self._loaded_bytes = 0
+        self._task: asyncio.Task[None] | None = None
+
+    def missed(self, directory: int, ino: int) -> None:
+        """A read of a small file waits for a block that is not cached."""
+        last = self._last.get(directory)
+        if last == ino:
+            return
+        self._last.put(directory, ino)
+        now_s = self._clock.time()
+        if now_s - self._missed_s > _FORGET_S:
+            self._surveys.clear()
+            self._started.clear()
+            self._known = self._loaded_bytes = 0
+        self._misses = 1 if now_s - self._missed_s > _PAUSE_S else self._misses + 1
+        self._missed_s = now_s
+        if last is not None and self._misses >= MISSES_MIN:
+            self._waiting.append((directory, ino))
+            if self._task is None or self._task.done():
+                self._task = asyncio.create_task(self._work())
+
+    async def close(self) -> None:
+        await cancel_all([self._task])
+
+    @property
+    def _is_wanted(self) -> bool:
+        return self._loader.has_room and self._clock.time() - self._missed_s <= _PAUSE_S
+
+    async def _work(self) -> None:
+        while self._waiting and self._is_wanted:
+            directory, ino = self._waiting.popleft()
+            survey = self._surveys.get(directory) or await self._survey(directory)
+            files = min(_FILES_PER_MISS * self._misses, _WINDOW_FILES_MAX)
+            window = survey.window(ino, files, any_order=2 * self._loaded_bytes < self._loader.room_bytes)
+            for at in range(0, len(window), _MAPS_AT_ONCE):
+                await self._load(window[at : at + _MAPS_AT_ONCE])
+        self._waiting.clear()
+
+    async def _load(self, inodes: list[int]) -> None:
+        """A file that is gone, or that the grant does not allow, is skipped."""
+        maps = await asyncio.gather(*(self._blocks.of(ino, 0) for ino in inodes), return_exceptions=True)
+        for block in (block for one in maps if isinstance(one, list) for block in one):
+            if self._loader.has_room and not self._started.get(block.ref):
+                self._started.put(block.ref, True)
+                if await self._loader.start(block) is not None:
+                    self._loaded_bytes += block.ref.size
+
+    async def _survey(self, directory: int) -> Survey:
+        found: list[tuple[int, int]] = []
+        after = listed = 0
+        with contextlib.suppress(FsError):
+            while listed < _LISTED_MAX:
+                page = await self._meta.read(page_request(directory, after))
+                sizes = ((one.ino, size_of(parse(one.attr))) for one in page.entries if one.type == _REGULAR and one.attr)
+                found += [(ino, size) for ino, size in sizes if self._inline_bytes < size <= SAMPLE_BYTES_MAX]
+                if page.eof or not page.entries:
+                    break
+                after, listed = page.entries[-1].cookie, listed + len(page.entries)
+        found.sort()
+        survey = Survey(array("Q", (ino for ino, _ in found)), array("I", (size for _, size in found)), bytearray(len(found)))
+        while self._known + len(found) > _KNOWN_MAX or len(self._surveys) >= _DIRECTORIES_MAX:
+            self._known -= len(self._surveys.pop(next(iter(self._surveys))).inodes)
+        self._surveys[directory] = survey
+        self._known += len(found)
+        return survey

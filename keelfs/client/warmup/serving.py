@@ -1,0 +1,93 @@
+"""Adds warm-up to a mount: answers the virtual attributes of requests.py, and lets the mount learn from its readers."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import errno
+import os
+from typing import TYPE_CHECKING, Final
+
+from keelfs.base.clock import LoopClock
+from keelfs.base.errors import FsError
+from keelfs.client.permission import is_lent_root
+from keelfs.client.warmup import requests
+from keelfs.client.warmup.blocks import Blocks
+from keelfs.client.warmup.learning import Learning
+from keelfs.client.warmup.loaders import DiskLoader, GroupLoader
+from keelfs.client.warmup.requests import NO_CACHE, NO_GROUP, Action, Answer
+from keelfs.client.warmup.warmer import DiskWarmer, GroupWarmer
+
+if TYPE_CHECKING:
+    from collections.abc import AsyncIterator
+
+    from keelfs.client.data.data_path import StoreDataPath
+    from keelfs.client.filesystem import FileSystem
+    from keelfs.client.operations import Caller
+
+#: They take cache from other users, so only root and the mount's own user may ask for them.
+_PRIVILEGED: Final = frozenset((Action.PIN, Action.EVICT, Action.GROUP_EVICT))
+
+
+class _Requests:
+    """Implements VirtualXattrs."""
+
+    prefix = requests.PREFIX
+
+    def __init__(self, files: FileSystem, *, wants_cache: bool) -> None:
+        self.disk: DiskWarmer | None = None
+        self.group: GroupWarmer | None = None
+        self._files = files
+        self._wants_cache = wants_cache
+
+    async def answer(self, ino: int, name: bytes, caller: Caller) -> bytes:
+        action, offset = requests.parse(name)
+        if action in _PRIVILEGED and (caller.uid not in (0, os.geteuid()) or is_lent_root(caller)):
+            raise FsError(errno.EPERM)
+        if (checking := self._files.access(ino, os.R_OK, caller)) is not None:  # the kernel does not check squashed users
+            await checking
+        answer, copies = await self._act(action, ino, offset), self._files.copies
+        if action is Action.CHECK and not offset and copies is not None and ino in copies.table:
+            answer = answer._replace(copies=int(copies.table[ino].is_filled))
+        return answer.encode()
+
+    async def _act(self, action: Action, ino: int, offset: int) -> Answer:
+        copies = self._files.copies
+        if copies is not None and action is Action.EVICT:
+            copies.evict(ino)
+        if action is Action.FINISH:
+            if copies is not None:
+                await copies.warm(ino)
+            return Answer(to_copy=int(copies is not None))
+        if (warmer := self.group if action.is_for_group else self.disk) is not None:
+            return await warmer.act(action, ino, offset)
+        if action.is_for_group:
+            raise FsError(NO_GROUP)
+        if not self._wants_cache:
+            raise FsError(NO_CACHE)
+        return Answer()  # a file:// store needs no cache
+
+
+@contextlib.asynccontextmanager
+async def warming(files: FileSystem, data: StoreDataPath, *, wants_cache: bool, learns: bool) -> AsyncIterator[None]:
+    """`wants_cache`: the cache's size is not 0."""
+    (service, source, cache, settings), clock = data.for_warming(), LoopClock()
+    blocks, answers = Blocks(service, source, settings, files.known), _Requests(files, wants_cache=wants_cache)
+    async with contextlib.AsyncExitStack() as stack:
+        group_prefetch = None
+        if data.group is not None:
+            group = GroupLoader(data.group, 0 if cache is None else cache.limit_bytes, settings, clock)
+            stack.push_async_callback(group.close)
+            answers.group = GroupWarmer(blocks, group)
+            if data.group.settings.weight:  # such a member keeps no copies of other members' blocks
+                group_prefetch = group
+        if cache is not None:
+            disk = DiskLoader(cache, source, settings, clock)
+            stack.push_async_callback(disk.close)
+            answers.disk = DiskWarmer(blocks, disk, files.root)
+            stack.callback(asyncio.create_task(answers.disk.keep_sweeping(clock)).cancel)
+            if learns:
+                data.observer = learning = Learning(files.known.meta, blocks, group_prefetch or disk, cache, settings, clock)
+                stack.push_async_callback(learning.close)
+        files.virtual = answers
+        yield

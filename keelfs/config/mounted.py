@@ -1,0 +1,126 @@
+"""What is remembered about a mount while it lives: its process, so that `umount` can wait for the last upload, and
+the names of its credential files, for commands that get a path on the mount.
+
+One small JSON file per mountpoint in the runtime directory, beside the log and the socket of the mount. It is a hint, checked
+against the kernel's mount table and the process list before it is believed.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import hashlib
+import json
+import os
+from dataclasses import asdict
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from keelfs.config.runtime_dir import runtime_dir
+
+if TYPE_CHECKING:
+    from keelfs.client.tls import Access
+
+
+def _digest(mountpoint: Path) -> str:
+    return hashlib.blake2b(os.fsencode(mountpoint), digest_size=8).hexdigest()
+
+
+def _name(mountpoint: Path) -> str:
+    return f"{mountpoint.name[:60] or 'root'}-{_digest(mountpoint)}"
+
+
+def log_path(mountpoint: Path) -> Path:
+    """The log of a mount that runs in the background."""
+    return runtime_dir() / f"{_name(mountpoint)}.log"
+
+
+def socket_path(mountpoint: Path) -> Path:
+    """The socket on which the mount reports unsaved data. The name is short, because a socket's path may have only 107
+    bytes."""
+    return runtime_dir() / f"{_digest(mountpoint)}.sock"
+
+
+def state_path(mountpoint: Path) -> Path:
+    """The default state directory of a mount with a holder."""
+    return runtime_dir() / f"{_digest(mountpoint)}.state"
+
+
+def statistics_socket_path(mountpoint: Path, directory: Path | None = None) -> Path:
+    """The socket on which the mount shows its statistics. `directory`: another runtime directory than ours."""
+    return (directory or runtime_dir()) / f"{_digest(mountpoint)}.stat"
+
+
+def _started(pid: int) -> int:
+    """When a process started, in clock ticks since the machine did: numbers of processes are used again. Raises
+    ProcessLookupError if it has ended or is ending."""
+    process = Path("/proc", str(pid))
+    if not (process / "cmdline").read_bytes():  # it has given up its memory
+        raise ProcessLookupError(pid)
+    return int((process / "stat").read_text().rpartition(")")[2].split()[19])  # proc_pid_stat(5): starttime
+
+
+class MountRecord:
+    """The record of one mountpoint."""
+
+    def __init__(self, mountpoint: Path) -> None:
+        self._path = runtime_dir() / f"{_name(mountpoint)}.json"
+        self._mountpoint = mountpoint
+
+    def write(self, url: str, access: Access, cache_dir: Path | None = None, state_dir: Path | None = None) -> None:
+        """Record that this process serves the mountpoint."""
+        files = {f"tls_{name}": path for name, path in asdict(access.tls.files).items()} if access.tls is not None else {}
+        files["token_file"] = access.token.path if access.token is not None else None
+        credentials = {name: str(path) for name, path in files.items() if path is not None}
+        with contextlib.suppress(OSError):  # a hint only
+            pid = os.getpid()
+            record = {"pid": pid, "started": _started(pid), "url": url, "mountpoint": str(self._mountpoint)}
+            directories = {"cache_dir": cache_dir, "state_dir": state_dir}
+            paths = {name: os.path.abspath(path) for name, path in directories.items() if path is not None}
+            self._path.write_text(json.dumps(record | {"credentials": credentials} | paths))
+
+    def cache_dir(self) -> Path | None:
+        """The directory of the mount's block cache, which need not exist."""
+        return self._directory("cache_dir")
+
+    def state_dir(self) -> Path | None:
+        """The state directory of a mount that has a holder."""
+        return self._directory("state_dir")
+
+    def _directory(self, name: str) -> Path | None:
+        try:
+            return Path(json.loads(self._path.read_text())[name])
+        except (OSError, ValueError, KeyError, TypeError):
+            return None
+
+    def credentials(self) -> dict[str, str]:
+        """The files with which the running mount connects, by the names of their settings."""
+        try:
+            return dict(json.loads(self._path.read_text())["credentials"]) if self.pid() is not None else {}
+        except (OSError, ValueError, KeyError, TypeError):
+            return {}
+
+    def pid(self) -> int | None:
+        """The process that serves the mountpoint, if the record is valid."""
+        try:
+            found = json.loads(self._path.read_text())
+            pid = int(found["pid"])
+            return pid if _started(pid) == found["started"] else None
+        except (OSError, ValueError, KeyError, TypeError):
+            return None
+
+    def is_abandoned(self) -> bool:
+        """Whether the process that served the mountpoint is dead or dying."""
+        return self._path.exists() and self.pid() is None
+
+    def is_left_by(self, pid: int) -> bool:
+        """Whether this process has ended without removing its record: it was killed, or could not store everything."""
+        try:
+            return bool(json.loads(self._path.read_text())["pid"] == pid) and self.pid() is None
+        except (OSError, ValueError, KeyError, TypeError):
+            return False
+
+    def remove(self) -> None:
+        """Remove the record, because this process no longer serves the mountpoint."""
+        if self.pid() == os.getpid():
+            with contextlib.suppress(OSError):
+                self._path.unlink()

@@ -1,0 +1,149 @@
+"""Certificates for servers on loopback addresses that were started without any. Without TLS, every local user could act as
+root.
+
+Each user has one certificate authority, `~/.config/keelfs/certs`, for all of these servers. For each server address a note
+names the client certificate, so that the user's commands connect without configuration:
+
+    ~/.config/keelfs/servers/127.0.0.1:7420    {"tls_ca": ..., "tls_cert": ..., "tls_key": ...}
+
+Notes contain file names and no secrets. Writing a note removes those whose files are gone. A lock serializes servers that start
+at the same time.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import fcntl
+import json
+import os
+import re
+import time
+from dataclasses import asdict, dataclass
+from pathlib import Path
+from typing import TYPE_CHECKING, Final
+
+from keelfs.base.directory_syncs import make_directory
+from keelfs.base.errors import ClientError
+from keelfs.client.tls import TlsFiles
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable, Iterator
+
+    from keelfs.tls.contexts import TlsFiles as NodeTlsFiles
+
+SINGLE_NODE: Final = "server"
+CLIENT: Final = "admin"
+_HOSTS: Final = ("127.0.0.1", "localhost", "::1")
+_NOTE_BYTES_MAX: Final = 16 << 10
+_RENEWED_BEFORE_S: Final = 90 * 86400.0
+
+
+@dataclass(frozen=True, slots=True)
+class Note:
+    """The credentials of a client for a server: paths of PEM files."""
+
+    tls_ca: str
+    tls_cert: str
+    tls_key: str
+
+    @property
+    def files(self) -> TlsFiles:
+        return TlsFiles(Path(self.tls_ca), Path(self.tls_cert), Path(self.tls_key))
+
+
+def authority() -> Path:
+    """The directory of this user's own authority."""
+    return _home() / "certs"
+
+
+def of_node(name: str) -> NodeTlsFiles:
+    """The certificate files for a node called `name` on this machine. Missing files are created, and those that expire within
+    90 days replaced. Raises ClientError."""
+    from keelfs.tls.certificates import CertificateError, make_missing
+    from keelfs.tls.contexts import TlsFiles as NodeTlsFiles
+
+    directory = authority()
+    try:
+        with _locked():
+            make_missing(directory, CLIENT, [name], _HOSTS)
+            for leaf in (CLIENT, name):
+                _renew_expiring(directory / f"{leaf}.crt")
+    except CertificateError as error:
+        raise ClientError(f"cannot create a certificate for this server: {error}") from error
+    except OSError as error:
+        raise ClientError(f"cannot create a certificate for this server: {error.filename}: {error.strerror}") from error
+    return NodeTlsFiles.of(directory, name)
+
+
+def _renew_expiring(path: Path) -> None:
+    from keelfs.tls.certificates import describe, renew
+
+    found = describe(path)  # one that begins in the future was made while the clock was ahead
+    if not found.not_before.timestamp() <= time.time() <= found.not_after.timestamp() - _RENEWED_BEFORE_S:
+        renew(path)
+
+
+def own_note() -> Note:
+    """The client credentials for servers whose certificates `of_node` created."""
+    return Note(*(str(authority() / name) for name in ("ca.crt", f"{CLIENT}.crt", f"{CLIENT}.key")))
+
+
+def remember(addresses: Iterable[str], note: Note) -> None:
+    """Keep `note` for the servers at `addresses`. Raises ClientError."""
+    directory = _home() / "servers"
+    try:
+        with _locked():
+            directory.mkdir(mode=0o700, exist_ok=True)
+            for path in directory.iterdir():
+                if _read(path) is None:
+                    path.unlink(missing_ok=True)
+            for address in addresses:
+                draft = directory / f".{address}.{os.getpid()}"
+                draft.write_text(json.dumps(asdict(note), indent=1) + "\n")
+                draft.replace(directory / address)
+    except OSError as error:
+        raise ClientError(f"cannot write {error.filename or directory}: {error.strerror}") from error
+
+
+def forget(addresses: Iterable[str], *, but: str = "") -> None:
+    """Remove the notes for `addresses`, except those that name the authority `but`. A note that cannot be read misleads no
+    command, and stays: the user may have no access to the home directory."""
+    for address in addresses:
+        path = _home() / "servers" / address
+        note = _read(path)
+        if note is not None and note.tls_ca != but:
+            path.unlink(missing_ok=True)
+
+
+def remembered(addresses: Iterable[str]) -> TlsFiles | None:
+    """The credentials for the first of these servers that has a note; None without a note."""
+    # The server's certificate is valid for both names.
+    names = (name for address in addresses for name in (address, re.sub("^localhost:", "127.0.0.1:", address)))
+    notes = (_read(_home() / "servers" / name) for name in names)
+    return next((note.files for note in notes if note is not None), None)
+
+
+def _home() -> Path:
+    return Path.home() / ".config/keelfs"
+
+
+@contextlib.contextmanager
+def _locked() -> Iterator[None]:
+    """Keep other processes of this user from changing certificates and notes. Raises OSError."""
+    make_directory(_home())
+    directory = os.open(_home(), os.O_RDONLY | os.O_DIRECTORY)
+    try:
+        fcntl.flock(directory, fcntl.LOCK_EX)
+        yield
+    finally:
+        os.close(directory)
+
+
+def _read(path: Path) -> Note | None:
+    """The note; None when it is missing or damaged, or its files are gone."""
+    try:
+        with path.open("rb") as file:
+            note = Note(**json.loads(file.read(_NOTE_BYTES_MAX)))
+        return note if os.path.exists(os.fspath(note.tls_ca)) else None
+    except (OSError, ValueError, TypeError):
+        return None

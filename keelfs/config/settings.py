@@ -1,0 +1,146 @@
+"""Defaults of the command line that a site may set: flag > environment > file > built-in default.
+
+Environment: KEELFS_<NAME>, for example KEELFS_CACHE_SIZE=50GiB. File: TOML, at $KEELFS_CONFIG, else
+~/.config/keelfs/keelfs.toml, else /etc/keelfs/keelfs.toml; its keys are the names below.
+"""
+
+from __future__ import annotations
+
+import os
+from functools import lru_cache
+from pathlib import Path
+from typing import TYPE_CHECKING, Final
+
+from pydantic import ValidationError
+from pydantic_settings import BaseSettings, PydanticBaseSettingsSource, SettingsConfigDict, TomlConfigSettingsSource
+
+from keelfs.base.errors import ClientError
+from keelfs.client.session.token_source import TokenSource, token_in
+from keelfs.client.tls import Access, TlsFiles
+from keelfs.config import own_certificates
+from keelfs.objects.key_source import KEY_VARIABLE, KeySource, forbid_core_dumps
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable
+
+    from keelfs.client.volume_url import Address
+
+TOKEN_VARIABLE: Final = "KEELFS_TOKEN"
+
+
+def config_file() -> Path | None:
+    """The configuration file that counts, if there is one."""
+    named = os.environ.get("KEELFS_CONFIG")
+    if named:
+        return Path(named)
+    for candidate in (Path.home() / ".config/keelfs/keelfs.toml", Path("/etc/keelfs/keelfs.toml")):
+        if os.path.isfile(candidate):  # also False if the home is another user's
+            return candidate
+    return None
+
+
+class Settings(BaseSettings):
+    """Every value is text as on the command line (but for switches); the command that uses it parses it."""
+
+    model_config = SettingsConfigDict(env_prefix="KEELFS_", extra="forbid")
+
+    listen: str = "127.0.0.1:7420"
+    admin: str = ""  # empty: the port after the one of `listen` or of the URL
+    session_ttl: str = "60s"
+    delete_delay: str = "30s"
+    max_sessions: str = "16384"
+    cache_dir: str = ""  # empty: /var/cache/keelfs for root, ~/.cache/keelfs for others
+    cache_size: str = "10GiB"
+    buffer_size: str = "300MiB"
+    passthrough: str = "0"
+    attr_cache: str = "1s"
+    entry_cache: str = "1s"
+    dir_cache: str = "0s"
+    open_cache: str = "0s"
+    consistency: str = "session"
+    squash: str = "none"
+    driver: str = "kernel"
+    takeover: bool = False  # mounts have a holder
+    default_durability: str = "async"  # of new volumes
+    tls_ca: str = ""  # PEM files: the cluster's authority, and what this client shows; without any, plain text
+    tls_cert: str = ""
+    tls_key: str = ""
+    insecure: bool = False  # plain text to other machines
+    token_file: str = ""  # a token instead of the certificate; KEELFS_TOKEN may hold the token itself
+    key_file: str = ""  # the key of an encrypted volume; KEELFS_KEY may hold the key itself
+    key_command: str = ""  # prints that key
+    statistics: bool = True  # servers and mounts count their operations, and mounts report them
+    log_level: str = "info"
+    log_format: str = "console"
+
+    def cache_directory(self) -> Path:
+        if self.cache_dir:
+            return Path(self.cache_dir)
+        return Path("/var/cache/keelfs") if os.geteuid() == 0 else Path.home() / ".cache/keelfs"
+
+    def tls_files(self, servers: Iterable[Address | str]) -> TlsFiles | None:
+        """What to show to the servers at these addresses, host:port each: what an option or the environment names, else what a
+        server on this machine has left for its user, else what the file names. Raises ClientError when the parts do not fit."""
+        given = TlsFiles.given(self.tls_ca, self.tls_cert, self.tls_key)
+        if any(os.environ.get(f"KEELFS_{name}") for name in ("TLS_CA", "TLS_CERT", "TLS_KEY")):
+            return given
+        return own_certificates.remembered(map(str, servers)) or given
+
+    def access(self, servers: Iterable[Address | str]) -> Access:
+        """How this client may talk to these servers. Raises ClientError when the files cannot be used."""
+        files, token = self.tls_files(servers), self.token()
+        if files is not None and token is not None:
+            files = TlsFiles(files.ca)
+        return Access(files.context() if files is not None else None, self.insecure, token)
+
+    def token(self) -> TokenSource | None:
+        """The token for the client port, if there is one. Raises ClientError, also for an empty variable: a failed
+        `KEELFS_TOKEN=$(...)` must not fall back to a certificate with more rights."""
+        if TOKEN_VARIABLE in os.environ:
+            return TokenSource(token_in(os.fsencode(os.environ[TOKEN_VARIABLE]), TOKEN_VARIABLE))
+        return TokenSource.of_file(Path(self.token_file)) if self.token_file else None
+
+    def key_source(self) -> KeySource | None:
+        """Where the key of an encrypted volume comes from, if one is given. Such a process leaves no core file. Raises
+        ClientError for an empty setting: an unset shell variable must not create a plain volume."""
+        if KEY_VARIABLE in os.environ:
+            source = KeySource(text=os.fsencode(os.environ[KEY_VARIABLE]))
+        elif self.key_file or self.key_command:
+            source = KeySource(self.key_file and os.path.abspath(self.key_file), self.key_command)
+        elif empty := sorted(self.model_fields_set & {"key_file", "key_command"}):
+            why = f"KEELFS_{empty[0].upper()}, or {empty[0]} in the configuration file, is empty; give it a value, or remove it"
+            raise ClientError(why, exit_code=2)
+        else:
+            return None
+        forbid_core_dumps()
+        return source
+
+    @classmethod
+    def settings_customise_sources(
+        cls,
+        settings_cls: type[BaseSettings],
+        init_settings: PydanticBaseSettingsSource,
+        env_settings: PydanticBaseSettingsSource,
+        dotenv_settings: PydanticBaseSettingsSource,
+        file_secret_settings: PydanticBaseSettingsSource,
+    ) -> tuple[PydanticBaseSettingsSource, ...]:
+        path = config_file()
+        file = (TomlConfigSettingsSource(settings_cls, path),) if path is not None else ()
+        return (init_settings, env_settings, *file)
+
+
+@lru_cache(maxsize=1)
+def settings() -> Settings:
+    """The site's defaults, read once. Raises ClientError when the file or a variable is wrong."""
+    path = config_file()
+    if path is not None and not path.is_file():
+        raise ClientError(
+            f"KEELFS_CONFIG names {path}, which {'is not a file' if path.exists() else 'does not exist'}", exit_code=2
+        )
+    try:
+        return Settings()
+    except ValidationError as error:
+        wrong = "; ".join(f"{'.'.join(map(str, e['loc']))}: {e['msg']}" for e in error.errors())
+        raise ClientError(f"the configuration is wrong ({path or 'environment'}): {wrong}", exit_code=2) from error
+    except ValueError as error:  # tomllib.TOMLDecodeError
+        raise ClientError(f"{path} is not valid TOML: {error}", exit_code=2) from error

@@ -1,0 +1,207 @@
+"""Resolves the target of a command: a volume given by URL, or the volume behind a path on a KeelFS mount.
+
+The kernel shows a mount's source in /proc/self/mountinfo. KeelFS mounts have their URL as source, so a path leads to its volume
+without any registry.
+
+No symbolic link that is stored in a volume is followed: a tenant could lead an administrator's command to another tenant's
+files. The servers follow none either. So a link that is swapped in after a check here makes the command fail.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import errno
+import os
+import re
+import stat
+from pathlib import Path
+from typing import NamedTuple
+
+from keelfs.base.errors import ClientError
+from keelfs.base.exit_codes import ExitCode
+from keelfs.client.volume_url import SCHEME, Address, VolumeUrl, parse_address
+from keelfs.config.mounted import MountRecord
+from keelfs.config.settings import TOKEN_VARIABLE, Settings, settings
+from keelfs.fuseclient.kernel.mount import mount_lines
+
+FS_TYPE = "fuse.keelfs"
+IS_LINK = "is a symbolic link, and commands follow none in a volume; if you trust it, name its target"
+_LINKS_MAX = 40
+_USER = re.compile(r"\buser_id=(\d+)")
+_OCTAL = re.compile(r"\\([0-7]{3})")
+
+
+def admin_address(server: Address) -> str:
+    """Where the Admin service of a server is unless said otherwise: the next port."""
+    return str(Address(server.host, server.port + 1))
+
+
+class Mount(NamedTuple):
+    mountpoint: Path
+    source: str
+    root: Path = Path("/")  # what is seen there of the mounted directory: a bind mount may show a part of it
+    user: int = 0  # who has mounted it
+    read_only: bool = False
+
+    def in_volume(self, path: Path) -> bytes:
+        """An absolute path on this mount as a path below the volume's root."""
+        below = os.fsencode(self.root.relative_to("/") / path.relative_to(self.mountpoint))
+        return b"/".join(part for part in (VolumeUrl.parse(self.source).subdir, b"" if below == b"." else below) if part)
+
+
+def _unescape(text: str) -> str:
+    """mountinfo writes blanks and backslashes as octal (proc_pid_mountinfo(5))."""
+    return _OCTAL.sub(lambda match: chr(int(match[1], 8)), text)
+
+
+def keelfs_mounts() -> list[Mount]:
+    """Every KeelFS mount that this process sees, later ones last."""
+    found = []
+    for line in mount_lines():
+        before, _, after = line.partition(" - ")
+        kind, source = after.split(" ")[:2]
+        if kind == FS_TYPE:
+            root, mountpoint, options = before.split(" ")[3:6]
+            user = _USER.search(after.rpartition(" ")[2])
+            place = Path(_unescape(mountpoint)), _unescape(source), Path(_unescape(root))
+            found.append(Mount(*place, int(user[1]) if user else 0, options.startswith("ro")))
+    return found
+
+
+def mount_of(path: Path) -> Mount | None:
+    """The KeelFS mount that holds `path`, which need not exist itself."""
+    absolute = Path(os.path.abspath(path))
+    holding = [m for m in keelfs_mounts() if absolute == m.mountpoint or m.mountpoint in absolute.parents]
+    return max(holding, key=lambda m: len(m.mountpoint.parts), default=None)
+
+
+def is_path(target: str) -> bool:
+    """Whether a target that is not a URL names a file rather than a host. lstat fails on a revoked or dead mount."""
+    if "/" in target or target in (os.curdir, os.pardir) or os.path.lexists(target):
+        return True
+    return any(one.mountpoint.name == target and one.mountpoint == Path(target).absolute() for one in keelfs_mounts())
+
+
+def settings_for(target: str) -> Settings:
+    """The site's settings. If they name no credentials, and the target is on a mount of this user, with those of the mount."""
+    site = settings()
+    if target.startswith(SCHEME) or not is_path(target):
+        return site
+    mount = mount_of(located(target))
+    if mount is None or ((own := site.tls_files(VolumeUrl.parse(mount.source).addresses)) is not None and own.cert):
+        return site
+    try:
+        files = MountRecord(mount.mountpoint).credentials()
+    except ClientError:  # this user has no runtime directory, and so no mounts
+        return site
+    has_token = site.token_file or TOKEN_VARIABLE in os.environ
+    names = ("tls_ca",) if has_token else ("tls_ca", "tls_cert", "tls_key", "token_file")
+    return site.model_copy(update={name: getattr(site, name) or files.get(name, "") for name in names})
+
+
+def require_mount(path: str | Path, instead: str, target: object = "") -> Mount:
+    """The KeelFS mount that holds `path`. Raises ClientError, which names `target` (or the path) and says what to give
+    `instead`."""
+    mount = mount_of(Path(path))
+    if mount is None:
+        raise ClientError(f"{target or path} is not on a KeelFS mount; {instead}", exit_code=ExitCode.USAGE)
+    return mount
+
+
+def located(text: str) -> Path:
+    """The absolute path, without the symbolic links that are outside KeelFS mounts. It accesses no mount."""
+    mountpoints = {one.mountpoint for one in keelfs_mounts()}
+    path, names, links = Path("/"), list(reversed(Path(text).absolute().parts)), 0
+    while names:
+        path = path.parent if (name := names.pop()) == os.pardir else path / name
+        if links < _LINKS_MAX and mountpoints.isdisjoint((path, *path.parents)) and os.path.islink(path):
+            path, names, links = path.parent, [*names, *reversed(path.readlink().parts)], links + 1
+    return path
+
+
+def lstat_on(mount: Mount, path: Path) -> os.stat_result:
+    """lstat of a located path. Raises OSError, and ClientError for a symbolic link on the way."""
+    at, fd = mount.mountpoint, os.open(mount.mountpoint, os.O_PATH)
+    try:
+        for name in path.relative_to(at).parts:
+            refuse_link(at, os.fstat(fd))
+            at, above, fd = at / name, fd, os.open(name, os.O_PATH | os.O_NOFOLLOW, dir_fd=fd)
+            os.close(above)
+        return os.fstat(fd)
+    finally:
+        os.close(fd)
+
+
+def refuse_link(path: Path, found: os.stat_result) -> None:
+    if stat.S_ISLNK(found.st_mode):
+        raise ClientError(f"{path} {IS_LINK}", errno=errno.ELOOP)
+
+
+def inode_at(text: str, instead: str, *, may_be_link: bool = False) -> tuple[VolumeUrl, int]:
+    """The URL of the mount that a path is on, and the path's inode. `instead`: see `require_mount`. Raises ClientError."""
+    try:
+        path = located(text)
+        mount = require_mount(path, instead, text)
+        found = lstat_on(mount, path)
+    except OSError as error:
+        raise ClientError(f"{text}: {error.strerror}", errno=error.errno or 0) from error
+    if not may_be_link:
+        refuse_link(path, found)
+    return VolumeUrl.parse(mount.source), found.st_ino
+
+
+def volume_path(target: str) -> tuple[VolumeUrl, bytes]:
+    """The volume, and a path below its root, that a URL or a path on a mount means; nothing need be there. The last name may
+    be a symbolic link, and means the link. Raises ClientError."""
+    if target.startswith(SCHEME):
+        url = VolumeUrl.parse(target)
+        return url, url.subdir
+    above, name = os.path.split(os.path.abspath(target))
+    path = located(above) / name
+    mount = require_mount(path, "name a keel:// URL or a path on one", target)
+    if path != mount.mountpoint:
+        with contextlib.suppress(OSError):  # only for a better message than the server's
+            refuse_link(path.parent, lstat_on(mount, path.parent))
+    return VolumeUrl.parse(mount.source), mount.in_volume(path)
+
+
+class Place(NamedTuple):
+    """An inode of a volume: by its path below the volume's root, or, when `ino` is not 0, by its number."""
+
+    volume: str
+    path: bytes
+    ino: int
+
+
+def place_of(target: str, below: str = "") -> Place:
+    """What a keel:// URL with a volume, or a path on a mount, names, or the path `below` it. Raises ClientError."""
+    if target.startswith(SCHEME):
+        url = VolumeUrl.parse(target)
+        return Place(url.volume, b"/".join(part for part in (url.subdir, os.fsencode(below.strip("/"))) if part), 0)
+    path = os.path.join(target, below.strip("/")) if below else target
+    url, ino = inode_at(path, "name one, or a keel:// URL")
+    return Place(url.volume, b"", ino)
+
+
+def volume_of(target: str) -> VolumeUrl:
+    """The volume that a keel:// URL names, or that a path on a mount is of. Raises ClientError."""
+    if target.startswith(SCHEME):
+        return VolumeUrl.parse(target)
+    return VolumeUrl.parse(require_mount(located(target), "name a keel:// URL", target).source)
+
+
+def server_admin_addresses(server: str, override: str) -> tuple[str, ...]:
+    """The admin addresses for `server`: a keel:// URL with or without volume, a path on a mount, host:port[,host:port...], or
+    '' for the configured server."""
+    override = override or settings().admin
+    if override:
+        return tuple(str(parse_address(part)) for part in override.split(","))
+    return tuple(admin_address(address) for address in _server_addresses(server))
+
+
+def _server_addresses(server: str) -> tuple[Address, ...]:
+    if server.startswith(SCHEME):
+        return tuple(parse_address(part) for part in server[len(SCHEME) :].partition("/")[0].split(","))
+    if is_path(server):
+        return VolumeUrl.parse(require_mount(located(server), "name a keel:// URL or host:port", server).source).addresses
+    return tuple(parse_address(part) for part in (server or settings().listen).split(","))

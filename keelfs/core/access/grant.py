@@ -1,0 +1,239 @@
+"""A grant gives an identity a role. A mount grant also says where, how and as which users (docs/concepts/grants.md).
+
+A grant has one encoding, a JSON object with the fields that differ from their defaults. The state, the log, the admin port and
+tokens all use it.
+"""
+
+from __future__ import annotations
+
+import enum
+import errno
+import ipaddress
+import json
+import re
+from collections.abc import Callable
+from dataclasses import dataclass, fields, replace
+from typing import Any, Final
+
+from keelfs.core.errors import FsError
+from keelfs.core.model import NAME_MAX
+from keelfs.core.tree.naming import DOTS, require_volume_name
+
+ALL_VOLUMES: Final = "*"
+#: Names of nodes have this prefix, so that a client can never pass for a node.
+NODE: Final = "node:"
+NAME: Final = re.compile(r"(node:)?[a-z0-9]([a-z0-9-]{0,30}[a-z0-9])?", re.ASCII)
+NAME_BYTES_MAX: Final = len(NODE) + 32
+DEPTH_MAX: Final = 15
+USERS_MAX: Final = 256
+GROUPS_MAX: Final = 64
+NETWORKS_MAX: Final = 64
+TEXT_MAX: Final = 32 << 10
+_ID_MAX: Final = 2**32 - 2
+_YEAR_9999_S: Final = 253_370_764_800
+
+
+class Role(enum.StrEnum):
+    ADMIN = "admin"
+    OPERATOR = "operator"
+    MIRROR = "mirror"
+    MOUNT = "mount"
+
+
+class Mode(enum.StrEnum):
+    """Each mode includes those above it."""
+
+    READ_ONLY = "read-only"
+    APPEND_ONLY = "append-only"
+    READ_WRITE = "read-write"
+
+    def includes(self, other: Mode) -> bool:
+        return _RANKS[self] >= _RANKS[other]
+
+
+_RANKS: Final = {mode: rank for rank, mode in enumerate(Mode)}
+
+
+@dataclass(frozen=True, slots=True)
+class Grant:
+    """One right of one identity. `decode` returns only valid ones."""
+
+    name: str  # in the certificate
+    role: Role
+    volume: str = ""  # a name, or ALL_VOLUMES
+    path: bytes = b""  # below the volume's root, without "/" at either end
+    mode: Mode = Mode.READ_WRITE
+    users: tuple[int, ...] = ()  # empty: any user, with any groups
+    groups: tuple[int, ...] = ()  # the first one is the default group
+    squash: bool = False  # every caller acts as the only one of `users`
+    quotas: bool = False  # may set the quotas of directories below `path`
+    sessions: int = 0  # at a time; 0: the server's default
+    networks: tuple[str, ...] = ()  # source addresses in CIDR notation; empty: any
+    expires_s: int = 0  # since the epoch; 0: never
+
+    @property
+    def subject(self) -> tuple[Role, str, bytes]:
+        """An identity has at most one grant with the same subject."""
+        return self.role, self.volume, self.path
+
+    @property
+    def is_plain(self) -> bool:
+        """Whether a mount may do everything in its volume."""
+        return not self.path and not self.users and self.mode is Mode.READ_WRITE
+
+    def covers(self, volume: str, path: bytes) -> bool:
+        """Whether this is a mount grant for `path` or a directory above it. It compares names, and reads no state."""
+        if self.role is not Role.MOUNT or self.volume not in (volume, ALL_VOLUMES):
+            return False
+        own, asked = components(self.path), components(path)
+        return not own or (asked[: len(own)] == own and b".." not in asked)
+
+    def has_expired(self, now_s: float) -> bool:
+        return 0 < self.expires_s <= now_s
+
+    def admits(self, address: str) -> bool:
+        """Whether a client may use the grant from this IP address."""
+        if not self.networks:
+            return True
+        try:
+            source = ipaddress.ip_address(address)
+        except ValueError:
+            return False
+        source = getattr(source, "ipv4_mapped", None) or source
+        return any(source in ipaddress.ip_network(network) for network in self.networks)
+
+
+def components(path: bytes) -> list[bytes]:
+    """The names in a path."""
+    return [name for name in path.split(b"/") if name not in (b"", b".")]
+
+
+def intersect(grant: Grant, limit: Grant) -> Grant | None:
+    """What two mount grants that cover the same directory both allow there; None if they have no user or group in common. The
+    caller checks the source addresses and the expiry of `limit`."""
+    users, groups = _common(grant.users, limit.users), _common(grant.groups, limit.groups)
+    if grant.users and not (users and groups):
+        return None
+    return replace(
+        grant,
+        path=max(grant.path, limit.path, key=len),
+        mode=limit.mode if grant.mode.includes(limit.mode) else grant.mode,
+        users=users,
+        groups=groups,
+        squash=grant.squash or limit.squash,
+        quotas=grant.quotas and limit.quotas,
+    )
+
+
+def _common(allowed: tuple[int, ...], wanted: tuple[int, ...]) -> tuple[int, ...]:
+    return tuple([number for number in wanted if number in allowed]) if allowed and wanted else allowed or wanted
+
+
+# --- the encoding -----------------------------------------------------------------------------------------------------
+
+
+def to_fields(grant: Grant) -> dict[str, Any]:
+    """The grant as a JSON object."""
+    found = {one.name: value for one in fields(grant) if (value := getattr(grant, one.name)) != one.default}
+    return found | ({"path": grant.path.decode("utf-8", "surrogateescape")} if grant.path else {})
+
+
+def encode(grant: Grant) -> str:
+    """The grant as JSON text, in ASCII and on one line."""
+    return json.dumps(to_fields(grant), separators=(",", ":"))
+
+
+def decode(text: str | bytes) -> Grant:
+    """Raises FsError(EINVAL), whose detail says what is wrong."""
+    if len(text) > TEXT_MAX:
+        raise _invalid(f"it is longer than {TEXT_MAX} bytes")
+    try:
+        return from_fields(json.loads(text))
+    except (ValueError, RecursionError) as error:
+        raise _invalid("it is not JSON") from error
+
+
+def from_fields(given: object) -> Grant:
+    """The grant in a JSON object. Raises FsError(EINVAL)."""
+    if not isinstance(given, dict) or not {"name", "role"} <= given.keys() <= _READERS.keys():
+        raise _invalid(f"it needs a name and a role, and has no other fields than {', '.join(_READERS)}")
+    values = {}
+    for field, value in given.items():
+        try:
+            values[field] = _READERS[field](value)
+        except ValueError as error:
+            raise _invalid(f"{field}: {str(error)[:200]}") from error
+    grant = Grant(**values)
+    _require_consistent(grant)
+    return grant
+
+
+def _require_consistent(grant: Grant) -> None:
+    if grant.role is not Role.MOUNT:
+        allowed = {"name", "role", "networks", "expires_s", *(["mode"] if grant.role is Role.MIRROR else [])}
+        if extra := sorted(to_fields(grant).keys() - allowed):
+            raise _invalid(f"the role {grant.role} applies to the whole cluster; leave out {', '.join(extra)}")
+    elif not grant.volume:
+        raise _invalid("a mount grant needs a volume")
+    elif grant.volume != ALL_VOLUMES:
+        require_volume_name(grant.volume)
+    if bool(grant.users) != bool(grant.groups):
+        raise _invalid("name both users and groups, or neither")
+    if grant.squash and len(grant.users) != 1:
+        raise _invalid("squashing needs exactly one user")
+
+
+def _invalid(why: str) -> FsError:
+    return FsError(errno.EINVAL, f"the grant is not valid: {why}")
+
+
+def _typed(kind: type, value: object) -> Any:
+    if type(value) is not kind:
+        raise ValueError(f"expected a value of type {kind.__name__}")
+    return value
+
+
+def _name(value: object) -> object:
+    if not NAME.fullmatch(_typed(str, value)):
+        raise ValueError("use the name in the certificate: up to 32 of a-z, 0-9 and '-', after 'node:' for a node")
+    return value
+
+
+def _path(value: object) -> bytes:
+    names = components(_typed(str, value).encode("utf-8", "surrogateescape"))
+    if len(names) > DEPTH_MAX or any(name in DOTS or len(name) > NAME_MAX or 0 in name for name in names):
+        raise ValueError(f"use at most {DEPTH_MAX} names of up to {NAME_MAX} bytes, without '..'")
+    return b"/".join(names)
+
+
+def _number(value: object, highest: int = _ID_MAX) -> object:
+    if not 0 <= _typed(int, value) <= highest:
+        raise ValueError(f"use a number from 0 to {highest}")
+    return value
+
+
+def _network(value: object) -> str:
+    return str(ipaddress.ip_network(_typed(str, value).partition("%")[0]))
+
+
+def _several(read: Callable[[object], object], most: int, values: object) -> tuple[object, ...]:
+    if not isinstance(values, list | tuple) or len(values) > most:
+        raise ValueError(f"use a list with at most {most} items")
+    return tuple(dict.fromkeys(map(read, values)))
+
+
+#: Each raises ValueError.
+_READERS: Final[dict[str, Callable[[Any], Any]]] = {
+    "name": _name,
+    "role": Role,
+    "volume": lambda value: _typed(str, value),
+    "path": _path,
+    "mode": Mode,
+    "users": lambda value: _several(_number, USERS_MAX, value),
+    "groups": lambda value: _several(_number, GROUPS_MAX, value),
+    "squash": lambda value: _typed(bool, value),
+    "quotas": lambda value: _typed(bool, value),
+    "sessions": _number,
+    "networks": lambda value: _several(_network, NETWORKS_MAX, value),
+    "expires_s": lambda value: _number(value, _YEAR_9999_S),
+}

@@ -1,0 +1,44 @@
+"""The chain digest: a number that identifies all changes made to the state, cheap enough to be updated with every entry.
+
+    d(index) = blake2b-128( d(before) | index u64 BE | n u32 BE | n lengths u32 LE | n strings )
+
+The n strings are the entry's writes in order, two per write: key and value of a put, or DELETED and the key of a delete. No key
+equals DELETED (keys that begin with a zero byte are the store's), and the lengths are hashed before the strings, so two
+different lists of writes never give the same input. Replicas that have applied the same entries have equal digests. Once
+digests differ, they differ at every later index, whatever is written then.
+
+The log's own entries (a new leader's no-op, a membership, a marker) are not in the chain, because they change nothing.
+
+The digest does not cover what *is* in the store: a bit that flips on the disk does not change it. state_stream.py digests the
+contents.
+"""
+
+from __future__ import annotations
+
+import struct
+from array import array
+from collections.abc import Sequence
+from hashlib import blake2b
+from typing import Final
+
+DIGEST_BYTES: Final = 16
+
+#: The digest of an empty store, and of one written before digests existed.
+NO_DIGEST: Final = bytes(DIGEST_BYTES)
+
+#: In place of a key: the next string is a deleted key.
+DELETED: Final = b"\0"
+
+_HEAD: Final = struct.Struct(">QI")
+
+#: Copying this takes half the time of creating a new one.
+_FRESH: Final = blake2b(digest_size=DIGEST_BYTES)
+
+
+def fold(digest: bytes, index: int, writes: Sequence[bytes]) -> bytes:
+    """The digest after the entry at `index`. It updates the hash only once, whatever the entry's size, because this runs for
+    every entry."""
+    lengths = array("I", map(len, writes)).tobytes()  # little-endian, as are LMDB's files and every machine they are made on
+    state = _FRESH.copy()
+    state.update(b"".join((digest, _HEAD.pack(index, len(writes)), lengths, *writes)))
+    return state.digest()

@@ -1,0 +1,92 @@
+"""Claims: which clusters mirror this one, and up to which index each has everything it needs.
+
+    MIRRORED_BY   version u8 | index u64 | time i64 | heard i64 | addresses of its nodes, text [| 0 | node, text]
+
+Objects of files that were removed after the oldest claim are kept, because a reader at that mirror may still need them
+(delete_leases.py). The leader writes the claims down from time to time; its own knowledge is more recent (known_mirrors.py).
+The leader also decides which claims still count, because that depends on a setting.
+"""
+
+from __future__ import annotations
+
+import errno
+import struct
+from collections.abc import Iterator
+from typing import Final, NamedTuple
+
+from keelfs.core import keys
+from keelfs.core.access.grant import NAME
+from keelfs.core.context import Context
+from keelfs.core.entry import ForgetMirror, NoteMirror, Result
+from keelfs.core.errors import CorruptState, FsError
+from keelfs.core.txn import ReadTxn, WriteTxn
+
+VERSION: Final = 1
+CLAIMS_MAX: Final = 64
+CLUSTER_MAX: Final = 64
+SOURCE_MAX: Final = 4096
+_FIXED: Final = struct.Struct(">BQqq")
+
+
+class Claim(NamedTuple):
+    """`cluster` is the mirror's id, `source` the admin addresses of its nodes, separated by commas. The mirror has everything
+    up to `index`, which was written at `now_ns`. This was recorded at `heard_ns`."""
+
+    cluster: str
+    source: str
+    index: int  # type: ignore[assignment]  # hides tuple.index, which is not needed here
+    now_ns: int
+    heard_ns: int
+    node: str = ""  # the identity that has reported this
+
+
+def encode(claim: Claim) -> bytes:
+    text = f"{claim.source}\0{claim.node}" if claim.node else claim.source
+    return _FIXED.pack(VERSION, claim.index, claim.now_ns, claim.heard_ns) + text.encode()
+
+
+def decode(key: bytes, value: bytes) -> Claim:
+    """Raises CorruptState."""
+    if len(value) < _FIXED.size or value[0] != VERSION:
+        raise CorruptState("the claim of a mirror has an unknown format")
+    _, index, now_ns, heard_ns = _FIXED.unpack_from(value)
+    try:
+        source, _, node = value[_FIXED.size :].decode().partition("\0")
+        return Claim(key[1:].decode("ascii"), source, index, now_ns, heard_ns, node)
+    except ValueError as error:
+        raise CorruptState(f"the claim of a mirror cannot be read: {error}") from error
+
+
+def all_claims(txn: ReadTxn) -> Iterator[Claim]:
+    """All claims, in order of the clusters' ids."""
+    for key, value in txn.scan(keys.MIRRORED_BY):
+        yield decode(key, value)
+
+
+def check(cluster: str, source: str, node: str = "") -> None:
+    """Check a cluster's id and the addresses of its nodes. Raises FsError if they are invalid."""
+    if not 0 < len(cluster) <= CLUSTER_MAX or not cluster.isascii() or not cluster.isprintable():
+        raise FsError(errno.EINVAL, f"{cluster[:CLUSTER_MAX]!r} is not a cluster ID")
+    if not 0 < len(source.encode()) <= SOURCE_MAX or not source.isprintable():
+        raise FsError(errno.EINVAL, "the addresses of a cluster's nodes are missing or invalid")
+    if node and not NAME.fullmatch(node):
+        raise FsError(errno.EINVAL, "the name of the mirror's node is invalid")
+
+
+def note(txn: WriteTxn, ctx: Context, op: NoteMirror) -> Result:
+    """Record what a mirror has. The index may go back: a mirror that started again needs more."""
+    check(op.cluster, op.source, op.node)
+    key = keys.mirrored_by(op.cluster)
+    if txn.get(key) is None and sum(1 for _ in txn.scan(keys.MIRRORED_BY)) >= CLAIMS_MAX:
+        raise FsError(errno.ENOSPC, f"{CLAIMS_MAX} clusters mirror this one already; see `keelfs mirror forget`")
+    txn.put(key, encode(Claim(op.cluster, op.source, op.index, min(op.now_ns, ctx.entry_ns), ctx.entry_ns, op.node)))
+    return Result(count=1)
+
+
+def forget(txn: WriteTxn, op: ForgetMirror) -> Result:
+    """Delete a mirror's claim. count 1: there was one."""
+    key = keys.mirrored_by(op.cluster)
+    if txn.get(key) is None:
+        return Result()
+    txn.delete(key)
+    return Result(count=1)

@@ -1,0 +1,54 @@
+"""Forks of the state: after a restore, a recovery or a promotion, no number is used that the other branch may have used.
+
+Caches, objects and the kernels of mounts remember numbers that the state has forgotten. The counters therefore skip ahead. The
+caller draws the distance (leader/distances.py), so that two forks of one state differ.
+docs/internals/objects.md has all the rules.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from typing import Final
+
+from keelfs.core import codec, keys
+from keelfs.core.context import Context
+from keelfs.core.entry import Result, SkipNumbers
+from keelfs.core.errors import CorruptState
+from keelfs.core.inode import inode_creation
+from keelfs.core.model import ORIGIN_SHIFT
+from keelfs.core.ops import session
+from keelfs.core.txn import WriteTxn
+
+#: More numbers than a cluster uses between two forks.
+APART: Final = 1 << 40
+#: A store's record raises the counter no further, because whoever has the store's keys can forge it.
+FLOOR_MAX: Final = 1 << ORIGIN_SHIFT - 1
+
+
+def skip(txn: WriteTxn, _ctx: Context, op: SkipNumbers) -> Result:
+    """A fork also closes all sessions: their mounts may have used more of their leased numbers than this state knows."""
+    if not op.is_fork:
+        _add(txn, keys.NEXT_SLICE, op.distance)
+        return Result()
+    raise_counters(txn, op.distance)
+    for number in [keys.number_at(key) for key, _ in txn.scan(keys.SESSION) if len(key) == len(keys.session(0))]:
+        try:
+            session.close(txn, number)
+        except CorruptState:  # a damaged state must be restorable, too
+            session.forget(txn, number)
+    return Result()
+
+
+def raise_counters(txn: WriteTxn, distance: int) -> None:
+    for counter in (keys.NEXT_INO, keys.NEXT_SLICE, keys.NEXT_SESSION):
+        _add(txn, counter, distance)
+
+
+def raise_slices(txn: WriteTxn, floor: int) -> None:
+    """Lease no slice number below `floor` any more."""
+    _add(txn, keys.NEXT_SLICE, max(min(floor, FLOOR_MAX) - inode_creation.counter(txn, keys.NEXT_SLICE), 0))
+
+
+def _add(txn: WriteTxn, counter: bytes, distance: int) -> None:
+    with contextlib.suppress(CorruptState):  # a damaged counter gives no numbers
+        txn.put(counter, codec.encode_counter(inode_creation.counter(txn, counter) + distance))

@@ -1,0 +1,43 @@
+"""The format of the state, which says what the log may contain and how it is applied.
+
+All nodes must apply an entry in the same way, whichever release they run. So a release that adds an operation, reads a new
+field of one, or writes other bytes increases NEWEST, and uses the change only in a state that has this format.
+`keelfs cluster finalize` raises the state's format when every member supports it. Until then a node can go back.
+"""
+
+from __future__ import annotations
+
+import errno
+from typing import Final
+
+from keelfs.core import codec, keys
+from keelfs.core.entry import RaiseFormat, Result
+from keelfs.core.errors import CorruptState, FsError
+from keelfs.core.txn import ReadTxn, WriteTxn
+
+#: Of a new cluster, and of a release that does not say which formats it supports.
+OLDEST: Final = codec.FORMAT_VERSION
+NEWEST: Final = 7
+
+INSTALL_NEWER: Final = "a newer release has probably written it; install that release on this node"
+
+
+def of_state(txn: ReadTxn) -> int:
+    """Raises CorruptState."""
+    value = txn.get(keys.FORMAT)
+    return OLDEST if value is None else codec.decode_counter(value)
+
+
+def require_known(number: int) -> None:
+    """Raise CorruptState unless this release can use a state of that format."""
+    if not OLDEST <= number <= NEWEST:
+        advice = INSTALL_NEWER if number > NEWEST else "dump its volumes with the release that wrote it, and load them"
+        raise CorruptState(f"the state has format {number}, and this release supports {OLDEST} to {NEWEST}: {advice}")
+
+
+def raise_to(txn: WriteTxn, op: RaiseFormat) -> Result:
+    """EINVAL for a lower format. The outcome must not depend on NEWEST: log_format.py stops a node that lacks the format."""
+    if op.format < of_state(txn):
+        raise FsError(errno.EINVAL, f"the state has format {of_state(txn)}, and cannot go back to {op.format}")
+    txn.put(keys.FORMAT, codec.encode_counter(op.format))
+    return Result()

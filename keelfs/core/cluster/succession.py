@@ -1,0 +1,134 @@
+"""Ownership of the data: when one cluster takes over from another, the old one accepts no more writes.
+
+    EPOCH    version u8 | JSON of a Handover   this cluster has taken over from another one
+    FENCE    version u8 | JSON of a Handover   another cluster has taken over from this one
+
+Rules
+ - Each promotion increases the epoch by one. A fence has a higher epoch than the cluster that it fences.
+ - A fenced cluster changes no files, whichever client asks and whichever node leads: `apply` refuses it (machine.py). Work that
+   only finishes earlier operations (sessions, orphans, removed trees) continues.
+ - The first cluster that fences is the successor. Any other is refused, because two clusters cannot own the same data.
+ - The entry of a fence holds nothing else, so every acknowledged change is either before it or after it. Mirrors stop before
+   it.
+ - Versions never run backwards, although a mirror's own log may be shorter than its source's. A version is the index of the
+   log entry plus `versions_ahead`, which each promotion sets. Never compare a version with a log index.
+"""
+
+from __future__ import annotations
+
+import errno
+import json
+from dataclasses import asdict, dataclass
+from functools import lru_cache
+from typing import Final
+
+from keelfs.core import entry, keys
+from keelfs.core.cluster import claims
+from keelfs.core.cluster.chain import DIGEST_BYTES
+from keelfs.core.context import Context
+from keelfs.core.entry import Result
+from keelfs.core.errors import CorruptState, FsError
+from keelfs.core.txn import ReadTxn, WriteTxn
+
+VERSION: Final = b"\x01"
+EPOCH_MAX: Final = 1 << 32
+#: A promotion skips so many versions, because mounts may have seen some that the mirror never got. The wire has 44 bits.
+VERSIONS_APART: Final = 1 << 30
+
+
+@dataclass(frozen=True, slots=True)
+class Handover:
+    """`cluster` and `source` are the other cluster's id and the admin addresses of its nodes. `index` and `digest` are those of
+    the replaced cluster's last record that its successor has; 0: all before the fence. `at` is the entry of this cluster that
+    records the handover."""
+
+    epoch: int
+    cluster: str
+    source: str
+    index: int
+    digest: str  # hexadecimal
+    at: int
+    clients: str = ""  # addresses where the other cluster serves clients, separated by commas; only for a successor
+    own: str = ""  # who took over, in its own words: a copy of it that is restored elsewhere is another cluster
+    ahead: int = 0  # only for an epoch: see `versions_ahead`
+
+
+def encode(turn: Handover) -> bytes:
+    return VERSION + json.dumps(asdict(turn), sort_keys=True).encode()
+
+
+def decode(value: bytes) -> Handover:
+    """Raises CorruptState."""
+    if value[:1] != VERSION:
+        raise CorruptState("the record of the data's owner has an unknown format")
+    try:
+        turn = Handover(**json.loads(value[1:]))
+        bytes.fromhex(turn.digest)
+        if min(turn.epoch, turn.index, turn.at, turn.ahead) < 0 or not turn.cluster:
+            raise ValueError(f"{turn}")
+    except (ValueError, TypeError) as error:
+        raise CorruptState(f"the record of the data's owner cannot be read: {error}") from error
+    return turn
+
+
+def taken_over(txn: ReadTxn) -> Handover | None:
+    """The cluster from which this one has taken over, or None."""
+    value = txn.get(keys.EPOCH)
+    return None if value is None else decode(value)
+
+
+def fence(txn: ReadTxn) -> Handover | None:
+    """The cluster that has replaced this one. None: this cluster owns its data."""
+    value = txn.get(keys.FENCE)
+    return None if value is None else decode(value)
+
+
+def epoch(txn: ReadTxn) -> int:
+    turn = taken_over(txn)
+    return turn.epoch if turn is not None else 0
+
+
+def versions_ahead(txn: ReadTxn) -> int:
+    """What is added to the index of a log entry to get its version. 0 if the record is damaged: that must not stop every
+    entry, and fsck reports it."""
+    value = txn.get(keys.EPOCH)
+    return 0 if value is None else _ahead(value)
+
+
+@lru_cache(4)  # each entry reads it
+def _ahead(value: bytes) -> int:
+    try:
+        return decode(value).ahead
+    except CorruptState:
+        return 0
+
+
+def log_index(txn: ReadTxn, ctx: Context) -> int:
+    """The index of the entry that is being applied."""
+    return ctx.version - versions_ahead(txn)
+
+
+def text(turn: Handover) -> str:
+    """A description of the fence for users."""
+    where = f"keel://{turn.clients}" if turn.clients else turn.source
+    return (
+        f"this cluster was replaced and accepts no writes: cluster {turn.cluster} at {where} owns the data (epoch {turn.epoch})"
+    )
+
+
+def replace(txn: WriteTxn, ctx: Context, op: entry.Fence) -> Result:
+    """Fence this cluster. `first`: the entry of the fence; count 1: the fence is new. Raises FsError: EEXIST if another cluster
+    was first, EINVAL if the epoch is not above this cluster's."""
+    claims.check(op.cluster, op.source)
+    if op.epoch > EPOCH_MAX or len(op.digest) > DIGEST_BYTES or len(op.clients) > claims.SOURCE_MAX:
+        raise FsError(errno.EINVAL, "invalid epoch or record")
+    before = fence(txn)
+    if before is not None:
+        if before.cluster == op.cluster:
+            return Result(first=before.at)
+        raise FsError(errno.EEXIST, f"cluster {before.cluster} at {before.source} took over before (epoch {before.epoch})")
+    if op.epoch <= epoch(txn):
+        raise FsError(errno.EINVAL, f"epoch {op.epoch} is over: this cluster owns its data since epoch {epoch(txn)}")
+    at = log_index(txn, ctx)
+    txn.put(keys.FENCE, encode(Handover(op.epoch, op.cluster, op.source, op.index, op.digest.hex(), at, op.clients)))
+    return Result(first=at, count=1)

@@ -1,0 +1,600 @@
+"""Encodes values as bytes: fixed structs with a version byte, identical on every machine.
+
+Decoding checks length and version and raises CorruptState, so damage is never read as data. Values without a version byte
+(symlink targets, attribute values, inline data) are the user's own bytes. extents.py encodes the extents of a chunk.
+
+The inode is the most frequently used value: 91 bytes (99 with extended attributes, 119 with ACLs or flags, 127 with a time
+before 1677 or after 2262). Its number is only in the key, and fields that only one file type uses share one place.
+"""
+
+from __future__ import annotations
+
+import struct
+from collections.abc import Sequence
+from functools import lru_cache
+from typing import Final, NamedTuple
+
+from keelfs.core.entry import Result
+from keelfs.core.errors import CorruptState
+from keelfs.core.model import Dentry, Ino, Inode, Limits, Session, Settings, Usage, Volume
+
+VERSION: Final = 1
+#: The format of a new state (keys.FORMAT). cluster/formats.py says how it is raised.
+FORMAT_VERSION: Final = 7
+MARK: Final = b"\x01"
+
+_NS: Final = 1_000_000_000
+_TYPE: Final = 0o170000
+_REG: Final = 0o100000
+_DIR: Final = 0o040000
+
+# version, mode, uid, gid, nlink, size, volume, parent, of the type, atime, mtime, ctime, btime, version, data_version
+_INODE: Final = struct.Struct(">BHIIIQIQQqqqqQQ")
+_INODE_XATTR: Final = struct.Struct(">BHIIIQIQQqqqqQQII")
+_INODE_FULL: Final = struct.Struct(">BHIIIQIQQqqqqQQIIQQI")
+#: Access and modification time are seconds and nanoseconds here: 64 bits of nanoseconds end in 2262. The rest is as in Inode.
+_INODE_WIDE: Final = struct.Struct(">BHIIIQIQQqIqIqqQQIQQII")
+_INODE_BYTES: Final = _INODE.size
+_INODE_XATTR_BYTES: Final = _INODE_XATTR.size
+_INODE_FULL_BYTES: Final = _INODE_FULL.size
+_RARE: Final = (0, 0, 0, 0, 0)
+_inode_pack: Final = _INODE.pack
+_inode_unpack: Final = _INODE.unpack
+_new: Final = tuple.__new__
+
+_DENTRY_SHORT: Final = struct.Struct(">BQI")
+_DENTRY_LONG: Final = struct.Struct(">BQQ")
+_LISTING: Final = struct.Struct(">BQ")
+#: The high half of an entry's first byte: 1 = the cookie has 4 bytes (or none: a listing), 2 = it has 8.
+_SHORT: Final = 0x10
+_LONG: Final = 0x20
+
+_COUNTER: Final = struct.Struct(">BQ")
+_U64: Final = struct.Struct(">Q")
+_COUNT: Final = struct.Struct(">BI")
+_ACKED: Final = struct.Struct(">BQIIQ")
+_DOOMED: Final = struct.Struct(">BIIq")
+_LEDGER: Final = struct.Struct(">BQQQQI")
+#: For a volume with features switched off: their bits.
+_LEDGER_WITHOUT: Final = struct.Struct(">BQQQQIB")
+_WITHOUT_ACL: Final = 1
+#: For a volume with a trash: the same bits, and its days.
+_LEDGER_TRASH: Final = struct.Struct(">BQQQQIBI")
+_TRASH: Final = struct.Struct(">BQI")
+_ACL: Final = struct.Struct(">BIQ")
+_PAIR: Final = struct.Struct(">QQ")
+_LOCK_WAIT: Final = struct.Struct(">BQBQ")
+_CLONE: Final = struct.Struct(">BIQQQ")
+_NAMES: Final = struct.Struct(">BIQ")
+_BACKLOG: Final = struct.Struct(">BQ?")
+_ACCOUNT: Final = struct.Struct(">BQQQQI")
+_ACCOUNT_BYTES: Final = _ACCOUNT.size
+_account_pack: Final = _ACCOUNT.pack
+_account_unpack: Final = _ACCOUNT.unpack
+#: With limits: the fields of Limits, since when a soft one is exceeded, whether they are the default ones.
+_ACCOUNT_LIMITED: Final = struct.Struct(">BQQQQIQQQQIQQqB")
+
+
+class Doomed(NamedTuple):
+    """A slice in the delete queue."""
+
+    size: int
+    volume: int
+    queued_ns: int
+
+
+class Acked(NamedTuple):
+    """The part of a session that every operation needs: results up to `seq` were dropped; the session's inodes are those of
+    `volume`. `dormant`: see Session. `journaled`: the seq of the last change from its journal that has taken effect;
+    while the session is being deleted, that of the last deleted result."""
+
+    seq: int
+    volume: int
+    dormant: int = 0
+    journaled: int = 0
+
+
+class Ledger(NamedTuple):
+    """A volume's usage and settings: one value, because every create needs both."""
+
+    usage: Usage
+    settings: Settings
+
+
+class Trash(NamedTuple):
+    """The directory `.trash` of a volume, and for how many days it keeps removed files."""
+
+    ino: int
+    days: int
+
+
+class KeptAcl(NamedTuple):
+    """An ACL of a volume, with its reference count."""
+
+    volume: int
+    uses: int
+    value: bytes
+
+
+class KeptAccount(NamedTuple):
+    """The usage and limits of a directory, user or group (accounts.py)."""
+
+    parent: int  # of a directory: the one above it
+    bytes: int
+    files: int
+    dirs: int
+    limits: Limits | None
+    since_ns: int  # since when a soft limit is exceeded; 0 = none is
+    inherited: bool  # the limits are the volume's default ones
+    height: int = 0  # of a directory: an upper bound of the levels of directories below it
+
+
+class Names(NamedTuple):
+    """The names of a file in one directory, and the bytes that the directory is charged for the file."""
+
+    number: int
+    bytes: int
+
+
+class Load(NamedTuple):
+    """The progress of loading a volume from a dump. The dump's node n gets the inode number `first_ino` + n."""
+
+    dump: str  # which one
+    first_ino: int
+    nodes_max: int  # how many inode numbers are reserved
+    nodes: int  # loaded so far
+    batches: int
+    origins: tuple[tuple[int, int], ...]  # an origin's number in the dump and in this cluster
+
+
+class KeptClone(NamedTuple):
+    """A copy that has no name yet (ops/grow_clone.py)."""
+
+    volume: int
+    first: int  # its top; the others follow
+    numbers: int
+    used: int
+
+
+class LockWait(NamedTuple):
+    """The inode and kind of lock that a request waits for, and which of the session's owners made it."""
+
+    ino: int
+    kind: int
+    owner: int
+
+
+def _unpack(layout: struct.Struct, value: bytes, what: str) -> tuple[int, ...]:
+    """The fields after the version byte."""
+    if len(value) != layout.size or value[0] != VERSION:
+        raise _corrupt(what, value)
+    return layout.unpack(value)[1:]
+
+
+def _corrupt(what: str, value: bytes) -> CorruptState:
+    return CorruptState(f"{what}: {len(value)} bytes that start with {value[:16].hex()}")
+
+
+# --- inode ------------------------------------------------------------------------------------------------------------
+
+
+#: By number: inodes that were encoded last, and their values. An operation stores its inodes, then its result, which contains
+#: them, and the next operation often needs the same directory. Both directions compare by identity, which costs least. What is
+#: forgotten differs between nodes, so the fields of an inode must always be those that decoding gives: see _encode_inode.
+_RECENT: Final[dict[int, tuple[Inode, bytes]]] = {}
+_RECENT_MAX: Final = 1000
+
+
+def encode_inode(inode: Inode) -> bytes:
+    kept = _RECENT.get(inode[0])
+    if kept is not None and kept[0] is inode:
+        return kept[1]
+    if len(_RECENT) >= _RECENT_MAX:
+        _RECENT.clear()
+    value = _encode_inode(inode)
+    _RECENT[inode[0]] = inode, value
+    return value
+
+
+def _encode_inode(inode: Inode) -> bytes:
+    """At most one of rdev, allocated and next_cookie is not 0; the type determines which one is stored. Fields that few files
+    use come last and are omitted if empty: the lengths of the attributes' names and of all attributes, then ACLs and flags."""
+    # By position here and in decode_inode, because names would double the time (test_core_codec.py guards the order).
+    (_, mode, uid, gid, nlink, size, volume, parent, rdev, allocated, cookie, at, mt, ct, bt, version, data) = inode[:17]
+    own, rare = allocated or cookie or rdev, inode[17:]
+    fixed = (VERSION, mode, uid, gid, nlink, size, volume, parent, own, at, mt, ct, bt, version, data)
+    try:
+        if rare == _RARE:
+            return _inode_pack(*fixed)
+        xattrs, acl, default_acl, flags, attributes = rare
+        if acl or default_acl or flags:
+            return _INODE_FULL.pack(*fixed, xattrs, attributes, acl, default_acl, flags)
+        return _INODE_XATTR.pack(*fixed, xattrs, attributes)
+    except struct.error:  # a time out of range; any other error is raised again here
+        return _INODE_WIDE.pack(*fixed[:9], *divmod(at, _NS), *divmod(mt, _NS), *fixed[11:], *rare)
+
+
+def decode_inode(ino: int, value: bytes) -> Inode:
+    kept = _RECENT.get(ino)
+    return kept[0] if kept is not None and kept[1] is value else _decode_inode(ino, value)
+
+
+def _decode_inode(ino: int, value: bytes) -> Inode:
+    rare: Sequence[int] = _RARE
+    if len(value) == _INODE_BYTES:
+        first, mode, uid, gid, nlink, size, volume, parent, own, at, mt, ct, bt, version, data = _inode_unpack(value)
+    elif len(value) in (_INODE_XATTR_BYTES, _INODE_FULL_BYTES):
+        layout = _INODE_XATTR if len(value) == _INODE_XATTR_BYTES else _INODE_FULL
+        first, mode, uid, gid, nlink, size, volume, parent, own, at, mt, ct, bt, version, data, *found = layout.unpack(value)
+        xattrs, attributes, acl, default_acl, flags = (*found, 0, 0, 0)[: len(_RARE)]
+        rare = (xattrs, acl, default_acl, flags, attributes)
+    elif len(value) == _INODE_WIDE.size:
+        fields = _INODE_WIDE.unpack(value)
+        first, mode, uid, gid, nlink, size, volume, parent, own, at_s, at, mt_s, mt, ct, bt, version, data, *rare = fields
+        if max(at, mt) >= _NS:
+            raise _corrupt(f"inode {ino}", value)
+        at, mt = at_s * _NS + at, mt_s * _NS + mt
+    else:
+        raise _corrupt(f"inode {ino}", value)
+    if first != VERSION:
+        raise _corrupt(f"inode {ino}", value)
+    kind = mode & _TYPE
+    if kind == _REG:
+        return _new(Inode, (ino, mode, uid, gid, nlink, size, volume, parent, 0, own, 0, at, mt, ct, bt, version, data, *rare))
+    if kind == _DIR:
+        return _new(Inode, (ino, mode, uid, gid, nlink, size, volume, parent, 0, 0, own, at, mt, ct, bt, version, data, *rare))
+    return _new(Inode, (ino, mode, uid, gid, nlink, size, volume, parent, own, 0, 0, at, mt, ct, bt, version, data, *rare))
+
+
+# --- entries ----------------------------------------------------------------------------------------------------------
+
+
+def encode_dentry(ino: int, kind: int, cookie: int) -> bytes:
+    if cookie <= 0xFFFFFFFF:
+        return _DENTRY_SHORT.pack(_SHORT | kind, ino, cookie)
+    return _DENTRY_LONG.pack(_LONG | kind, ino, cookie)
+
+
+def decode_dentry(value: bytes) -> Dentry:
+    if len(value) == _DENTRY_SHORT.size:
+        first, ino, cookie = _DENTRY_SHORT.unpack(value)
+        if first & 0xF0 == _SHORT:
+            return _new(Dentry, (ino, first & 15, cookie))
+    elif len(value) == _DENTRY_LONG.size:
+        first, ino, cookie = _DENTRY_LONG.unpack(value)
+        if first & 0xF0 == _LONG:
+            return _new(Dentry, (ino, first & 15, cookie))
+    raise _corrupt("entry", value)
+
+
+def encode_listing(ino: int, kind: int, name: bytes) -> bytes:
+    return _LISTING.pack(_SHORT | kind, ino) + name
+
+
+def decode_listing(value: bytes) -> tuple[Ino, int, bytes]:
+    """Number, type, name."""
+    if len(value) <= _LISTING.size or value[0] & 0xF0 != _SHORT:
+        raise _corrupt("listing", value)
+    first, ino = _LISTING.unpack_from(value)
+    return ino, first & 15, value[9:]
+
+
+# --- numbers ----------------------------------------------------------------------------------------------------------
+
+
+def encode_counter(number: int) -> bytes:
+    return _COUNTER.pack(VERSION, number)
+
+
+def decode_counter(value: bytes) -> int:
+    if len(value) != _COUNTER.size or value[0] != VERSION:
+        raise _corrupt("counter", value)
+    number: int = _U64.unpack_from(value, 1)[0]
+    return number
+
+
+def encode_count(count: int) -> bytes:
+    return _COUNT.pack(VERSION, count)
+
+
+def decode_count(value: bytes) -> int:
+    return _unpack(_COUNT, value, "count")[0]
+
+
+def encode_names(number: int, charged: int) -> bytes:
+    return _NAMES.pack(VERSION, number, charged)
+
+
+def decode_names(value: bytes) -> Names:
+    return _new(Names, _unpack(_NAMES, value, "names in a directory"))
+
+
+def encode_backlog(after: int, *, again: bool) -> bytes:
+    return _BACKLOG.pack(VERSION, after, again)
+
+
+def decode_backlog(value: bytes) -> tuple[int, bool]:
+    """The last directory that this round has charged, and whether the file has changed during the round."""
+    after, again = _unpack(_BACKLOG, value, "backlog")
+    return after, bool(again)
+
+
+def encode_acked(seq: int, volume: int, dormant: int = 0, journaled: int = 0) -> bytes:
+    return _ACKED.pack(VERSION, seq, volume, dormant, journaled)
+
+
+@lru_cache(1024)  # a session's operations read the same value many times
+def decode_acked(value: bytes) -> Acked:
+    return _new(Acked, _unpack(_ACKED, value, "acknowledged seq"))
+
+
+def encode_doomed(size: int, volume: int, queued_ns: int) -> bytes:
+    return _DOOMED.pack(VERSION, size, volume, queued_ns)
+
+
+def decode_doomed(value: bytes) -> Doomed:
+    return Doomed._make(_unpack(_DOOMED, value, "delete queue"))
+
+
+def encode_ledger(ledger: Ledger) -> bytes:
+    return encode_ledger_of(*ledger.usage, ledger.settings)
+
+
+def encode_ledger_of(used: int, inodes: int, settings: Settings) -> bytes:
+    capacity, capacity_inodes, inline, acl, trash_days = settings
+    if trash_days:
+        without = 0 if acl else _WITHOUT_ACL
+        return _LEDGER_TRASH.pack(VERSION, used, inodes, capacity, capacity_inodes, inline, without, trash_days)
+    if acl:
+        return _LEDGER.pack(VERSION, used, inodes, capacity, capacity_inodes, inline)
+    return _LEDGER_WITHOUT.pack(VERSION, used, inodes, capacity, capacity_inodes, inline, _WITHOUT_ACL)
+
+
+def decode_ledger(value: bytes) -> Ledger:
+    if len(value) == _LEDGER.size:
+        used, inodes, capacity, capacity_inodes, inline = _unpack(_LEDGER, value, "ledger")
+        return Ledger(Usage(used, inodes), Settings(capacity, capacity_inodes, inline))
+    if len(value) == _LEDGER_TRASH.size:
+        used, inodes, capacity, capacity_inodes, inline, without, days = _unpack(_LEDGER_TRASH, value, "ledger")
+        if without not in (0, _WITHOUT_ACL) or not days:
+            raise _corrupt("ledger", value)
+        return Ledger(Usage(used, inodes), Settings(capacity, capacity_inodes, inline, not without, days))
+    used, inodes, capacity, capacity_inodes, inline, without = _unpack(_LEDGER_WITHOUT, value, "ledger")
+    if without != _WITHOUT_ACL:
+        raise _corrupt("ledger", value)
+    return Ledger(Usage(used, inodes), Settings(capacity, capacity_inodes, inline, acl=False))
+
+
+def encode_trash(ino: int, days: int) -> bytes:
+    return _TRASH.pack(VERSION, ino, days)
+
+
+@lru_cache(1024)  # every new name and every removal reads it
+def decode_trash(value: bytes) -> Trash:
+    return Trash._make(_unpack(_TRASH, value, "trash"))
+
+
+def encode_acl(volume: int, uses: int, value: bytes) -> bytes:
+    return _ACL.pack(VERSION, volume, uses) + value
+
+
+def decode_acl(value: bytes) -> KeptAcl:
+    if len(value) <= _ACL.size or value[0] != VERSION:
+        raise _corrupt("access control list", value)
+    _, volume, uses = _ACL.unpack_from(value)
+    return KeptAcl(volume, uses, value[_ACL.size :])
+
+
+def encode_ranges(ranges: list[tuple[int, int]]) -> bytes:
+    """First and last of each range, in the order given."""
+    return bytes((VERSION,)) + b"".join([_PAIR.pack(*one) for one in ranges])
+
+
+def decode_ranges(value: bytes) -> list[tuple[int, int]]:
+    if len(value) % _PAIR.size != 1 or value[0] != VERSION:
+        raise _corrupt("lease", value)
+    return list(_PAIR.iter_unpack(memoryview(value)[1:]))
+
+
+def without_first(value: bytes, number: int) -> bytes | None:
+    """The encoded ranges without `number`, if the first range begins with it and has more; otherwise None."""
+    if len(value) % _PAIR.size != 1 or len(value) == 1 or value[0] != VERSION:
+        return None
+    first, last = _PAIR.unpack_from(value, 1)
+    return _COUNTER.pack(VERSION, first + 1) + value[_COUNTER.size :] if first == number < last else None
+
+
+def last_range(value: bytes) -> tuple[int, int]:
+    """The last range of `decode_ranges`, without decoding the others. There must be at least one."""
+    if len(value) % _PAIR.size != 1 or len(value) == 1 or value[0] != VERSION:
+        raise _corrupt("lease", value)
+    first, last = _PAIR.unpack_from(value, len(value) - _PAIR.size)
+    return first, last
+
+
+def encode_lock_wait(wait: LockWait) -> bytes:
+    return _LOCK_WAIT.pack(VERSION, *wait)
+
+
+def decode_lock_wait(value: bytes) -> LockWait:
+    return LockWait._make(_unpack(_LOCK_WAIT, value, "wait for a lock"))
+
+
+def encode_clone(clone: KeptClone) -> bytes:
+    return _CLONE.pack(VERSION, *clone)
+
+
+def decode_clone(value: bytes) -> KeptClone:
+    return KeptClone._make(_unpack(_CLONE, value, "copy without a place"))
+
+
+def encode_usage(parent: int, used: int, files: int, dirs: int, height: int) -> bytes:
+    """An account without limits."""
+    return _account_pack(VERSION, parent, used, files, dirs, height)
+
+
+def encode_account(account: KeptAccount) -> bytes:
+    parent, used, files, dirs, limits, since_ns, inherited, height = account
+    if limits is None:
+        return encode_usage(parent, used, files, dirs, height)
+    return _ACCOUNT_LIMITED.pack(VERSION, parent, used, files, dirs, height, *limits, since_ns, inherited)
+
+
+def parent_of_account(value: bytes) -> int:
+    """Like `decode_account(value).parent`, in a fraction of the time."""
+    if len(value) not in (_ACCOUNT_BYTES, _ACCOUNT_LIMITED.size) or value[0] != VERSION:
+        return decode_account(value).parent
+    return int.from_bytes(value[1:9])
+
+
+def decode_account(value: bytes) -> KeptAccount:
+    if len(value) == _ACCOUNT_BYTES and value[0] == VERSION:
+        _, parent, used, files, dirs, height = _account_unpack(value)
+        return _new(KeptAccount, (parent, used, files, dirs, None, 0, False, height))
+    parent, used, files, dirs, height, *limits, since_ns, inherited = _unpack(_ACCOUNT_LIMITED, value, "account")
+    return KeptAccount(parent, used, files, dirs, Limits(*limits), since_ns, bool(inherited), height)
+
+
+# --- records with text ------------------------------------------------------------------------------------------------
+
+
+_SESSION: Final = struct.Struct(">BIQqHH")
+_VOLUME: Final = struct.Struct(">BBQqHI")
+_DESTROYED: Final = 1
+_LOADING: Final = 2
+_LOAD: Final = struct.Struct(">BQQQQHH")
+_LOAD_ORIGIN: Final = struct.Struct(">HH")
+
+
+def encode_session(session: Session) -> bytes:
+    """The session without its number (the key) and acked_seq (which has its own key). The identity follows the client's name
+    after a byte that UTF-8 does not use."""
+    client = session.client.encode() + (b"\xff" + session.identity.encode() if session.identity else b"")
+    head = _SESSION.pack(VERSION, session.volume, session.root, session.opened_index, len(session.secret), len(client))
+    return head + session.secret + client
+
+
+def decode_session(number: int, value: bytes, acked_seq: int) -> Session:
+    (volume, root, opened_index), (secret, names) = _with_tails(_SESSION, value, f"session {number}")
+    client, _, identity = names.partition(b"\xff")
+    return Session(number, volume, Ino(root), secret, _text(client), opened_index, acked_seq, _text(identity))
+
+
+def encode_volume(volume: Volume) -> bytes:
+    name, settings = volume.name.encode(), volume.settings_json.encode()
+    state = _DESTROYED if volume.destroyed else _LOADING if volume.loading else 0
+    head = _VOLUME.pack(VERSION, state, volume.root, volume.created_ns, len(name), len(settings))
+    return head + name + settings
+
+
+def decode_volume(number: int, value: bytes) -> Volume:
+    (state, root, created_ns), (name, settings) = _with_tails(_VOLUME, value, f"volume {number}")
+    return Volume(number, _text(name), Ino(root), _text(settings), created_ns, state == _DESTROYED, state == _LOADING)
+
+
+def encode_load(load: Load) -> bytes:
+    dump = load.dump.encode()
+    head = _LOAD.pack(VERSION, load.first_ino, load.nodes_max, load.nodes, load.batches, len(dump), len(load.origins))
+    return head + dump + b"".join([_LOAD_ORIGIN.pack(*one) for one in load.origins])
+
+
+def decode_load(value: bytes) -> Load:
+    if len(value) < _LOAD.size or value[0] != VERSION:
+        raise _corrupt("load", value)
+    _, first_ino, nodes_max, nodes, batches, dump, origins = _LOAD.unpack_from(value)
+    start = _LOAD.size + dump
+    if len(value) != start + origins * _LOAD_ORIGIN.size:
+        raise _corrupt("load", value)
+    found = tuple([(old, new) for old, new in _LOAD_ORIGIN.iter_unpack(value[start:])])
+    return Load(_text(value[_LOAD.size : start]), first_ino, nodes_max, nodes, batches, found)
+
+
+def _with_tails(layout: struct.Struct, value: bytes, what: str) -> tuple[tuple[int, ...], tuple[bytes, bytes]]:
+    """The fields between the version byte and the two lengths at the end of the struct, and the two strings that these
+    describe."""
+    if len(value) < layout.size or value[0] != VERSION:
+        raise _corrupt(what, value)
+    *fields, first, second = layout.unpack_from(value)
+    start = layout.size
+    if len(value) != start + first + second:
+        raise _corrupt(what, value)
+    return tuple(fields[1:]), (value[start : start + first], value[start + first :])
+
+
+def _text(raw: bytes) -> str:
+    try:
+        return raw.decode()
+    except UnicodeDecodeError as error:
+        raise CorruptState(f"text that is not UTF-8: {raw[:32]!r}") from error
+
+
+# --- result -----------------------------------------------------------------------------------------------------------
+
+# A result is a presence mask, then the present fields in this order. An inode is its number, a length, and its value.
+_HEAD: Final = struct.Struct(">BH")
+_ERROR: Final = struct.Struct(">IH")
+_INO: Final = struct.Struct(">QB")
+_NUMBERS: Final = struct.Struct(">QQ")
+_INODE_FIELDS: Final = (1, 2, 4, 8)
+_HAS_ERROR: Final = 16
+_HAS_NUMBERS: Final = 32
+_EXISTED: Final = 64
+_MASK_MAX: Final = 127
+_ino_pack: Final = _INO.pack
+
+
+def encode_result(result: Result) -> bytes:
+    errno, detail, inode, parent, parent2, other, existed, first, count = result[:9]
+    if errno:
+        text = detail.encode("utf-8", "replace")[:1024]
+        return _HEAD.pack(VERSION, _HAS_ERROR) + _ERROR.pack(errno, len(text)) + text
+    mask = _EXISTED if existed else 0
+    body = b""
+    bit = 1
+    for one in (inode, parent, parent2, other):
+        if one is not None:
+            value = encode_inode(one)
+            body += _ino_pack(one[0], len(value)) + value
+            mask |= bit
+        bit <<= 1
+    if first or count:
+        mask |= _HAS_NUMBERS
+        body += _NUMBERS.pack(first, count)
+    return _HEAD.pack(VERSION, mask) + body
+
+
+def decode_result(value: bytes) -> Result:
+    try:
+        return _decode_result(value)
+    except (struct.error, IndexError, UnicodeDecodeError) as error:
+        raise _corrupt("result", value) from error
+
+
+def _decode_result(value: bytes) -> Result:
+    version, mask = _HEAD.unpack_from(value)
+    at = _HEAD.size
+    if version != VERSION or mask > _MASK_MAX:
+        raise _corrupt("result", value)
+    if mask & _HAS_ERROR:
+        errno, length = _ERROR.unpack_from(value, at)
+        at += _ERROR.size
+        if len(value) != at + length:
+            raise _corrupt("result", value)
+        return Result(errno, value[at:].decode("utf-8", "replace"))
+    inodes: list[Inode | None] = []
+    for bit in _INODE_FIELDS:
+        if not mask & bit:
+            inodes.append(None)
+            continue
+        ino, length = _INO.unpack_from(value, at)
+        at += _INO.size
+        inodes.append(decode_inode(ino, value[at : at + length]))
+        at += length
+    first = count = 0
+    if mask & _HAS_NUMBERS:
+        first, count = _NUMBERS.unpack_from(value, at)
+        at += _NUMBERS.size
+    if at != len(value):
+        raise _corrupt("result", value)
+    inode, parent, parent2, other = inodes
+    return Result(0, "", inode, parent, parent2, other, bool(mask & _EXISTED), first, count)

@@ -1,0 +1,89 @@
+"""The context in which an operation is applied, and the inode lookups that nearly every operation needs.
+
+Rules
+ - `volume` confines a session: inodes of other volumes do not exist for it (ENOENT, not ESTALE, which machine.py returns for a
+   session that is not open). 0 is the service, which sees all volumes.
+ - An inode that is gone is ENOENT, also as a parent: a removed directory that a process still has as its working directory
+   takes no new names.
+"""
+
+from __future__ import annotations
+
+import errno
+from typing import TYPE_CHECKING, NamedTuple
+
+from keelfs.core.codec import decode_inode, decode_volume
+from keelfs.core.errors import CorruptState, FsError
+from keelfs.core.keys import inode as inode_key
+from keelfs.core.keys import volume as volume_key
+
+if TYPE_CHECKING:
+    from keelfs.core.model import Inode, Volume
+    from keelfs.core.space.accounts import UsageAccounting
+    from keelfs.core.txn import ReadTxn
+
+
+class Context(NamedTuple):
+    """`version` becomes the version of everything the entry changes. It is the entry's index, until a promotion moves it ahead
+    (cluster/succession.py). `seq` is the item's.
+    `accounting` holds the accounts as changed by the entry so far. `now_ns` is for the times of inodes: the entry's time of
+    day, `wall_ns`, unless a mount's journal sets it back. Both jump with a wrong clock. Whatever expires must count from
+    `entry_ns`, the steady time."""
+
+    version: int
+    now_ns: int
+    session: int
+    volume: int
+    seq: int
+    accounting: UsageAccounting
+    entry_ns: int
+    wall_ns: int
+
+
+def gone(ino: int) -> FsError:
+    """The error for an inode that does not exist, and for one that the caller may not know of."""
+    return FsError(errno.ENOENT, f"inode {ino} is gone")
+
+
+def load(txn: ReadTxn, ino: int) -> Inode:
+    """The inode; ENOENT if it is gone."""
+    value = txn.get(inode_key(ino))
+    if value is None:
+        raise gone(ino)
+    return decode_inode(ino, value)
+
+
+def load_in(txn: ReadTxn, volume: int, ino: int) -> Inode:
+    """The inode; ENOENT if it is gone or belongs to another volume."""
+    inode = load(txn, ino)
+    if inode.volume != volume:
+        raise gone(ino)
+    return inode
+
+
+def load_known(txn: ReadTxn, ino: int) -> Inode:
+    """An inode that the state refers to. If it is missing, that is damage: CorruptState."""
+    value = txn.get(inode_key(ino))
+    if value is None:
+        raise CorruptState(f"inode {ino} is referenced but missing")
+    return decode_inode(ino, value)
+
+
+def load_for(txn: ReadTxn, ctx: Context, ino: int) -> Inode:
+    """The inode that an operation names. ENOENT if it is gone or belongs to another volume than the session."""
+    value = txn.get(inode_key(ino)) if 0 <= ino < 1 << 64 else None
+    if value is None:
+        raise gone(ino)
+    inode = decode_inode(ino, value)
+    if ctx.volume and inode.volume != ctx.volume:
+        raise gone(ino)
+    return inode
+
+
+def load_volume(txn: ReadTxn, number: int, *, loading: bool = False, destroyed: bool = False) -> Volume:
+    """The volume. ENOENT if it does not exist, or is in a state that the caller does not accept."""
+    value = txn.get(volume_key(number)) if number < 1 << 32 else None
+    volume = None if value is None else decode_volume(number, value)
+    if volume is None or (volume.loading and not loading) or (volume.destroyed and not destroyed):
+        raise FsError(errno.ENOENT, f"volume {number} does not exist")
+    return volume

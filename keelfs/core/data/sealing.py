@@ -1,0 +1,86 @@
+"""The rules for a volume's settings `compression` and `encryption` (docs/concepts/encryption.md).
+The service sees only wrapped keys.
+
+A lost data key means lost data. So data keys can only be added or wrapped anew, and each change must build on the last one.
+"""
+
+from __future__ import annotations
+
+import errno
+import json
+import re
+from typing import Any, Final
+
+from keelfs.core.context import load_volume
+from keelfs.core.errors import FsError
+from keelfs.core.txn import ReadTxn
+
+SETTINGS: Final = frozenset({"compression", "encryption"})
+#: Encrypted volumes accept spills. A mount encrypts them, which adds some bytes to each slice.
+SPILL_EXTRA_BYTES: Final = 48
+COMPRESSIONS: Final = ("none", "lz4", "zstd")
+DATA_KEYS_MAX: Final = 100
+_ID: Final = re.compile(r"[0-9a-f]{16}")
+_WRAPPED: Final = re.compile(r"[0-9a-f]{80}")
+
+
+def changed(settings: dict[str, Any], changes: dict[str, Any], next_slice: int) -> dict[str, Any]:
+    """The changes as they are stored. A new data key applies from `next_slice` on. Raises FsError."""
+    stored = dict(changes)
+    if "compression" in changes and check_compression(changes["compression"]) == "none" and "compression" not in settings:
+        del stored["compression"]  # the setting tells that objects may be compressed
+    if "encryption" in changes:
+        stored["encryption"] = _next_encryption(settings, changes["encryption"], next_slice)
+        stored["inline_bytes"] = 0  # inline data would be plain
+    return stored
+
+
+def accepts_spills(txn: ReadTxn, volume: int) -> bool:
+    """Whether a volume accepts spills although its inline_bytes is 0."""
+    return "encryption" in json.loads(load_volume(txn, volume).settings_json)
+
+
+def check_compression(value: object) -> object:
+    if value not in COMPRESSIONS:
+        raise FsError(errno.EINVAL, f"compression must be one of {', '.join(COMPRESSIONS)}")
+    return value
+
+
+def check_encryption(value: Any, *, may_be_open: bool = False) -> Any:
+    """`may_be_open`: first slices may be null. Raises FsError."""
+    if not (
+        _has(value, serial=int, key_id=str, data_keys=list)
+        and _ID.fullmatch(value["key_id"])
+        and value["data_keys"]
+        and all(_is_data_key(one, may_be_open) for one in value["data_keys"])
+    ):
+        raise FsError(errno.EINVAL, "encryption is invalid; set it with `keelfs key`")
+    if len(value["data_keys"]) > DATA_KEYS_MAX:
+        raise FsError(errno.E2BIG, f"a volume has at most {DATA_KEYS_MAX} data keys; rotate without --reencrypt")
+    return value
+
+
+def _has(value: object, **fields: type) -> bool:
+    return isinstance(value, dict) and {name: type(one) for name, one in value.items()} == fields
+
+
+def _is_data_key(one: Any, may_be_open: bool) -> bool:
+    return bool(
+        _has(one, id=str, wrapped=str, first=dict)
+        and _ID.fullmatch(one["id"])
+        and _WRAPPED.fullmatch(one["wrapped"])
+        and all(type(first) is int or (first is None and may_be_open) for first in one["first"].values())
+    )
+
+
+def _next_encryption(settings: dict[str, Any], given: Any, next_slice: int) -> object:
+    check_encryption(given, may_be_open=True)
+    old: Any = check_encryption(settings["encryption"]) if "encryption" in settings else {"serial": 0, "data_keys": []}
+    if given["serial"] != old["serial"] + 1:
+        raise FsError(errno.EAGAIN, "the volume's keys have changed meanwhile; repeat the command")
+    count = len(old["data_keys"])
+    kept, added = given["data_keys"][:count], given["data_keys"][count:]
+    if [(one["id"], one["first"]) for one in kept] != [(one["id"], one["first"]) for one in old["data_keys"]]:
+        raise FsError(errno.EINVAL, "data keys cannot be removed or changed")
+    own = {settings.get("uuid", ""): next_slice}
+    return check_encryption(given | {"data_keys": kept + [one | {"first": one["first"] | own} for one in added]})

@@ -1,0 +1,94 @@
+"""Leases of slice numbers: which slices a session may add to files.
+
+Only a number leased to the session can enter an extent map, from LeaseIds until the session ends or returns the range. After
+that it never can, because numbers are not reused. Garbage collection relies on this: an object whose slice is neither in use,
+nor queued for deletion, nor leased will never be needed (docs/internals/objects.md).
+
+Each session has one small value. Clients return a range when they have nothing left to commit from it, so a session has only a
+few. If a client never returns any, its oldest ranges are revoked.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import errno
+from bisect import bisect_left
+from collections.abc import Collection, Iterable, Sequence
+from operator import itemgetter
+from typing import Final
+
+from keelfs.core import codec, keys
+from keelfs.core.data import slice_uses
+from keelfs.core.data.slice_uses import Use
+from keelfs.core.errors import CorruptState, FsError
+from keelfs.core.txn import ReadTxn, WriteTxn
+
+Ranges = Sequence[tuple[int, int]]
+
+RANGES_MAX: Final = 256
+NUMBERS_MAX: Final = 1 << 21  # in all ranges of a session; this bounds its pages (slice_uses.py)
+
+_last: Final = itemgetter(1)
+
+
+def of_session(txn: ReadTxn, session: int) -> Ranges:
+    """The first and last number of each range, ascending."""
+    value = txn.get(keys.slice_lease(session))
+    return () if value is None else codec.decode_ranges(value)
+
+
+def prepare(txn: ReadTxn, session: int, uses: Iterable[Use]) -> dict[bytes, bytes]:
+    """The pages that record these uses, for `write`. EINVAL unless each slice is leased to the session, and is new or an open
+    pack."""
+    value = txn.get(keys.slice_lease(session))
+    if value is None:
+        raise FsError(errno.EINVAL, f"session {session} has no slices")
+    first, last = codec.last_range(value)  # nearly always the right one, because numbers are used in order
+    pages: dict[bytes, bytes] = {}
+    for use in uses:
+        number = use.slice
+        if not first <= number <= last:
+            found = range_of(codec.decode_ranges(value), number)
+            if found is None:
+                raise FsError(errno.EINVAL, f"slice {number} is not leased to the session")
+            first, last = found
+        if use.joins and txn.get(keys.doomed(number)) is not None:
+            raise FsError(errno.EINVAL, f"slice {number} cannot be joined: it was deleted")
+        key = keys.slice_uses(slice_uses.page_of(number, first, last))
+        pages[key] = slice_uses.added(pages.get(key) or txn.get(key), session, use)
+    return pages
+
+
+def write(txn: WriteTxn, pages: dict[bytes, bytes]) -> None:
+    for key, page in pages.items():
+        txn.put(key, page)
+
+
+def has_page(ranges: Ranges, last: int) -> bool:
+    """Whether a page of one of these ranges ends with this number."""
+    found = range_of(ranges, last)
+    return found is not None and slice_uses.page_of(last, *found) == last
+
+
+def range_of(ranges: Ranges, number: int) -> tuple[int, int] | None:
+    at = bisect_left(ranges, number, key=_last)
+    return ranges[at] if at < len(ranges) and ranges[at][0] <= number else None
+
+
+def add(txn: WriteTxn, session: int, first: int, last: int, returned: Collection[int]) -> None:
+    """Lease a new range. Remove the ranges that begin with one of `returned`, and old ones beyond the limits."""
+    kept, numbers = [(first, last)], last - first + 1
+    for begin, end in reversed(of_session(txn, session)):
+        if begin in returned or len(kept) >= RANGES_MAX or numbers + end - begin >= NUMBERS_MAX:
+            slice_uses.forget(txn, begin, end)
+        else:
+            kept.append((begin, end))
+            numbers += end - begin + 1
+    txn.put(keys.slice_lease(session), codec.encode_ranges(kept[::-1]))
+
+
+def drop_session(txn: WriteTxn, session: int) -> None:
+    with contextlib.suppress(CorruptState):  # the session must close; a repair removes its pages
+        for first, last in of_session(txn, session):
+            slice_uses.forget(txn, first, last)
+    txn.delete(keys.slice_lease(session))

@@ -1,0 +1,96 @@
+"""Which of its leased slice numbers a session has used, and which of its packs it may still join (invariants I12, I36).
+
+The state does not record the first owner of a slice. If a number entered two files as new, removing one would delete the data
+of the other. So each leased range is divided into pages, with one bit per number. A page exists from its first use until the
+lease ends.
+
+A pack is open while its end is unused. A join must take bytes beyond all earlier ones, so it cannot regain those of another
+file.
+"""
+
+from __future__ import annotations
+
+import errno
+import struct
+from itertools import takewhile
+from typing import Final, NamedTuple
+
+from keelfs.core import codec, keys
+from keelfs.core.errors import CorruptState, FsError
+from keelfs.core.txn import WriteTxn
+
+PAGE: Final = 256  # numbers
+_HEAD: Final = struct.Struct(f">BQ{PAGE // 8}s")  # version, session, bits
+_PACK: Final = struct.Struct(">QII")  # slice, size, end of the used bytes
+
+
+class Use(NamedTuple):
+    """An operation puts bytes between `start` and `end` of a slice into a file. The defaults use up a new slice."""
+
+    slice: int
+    size: int = 0
+    start: int = 0
+    end: int = 0
+    joins: bool = False
+
+
+def page_of(number: int, first: int, last: int) -> int:
+    """The last number of the page that has `number`, in the leased range from `first` to `last`."""
+    return min(first + ((number - first) | (PAGE - 1)), last)
+
+
+def session_of(page: bytes) -> int:
+    """Raises CorruptState if the value is not a page."""
+    if len(page) < _HEAD.size or (len(page) - _HEAD.size) % _PACK.size or page[0] != codec.VERSION:
+        raise CorruptState(f"{len(page)} bytes are not a page of used slice numbers")
+    return int.from_bytes(page[1:9], "big")
+
+
+def added(page: bytes | None, session: int, use: Use) -> bytes:
+    """The page after one more use. EINVAL if the use is not allowed."""
+    number, size, start, end, joins = use
+    if page is None:
+        page = _HEAD.pack(codec.VERSION, session, b"")
+    elif session_of(page) != session:
+        raise CorruptState(f"slice {number} is leased to session {session}, but its page belongs to another one")
+    if joins:
+        at = _find(page, number)
+        if at < 0 or (pack := _PACK.unpack_from(page, at))[1] != size or pack[2] > start:
+            raise FsError(errno.EINVAL, f"slice {number} is not a pack of {size} bytes that is unused from byte {start} on")
+        page = page[:at] + page[at + _PACK.size :]
+    else:
+        at, bit = 9 + number % PAGE // 8, 1 << number % 8
+        if page[at] & bit:
+            raise FsError(errno.EINVAL, f"slice {number} was committed before")
+        page = b"%b%c%b" % (page[:at], page[at] | bit, page[at + 1 :])
+    return page + _PACK.pack(number, size, end) if end < size else page
+
+
+def close_packs(txn: WriteTxn, deleted: set[int]) -> None:
+    """These slices leave the delete queue, which has prevented joins until now."""
+    key = page = b""
+    for number in sorted(deleted):
+        if keys.slice_uses(number) > key:
+            key, page = next(iter(txn.scan(keys.SLICE_USES, keys.slice_uses(number - 1))), (b"", b""))
+            if not key:
+                return
+        if (at := _find(page, number)) >= 0:
+            page = page[:at] + page[at + _PACK.size :]
+            txn.put(key, page)
+
+
+def forget(txn: WriteTxn, first: int, last: int) -> None:
+    """Delete the pages of a range whose lease ends."""
+    end = keys.slice_uses(last)
+    pages = txn.scan(keys.SLICE_USES, keys.slice_uses(max(first - 1, 0)))
+    for key, _ in list(takewhile(lambda pair: pair[0] <= end, pages)):
+        txn.delete(key)
+
+
+def _find(page: bytes, number: int) -> int:
+    """Where an open pack is in the page, or -1. The page may belong to another volume, so damage must not make this fail."""
+    wanted = number.to_bytes(8, "big")
+    at = page.find(wanted, _HEAD.size)
+    while at >= 0 and (at - _HEAD.size) % _PACK.size:
+        at = page.find(wanted, at + 1)
+    return at

@@ -1,0 +1,141 @@
+"""Reference counts of slices. A slice without references goes to the delete queue; inline bytes are deleted at once.
+
+An owner is a chunk record that holds at least one extent of the slice. The first owner is not recorded: the state counts only
+further ones (keys.SLICE_REFS). An operation that changes several records calls `share` before `release`, so that a slice which
+moves from one record to another is not freed in between.
+
+Mounts work off the delete queue, or the leader if they have no keys of the store. FinishDeletes removes the entries.
+
+Chunk records are read and written only here: a record may stand for a run of chunks (extents.py), which the callers do not see.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Mapping
+from typing import Final, NamedTuple
+
+from keelfs.core import codec, keys
+from keelfs.core.context import Context
+from keelfs.core.data import extents
+from keelfs.core.data.extents import Held
+from keelfs.core.model import CHUNK_BYTES, Inode
+from keelfs.core.txn import ReadTxn, WriteTxn
+
+#: Fewer chunks than this are looked up one by one.
+_FEW: Final = 4
+#: A file with fewer allocated bytes than two chunks has no runs, so most files need no search.
+_RUN_BYTES_MIN: Final = 2 * CHUNK_BYTES
+
+
+class ChunkRun(NamedTuple):
+    """Consecutive chunks, `first` to `last`, that all have the extents in `value`. Several of them are either all zeros or all
+    holes."""
+
+    first: int
+    last: int
+    value: bytes
+
+
+def share(txn: WriteTxn, gained: Iterable[Held]) -> None:
+    """Add a record as an owner of these slices, which already have one."""
+    for one in gained:
+        key = keys.slice_refs(one.slice)
+        txn.put(key, codec.encode_counter(further_owners(txn, one.slice) + 1))
+
+
+def regain(txn: WriteTxn, gained: Iterable[Held], inline: Mapping[int, bytes]) -> None:
+    """Add a record as an owner of these slices, which had an owner some time ago. Slices that were freed since are restored:
+    from the delete queue and without digests, or with their data from `inline`."""
+    for one in gained:
+        if one.inline and txn.get(keys.inline(one.slice)) is None:
+            txn.put(keys.inline(one.slice), inline[one.slice])
+        elif not one.inline and txn.get(keys.doomed(one.slice)) is not None:
+            txn.delete(keys.doomed(one.slice))
+        else:
+            share(txn, (one,))
+
+
+def further_owners(txn: ReadTxn, slice_id: int) -> int:
+    """The number of owners besides the first."""
+    value = txn.get(keys.slice_refs(slice_id))
+    return 0 if value is None else codec.decode_counter(value)
+
+
+def release(txn: WriteTxn, ctx: Context, volume: int, freed: Iterable[Held]) -> int:
+    """Remove a record as an owner of these slices, and free those without another owner. Returns how many went to the delete
+    queue."""
+    queued = 0
+    for one in freed:
+        others = further_owners(txn, one.slice)
+        if others > 1:
+            txn.put(keys.slice_refs(one.slice), codec.encode_counter(others - 1))
+        elif others:
+            txn.delete(keys.slice_refs(one.slice))
+        elif one.inline:
+            txn.delete(keys.inline(one.slice))
+        else:
+            txn.put(keys.doomed(one.slice), codec.encode_doomed(one.size, volume, ctx.entry_ns))
+            txn.delete(keys.digests(one.slice))
+            queued += 1
+    return queued
+
+
+def chunk_at(txn: ReadTxn, inode: Inode, index: int) -> bytes:
+    """The extents of one chunk."""
+    value = txn.get(keys.chunk(inode.ino, index))
+    if inode.allocated >= _RUN_BYTES_MIN and (value is None or extents.run_before(value)):
+        return next((one.value for one in _scan(txn, inode.ino, index, index)), extents.EMPTY)
+    return extents.EMPTY if value is None else value
+
+
+def chunk_runs(txn: ReadTxn, inode: Inode, first: int, last: int) -> Iterator[ChunkRun]:
+    """The contents of chunks `first` to `last` of a file, in order, without holes."""
+    if last - first < _FEW and inode.allocated < _RUN_BYTES_MIN:
+        found = [(index, txn.get(keys.chunk(inode.ino, index))) for index in range(first, last + 1)]
+        return iter([ChunkRun(index, index, value) for index, value in found if value is not None])
+    return _scan(txn, inode.ino, first, last)
+
+
+def _scan(txn: ReadTxn, ino: int, first: int, last: int) -> Iterator[ChunkRun]:
+    for key, value in txn.scan(keys.chunks(ino), keys.chunk(ino, first - 1) if first else b""):
+        index, before = keys.short_at(key, 9), extents.run_before(value)
+        if index - before > last:
+            return
+        yield ChunkRun(max(index - before, first), min(index, last), extents.run(0) if before else value)
+        if index >= last:
+            return
+
+
+def put_chunk(txn: WriteTxn, inode: Inode, index: int, value: bytes) -> None:
+    """Store a chunk's extents. `inode` is the inode before the change."""
+    put_run(txn, inode, ChunkRun(index, index, value))
+
+
+def put_run(txn: WriteTxn, inode: Inode, new: ChunkRun) -> None:
+    """Store the extents of consecutive chunks that had equal ones until now. `inode` is as in put_chunk."""
+    first, last, value = new
+    if inode.allocated >= _RUN_BYTES_MIN:
+        _split_run(txn, inode.ino, first, last)
+    if value == extents.EMPTY:
+        txn.delete(keys.chunk(inode.ino, last))  # a chunk without extents has no key
+    else:
+        txn.put(keys.chunk(inode.ino, last), extents.run(last - first) if last > first else value)
+
+
+def _split_run(txn: WriteTxn, ino: int, first: int, last: int) -> None:
+    """If these chunks are in a run, split it into one run before them and one after them."""
+    value = txn.get(keys.chunk(ino, last))
+    if value is not None and not extents.run_before(value):
+        return
+    key, value = next(iter(txn.scan(keys.chunks(ino), keys.chunk(ino, last - 1) if last else b"")), (b"", extents.EMPTY))
+    before = extents.run_before(value)
+    if not before:
+        return
+    end = keys.short_at(key, 9)
+    start = end - before
+    if start > last:
+        return
+    if end > last:
+        txn.put(key, extents.run(end - last - 1))
+    if start < first:
+        txn.put(keys.chunk(ino, first - 1), extents.run(first - 1 - start))

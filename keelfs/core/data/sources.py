@@ -1,0 +1,27 @@
+"""The rules for a volume's setting `sources`: the prefixes whose objects its files may refer to (docs/internals/objects.md)."""
+
+from __future__ import annotations
+
+import errno
+from typing import Any, Final
+
+from keelfs.core.errors import FsError
+
+SETTING: Final = "sources"
+SOURCES_MAX: Final = 64
+
+
+def checked(settings: dict[str, Any]) -> dict[str, Any]:
+    """A volume's settings as they are stored: without an empty list. Raises FsError."""
+    urls = settings.get(SETTING, [])
+    if not isinstance(urls, list) or not all(isinstance(url, str) and url.startswith("s3://") for url in urls):
+        raise FsError(errno.EINVAL, "sources must be a list of s3:// URLs")
+    if len(urls) > SOURCES_MAX:
+        raise FsError(errno.E2BIG, f"a volume has at most {SOURCES_MAX} sources; replace some with a shorter prefix")
+    if urls and settings.get("data_access") == "presigned":
+        raise FsError(
+            errno.EINVAL,
+            "a volume cannot have both sources and presigned URLs, because mounts read a source with their own keys. "
+            "`keelfs compact --copy-sources` and `keelfs volume set --remove-source` end the use of sources",
+        )
+    return settings if urls else {name: value for name, value in settings.items() if name != SETTING}

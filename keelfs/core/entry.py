@@ -1,0 +1,755 @@
+"""The operations of the state machine, the entries that carry them, and their results.
+
+An Entry has items in the order of application. An operation is a frozen dataclass that mirrors its message in protos/meta.proto
+or protos/raft.proto; only keelfs/protocol/wire.py translates between the two.
+Names, targets and values are bytes exactly as the
+client sent them. Nothing is validated here: the operation's own module in `ops/` checks bounds and rules.
+"""
+
+from __future__ import annotations
+
+import enum
+import json
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING, Final, NamedTuple, TypeVar, dataclass_transform
+
+if TYPE_CHECKING:
+    from keelfs.core.loaded import LoadedNode, LoadedOwner
+    from keelfs.core.model import Correction, Ino, Inode, KeyChange, Limits
+
+_T = TypeVar("_T")
+
+
+@dataclass_transform(frozen_default=True, field_specifiers=(field,))
+def _value(cls: type[_T]) -> type[_T]:
+    """A frozen dataclass for the type checker. At run time nothing enforces it, so making one takes a third of the time."""
+    return dataclass(slots=True, unsafe_hash=True)(cls)
+
+
+class SetAttrValid(enum.IntFlag):
+    """The fields that a SetAttr sets. The values are those of FATTR_* in include/uapi/linux/fuse.h where they exist."""
+
+    MODE = 1 << 0
+    UID = 1 << 1
+    GID = 1 << 2
+    SIZE = 1 << 3
+    ATIME = 1 << 4
+    MTIME = 1 << 5
+    ATIME_NOW = 1 << 7
+    MTIME_NOW = 1 << 8
+    CTIME = 1 << 10
+    KILL_SUIDGID = 1 << 11
+
+
+RENAME_NOREPLACE: Final = 1
+RENAME_EXCHANGE: Final = 2
+RENAME_WHITEOUT: Final = 4
+XATTR_CREATE: Final = 1
+XATTR_REPLACE: Final = 2
+LEASE_INODES: Final = 1
+LEASE_SLICES: Final = 2
+LOCK_RECORD: Final = 0
+LOCK_FLOCK: Final = 1
+QUOTA_DIRECTORY: Final = 0
+QUOTA_USER: Final = 1
+QUOTA_GROUP: Final = 2
+
+
+@_value
+class Cred:
+    """The caller's credentials. With `enforce`, permissions are checked here and `groups` must be complete. Without it, the
+    caller's kernel has already checked them (default_permissions), and uid and gid only determine the owner of new inodes."""
+
+    uid: int
+    gid: int
+    groups: tuple[int, ...] = ()
+    enforce: bool = False
+
+
+ROOT: Final = Cred(0, 0)
+
+
+@_value
+class Create:
+    """Create a regular file. If the name exists and `exclusive` is not set, the result is the existing file (`existed`)."""
+
+    parent: Ino
+    name: bytes
+    mode: int
+    umask: int
+    exclusive: bool
+    cred: Cred
+    ino: int = 0  # 0 = take it from the counter; otherwise from a range leased to the session
+
+
+@_value
+class MkDir:
+    parent: Ino
+    name: bytes
+    mode: int
+    umask: int
+    cred: Cred
+    ino: int = 0
+
+
+@_value
+class MkNod:
+    """Create an inode of any type that mknod(2) supports: regular file, FIFO, socket, character or block device. `mode` holds
+    the type."""
+
+    parent: Ino
+    name: bytes
+    mode: int
+    umask: int
+    rdev: int
+    cred: Cred
+    ino: int = 0
+
+
+@_value
+class SymLink:
+    parent: Ino
+    name: bytes
+    target: bytes
+    cred: Cred
+    ino: int = 0
+
+
+@_value
+class Link:
+    ino: Ino
+    parent: Ino
+    name: bytes
+    cred: Cred
+
+
+@_value
+class Unlink:
+    parent: Ino
+    name: bytes
+    cred: Cred
+
+
+@_value
+class RmDir:
+    parent: Ino
+    name: bytes
+    cred: Cred
+
+
+@_value
+class Rename:
+    parent: Ino
+    name: bytes
+    parent2: Ino
+    name2: bytes
+    flags: int
+    cred: Cred
+
+
+@_value
+class SetAttr:
+    ino: Ino
+    valid: int  # SetAttrValid bits
+    mode: int
+    uid: int
+    gid: int
+    size: int
+    atime_ns: int
+    mtime_ns: int
+    ctime_ns: int
+    cred: Cred
+
+
+@_value
+class NewSlice:
+    chunk: int
+    pos: int
+    slice: int  # 0 = make a hole
+    size: int
+    off: int
+    length: int
+    data: bytes = b""  # inline data; empty = the slice is stored in objects
+    joins: bool = False  # an earlier commit of the session gave the slice an owner, and it still has one
+    digests: bytes = b""  # data/digests.py
+
+
+@_value
+class CommitSlices:
+    ino: Ino
+    slices: tuple[NewSlice, ...]
+    mtime_ns: int  # 0 = the entry's time
+    kill_priv: bool
+    append: bool = False  # the first slice begins at the end of the file; the others keep their distance from it
+    spills: bool = False  # the limit for inline data is SPILL_MAX
+    extends: bool = False  # refused if it would change a byte before the end of the file
+    dated: bool = False  # a program has set `mtime_ns`, so it may be in the future
+
+
+@_value
+class SetXattr:
+    ino: Ino
+    name: bytes
+    value: bytes
+    flags: int
+    cred: Cred
+    clear_setgid: bool = False  # an access ACL, set by a caller who may not keep the setgid bit
+
+
+@_value
+class RemoveXattr:
+    ino: Ino
+    name: bytes
+    cred: Cred
+
+
+@_value
+class LeaseIds:
+    """Lease new inode or slice numbers. `returned` holds the first number of each slice range from which nothing more will be
+    committed."""
+
+    kind: int  # LEASE_INODES or LEASE_SLICES
+    count: int
+    returned: tuple[int, ...] = ()
+
+
+@_value
+class FinishDeletes:
+    """The objects of these slices are deleted: remove the slices from the delete queue."""
+
+    slices: tuple[int, ...]
+
+
+@_value
+class SetLock:
+    """Take, change or release a lock on the range first..last (inclusive). With `wait`, a lock that conflicts is queued under
+    the seq."""
+
+    ino: Ino
+    owner: int
+    kind: int  # LOCK_RECORD or LOCK_FLOCK
+    type: int  # F_RDLCK, F_WRLCK, F_UNLCK
+    first: int
+    last: int
+    pid: int
+    wait: bool = False
+
+
+@_value
+class CancelLock:
+    """Stop waiting for the SetLock with this seq."""
+
+    seq: int
+
+
+@_value
+class Fallocate:
+    ino: Ino
+    mode: int  # FALLOC_FL_*
+    offset: int
+    length: int
+    kill_priv: bool = False
+
+
+@_value
+class CopyRange:
+    """Make a range of `ino2` share the slices of a range of `ino`."""
+
+    ino: Ino
+    offset: int
+    ino2: Ino
+    offset2: int
+    length: int
+    kill_priv: bool = False
+
+
+@_value
+class CompactChunk:
+    """Replace `ranges` of a chunk by a new slice, which holds their bytes one after the other. The bytes were read
+    from the extents that `digest` identifies."""
+
+    ino: Ino
+    chunk: int
+    slice: int
+    ranges: tuple[tuple[int, int], ...]  # position in the chunk and length, ascending
+    digest: bytes
+    digests: bytes = b""  # of the new slice
+    fills: bool = False  # the ranges may have holes and zeros
+
+
+class CopiedRange(NamedTuple):
+    """`length` bytes at `off` of `slice` were copied to `to` of a new slice."""
+
+    slice: int
+    off: int
+    length: int
+    to: int
+
+
+@_value
+class Repack:
+    """Point the extents of `chunks` at the copies of their bytes in a new slice of `size` bytes."""
+
+    slice: int
+    size: int
+    copies: tuple[CopiedRange, ...]
+    chunks: tuple[tuple[Ino, int], ...]
+    digests: bytes = b""  # of the new slice
+
+
+@_value
+class TmpFile:
+    """Create a regular file without a name, for O_TMPFILE. `parent` is the directory given to open(2)."""
+
+    parent: Ino
+    mode: int
+    umask: int
+    cred: Cred
+    ino: int = 0
+
+
+@_value
+class SetFlags:
+    ino: Ino
+    flags: int  # FS_*_FL of ioctl_iflags(2)
+    cred: Cred
+
+
+@_value
+class NoteReads:
+    """Record that these inodes were read, the last of them at `atime_ns`."""
+
+    inodes: tuple[Ino, ...]
+    atime_ns: int
+
+
+@_value
+class Clone:
+    """Give a name to the copy of `ino` that was made for this session and seq."""
+
+    ino: Ino
+    parent: Ino
+    name: bytes
+    cred: Cred
+
+
+@_value
+class OpenSession:
+    volume: int
+    root: Ino
+    secret: bytes
+    client: str
+    identity: str = ""
+    wakes: int = 0  # a dormant session, to open instead of a new one
+
+
+@_value
+class AddGrant:
+    grant_json: str
+
+
+@_value
+class RevokeGrant:
+    """The grant of `name` with this subject; without a role, all its grants."""
+
+    name: str
+    role: str = ""
+    volume_name: str = ""
+    path: bytes = b""
+
+
+@_value
+class SkipNumbers:
+    """Skip slice numbers; at a fork of the state, inode and session numbers too (cluster/forks.py)."""
+
+    distance: int
+    is_fork: bool = False
+
+
+@_value
+class RaiseFormat:
+    format: int
+
+
+@_value
+class CloseSession:
+    session: int
+    expired: bool
+    keep: bool = False  # the session becomes dormant
+
+
+@_value
+class CreateVolume:
+    name: str
+    settings_json: str
+    uid: int
+    gid: int
+    mode: int
+
+
+@_value
+class DestroyVolume:
+    """Delete a volume, at most `limit` inodes per entry, deepest first. Repeated until `count` of the result is 0."""
+
+    volume: int
+    limit: int
+
+
+@_value
+class SetVolume:
+    volume: int
+    settings_json: str  # only the settings that change
+
+    @property
+    def moves_data(self) -> bool:
+        """Whether this moves the volume's data to another store. Only valid for an operation that succeeded."""
+        return not {"store", "far_store"}.isdisjoint(json.loads(self.settings_json))
+
+    @property
+    def changes_rules(self) -> bool:
+        """Whether this changes what mounts need to know to carry out operations themselves."""
+        rules = {"acl", "compression", "data_access", "durability", "encryption", "inline_bytes", "sources"}
+        return not rules.isdisjoint(json.loads(self.settings_json))
+
+
+@_value
+class SetQuota:
+    """Set the limits of a directory, user or group. `limits` None restores the default; a directory has no limits by
+    default."""
+
+    volume: int
+    kind: int  # QUOTA_*
+    number: int  # inode, uid or gid; accounts.DEFAULT_ID for the limits of new users or groups
+    limits: Limits | None
+
+
+@_value
+class Repair:
+    """Change the values of keys, if each key still has the value that the check saw."""
+
+    changes: tuple[KeyChange, ...]
+    corrections: tuple[Correction, ...] = ()
+
+
+@_value
+class RemoveTree:
+    """Remove a file, or a directory with everything in it: to the trash, or permanently (`for_good`)."""
+
+    parent: Ino
+    name: bytes
+    for_good: bool
+    cred: Cred
+    split: bool = False  # it is part of a tree in the trash, and becomes an entry of its own
+
+
+@_value
+class Sweep:
+    """Remove what is left of removed trees, and the hours of the trash that have expired, about `limit` inodes at a time. Open
+    inodes stay as orphans: those in `held`, which is what the leader knew at the version `since`, and all inodes created
+    later. If there are too many to list, all inodes stay (`spare_all`). If there are `victims`, the step evicts these entries
+    of the trash and does nothing else."""
+
+    volume: int
+    limit: int
+    held: tuple[Ino, ...]
+    since: int
+    spare_all: bool = False
+    victims: tuple[Ino, ...] = ()
+
+
+@_value
+class Reap:
+    """Remove orphans that, as the leader knows, no session has open. An orphan with more than `chunk_limit` chunks loses that
+    many and stays. An inode that has a name again, or is gone, is skipped."""
+
+    inodes: tuple[Ino, ...]
+    chunk_limit: int
+
+
+class MirrorRecord(NamedTuple):
+    """An entry of the mirror's source: `entry` has the source's index, `payload` is its encoded form."""
+
+    previous: int
+    digest: bytes
+    payload: bytes
+    entry: Entry  # without items: its volume is not mirrored here, and neither are those of the entries after `previous`
+    counters: tuple[int, ...] = ()  # their values before the entry (volumes.py), if it was `switched`
+
+
+@_value
+class EndMirror:
+    """Stop mirroring: the cluster takes over from its source. `cluster` is its own id, `source` the addresses of the source's
+    nodes (empty: those in the state), `index` and `digest` are those of the last record that it has.
+    `store`, if set, holds the data of the volumes `only` (empty = all) from now on. Unless it is `whole`, data that is missing
+    there is read from the previous store. `spread`: how many numbers are skipped beyond the minimum."""
+
+    cluster: str = ""
+    source: str = ""
+    index: int = 0
+    digest: bytes = b""
+    store: str = ""
+    whole: bool = False
+    only: tuple[str, ...] = ()
+    spread: int = 0
+
+
+@_value
+class MirrorStore:
+    """A mirror's own object store. It holds all data that the source's records up to `index` refer to; 0 = the store is new."""
+
+    url: str  # empty = the mirror has no store of its own
+    index: int = 0
+    now_ns: int = 0
+    only: tuple[str, ...] = ()  # for a new store: the volumes whose data is copied to it; empty = all
+
+
+@_value
+class TurnMirror:
+    """Follow another cluster, which has taken over from the source. `entry` and `digest` are those of its record of the
+    takeover; `payload` is the encoded entry."""
+
+    cluster: str
+    source: str
+    digest: bytes
+    payload: bytes
+    entry: Entry
+
+
+@_value
+class NoteMirror:
+    """The cluster with this id mirrors this one and has everything up to `index`, which was written at `now_ns`."""
+
+    cluster: str
+    source: str  # the admin addresses of its nodes, separated by commas
+    index: int
+    now_ns: int
+    node: str = ""  # the identity that has reported this
+
+
+@_value
+class ForgetMirror:
+    cluster: str
+
+
+@_value
+class Fence:
+    """Another cluster has taken over with this epoch. It has the records up to `index`; 0 = all before this entry."""
+
+    epoch: int
+    cluster: str
+    source: str
+    index: int
+    digest: bytes
+    clients: str = ""  # where its nodes serve clients
+
+
+@_value
+class LoadOrigin:
+    """Where the objects of a dump's slices are: below `prefix`, up to slice `last`. `owned`: the new volume may delete them.
+    `uuid` is that of the volume that wrote them."""
+
+    number: int
+    prefix: str
+    owned: bool
+    last: int
+    uuid: str
+
+
+@_value
+class BeginLoad:
+    """Create a volume to be filled from a dump of at most `nodes_max` nodes. Repeated with the same dump, it resumes the
+    load."""
+
+    name: str
+    settings_json: str
+    dump: str
+    nodes_max: int
+    origins: tuple[LoadOrigin, ...]
+
+
+@_value
+class LoadNodes:
+    """Batch number `batch` of a dump. `encoded` is the encoded form of `nodes`, which the log keeps."""
+
+    volume: int
+    batch: int
+    encoded: bytes
+    nodes: tuple[LoadedNode, ...] = field(compare=False)
+    owners: tuple[LoadedOwner, ...] = field(default=(), compare=False)
+
+
+@_value
+class FinishLoad:
+    """Complete a load: all batches and nodes have arrived, and the volume may be used."""
+
+    volume: int
+    batches: int
+    nodes: int
+
+
+class ClonePiece(NamedTuple):
+    """A new inode with its first name, a further name of an earlier inode (neither `inode` nor contents), or more contents of
+    an earlier inode (no name)."""
+
+    number: int  # inodes of a copy are numbered from 0, its top, in the order of arrival
+    parent: int = 0  # the number of the directory that gets `name`
+    name: bytes = b""
+    inode: Inode | None = None  # owner, mode, size, times, flags; the state determines the rest
+    target: bytes = b""
+    acl: bytes = b""
+    default_acl: bytes = b""
+    xattrs: tuple[tuple[bytes, bytes], ...] = ()
+    chunks: tuple[tuple[int, bytes], ...] = ()  # index, extents
+
+
+@_value
+class GrowClone:
+    """A step of the copy for the Clone with this `session` and `seq`."""
+
+    session: int
+    seq: int
+    volume: int
+    numbers: int  # the copy's maximum number of inodes; only used in the first step
+    at: int  # how many inodes the copy already has
+    pieces: tuple[ClonePiece, ...]
+    inline: tuple[tuple[int, bytes], ...] = ()  # slices and their bytes
+
+
+@_value
+class Recharge:
+    """Charge the next directories that hold names of a file for its current size."""
+
+    ino: Ino
+
+
+@_value
+class DropClone:
+    """Discard a copy that did not get a name."""
+
+    session: int
+    seq: int
+
+
+Op = (
+    Create
+    | MkDir
+    | MkNod
+    | SymLink
+    | Link
+    | Unlink
+    | RmDir
+    | Rename
+    | SetAttr
+    | CommitSlices
+    | SetXattr
+    | RemoveXattr
+    | LeaseIds
+    | FinishDeletes
+    | SetLock
+    | CancelLock
+    | Fallocate
+    | CopyRange
+    | TmpFile
+    | SetFlags
+    | NoteReads
+    | CompactChunk
+    | Repack
+    | Clone
+    | GrowClone
+    | DropClone
+    | Recharge
+    | OpenSession
+    | CloseSession
+    | CreateVolume
+    | DestroyVolume
+    | SetVolume
+    | SetQuota
+    | Repair
+    | RemoveTree
+    | Sweep
+    | Reap
+    | MirrorRecord
+    | EndMirror
+    | MirrorStore
+    | TurnMirror
+    | NoteMirror
+    | ForgetMirror
+    | Fence
+    | BeginLoad
+    | LoadNodes
+    | FinishLoad
+    | AddGrant
+    | RevokeGrant
+    | RaiseFormat
+    | SkipNumbers
+)
+
+
+class Item(NamedTuple):
+    """An operation and its sender. session 0 is the service itself; seq 0 is not deduplicated. `at_ns`: when the client carried
+    it out under a lease, and answered its caller; 0 = it waits for the result."""
+
+    session: int
+    seq: int
+    acked_seq: int
+    op: Op
+    at_ns: int = 0
+    identity: str = ""  # who asked the service for it, on the admin port; only the changelog uses it
+    after: int = 0  # the seq of an item with `at_ns` that this one builds on
+
+
+class Entry(NamedTuple):
+    """The content of one log index. `now_ns`: the steady time. `wall_ns`: the time of day; 0: the same. All items belong to
+    `volume`, or to none (volumes.CLUSTER). `switched`: the previous entry was of another volume, or of an unknown one."""
+
+    index: int  # type: ignore[assignment]  # hides tuple.index, which is not needed here
+    now_ns: int
+    items: tuple[Item, ...]
+    volume: int = 0
+    switched: bool = False
+    wall_ns: int = 0
+
+
+#: Locks granted to waiting sessions: (session, seq) of the SetLock that asked for each.
+Granted = tuple[tuple[int, int], ...]
+
+
+#: Trash directories in which an entry was added or removed, in their state after that, and the name of the entry.
+Arrivals = tuple[tuple["Inode", bytes], ...]
+#: Inodes that lost a name although the operation did not name them, in their state after that, and the directory of that name.
+Survivors = tuple[tuple["Inode", int], ...]
+
+
+class Result(NamedTuple):
+    """The result of an operation. If `errno` is not 0, only `detail` is set besides. Each operation's module says which fields
+    it sets.
+
+    inode     the inode that the operation concerns, after the operation
+    parent    the directory of the (first) name, after the operation
+    parent2   rename: the target directory, if it is another one
+    other     rename: the inode that was replaced or exchanged, after the operation
+    existed   create: the file already existed
+    first, count   lease: the numbers first .. first + count - 1; elsewhere as documented by the operation
+    arrivals  entries added to the trash or expired from it: tells the leader which mounts to inform; not stored
+    survivors sweep: inodes that lost a name and stay, because they have other names or are open; not stored
+    granted   locks granted to other sessions, which the leader notifies; not part of the sender's answer, so not stored with it
+    mirrored  for a mirrored record: the results of its items
+    damaged   the operation was refused because of damage, which may be on this node only; not stored either
+    again     the operation was applied before, and this is its stored result
+    """
+
+    errno: int = 0
+    detail: str = ""
+    inode: Inode | None = None
+    parent: Inode | None = None
+    parent2: Inode | None = None
+    other: Inode | None = None
+    existed: bool = False
+    first: int = 0
+    count: int = 0  # type: ignore[assignment]  # hides tuple.count, which is not needed here
+    granted: Granted = ()
+    mirrored: tuple[Result, ...] = ()
+    arrivals: Arrivals = ()
+    survivors: Survivors = ()
+    damaged: bool = False
+    again: bool = False

@@ -1,0 +1,168 @@
+"""The footprint of a request: the inodes that it reads or changes, and the most that it can add to a quota.
+
+The leader uses it to find the leases in a request's way. A mount uses it to decide whether its leases cover a request.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import stat
+from typing import Any, Final, NamedTuple
+
+from keelfs.core import codec, keys
+from keelfs.core.data.extents import EXTENT_CHARGE
+from keelfs.core.entry import SetAttrValid
+from keelfs.core.inode import acl
+from keelfs.core.model import NAME_MAX, Dentry, Inode
+from keelfs.core.ops.repack import CHUNKS_MAX
+from keelfs.core.space.usage import bytes_of
+from keelfs.core.tree import directory
+from keelfs.core.txn import ReadTxn
+
+#: Under a quota, a mount's unanswered changes cost at most this much. The leader keeps that room free for each holder.
+WINDOW_BYTES: Final = 64 << 20
+#: Every change costs at least this much, which covers rounding and the directories that the trash may need.
+CHANGE_BYTES: Final = 16 << 10
+CHANGE_INODES: Final = 3
+WINDOW_CHANGES: Final = WINDOW_BYTES // CHANGE_BYTES
+#: No lease covers a file with more names, or a directory that is deeper. Their changes take the service too long for a recall.
+LEASED_NAMES_MAX: Final = 32
+LEASED_DEPTH_MAX: Final = 128
+#: As `Request.seen`: the change conflicts with any contents.
+NOTHING_SEEN: Final = 1
+#: Changes that replace attribute values.
+REPLACING: Final = frozenset(("setattr", "setxattr", "removexattr", "set_flags"))
+_MODE, _UID, _GID = int(SetAttrValid.MODE), int(SetAttrValid.UID), int(SetAttrValid.GID)
+
+
+class Fields(NamedTuple):
+    """Fields of a request's message. `names` are those that may exist already; each belongs to the parent at its position."""
+
+    inodes: tuple[str, ...] = ()
+    parents: tuple[str, ...] = ()
+    names: tuple[str, ...] = ()
+
+
+_INODE: Final = Fields(inodes=("ino",))
+_NEW_NAME: Final = Fields(parents=("parent",))
+_NAME: Final = Fields(parents=("parent",), names=("name",))
+
+#: No lease concerns a request that is missing here.
+FIELDS: Final[dict[str, Fields]] = {
+    **dict.fromkeys(("getattr", "access", "readlink", "readdir", "open", "read_slices", "getxattr", "listxattr"), _INODE),
+    **dict.fromkeys(("setattr", "commit_slices", "setxattr", "removexattr", "set_flags", "fallocate", "compact_chunk"), _INODE),
+    **dict.fromkeys(("set_lock", "get_lock", "reserve_room"), _INODE),
+    **dict.fromkeys(("mkdir", "mknod", "symlink", "tmpfile"), _NEW_NAME),
+    **dict.fromkeys(("lookup", "create", "unlink", "rmdir"), _NAME),
+    **dict.fromkeys(("link", "clone"), Fields(inodes=("ino",), parents=("parent",))),
+    "rename": Fields(parents=("parent", "parent2"), names=("name", "name2")),
+    "copy_range": Fields(inodes=("ino", "ino2")),
+    "repack": Fields(),  # has a list of inodes
+}
+#: Changes of inodes that only the service can make.
+REMOTE: Final = frozenset(("clone", "compact_chunk", "repack"))
+#: Changes that name an inode and leave it as it is.
+NEUTRAL: Final = frozenset(("set_lock", "tmpfile"))
+
+
+def is_journaled(kind: str) -> bool:
+    """Whether a mount can make this kind of change under a lease."""
+    return kind in FIELDS and kind not in REMOTE and kind not in NEUTRAL
+
+
+def inodes(kind: str, message: Any) -> list[int]:
+    """The inodes that a request names by number. `kind` is a key of FIELDS, as in all functions here."""
+    if kind == "repack":
+        return list(message.inodes[:CHUNKS_MAX])  # a longer one is refused
+    return [getattr(message, field) for field in FIELDS[kind].inodes]
+
+
+def parents(kind: str, message: Any) -> list[int]:
+    """The directories whose entries a request uses."""
+    return [getattr(message, field) for field in FIELDS[kind].parents]
+
+
+def names(kind: str, message: Any) -> list[tuple[int, bytes]]:
+    """The names that a request uses, new ones included, each with its directory."""
+    return [
+        (parent, getattr(message, name, b"")) for parent, name in zip(parents(kind, message), ("name", "name2"), strict=False)
+    ]
+
+
+def entries(txn: ReadTxn, kind: str, message: Any) -> list[Dentry]:
+    """The existing entries that a request names."""
+    fields, found = FIELDS[kind], []
+    for parent, name in zip(fields.parents, fields.names, strict=False):
+        entry = directory.find(txn, getattr(message, parent), getattr(message, name)[: NAME_MAX + 1])
+        if entry is not None:
+            found.append(entry)
+    return found
+
+
+def reach(txn: ReadTxn, kind: str, message: Any) -> tuple[list[int], list[int]]:
+    """All of `parents`, `inodes` and `entries` by number, and the directories among the entries. One pass, for speed."""
+    inode_fields, parent_fields, name_fields = FIELDS[kind]
+    named = [getattr(message, field) for field in parent_fields + inode_fields]
+    subdirectories: list[int] = []
+    for at, field in enumerate(name_fields):
+        entry = directory.find(txn, named[at], getattr(message, field)[: NAME_MAX + 1])
+        if entry is not None:
+            named.append(entry.ino)
+            if stat.S_ISDIR(entry.type << 12):
+                subdirectories.append(entry.ino)
+    return named, subdirectories
+
+
+def replaced(txn: ReadTxn, kind: str, message: Any) -> bytes:
+    """Stands for the attribute values that a change replaces. Empty if there are none. Times do not count."""
+    if kind not in REPLACING or (kind == "setattr" and not message.valid & (_MODE | _UID | _GID)):
+        return b""
+    inode = find(txn, message.ino)
+    if inode is None:
+        return b""
+    if kind == "setattr":
+        values = ((_MODE, inode.mode), (_UID, inode.uid), (_GID, inode.gid))
+        return b" ".join([b"%x" % value for bit, value in values if message.valid & bit])
+    if kind == "set_flags":
+        return b"%x" % inode.flags
+    value: bytes | None
+    if message.name in (acl.ACCESS, acl.DEFAULT):
+        number = inode.acl if message.name == acl.ACCESS else inode.default_acl
+        value = b"%x" % inode.mode + (codec.decode_acl(txn.get(keys.acl(number)) or b"").value if number else b"")
+    elif (value := txn.get(keys.xattr(inode.ino, message.name[:NAME_MAX]))) is None:
+        return b"none"
+    return hashlib.sha256(value).digest()[:8]
+
+
+def find(txn: ReadTxn, ino: int) -> Inode | None:
+    """The inode, if it exists."""
+    value = txn.get(keys.inode(ino))
+    return None if value is None else codec.decode_inode(ino, value)
+
+
+def cost_bytes(txn: ReadTxn, kind: str, message: Any) -> int:
+    """The most bytes that a change adds to any one account. Not for clones, nor for directories that move to other limits."""
+    cost = CHANGE_BYTES
+    for parent in find_all(txn, parents(kind, message)):
+        cost += 2 * parent.attribute_bytes  # a new directory inherits the default ACL twice
+    if kind == "rename" and message.parent != message.parent2:
+        cost += sum(map(bytes_of, find_all(txn, [entry.ino for entry in entries(txn, kind, message)])))
+    named = find_all(txn, inodes(kind, message))
+    if kind == "link":
+        return cost + sum(map(bytes_of, named))
+    if kind == "commit_slices":
+        cost += sum([piece.len + 2 * EXTENT_CHARGE for piece in message.slices])
+    elif kind == "compact_chunk" and message.fills:
+        cost += sum(message.len)
+    elif kind == "setxattr":
+        cost += len(message.value)
+    elif kind == "fallocate":
+        cost += message.length
+    elif kind == "copy_range" and named:
+        cost += min(message.length, named[0].size)
+    return cost * max([1, *(one.nlink for one in named if not one.is_dir)])  # a file counts in each directory with its name
+
+
+def find_all(txn: ReadTxn, numbers: list[int]) -> list[Inode]:
+    """Those of the inodes that exist."""
+    return [inode for ino in numbers if (inode := find(txn, ino)) is not None]

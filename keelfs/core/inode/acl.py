@@ -1,0 +1,147 @@
+"""POSIX access control lists as values: encoding, validation, permission checks and inheritance. Pure functions.
+
+The encoding is that of `system.posix_acl_access` and `system.posix_acl_default` (include/uapi/linux/posix_acl_xattr.h): u32
+version 2, then per entry u16 tag, u16 permissions, u32 id, little-endian. All rules are those of Linux (fs/posix_acl.c), so
+decisions here match those of a local file system.
+
+An ACL that is equivalent to a mode is folded into the mode and not stored. A stored ACL has a mask, which equals the mode's
+group bits. acl_store.py stores the ACLs; acl_change.py checks who may set them.
+"""
+
+from __future__ import annotations
+
+import errno
+import struct
+from collections.abc import Callable
+from typing import Final, NamedTuple, TypeAlias
+
+from keelfs.core.errors import FsError
+
+ACCESS: Final = b"system.posix_acl_access"
+DEFAULT: Final = b"system.posix_acl_default"
+NAMES: Final = (ACCESS, DEFAULT)
+
+USER_OBJ: Final = 0x01
+USER: Final = 0x02
+GROUP_OBJ: Final = 0x04
+GROUP: Final = 0x08
+MASK: Final = 0x10
+OTHER: Final = 0x20
+
+#: The mounting kernel reads at most a page of 4096 bytes.
+ENTRIES_MAX: Final = 511
+
+_VERSION: Final = 2
+_HEADER: Final = struct.Struct("<I")
+_ENTRY: Final = struct.Struct("<HHI")
+_NO_ID: Final = 0xFFFFFFFF
+_ALL: Final = 7
+_NAMED: Final = (USER, GROUP)
+_GROUPS: Final = (GROUP_OBJ, GROUP)
+#: Bit positions in the mode of the entries that every ACL has; then the same for an ACL with a mask.
+_SHIFT: Final = {USER_OBJ: 6, GROUP_OBJ: 3, OTHER: 0}
+_SHIFT_MASKED: Final = {USER_OBJ: 6, MASK: 3, OTHER: 0}
+#: Tag -> the tags that may precede it; 0 is the start of the ACL. An ACL ends with OTHER.
+_AFTER: Final = {
+    USER_OBJ: (0,),
+    USER: (USER_OBJ, USER),
+    GROUP_OBJ: (USER_OBJ, USER),
+    GROUP: (GROUP_OBJ, GROUP),
+    MASK: (GROUP_OBJ, GROUP),
+    OTHER: (GROUP_OBJ, MASK),
+}
+
+
+class Entry(NamedTuple):
+    """An ACL entry: a user or group (`tag`, and `id` for named ones) and its permissions (`perm`: r 4, w 2, x 1)."""
+
+    tag: int
+    perm: int
+    id: int = _NO_ID
+
+
+Acl: TypeAlias = tuple[Entry, ...]
+
+
+class Inherited(NamedTuple):
+    """What a new inode inherits from its directory's default ACL: its permission bits, and an access ACL if the bits are not
+    enough."""
+
+    mode: int
+    access: Acl | None
+
+
+def decode(value: bytes) -> Acl:
+    """The entries, not yet checked by `require_valid`. EINVAL if the value is not an ACL, EOPNOTSUPP for another version, E2BIG
+    for too many entries."""
+    if len(value) < _HEADER.size or (len(value) - _HEADER.size) % _ENTRY.size:
+        raise FsError(errno.EINVAL, f"{len(value)} bytes are no ACL")
+    if _HEADER.unpack_from(value)[0] != _VERSION:
+        raise FsError(errno.EOPNOTSUPP, f"an ACL has version {_VERSION}")
+    if len(value) > _HEADER.size + ENTRIES_MAX * _ENTRY.size:
+        raise FsError(errno.E2BIG, f"an ACL has at most {ENTRIES_MAX} entries")
+    found = [Entry._make(one) for one in _ENTRY.iter_unpack(memoryview(value)[_HEADER.size :])]
+    # Ids of unnamed entries are ignored, so that equal ACLs always have equal bytes.
+    return tuple([one if one.tag in _NAMED else one._replace(id=_NO_ID) for one in found])
+
+
+def encode(acl: Acl) -> bytes:
+    return _HEADER.pack(_VERSION) + b"".join([_ENTRY.pack(*one) for one in acl])
+
+
+def require_valid(acl: Acl) -> None:
+    """EINVAL unless the entries are in order, each required entry occurs once, and an ACL with named entries has a mask."""
+    before = 0
+    for one in acl:
+        if before not in _AFTER.get(one.tag, ()):
+            raise FsError(errno.EINVAL, f"an ACL's entry with tag {one.tag:#x} is out of place")
+        if one.perm & ~_ALL or (one.tag in _NAMED and one.id == _NO_ID):
+            raise FsError(errno.EINVAL, f"an ACL's entry has permissions {one.perm:#x} and id {one.id}")
+        before = one.tag
+    if before != OTHER:
+        raise FsError(errno.EINVAL, "an ACL ends with the entry for others")
+    tags = {one.tag for one in acl}
+    if tags.intersection(_NAMED) and MASK not in tags:
+        raise FsError(errno.EINVAL, "an ACL with named entries has a mask")
+
+
+def says_more(acl: Acl) -> bool:
+    """Whether the ACL grants something that a mode cannot express."""
+    return any(one.tag not in _SHIFT for one in acl)
+
+
+def mode_bits(acl: Acl) -> int:
+    """The nine permission bits that correspond to an ACL. The group bits are the mask, if there is one."""
+    return sum(one.perm << shift for one, shift in _places(acl) if shift is not None)
+
+
+def with_mode(acl: Acl, mode: int) -> Acl:
+    """The ACL after a chmod: the owner's and others' entries get their bits; the group bits go to the mask, if there is one."""
+    return tuple([one if shift is None else one._replace(perm=mode >> shift & _ALL) for one, shift in _places(acl)])
+
+
+def inherit(default: Acl, mode: int) -> Inherited:
+    """The mode and ACL of an inode created with `mode` in a directory with this default ACL. No umask is applied."""
+    masked = tuple(
+        [one if shift is None else one._replace(perm=one.perm & mode >> shift & _ALL) for one, shift in _places(default)]
+    )
+    return Inherited(mode & ~0o777 | mode_bits(masked), masked if says_more(masked) else None)
+
+
+def _places(acl: Acl) -> list[tuple[Entry, int | None]]:
+    """The entries, each with its bit position in a mode. The group position belongs to the mask, if there is one."""
+    places = _SHIFT_MASKED if any(one.tag == MASK for one in acl) else _SHIFT
+    return [(one, places.get(one.tag)) for one in acl]
+
+
+def permits(acl: Acl, want: int, uid: int, gid: int, member: Callable[[int], bool]) -> bool:
+    """Whether a user who does not own the inode (whose group is `gid`) has all permissions in `want`: acl(5), CHECKING ACCESS
+    PERMISSIONS. `member` tells whether the user is in a group."""
+    mask = next((one.perm for one in acl if one.tag == MASK), _ALL)
+    for one in acl:
+        if one.tag == USER and one.id == uid:
+            return one.perm & mask & want == want
+    groups = [one.perm for one in acl if one.tag in _GROUPS and member(gid if one.tag == GROUP_OBJ else one.id)]
+    if groups:
+        return any(perm & mask & want == want for perm in groups)
+    return acl[-1].perm & want == want

@@ -1,0 +1,84 @@
+"""Sets and removes an inode's ACLs: checks permission, updates the mode, and writes.
+
+Setting an access ACL also sets the permission bits; an ACL that is equivalent to them is not stored. Removing one leaves the
+bits unchanged, as on local file systems (`setfacl -b` sets a minimal ACL instead), and is no error if there is none. A default
+ACL is stored as given. An empty ACL means none. The flags CREATE and REPLACE are ignored, as in Linux.
+
+Errors are checked in the order of Linux: malformed bytes, the inode's flags, no ACL support, a default ACL for a non-directory,
+not the owner, an invalid ACL.
+"""
+
+from __future__ import annotations
+
+import errno
+
+from keelfs.core.context import Context
+from keelfs.core.entry import Cred, SetXattr
+from keelfs.core.errors import FsError
+from keelfs.core.inode import acl, acl_store, xattrs
+from keelfs.core.inode.acl import Acl
+from keelfs.core.inode.inode_flags import require_free
+from keelfs.core.inode.permission import S_ISGID, keeps_setgid, require_owner
+from keelfs.core.model import Inode
+from keelfs.core.space import usage
+from keelfs.core.tree import directory
+from keelfs.core.txn import ReadTxn, WriteTxn
+
+
+def require_support(txn: ReadTxn, inode: Inode) -> None:
+    """EOPNOTSUPP if the inode cannot have ACLs."""
+    if inode.is_symlink:
+        raise FsError(errno.EOPNOTSUPP, "a symbolic link has no ACL")
+    if not usage.ledger(txn, inode.volume).settings.acl:
+        raise FsError(errno.EOPNOTSUPP, "the volume has ACLs off")
+
+
+def set_acl(txn: WriteTxn, ctx: Context, inode: Inode, op: SetXattr) -> Inode:
+    """Set or remove one of the inode's ACLs. Stores and returns the changed inode."""
+    wanted = acl.decode(op.value) if op.value else ()
+    require_free(inode)
+    require_support(txn, inode)
+    if op.name == acl.DEFAULT and wanted and not inode.is_dir:
+        raise FsError(errno.EACCES, f"inode {inode.ino} is not a directory: it has no default ACL")
+    require_owner(inode, op.cred)
+    if not wanted:
+        return _removed(txn, ctx, inode, op.name)
+    acl.require_valid(wanted)
+    if op.name == acl.DEFAULT:
+        return _replace(txn, ctx, inode, op.name, wanted, inode.mode)
+    mode = inode.mode & ~0o777 | acl.mode_bits(wanted)
+    if op.clear_setgid or not keeps_setgid(inode.gid, op.cred):
+        mode &= ~S_ISGID
+    return _replace(txn, ctx, inode, op.name, wanted if acl.says_more(wanted) else None, mode)
+
+
+def remove_acl(txn: WriteTxn, ctx: Context, inode: Inode, name: bytes, cred: Cred) -> Inode:
+    """Remove one of the inode's ACLs; no error if it has none. Stores and returns the changed inode."""
+    require_free(inode)
+    require_support(txn, inode)
+    require_owner(inode, cred)
+    return _removed(txn, ctx, inode, name)
+
+
+def number_of(inode: Inode, name: bytes) -> int:
+    return inode.acl if name == acl.ACCESS else inode.default_acl
+
+
+def _removed(txn: WriteTxn, ctx: Context, inode: Inode, name: bytes) -> Inode:
+    return _replace(txn, ctx, inode, name, None, inode.mode) if number_of(inode, name) else inode
+
+
+def _replace(txn: WriteTxn, ctx: Context, inode: Inode, name: bytes, new: Acl | None, mode: int) -> Inode:
+    before = number_of(inode, name)
+    value = acl.encode(new) if new is not None else None
+    changed = xattrs.changed(inode, name, acl_store.kept(txn, before).value if before else None, value)
+    xattrs.require_room(txn, inode, changed)
+    changed = changed._replace(mode=mode, ctime_ns=ctx.now_ns, version=ctx.version)
+    ctx.accounting.require_change(inode, changed)
+    ctx.accounting.change_inode(inode, changed)
+    number = acl_store.use(txn, inode.volume, value) if value is not None else 0
+    if before:
+        acl_store.disuse(txn, before)
+    changed = changed._replace(acl=number) if name == acl.ACCESS else changed._replace(default_acl=number)
+    directory.store(txn, changed)
+    return changed

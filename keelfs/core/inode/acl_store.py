@@ -1,0 +1,87 @@
+"""Stores ACLs: each distinct value once per volume, under a number, with a reference count.
+
+So a tree on which `setfacl -R` set one ACL stores it once, not a million times. An inode's `acl` and `default_acl` are two
+references. A value is found by a digest of its bytes and its volume's number. It is deleted with its last reference, and its
+number is not reused. Volumes share no ACLs, so that each volume can be mirrored without the others (volumes.py).
+
+`number_of` only reads, so that an operation can check before it writes; `use` and `disuse` write.
+"""
+
+from __future__ import annotations
+
+import hashlib
+
+from keelfs.core import codec, keys
+from keelfs.core.codec import KeptAcl
+from keelfs.core.errors import CorruptState, FsError
+from keelfs.core.inode import acl
+from keelfs.core.inode.acl import Acl
+from keelfs.core.model import Inode
+from keelfs.core.txn import ReadTxn, WriteTxn
+
+
+def kept(txn: ReadTxn, number: int) -> KeptAcl:
+    value = txn.get(keys.acl(number))
+    if value is None:
+        raise CorruptState(f"ACL {number} is missing")
+    return codec.decode_acl(value)
+
+
+def load(txn: ReadTxn, number: int) -> Acl:
+    try:
+        return acl.decode(kept(txn, number).value)
+    except FsError as error:
+        raise CorruptState(f"ACL {number}: {error}") from error
+
+
+def number_of(txn: ReadTxn, volume: int, value: bytes) -> int:
+    """The number of a stored value; if it is not stored, the number that it would get next."""
+    found = txn.get(keys.acl_number(digest(volume, value)))
+    if found is not None:
+        return codec.decode_counter(found)
+    following = txn.get(keys.NEXT_ACL)
+    return keys.FIRST_NUMBER[keys.NEXT_ACL] if following is None else codec.decode_counter(following)
+
+
+def use(txn: WriteTxn, volume: int, value: bytes) -> int:
+    """Add a reference to a value, storing it if it is new. Returns its number."""
+    number = number_of(txn, volume, value)
+    held = txn.get(keys.acl(number))
+    if held is None:
+        txn.put(keys.NEXT_ACL, codec.encode_counter(number + 1))
+        txn.put(keys.acl_number(digest(volume, value)), codec.encode_counter(number))
+        txn.put(keys.acl(number), codec.encode_acl(volume, 1, value))
+    else:
+        before = codec.decode_acl(held)
+        if (before.volume, before.value) != (volume, value):
+            raise CorruptState(f"ACL {number} is not the one with its digest")
+        txn.put(keys.acl(number), codec.encode_acl(volume, before.uses + 1, value))
+    return number
+
+
+def disuse(txn: WriteTxn, number: int) -> None:
+    """Drop a reference. The last one deletes the value."""
+    volume, uses, value = kept(txn, number)
+    if uses > 1:
+        txn.put(keys.acl(number), codec.encode_acl(volume, uses - 1, value))
+    else:
+        txn.delete(keys.acl_number(digest(volume, value)))
+        txn.delete(keys.acl(number))
+
+
+def change_mode(txn: WriteTxn, number: int, mode: int) -> int:
+    """Apply a chmod to an inode's access ACL. Returns the number of the ACL that replaces it."""
+    after = use(txn, kept(txn, number).volume, acl.encode(acl.with_mode(load(txn, number), mode)))
+    disuse(txn, number)
+    return after
+
+
+def disuse_all(txn: WriteTxn, inode: Inode) -> None:
+    """Drop the references of both of the inode's ACLs."""
+    for number in (inode.acl, inode.default_acl):
+        if number:
+            disuse(txn, number)
+
+
+def digest(volume: int, value: bytes) -> bytes:
+    return hashlib.sha256(volume.to_bytes(4, "big") + value).digest()

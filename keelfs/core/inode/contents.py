@@ -1,0 +1,66 @@
+"""Updates a regular file's inode when its contents change: size, times, allocation, privileges and usage.
+
+`prepare` checks (and may refuse with ENOSPC or EDQUOT); `write` only writes. The operation itself updates the extents.
+"""
+
+from __future__ import annotations
+
+import errno
+from typing import NamedTuple
+
+from keelfs.core import keys
+from keelfs.core.context import Context
+from keelfs.core.errors import FsError
+from keelfs.core.inode import xattrs
+from keelfs.core.inode.permission import without_suid
+from keelfs.core.model import AT, Inode
+from keelfs.core.tree import directory
+from keelfs.core.txn import ReadTxn, WriteTxn
+
+
+class Contents(NamedTuple):
+    """A prepared change: the inode after it, and before it."""
+
+    inode: Inode
+    before: Inode
+
+
+def require_regular(inode: Inode, otherwise: int = errno.EINVAL) -> None:
+    """EISDIR for a directory, `otherwise` for any other inode that is not a regular file."""
+    if not inode.is_reg:
+        raise FsError(errno.EISDIR if inode.is_dir else otherwise, f"inode {inode.ino} is not a regular file")
+
+
+def prepare(txn: ReadTxn, ctx: Context, inode: Inode, *, size: int, more: int, kill_priv: bool, mtime_ns: int = 0) -> Contents:
+    """Prepare a change that allocates `more` bytes in addition. `mtime_ns` 0: the entry's time. `kill_priv` clears the
+    set-id bits. File capabilities go with every change, also with root's."""
+    fields: list[int] = [*(xattrs.without_capability(txn, inode) if inode.xattr_bytes else inode)]
+    if kill_priv:
+        fields[AT.mode] = without_suid(inode.mode)
+    fields[AT.size] = size
+    fields[AT.allocated] += more
+    fields[AT.mtime_ns] = mtime_ns or ctx.now_ns
+    fields[AT.ctime_ns] = ctx.now_ns
+    fields[AT.version] = fields[AT.data_version] = ctx.version
+    changed = tuple.__new__(Inode, fields)
+    if more:
+        ctx.accounting.require_change(inode, changed)
+    return tuple.__new__(Contents, (changed, inode))
+
+
+def credit(txn: WriteTxn, ctx: Context, inode: Inode, more: int) -> None:
+    """Record that the same contents take less state now; `more` is 0 or negative. Times and versions stay."""
+    if more:
+        changed = inode._replace(allocated=inode.allocated + more)
+        ctx.accounting.change_inode(inode, changed)
+        directory.store(txn, changed)
+
+
+def write(txn: WriteTxn, ctx: Context, decided: Contents) -> None:
+    inode, before = decided
+    loses_capability = inode.xattr_bytes != before.xattr_bytes
+    if loses_capability:
+        txn.delete(keys.xattr(inode.ino, xattrs.CAPABILITY))
+    if loses_capability or inode.allocated != before.allocated:
+        ctx.accounting.change_inode(before, inode)
+    directory.store(txn, inode)

@@ -1,0 +1,60 @@
+"""Inode flags as in ioctl_iflags(2) and ext4, and the operations that immutable and append-only forbid.
+
+The kernel of a FUSE mount does not know these flags. So they are checked here for every caller, root included, even if `cred`
+does not enforce permissions. As in Linux, a caller without write permission in a directory gets EACCES, but EPERM when the
+directory is immutable. An open file that becomes immutable accepts no more writes. One that becomes append-only can still be
+written through descriptors that were opened before.
+"""
+
+from __future__ import annotations
+
+import errno
+from typing import TYPE_CHECKING, Final
+
+from keelfs.core.errors import FsError
+
+if TYPE_CHECKING:
+    from keelfs.core.model import Inode
+
+IMMUTABLE: Final = 0x10  # FS_IMMUTABLE_FL
+APPEND: Final = 0x20  # FS_APPEND_FL
+NODUMP: Final = 0x40  # FS_NODUMP_FL
+NOATIME: Final = 0x80  # FS_NOATIME_FL: reads leave the access time alone
+SYNC: Final = 0x08  # FS_SYNC_FL: clients write as with O_SYNC
+KNOWN: Final = IMMUTABLE | APPEND | NODUMP | NOATIME | SYNC
+#: One of the trash's own directories (trash.py), which users cannot change. Not a kernel flag.
+TRASH: Final = 1 << 31
+#: An entry of the trash, which has a removal record (space/budgets.py). Programs see a link count of 0. Not a kernel flag.
+TRASHED: Final = 1 << 30
+#: Not charged to the owner and the group.
+UNOWNED: Final = TRASH | TRASHED
+#: Changed by root only (CAP_LINUX_IMMUTABLE).
+PRIVILEGED: Final = IMMUTABLE | APPEND
+_TYPE: Final = 0o170000
+_HAVE_CONTENTS: Final = (0o100000, 0o040000)
+
+
+def inherited(flags: int, mode: int) -> int:
+    """The flags that a new inode of this mode inherits from its directory."""
+    return flags & (NODUMP | NOATIME | SYNC if mode & _TYPE in _HAVE_CONTENTS else NODUMP | NOATIME)
+
+
+def require_mutable(inode: Inode) -> None:
+    """EPERM if the inode is immutable. Protects a file's contents and a directory's entries."""
+    if inode.flags & IMMUTABLE:
+        raise FsError(errno.EPERM, f"inode {inode.ino} is immutable")
+
+
+def require_free(inode: Inode) -> None:
+    """EPERM if the inode is immutable or append-only. Protects against truncation and changes of mode, owner, times, extended
+    attributes and names."""
+    if inode.flags & (PRIVILEGED | TRASH):
+        why = "immutable" if inode.flags & IMMUTABLE else "append-only" if inode.flags & APPEND else "the trash's own"
+        raise FsError(errno.EPERM, f"inode {inode.ino} is {why}")
+
+
+def require_open(directory: Inode) -> None:
+    """EPERM if the directory accepts no new names: it is immutable, or one of the trash's own."""
+    require_mutable(directory)
+    if directory.flags & TRASH:
+        raise FsError(errno.EPERM, f"directory {directory.ino} is the trash's own")

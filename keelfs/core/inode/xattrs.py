@@ -1,0 +1,104 @@
+"""Extended attributes: their names and namespaces, and who may access them, as in xattr(7).
+
+`user.` attributes exist only on regular files and directories, and on a sticky directory only the owner sets them. `trusted.`
+is for root. `security.` is stored as bytes, which the kernel interprets, and changed by root. `system.` has only ACLs. On an
+ordinary mount the kernel has already checked the caller for `user.`, `trusted.` and `security.`.
+
+An inode stores the length of its attribute list (`Inode.xattr_bytes`), so that the limit can be checked, and inodes without
+attributes removed, without a scan. It also stores the length of all names and values (`Inode.attribute_bytes`), which is
+charged (usage.py). ACLs count in both, but are stored separately (acl_change.py).
+"""
+
+from __future__ import annotations
+
+import errno
+from typing import Final
+
+from keelfs.core import keys
+from keelfs.core.entry import Cred
+from keelfs.core.errors import FsError
+from keelfs.core.inode import acl
+from keelfs.core.inode.inode_flags import require_free
+from keelfs.core.inode.permission import READ, S_ISVTX, WRITE, is_owner, require, require_root
+from keelfs.core.model import XATTR_LIST_MAX, XATTR_NAME_MAX, XATTRS_BYTES_MAX, XATTRS_MAX, Inode
+from keelfs.core.txn import ReadTxn
+
+USER: Final = b"user."
+TRUSTED: Final = b"trusted."
+SECURITY: Final = b"security."
+SYSTEM: Final = b"system."
+CAPABILITY: Final = b"security.capability"
+
+
+def require_name(name: bytes) -> bytes:
+    """The namespace of an attribute. ERANGE for an invalid length, EOPNOTSUPP for an unknown namespace, EINVAL if nothing
+    follows the namespace. Of `system.` only ACLs are supported: neither Linux nor KeelFS defines who may set other attributes
+    there."""
+    if not 0 < len(name) <= XATTR_NAME_MAX:
+        raise FsError(errno.ERANGE, f"an attribute's name has 1 to {XATTR_NAME_MAX} bytes, not {len(name)}")
+    if name in acl.NAMES:
+        return SYSTEM
+    for space in (USER, SECURITY, TRUSTED):
+        if name.startswith(space):
+            if len(name) == len(space) or b"\0" in name:
+                raise FsError(errno.EINVAL, "an attribute's name has no NUL and something behind its namespace")
+            return space
+    raise FsError(errno.EOPNOTSUPP, "an attribute's namespace is user, trusted or security; of system there are ACLs")
+
+
+def require_change(txn: ReadTxn, inode: Inode, space: bytes, cred: Cred) -> None:
+    """EPERM or EACCES if `cred` may not set or remove attributes of this namespace, or if the inode's flags forbid it."""
+    if inode.flags:
+        require_free(inode)
+    if space == USER:
+        if not (inode.is_reg or inode.is_dir):
+            raise FsError(errno.EPERM, "user attributes are for regular files and directories")
+        if cred.enforce and inode.is_dir and inode.mode & S_ISVTX and not is_owner(inode, cred):
+            raise FsError(errno.EPERM, f"directory {inode.ino} is sticky and belongs to uid {inode.uid}")
+        require(txn, inode, WRITE, cred)
+    else:
+        require_root(cred, f"{space.decode()}* attributes")
+
+
+def require_sight(txn: ReadTxn, inode: Inode, space: bytes, cred: Cred) -> None:
+    """Check that `cred` may read attributes of this namespace: ENODATA if it may not know of them, EACCES if it may not read
+    them."""
+    if space == USER:
+        if not (inode.is_reg or inode.is_dir):
+            raise FsError(errno.ENODATA, "user attributes are for regular files and directories")
+        require(txn, inode, READ, cred)
+    elif space == TRUSTED and cred.enforce and cred.uid != 0:
+        raise FsError(errno.ENODATA, "trusted attributes are root's")
+
+
+def without_capability(txn: ReadTxn, inode: Inode) -> Inode:
+    """The inode without its file capabilities, which a write or a change of owner removes; unchanged if it has none. The caller
+    deletes the key."""
+    value = txn.get(keys.xattr(inode.ino, CAPABILITY)) if inode.xattr_bytes else None
+    return inode if value is None else changed(inode, CAPABILITY, value, None)
+
+
+def changed(inode: Inode, name: bytes, before: bytes | None, after: bytes | None) -> Inode:
+    """The inode after the value of an attribute or ACL changed; None = no value."""
+    listing, size = inode.xattr_bytes, inode.attribute_bytes
+    if before is not None:
+        listing, size = listing - listed(name), size - len(name) - len(before)
+    if after is not None:
+        listing, size = listing + listed(name), size + len(name) + len(after)
+    return inode._replace(xattr_bytes=listing, attribute_bytes=size)
+
+
+def require_room(txn: ReadTxn, before: Inode, after: Inode) -> None:
+    """ENOSPC if the attributes grow beyond the limits of one inode. An inode from an older dump may be beyond them already."""
+    if after.attribute_bytes > max(XATTRS_BYTES_MAX, before.attribute_bytes):
+        raise FsError(errno.ENOSPC, f"the attributes of an inode have at most {XATTRS_BYTES_MAX} bytes")
+    if after.xattr_bytes > XATTR_LIST_MAX:
+        raise FsError(errno.ENOSPC, f"the names of all attributes have at most {XATTR_LIST_MAX} bytes")
+    may_be_full = after.xattr_bytes > before.xattr_bytes >= XATTRS_MAX * listed(USER)
+    if may_be_full and sum(1 for _ in txn.scan(keys.xattrs(before.ino))) >= XATTRS_MAX:
+        raise FsError(errno.ENOSPC, f"an inode has at most {XATTRS_MAX} attributes")
+
+
+def listed(name: bytes) -> int:
+    """The bytes that a name takes in the attribute list."""
+    return len(name) + 1

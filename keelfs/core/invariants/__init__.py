@@ -1,0 +1,102 @@
+"""The invariants of the state, and their check. docs/internals/invariants.md lists the same in prose, by number.
+
+`check` is used by tests and by `keelfs fsck`, which gives it the state of a volume in use at one index. It reads the state in
+key order and keeps little of each inode in memory, so that it can check many millions. Each group of rules is in one file. It
+reads its data once and yields each violation with the number of the rule.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from typing import Final
+
+from keelfs.core.invariants import (
+    accounts,
+    attributes,
+    clients,
+    clones,
+    contents,
+    namespace,
+    numbers,
+    removals,
+    succession,
+    trash,
+    volumes,
+)
+from keelfs.core.invariants.state import State, Violation
+from keelfs.core.txn import ReadTxn
+
+__all__ = ["RULES", "State", "Violation", "check", "violations"]
+
+#: The numbers are those of docs/internals/invariants.md and are never reused.
+RULES: Final[dict[int, str]] = {
+    1: "Every key has a known prefix, and every value decodes.",
+    2: "An entry is in a directory that was not removed, and names an existing inode of the same volume, with its type.",
+    3: "nlink of an inode that is not a directory is the number of its names.",
+    4: "nlink of a directory is 2 plus the number of its subdirectories, or 0 after its removal.",
+    5: "The two keys of an entry agree.",
+    6: "A directory has one entry, in its `parent` (a root or removed directory has none), and parents lead to a root.",
+    7: "A file with one name has its directory as `parent`; one with several has parent 0 and a count of names per directory.",
+    8: "Exactly the inodes with nlink 0 are marked as orphans, and they have no parent.",
+    9: 'The cookie of an entry is below the next one of its directory, and not that of "." or "..".',
+    10: "`allocated` equals the bytes that a file's extents cover; a chunk counts for its state instead if that is more.",
+    11: "Chunks belong to regular files; extents are sorted, disjoint, nonempty, and within slice, chunk and (but zeros) file.",
+    12: "A slice in use has one size and kind, as many owners (chunks) as are counted, and is not in the delete queue.",
+    13: "Inline bytes are stored for exactly the inline slices in use, and digests only for other slices in use.",
+    14: "A volume's usage equals a recount.",
+    15: "A counter is above every number that it has assigned.",
+    16: "Data of a session belongs to an open or dormant session of an existing volume, and acknowledged results are "
+    "deleted, unless it is closing.",
+    17: "Leased inode numbers are unused, and leased once, to an open session (0 = the service).",
+    18: "Attributes belong to an inode, which has the total length of names, and of names and values; ACLs count in both.",
+    19: "Exactly the symbolic links have a target, and its length is their size.",
+    20: "A volume is found by its name, and has its own root; only a volume that is being loaded has a progress record.",
+    21: "The use count of an ACL equals its uses by inodes of its volume, and is not 0.",
+    22: "An ACL is valid, in its normal form, stored once, and found by its bytes.",
+    23: "An access ACL says more than a mode, and agrees with the permission bits; those of the group are its mask.",
+    24: "Only directories have a default ACL, and symbolic links have no ACL.",
+    25: "A lock belongs to an open or closing session and a regular file of its volume; both indexes and the counts agree "
+    "with the locks.",
+    26: "Locks are sorted without conflicts; an owner's are disjoint and merged; a held lock blocks each waiting request.",
+    27: "Exactly the directories that were not removed have an account, and it equals a recount of everything below; "
+    "a file with a backlog counts as its link keys say. Its height exceeds those of its subdirectories.",
+    28: "Accounts of users and groups equal a recount, and exist only with usage or limits of their own.",
+    29: "Directories with limits are listed; the time since which a soft limit is exceeded is stored only while one is.",
+    33: "The trash is `.trash` in its volume's root, with hours and owners' directories; a volume with trash days has one.",
+    34: "An owner's directory in the trash has removed inodes, named by old directory, inode number and old name.",
+    35: "Exactly the directories with nlink above 0 and no name, except roots, are trees that are being removed.",
+    36: "A slice number is leased once, in ascending ranges, to an open session (0 = the service). "
+    "Pages of used numbers belong to such a range.",
+    38: "An unfinished clone has a top without a parent, in an existing volume, and reserved numbers of its own.",
+    40: "No mirror of this cluster has reported an index or a time after the newest entry.",
+    41: "A cluster that replaced this one did so in a later epoch than this one's own.",
+    44: "No volume is in quarantine.",
+    48: "Removal records agree with their inodes, and budgets and their queues with the records.",
+}
+
+GROUPS: Final[tuple[Callable[[State], Iterator[Violation]], ...]] = (
+    namespace.check,
+    contents.check,
+    volumes.check,
+    trash.check,
+    accounts.check,
+    removals.check,
+    numbers.check,
+    clients.check,
+    clones.check,
+    succession.check,
+    attributes.check,
+)
+
+
+def check(txn: ReadTxn) -> list[Violation]:
+    """All violations; an empty list if the state is sound."""
+    return sorted(violations(State(txn)), key=lambda violation: violation.number)
+
+
+def violations(state: State) -> Iterator[Violation]:
+    """The same, as they are found."""
+    for key, why in state.damage.items():
+        yield Violation(1, f"{key!r}: {why}")
+    for group in GROUPS:
+        yield from group(state)

@@ -1,0 +1,215 @@
+"""Usage of directories, users and groups: I27 to I29, by a recount.
+
+A directory's sum is the cost of its own entries plus the sums of its subdirectories. So directories are processed from the
+leaves up, each once.
+"""
+
+from __future__ import annotations
+
+from array import array
+from collections.abc import Iterator
+from typing import NamedTuple
+
+from keelfs.core import codec, keys
+from keelfs.core.codec import KeptAccount
+from keelfs.core.invariants.inode_table import DIRECTORY, NOWHERE
+from keelfs.core.invariants.state import State, Violation
+from keelfs.core.space import usage
+
+
+def check(state: State) -> Iterator[Violation]:
+    limited: set[bytes] = set()
+    yield from _trees(state, limited)
+    yield from _owners(state)
+    yield from _links(state)
+    kept = {key for key, _ in state.pairs(keys.LIMITED)}
+    for key in sorted(limited ^ kept):
+        there = "has limits and is not listed" if key in limited else "is listed and has no limits"
+        yield Violation(
+            29, f"directory {keys.number_at(key, 5)} of volume {keys.short_at(key, 1)} {there}", ino=keys.number_at(key, 5)
+        )
+
+
+class Sums(NamedTuple):
+    """The usage below each directory, by row."""
+
+    bytes: array[int]
+    files: array[int]
+    dirs: array[int]
+    height: array[int]  # the true one
+
+    def of(self, row: int) -> usage.Cost:
+        return usage.Cost(self.bytes[row], self.files[row], self.dirs[row])
+
+
+def below(state: State) -> Sums:
+    """Recount all directories. Those that are their own ancestors have only a partial sum."""
+    table = state.inodes
+    rows = len(table)
+    sums = Sums(*[array(kind, [0]) * rows for kind in "QQQI"])
+    inside = array("I", bytes(4 * rows))  # unfinished subdirectories of each
+    above = array("q", [NOWHERE]) * rows
+    _count_entries(state, sums)
+    for row, mode in enumerate(table.mode):
+        if mode >> 12 == DIRECTORY and (found := table.find(account_parent(state, row))) != NOWHERE:
+            above[row] = found
+            inside[found] += 1
+    ready = [row for row, mode in enumerate(table.mode) if mode >> 12 == DIRECTORY and not inside[row]]
+    while ready:
+        row = ready.pop()
+        parent = above[row]
+        if parent != NOWHERE:
+            for column in (sums.bytes, sums.files, sums.dirs):
+                column[parent] += column[row]
+            sums.height[parent] = max(sums.height[parent], sums.height[row] + 1)
+            inside[parent] -= 1
+            if not inside[parent]:
+                ready.append(parent)
+    return sums
+
+
+def account_parent(state: State, row: int) -> int:
+    """The directory that is charged for the contents of this one. None is charged for those of `.trash`."""
+    table = state.inodes
+    if table.number[row] in table.of_trash:
+        volume = state.volumes.get(table.volume[row])
+        if volume is not None and volume.root == table.parent[row]:
+            return 0
+    return table.parent[row]
+
+
+def _count_entries(state: State, sums: Sums) -> None:
+    """Add the cost of each directory's entries. The bytes of a file with several names in a directory count once."""
+    table = state.inodes
+    directory, above = -1, NOWHERE
+    seen: set[int] = set()
+    for key, value in state.pairs(keys.DENTRY):
+        parent = keys.number_at(key)
+        if parent != directory:
+            directory, above = parent, table.find(parent)
+            seen.clear()
+        row = table.find(codec.decode_dentry(value).ino)
+        if row == NOWHERE or above == NOWHERE:
+            continue
+        if table.mode[row] >> 12 == DIRECTORY:
+            sums.dirs[above] += 1
+            sums.bytes[above] += table.charged[row]
+            continue
+        sums.files[above] += 1
+        if table.nlink[row] < 2:
+            sums.bytes[above] += table.charged[row]
+        elif row not in seen:
+            seen.add(row)
+            sums.bytes[above] += due(state, row, parent)
+
+
+def due(state: State, row: int, parent: int) -> int:
+    """The bytes that a directory must be charged for a file with several names: as recorded, while the file has a backlog."""
+    ino = state.inodes.number[row]
+    value = state.get(keys.link(ino, parent)) if state.count[keys.BACKLOG] and state.get(keys.backlog(ino)) else None
+    return state.inodes.charged[row] if value is None else codec.decode_names(value).bytes
+
+
+def mischarged(state: State) -> Iterator[tuple[bytes, int]]:
+    """The link keys that record other bytes than are due, each with those that are."""
+    for key, value in state.pairs(keys.LINK):
+        row = state.inodes.find(keys.number_at(key))
+        if row != NOWHERE and (size := due(state, row, keys.number_at(key, 9))) != codec.decode_names(value).bytes:
+            yield key, size
+
+
+def stray_backlogs(state: State) -> Iterator[bytes]:
+    """The backlogs that belong to no file with several names."""
+    table = state.inodes
+    for key, _ in state.pairs(keys.BACKLOG):
+        row = table.find(keys.number_at(key))
+        if row == NOWHERE or table.nlink[row] < 2 or table.type(row) == DIRECTORY:
+            yield key
+
+
+def _links(state: State) -> Iterator[Violation]:
+    for key, size in mischarged(state):
+        ino = keys.number_at(key)
+        yield Violation(27, f"directory {keys.number_at(key, 9)} is not charged the {size} bytes of inode {ino}", ino=ino)
+    for ino in map(keys.number_at, stray_backlogs(state)):
+        yield Violation(27, f"inode {ino} has a backlog, and is no file with several names", ino=ino)
+
+
+def low_heights(state: State) -> Iterator[int]:
+    """The directories whose height is not greater than that of a subdirectory."""
+    for _, value in state.pairs(keys.TREE):
+        held = codec.decode_account(value)
+        above = state.get(keys.tree(held.parent))
+        if above is not None and codec.decode_account(above).height <= held.height:
+            yield held.parent
+
+
+def _trees(state: State, limited: set[bytes]) -> Iterator[Violation]:
+    table = state.inodes
+    sums = below(state)
+    found = 0
+    for key, value in state.pairs(keys.TREE):
+        ino, held = keys.number_at(key), codec.decode_account(value)
+        row = table.find(ino)
+        if held.limits is not None and row != NOWHERE:
+            limited.add(keys.limited(table.volume[row], ino))
+        if not table.is_living_directory(row):
+            yield Violation(27, f"inode {ino} has the account of a directory, and is a file", ino=ino)
+            continue
+        found += 1
+        counted = sums.of(row)
+        if (held.parent, held.bytes, held.files, held.dirs) != (account_parent(state, row), *counted):
+            yield Violation(27, f"directory {ino} in {table.parent[row]} holds {counted}, its account says {held}", ino=ino)
+        if held.height > counted.dirs:
+            yield Violation(27, f"directory {ino} has {counted.dirs} directories on {held.height} levels below it", ino=ino)
+        yield from _grace(f"directory {ino}", held)
+    for ino in dict.fromkeys(low_heights(state)):
+        yield Violation(27, f"directory {ino} has more levels below it than its account says", ino=ino)
+    living = [row for row, mode in enumerate(table.mode) if mode >> 12 == DIRECTORY and table.nlink[row]]
+    if found != len(living):
+        for ino in (table.number[row] for row in living):
+            if state.get(keys.tree(ino)) is None:
+                yield Violation(27, f"directory {ino} has no account", ino=ino)
+
+
+def owners(state: State) -> dict[bytes, usage.Cost]:
+    """The recounted usage of each user and group, by the key of the account."""
+    table = state.inodes
+    counted: dict[tuple[int, bytes, int], list[int]] = {}
+    unowned = table.of_trash | table.trashed
+    columns = (table.number, table.volume, table.uid, table.gid, table.mode, table.charged)
+    for ino, volume, uid, gid, mode, charged in zip(*columns, strict=True):
+        if ino in unowned:
+            continue
+        for who in ((volume, keys.USER, uid), (volume, keys.GROUP, gid)):
+            held = counted.get(who)
+            if held is None:
+                held = counted[who] = [0, 0, 0]
+            held[0] += charged
+            held[2 if mode >> 12 == DIRECTORY else 1] += 1
+    return {keys.owner(*who): usage.Cost(*held) for who, held in counted.items()}
+
+
+def _owners(state: State) -> Iterator[Violation]:
+    counted = owners(state)
+    for key, value in state.pairs(keys.OWNER):
+        held, cost = codec.decode_account(value), counted.pop(key, usage.Cost())
+        name = owner_name(key)
+        if (held.bytes, held.files, held.dirs) != cost:
+            yield Violation(28, f"{name} has account {held}, a recount gives {cost}", volume=keys.short_at(key, 1))
+        elif not (held.files or held.dirs) and (held.limits is None or held.inherited):
+            yield Violation(28, f"{name} holds nothing and has account {held}", volume=keys.short_at(key, 1))
+        yield from _grace(name, held)
+    for key, cost in counted.items():
+        yield Violation(28, f"{owner_name(key)} has no account, a recount gives {cost}", volume=keys.short_at(key, 1))
+
+
+def owner_name(key: bytes) -> str:
+    """The owner of an account, for messages."""
+    what = "user" if key[5:6] == keys.USER else "group"
+    return f"{what} {keys.short_at(key, 6)} of volume {keys.short_at(key, 1)}"
+
+
+def _grace(name: str, held: KeptAccount) -> Iterator[Violation]:
+    if usage.exceeds_soft(held.limits, held.bytes, held.files + held.dirs) != bool(held.since_ns):
+        yield Violation(29, f"{name} exceeds its soft limits since {held.since_ns}: {held}")

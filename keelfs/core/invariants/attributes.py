@@ -1,0 +1,126 @@
+"""Extended attributes, link targets and ACLs: I18, I19, I21 to I24."""
+
+from __future__ import annotations
+
+import contextlib
+from collections import Counter
+from collections.abc import Iterator
+
+from keelfs.core import codec, keys
+from keelfs.core.codec import KeptAcl
+from keelfs.core.errors import FsError
+from keelfs.core.inode import acl, acl_change, acl_store, xattrs
+from keelfs.core.invariants.inode_table import NOWHERE, SYMLINK
+from keelfs.core.invariants.state import State, Violation
+from keelfs.core.model import SYMLINK_MAX, Inode
+
+
+def check(state: State) -> Iterator[Violation]:
+    yield from _symlinks(state)
+    if not (state.inodes.rare or state.count[keys.XATTR] or state.count[keys.ACL] or state.count[keys.ACL_NUMBER]):
+        return
+    lists = {keys.number_at(key): codec.decode_acl(value) for key, value in state.pairs(keys.ACL)}
+    used: Counter[int] = Counter()
+    names = _Names(state, lists)
+    for inode in state.each_inode():
+        yield from names.check(inode)
+        if inode.acl or inode.default_acl:
+            used.update(number for number in (inode.acl, inode.default_acl) if number)
+            yield from _inodes_acls(inode, lists)
+    yield from names.strays(None)
+    yield from _lists(state, lists, used)
+
+
+def _symlinks(state: State) -> Iterator[Violation]:
+    table = state.inodes
+    links = any(mode >> 12 == SYMLINK for mode in set(table.mode))
+    found = 0
+    for key, target in state.pairs(keys.SYMLINK):
+        ino = keys.number_at(key)
+        row = table.find(ino)
+        if row == NOWHERE or table.mode[row] >> 12 != SYMLINK:
+            yield Violation(19, f"inode {ino} has a link target, and is not a symbolic link", ino=ino)
+            continue
+        found += 1
+        if not 1 <= len(target) <= SYMLINK_MAX or table.size[row] != len(target):
+            yield Violation(19, f"symbolic link {ino} of size {table.size[row]} has a target of {len(target)} bytes", ino=ino)
+    if links or found:
+        for ino, mode in zip(table.number, table.mode, strict=True):
+            if mode >> 12 == SYMLINK and state.get(keys.symlink(ino)) is None:
+                yield Violation(19, f"symbolic link {ino} has no target", ino=ino)
+
+
+class _Names:
+    """The attributes, read in parallel with the inodes."""
+
+    def __init__(self, state: State, lists: dict[int, KeptAcl]) -> None:
+        self._acl_bytes = {number: len(held.value) for number, held in lists.items()}
+        self._pairs = state.pairs(keys.XATTR)
+        self._next = next(self._pairs, None)
+
+    def check(self, inode: Inode) -> Iterator[Violation]:
+        yield from self.strays(inode.ino)
+        names = size = 0
+        for name in acl.NAMES:
+            if number := acl_change.number_of(inode, name):
+                names, size = names + xattrs.listed(name), size + len(name) + self._acl_bytes.get(number, 0)
+        while self._next is not None and keys.number_at(self._next[0]) == inode.ino:
+            name, value = self._next[0][9:], self._next[1]
+            names, size = names + xattrs.listed(name), size + len(name) + len(value)
+            self._next = next(self._pairs, None)
+        if (inode.xattr_bytes, inode.attribute_bytes) != (names, size):
+            known = f"{inode.xattr_bytes} bytes of attribute names, {inode.attribute_bytes} with values"
+            yield Violation(18, f"inode {inode.ino} knows of {known}; {names} and {size} are there", ino=inode.ino)
+
+    def strays(self, before: int | None) -> Iterator[Violation]:
+        """Attributes without an inode."""
+        while self._next is not None and (before is None or keys.number_at(self._next[0]) < before):
+            key = self._next[0]
+            yield Violation(
+                18, f"attribute {key[9:]!r} belongs to inode {keys.number_at(key)}, which is missing", ino=keys.number_at(key)
+            )
+            self._next = next(self._pairs, None)
+
+
+def _inodes_acls(inode: Inode, lists: dict[int, KeptAcl]) -> Iterator[Violation]:
+    if (inode.default_acl and not inode.is_dir) or (inode.acl and inode.is_symlink):
+        yield Violation(
+            24, f"inode {inode.ino} of mode {inode.mode:o} has ACLs {inode.acl} and {inode.default_acl}", ino=inode.ino
+        )
+    for number in (inode.acl, inode.default_acl):
+        if number in lists and lists[number].volume != inode.volume:
+            yield Violation(
+                21,
+                f"inode {inode.ino} of volume {inode.volume} has ACL {number} of volume {lists[number].volume}",
+                ino=inode.ino,
+            )
+    held = lists.get(inode.acl)
+    if held is None:
+        return
+    with contextlib.suppress(FsError):  # another invariant reports this
+        entries = acl.decode(held.value)
+        if not acl.says_more(entries) or acl.mode_bits(entries) != inode.mode & 0o777:
+            yield Violation(23, f"inode {inode.ino} has mode {inode.mode:o} and ACL {entries}", ino=inode.ino)
+
+
+def _lists(state: State, lists: dict[int, KeptAcl], used: Counter[int]) -> Iterator[Violation]:
+    found = {key[1:]: codec.decode_counter(value) for key, value in state.pairs(keys.ACL_NUMBER)}
+    for number in sorted(used.keys() | lists.keys()):
+        held = lists.get(number)
+        if held is None or held.uses != used[number]:
+            there = "missing" if held is None else f"kept with {held.uses} uses"
+            yield Violation(21, f"ACL {number} is used {used[number]} times, and {there}")
+        if held is None:
+            continue
+        if found.pop(acl_store.digest(held.volume, held.value), None) != number:
+            yield Violation(22, f"ACL {number} is not found by its bytes")
+        try:
+            entries = acl.decode(held.value)
+            acl.require_valid(entries)
+        except FsError as refusal:
+            yield Violation(22, f"ACL {number}: {refusal}")
+        else:
+            if acl.encode(entries) != held.value:
+                yield Violation(22, f"ACL {number} has ids where none count")
+    for digest, number in found.items():
+        yield Violation(22, f"ACL {number} is found by {digest.hex()[:16]}, which are not its bytes")

@@ -1,0 +1,143 @@
+"""Decodes every kind of key and value: what a state may contain at all (I1).
+
+The table lists the key length and the decoder for each prefix. The new values of a repair are also checked against it before
+they may enter the log.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Final, NamedTuple
+
+from keelfs.core import codec, keys, quarantine
+from keelfs.core.access import grant, grant_table
+from keelfs.core.cluster import claims, formats, mirror, succession
+from keelfs.core.data import digests, extents, slice_uses
+from keelfs.core.errors import CorruptState
+from keelfs.core.lock import locks
+from keelfs.core.model import NAME_MAX, SYMLINK_MAX, XATTR_NAME_MAX, XATTR_VALUE_MAX
+from keelfs.core.space import budgets
+from keelfs.core.tree import orphan_mark
+
+#: A volume's name is short; this only bounds the key.
+_VOLUME_NAME_MAX: Final = 255
+_DIGEST_BYTES: Final = 32
+_U32: Final = 4
+_U64: Final = 8
+
+
+class Kind(NamedTuple):
+    """`shortest` and `longest`: bytes of the key without its prefix. `read` raises CorruptState."""
+
+    shortest: int
+    longest: int
+    read: Callable[[bytes, bytes], object]
+
+
+def require(key: bytes, value: bytes) -> object:
+    """The decoded value. CorruptState if the key is of an unknown kind, or the key or value is invalid."""
+    kind = KINDS.get(key[:1])
+    if kind is None:
+        raise CorruptState("no such prefix")
+    if not kind.shortest < len(key) <= kind.longest + 1:
+        raise CorruptState(f"a key of {len(key)} bytes")
+    return kind.read(key, value)
+
+
+def _inode(key: bytes, value: bytes) -> object:
+    return codec.decode_inode(keys.number_at(key), value)
+
+
+def _session(key: bytes, value: bytes) -> object:
+    return codec.decode_session(keys.number_at(key), value, 0)
+
+
+def _volume(key: bytes, value: bytes) -> object:
+    return codec.decode_volume(keys.short_at(key, 1), value)
+
+
+def _mark(_key: bytes, value: bytes) -> object:
+    if value != codec.MARK:
+        raise CorruptState("not a mark")
+    return value
+
+
+def _trash(key: bytes, value: bytes) -> object:
+    return codec.decode_ranges(value) if keys.number_at(key, 5) else codec.decode_trash(value)
+
+
+def _about(key: bytes, value: bytes) -> object:
+    if key == keys.MIRROR:
+        return mirror.decode(value)
+    if key in (keys.EPOCH, keys.FENCE):
+        return succession.decode(value)
+    number = codec.decode_counter(value)
+    if key == keys.FORMAT:
+        formats.require_known(number)
+    return number
+
+
+def _plain(longest: int) -> Callable[[bytes, bytes], object]:
+    """The user's own bytes."""
+
+    def read(_key: bytes, value: bytes) -> object:
+        if len(value) > longest:
+            raise CorruptState(f"{len(value)} bytes, more than {longest}")
+        return value
+
+    return read
+
+
+def _value(decode: Callable[[bytes], object]) -> Callable[[bytes, bytes], object]:
+    return lambda _key, value: decode(value)
+
+
+def _exactly(size: int, read: Callable[[bytes, bytes], object]) -> Kind:
+    return Kind(size, size, read)
+
+
+#: Prefix -> its keys and values. Each prefix of keys.TABLE is here.
+KINDS: Final[dict[bytes, Kind]] = {
+    keys.INODE: _exactly(_U64, _inode),
+    keys.DENTRY: Kind(_U64 + 1, _U64 + NAME_MAX, _value(codec.decode_dentry)),
+    keys.LISTING: _exactly(2 * _U64, _value(codec.decode_listing)),
+    keys.CHUNK: _exactly(_U64 + _U32, _value(extents.check)),
+    keys.INLINE: _exactly(_U64, _plain(1 << 26)),
+    keys.XATTR: Kind(_U64 + 1, _U64 + XATTR_NAME_MAX, _plain(XATTR_VALUE_MAX)),
+    keys.SYMLINK: _exactly(_U64, _plain(SYMLINK_MAX)),
+    keys.LINK: _exactly(2 * _U64, _value(codec.decode_names)),
+    keys.BACKLOG: _exactly(_U64, _value(codec.decode_backlog)),
+    keys.ORPHAN: _exactly(_U64, _value(orphan_mark.decode)),
+    keys.DOOMED: _exactly(_U64, _value(codec.decode_doomed)),
+    keys.SLICE_REFS: _exactly(_U64, _value(codec.decode_counter)),
+    keys.DIGESTS: _exactly(_U64, _value(digests.decode)),
+    keys.SESSION: _exactly(_U64, _session),
+    keys.SESSION_ACKED: _exactly(_U64, _value(codec.decode_acked)),
+    keys.RESULT: _exactly(2 * _U64, _value(codec.decode_result)),
+    keys.LEASE: _exactly(_U64, _value(codec.decode_ranges)),
+    keys.VOLUME: _exactly(_U32, _volume),
+    keys.VOLUME_NAME: Kind(1, _VOLUME_NAME_MAX, _value(codec.decode_count)),
+    keys.LEDGER: _exactly(_U32, _value(codec.decode_ledger)),
+    keys.ACL: _exactly(_U64, _value(codec.decode_acl)),
+    keys.ACL_NUMBER: _exactly(_DIGEST_BYTES, _value(codec.decode_counter)),
+    keys.COUNTER: _exactly(1, _value(codec.decode_counter)),
+    keys.META: Kind(1, _VOLUME_NAME_MAX, _about),
+    keys.LOCKS: _exactly(_U64 + 1, _value(locks.decode)),
+    keys.LOCKED_BY: _exactly(2 * _U64 + 1, _mark),
+    keys.LOCK_COUNT: _exactly(_U64, _value(codec.decode_counter)),
+    keys.LOCK_WAIT: _exactly(2 * _U64, _value(codec.decode_lock_wait)),
+    keys.LOAD: _exactly(_U32, _value(codec.decode_load)),
+    keys.TREE: _exactly(_U64, _value(codec.decode_account)),
+    keys.OWNER: _exactly(2 * _U32 + 1, _value(codec.decode_account)),
+    keys.LIMITED: _exactly(_U32 + _U64, _mark),
+    keys.SLICE_LEASE: _exactly(_U64, _value(codec.decode_ranges)),
+    keys.SLICE_USES: _exactly(_U64, _value(slice_uses.session_of)),
+    keys.TRASH: _exactly(_U32 + _U64, _trash),
+    keys.REMOVAL: _exactly(_U64, _value(budgets.decode_removal)),
+    keys.BUDGET: Kind(1 + _U32, 2 + 2 * _U32, _value(budgets.decode_budget)),
+    keys.QUEUE: Kind(1 + _U32 + _U64, 2 + 2 * _U32 + _U64, _value(codec.decode_counter)),
+    keys.CLONE: _exactly(2 * _U64, _value(codec.decode_clone)),
+    keys.MIRRORED_BY: Kind(1, claims.CLUSTER_MAX, claims.decode),
+    keys.QUARANTINE: _exactly(_U32, _value(quarantine.decode)),
+    keys.GRANTS: Kind(1, grant.NAME_BYTES_MAX, grant_table.decode),
+}

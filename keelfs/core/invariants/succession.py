@@ -1,0 +1,28 @@
+"""Claims of mirrors, and ownership of the data: I40 and I41."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from keelfs.core import codec, keys
+from keelfs.core.cluster import claims, succession
+from keelfs.core.invariants.state import State, Violation
+
+
+def check(state: State) -> Iterator[Violation]:
+    time = state.get(keys.TIME)
+    now_ns = codec.decode_counter(time) if time is not None else 0
+    for key, value in state.pairs(keys.MIRRORED_BY):
+        claim = claims.decode(key, value)
+        if not claim.now_ns <= claim.heard_ns <= now_ns:
+            yield Violation(
+                40, f"the mirror {claim.cluster} has what there was at {claim.now_ns}, and the newest entry is of {now_ns}"
+            )
+    fence, epoch = state.get(keys.FENCE), state.get(keys.EPOCH)
+    if fence is None or epoch is None:
+        return
+    by, before = succession.decode(fence), succession.decode(epoch)
+    if by.epoch <= before.epoch:
+        yield Violation(
+            41, f"cluster {by.cluster} took over in epoch {by.epoch}, and this one owns its data since {before.epoch}"
+        )

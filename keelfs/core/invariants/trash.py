@@ -1,0 +1,90 @@
+"""The trash and the trees that are being removed: I33 to I35."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator
+from typing import Final
+
+from keelfs.core import codec, keys
+from keelfs.core.invariants.inode_table import DIRECTORY, NOWHERE
+from keelfs.core.invariants.state import State, Violation
+
+_HOUR: Final = re.compile(rb"\d{4,}-\d\d-\d\d-\d\d")
+_REMOVED: Final = re.compile(rb"\d+-(\d+)-.+", re.DOTALL)
+
+
+def check(state: State) -> Iterator[Violation]:
+    kept = {
+        keys.short_at(key, 1): codec.decode_trash(value) for key, value in state.pairs(keys.TRASH) if not keys.number_at(key, 5)
+    }
+    for key, value in state.pairs(keys.LEDGER):
+        days, found = codec.decode_ledger(value).settings.trash_days, kept.get(keys.short_at(key, 1))
+        if days and (found is None or found.days != days):
+            yield Violation(
+                33,
+                f"volume {keys.short_at(key, 1)} keeps what is removed for {days} days, its trash is {found}",
+                volume=keys.short_at(key, 1),
+            )
+    own: set[int] = set()
+    for number, found in kept.items():
+        if number not in state.volumes or not state.volumes[number].destroyed:
+            yield from _trash(state, number, found.ino, own)
+    for ino in sorted(own - state.inodes.of_trash):
+        yield Violation(33, f"inode {ino} is a directory of the trash itself and lacks its flag", ino=ino)
+    for ino in sorted(state.inodes.of_trash - own):
+        if not is_leaving(state, ino):
+            yield Violation(33, f"inode {ino} is no directory of the trash itself and has its flag", ino=ino)
+    yield from _detached(state)
+
+
+def is_leaving(state: State, ino: int) -> bool:
+    """Whether a directory was removed, or is in a tree that is being removed, or in a volume."""
+    table = state.inodes
+    row, steps = table.find(ino), 0
+    while row != NOWHERE and table.parent[row] and steps < len(table):
+        row, steps = table.find(table.parent[row]), steps + 1
+    top = 0 if row == NOWHERE else table.number[row]
+    return top in state.orphans or top in state.detached
+
+
+def _trash(state: State, volume: int, top: int, own: set[int]) -> Iterator[Violation]:
+    root = state.volumes[volume].root if volume in state.volumes else 0
+    entry = state.get(keys.dentry(root, b".trash"))
+    if entry is None or codec.decode_dentry(entry).ino != top:
+        yield Violation(33, f"the trash of volume {volume} is inode {top}, which is not .trash in root {root}", volume=volume)
+    own.add(top)
+    for hour, name in _entries(state, top):
+        own.add(hour)
+        if not _HOUR.fullmatch(name):
+            yield Violation(33, f"{name!r} in the trash of volume {volume} is no hour", volume=volume)
+        for owner, uid in _entries(state, hour):
+            own.add(owner)
+            row = state.inodes.find(owner)
+            if row == NOWHERE or uid != b"%d" % state.inodes.uid[row]:
+                yield Violation(
+                    33, f"{uid!r} in hour {name!r} of the trash of volume {volume} is not its owner's", volume=volume
+                )
+            for ino, label in _entries(state, owner):
+                found = _REMOVED.fullmatch(label)
+                if found is None or int(found[1]) != ino:
+                    yield Violation(34, f"inode {ino} is in the trash as {label!r}", ino=ino)
+
+
+def _entries(state: State, directory: int) -> Iterator[tuple[int, bytes]]:
+    for key, value in state.pairs(keys.dentries(directory)):
+        yield codec.decode_dentry(value).ino, key[9:]
+
+
+def _detached(state: State) -> Iterator[Violation]:
+    table = state.inodes
+    listed = state.detached
+    unnamed = {
+        ino
+        for ino, mode, nlink, parent in zip(table.number, table.mode, table.nlink, table.parent, strict=True)
+        if mode >> 12 == DIRECTORY and nlink and not parent
+    }
+    for ino in sorted(listed - unnamed):
+        yield Violation(35, f"inode {ino} is listed as a tree under removal, and is not one", ino=ino)
+    for ino in sorted(unnamed - state.unnamed_tops):
+        yield Violation(35, f"directory {ino} has no name, and is not listed as a tree that is being removed", ino=ino)

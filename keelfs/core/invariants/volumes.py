@@ -1,0 +1,67 @@
+"""Volumes and their usage: I14, I20 and I44."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterator
+
+from keelfs.core import codec, keys, quarantine
+from keelfs.core.invariants.inode_table import DIRECTORY, NOWHERE
+from keelfs.core.invariants.state import State, Violation
+from keelfs.core.model import Usage
+
+
+def check(state: State) -> Iterator[Violation]:
+    yield from _ledgers(state)
+    yield from _roots(state)
+    for key, value in state.pairs(keys.QUARANTINE):
+        number, held = keys.short_at(key, 1), quarantine.decode(value)
+        name = state.volumes[number].name if number in state.volumes else str(number)
+        yield Violation(44, f"volume {name!r} is read-only since entry {held.index}: {held.reason}", volume=number)
+
+
+def _ledgers(state: State) -> Iterator[Violation]:
+    counted = volume_inodes(state)
+    charged = volume_bytes(state)
+    ledgers = {keys.short_at(key, 1): codec.decode_ledger(value) for key, value in state.pairs(keys.LEDGER)}
+    for number in sorted(ledgers.keys() | counted.keys() | state.volumes.keys()):
+        held = ledgers.get(number)
+        recount = Usage(charged[number], counted[number])
+        if held is None or held.usage != recount or number not in state.volumes:
+            yield Violation(14, f"volume {number} holds {held} by its ledger, {recount} by a recount", volume=number)
+
+
+def volume_inodes(state: State) -> Counter[int]:
+    """The inodes of each volume, and the further names of its files."""
+    table = state.inodes
+    counted = Counter(table.volume)
+    for volume, mode, nlink in zip(table.volume, table.mode, table.nlink, strict=True):
+        if nlink > 1 and mode >> 12 != DIRECTORY:
+            counted[volume] += nlink - 1
+    return counted
+
+
+def volume_bytes(state: State) -> Counter[int]:
+    """The cost of all inodes of each volume."""
+    charged: Counter[int] = Counter()
+    for volume, cost in zip(state.inodes.volume, state.inodes.charged, strict=True):
+        if cost:
+            charged[volume] += cost
+    return charged
+
+
+def _roots(state: State) -> Iterator[Violation]:
+    named = {key[1:]: codec.decode_count(value) for key, value in state.pairs(keys.VOLUME_NAME)}
+    for number, volume in state.volumes.items():
+        if named.pop(volume.name.encode(), None) != number:
+            yield Violation(20, f"volume {number} is not found by its name {volume.name!r}", volume=number)
+        row = state.inodes.find(volume.root)
+        table = state.inodes
+        if not table.is_living_directory(row) or table.volume[row] != number or table.parent[row]:
+            there = "missing" if row == NOWHERE else "no root of it"
+            yield Violation(20, f"volume {number} has inode {volume.root} as root, which is {there}", volume=number)
+    loads = {keys.short_at(key, 1) for key, _ in state.pairs(keys.LOAD)}
+    for number in loads ^ {volume.id for volume in state.volumes.values() if volume.loading}:
+        yield Violation(20, f"volume {number} is being loaded and does not know how far, or the other way round", volume=number)
+    for name, number in named.items():
+        yield Violation(20, f"the name {name!r} leads to volume {number}, which is not called so", volume=number)

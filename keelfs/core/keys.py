@@ -1,0 +1,257 @@
+"""The keyspace: all keys of the state, in one table.
+
+The first byte of a key is its type. Numbers in keys are big-endian, so that keys sort by number and related keys are adjacent.
+codec.py encodes the values. docs/internals/keyspace.md describes the same in prose, and a test compares the two.
+"""
+
+from __future__ import annotations
+
+import struct
+from functools import partial
+from typing import Final, NamedTuple
+
+from keelfs.core.errors import CorruptState
+
+
+class Kind(NamedTuple):
+    """A row of the table: the name of a prefix, the rest of the key, and the value."""
+
+    prefix: bytes
+    name: str
+    key: str
+    value: str
+
+
+INODE: Final = b"I"
+DENTRY: Final = b"E"
+LISTING: Final = b"L"
+CHUNK: Final = b"C"
+INLINE: Final = b"B"
+XATTR: Final = b"X"
+SYMLINK: Final = b"Y"
+LINK: Final = b"P"
+BACKLOG: Final = b"p"
+ORPHAN: Final = b"O"
+DOOMED: Final = b"D"
+SLICE_REFS: Final = b"K"
+DIGESTS: Final = b"h"
+SESSION: Final = b"S"
+SESSION_ACKED: Final = b"A"
+RESULT: Final = b"R"
+LEASE: Final = b"G"
+VOLUME: Final = b"V"
+VOLUME_NAME: Final = b"W"
+LEDGER: Final = b"U"
+ACL: Final = b"Z"
+ACL_NUMBER: Final = b"J"
+COUNTER: Final = b"N"
+META: Final = b"M"
+LOCKS: Final = b"F"
+LOCKED_BY: Final = b"H"
+LOCK_WAIT: Final = b"Q"
+LOCK_COUNT: Final = b"k"
+TREE: Final = b"T"
+OWNER: Final = b"u"
+LIMITED: Final = b"q"
+LOAD: Final = b"l"
+SLICE_LEASE: Final = b"s"
+SLICE_USES: Final = b"b"
+TRASH: Final = b"t"
+CLONE: Final = b"c"
+MIRRORED_BY: Final = b"m"
+QUARANTINE: Final = b"d"
+GRANTS: Final = b"g"
+REMOVAL: Final = b"r"
+BUDGET: Final = b"e"
+QUEUE: Final = b"f"
+
+TABLE: Final = (
+    Kind(INODE, "inode", "ino u64", "the inode, without its number"),
+    Kind(DENTRY, "entry by name", "parent u64, name 1..255", "kind of value and type u8, ino u64, cookie u32 or u64"),
+    Kind(LISTING, "entry by cookie", "parent u64, cookie u64", "kind of value and type u8, ino u64, name"),
+    Kind(CHUNK, "extents of a chunk", "ino u64, chunk u32", "version u8, 24 bytes per extent; never empty"),
+    Kind(INLINE, "bytes of an inline slice", "slice u64", "the bytes"),
+    Kind(XATTR, "extended attribute", "ino u64, name 1..255", "the bytes"),
+    Kind(SYMLINK, "target of a symbolic link", "ino u64", "the bytes"),
+    Kind(LINK, "names of a file in a directory", "ino u64, parent u64", "count u32, bytes charged u64; only while nlink > 1"),
+    Kind(BACKLOG, "file with directories to recharge", "ino u64", "last directory done u64, whether a round follows u8"),
+    Kind(ORPHAN, "orphan", "ino u64", "version u8, where it was; nlink is 0"),
+    Kind(DOOMED, "delete queue", "slice u64", "size, volume, time queued"),
+    Kind(SLICE_REFS, "further owners of a slice", "slice u64", "how many, u64; absent = one owner"),
+    Kind(DIGESTS, "digests of a slice", "slice u64", "version u8, 32 bytes per block"),
+    Kind(SESSION, "session", "session u64", "volume, root, secret, client, identity, index at which it was opened"),
+    Kind(
+        SESSION_ACKED,
+        "what a session has acknowledged",
+        "session u64",
+        "acked seq u64, volume u32, dormant u32, last seq of its journal u64",
+    ),
+    Kind(RESULT, "result of an operation", "session u64, seq u64", "the result"),
+    Kind(LEASE, "inode numbers leased to a session", "session u64", "pairs of first and last, u64 each"),
+    Kind(VOLUME, "volume", "volume u32", "name, root, settings, time created, state"),
+    Kind(VOLUME_NAME, "volume by name", "name", "volume u32"),
+    Kind(LEDGER, "usage and limits of a volume", "volume u32", "bytes, inodes; capacity bytes, inodes; inline bytes"),
+    Kind(ACL, "access control list", "number u64", "version u8, volume u32, uses u64, the list as its attribute has it"),
+    Kind(ACL_NUMBER, "access control list by value", "SHA-256 of volume u32 and list", "number u64"),
+    Kind(COUNTER, "counter", "one byte", "the next number to give, u64"),
+    Kind(
+        META,
+        "about the state itself",
+        "name",
+        "the format of the state; the time of the last entry, ns; of a mirror, whose and how far; who took over from whom",
+    ),
+    Kind(LOCKS, "locks of an inode", "ino u64, kind u8", "who holds which ranges, who waits in which order"),
+    Kind(LOCKED_BY, "inode that a session locks", "session u64, ino u64, kind u8", "version u8"),
+    Kind(LOCK_WAIT, "wait for a lock", "session u64, seq u64", "ino u64, kind u8, owner u64"),
+    Kind(LOCK_COUNT, "locks of a session", "session u64", "how many it holds or waits for, u64; absent = none"),
+    Kind(TREE, "account of a directory", "ino u64", "parent u64; bytes, files, directories, levels below it; limits"),
+    Kind(OWNER, "account of a user or group", "volume u32, `u` or `g`, id u32", "as of a directory, parent 0"),
+    Kind(LIMITED, "directory with limits", "volume u32, ino u64", "version u8"),
+    Kind(LOAD, "load of a dump", "volume u32", "dump, first ino, numbers kept, next node and batch, origins"),
+    Kind(SLICE_LEASE, "slice numbers leased to a session", "session u64", "pairs of first and last, u64 each, ascending"),
+    Kind(SLICE_USES, "slice numbers that a session has used", "last slice of a page u64", "session u64, 256 bits, open packs"),
+    Kind(TRASH, "trash; tree being removed", "volume u32, 0 u64; volume u32, ino u64", "`.trash` and its days; how far"),
+    Kind(CLONE, "copy without a place yet", "session u64, seq u64", "volume, first ino, numbers kept, numbers used"),
+    Kind(
+        MIRRORED_BY, "claim of a mirror", "its cluster's id", "index and time up to which it has everything, when heard, where"
+    ),
+    Kind(QUARANTINE, "damaged volume", "volume u32", "entry and time since which it is read-only, and why"),
+    Kind(GRANTS, "grants of an identity", "name", "version u8, a line of JSON for each"),
+    Kind(REMOVAL, "removal", "ino u64", "stage, volume, turn, cookie, bytes, inodes; the keys of its accounts"),
+    Kind(BUDGET, "budget of an account", "key of the account", "volume; bytes and inodes in the trash, and outside; turns"),
+    Kind(QUEUE, "trash of an account, by age", "key of the account, turn u64", "ino u64"),
+)
+
+#: Counters assign each number once. Inode 1 is the root of a mount in FUSE, so the first real inode is 2.
+NEXT_INO: Final = b"Ni"
+NEXT_SLICE: Final = b"Ns"
+NEXT_SESSION: Final = b"Nc"
+NEXT_VOLUME: Final = b"Nv"
+NEXT_ACL: Final = b"Na"
+NEXT_ORIGIN: Final = b"No"
+FIRST_NUMBER: Final = {NEXT_INO: 2, NEXT_SLICE: 1, NEXT_SESSION: 1, NEXT_VOLUME: 1, NEXT_ACL: 1, NEXT_ORIGIN: 1}
+
+FORMAT: Final = b"Mformat"
+TIME: Final = b"Mtime"  # the steady time of the last entry, ns
+MIRROR: Final = b"Mmirror"  # the source of this mirror, and its progress (mirror.py)
+EPOCH: Final = b"Mepoch"  # the cluster from which this one has taken over (succession.py)
+FENCE: Final = b"Mfence"  # the cluster that has taken over from this one
+
+#: The type of account in the key of an OWNER.
+USER: Final = b"u"
+GROUP: Final = b"g"
+
+_ONE: Final = struct.Struct(">cQ").pack
+_TWO: Final = struct.Struct(">cQQ").pack
+_CHUNK: Final = struct.Struct(">cQI").pack
+_VOLUME: Final = struct.Struct(">cI").pack
+_LOCKS: Final = struct.Struct(">cQB").pack
+_LOCKED_BY: Final = struct.Struct(">cQQB").pack
+_OWNER: Final = struct.Struct(">cIcI").pack
+_LIMITED: Final = struct.Struct(">cIQ").pack
+_U64: Final = struct.Struct(">Q")
+_U32: Final = struct.Struct(">I")
+
+# Each makes a key from the numbers that TABLE lists. A name in the plural makes the prefix of all keys of an inode, session or
+# volume.
+inode: Final = partial(_ONE, INODE)
+dentries: Final = partial(_ONE, DENTRY)
+listing: Final = partial(_TWO, LISTING)
+listings: Final = partial(_ONE, LISTING)
+chunk: Final = partial(_CHUNK, CHUNK)
+chunks: Final = partial(_ONE, CHUNK)
+inline: Final = partial(_ONE, INLINE)
+xattrs: Final = partial(_ONE, XATTR)
+symlink: Final = partial(_ONE, SYMLINK)
+link: Final = partial(_TWO, LINK)
+links: Final = partial(_ONE, LINK)
+backlog: Final = partial(_ONE, BACKLOG)
+orphan: Final = partial(_ONE, ORPHAN)
+doomed: Final = partial(_ONE, DOOMED)
+slice_refs: Final = partial(_ONE, SLICE_REFS)
+digests: Final = partial(_ONE, DIGESTS)
+session: Final = partial(_ONE, SESSION)
+session_acked: Final = partial(_ONE, SESSION_ACKED)
+result: Final = partial(_TWO, RESULT)
+results: Final = partial(_ONE, RESULT)
+lease: Final = partial(_ONE, LEASE)
+slice_lease: Final = partial(_ONE, SLICE_LEASE)
+slice_uses: Final = partial(_ONE, SLICE_USES)
+volume: Final = partial(_VOLUME, VOLUME)
+ledger: Final = partial(_VOLUME, LEDGER)
+load: Final = partial(_VOLUME, LOAD)
+quarantine: Final = partial(_VOLUME, QUARANTINE)
+acl: Final = partial(_ONE, ACL)
+locks: Final = partial(_LOCKS, LOCKS)
+locked_by: Final = partial(_LOCKED_BY, LOCKED_BY)
+locked_bys: Final = partial(_ONE, LOCKED_BY)
+lock_count: Final = partial(_ONE, LOCK_COUNT)
+lock_wait: Final = partial(_TWO, LOCK_WAIT)
+lock_waits: Final = partial(_ONE, LOCK_WAIT)
+tree: Final = partial(_ONE, TREE)
+owner: Final = partial(_OWNER, OWNER)
+owners: Final = partial(_VOLUME, OWNER)
+limited: Final = partial(_LIMITED, LIMITED)
+limiteds: Final = partial(_VOLUME, LIMITED)
+detached: Final = partial(_LIMITED, TRASH)
+detacheds: Final = partial(_VOLUME, TRASH)  # the trash itself is the first of them
+clone: Final = partial(_TWO, CLONE)
+removal: Final = partial(_ONE, REMOVAL)
+
+
+def dentry(parent: int, name: bytes) -> bytes:
+    return _ONE(DENTRY, parent) + name
+
+
+def xattr(ino: int, name: bytes) -> bytes:
+    return _ONE(XATTR, ino) + name
+
+
+def volume_name(name: str) -> bytes:
+    return VOLUME_NAME + name.encode()
+
+
+def acl_number(digest: bytes) -> bytes:
+    return ACL_NUMBER + digest
+
+
+def trash(volume: int) -> bytes:
+    return _LIMITED(TRASH, volume, 0)
+
+
+def budget(account: bytes) -> bytes:
+    return BUDGET + account
+
+
+def queue(account: bytes) -> bytes:
+    return QUEUE + account
+
+
+def queued(account: bytes, turn: int) -> bytes:
+    return QUEUE + account + _U64.pack(turn)
+
+
+def mirrored_by(cluster: str) -> bytes:
+    return MIRRORED_BY + cluster.encode()
+
+
+def grants(name: str) -> bytes:
+    return GRANTS + name.encode()
+
+
+def number_at(key: bytes, offset: int = 1) -> int:
+    """The u64 at `offset` of a key: 1 = what follows the prefix, 9 = the second number."""
+    part = key[offset : offset + 8]
+    if len(part) != 8:
+        raise CorruptState(f"key {key!r} is too short")
+    number: int = _U64.unpack(part)[0]
+    return number
+
+
+def short_at(key: bytes, offset: int) -> int:
+    """The u32 at `offset` of a key: 9 = a chunk's index, 1 = a volume's number."""
+    part = key[offset : offset + 4]
+    if len(part) != 4:
+        raise CorruptState(f"key {key!r} is too short")
+    number: int = _U32.unpack(part)[0]
+    return number

@@ -1,0 +1,110 @@
+"""compact_chunk: replace many small extents of a chunk by ranges of one new slice. Result: count: the reduction in extents.
+
+The contents of the file do not change, and neither do size, times or version. So readers are not notified: the extents
+they know stay valid until the old objects are deleted, and then they ask again.
+
+The client read the extents of a range, copied the bytes, and identifies the extents by a digest. If the range has changed
+since, the operation is refused (EAGAIN) and changes nothing. Equal extents of immutable slices are equal bytes, whatever was
+written, cut, shared or compacted in between. Extents with data cover each replaced range without a gap, so holes stay holes.
+The same operation releases the old slices.
+
+With `fills`, holes and zeros within a range become data, because a chunk of tiny scattered pieces gets simpler in no other way.
+This counts as a write: it is charged, changes times and versions, clears privileges, and its result has the inode.
+"""
+
+from __future__ import annotations
+
+import errno
+import hashlib
+from typing import Final
+
+from keelfs.core.context import Context, load_for
+from keelfs.core.data import digests, extents, slice_leases
+from keelfs.core.data.slice_uses import Use
+from keelfs.core.data.slices import chunk_at, put_chunk, release
+from keelfs.core.entry import CompactChunk, Result
+from keelfs.core.errors import FsError
+from keelfs.core.inode import contents
+from keelfs.core.inode.inode_flags import require_mutable
+from keelfs.core.model import CHUNK_BYTES, ZEROS, Extent
+from keelfs.core.txn import WriteTxn
+
+#: Extents that one operation may replace or skip: some 10 ms of the server's time.
+EXTENTS_MAX: Final = 1 << 12
+
+
+def apply(txn: WriteTxn, ctx: Context, op: CompactChunk) -> Result:
+    inode = load_for(txn, ctx, op.ino)
+    contents.require_regular(inode)
+    start, end = require_ranges(op)
+    value = chunk_at(txn, inode, op.chunk) if op.chunk < 1 << 32 else extents.EMPTY
+    old = require_unchanged(value, op, start, end)
+    if op.fills and op.chunk * CHUNK_BYTES + end > inode.size:
+        raise FsError(errno.EINVAL, f"byte {end} of chunk {op.chunk} is beyond the end of the file")
+    row = _laid(old, op)
+    pages = slice_leases.prepare(txn, ctx.session, [Use(op.slice)])
+    after = extents.replace(value, start, end, row)
+    if len(after.value) > len(value):
+        raise FsError(errno.EINVAL, f"chunk {op.chunk} of inode {op.ino} would have more extents than before")
+    extents.require_room(op.chunk, value, after.value)
+    more, written = extents.growth(op.chunk, value, after.value), None
+    if op.fills:
+        require_mutable(inode)
+        written = contents.prepare(txn, ctx, inode, size=inode.size, more=more, kill_priv=True)
+        contents.write(txn, ctx, written)
+    else:
+        contents.credit(txn, ctx, inode, more)
+    slice_leases.write(txn, pages)
+    digests.keep(txn, inode.volume, op.slice, sum(length for _, length in op.ranges), op.digests)
+    release(txn, ctx, inode.volume, after.freed)
+    put_chunk(txn, inode, op.chunk, after.value)
+    return Result(inode=written and written.inode, count=(len(value) - len(after.value)) // extents.RECORD_BYTES)
+
+
+def require_unchanged(value: bytes, op: CompactChunk, start: int, end: int) -> list[Extent]:
+    """The extents of a range of the chunk. EAGAIN unless they are those that the client has copied."""
+    if (count := len(extents.indexes(value, start, end))) > EXTENTS_MAX:
+        raise FsError(errno.E2BIG, f"{count} extents at a time; the limit is {EXTENTS_MAX}")
+    old = extents.within(value, start, end)
+    if digest(old) != op.digest:
+        raise FsError(errno.EAGAIN, f"chunk {op.chunk} of inode {op.ino} has changed")
+    return old
+
+
+def digest(row: list[Extent]) -> bytes:
+    """A digest of the extents of a range: SHA-256 of their records, as defined in protos/meta.proto."""
+    return hashlib.sha256(extents.encode(row)[1:]).digest()
+
+
+def require_ranges(op: CompactChunk) -> tuple[int, int]:
+    """The first byte of the first range and the end of the last one. EINVAL unless the ranges are in order and in a chunk."""
+    at = size = 0
+    for pos, length in op.ranges:
+        if pos < at or length < 1:
+            raise FsError(errno.EINVAL, f"{length} bytes at {pos} overlap the range before, or are none")
+        at = pos + length
+        size += length
+    if not size or at > CHUNK_BYTES:
+        raise FsError(errno.EINVAL, f"{size} bytes up to {at} are not in a chunk")
+    return op.ranges[0][0], at
+
+
+def _laid(old: list[Extent], op: CompactChunk) -> list[Extent]:
+    """The new extents of the range: the ranges to replace, from the new slice, and the old extents between them."""
+    size = sum(length for _, length in op.ranges)
+    row: list[Extent] = []
+    index = off = 0
+    for pos, length in op.ranges:
+        while index < len(old) and old[index].pos < pos:
+            row.append(old[index])
+            index += 1
+        at = pos
+        while at < pos + length:
+            one = old[index] if index < len(old) else None
+            if one is None or one.pos + one.length > pos + length or not (op.fills or (one.pos == at and one.slice != ZEROS)):
+                raise FsError(errno.EINVAL, f"{length} bytes at {pos} do not consist of whole extents")
+            at = one.pos + one.length
+            index += 1
+        row.append(Extent(pos, length, op.slice, off, size, False))
+        off += length
+    return row

@@ -1,0 +1,51 @@
+"""copy_range: copy a range of one file into another, or into the same one, by sharing its slices.
+
+Result: inode (the target), other (the source), count: bytes copied. Fewer bytes than requested are copied if the source ends,
+the target may not grow further, or one operation's limit is reached. At or beyond the source's end, nothing is copied or
+changed. Holes are copied as holes. Ranges in the same file may not overlap (EINVAL). Every copy is charged in full to its
+volume. If a record would hold too much inline data, the result is EOPNOTSUPP, and the caller copies the bytes instead.
+"""
+
+from __future__ import annotations
+
+import errno
+from typing import Final
+
+from keelfs.core.context import Context, load_for
+from keelfs.core.data import ranges
+from keelfs.core.entry import CopyRange, Result
+from keelfs.core.errors import FsError
+from keelfs.core.inode import contents
+from keelfs.core.inode.inode_flags import require_mutable
+from keelfs.core.model import CHUNK_BYTES, FILE_SIZE_MAX
+from keelfs.core.txn import WriteTxn
+
+BYTES_MAX: Final = ranges.STEP_RECORDS * CHUNK_BYTES
+
+
+def apply(txn: WriteTxn, ctx: Context, op: CopyRange) -> Result:
+    source, target = load_for(txn, ctx, op.ino), load_for(txn, ctx, op.ino2)
+    contents.require_regular(source)
+    contents.require_regular(target)
+    if target.flags:
+        require_mutable(target)
+    if source.volume != target.volume:
+        raise FsError(errno.EXDEV, f"inode {op.ino2} is of another volume")
+    if op.offset2 >= FILE_SIZE_MAX and op.length:
+        raise FsError(errno.EFBIG, f"a file has at most {FILE_SIZE_MAX} bytes")
+    length = min(op.length, source.size - op.offset, FILE_SIZE_MAX - op.offset2)
+    if length < 1:
+        return Result(0, "", target, other=source)
+    if op.ino == op.ino2 and abs(op.offset - op.offset2) < length:
+        raise FsError(errno.EINVAL, "the ranges overlap")
+    length = ranges.reach(txn, source, op.offset, min(length, BYTES_MAX))
+    length = ranges.reach(txn, target, op.offset2, length)
+    copied = ranges.read(txn, source, op.offset, length) if source.allocated else []
+    shift = op.offset2 - op.offset
+    changes = ranges.replace(txn, target, op.offset2, length, [one._replace(offset=one.offset + shift) for one in copied])
+    more = sum(change.allocated for change in changes)
+    size = max(target.size, op.offset2 + length)
+    decided = contents.prepare(txn, ctx, target, size=size, more=more, kill_priv=op.kill_priv)
+    ranges.write(txn, ctx, target, changes)
+    contents.write(txn, ctx, decided)
+    return Result(0, "", decided.inode, other=decided.inode if op.ino == op.ino2 else source, count=length)

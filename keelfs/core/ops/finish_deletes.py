@@ -1,0 +1,32 @@
+"""finish_deletes: remove slices from the delete queue after their objects were deleted. Result: count of those that were in it.
+
+A session can do this only for its own volume. Slices of other volumes are skipped, as if they were not in the queue.
+In a volume with presigned URLs only the service deletes, so all slices of a session are skipped.
+"""
+
+from __future__ import annotations
+
+from keelfs.core import codec, keys
+from keelfs.core.context import Context, load_volume
+from keelfs.core.data import slice_uses
+from keelfs.core.entry import FinishDeletes, Result
+from keelfs.core.ops.create_volume import parse_object
+from keelfs.core.txn import WriteTxn
+
+
+def apply(txn: WriteTxn, ctx: Context, op: FinishDeletes) -> Result:
+    if (
+        ctx.session
+        and parse_object(load_volume(txn, ctx.volume, destroyed=True).settings_json).get("data_access") == "presigned"
+    ):
+        return Result()
+    known = [key for key in map(keys.doomed, dict.fromkeys(op.slices)) if _is_known(txn, ctx, key)]
+    for key in known:
+        txn.delete(key)
+    slice_uses.close_packs(txn, set(map(keys.number_at, known)))
+    return Result(count=len(known))
+
+
+def _is_known(txn: WriteTxn, ctx: Context, key: bytes) -> bool:
+    value = txn.get(key)
+    return value is not None and (not ctx.volume or codec.decode_doomed(value).volume == ctx.volume)

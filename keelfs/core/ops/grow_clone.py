@@ -1,0 +1,204 @@
+"""grow_clone: one step of a copy that shares its source's slices. Result: count = inodes of the copy so far.
+
+The copy is a separate tree (or file) that clients cannot see: its top has no parent, and only the key CLONE refers to it. Its
+contents were read from the state at an earlier index, and the source may have changed since. A slice freed meanwhile is taken
+back from the delete queue, which the leader holds until the copy has its name (metaserver/leader/clones.py). An inline slice
+freed meanwhile is restored from the operation; ENODATA if its bytes are not there either.
+
+The copy is charged to its owners and the volume as it grows, and to the directories above it when it gets its name
+(ops/clone.py). EINVAL for a step that does not follow the last one.
+"""
+
+from __future__ import annotations
+
+import errno
+from typing import Final, NamedTuple
+
+from keelfs.core import codec, keys
+from keelfs.core.codec import KeptClone
+from keelfs.core.context import Context, load_volume
+from keelfs.core.data import extents
+from keelfs.core.data.extents import Held
+from keelfs.core.data.slices import regain
+from keelfs.core.entry import ClonePiece, GrowClone, Result
+from keelfs.core.errors import FsError
+from keelfs.core.inode import acl, acl_store, inode_creation, xattrs
+from keelfs.core.model import FIRST_COOKIE, Ino, Inode
+from keelfs.core.space.usage import Cost, bytes_of, cost_of
+from keelfs.core.tree import directory
+from keelfs.core.txn import ReadTxn, WriteTxn
+
+NUMBERS_MAX: Final = 1 << 48
+
+
+def apply(txn: WriteTxn, ctx: Context, op: GrowClone) -> Result:
+    value = txn.get(keys.clone(op.session, op.seq))
+    clone = _begun(txn, op) if value is None else codec.decode_clone(value)
+    if op.at != clone.used:
+        raise FsError(errno.EINVAL, f"the copy has {clone.used} inodes, the step follows {op.at}")
+    step = _Step(txn, ctx, clone, dict(op.inline))
+    for piece in op.pieces:
+        step.add(piece)
+    ctx.accounting.require_new_inodes(clone.volume, step.costs(), step.further_names)
+    if value is None:
+        txn.put(keys.NEXT_INO, codec.encode_counter(clone.first + clone.numbers))
+    step.write(txn)
+    txn.put(keys.clone(op.session, op.seq), codec.encode_clone(clone._replace(used=step.used)))
+    return Result(count=step.used)
+
+
+def _begun(txn: ReadTxn, op: GrowClone) -> KeptClone:
+    load_volume(txn, op.volume, loading=True)
+    if not 0 < op.numbers <= NUMBERS_MAX or not op.pieces:
+        raise FsError(errno.EINVAL, f"a copy has 1 to {NUMBERS_MAX} inodes")
+    return KeptClone(op.volume, inode_creation.counter(txn, keys.NEXT_INO), op.numbers, 0)
+
+
+class _Entry(NamedTuple):
+    parent: int
+    name: bytes
+    ino: int
+    kind: int
+    cookie: int
+    further: bool  # the inode already has a name
+
+
+class _Chunk(NamedTuple):
+    ino: int
+    number: int
+    value: bytes
+    gained: list[Held]
+
+
+class _Step:
+    """The changes of one step: `add` checks, `write` writes."""
+
+    def __init__(self, txn: ReadTxn, ctx: Context, clone: KeptClone, inline: dict[int, bytes]) -> None:
+        self._txn = txn
+        self._ctx = ctx
+        self._clone = clone
+        self._inline = inline
+        self._before: dict[int, Inode | None] = {}  # None: the inode is new
+        self._after: dict[int, Inode] = {}
+        self._entries: list[_Entry] = []
+        self._chunks: list[_Chunk] = []
+        self._values: list[tuple[bytes, bytes]] = []
+        self._lists: list[tuple[int, bytes, bytes]] = []
+        self.used = clone.used
+
+    def add(self, piece: ClonePiece) -> None:
+        """Check and prepare one piece. EINVAL, ENODATA; ENOENT and EEXIST if the copy was changed by others."""
+        ino = self._clone.first + piece.number
+        if piece.inode is not None:
+            self._bear(ino, piece, piece.inode)
+        inode = self._inode(ino)
+        if piece.name:
+            inode = self._name(inode, piece)
+        for name, value in piece.xattrs:
+            inode = xattrs.changed(inode, name, None, value)
+        self._values += [(keys.xattr(ino, name), value) for name, value in piece.xattrs]
+        allocated = sum([self._add_chunk(ino, index, value) for index, value in piece.chunks])
+        if piece.xattrs or allocated:
+            self._after[ino] = inode._replace(allocated=inode.allocated + allocated, version=self._ctx.version)
+
+    def _bear(self, ino: int, piece: ClonePiece, model: Inode) -> None:
+        if piece.number != self.used or self.used >= self._clone.numbers or (not piece.name) != (not piece.number):
+            raise FsError(errno.EINVAL, f"inode {piece.number} of a copy that has {self.used}")
+        self.used += 1
+        now, version = self._ctx.now_ns, self._ctx.version
+        self._before[ino] = None
+        created = model._replace(
+            ino=Ino(ino),
+            nlink=2 if model.is_dir else 1,
+            volume=self._clone.volume,
+            parent=self._clone.first + piece.parent if piece.name else 0,
+            allocated=0,
+            next_cookie=FIRST_COOKIE if model.is_dir else 0,
+            ctime_ns=now,
+            btime_ns=now,
+            version=version,
+            data_version=version,
+            xattr_bytes=0,
+            acl=0,
+            default_acl=0,
+            attribute_bytes=0,
+        )
+        for name, value in zip(acl.NAMES, (piece.acl, piece.default_acl), strict=True):
+            created = xattrs.changed(created, name, None, value or None)
+        self._after[ino] = created
+        if created.xattr_bytes:
+            self._lists.append((ino, piece.acl, piece.default_acl))
+        if model.is_symlink:
+            self._values.append((keys.symlink(ino), piece.target))
+
+    def _name(self, inode: Inode, piece: ClonePiece) -> Inode:
+        parent = self._inode(self._clone.first + piece.parent)
+        if not parent.is_dir or not parent.nlink or self._txn.get(keys.dentry(parent.ino, piece.name)) is not None:
+            raise FsError(errno.EEXIST, f"directory {parent.ino} of the copy is not as it was left")
+        further = piece.inode is None
+        self._entries.append(_Entry(parent.ino, piece.name, inode.ino, inode.mode >> 12, parent.next_cookie, further))
+        self._after[parent.ino] = parent._replace(next_cookie=parent.next_cookie + 1, nlink=parent.nlink + inode.is_dir)
+        return inode
+
+    def _add_chunk(self, ino: int, index: int, value: bytes) -> int:
+        """Add a chunk. Returns the number of allocated bytes."""
+        gained = extents.slices(value)
+        for one in gained:
+            if one.inline and one.slice not in self._inline and self._txn.get(keys.inline(one.slice)) is None:
+                raise FsError(errno.ENODATA, f"inline slice {one.slice} has ended")
+        self._chunks.append(_Chunk(ino, index, value, gained))
+        return extents.allocated(index, value)
+
+    def _inode(self, ino: int) -> Inode:
+        """The inode with the changes of this step."""
+        found = self._after.get(ino)
+        if found is None:
+            value = self._txn.get(keys.inode(ino)) if ino < self._clone.first + self.used else None
+            if value is None:
+                raise FsError(errno.ENOENT, f"inode {ino} of the copy is gone")
+            found = self._before[ino] = self._after[ino] = codec.decode_inode(ino, value)
+        return found
+
+    @property
+    def further_names(self) -> int:
+        """How many names the step gives to files that have one."""
+        return sum([entry.further for entry in self._entries])
+
+    def costs(self) -> dict[tuple[int, int], Cost]:
+        """The cost of the step by uid and gid."""
+        found: dict[tuple[int, int], Cost] = {}
+        for ino, after in self._after.items():
+            before = self._before[ino]
+            cost = cost_of(after) if before is None else Cost(bytes_of(after) - bytes_of(before))
+            owner = (after.uid, after.gid)
+            found[owner] = found[owner].plus(cost) if owner in found else cost
+        return found
+
+    def write(self, txn: WriteTxn) -> None:
+        accounting, after = self._ctx.accounting, self._after
+        new = [inode for ino, inode in after.items() if self._before[ino] is None]
+        accounting.open_trees([(inode.ino, inode.parent) for inode in new if inode.is_dir])
+        places = [(inode.parent, cost_of(inode)) for inode in new]
+        for ino, inode in after.items():
+            before = self._before[ino]
+            if before is None:
+                accounting.add_inode(inode)
+            else:
+                accounting.change_inode(before, inode)
+        for parent, name, ino, kind, cookie, further in self._entries:
+            directory.put_entry(txn, parent, name, ino, kind, cookie)
+            if further:
+                places.append((parent, directory.cost_to_gain(txn, self._ctx, after[ino], parent)))
+                after[ino] = directory.add_name(txn, self._ctx, after[ino], parent)
+        accounting.add_names(self._clone.volume, self.further_names)
+        accounting.add_to_directories(places)
+        for ino, access, default in self._lists:
+            own, inherited = [acl_store.use(txn, after[ino].volume, value) if value else 0 for value in (access, default)]
+            after[ino] = after[ino]._replace(acl=own, default_acl=inherited)
+        for key, value in self._values:
+            txn.put(key, value)
+        for ino, index, value, gained in self._chunks:
+            regain(txn, gained, self._inline)
+            txn.put(keys.chunk(ino, index), value)
+        for inode in after.values():
+            directory.store(txn, inode)

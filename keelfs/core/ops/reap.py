@@ -1,0 +1,46 @@
+"""reap: delete orphans that no session has open, and release their slices.
+
+Result: count = inodes deleted, first = inodes that wait for another Reap, because one step has its limits. An inode that got a
+name, is gone, or never was an orphan is skipped, because the leader's knowledge may be older than the state.
+"""
+
+from __future__ import annotations
+
+import errno
+from typing import Final
+
+from keelfs.core import codec, keys
+from keelfs.core.context import Context
+from keelfs.core.entry import Reap, Result
+from keelfs.core.errors import FsError
+from keelfs.core.inode import inode_removal
+from keelfs.core.tree import directory, orphan_mark
+from keelfs.core.txn import WriteTxn
+
+#: From this many inodes on, looking for any lock at all costs less than looking for the locks of each.
+_MANY: Final = 16
+
+
+def apply(txn: WriteTxn, ctx: Context, op: Reap) -> Result:
+    if op.chunk_limit < 1:
+        raise FsError(errno.EINVAL, "chunk_limit is at least 1")
+    removed = waiting = work = 0
+    locked = len(op.inodes) < _MANY or next(iter(txn.scan(keys.LOCKS)), None) is not None
+    for ino in op.inodes:
+        value = txn.get(keys.inode(ino))
+        if value is None or txn.get(keys.orphan(ino)) is None:
+            continue
+        if work >= inode_removal.STEP_WORK:
+            waiting += 1
+            continue
+        inode = codec.decode_inode(ino, value)
+        left, _, more = inode_removal.shrink(txn, ctx, inode, op.chunk_limit, locked=locked)
+        work += more
+        if left is None:
+            ctx.accounting.remove_inode(inode)
+            removed += 1
+        else:
+            directory.store(txn, left)
+            txn.put(keys.orphan(ino), orphan_mark.encode())  # a partly deleted file cannot get a name
+            waiting += 1
+    return Result(first=waiting, count=removed)

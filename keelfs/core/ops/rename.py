@@ -1,0 +1,214 @@
+"""rename: plain, RENAME_NOREPLACE, RENAME_EXCHANGE, RENAME_WHITEOUT. Result: inode (moved), parent, parent2 (if another
+directory), other, first (the new cookie, if the entry comes from another directory).
+
+Errors have the order of renameat2(2) in Linux: EINVAL for flags, both directories, EXDEV, EBUSY for "." and "..", ENOENT for
+the source, EEXIST or ENOENT by the flags, EINVAL for a move into the own subtree, ENOTEMPTY onto an ancestor. If both names are
+the same file, nothing happens. Then come permissions, types, EMLINK and ENOTEMPTY, and last EDQUOT if a directory has no room
+for what is moved to it and ENAMETOOLONG if a tree would be too deep.
+
+An entry that stays in its directory keeps its cookie, so a listing in progress sees it once. An entry from another directory
+gets a new cookie. An exchange leaves the cookies with the names.
+
+A whiteout is a character device 0:0 under the old name. overlayfs requests one if the name would otherwise show an entry of a
+lower layer. It is a new inode, so inode limits may refuse it.
+"""
+
+from __future__ import annotations
+
+import errno
+from typing import Final, NamedTuple
+
+from keelfs.core.context import Context, load_known
+from keelfs.core.entry import RENAME_EXCHANGE, RENAME_NOREPLACE, RENAME_WHITEOUT, Arrivals, Rename, Result
+from keelfs.core.errors import FsError
+from keelfs.core.inode import inode_creation
+from keelfs.core.inode.inode_flags import TRASHED
+from keelfs.core.inode.permission import WRITE, require, require_removal
+from keelfs.core.model import DEPTH_MAX, LEASED_LEVELS, LINK_MAX, Dentry, Inode
+from keelfs.core.space.usage import Cost
+from keelfs.core.tree import directory, trash
+from keelfs.core.tree.naming import MAKE, RENAME, refuse_dots, require_name
+from keelfs.core.txn import ReadTxn, WriteTxn
+
+_DIR: Final = 4
+_CHARACTER_DEVICE: Final = 0o020000
+_FLAGS: Final = (0, RENAME_NOREPLACE, RENAME_EXCHANGE, RENAME_WHITEOUT, RENAME_NOREPLACE | RENAME_WHITEOUT)
+
+
+class _Move(NamedTuple):
+    """The directories (one object if they are the same), entries and inodes of a rename."""
+
+    source: Inode
+    target: Inode
+    entry: Dentry
+    inode: Inode
+    there: Dentry | None
+    victim: Inode | None
+
+
+def apply(txn: WriteTxn, ctx: Context, op: Rename) -> Result:
+    if op.flags not in _FLAGS:
+        raise FsError(errno.EINVAL, f"rename flags {op.flags:#x}")
+    move = _find(txn, ctx, op)
+    source, target, _, inode, _, victim = move
+    if victim is not None and victim.ino == inode.ino:
+        other_directory = None if source is target else target
+        return Result(0, "", inode, source, other_directory)
+    exchange = op.flags == RENAME_EXCHANGE
+    _require_permission(txn, ctx, move, exchange, op)
+    _require_fit(txn, move, exchange)
+    if source is not target:
+        _require_quota(txn, ctx, move, exchange)
+    whiteout = _whiteout(txn, ctx, op, source) if op.flags & RENAME_WHITEOUT else None
+    if source is not target:
+        _require_depth(txn, ctx, inode, source, target)
+        if exchange and victim is not None:
+            _require_depth(txn, ctx, victim, target, source)
+    return _exchange(txn, ctx, op, move) if exchange else _replace(txn, ctx, op, move, whiteout)
+
+
+def _whiteout(txn: ReadTxn, ctx: Context, op: Rename, source: Inode) -> inode_creation.NewInode:
+    directory.require_open(txn, ctx.accounting.above, source, restoring=False)
+    return inode_creation.prepare(txn, ctx, source, op.name, _CHARACTER_DEVICE, op.cred, 0)
+
+
+def _find(txn: ReadTxn, ctx: Context, op: Rename) -> _Move:
+    source = directory.enter(txn, ctx, op.parent, op.cred)
+    target = source if op.parent2 == op.parent else directory.enter(txn, ctx, op.parent2, op.cred)
+    if source.volume != target.volume:
+        raise FsError(errno.EXDEV, "the directories are of different volumes")
+    refuse_dots(op.name, RENAME)
+    refuse_dots(op.name2, MAKE if op.flags & RENAME_NOREPLACE else RENAME)
+    require_name(op.name, RENAME)
+    entry = directory.find_existing(txn, op.parent, op.name)
+    require_name(op.name2, RENAME)
+    there = directory.find(txn, op.parent2, op.name2)
+    if there is not None and op.flags & RENAME_NOREPLACE:
+        raise FsError(errno.EEXIST, f"the new name exists in directory {op.parent2}")
+    if there is None and op.flags == RENAME_EXCHANGE:
+        raise FsError(errno.ENOENT, f"the new name does not exist in directory {op.parent2}")
+    if source is not target and target.nlink:
+        if entry.type == _DIR and entry.ino in ctx.accounting.above(target.ino):
+            raise FsError(errno.EINVAL, f"directory {target.ino} is inside directory {entry.ino}")
+        if there is not None and there.type == _DIR and there.ino in ctx.accounting.above(source.ino):
+            number = errno.EINVAL if op.flags == RENAME_EXCHANGE else errno.ENOTEMPTY
+            raise FsError(number, f"directory {source.ino} is inside directory {there.ino}")
+    victim = None if there is None else load_known(txn, there.ino)
+    return tuple.__new__(_Move, (source, target, entry, load_known(txn, entry.ino), there, victim))
+
+
+def _require_permission(txn: ReadTxn, ctx: Context, move: _Move, exchange: bool, op: Rename) -> None:
+    """Check permissions (EACCES, EPERM). Types are checked where Linux does: with the permission to remove the replaced
+    inode."""
+    source, target, _, inode, _, victim = move
+    cred, restoring = op.cred, not ctx.session  # users only take things out of the trash
+    require_removal(txn, source, inode, cred)
+    if victim is None:
+        directory.require_writable(txn, ctx.accounting.above, target, cred, restoring=restoring)
+    else:
+        require_removal(txn, target, victim, cred)
+        for gains in (target, source) if exchange else (target,):
+            directory.require_open(txn, ctx.accounting.above, gains, restoring=restoring)
+        if not exchange and inode.is_dir and not victim.is_dir:
+            raise FsError(errno.ENOTDIR, f"inode {victim.ino} is not a directory, inode {inode.ino} is")
+        if not exchange and victim.is_dir and not inode.is_dir:
+            raise FsError(errno.EISDIR, f"inode {victim.ino} is a directory, inode {inode.ino} is not")
+    if source is not target:
+        for moved in (inode, victim if exchange else None):
+            if moved is not None and moved.is_dir:
+                require(txn, moved, WRITE, cred)
+
+
+def _require_fit(txn: ReadTxn, move: _Move, exchange: bool) -> None:
+    source, target, _, inode, _, victim = move
+    comes = inode.is_dir and not (victim is not None and victim.is_dir)
+    if source is not target and comes and target.nlink >= LINK_MAX:
+        raise FsError(errno.EMLINK, f"directory {target.ino} has {target.nlink} links")
+    goes = exchange and victim is not None and victim.is_dir and not inode.is_dir
+    if source is not target and goes and source.nlink >= LINK_MAX:
+        raise FsError(errno.EMLINK, f"directory {source.ino} has {source.nlink} links")
+    if not exchange and victim is not None and victim.is_dir and not directory.is_empty(txn, victim.ino):
+        raise FsError(errno.ENOTEMPTY, f"directory {victim.ino} is not empty")
+
+
+def _require_quota(txn: ReadTxn, ctx: Context, move: _Move, exchange: bool) -> None:
+    """Check for room in every directory for the sum of what is added and removed."""
+    source, target, _, inode, _, victim = move
+    places = _carried(txn, ctx, inode, source, target)
+    if victim is not None and exchange:
+        places += _carried(txn, ctx, victim, target, source)
+    elif victim is not None:
+        places.append((target.ino, Cost().plus(directory.cost_to_lose(txn, ctx, victim, target.ino), -1)))
+    ctx.accounting.require_directories(places)
+    if inode.flags & TRASHED:
+        ctx.accounting.require_release(inode)
+
+
+def _carried(txn: ReadTxn, ctx: Context, inode: Inode, source: Inode, target: Inode) -> list[tuple[int, Cost]]:
+    """The cost that a moved name takes from one directory and adds to the other."""
+    lost = Cost().plus(directory.cost_to_lose(txn, ctx, inode, source.ino), -1)
+    return [(source.ino, lost), (target.ino, directory.cost_to_gain(txn, ctx, inode, target.ino))]
+
+
+def _require_depth(txn: ReadTxn, ctx: Context, inode: Inode, source: Inode, target: Inode) -> None:
+    """Check a directory that moves down, or leaves the trash, whose own levels had no limit. Another mount may hold a
+    subdirectory and have made LEASED_LEVELS more below it. These cannot be refused any more, so they need room."""
+    if not inode.is_dir:
+        return
+    above, depth = ctx.accounting.above(source.ino), len(ctx.accounting.above(target.ino))
+    is_removed = directory.is_removed(txn, inode.volume, above)
+    if is_removed or depth > len(above):
+        spare = 0 if is_removed or inode.nlink == 2 else LEASED_LEVELS
+        ctx.accounting.require_height(inode.ino, DEPTH_MAX - spare - depth)
+
+
+def _replace(txn: WriteTxn, ctx: Context, op: Rename, move: _Move, whiteout: inode_creation.NewInode | None) -> Result:
+    source, target, entry, inode, there, victim = move
+    same = source is target
+    directory.delete_entry(txn, op.parent, op.name, entry.cookie)
+    if whiteout is not None:  # before the trash uses inode numbers for its own directories
+        inode_creation.write(txn, ctx, whiteout)
+        source = whiteout.parent
+    arrivals: Arrivals = ()
+    if victim is not None and there is not None:
+        directory.delete_entry(txn, op.parent2, op.name2, there.cookie)
+        lost = trash.lose_name(txn, ctx, victim, op.parent2, op.name2)
+        (victim, arrivals), source = lost, source if same else lost.renewed(source)
+        directory.store(txn, victim)
+    cookie = entry.cookie if same else target.next_cookie
+    directory.put_entry(txn, op.parent2, op.name2, inode.ino, entry.type, cookie)
+    inode = directory.move_name(txn, ctx, inode, op.parent, op.parent2)
+    directory.store(txn, inode)
+    fewer = -1 if victim is not None and victim.is_dir else 0
+    if same:
+        source = directory.touched(source, ctx, subdirs=fewer)
+        directory.store(txn, source)
+        return Result(0, "", inode, source, None, victim, arrivals=arrivals)
+    moved = 1 if inode.is_dir else 0
+    source = directory.touched(source, ctx, subdirs=-moved)
+    target = directory.touched(target, ctx, subdirs=moved + fewer, next_cookie=cookie + 1)
+    directory.store(txn, source)
+    directory.store(txn, target)
+    return Result(0, "", inode, source, target, victim, first=cookie, arrivals=arrivals)
+
+
+def _exchange(txn: WriteTxn, ctx: Context, op: Rename, move: _Move) -> Result:
+    source, target, entry, inode, there, victim = move
+    assert there is not None
+    assert victim is not None
+    directory.put_entry(txn, op.parent, op.name, victim.ino, there.type, entry.cookie)
+    directory.put_entry(txn, op.parent2, op.name2, inode.ino, entry.type, there.cookie)
+    inode = directory.move_name(txn, ctx, inode, op.parent, op.parent2)
+    victim = directory.move_name(txn, ctx, victim, op.parent2, op.parent)
+    directory.store(txn, inode)
+    directory.store(txn, victim)
+    if source is target:
+        source = directory.touched(source, ctx)
+        directory.store(txn, source)
+        return Result(0, "", inode, source, None, victim)
+    shift = int(inode.is_dir) - int(victim.is_dir)
+    source = directory.touched(source, ctx, subdirs=-shift)
+    target = directory.touched(target, ctx, subdirs=shift)
+    directory.store(txn, source)
+    directory.store(txn, target)
+    return Result(0, "", inode, source, target, victim)

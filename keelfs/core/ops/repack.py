@@ -1,0 +1,85 @@
+"""repack: point extents of many files at copies of their bytes in one new slice. Result: count: the chunks that changed.
+
+The client has copied ranges of old slices into the new slice. In the chunks that it names, every extent within such a range now
+refers to the copy. Slices are immutable, so this is correct whatever happened to the files since the client read them: files
+that are gone and extents that were overwritten are skipped. Files that shared bytes still share them. ENOENT if nothing is left
+to change; the client then removes the new objects.
+
+As with compact_chunk, contents, times and versions stay the same, and readers are not notified.
+"""
+
+from __future__ import annotations
+
+import errno
+from bisect import bisect_right
+from collections.abc import Iterator, Sequence
+from typing import Final
+
+from keelfs.core.context import Context, load_for
+from keelfs.core.data import digests, extents, slice_leases
+from keelfs.core.data.extents import Held
+from keelfs.core.data.slice_uses import Use
+from keelfs.core.data.slices import chunk_at, put_chunk, release, share
+from keelfs.core.entry import CopiedRange, Repack, Result
+from keelfs.core.errors import FsError
+from keelfs.core.inode import contents
+from keelfs.core.model import CHUNK_BYTES, ZEROS, Extent, Inode
+from keelfs.core.txn import ReadTxn, WriteTxn
+
+#: Limits of one operation, which blocks others for some 20 ms: its chunks; its copies, and the extents of several chunks.
+CHUNKS_MAX: Final = 256
+EXTENTS_MAX: Final = 2048
+
+
+def apply(txn: WriteTxn, ctx: Context, op: Repack) -> Result:
+    copies = sorted(op.copies)
+    for one in copies:
+        if one.slice in (op.slice, ZEROS) or not one.to < one.to + one.length <= op.size <= CHUNK_BYTES:
+            raise FsError(errno.EINVAL, f"slice {op.slice} of {op.size} bytes cannot hold {one}")
+    copied = {one.slice for one in copies}
+    changes = []
+    for inode, index, old in _chunks(txn, ctx, op):
+        new = extents.encode([_moved(one, copies, op) if one.slice in copied else one for one in extents.decode(old)])
+        if new != old:
+            extents.require_room(index, old, new)
+            changes.append((inode, index, old, new))
+    if not changes:
+        raise FsError(errno.ENOENT, "none of the files uses the copied data any more")
+    slice_leases.write(txn, slice_leases.prepare(txn, ctx.session, [Use(op.slice)]))
+    digests.keep(txn, changes[0][0].volume, op.slice, op.size, op.digests)
+    share(txn, [Held(op.slice, op.size, False)] * (len(changes) - 1))
+    for inode, index, old, new in changes:
+        release(txn, ctx, inode.volume, extents.unheld(new, extents.slices(old)))
+        if more := extents.growth(index, old, new):  # only less: inline slices have gone
+            contents.credit(txn, ctx, load_for(txn, ctx, inode.ino), more)
+        put_chunk(txn, inode, index, new)
+    return Result(count=len(changes))
+
+
+def _chunks(txn: ReadTxn, ctx: Context, op: Repack) -> Iterator[tuple[Inode, int, bytes]]:
+    """The file, index and extents of each named chunk whose file exists, once. E2BIG beyond EXTENTS_MAX."""
+    count = 0
+    for ino, index in dict.fromkeys(op.chunks):
+        try:
+            inode = load_for(txn, ctx, ino)
+        except FsError:
+            continue
+        value = chunk_at(txn, inode, index)
+        count += extents.check(value)
+        if count > EXTENTS_MAX and len(op.chunks) > 1:
+            raise FsError(errno.E2BIG, f"the chunks have more than {EXTENTS_MAX} extents")
+        if extents.holds(value, op.slice):
+            raise FsError(errno.EINVAL, f"slice {op.slice} is in use")
+        yield inode, index, value
+
+
+def _moved(one: Extent, copies: Sequence[CopiedRange], op: Repack) -> Extent:
+    """The extent in the new slice if one of the sorted `copies` has all its bytes; otherwise the extent itself."""
+    pos, length, number, off, _, _ = one
+    after = bisect_right(copies, (number, off + 1))
+    if not after:
+        return one
+    source, start, copied, to = copies[after - 1]
+    if source != number or off + length > start + copied:
+        return one
+    return tuple.__new__(Extent, (pos, length, op.slice, to + off - start, op.size, False))

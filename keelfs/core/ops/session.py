@@ -1,0 +1,111 @@
+"""open_session and close_session: register a client, and delete it with its results, leases and locks.
+
+A session that expires becomes dormant instead: it loses its locks, and nothing that it sends is applied. It keeps its results,
+and its inode and slice numbers, so `keelfs gc` spares its objects. If its client comes back, it wakes the session and sends its
+unanswered changes again, which still take effect exactly once.
+"""
+
+from __future__ import annotations
+
+import errno
+from itertools import islice
+from typing import Final
+
+from keelfs.core import codec, keys
+from keelfs.core.context import Context, load, load_volume
+from keelfs.core.data import slice_leases
+from keelfs.core.entry import CloseSession, Granted, OpenSession, Result
+from keelfs.core.errors import FsError
+from keelfs.core.inode import inode_creation
+from keelfs.core.lock import lock_table
+from keelfs.core.model import CLOSING, Session
+from keelfs.core.txn import WriteTxn
+
+TEXT_MAX: Final = 1024
+#: A session with more results does not become dormant. A mount has at most 4,096 unanswered requests.
+DORMANT_RESULTS_MAX: Final = 8192
+#: The work of one step of closing, in locks and results.
+STEP_WORK: Final = lock_table.STEP_WORK
+_ALL_SEQS: Final = 2**64 - 1
+
+
+def open_session(txn: WriteTxn, ctx: Context, op: OpenSession) -> Result:
+    """Result: first (the session's number), inode (its root). ENOENT for a volume that does not exist, is being destroyed or is
+    still being loaded, and for a root outside the volume. ENOTDIR for a root that is not a directory."""
+    client = op.client.encode("utf-8", "replace").decode()
+    if len(op.secret) > TEXT_MAX or len(client) > TEXT_MAX:
+        raise FsError(errno.EINVAL, f"secret and client have at most {TEXT_MAX} characters")
+    load_volume(txn, op.volume)
+    if op.wakes:
+        return _wake(txn, op.wakes)
+    root = load(txn, op.root)
+    if root.volume != op.volume:
+        raise FsError(errno.ENOENT, f"inode {op.root} is not of volume {op.volume}")
+    if not root.is_dir or not root.nlink:
+        raise FsError(errno.ENOTDIR, f"inode {op.root} is not a directory")
+    number = inode_creation.counter(txn, keys.NEXT_SESSION)
+    session = Session(number, op.volume, root.ino, op.secret, client, ctx.version, 0, op.identity)
+    txn.put(keys.NEXT_SESSION, codec.encode_counter(number + 1))
+    txn.put(keys.session(number), codec.encode_session(session))
+    txn.put(keys.session_acked(number), codec.encode_acked(0, op.volume))
+    return Result(inode=root, first=number)
+
+
+def _wake(txn: WriteTxn, number: int) -> Result:
+    value = txn.get(keys.session_acked(number))
+    if value is None:
+        raise FsError(errno.ESTALE, f"session {number} was closed")
+    if codec.decode_acked(value).dormant == CLOSING:
+        raise FsError(errno.EAGAIN, f"session {number} is expiring")
+    txn.put(keys.session_acked(number), codec.encode_acked(*codec.decode_acked(value)._replace(dormant=0)))
+    return Result(first=number)
+
+
+def close_session(txn: WriteTxn, _ctx: Context, op: CloseSession) -> Result:
+    """Nothing that the session sends later is applied. Result: count (0 or 1), granted: the waiting requests that got its
+    locks. Closing a session that is not open is no error: an expiry and a detach can cross.
+
+    A session with very many locks or results is CLOSING afterwards, and the leader repeats the operation, always with `keep`.
+    If the first step had no `keep`, it has set the acknowledged seq to _ALL_SEQS, and the later steps delete the session."""
+    if txn.get(keys.session(op.session)) is None:
+        return Result()
+    return Result(count=1, granted=close(txn, op.session, keep=op.keep)[0])
+
+
+def close(txn: WriteTxn, number: int, *, keep: bool = False) -> tuple[Granted, int]:
+    """One step of closing. Returns the granted requests and the work; if that is below STEP_WORK, it was the last step."""
+    value = txn.get(keys.session_acked(number))
+    acked = None if value is None else codec.decode_acked(value)
+    # A scan from the start would pass all the keys that the earlier steps have deleted.
+    done = acked.journaled if acked is not None and acked.seq == _ALL_SEQS else 0
+    granted, work = ((), 0) if done else lock_table.drop_session(txn, number)
+    if keep and acked is not None and acked.seq != _ALL_SEQS:
+        results = sum(1 for _ in islice(txn.scan(keys.results(number)), DORMANT_RESULTS_MAX + 1))
+        if results <= DORMANT_RESULTS_MAX:
+            dormant = 1 + results if work < STEP_WORK else CLOSING
+            txn.put(keys.session_acked(number), codec.encode_acked(*acked._replace(dormant=dormant)))
+            return granted, work
+    if work < STEP_WORK and (seqs := forget(txn, number, STEP_WORK - work, done)):
+        work, done = work + len(seqs), seqs[-1]
+    if work >= STEP_WORK and acked is not None:
+        txn.put(keys.session_acked(number), codec.encode_acked(_ALL_SEQS, acked.volume, CLOSING, done))
+    return granted, work
+
+
+def abandon(txn: WriteTxn, _ctx: Context, op: CloseSession) -> Result:
+    """Close the session if the locks are damaged: they stay, and a repair removes them (I25)."""
+    forget(txn, op.session)
+    return Result(count=1)
+
+
+def forget(txn: WriteTxn, number: int, limit: int | None = None, after: int = 0) -> list[int]:
+    """Delete at most `limit` results after a seq, and the session if they were fewer. Returns their seqs."""
+    found = [key for key, _ in islice(txn.scan(keys.results(number), keys.result(number, after) if after else b""), limit)]
+    for key in found:
+        txn.delete(key)
+    if len(found) != limit:
+        txn.delete(keys.lease(number))
+        slice_leases.drop_session(txn, number)
+        txn.delete(keys.session_acked(number))
+        txn.delete(keys.session(number))
+    return [int.from_bytes(key[9:17]) for key in found]

@@ -1,0 +1,33 @@
+"""set_flags: set the flags of a regular file or directory, as ioctl_iflags(2). Result: inode.
+
+EOPNOTSUPP for a flag that KeelFS does not support (inode_flags.KNOWN), and for other types. EPERM if the caller is not the
+owner, or changes immutable or append-only without being root. Flags can be changed even while these two are set.
+"""
+
+from __future__ import annotations
+
+import errno
+
+from keelfs.core.context import Context, load_for
+from keelfs.core.entry import Result, SetFlags
+from keelfs.core.errors import FsError
+from keelfs.core.inode.inode_flags import KNOWN, PRIVILEGED, TRASH, TRASHED, require_free
+from keelfs.core.inode.permission import require_owner, require_root
+from keelfs.core.tree import directory
+from keelfs.core.txn import WriteTxn
+
+
+def apply(txn: WriteTxn, ctx: Context, op: SetFlags) -> Result:
+    inode = load_for(txn, ctx, op.ino)
+    if op.flags & ~KNOWN:
+        raise FsError(errno.EOPNOTSUPP, f"inode flags {op.flags & ~KNOWN:#x} are not known")
+    if not (inode.is_reg or inode.is_dir):
+        raise FsError(errno.EOPNOTSUPP, "flags are for regular files and directories")
+    if inode.flags & TRASH:
+        require_free(inode)
+    require_owner(inode, op.cred)
+    if (op.flags ^ inode.flags) & PRIVILEGED:
+        require_root(op.cred, "making a file immutable or append-only, or ending that")
+    inode = inode._replace(flags=op.flags | inode.flags & TRASHED, ctime_ns=ctx.now_ns, version=ctx.version)
+    directory.store(txn, inode)
+    return Result(0, "", inode)

@@ -1,0 +1,60 @@
+"""set_volume: change settings of a volume. Result: inode (the root).
+
+`settings_json` holds the settings to change, which must be in CHANGEABLE or NOTED; the others determine the data layout. With
+`acl` false, existing ACLs are kept but not enforced; when it is switched on again, they apply as before. A capacity may be
+below the present usage; then nothing can grow until enough is freed. `trash_days` creates the trash, or lets it expire
+(trash.py). `compression` and `encryption` have rules of their own (data/sealing.py), and so has `sources` (data/sources.py).
+`slices_from` is not stored: it raises the counter of slice numbers when the volume claims a store (cluster/forks.py).
+"""
+
+from __future__ import annotations
+
+import errno
+import json
+from typing import Final
+
+from keelfs.core import codec, keys
+from keelfs.core.cluster import forks
+from keelfs.core.context import Context, load_known, load_volume
+from keelfs.core.data import sealing, sources
+from keelfs.core.entry import Arrivals, Result, SetVolume
+from keelfs.core.errors import FsError
+from keelfs.core.inode import inode_creation
+from keelfs.core.ops.create_volume import parse_object, parse_settings
+from keelfs.core.tree import trash
+from keelfs.core.txn import WriteTxn
+
+CHANGEABLE: Final = frozenset(
+    {"acl", "backup_count", "backup_interval_s", "capacity_bytes", "capacity_inodes", "data_access", "durability", "trash_days"}
+)
+#: What commands record in the volume's settings: the results of its backups, and where its data is
+#: (keelfs/admin/volume/moving.py).
+NOTED: Final = frozenset({"backup_last_s", "backup_error", "store", "far_store", "store_lost"})
+
+
+def apply(txn: WriteTxn, ctx: Context, op: SetVolume) -> Result:
+    volume = load_volume(txn, op.volume)
+    changes = parse_object(op.settings_json)
+    floor = changes.pop("slices_from", 0)
+    if type(floor) is not int or type(changes.get("store_lost", "")) is not str:
+        raise FsError(errno.EINVAL, "slices_from must be a number, and store_lost a text")
+    changeable = CHANGEABLE | sealing.SETTINGS | {sources.SETTING}
+    fixed = sorted(changes.keys() - changeable - NOTED)
+    if fixed:
+        raise FsError(errno.EINVAL, f"{fixed[0][:40]} cannot be changed; what can is {', '.join(sorted(changeable))}")
+    old = parse_object(volume.settings_json)
+    if changes.get("store_lost") == "":
+        del changes["store_lost"]
+        old.pop("store_lost", None)
+    if not sealing.SETTINGS.isdisjoint(changes):
+        changes = sealing.changed(old, changes, inode_creation.counter(txn, keys.NEXT_SLICE))
+    text = json.dumps(sources.checked(old | changes), sort_keys=True, separators=(",", ":"))
+    settings = parse_settings(text)
+    arrivals: Arrivals = ()
+    if "trash_days" in changes:
+        arrivals = trash.switch(txn, ctx, load_known(txn, volume.root), settings.trash_days)
+    if floor:
+        forks.raise_slices(txn, floor)
+    txn.put(keys.volume(volume.id), codec.encode_volume(volume._replace(settings_json=text)))
+    ctx.accounting.set_settings(volume.id, settings)
+    return Result(inode=load_known(txn, volume.root), arrivals=arrivals)

@@ -1,0 +1,234 @@
+"""setattr: chmod, chown, truncate and utimens in one operation. Result: inode, count.
+
+A file that would lose very many chunks is truncated in steps, from its end. `count` 1 means that it has not reached the
+requested size yet, and the caller repeats the operation.
+
+Side effects as in Linux: a chown of anything but a directory clears setuid, setgid and file capabilities, and so does a
+truncation by a user other than root. A chmod by a user outside the file's group clears setgid. Setting the mode of a symbolic
+link is EOPNOTSUPP. A chmod also changes the access ACL, even if ACLs are off for the volume. With enforce, a truncation needs
+write permission; for one through an open descriptor, the client is trusted.
+
+Nothing of an immutable inode can be changed, and of an append-only one only the times, to now (EPERM).
+"""
+
+from __future__ import annotations
+
+import errno
+from collections.abc import Iterable
+from dataclasses import replace
+from typing import Final, NamedTuple
+
+from keelfs.core import keys
+from keelfs.core.context import Context, load_for
+from keelfs.core.data import extents
+from keelfs.core.data.extents import Held
+from keelfs.core.data.ranges import LAST_CHUNK, many_beyond_end, shrink_to
+from keelfs.core.data.slices import ChunkRun, chunk_runs, put_run, release
+from keelfs.core.entry import Result, SetAttr, SetAttrValid
+from keelfs.core.errors import FsError
+from keelfs.core.inode import acl_store, xattrs
+from keelfs.core.inode.inode_flags import require_free, require_mutable
+from keelfs.core.inode.permission import (
+    S_ISGID,
+    WRITE,
+    allowed,
+    in_group,
+    is_owner,
+    keeps_setgid,
+    require,
+    require_owner,
+    without_suid,
+)
+from keelfs.core.model import AT, CHUNK_BYTES, FILE_SIZE_MAX, Inode
+from keelfs.core.tree import directory
+from keelfs.core.txn import ReadTxn, WriteTxn
+
+# Plain numbers: an IntFlag's operators cost a microsecond each.
+_MODE: Final = int(SetAttrValid.MODE)
+_UID: Final = int(SetAttrValid.UID)
+_GID: Final = int(SetAttrValid.GID)
+_SIZE: Final = int(SetAttrValid.SIZE)
+_ATIME: Final = int(SetAttrValid.ATIME)
+_MTIME: Final = int(SetAttrValid.MTIME)
+_ATIME_NOW: Final = int(SetAttrValid.ATIME_NOW)
+_MTIME_NOW: Final = int(SetAttrValid.MTIME_NOW)
+_CTIME: Final = int(SetAttrValid.CTIME)
+_KILL: Final = int(SetAttrValid.KILL_SUIDGID)
+_OWNERSHIP: Final = _UID | _GID
+_TIMES: Final = _ATIME | _MTIME | _ATIME_NOW | _MTIME_NOW
+_BOTH_NOW: Final = _ATIME_NOW | _MTIME_NOW
+_ALL: Final = _MODE | _OWNERSHIP | _SIZE | _TIMES | _CTIME | _KILL
+
+
+class Cut(NamedTuple):
+    """The effect of a truncation on the chunks of a file."""
+
+    chunks: list[ChunkRun]
+    freed: list[Held]
+    allocated: int
+
+
+def apply(txn: WriteTxn, ctx: Context, op: SetAttr) -> Result:
+    inode = load_for(txn, ctx, op.ino)
+    valid = op.valid & _ALL
+    if inode.flags:
+        _require_flags(inode, valid)
+    if not valid:
+        return Result(0, "", inode)
+    _require_size(txn, inode, op, valid)
+    if op.cred.enforce:
+        _require_owner_rights(txn, inode, op, valid)
+    if valid & _MODE and inode.is_symlink:
+        raise FsError(errno.EOPNOTSUPP, "a symbolic link has no mode of its own")
+    cut, unfinished = None, False
+    if valid & _SIZE:
+        size, cut, unfinished = _step(txn, inode, op.size)
+        if unfinished:
+            op = replace(op, size=size)
+    bare = xattrs.without_capability(txn, inode) if _loses_privilege(inode, valid) else inode
+    changed = _changed(ctx, bare, op, valid, cut)
+    if valid & _OWNERSHIP:
+        ctx.accounting.require_change(inode, changed)
+    if bare is not inode:
+        txn.delete(keys.xattr(inode.ino, xattrs.CAPABILITY))
+    if cut is not None and cut.chunks:
+        _write_cut(txn, ctx, inode, cut)
+    if cut is not None or valid & _OWNERSHIP or bare is not inode:
+        ctx.accounting.change_inode(inode, changed)
+    if valid & _MODE and inode.acl:
+        changed = changed._replace(acl=acl_store.change_mode(txn, inode.acl, changed.mode))
+    directory.store(txn, changed)
+    return Result(0, "", changed, count=int(unfinished))
+
+
+def _require_flags(inode: Inode, valid: int) -> None:
+    """Check the inode's flags. For an append-only inode, both times may be set to now, and the set-id bits may be cleared (a
+    chown that changes no owner)."""
+    if valid & ~(_TIMES | _CTIME | _KILL) or (valid & _TIMES and valid & _BOTH_NOW != _BOTH_NOW):
+        require_free(inode)
+    require_mutable(inode)
+
+
+def _require_size(txn: ReadTxn, inode: Inode, op: SetAttr, valid: int) -> None:
+    if not valid & _SIZE:
+        return
+    if inode.is_dir:
+        raise FsError(errno.EISDIR, f"inode {inode.ino} is a directory")
+    if not inode.is_reg:
+        raise FsError(errno.EINVAL, f"inode {inode.ino} is not a regular file")
+    require(txn, inode, WRITE, op.cred)
+    if op.size > FILE_SIZE_MAX:
+        raise FsError(errno.EFBIG, f"a file has at most {FILE_SIZE_MAX} bytes")
+
+
+def _require_owner_rights(txn: ReadTxn, inode: Inode, op: SetAttr, valid: int) -> None:
+    """Check permission for chown, chmod and times, in the order of setattr_prepare."""
+    cred = op.cred
+    if cred.uid == 0:
+        return
+    owner = is_owner(inode, cred)
+    if valid & _UID and not (owner and op.uid == inode.uid):
+        raise FsError(errno.EPERM, f"uid {cred.uid} may not give inode {inode.ino} to uid {op.uid}")
+    if valid & _GID and not (owner and (op.gid == inode.gid or in_group(cred, op.gid))):
+        raise FsError(errno.EPERM, f"uid {cred.uid} may not give inode {inode.ino} to gid {op.gid}")
+    if valid & _MODE:
+        require_owner(inode, cred)
+    times = valid & _TIMES
+    if times & _BOTH_NOW == _BOTH_NOW:  # the kernel sets ATIME and MTIME as well
+        if not owner and not allowed(txn, inode, WRITE, cred):
+            raise FsError(errno.EACCES, f"inode {inode.ino} is neither uid {cred.uid}'s nor writable")
+    elif times:
+        require_owner(inode, cred)
+
+
+def _loses_privilege(inode: Inode, valid: int) -> bool:
+    """Whether the change removes file capabilities."""
+    return bool(valid & (_SIZE | _KILL) or (valid & _OWNERSHIP and not inode.is_dir))
+
+
+def _mode_after(inode: Inode, op: SetAttr, valid: int) -> int:
+    mode, cred = inode.mode, op.cred
+    gid = op.gid if valid & _GID else inode.gid
+    if valid & _MODE:
+        mode = mode & 0o170000 | op.mode & 0o7777
+        if not keeps_setgid(gid, cred):
+            mode &= ~S_ISGID
+    if inode.is_dir:
+        return mode
+    if valid & _OWNERSHIP:
+        mode = without_suid(mode)
+        if not keeps_setgid(inode.gid, cred):
+            mode &= ~S_ISGID
+    if valid & _KILL or (valid & _SIZE and cred.enforce and cred.uid != 0):
+        mode = without_suid(mode)
+    return mode
+
+
+def _changed(ctx: Context, inode: Inode, op: SetAttr, valid: int, cut: Cut | None) -> Inode:
+    now = ctx.now_ns
+    fields: list[int] = [*inode]
+    fields[AT.mode] = _mode_after(inode, op, valid)
+    if valid & _UID:
+        fields[AT.uid] = op.uid
+    if valid & _GID:
+        fields[AT.gid] = op.gid
+    if cut is not None:
+        fields[AT.size] = op.size
+        fields[AT.allocated] += cut.allocated
+        fields[AT.mtime_ns] = now
+        fields[AT.data_version] = ctx.version
+    if valid & (_ATIME | _ATIME_NOW):
+        fields[AT.atime_ns] = now if valid & _ATIME_NOW else op.atime_ns
+    if valid & (_MTIME | _MTIME_NOW):
+        fields[AT.mtime_ns] = now if valid & _MTIME_NOW else op.mtime_ns
+    fields[AT.ctime_ns] = min(max(op.ctime_ns, inode.ctime_ns), now) if valid & _CTIME else now
+    fields[AT.version] = ctx.version
+    return tuple.__new__(Inode, fields)
+
+
+def _step(txn: ReadTxn, inode: Inode, wanted: int) -> tuple[int, Cut, bool]:
+    """One step of a truncation: the size after it, what it cuts, and whether another one must follow."""
+    if wanted > inode.size or not inode.allocated:
+        return wanted, Cut([], [], 0), False
+    if beyond := many_beyond_end(txn, inode):
+        return inode.size, _cut(beyond, 0, 0), True
+    size = shrink_to(txn, inode, wanted)
+    return size, _cut_to(txn, inode, size), size > wanted
+
+
+def _cut_to(txn: ReadTxn, inode: Inode, size: int) -> Cut:
+    """The chunks to cut when a file shrinks to `size` bytes. Allocation beyond the end is removed as well."""
+    first, keep = divmod(size, CHUNK_BYTES)
+    last = max(inode.size - 1, 0) // CHUNK_BYTES
+    cut = _cut(chunk_runs(txn, inode, first, last), first, keep)
+    if not size and cut.allocated == -inode.allocated:
+        return cut  # nothing else to cut
+    beyond = _cut(chunk_runs(txn, inode, last + 1, LAST_CHUNK), first, keep)
+    return Cut(cut.chunks + beyond.chunks, cut.freed + beyond.freed, cut.allocated + beyond.allocated)
+
+
+def _cut(found: Iterable[ChunkRun], first: int, keep: int) -> Cut:
+    """Cut these chunks, keeping `keep` bytes of the first one."""
+    chunks: list[ChunkRun] = []
+    freed: list[Held] = []
+    allocated = 0
+    for one in found:
+        whole = one
+        if keep and one.first == first:
+            after = extents.truncate(one.value, keep)
+            if after.value != one.value:
+                chunks.append(ChunkRun(first, first, after.value))
+                freed += after.freed
+                allocated += extents.growth(first, one.value, after.value)
+            whole = one._replace(first=first + 1)
+        if whole.first <= whole.last:
+            chunks.append(whole._replace(value=extents.EMPTY))
+            freed += extents.slices(one.value)
+            allocated -= extents.allocated(whole.last, one.value) * (whole.last - whole.first + 1)
+    return Cut(chunks, freed, allocated)
+
+
+def _write_cut(txn: WriteTxn, ctx: Context, inode: Inode, cut: Cut) -> None:
+    for one in cut.chunks:
+        put_run(txn, inode, one)
+    release(txn, ctx, inode.volume, cut.freed)

@@ -1,0 +1,61 @@
+"""set_xattr and remove_xattr: change the extended attributes of an inode. Result: inode."""
+
+from __future__ import annotations
+
+import errno
+
+from keelfs.core import keys
+from keelfs.core.context import Context, load_for
+from keelfs.core.entry import XATTR_CREATE, XATTR_REPLACE, RemoveXattr, Result, SetXattr
+from keelfs.core.errors import FsError
+from keelfs.core.inode import acl, acl_change, xattrs
+from keelfs.core.model import XATTR_VALUE_MAX
+from keelfs.core.tree import directory
+from keelfs.core.txn import WriteTxn
+
+
+def set_xattr(txn: WriteTxn, ctx: Context, op: SetXattr) -> Result:
+    """With XATTR_CREATE, EEXIST if the attribute exists; with XATTR_REPLACE, ENODATA if it does not. ENOSPC and EDQUOT if there
+    is no room for it."""
+    if op.flags & ~(XATTR_CREATE | XATTR_REPLACE):
+        raise FsError(errno.EINVAL, f"setxattr flags {op.flags:#x}")
+    space = xattrs.require_name(op.name)
+    if len(op.value) > XATTR_VALUE_MAX:
+        raise FsError(errno.E2BIG, f"an attribute has at most {XATTR_VALUE_MAX} bytes, not {len(op.value)}")
+    inode = load_for(txn, ctx, op.ino)
+    if op.name in acl.NAMES:
+        return Result(0, "", acl_change.set_acl(txn, ctx, inode, op))
+    xattrs.require_change(txn, inode, space, op.cred)
+    key = keys.xattr(op.ino, op.name)
+    before = txn.get(key) if inode.xattr_bytes else None
+    exists = before is not None
+    if exists and op.flags & XATTR_CREATE:
+        raise FsError(errno.EEXIST, "the attribute exists")
+    if not exists and op.flags & XATTR_REPLACE:
+        raise FsError(errno.ENODATA, "the attribute does not exist")
+    changed = xattrs.changed(inode, op.name, before, op.value)
+    xattrs.require_room(txn, inode, changed)
+    changed = changed._replace(ctime_ns=ctx.now_ns, version=ctx.version)
+    ctx.accounting.require_change(inode, changed)
+    ctx.accounting.change_inode(inode, changed)
+    txn.put(key, op.value)
+    directory.store(txn, changed)
+    return Result(0, "", changed)
+
+
+def remove_xattr(txn: WriteTxn, ctx: Context, op: RemoveXattr) -> Result:
+    """ENODATA if there is no such attribute."""
+    space = xattrs.require_name(op.name)
+    inode = load_for(txn, ctx, op.ino)
+    if op.name in acl.NAMES:
+        return Result(0, "", acl_change.remove_acl(txn, ctx, inode, op.name, op.cred))
+    xattrs.require_change(txn, inode, space, op.cred)
+    key = keys.xattr(op.ino, op.name)
+    before = txn.get(key)
+    if before is None:
+        raise FsError(errno.ENODATA, "the attribute does not exist")
+    changed = xattrs.changed(inode, op.name, before, None)._replace(ctime_ns=ctx.now_ns, version=ctx.version)
+    ctx.accounting.change_inode(inode, changed)
+    txn.delete(key)
+    directory.store(txn, changed)
+    return Result(0, "", changed)

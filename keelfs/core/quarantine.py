@@ -1,0 +1,86 @@
+"""Quarantine: a damaged volume is read-only until it is repaired, and other volumes are not affected.
+
+    QUARANTINE    version u8 | index u64 | time i64 | reason, text
+
+Rules
+ - An operation that fails on damage, or by a bug, changes nothing. The same entry puts its volume into quarantine, so all
+   replicas refuse the same changes from then on. If only one replica fails, its state differs from the others', which the chain
+   digest detects.
+ - The reason has to be the same text on all replicas. For exceptions of Python itself it is only the type, because messages
+   depend on the version.
+ - Opening and closing sessions, locks, repairs, and destroying the volume are still allowed. All other changes are refused with
+   EROFS.
+ - A repair ends the quarantine when the check finds nothing else (repair/volumes.py).
+"""
+
+from __future__ import annotations
+
+import struct
+from collections.abc import Iterator
+from typing import Final, NamedTuple
+
+from keelfs.core import entry, keys
+from keelfs.core.errors import CorruptState
+from keelfs.core.txn import ReadTxn
+
+VERSION: Final = 1
+REASON_MAX: Final = 300
+
+_FIXED: Final = struct.Struct(">BQq")
+
+
+class Quarantine(NamedTuple):
+    """The entry and the time at which the quarantine began, and what failed."""
+
+    index: int  # type: ignore[assignment]  # hides tuple.index, which is not needed here
+    since_ns: int
+    reason: str
+
+
+def encode(quarantine: Quarantine) -> bytes:
+    return _FIXED.pack(VERSION, quarantine.index, quarantine.since_ns) + quarantine.reason.encode()
+
+
+def decode(value: bytes) -> Quarantine:
+    """Raises CorruptState."""
+    if len(value) < _FIXED.size or value[0] != VERSION:
+        raise CorruptState("a quarantine has an unknown format")
+    _, index, since_ns = _FIXED.unpack_from(value)
+    try:
+        return Quarantine(index, since_ns, value[_FIXED.size :].decode())
+    except UnicodeDecodeError as error:
+        raise CorruptState("the reason of a quarantine is not UTF-8") from error
+
+
+def find(txn: ReadTxn, volume: int) -> Quarantine | None:
+    """The volume's quarantine; None when it has none. A damaged record counts as a quarantine."""
+    value = txn.get(keys.quarantine(volume))
+    return None if value is None else _read(value)
+
+
+def all_quarantines(txn: ReadTxn) -> Iterator[tuple[int, Quarantine]]:
+    """All quarantines with their volumes' numbers, in that order."""
+    for key, value in txn.scan(keys.QUARANTINE):
+        yield keys.short_at(key, 1), _read(value)
+
+
+def _read(value: bytes) -> Quarantine:
+    try:
+        return decode(value)
+    except CorruptState as damage:
+        return Quarantine(0, 0, str(damage))
+
+
+def reason_of(op: entry.Op, error: BaseException) -> str:
+    """A description of the failure that is the same on all replicas."""
+    text = f"{type(op).__name__}: {type(error).__name__}"
+    if isinstance(error, CorruptState):
+        text = f"{type(op).__name__}: {error}"
+    return text.encode("ascii", "backslashreplace")[:REASON_MAX].decode("ascii")
+
+
+def text(volume: int, held: Quarantine) -> str:
+    """The message for users, with the remedy."""
+    return (
+        f"volume {volume} is damaged and read-only (entry {held.index}: {held.reason}); repair it with `keelfs fsck --repair`"
+    )

@@ -1,0 +1,378 @@
+"""Queries on the state: pure functions over a ReadTxn. They never write, wait or read a clock.
+
+Every function raises FsError where a system call would fail (ENOENT, ENOTDIR, ...) and CorruptState on damage. Permissions are
+checked only if `cred` enforces them; the default does not.
+"""
+
+from __future__ import annotations
+
+import errno
+from collections.abc import Callable, Iterator
+from itertools import chain, islice
+from typing import Final, NamedTuple, TypeVar
+
+from keelfs.core import codec, keys
+from keelfs.core.context import load, load_known, load_volume
+from keelfs.core.data import extents
+from keelfs.core.data.slices import ChunkRun, chunk_runs, further_owners
+from keelfs.core.entry import ROOT, Cred
+from keelfs.core.errors import CorruptState, FsError
+from keelfs.core.inode import acl, acl_change, acl_store, xattrs
+from keelfs.core.inode.inode_flags import APPEND, require_free, require_mutable
+from keelfs.core.inode.permission import EXEC, READ, WRITE, allowed, require
+from keelfs.core.lock import lock_table
+from keelfs.core.lock.locks import Lock
+from keelfs.core.model import CHUNK_BYTES, NAME_MAX, ZEROS, Dentry, Extent, Ino, Inode, Session, Settings, Usage, Volume
+from keelfs.core.space import quotas, usage
+from keelfs.core.tree import directory, inode_paths, trash
+from keelfs.core.tree.directory import find_existing
+from keelfs.core.tree.naming import DOTS, MAKE, require_name, require_volume_name
+from keelfs.core.txn import ReadTxn
+
+_ACCMODE: Final = (READ, WRITE, READ | WRITE, READ | WRITE)
+#: Flags of open(2) that matter here besides the access mode. The kernel sets _EXEC when it starts a program.
+_O_TRUNC: Final = 0o1000
+_O_APPEND: Final = 0o2000
+_EXEC: Final = 0o40
+_new: Final = tuple.__new__
+_T = TypeVar("_T")
+
+
+#: Limit for the extents and inline data of an answer with several chunks: some 2,700 extents.
+_ANSWER_BYTES_MAX: Final = 64 << 10
+
+
+class DirEntry(NamedTuple):
+    """One entry of a listing. `inode` is set only on request."""
+
+    name: bytes
+    cookie: int
+    dentry: Dentry
+    inode: Inode | None
+
+
+class Page(NamedTuple):
+    """A part of a listing in cookie order. `eof`: nothing follows the last entry."""
+
+    directory: Inode
+    entries: list[DirEntry]
+    eof: bool
+
+
+class Slices(NamedTuple):
+    """The extents of a file by chunk index (chunks that are entirely hole are absent), and the data of the inline slices among
+    them. The answer covers `covered` chunks from the first one on; the caller asks again for the rest."""
+
+    inode: Inode
+    chunks: dict[int, list[Extent]]
+    inline: dict[int, bytes]
+    covered: int
+
+
+class Doomed(NamedTuple):
+    """A slice whose objects are to be deleted."""
+
+    slice: int
+    size: int
+    volume: int
+    queued_ns: int
+
+
+class StatFs(NamedTuple):
+    usage: Usage
+    settings: Settings
+
+
+def getattr(txn: ReadTxn, ino: int) -> Inode:
+    """The inode; ENOENT if it is gone."""
+    return load(txn, ino)
+
+
+def lookup(txn: ReadTxn, parent: int, name: bytes, cred: Cred = ROOT) -> Inode:
+    """The inode that `name` refers to in `parent`. "." and ".." work too (".." of a volume's root is the root)."""
+    if cred.enforce or name in DOTS or len(name) > NAME_MAX or not name:
+        return _lookup_checked(txn, parent, name, cred)
+    value = txn.get(keys.dentry(parent, name))
+    if value is None:
+        _require_directory(txn, parent)
+        raise FsError(errno.ENOENT, f"no such name in directory {parent}")
+    return load_known(txn, codec.decode_dentry(value).ino)
+
+
+def _lookup_checked(txn: ReadTxn, parent: int, name: bytes, cred: Cred) -> Inode:
+    """The slow path, which also reads the directory itself."""
+    directory = _require_directory(txn, parent)
+    require(txn, directory, EXEC, cred)
+    if name == b".":
+        return directory
+    if name == b"..":
+        return load_known(txn, directory.parent) if directory.parent else directory
+    require_name(name, MAKE)
+    return load_known(txn, find_existing(txn, parent, name).ino)
+
+
+def _require_directory(txn: ReadTxn, ino: int) -> Inode:
+    inode = load(txn, ino)
+    if not inode.is_dir:
+        raise FsError(errno.ENOTDIR, f"inode {ino} is not a directory")
+    return inode
+
+
+def readlink(txn: ReadTxn, ino: int) -> bytes:
+    """The target of a symbolic link; EINVAL for anything else."""
+    inode = load(txn, ino)
+    if not inode.is_symlink:
+        raise FsError(errno.EINVAL, f"inode {ino} is not a symbolic link")
+    target = txn.get(keys.symlink(ino))
+    if target is None:
+        raise CorruptState(f"symbolic link {ino} has no target")
+    return target
+
+
+def listable(txn: ReadTxn, ino: int, cred: Cred) -> tuple[Inode, bytes]:
+    """A directory that `cred` may list, and the name that its listing leaves out, if any."""
+    directory = _require_directory(txn, ino)
+    require(txn, directory, READ, cred)
+    return directory, b"" if directory.parent else trash.hidden_name(txn, directory)
+
+
+def readdir(txn: ReadTxn, ino: int, after: int, limit: int, attrs: bool = False, cred: Cred = ROOT) -> Page:
+    """At most `limit` entries with cookies greater than `after`. Cookies start at model.FIRST_COOKIE. "." and ".." are not
+    listed, nor is the trash in its volume's root."""
+    directory, hidden = listable(txn, ino, cred)
+    if limit < 1:
+        raise FsError(errno.EINVAL, "limit is at least 1")
+    entries: list[DirEntry] = []
+    pairs = txn.scan(keys.listings(ino), keys.listing(ino, after)) if after < 1 << 64 else iter(())
+    for key, value in pairs:
+        number, kind, name = codec.decode_listing(value)
+        if name == hidden:
+            continue
+        if len(entries) == limit:
+            return Page(directory, entries, False)
+        cookie = keys.number_at(key, 9)
+        inode = load_known(txn, number) if attrs else None
+        entries.append(_new(DirEntry, (name, cookie, _new(Dentry, (number, kind, cookie)), inode)))
+    return Page(directory, entries, True)
+
+
+def is_removed(txn: ReadTxn, inode: Inode) -> bool:
+    """Whether a file has no name any more, or its only name is in the trash or in a tree that is being removed. Reads the
+    account of every directory above the file."""
+    if not inode.nlink:
+        return True
+    above = [number for number, _ in quotas.above(txn, inode.parent)]
+    return bool(above) and directory.is_removed(txn, inode.volume, above)
+
+
+def read_slices(txn: ReadTxn, ino: int, first_chunk: int, chunks: int) -> Slices:
+    """The extents of `chunks` chunks from `first_chunk` on, with inline data. The answer covers fewer chunks, but at least one,
+    if they exceed _ANSWER_BYTES_MAX. It covers more if these chunks and the following ones are all hole, or allocated and never
+    written."""
+    inode = load(txn, ino)
+    if not inode.is_reg:
+        raise FsError(errno.EISDIR if inode.is_dir else errno.EINVAL, f"inode {ino} is not a regular file")
+    found: dict[int, list[Extent]] = {}
+    inline: dict[int, bytes] = {}
+    behind = (inode.size + CHUNK_BYTES - 1) // CHUNK_BYTES
+    if not inode.allocated or chunks < 1:
+        return Slices(inode, found, inline, max(chunks, behind - first_chunk))
+    cost = 0
+    last = min(first_chunk + chunks, behind) - 1
+    for one in chunk_runs(txn, inode, first_chunk, last):
+        cost += len(one.value)
+        if found and cost > _ANSWER_BYTES_MAX:
+            return Slices(inode, found, inline, one.first - first_chunk)
+        decoded = extents.decode(one.value)
+        found.update(dict.fromkeys(range(one.first, one.last + 1), decoded))
+        for extent in decoded:
+            if extent.inline and extent.slice not in inline:
+                inline[extent.slice] = data = _inline_bytes(txn, extent)
+                cost += len(data)
+    if last + 1 < behind and not any(extent.slice != ZEROS for row in found.values() for extent in row):
+        following = next(chunk_runs(txn, inode, last + 1, behind - 1), ChunkRun(behind, behind, extents.EMPTY))
+        is_zeros = following.value == extents.run(0)
+        chunks = (following.last + 1 if is_zeros else following.first) - first_chunk
+    return Slices(inode, found, inline, chunks)
+
+
+def shared_slices(txn: ReadTxn, found: Slices) -> dict[int, int]:
+    """The number of owners of each of these slices that has several."""
+    numbers = dict.fromkeys(one.slice for row in found.chunks.values() for one in row)
+    return {number: 1 + further for number in numbers if (further := further_owners(txn, number))}
+
+
+def _inline_bytes(txn: ReadTxn, extent: Extent) -> bytes:
+    data = txn.get(keys.inline(extent.slice))
+    if data is None or len(data) != extent.size:
+        raise CorruptState(f"inline slice {extent.slice} has not its {extent.size} bytes")
+    return data
+
+
+def getxattr(txn: ReadTxn, ino: int, name: bytes, cred: Cred = ROOT) -> bytes:
+    """The value; ENODATA if the attribute does not exist."""
+    space = xattrs.require_name(name)
+    inode = load(txn, ino)
+    xattrs.require_sight(txn, inode, space, cred)
+    if name in acl.NAMES:
+        return _acl(txn, inode, name)
+    value = txn.get(keys.xattr(ino, name)) if inode.xattr_bytes else None
+    if value is None:
+        raise FsError(errno.ENODATA, "the attribute does not exist")
+    return value
+
+
+def listxattr(txn: ReadTxn, ino: int) -> list[bytes]:
+    """The names, in byte order."""
+    inode = load(txn, ino)
+    if not inode.xattr_bytes:
+        return []
+    names = [key[9:] for key, _ in txn.scan(keys.xattrs(ino))]
+    lists = [name for name in acl.NAMES if acl_change.number_of(inode, name)]
+    return sorted(names + lists) if lists and usage.ledger(txn, inode.volume).settings.acl else names
+
+
+def _acl(txn: ReadTxn, inode: Inode, name: bytes) -> bytes:
+    acl_change.require_support(txn, inode)
+    number = acl_change.number_of(inode, name)
+    if not number:
+        raise FsError(errno.ENODATA, "the inode has no such ACL")
+    return acl_store.kept(txn, number).value
+
+
+def access(txn: ReadTxn, ino: int, mask: int, cred: Cred) -> Inode:
+    """access(2): EACCES unless `cred` has all permissions in `mask` (R_OK 4, W_OK 2, X_OK 1). Also checks if `cred` does not
+    enforce."""
+    inode = load(txn, ino)
+    if mask & ~7:
+        raise FsError(errno.EINVAL, f"access mask {mask:#x}")
+    if not allowed(txn, inode, mask, cred):
+        raise FsError(errno.EACCES, f"inode {ino}: mode {inode.mode & 0o7777:o} refuses uid {cred.uid} access {mask}")
+    return inode
+
+
+def open_check(txn: ReadTxn, ino: int, flags: int, cred: Cred = ROOT) -> Inode:
+    """The inode, if open(2) may open it with these flags. EISDIR for writing to a directory, ELOOP for a symbolic link, EPERM
+    if the inode's flags forbid it, EACCES if `cred` enforces permissions and lacks them."""
+    inode = load(txn, ino)
+    mask = EXEC if flags & _EXEC else _ACCMODE[flags & 3]
+    if inode.is_symlink:
+        raise FsError(errno.ELOOP, f"inode {ino} is a symbolic link")
+    if inode.is_dir and mask & WRITE:
+        raise FsError(errno.EISDIR, f"inode {ino} is a directory")
+    if inode.flags and mask & WRITE:
+        _require_flags(inode, flags)
+    require(txn, inode, mask, cred)
+    return inode
+
+
+def _require_flags(inode: Inode, flags: int) -> None:
+    """Allow immutable files to be opened only for reading, and append-only files to be written only at the end."""
+    require_mutable(inode)
+    if inode.flags & APPEND and (not flags & _O_APPEND or flags & _O_TRUNC):
+        require_free(inode)
+
+
+def resolve(txn: ReadTxn, start: int, path: bytes) -> Inode:
+    """Walk a relative path from `start`; symbolic links are not followed (ENOTDIR in the middle of a path)."""
+    inode = load(txn, start)
+    for part in path.split(b"/"):
+        if part:
+            inode = lookup(txn, inode.ino, part)
+    return inode
+
+
+def paths(txn: ReadTxn, ino: int, limit: int = 16) -> list[bytes]:
+    """At most `limit` paths of the inode from its volume's root, each starting with "/". Empty if the inode was removed."""
+    return list(filter(None, inode_paths.search(txn, ino, limit)))
+
+
+def statfs(txn: ReadTxn, volume: int) -> StatFs:
+    """Usage and limits of a volume."""
+    value = txn.get(keys.ledger(volume))
+    if value is None:
+        raise FsError(errno.ENOENT, f"volume {volume} does not exist")
+    held = codec.decode_ledger(value)
+    return StatFs(held.usage, held.settings)
+
+
+def volume(txn: ReadTxn, volume_id: int) -> Volume:
+    """By number; ENOENT."""
+    return load_volume(txn, volume_id, loading=True, destroyed=True)
+
+
+def volume_by_name(txn: ReadTxn, name: str) -> Volume:
+    """By name; ENOENT. A volume that is being destroyed is still found (`destroyed`)."""
+    require_volume_name(name)
+    value = txn.get(keys.volume_name(name))
+    if value is None:
+        raise FsError(errno.ENOENT, f"volume {name} does not exist")
+    return volume(txn, codec.decode_count(value))
+
+
+def volumes(txn: ReadTxn) -> Iterator[Volume]:
+    """All volumes, by number. Volumes with a damaged record are left out, so that the others can still be served."""
+    return _sound(txn.scan(keys.VOLUME), lambda key, value: codec.decode_volume(keys.short_at(key, 1), value))
+
+
+def session(txn: ReadTxn, number: int) -> Session | None:
+    """The session if it is open or dormant, or None."""
+    value = txn.get(keys.session(number))
+    if value is None:
+        return None
+    acked = txn.get(keys.session_acked(number))
+    if acked is None:
+        raise CorruptState(f"session {number} has no acknowledged seq")
+    found = codec.decode_acked(acked)
+    return codec.decode_session(number, value, found.seq)._replace(dormant=found.dormant)
+
+
+def sessions(txn: ReadTxn) -> Iterator[Session]:
+    """All open and dormant sessions whose records are sound, by number."""
+    return _sound(txn.scan(keys.SESSION), lambda key, _: session(txn, keys.number_at(key)))
+
+
+def results_kept(txn: ReadTxn, number: int) -> int:
+    """How many unacknowledged results are kept for a session. Counting stops at 10,000."""
+    return sum(1 for _ in islice(txn.scan(keys.results(number)), 10_000))
+
+
+def is_missed(txn: ReadTxn, number: int, acked_seq: int) -> bool:
+    """Whether the session holds locks, waits for one, or has results that its client may still ask for."""
+    kept = txn.scan(keys.results(number), keys.result(number, acked_seq))
+    return any(True for _ in chain(txn.scan(keys.locked_bys(number)), kept))
+
+
+def orphans(txn: ReadTxn, after: int = 0) -> Iterator[Ino]:
+    """Orphans that wait for Reap, greater than `after`, in order."""
+    for key, _ in txn.scan(keys.ORPHAN, keys.orphan(after)):
+        yield Ino(keys.number_at(key))
+
+
+def doomed(txn: ReadTxn, after: int = 0) -> Iterator[Doomed]:
+    """The delete queue in slice order, slices greater than `after`. Damaged records are left out, so their slices are not
+    deleted."""
+    found = txn.scan(keys.DOOMED, keys.doomed(after))
+    return _sound(found, lambda key, value: Doomed(keys.number_at(key), *codec.decode_doomed(value)))
+
+
+def _sound(pairs: Iterator[tuple[bytes, bytes]], decode: Callable[[bytes, bytes], _T | None]) -> Iterator[_T]:
+    """The records that can be decoded. A check finds the others (I1)."""
+    for key, value in pairs:
+        try:
+            one = decode(key, value)
+        except CorruptState:
+            continue
+        if one is not None:
+            yield one
+
+
+def lock_in_the_way(txn: ReadTxn, ino: int, kind: int, wanted: Lock) -> Lock | None:
+    """The lowest lock that blocks `wanted`, as for fcntl(F_GETLK). None if it would be granted."""
+    blockers = lock_table.load(txn, ino, kind).blockers(wanted)
+    return blockers[0] if blockers else None
+
+
+def waits_for_lock(txn: ReadTxn, session: int, seq: int) -> bool:
+    """Whether the SetLock with that seq is still queued. If not, it was granted or cancelled."""
+    return lock_table.wait(txn, session, seq) is not None

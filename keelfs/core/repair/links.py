@@ -1,0 +1,78 @@
+"""Recounts the names of inodes: nlink, parent, names by directory, marks of orphans (I3, I4, I6 to I8).
+
+This runs after all entries are correct and everything that should have a name has one. An inode without names and with nlink 0
+is an orphan and will be reaped.
+"""
+
+from __future__ import annotations
+
+from array import array
+from itertools import groupby
+from typing import TYPE_CHECKING
+
+from keelfs.core import codec, keys
+from keelfs.core.invariants.inode_table import DIRECTORY, NOWHERE
+from keelfs.core.invariants.sorting import Sorted
+from keelfs.core.tree import orphan_mark
+
+if TYPE_CHECKING:
+    from keelfs.core.invariants import State
+    from keelfs.core.repair.plan import Notes
+    from keelfs.core.repair.planned_changes import PlannedChanges
+
+
+def repair(planned: PlannedChanges, state: State, notes: Notes) -> None:
+    table = state.inodes
+    names, subdirs = array("I", bytes(4 * len(table))), array("I", bytes(4 * len(table)))
+    parents = array("Q", bytes(8 * len(table)))
+    links = Sorted(16)
+    for key, value in state.pairs(keys.DENTRY):
+        parent, (named, kind, _) = keys.number_at(key), codec.decode_dentry(value)
+        row, above = table.find(named), table.find(parent)
+        if row == NOWHERE or above == NOWHERE:
+            continue
+        names[row] += 1
+        parents[row] = parent
+        subdirs[above] += kind == DIRECTORY
+        if kind != DIRECTORY:
+            links.add(named << 64 | parent)
+    roots = state.unnamed_tops
+    for row, ino in enumerate(table.number):
+        count = names[row]
+        if table.mode[row] >> 12 == DIRECTORY:
+            nlink = 2 + subdirs[row] if count or ino in roots or ino not in state.orphans else 0
+            parent = 0 if ino in roots or not nlink else parents[row]
+        else:
+            nlink, parent = count or int(ino in roots), parents[row] if count == 1 else 0
+        _set(planned, ino, (table.nlink[row], table.parent[row]), (nlink, parent))
+        if nlink:
+            planned.delete(keys.orphan(ino))
+        elif ino not in state.orphans:
+            planned.put(keys.orphan(ino), orphan_mark.encode())
+    for ino in state.orphans:
+        if table.find(ino) == NOWHERE:
+            planned.delete(keys.orphan(ino))
+    _repair_links(planned, state, links, names)
+
+
+def _set(planned: PlannedChanges, ino: int, held: tuple[int, int], wanted: tuple[int, int]) -> None:
+    if held != wanted:
+        inode = planned.inode(ino)
+        assert inode is not None
+        planned.store(inode._replace(nlink=wanted[0], parent=wanted[1]))
+
+
+def _repair_links(planned: PlannedChanges, state: State, links: Sorted, names: array[int]) -> None:
+    """Correct the counts of names by directory, for files with several names."""
+    wanted = set()
+    for record, group in groupby(links):
+        ino, parent = record >> 64, record & (1 << 64) - 1
+        if names[state.inodes.find(ino)] > 1:
+            key = keys.link(ino, parent)
+            wanted.add(key)
+            value = state.get(key)
+            charged = state.inodes.charged[state.inodes.find(ino)] if value is None else codec.decode_names(value).bytes
+            planned.put(key, codec.encode_names(sum(1 for _ in group), charged))
+    for key, _ in state.pairs(keys.LINK):
+        if key not in wanted:
+            planned.delete(key)

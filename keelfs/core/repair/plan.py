@@ -1,0 +1,104 @@
+"""Plans the repair of a damaged state: changes of keys, and notes that explain them.
+
+The state is checked, and the first stage whose invariants are violated plans changes. Then the state with these changes is
+checked, until nothing is violated or nothing more can be done. So each stage can rely on the earlier ones, and the result that
+the plan reports (`left`) was actually checked. Nothing here writes to the state: the changes go through the log
+(ops/repair.py).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Final, NamedTuple
+
+from keelfs.core.invariants import State, Violation, violations
+from keelfs.core.repair import (
+    accounts,
+    attributes,
+    clients,
+    clones,
+    contents,
+    entries,
+    links,
+    lost,
+    succession,
+    trash,
+    values,
+    volumes,
+)
+from keelfs.core.repair.planned_changes import Change, PlannedChanges
+from keelfs.core.txn import ReadTxn
+
+
+class Notes:
+    """What users must know besides the violations: what is lost, and what was moved."""
+
+    def __init__(self) -> None:
+        self.losses: list[str] = []
+        self.remarks: list[str] = []
+
+    def lost(self, text: str) -> None:
+        if text not in self.losses:
+            self.losses.append(text)
+
+    def made(self, text: str) -> None:
+        if text not in self.remarks:
+            self.remarks.append(text)
+
+
+class Plan(NamedTuple):
+    found: list[Violation]  # present violations
+    changes: list[Change]
+    losses: list[str]
+    remarks: list[str]
+    left: list[Violation]  # violations that would remain
+
+
+#: The stages in order, each with the numbers of the invariants that it repairs.
+STAGES: Final[tuple[tuple[frozenset[int], Callable[[PlannedChanges, State, Notes], None]], ...]] = (
+    (frozenset({1}), values.repair),
+    (frozenset({35}), trash.unlist),
+    (frozenset({20}), volumes.repair_roots),
+    (frozenset({38}), clones.give_up),
+    (frozenset({2, 11}), lost.remake),
+    (frozenset({2, 5, 6, 9}), entries.repair),
+    (frozenset({3, 6, 8}), lost.name_again),
+    (frozenset({3, 4, 6, 7, 8}), links.repair),
+    (frozenset({10, 11, 12, 13}), contents.repair),
+    (frozenset({18, 19, 21, 22, 23, 24}), attributes.repair),
+    (frozenset({16, 17, 25, 26, 36}), clients.repair),
+    (frozenset({15}), volumes.raise_counters),
+    (frozenset({33, 34}), trash.repair),
+    (frozenset({14}), volumes.recount),
+    (frozenset({27, 28, 29}), accounts.recount),
+    (frozenset({48}), trash.recount),
+    (frozenset({40, 41}), succession.repair),
+    (frozenset({44}), volumes.release),
+)
+#: Repaired only when no other violation is left.
+LAST: Final = frozenset({44})
+#: A stage may have to run again after a later one has revealed more damage.
+ROUNDS_MAX: Final = 4 * len(STAGES)
+
+
+def plan(txn: ReadTxn) -> Plan:
+    """Compute the plan. `txn` is not changed, and must not change meanwhile."""
+    planned, notes = PlannedChanges(txn), Notes()
+    state = State(planned)
+    found = left = list(violations(state))
+    idle: set[int] = set()  # stages that changed nothing since the last change
+    for _ in range(ROUNDS_MAX):
+        broken = {violation.number for violation in left}
+        wanted = broken - LAST or broken
+        at = next((at for at, (numbers, _) in enumerate(STAGES) if numbers & wanted and at not in idle), None)
+        if at is None:
+            break
+        before = planned.writes
+        STAGES[at][1](planned, state, notes)
+        if planned.writes == before:
+            idle.add(at)
+            continue
+        idle.clear()
+        state = State(planned)
+        left = list(violations(state))
+    return Plan(found, planned.changes(), notes.losses, notes.remarks, left)

@@ -1,0 +1,79 @@
+"""The planned changes of a repair, and the state as it would be with them.
+
+Each stage of a repair works on the result of the previous ones, and the final result is checked before anything is applied. A
+scan sees the changes made before its call, even if there are more meanwhile.
+"""
+
+from __future__ import annotations
+
+import hashlib
+from collections.abc import Iterator
+from typing import Final, NamedTuple
+
+from keelfs.core import codec, keys
+from keelfs.core.model import Inode
+from keelfs.core.txn import ReadTxn
+from keelfs.core.write_buffer import merge
+
+Pair = tuple[bytes, bytes]
+
+DIGEST_BYTES: Final = 16
+
+
+class Change(NamedTuple):
+    """The change of a key. None: the key does not exist."""
+
+    key: bytes
+    old: bytes | None
+    new: bytes | None
+
+
+def digest(value: bytes | None) -> bytes:
+    """The value that a change expects to find: 16 bytes for an existing value, empty if there is no key."""
+    return b"" if value is None else hashlib.blake2b(value, digest_size=DIGEST_BYTES).digest()
+
+
+class PlannedChanges:
+    """Implements WriteTxn. Unlike a WriteBuffer it never commits, and scans stay fast with very many changes."""
+
+    def __init__(self, below: ReadTxn) -> None:
+        self._below = below
+        self._changed: dict[bytes, dict[bytes, bytes | None]] = {}  # by prefix
+        self.writes = 0
+
+    def get(self, key: bytes, /) -> bytes | None:
+        changed = self._changed.get(key[:1])
+        if changed is not None and key in changed:
+            return changed[key]
+        return self._below.get(key)
+
+    def scan(self, prefix: bytes, /, after: bytes = b"") -> Iterator[Pair]:
+        below = self._below.scan(prefix, after)
+        changed = self._changed.get(prefix[:1])
+        if not changed:
+            return below
+        return merge(sorted([pair for pair in changed.items() if pair[0].startswith(prefix) and pair[0] > after]), below)
+
+    def put(self, key: bytes, value: bytes, /) -> None:
+        if self.get(key) != value:
+            self._changed.setdefault(key[:1], {})[key] = value
+            self.writes += 1
+
+    def delete(self, key: bytes, /) -> None:
+        if self.get(key) is not None:
+            self._changed.setdefault(key[:1], {})[key] = None
+            self.writes += 1
+
+    def inode(self, ino: int) -> Inode | None:
+        """The inode with the planned changes."""
+        value = self.get(keys.inode(ino))
+        return None if value is None else codec.decode_inode(ino, value)
+
+    def store(self, inode: Inode) -> None:
+        self.put(keys.inode(inode.ino), codec.encode_inode(inode))
+
+    def changes(self) -> list[Change]:
+        """All differences from the state, in key order."""
+        changed = sorted([pair for pairs in self._changed.values() for pair in pairs.items()])
+        found = [Change(key, self._below.get(key), new) for key, new in changed]
+        return [one for one in found if one.old != one.new]

@@ -1,0 +1,29 @@
+"""Removes invalid claims of mirrors (I40); the mirrors send them again. A fence with a wrong epoch (I41) stays a fence."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import TYPE_CHECKING
+
+from keelfs.core import codec, keys
+from keelfs.core.cluster import succession
+from keelfs.core.cluster.claims import decode
+
+if TYPE_CHECKING:
+    from keelfs.core.invariants import State
+    from keelfs.core.repair.plan import Notes
+    from keelfs.core.repair.planned_changes import PlannedChanges
+
+
+def repair(planned: PlannedChanges, state: State, notes: Notes) -> None:
+    time = state.get(keys.TIME)
+    now_ns = codec.decode_counter(time) if time is not None else 0
+    for key, value in list(state.pairs(keys.MIRRORED_BY)):
+        claim = decode(key, value)
+        if not claim.now_ns <= claim.heard_ns <= now_ns:
+            planned.delete(key)
+            notes.made(f"the progress of mirror {claim.cluster} was reset; the mirror reports it again")
+    fence, epoch = succession.fence(planned), succession.epoch(planned)
+    if fence is not None and fence.epoch <= epoch:
+        planned.put(keys.FENCE, succession.encode(replace(fence, epoch=epoch + 1)))
+        notes.made(f"cluster {fence.cluster} still owns the data; this one accepts no writes")

@@ -1,0 +1,72 @@
+"""Deletes unreadable keys and values (I1), so that later stages reconstruct their contents.
+
+An inode is reconstructed from its names and contents (lost.py), an entry from its other key, a count by recounting. What is
+stored nowhere else is lost and reported: a session, a lock, a part of a chunk's extents. The record of a volume is never
+guessed.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Final
+
+from keelfs.core import keys
+from keelfs.core.access import grant_table
+from keelfs.core.data import extents
+
+if TYPE_CHECKING:
+    from keelfs.core.invariants import State
+    from keelfs.core.repair.plan import Notes
+    from keelfs.core.repair.planned_changes import PlannedChanges
+
+#: Nothing else in the state has this information: these stay as they are, for a repair with a backup.
+_IRREPLACEABLE: Final = (keys.VOLUME,)
+#: Without these, a cluster could accept writes to data that another one owns.
+_IRREPLACEABLE_KEYS: Final = (keys.FORMAT, keys.MIRROR, keys.EPOCH, keys.FENCE)
+
+#: The notes on values that are lost; other kinds are reconstructed.
+_LOST: Final = {
+    keys.INODE: "the attributes of an inode",
+    keys.XATTR: "an extended attribute",
+    keys.SYMLINK: "the target of a symbolic link",
+    keys.SESSION: "a session; its client opens a new one",
+    keys.SESSION_ACKED: "a session; its client opens a new one",
+    keys.LOCKS: "the locks of an inode",
+    keys.ACL: "an access control list",
+    keys.SLICE_LEASE: "the slice numbers of a session; current writes of its client may fail",
+    keys.SLICE_USES: "the slice numbers that a session has used; current writes of its client may fail",
+    keys.DOOMED: "a slice that was to be deleted; `keelfs gc` deletes its objects",
+    keys.DIGESTS: "the digests of a slice; `keelfs compact --digests` makes new ones",
+    keys.GRANTS: "the grants of an identity; add them again with `keelfs grant add`",
+}
+
+
+def repair(planned: PlannedChanges, state: State, notes: Notes) -> None:
+    for key in state.damage:
+        prefix = key[:1]
+        if prefix in _IRREPLACEABLE or key in _IRREPLACEABLE_KEYS:
+            continue
+        value = planned.get(key)
+        if prefix == keys.CHUNK and len(key) == 13 and value is not None:
+            _repair_chunk(planned, key, value, notes)
+            continue
+        if key == keys.grants(grant_table.FIRST_ADMIN.name):
+            planned.put(key, grant_table.EMPTY)  # without the key, a revoked administrator would be back
+        else:
+            planned.delete(key)
+        if prefix in _LOST:
+            notes.lost(f"{_LOST[prefix]} could not be read ({_subject(key)})")
+
+
+def _repair_chunk(planned: PlannedChanges, key: bytes, value: bytes, notes: Notes) -> None:
+    """Keep the complete records at the start."""
+    whole = len(value) - (len(value) - 1) % extents.RECORD_BYTES
+    kept = value[:whole] if value[:1] == extents.EMPTY else b""
+    notes.lost(f"a part of inode {keys.number_at(key)}, chunk {keys.short_at(key, 9)}: its extents could not be read")
+    if len(kept) > 1:
+        planned.put(key, kept)
+    else:
+        planned.delete(key)
+
+
+def _subject(key: bytes) -> str:
+    return f"number {keys.number_at(key)}" if len(key) >= 9 and key[:1] != keys.GRANTS else f"key {key!r}"

@@ -1,0 +1,99 @@
+"""Repairs volumes: names and roots (I20), usage by a recount (I14), counters above all assigned numbers (I15). If no other
+violation is left, quarantines end (I44)."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from keelfs.core import codec, keys
+from keelfs.core.cluster.forks import APART
+from keelfs.core.codec import Ledger
+from keelfs.core.data import extents
+from keelfs.core.errors import FsError
+from keelfs.core.inode.inode_creation import counter
+from keelfs.core.invariants.inode_table import DIRECTORY, NOWHERE
+from keelfs.core.invariants.volumes import volume_bytes, volume_inodes
+from keelfs.core.model import ORIGIN_SHIFT, Settings, Usage
+from keelfs.core.ops.create_volume import parse_settings
+from keelfs.core.repair.lost import blank
+
+if TYPE_CHECKING:
+    from keelfs.core.invariants import State
+    from keelfs.core.model import Volume
+    from keelfs.core.repair.plan import Notes
+    from keelfs.core.repair.planned_changes import PlannedChanges
+
+
+def repair_roots(planned: PlannedChanges, state: State, notes: Notes) -> None:
+    for key, _ in state.pairs(keys.VOLUME_NAME):
+        planned.delete(key)
+    for number, volume in state.volumes.items():
+        planned.put(keys.volume_name(volume.name), codec.encode_count(number))
+        row = state.inodes.find(volume.root)
+        root = planned.inode(volume.root) if row != NOWHERE else None
+        if root is None:
+            notes.made(f"the root of volume {volume.name!r} was created again; it belongs to root, so check its owner and mode")
+            root = blank(planned, volume.root, DIRECTORY, number, 0)
+        if not root.is_dir:
+            root = blank(planned, volume.root, DIRECTORY, number, 0)._replace(uid=root.uid, gid=root.gid)
+            notes.made(f"the root of volume {volume.name!r} was not a directory")
+        planned.store(root._replace(volume=number, parent=0, nlink=max(root.nlink, 2)))
+
+
+def recount(planned: PlannedChanges, state: State, notes: Notes) -> None:
+    """Recount the ledgers. A removed file whose volume does not exist is assigned to another volume, which reaps it."""
+    table = state.inodes
+    strays = [row for row, volume in enumerate(table.volume) if volume not in state.volumes and not table.nlink[row]]
+    if strays and state.volumes:
+        for row in strays:
+            if (inode := planned.inode(table.number[row])) is not None:
+                planned.store(inode._replace(volume=min(state.volumes)))
+        return  # the next round counts them
+    counted = volume_inodes(state)
+    charged = volume_bytes(state)
+    for key, _ in state.pairs(keys.LEDGER):
+        if keys.short_at(key, 1) not in state.volumes:
+            planned.delete(key)
+    for number, one in state.volumes.items():
+        value = planned.get(keys.ledger(number))
+        settings = _settings(one) if value is None else codec.decode_ledger(value).settings
+        planned.put(keys.ledger(number), codec.encode_ledger(Ledger(Usage(charged[number], counted[number]), settings)))
+
+
+def release(planned: PlannedChanges, state: State, notes: Notes) -> None:
+    """End all quarantines."""
+    for key, _ in list(state.pairs(keys.QUARANTINE)):
+        planned.delete(key)
+        volume = state.volumes.get(keys.short_at(key, 1))
+        if volume is not None:
+            notes.made(f"volume {volume.name!r} is writable again")
+
+
+def _settings(volume: Volume) -> Settings:
+    try:
+        return parse_settings(volume.settings_json)
+    except FsError:
+        return Settings(0, 0, 4096)
+
+
+def raise_counters(planned: PlannedChanges, state: State, notes: Notes) -> None:
+    """Raise the counters above every number in use. Caches may still have deleted slices with higher numbers, so these are
+    skipped too. Slices from a dump have an origin, and do not count."""
+    slices = [keys.number_at(key) for key, _ in state.pairs(keys.DOOMED)]
+    for _, value in state.pairs(keys.CHUNK):
+        slices.append(max((one.slice for one in extents.decode(value) if not one.slice >> ORIGIN_SHIFT), default=0))
+    slices += [last for _, value in state.pairs(keys.SLICE_LEASE) for _, last in codec.decode_ranges(value)]
+    leased = [last for _, value in state.pairs(keys.LEASE) for _, last in codec.decode_ranges(value)]
+    highest = {
+        keys.NEXT_INO: max([*state.inodes.number[-1:], *leased], default=0),
+        keys.NEXT_SLICE: max((one for one in slices if not one >> ORIGIN_SHIFT), default=0),
+        keys.NEXT_SESSION: max(state.sessions, default=0),
+        keys.NEXT_VOLUME: max(state.volumes, default=0),
+        keys.NEXT_ACL: max([keys.number_at(key) for key, _ in state.pairs(keys.ACL)], default=0),
+    }
+    for key, number in highest.items():
+        if number >= counter(planned, key):
+            planned.put(key, codec.encode_counter(number + 1 + (APART if key == keys.NEXT_SLICE else 0)))
+    for key, _ in state.pairs(keys.COUNTER):
+        if key not in keys.FIRST_NUMBER:
+            planned.delete(key)

@@ -1,0 +1,217 @@
+"""What was removed and still takes space, and the budgets that bound it (decision 0020).
+
+A removed inode has left its quotas. Its *removal* record names the accounts that had limits then, and each of them has a
+*budget* record with the sum. So a tenant gains nothing by moving or removing a directory, or by quotas of its own below it.
+
+    stage    the inode                           counts in the budget of
+    KEPT     is an entry of the trash            the volume and its accounts, each of which also queues it by age
+    LEAVING  is being deleted in steps           the volume. Open files in a tree inherit the accounts when they become orphans
+    ORPHAN   has no name, and may be open        its accounts, which are directories. Without any, it has no record
+
+Rules
+ - The leader evicts the oldest entries of a budget that is exceeded, and of a volume that is above its capacity.
+ - A removal is permanent if it is larger than a budget, or if a whole quota more than the budget still waits for eviction.
+ - Orphans may use the free part of a directory's budget, and at least a quarter of its quota. The rest counts as its usage.
+"""
+
+from __future__ import annotations
+
+import struct
+from collections.abc import Iterator
+from enum import IntEnum
+from typing import Final, NamedTuple
+
+from keelfs.core import codec, keys
+from keelfs.core.errors import CorruptState
+from keelfs.core.model import Limits, Usage
+from keelfs.core.txn import ReadTxn, WriteTxn
+
+#: If more directories with limits are nested, only this many outermost ones have a budget.
+DIRECTORIES_MAX: Final = 8
+NOTHING: Final = Usage(0, 0)
+
+_new: Final = tuple.__new__
+_REMOVAL: Final = struct.Struct(">BBIQQQQ")
+_BUDGET: Final = struct.Struct(">BIQQQQQ")
+_ACCOUNT_KEY_BYTES: Final = {keys.TREE: len(keys.tree(0)), keys.OWNER: len(keys.owner(0, keys.USER, 0))}
+
+
+class Stage(IntEnum):
+    KEPT = 0
+    LEAVING = 1
+    ORPHAN = 2
+
+
+class Removal(NamedTuple):
+    """`turn`: its place in the queues, and `cookie`: of its entry; both only if KEPT. `accounts`: their keys."""
+
+    stage: Stage
+    volume: int
+    turn: int
+    cookie: int
+    weight: Usage
+    accounts: tuple[bytes, ...]
+
+    @property
+    def payers(self) -> tuple[bytes, ...]:
+        """The accounts in whose budgets it counts."""
+        volume = (keys.ledger(self.volume),)
+        return (volume + self.accounts, volume, self.accounts)[self.stage]
+
+
+class Budget(NamedTuple):
+    """`kept`: in the trash. `other`: a volume's detached trees, or a directory's orphans. `turns`: how many removals a volume
+    has queued."""
+
+    volume: int
+    kept: Usage = NOTHING
+    other: Usage = NOTHING
+    turns: int = 0
+
+    def plus(self, stage: Stage, more: Usage, sign: int = 1) -> Budget:
+        if stage is Stage.KEPT:
+            return Budget(self.volume, plus(self.kept, more, sign), self.other, self.turns)
+        return Budget(self.volume, self.kept, plus(self.other, more, sign), self.turns)
+
+    @property
+    def is_void(self) -> bool:
+        return self[1:] == (NOTHING, NOTHING, 0)
+
+
+def plus(one: Usage, other: Usage, sign: int = 1) -> Usage:
+    return _new(Usage, (one[0] + sign * other[0], one[1] + sign * other[1]))
+
+
+# --- values -------------------------------------------------------------------------------------------------------------
+
+
+def encode_removal(one: Removal) -> bytes:
+    return _REMOVAL.pack(codec.VERSION, *one[:4], *one.weight) + b"".join(one.accounts)
+
+
+def decode_removal(value: bytes) -> Removal:
+    if len(value) < _REMOVAL.size or value[0] != codec.VERSION or value[1] >= len(Stage):
+        raise CorruptState("not a removal")
+    _, stage, volume, turn, cookie, size, inodes = _REMOVAL.unpack_from(value)
+    accounts, rest = [], value[_REMOVAL.size :]
+    while rest:
+        length = _ACCOUNT_KEY_BYTES.get(rest[:1], 0)
+        if not 0 < length <= len(rest):
+            raise CorruptState("not the accounts of a removal")
+        accounts.append(rest[:length])
+        rest = rest[length:]
+    return Removal(Stage(stage), volume, turn, cookie, Usage(size, inodes), tuple(accounts))
+
+
+def encode_budget(one: Budget) -> bytes:
+    if min(*one.kept, *one.other) < 0:
+        raise CorruptState(f"a budget would be {one}")
+    return _BUDGET.pack(codec.VERSION, one.volume, *one.kept, *one.other, one.turns)
+
+
+def decode_budget(value: bytes) -> Budget:
+    if len(value) != _BUDGET.size or value[0] != codec.VERSION:
+        raise CorruptState("not a budget")
+    _, volume, size, inodes, other_size, other_inodes, turns = _BUDGET.unpack(value)
+    return _new(Budget, (volume, _new(Usage, (size, inodes)), _new(Usage, (other_size, other_inodes)), turns))
+
+
+# --- reading ------------------------------------------------------------------------------------------------------------
+
+
+def find(txn: ReadTxn, ino: int) -> Removal | None:
+    value = txn.get(keys.removal(ino))
+    return None if value is None else decode_removal(value)
+
+
+def of_account(txn: ReadTxn, account: bytes, volume: int = 0) -> Budget:
+    value = txn.get(keys.budget(account))
+    return Budget(volume) if value is None else decode_budget(value)
+
+
+def volume_of(value: bytes) -> int:
+    """The volume of an encoded budget, even a damaged one."""
+    return int.from_bytes(value[1:5])
+
+
+def limits_of(txn: ReadTxn, account: bytes) -> Limits | None:
+    """The limits of a directory, user or group, between entries. A user who owns nothing has the default limits."""
+    value = txn.get(account)
+    if value is None and account[:1] == keys.OWNER:
+        value = txn.get(account[:-4] + b"\xff" * 4)  # accounts.DEFAULT_ID
+    return None if value is None else codec.decode_account(value).limits
+
+
+def oldest(txn: ReadTxn, account: bytes, after: int = 0) -> Iterator[tuple[int, int]]:
+    """The turn and inode of an account's entries in the trash, oldest first, after a turn."""
+    for key, value in txn.scan(keys.queue(account), keys.queued(account, after)):
+        yield keys.number_at(key, len(key) - 8), codec.decode_counter(value)
+
+
+def excess(used: Usage, allowed: Usage) -> Usage:
+    """By how much a limit is exceeded. 0 allows everything."""
+    return Usage(*[max(one - limit, 0) if limit else 0 for one, limit in zip(used, allowed, strict=True)])
+
+
+def takes(budget: Budget, limits: Limits, weight: Usage) -> bool:
+    """Whether a removal may go to the trash of an account."""
+    ceiling = Usage(*[allowed + (quota or allowed) for quota, allowed in zip(limits.quota, limits.budget, strict=True)])
+    return excess(weight, limits.budget) == NOTHING == excess(plus(budget.kept, weight), ceiling)
+
+
+def overhang(budget: Budget, limits: Limits, more_bytes: int = 0) -> Usage:
+    """How much of a directory's orphans counts as its usage, if they grow by `more_bytes`."""
+    orphans = plus(budget.other, Usage(more_bytes, 0))
+    rows = zip(orphans, budget.kept, limits.budget, limits.quota, strict=True)
+    return Usage(*[max(held - max(allowed - kept, (quota + 3) // 4), 0) if quota else 0 for held, kept, allowed, quota in rows])
+
+
+def in_use(txn: ReadTxn, volume: int, held: Usage, capacity: Usage, trash: Usage) -> Usage:
+    """The part of what a volume holds that counts against its capacity: not its trash, nor the trees that are being deleted.
+    These may exceed the capacity by as much again while the leader evicts them."""
+    free = plus(trash, of_account(txn, keys.ledger(volume)).other)
+    rows = zip(held, free, capacity, strict=True)
+    return Usage(*[max(used - (min(spare, limit) if limit else spare), 0) for used, spare, limit in rows])
+
+
+# --- writing ------------------------------------------------------------------------------------------------------------
+
+
+def add(txn: WriteTxn, ino: int, one: Removal) -> None:
+    """Record a removal. A kept one gets the next turn."""
+    payers = one.accounts if one.stage is Stage.KEPT else one.payers
+    if one.stage is Stage.KEPT:
+        ledger = keys.ledger(one.volume)
+        volume, kept, other, turns = of_account(txn, ledger, one.volume)
+        one = Removal(Stage.KEPT, volume, turns + 1, *one[3:])
+        txn.put(keys.budget(ledger), encode_budget(Budget(volume, plus(kept, one.weight), other, one.turn)))
+        for account in (ledger, *payers):
+            txn.put(keys.queued(account, one.turn), codec.encode_counter(ino))
+    txn.put(keys.removal(ino), encode_removal(one))
+    _count(txn, one, payers, one.weight, 1)
+
+
+def drop(txn: WriteTxn, ino: int) -> Removal | None:
+    """Delete the record of an inode's removal, if it has one, and return it."""
+    one = find(txn, ino)
+    if one is not None:
+        txn.delete(keys.removal(ino))
+        _count(txn, one, one.payers, one.weight, -1)
+        for account in one.payers if one.stage is Stage.KEPT else ():
+            txn.delete(keys.queued(account, one.turn))
+    return one
+
+
+def reweigh(txn: WriteTxn, ino: int, one: Removal, weight: Usage) -> None:
+    if weight != one.weight:
+        txn.put(keys.removal(ino), encode_removal(one._replace(weight=weight)))
+        _count(txn, one, one.payers, plus(weight, one.weight, -1), 1)
+
+
+def _count(txn: WriteTxn, one: Removal, accounts: tuple[bytes, ...], weight: Usage, sign: int) -> None:
+    for account in accounts:
+        budget = of_account(txn, account, one.volume).plus(one.stage, weight, sign)
+        if budget.is_void:
+            txn.delete(keys.budget(account))
+        else:
+            txn.put(keys.budget(account), encode_budget(budget))

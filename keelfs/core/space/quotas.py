@@ -1,0 +1,182 @@
+"""Queries on accounts: usage, limits and headroom. Pure functions over a ReadTxn, for use between entries; accounts.py makes
+changes.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+from typing import Final, NamedTuple
+
+from keelfs.core import codec, keys
+from keelfs.core.codec import KeptAccount
+from keelfs.core.errors import CorruptState
+from keelfs.core.inode.inode_flags import UNOWNED
+from keelfs.core.model import Inode, Usage
+from keelfs.core.space import budgets
+from keelfs.core.space.accounts import DEFAULT_ID
+from keelfs.core.space.usage import ledger
+from keelfs.core.tree import ancestors
+from keelfs.core.tree.directory import parents_of
+from keelfs.core.txn import ReadTxn
+
+_NS: Final = 1_000_000_000
+NOTHING: Final = codec.KeptAccount(0, 0, 0, 0, None, 0, False)
+
+
+class Gauge(NamedTuple):
+    """A limit and its usage. `total` 0: no limit; then `used` is the usage of the whole volume."""
+
+    total: int
+    used: int
+
+    @property
+    def left(self) -> int:
+        return max(self.total - self.used, 0)
+
+
+class Headroom(NamedTuple):
+    """The room left below limits; None = no limit."""
+
+    bytes: int | None
+    inodes: int | None
+
+
+def of_directory(txn: ReadTxn, ino: int) -> KeptAccount:
+    """The usage and limits of an existing directory."""
+    value = txn.get(keys.tree(ino))
+    if value is None:
+        raise CorruptState(f"directory {ino} has no account")
+    return codec.decode_account(value)
+
+
+def of_owner(txn: ReadTxn, volume: int, kind: bytes, number: int) -> KeptAccount:
+    """The usage and limits of a user (keys.USER) or group (keys.GROUP). A new one has the default limits."""
+    value = txn.get(keys.owner(volume, kind, number))
+    if value is not None:
+        return codec.decode_account(value)
+    default = txn.get(keys.owner(volume, kind, DEFAULT_ID))
+    if default is None:
+        return NOTHING
+    return NOTHING._replace(limits=codec.decode_account(default).limits, inherited=True)
+
+
+def owners(txn: ReadTxn, volume: int, kind: bytes, after: int = -1) -> Iterator[tuple[int, KeptAccount]]:
+    """Every user or group that has usage or limits, by number, greater than `after`. DEFAULT_ID comes last, with the limits of
+    new ones."""
+    prefix = keys.owners(volume) + kind
+    for key, value in txn.scan(prefix, keys.owner(volume, kind, after) if after >= 0 else b""):
+        yield keys.short_at(key, len(prefix)), codec.decode_account(value)
+
+
+def limited_directories(txn: ReadTxn, volume: int, after: int = 0) -> Iterator[tuple[int, KeptAccount]]:
+    """Every directory with limits, by number, greater than `after`."""
+    for key, _ in txn.scan(keys.limiteds(volume), keys.limited(volume, after)):
+        ino = keys.number_at(key, 5)
+        yield ino, of_directory(txn, ino)
+
+
+def above(txn: ReadTxn, directory: int) -> Iterator[tuple[int, KeptAccount]]:
+    """The directory and all above it, up to the root."""
+    number = directory
+    for _ in ancestors.LEVELS:
+        if not number:
+            return
+        account = of_directory(txn, number)
+        yield number, account
+        number = account.parent
+    raise CorruptState(f"directory {directory} is its own ancestor")
+
+
+def limits_above(txn: ReadTxn, directories: Iterable[int]) -> list[tuple[int, KeptAccount]]:
+    """The accounts with limits of these directories and those above them, each once, as far as one walk reaches
+    (ancestors.py). Those of the first directory come first, upwards."""
+    found = []
+
+    def parent_of(number: int) -> int:
+        account = of_directory(txn, number)
+        if account.limits is not None:
+            found.append((number, account))
+        return account.parent
+
+    for _ in ancestors.climb(directories, parent_of):
+        pass
+    return found
+
+
+def room(account: KeptAccount, now_ns: int) -> Headroom:
+    """The headroom of an account at this time."""
+    limits = account.limits
+    if limits is None:
+        return Headroom(None, None)
+    late = account.since_ns and now_ns - account.since_ns > limits.grace_s * _NS
+    size = _least(limits.bytes or None, (limits.soft_bytes or None) if late else None)
+    inodes = _least(limits.inodes_max or None, (limits.soft_inodes or None) if late else None)
+    return Headroom(
+        None if size is None else max(size - account.bytes, 0),
+        None if inodes is None else max(inodes - account.files - account.dirs, 0),
+    )
+
+
+def in_use(txn: ReadTxn, volume: int) -> codec.Ledger:
+    """A volume's ledger with the usage that counts against its capacity, which leaves out the trash."""
+    held, kept = ledger(txn, volume), txn.get(keys.trash(volume))
+    value = None if kept is None else txn.get(keys.tree(codec.decode_trash(kept).ino))
+    if value is None:
+        return held
+    trash = codec.decode_account(value)
+    used = budgets.in_use(txn, volume, held.usage, held.settings.capacity, Usage(trash.bytes, trash.files + trash.dirs))
+    return codec.Ledger(used, held.settings)
+
+
+def with_orphans(txn: ReadTxn, ino: int, account: KeptAccount) -> KeptAccount:
+    """A directory's account, with those of its orphans that count as its usage (budgets.py)."""
+    if account.limits is None or (value := txn.get(keys.budget(keys.tree(ino)))) is None:
+        return account
+    size, inodes = budgets.overhang(budgets.decode_budget(value), account.limits)
+    return account._replace(bytes=account.bytes + size, files=account.files + inodes)
+
+
+def room_of_volume(txn: ReadTxn, volume: int) -> Headroom:
+    (used, inodes), settings = in_use(txn, volume)
+    return Headroom(
+        max(settings.capacity_bytes - used, 0) if settings.capacity_bytes else None,
+        max(settings.inodes_max - inodes, 0) if settings.inodes_max else None,
+    )
+
+
+def gauges(txn: ReadTxn, inode: Inode) -> tuple[Gauge, Gauge]:
+    """The bytes and inodes that df(1) shows for an inode: of the hard limits of the volume, the directory and those above it,
+    the one that leaves least. User and group limits do not count, because df does not ask for a particular user."""
+    (used, inodes), settings = in_use(txn, inode.volume)
+    size, count = Gauge(settings.capacity_bytes, used), Gauge(settings.inodes_max, inodes)
+    for number, held in limits_above(txn, _places(txn, inode)):
+        account = with_orphans(txn, number, held)
+        if account.limits is not None:
+            size = _tighter(size, Gauge(account.limits.bytes, account.bytes))
+            count = _tighter(count, Gauge(account.limits.inodes_max, account.files + account.dirs))
+    return size, count
+
+
+def _places(txn: ReadTxn, inode: Inode) -> Iterable[int]:
+    """The directories whose limits apply to an inode, without those above them. A removed directory has no account."""
+    return (inode.ino,) if inode.is_dir and inode.nlink else parents_of(txn, inode)
+
+
+def _tighter(one: Gauge, other: Gauge) -> Gauge:
+    return other if other.total and (not one.total or other.left < one.left) else one
+
+
+def byte_limits(txn: ReadTxn, inode: Inode, now_ns: int) -> dict[bytes, int]:
+    """The accounts that currently limit the bytes of a file, by key, with the headroom of each."""
+    found: dict[bytes, int | None] = {keys.ledger(inode.volume): room_of_volume(txn, inode.volume).bytes}
+    for kind, number in () if inode.flags & UNOWNED else ((keys.USER, inode.uid), (keys.GROUP, inode.gid)):
+        found[keys.owner(inode.volume, kind, number)] = room(of_owner(txn, inode.volume, kind, number), now_ns).bytes
+    for number, account in limits_above(txn, parents_of(txn, inode)):
+        found[keys.tree(number)] = room(with_orphans(txn, number, account), now_ns).bytes
+    return {key: left for key, left in found.items() if left is not None}
+
+
+def _least(one: int | None, other: int | None) -> int | None:
+    if one is None or other is None:
+        return other if one is None else one
+    return min(one, other)

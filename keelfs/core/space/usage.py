@@ -1,0 +1,70 @@
+"""The cost of an inode, and a volume's ledger of usage and settings. accounts.py determines which accounts are charged."""
+
+from __future__ import annotations
+
+from typing import Final, NamedTuple
+
+from keelfs.core import codec, keys
+from keelfs.core.codec import Ledger
+from keelfs.core.errors import CorruptState
+from keelfs.core.model import Inode, Limits
+from keelfs.core.txn import ReadTxn
+
+UNIT: Final = 4096
+#: Up to this many bytes of extended attributes (labels, capabilities, short ACLs) are free, as on ext4. Beyond, all are
+#: charged. The target of a symbolic link counts with them.
+ATTRIBUTES_FREE: Final = 512
+
+
+class Cost(NamedTuple):
+    """A charge. `files` counts inodes of every type except directories."""
+
+    bytes: int = 0
+    files: int = 0
+    dirs: int = 0
+
+    def plus(self, other: Cost, sign: int = 1) -> Cost:
+        return Cost(self.bytes + sign * other.bytes, self.files + sign * other.files, self.dirs + sign * other.dirs)
+
+
+_EMPTY_DIRECTORY: Final = Cost(0, 0, 1)
+_EMPTY_FILE: Final = Cost(0, 1, 0)
+
+
+def charged(allocated: int, attributes: int = 0) -> int:
+    """The bytes charged for an inode with `allocated` bytes of data and `attributes` bytes of extended attributes."""
+    size = (allocated + UNIT - 1) & -UNIT
+    return size + charged_attributes(attributes) if attributes > ATTRIBUTES_FREE else size
+
+
+def charged_attributes(attributes: int) -> int:
+    """The part of the charge that is due to the attributes."""
+    return (attributes + UNIT - 1) & -UNIT if attributes > ATTRIBUTES_FREE else 0
+
+
+def bytes_of(inode: Inode) -> int:
+    """The bytes charged for an inode."""
+    return charged(inode.allocated, inode.attribute_bytes + (inode.size if inode.is_symlink else 0))
+
+
+def cost_of(inode: Inode) -> Cost:
+    """The charge for an inode."""
+    if inode.allocated or inode.attribute_bytes or inode.is_symlink:
+        return tuple.__new__(Cost, (bytes_of(inode), 0, 1) if inode.is_dir else (bytes_of(inode), 1, 0))
+    return _EMPTY_DIRECTORY if inode.is_dir else _EMPTY_FILE
+
+
+def exceeds_soft(limits: Limits | None, used: int, inodes: int) -> bool:
+    """Whether this usage exceeds a soft limit."""
+    if limits is None:
+        return False
+    return bool(limits.soft_bytes and used > limits.soft_bytes) or bool(limits.soft_inodes and inodes > limits.soft_inodes)
+
+
+def ledger(txn: ReadTxn, volume: int) -> Ledger:
+    """A volume's usage and settings, valid between entries. While an entry is applied, only the settings are current
+    (accounts.py)."""
+    value = txn.get(keys.ledger(volume))
+    if value is None:
+        raise CorruptState(f"volume {volume} has no ledger")
+    return codec.decode_ledger(value)

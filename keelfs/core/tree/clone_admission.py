@@ -1,0 +1,85 @@
+"""Checks whether a clone may begin, before anything is copied. Conditions that can change until the copy is complete are
+checked again when it gets its name (ops/clone.py).
+"""
+
+from __future__ import annotations
+
+import errno
+from collections.abc import Iterable
+from typing import NamedTuple
+
+from keelfs.core.context import load_in
+from keelfs.core.data import extents
+from keelfs.core.entry import Clone, ClonePiece
+from keelfs.core.errors import FsError
+from keelfs.core.inode import acl
+from keelfs.core.inode.permission import EXEC, require
+from keelfs.core.model import Inode
+from keelfs.core.space import quotas
+from keelfs.core.space.quotas import Headroom
+from keelfs.core.space.usage import Cost, charged, cost_of
+from keelfs.core.tree import directory
+from keelfs.core.tree.naming import MAKE
+from keelfs.core.txn import ReadTxn
+
+
+class Admitted(NamedTuple):
+    """`cost` is the usage in the directories above: a file with names in several directories counts in each."""
+
+    top: Inode
+    cost: Cost
+    tight: bool  # the volume has no room for `cost`; only `exact` tells whether it has room for the copy
+
+
+def admit(txn: ReadTxn, volume: int, op: Clone, now_ns: int) -> Admitted:
+    """Check a clone request. ENOENT, EEXIST, EACCES and the other errors of creating a name; EINVAL if the clone would
+    be inside its source; EDQUOT."""
+    top, parent = load_in(txn, volume, op.ino), load_in(txn, volume, op.parent)
+    if not top.nlink:
+        raise FsError(errno.ENOENT, f"inode {top.ino} has no name any more")
+    if not parent.is_dir:
+        raise FsError(errno.ENOTDIR, f"inode {parent.ino} is not a directory")
+    require(txn, parent, EXEC, op.cred)
+    directory.require_free(txn, lambda ino: [number for number, _ in quotas.above(txn, ino)], parent, op.name, MAKE, op.cred)
+    above = list(quotas.above(txn, parent.ino))
+    if top.ino in [number for number, _ in above]:
+        raise FsError(errno.EINVAL, "the clone would be inside its source")
+    cost = cost_of(top)
+    if top.is_dir:
+        below = quotas.of_directory(txn, top.ino)
+        cost = Cost(below.bytes, below.files, below.dirs).plus(cost)
+    for number, account in above:
+        if not _fits(quotas.room(account, now_ns), cost):
+            raise FsError(
+                errno.EDQUOT, f"directory {number} has no quota for {cost.bytes} bytes, {cost.files + cost.dirs} inodes more"
+            )
+    return Admitted(top, cost, not _fits(quotas.room_of_volume(txn, volume), cost))
+
+
+def exact(pieces: Iterable[ClonePiece]) -> Cost:
+    """The usage that a copy adds to its volume."""
+    size = files = dirs = allocated = attributes = 0
+    for piece in pieces:
+        if piece.inode is not None:
+            size += charged(allocated, attributes)
+            dirs += piece.inode.is_dir
+            files += not piece.inode.is_dir
+            allocated = 0
+            attributes = len(piece.target) + sum(
+                [len(name) + len(value) for name, value in zip(acl.NAMES, (piece.acl, piece.default_acl), strict=True) if value]
+            )
+        elif piece.name:
+            files += 1
+        allocated += sum([extents.allocated(index, value) for index, value in piece.chunks])
+        attributes += sum([len(name) + len(value) for name, value in piece.xattrs])
+    return Cost(size + charged(allocated, attributes), files, dirs)
+
+
+def require_volume(txn: ReadTxn, volume: int, cost: Cost) -> None:
+    """ENOSPC if the volume has no room for `cost`."""
+    if not _fits(quotas.room_of_volume(txn, volume), cost):
+        raise FsError(errno.ENOSPC, f"the volume has no space for {cost.bytes} bytes and {cost.files + cost.dirs} inodes more")
+
+
+def _fits(room: Headroom, cost: Cost) -> bool:
+    return (room.bytes is None or cost.bytes <= room.bytes) and (room.inodes is None or cost.files + cost.dirs <= room.inodes)

@@ -1,0 +1,173 @@
+"""Walks a file or directory tree and yields it as the pieces of a copy. The state must not change meanwhile.
+
+Permissions
+ - The caller must be able to read everything: every file, and every directory with its entries (EACCES, with the path).
+ - Root's copy keeps owners and everything else. Any other user owns the copy, as with `cp -a`: it has the user's uid, the
+   file's group if the user is in it and otherwise the user's, no setuid and setgid bits where an owner changed, and no
+   attributes and flags that only root may set. Only root can copy device nodes (EPERM).
+
+The walk is depth first, entries in the order of their cookies. Memory holds only the current path and the files with several
+names.
+"""
+
+from __future__ import annotations
+
+import errno
+from collections.abc import Iterable, Iterator, Sequence
+from typing import Final, NamedTuple
+
+from keelfs.core import codec, keys
+from keelfs.core.context import load_known
+from keelfs.core.data import extents
+from keelfs.core.entry import ClonePiece, Cred
+from keelfs.core.errors import CorruptState, FsError
+from keelfs.core.inode import acl_store, xattrs
+from keelfs.core.inode.inode_flags import PRIVILEGED, UNOWNED
+from keelfs.core.inode.permission import EXEC, READ, S_ISGID, S_ISUID, allowed, in_group
+from keelfs.core.model import Inode
+from keelfs.core.txn import ReadTxn
+
+#: An inode whose attributes, extents and inline data are larger is split into several pieces.
+PIECE_BYTES: Final = 256 << 10
+#: An attribute, and each unit of extents.work, counts as this many bytes more, so that a piece is little work too.
+_WORK_BYTES: Final = 1024
+
+_INODE_BYTES: Final = 256
+_FIELD_BYTES: Final = 20
+_SHOWN_BYTES: Final = 4096  # of a path in an error
+_DIR: Final = 0o4
+_DEVICES: Final = (0o2, 0o6)
+_ROOTS_OWN: Final = (xattrs.SECURITY, xattrs.TRUSTED)
+
+
+class _Level(NamedTuple):
+    """A directory on the current path."""
+
+    number: int
+    name: bytes
+    entries: Iterator[tuple[bytes, bytes]]
+
+
+def pieces(txn: ReadTxn, top: Inode, cred: Cred) -> Iterator[ClonePiece]:
+    """All pieces of the copy, the top first. Raises FsError if `cred` may not read something, even if it does not enforce."""
+    _require_readable(txn, top, cred, (), b"")
+    yield from _inode(txn, top, cred, ClonePiece(0))
+    if not top.is_dir:
+        return
+    used = 1
+    known: dict[int, int] = {}  # files with several names -> their numbers
+    trail = [_Level(0, b"", txn.scan(keys.listings(top.ino)))]
+    while trail:
+        level = trail[-1]
+        for _, value in level.entries:
+            ino, kind, name = codec.decode_listing(value)
+            number = known.get(ino)
+            if number is not None:
+                yield ClonePiece(number, level.number, name)
+                continue
+            inode = load_known(txn, ino)
+            _require_readable(txn, inode, cred, trail, name)
+            yield from _inode(txn, inode, cred, ClonePiece(used, level.number, name))
+            used += 1
+            if kind == _DIR:
+                trail.append(_Level(used - 1, name, txn.scan(keys.listings(ino))))
+                break
+            if inode.nlink > 1:
+                known[ino] = used - 1
+        else:
+            trail.pop()
+
+
+def logged_bytes(of: Iterable[ClonePiece], inline: Iterable[tuple[int, bytes]] = ()) -> int:
+    """An upper estimate of the size of these pieces and inline slices in the log."""
+    size = sum([_FIELD_BYTES + len(data) for _, data in inline])
+    for piece in of:
+        size += _INODE_BYTES + len(piece.name) + len(piece.target) + len(piece.acl) + len(piece.default_acl)
+        size += sum([_FIELD_BYTES + len(name) + len(value) for name, value in piece.xattrs])
+        size += sum([_FIELD_BYTES + len(value) for _, value in piece.chunks])
+    return size
+
+
+def weight(piece: ClonePiece) -> int:
+    """The bytes that a piece may take in the log, with its inline data, and more for the work of applying it."""
+    return logged_bytes([piece]) + _WORK_BYTES * len(piece.xattrs) + sum([_weight(value) for _, value in piece.chunks])
+
+
+def _weight(chunk: bytes) -> int:
+    return extents.inline_bytes(chunk) + _WORK_BYTES * extents.work(chunk)
+
+
+def inline_bytes(txn: ReadTxn, of: Iterable[ClonePiece]) -> tuple[tuple[int, bytes], ...]:
+    """The data of all inline slices that these pieces refer to."""
+    found: dict[int, bytes] = {}
+    for piece in of:
+        for _, value in piece.chunks:
+            for held in extents.slices(value):
+                if held.inline and held.slice not in found:
+                    data = txn.get(keys.inline(held.slice))
+                    if data is None:
+                        raise CorruptState(f"inline slice {held.slice} has no bytes")
+                    found[held.slice] = data
+    return tuple(found.items())
+
+
+def _require_readable(txn: ReadTxn, inode: Inode, cred: Cred, trail: Sequence[_Level], name: bytes) -> None:
+    if cred.uid == 0:
+        return
+    if inode.mode >> 12 in _DEVICES:
+        raise FsError(errno.EPERM, f"{_shown(trail, name)} is a device node, which only root can copy")
+    mask = READ | EXEC if inode.is_dir else READ if inode.is_reg else 0
+    if mask and not allowed(txn, inode, mask, cred):
+        raise FsError(errno.EACCES, f"{_shown(trail, name)} cannot be read by user {cred.uid}")
+
+
+def _shown(trail: Sequence[_Level], name: bytes) -> str:
+    path = b"/".join([*[one.name for one in trail[1:]], name])
+    return path[-_SHOWN_BYTES:].decode("utf-8", "backslashreplace") or "it"
+
+
+def _owned(inode: Inode, cred: Cred) -> Inode:
+    """The inode as it is in the copy. The trash's own directories and its entries become ordinary ones."""
+    if inode.flags & UNOWNED:
+        inode = inode._replace(flags=0)
+    if cred.uid == 0:
+        return inode
+    gid = inode.gid if in_group(cred, inode.gid) else cred.gid
+    mode = inode.mode
+    if not inode.is_dir and (inode.uid, inode.gid) != (cred.uid, gid):
+        mode &= ~(S_ISUID | S_ISGID)
+    elif inode.gid != gid:
+        mode &= ~S_ISGID
+    return inode._replace(mode=mode, uid=cred.uid, gid=gid, flags=inode.flags & ~PRIVILEGED)
+
+
+def _inode(txn: ReadTxn, inode: Inode, cred: Cred, piece: ClonePiece) -> Iterator[ClonePiece]:
+    """The pieces of one inode; `piece` has its number and name."""
+    lists = [acl_store.kept(txn, number).value if number else b"" for number in (inode.acl, inode.default_acl)]
+    piece = piece._replace(inode=_owned(inode, cred), acl=lists[0], default_acl=lists[1])
+    if inode.is_symlink:
+        piece = piece._replace(target=txn.get(keys.symlink(inode.ino)) or b"")
+    size = 0
+    attributes: list[tuple[bytes, bytes]] = []
+    chunks: list[tuple[int, bytes]] = []
+    for key, value in _contents(txn, inode):
+        if key[:1] == keys.CHUNK:
+            chunks.append((keys.short_at(key, 9), value))
+            size += _weight(value)
+        elif cred.uid == 0 or not key[9:].startswith(_ROOTS_OWN):
+            attributes.append((key[9:], value))
+            size += _WORK_BYTES + len(value)
+        if size > PIECE_BYTES:
+            yield piece._replace(xattrs=tuple(attributes), chunks=tuple(chunks))
+            piece, size = ClonePiece(piece.number), 0
+            attributes, chunks = [], []
+    if piece.inode is not None or attributes or chunks:
+        yield piece._replace(xattrs=tuple(attributes), chunks=tuple(chunks))
+
+
+def _contents(txn: ReadTxn, inode: Inode) -> Iterator[tuple[bytes, bytes]]:
+    """An inode's attributes, then its chunks."""
+    if inode.xattr_bytes:
+        yield from txn.scan(keys.xattrs(inode.ino))
+    if inode.allocated:
+        yield from txn.scan(keys.chunks(inode.ino))

@@ -1,0 +1,252 @@
+"""Directory entries: finds them and keeps both of their keys, `parent` and nlink consistent.
+
+An entry has two keys: by name for lookups, by cookie for listings. A file with one name stores its directory (`Inode.parent`).
+A file with several has a count per directory instead (keys.LINK), and parent 0.
+
+Functions that write return the changed inodes without storing them, so that the operation stores each inode once. They also
+update the accounts: each name counts as an inode, and a file's bytes count once in each directory that holds a name of it.
+"""
+
+from __future__ import annotations
+
+import errno
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from itertools import islice
+
+from keelfs.core import codec, keys
+from keelfs.core.codec import Names
+from keelfs.core.context import Context, load_for
+from keelfs.core.entry import Cred
+from keelfs.core.errors import CorruptState, FsError
+from keelfs.core.inode import inode_flags
+from keelfs.core.inode.permission import EXEC, WRITE, require
+from keelfs.core.model import AT, Dentry, Inode
+from keelfs.core.space.usage import Cost, bytes_of, cost_of
+from keelfs.core.tree import ancestors, orphan_mark
+from keelfs.core.tree.naming import require_name
+from keelfs.core.txn import ReadTxn, WriteTxn
+
+#: Returns a directory and those above it: UsageAccounting.above within an entry.
+Above = Callable[[int], Sequence[int]]
+
+
+def enter(txn: ReadTxn, ctx: Context, ino: int, cred: Cred) -> Inode:
+    """The directory in which an operation names an entry. ENOENT, ENOTDIR, EACCES without search permission."""
+    inode = load_for(txn, ctx, ino)
+    if not inode.is_dir:
+        raise FsError(errno.ENOTDIR, f"inode {ino} is not a directory")
+    if cred.enforce:
+        require(txn, inode, EXEC, cred)
+    return inode
+
+
+def find(txn: ReadTxn, parent: int, name: bytes) -> Dentry | None:
+    value = txn.get(keys.dentry(parent, name))
+    return None if value is None else codec.decode_dentry(value)
+
+
+def find_existing(txn: ReadTxn, parent: int, name: bytes) -> Dentry:
+    value = txn.get(keys.dentry(parent, name))
+    if value is None:
+        raise FsError(errno.ENOENT, f"no such name in directory {parent}")
+    return codec.decode_dentry(value)
+
+
+def require_free(txn: ReadTxn, above: Above, parent: Inode, name: bytes, dots: tuple[int, int], cred: Cred) -> None:
+    """Check that `name` can be created in `parent`: the name is valid and not in use (EEXIST), and the directory was not
+    removed and is writable."""
+    require_name(name, dots)
+    if txn.get(keys.dentry(parent.ino, name)) is not None:
+        raise FsError(errno.EEXIST, f"the name exists in directory {parent.ino}")
+    require_writable(txn, above, parent, cred)
+
+
+def require_writable(txn: ReadTxn, above: Above, parent: Inode, cred: Cred, *, restoring: bool = False) -> None:
+    """Like `require_open`, and EACCES without write permission."""
+    require_open(txn, above, parent, restoring=restoring)
+    if cred.enforce:
+        require(txn, parent, WRITE | EXEC, cred)
+
+
+def require_open(txn: ReadTxn, above: Above, parent: Inode, *, restoring: bool) -> None:
+    """Check that the directory accepts new names: EPERM in an immutable one, ENOENT in one that was removed, at any depth.
+    `restoring`: directories in the trash are accepted, because removed trees are put together there before they are
+    restored."""
+    if parent.flags:
+        inode_flags.require_open(parent)
+    if not parent.nlink or is_removed(txn, parent.volume, above(parent.ino), trashed=not restoring):
+        raise FsError(errno.ENOENT, f"directory {parent.ino} was removed")
+
+
+def is_removed(txn: ReadTxn, volume: int, above: Sequence[int], *, trashed: bool = True) -> bool:
+    """Whether a directory that exists is in a tree that is being deleted, or (`trashed`) in the trash. `above`: the directory
+    and all above it. Within an entry they are known already, because new files are charged to all of them."""
+    kept = txn.get(keys.trash(volume)) if trashed else None
+    return (kept is not None and codec.decode_trash(kept).ino in above) or txn.get(keys.detached(volume, above[-1])) is not None
+
+
+def is_empty(txn: ReadTxn, ino: int) -> bool:
+    return next(iter(txn.scan(keys.listings(ino))), None) is None
+
+
+def put_entry(txn: WriteTxn, parent: int, name: bytes, ino: int, kind: int, cookie: int) -> None:
+    """Write both keys of an entry."""
+    txn.put(keys.dentry(parent, name), codec.encode_dentry(ino, kind, cookie))
+    txn.put(keys.listing(parent, cookie), codec.encode_listing(ino, kind, name))
+
+
+def delete_entry(txn: WriteTxn, parent: int, name: bytes, cookie: int) -> None:
+    txn.delete(keys.dentry(parent, name))
+    txn.delete(keys.listing(parent, cookie))
+
+
+def touched(directory: Inode, ctx: Context, *, subdirs: int = 0, next_cookie: int = 0) -> Inode:
+    """The directory after a change of its entries, with new times and version. `subdirs` is added to nlink."""
+    fields: list[int] = [*directory]
+    fields[AT.nlink] += subdirs
+    if next_cookie:
+        fields[AT.next_cookie] = next_cookie
+    fields[AT.mtime_ns] = fields[AT.ctime_ns] = ctx.now_ns
+    fields[AT.version] = ctx.version
+    return tuple.__new__(Inode, fields)
+
+
+def store(txn: WriteTxn, inode: Inode) -> None:
+    txn.put(keys.inode(inode.ino), codec.encode_inode(inode))
+
+
+def _named(ctx: Context, inode: Inode, nlink: int, parent: int) -> Inode:
+    """The inode after a change of its names."""
+    fields: list[int] = [*inode]
+    fields[AT.nlink], fields[AT.parent] = nlink, parent
+    fields[AT.ctime_ns], fields[AT.version] = ctx.now_ns, ctx.version
+    return tuple.__new__(Inode, fields)
+
+
+def gain_name(txn: WriteTxn, ctx: Context, inode: Inode, parent: int) -> Inode:
+    """Add a name in `parent` to a non-directory, with its link keys and accounting. Returns the changed inode."""
+    ctx.accounting.add_to_directory(parent, cost_to_gain(txn, ctx, inode, parent))
+    if inode.nlink:
+        ctx.accounting.add_names(inode.volume, 1)
+    else:
+        ctx.accounting.release(inode)
+    return add_name(txn, ctx, inode, parent)
+
+
+def add_name(txn: WriteTxn, ctx: Context, inode: Inode, parent: int) -> Inode:
+    """Like `gain_name`, but the caller updates the accounts."""
+    if not inode.nlink:
+        txn.delete(keys.orphan(inode.ino))
+        return _named(ctx, inode, 1, parent)
+    if inode.nlink == 1:
+        _count_link(txn, inode, inode.parent, 1)
+    _count_link(txn, inode, parent, 1)
+    return _named(ctx, inode, inode.nlink + 1, 0)
+
+
+def lose_name(txn: WriteTxn, ctx: Context, inode: Inode, parent: int) -> Inode:
+    """Remove a name in `parent` from a non-directory. Without names it becomes an orphan and keeps its data. Returns the
+    changed inode."""
+    nlink = inode.nlink - 1
+    if nlink < 0:
+        raise CorruptState(f"inode {inode.ino} loses more names than it has")
+    ctx.accounting.add_to_directory(parent, cost_to_lose(txn, ctx, inode, parent), -1)
+    own_parent = 0
+    if nlink == 0:
+        inode = ctx.accounting.abandon(inode, parent)
+        txn.put(keys.orphan(inode.ino), orphan_mark.encode(ctx.accounting.above(parent)))
+    else:
+        ctx.accounting.add_names(inode.volume, -1)
+        _count_link(txn, inode, parent, -1)
+        own_parent = _last_parent(txn, ctx, inode) if nlink == 1 else 0
+    return _named(ctx, inode, nlink, own_parent)
+
+
+def lose_directory(txn: WriteTxn, ctx: Context, inode: Inode) -> Inode:
+    """Remove the name of an empty directory. Returns the changed inode."""
+    ctx.accounting.add_to_directory(inode.parent, cost_of(inode), -1)
+    ctx.accounting.close_tree(inode)
+    if inode.flags & inode_flags.TRASHED:
+        inode = ctx.accounting.release(inode)
+    txn.put(keys.orphan(inode.ino), orphan_mark.encode())
+    return _named(ctx, inode, 0, 0)
+
+
+def move_name(txn: WriteTxn, ctx: Context, inode: Inode, source: int, target: int) -> Inode:
+    """Move one of an inode's names from one directory to another, or within one. Returns the changed inode."""
+    if source == target:
+        return _named(ctx, inode, inode.nlink, inode.parent)
+    accounting = ctx.accounting
+    if inode.flags & inode_flags.TRASHED:
+        inode = accounting.release(inode)
+    accounting.add_to_directory(source, cost_to_lose(txn, ctx, inode, source), -1)
+    accounting.add_to_directory(target, cost_to_gain(txn, ctx, inode, target))
+    if inode.is_dir:
+        accounting.move_tree(inode.ino, target)
+    parent = target
+    if _has_links(inode):
+        _count_link(txn, inode, source, -1)
+        _count_link(txn, inode, target, 1)
+        parent = 0
+    return _named(ctx, inode, inode.nlink, parent)
+
+
+def cost_to_gain(txn: ReadTxn, ctx: Context, inode: Inode, parent: int) -> Cost:
+    """What a directory is charged for a new name of the inode."""
+    has_name = txn.get(keys.link(inode.ino, parent)) is not None if _has_links(inode) else inode.parent == parent
+    return Cost(0, 1) if has_name else ctx.accounting.cost_with_contents(inode)
+
+
+def cost_to_lose(txn: ReadTxn, ctx: Context, inode: Inode, parent: int) -> Cost:
+    """What a directory is credited when it loses a name of the inode."""
+    if not _has_links(inode):
+        return ctx.accounting.cost_with_contents(inode)
+    names = _names_in(txn, inode, parent)
+    return Cost(names.bytes if names.number == 1 else 0, 1)
+
+
+def parents_of(txn: ReadTxn, inode: Inode, after: int = 0) -> Iterable[int]:
+    """The directories that hold a name of the inode, each once, in order. Of a file with several names: those behind `after`,
+    read as they are asked for, and no more than a walk can reach (ancestors.py)."""
+    if inode.parent:
+        return (inode.parent,)
+    return (parent for parent, _ in islice(links_of(txn, inode.ino, after), ancestors.REACH)) if _has_links(inode) else ()
+
+
+def links_of(txn: ReadTxn, ino: int, after: int = 0) -> Iterator[tuple[int, Names]]:
+    """All directories behind `after` that hold names of a file with several names, in order."""
+    for key, value in txn.scan(keys.links(ino), keys.link(ino, after)):
+        yield keys.number_at(key, 9), codec.decode_names(value)
+
+
+def _has_links(inode: Inode) -> bool:
+    return inode.nlink > 1 and not inode.is_dir
+
+
+def _names_in(txn: ReadTxn, inode: Inode, parent: int) -> Names:
+    """Without a record: no names, and the bytes that the first one costs."""
+    value = txn.get(keys.link(inode.ino, parent))
+    return Names(0, bytes_of(inode)) if value is None else codec.decode_names(value)
+
+
+def _count_link(txn: WriteTxn, inode: Inode, parent: int, change: int) -> None:
+    key, (count, charged) = keys.link(inode.ino, parent), _names_in(txn, inode, parent)
+    if count + change > 0:
+        txn.put(key, codec.encode_names(count + change, charged))
+    elif count:
+        txn.delete(key)
+    else:
+        raise CorruptState(f"inode {inode.ino} has no name in directory {parent}")
+
+
+def _last_parent(txn: WriteTxn, ctx: Context, inode: Inode) -> int:
+    """The directory of the one remaining name. Charges it in full, and deletes the keys that a single name does not need."""
+    left = list(islice(links_of(txn, inode.ino), 2))
+    if [names.number for _, names in left] != [1]:
+        raise CorruptState(f"inode {inode.ino} has one name left but is counted in {left}")
+    parent, names = left[0]
+    txn.delete(keys.link(inode.ino, parent))
+    if txn.get(keys.backlog(inode.ino)) is not None:
+        txn.delete(keys.backlog(inode.ino))
+        ctx.accounting.add_to_directory(parent, Cost(bytes_of(inode) - names.bytes))
+    return parent

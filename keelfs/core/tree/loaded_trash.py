@@ -1,0 +1,83 @@
+"""Restores the trash of a volume that is loaded from a dump.
+
+A dump contains the trash's own directories as ordinary ones. Here they get their flags back, and removed files get names with
+the inode numbers of the new volume. The flag TRASH anywhere else comes from a dump of a part of the trash, and is dropped.
+"""
+
+from __future__ import annotations
+
+import errno
+import re
+from typing import Final
+
+from keelfs.core import codec, keys
+from keelfs.core.codec import Load
+from keelfs.core.context import Context
+from keelfs.core.errors import FsError
+from keelfs.core.inode.inode_flags import IMMUTABLE, TRASH, TRASHED
+from keelfs.core.loaded import LoadedNode
+from keelfs.core.model import NAME_MAX, TRASH_DAYS_MAX, Inode
+from keelfs.core.ops.create_volume import parse_settings
+from keelfs.core.space.accounts import UsageAccounting
+from keelfs.core.tree import directory, trash
+from keelfs.core.txn import WriteTxn
+
+HOUR: Final = re.compile(rb"\d{4,}-\d\d-\d\d-\d\d")
+REMOVED: Final = re.compile(rb"\d{1,20}-(\d+)-.+", re.DOTALL)
+_DIR: Final = 4
+
+
+def fit(txn: WriteTxn, ctx: Context, progress: Load, parent: Inode, node: LoadedNode, ino: int) -> LoadedNode:
+    """The node with the name and flags that it gets in this volume. `parent` or `node` has the flag TRASH. EINVAL if the node
+    cannot be in a trash."""
+    is_dir = node.mode >> 12 == _DIR
+    if not parent.flags & TRASH:
+        if parent.ino == progress.first_ino and node.name == trash.NAME and is_dir:
+            _open(txn, parent.volume, ino, node.trash_days)
+            return node._replace(flags=IMMUTABLE | TRASH)
+        return node._replace(flags=0)
+    if not parent.flags & IMMUTABLE:
+        return _removed(txn, progress, node, ino)
+    kept = trash.of_volume(txn, parent.volume)
+    is_hour = kept is not None and kept.ino == parent.ino
+    if not is_dir or not (HOUR.fullmatch(node.name) if is_hour else node.name == b"%d" % node.uid):
+        raise FsError(errno.EINVAL, f"the dump's trash has {node.name!r} of mode {node.mode:o} among its own directories")
+    # An hour's end is in the steady time of another cluster, so its days count anew.
+    return node._replace(flags=IMMUTABLE | TRASH, btime_ns=ctx.entry_ns) if is_hour else node._replace(flags=TRASH)
+
+
+def record(txn: WriteTxn, accounting: UsageAccounting, inode: Inode, label: bytes, cookie: int) -> None:
+    """Record the removal of a loaded entry, or bring that up to date. A dump does not say which budgets paid for it: those of
+    its former directory do, if that is known by now. An entry with other names gets no record."""
+    if not inode.parent:
+        directory.store(txn, accounting.release(inode))
+    elif inode.flags & TRASHED:
+        accounting.reweigh(inode)
+    else:
+        origin = trash.origin_of(label, None)[0]
+        above = accounting.limited_above(inode.volume, origin) if accounting.has_tree(origin) else ()
+        directory.store(txn, accounting.keep(inode, cookie, above + accounting.limited_owners(inode)))
+
+
+def _open(txn: WriteTxn, volume: int, ino: int, days: int) -> None:
+    value = txn.get(keys.volume(volume))
+    assert value is not None
+    days = parse_settings(codec.decode_volume(volume, value).settings_json).trash_days or min(days, TRASH_DAYS_MAX) or 1
+    txn.put(keys.trash(volume), codec.encode_trash(ino, days))
+
+
+def _removed(txn: WriteTxn, progress: Load, node: LoadedNode, ino: int) -> LoadedNode:
+    """A removed file or directory: its name contains inode numbers, which are replaced."""
+    if REMOVED.fullmatch(node.name) is None:
+        raise FsError(errno.EINVAL, f"the dump's trash has something with the name {node.name!r}")
+    full_name = dict(node.xattrs).get(trash.FULL_NAME) or txn.get(keys.xattr(ino, trash.FULL_NAME))
+    parent, name = trash.origin_of(node.name, full_name)
+    if 0 < node.removed_from <= progress.nodes_max:
+        parent = progress.first_ino + node.removed_from - 1
+    else:
+        parent = parent % trash.GONE | trash.GONE
+    label = trash.label_of(parent, ino, name)
+    flags = 0 if node.flags & TRASH else node.flags
+    if len(label) < NAME_MAX or full_name or node.link:
+        return node._replace(name=label, flags=flags)
+    return node._replace(name=label, flags=flags, xattrs=(*node.xattrs, (trash.FULL_NAME, name)))

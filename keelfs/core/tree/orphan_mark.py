@@ -1,0 +1,39 @@
+"""The value of an orphan's key: whether it may still get a name, and where it was.
+
+    ORPHAN    version u8 | 1 u8, if it never had a name | the topmost directories above its last name, u64 each
+
+A new leader needs the directories to decide whether a session that is limited to a subtree can have the orphan open.
+"""
+
+from __future__ import annotations
+
+import struct
+from collections.abc import Sequence
+from typing import Final, NamedTuple
+
+from keelfs.core.access.grant import DEPTH_MAX
+from keelfs.core.errors import CorruptState
+
+_HEADS: Final = (b"\x01", b"\x01\x01")
+_LEVELS: Final = DEPTH_MAX + 1  # the root, and the deepest directory that a grant can name
+_LAYOUTS: Final = [struct.Struct(f">{count}Q") for count in range(_LEVELS + 1)]
+
+
+class Mark(NamedTuple):
+    """`unnamed`: made by O_TMPFILE. `above`: directories, upwards."""
+
+    unnamed: bool
+    above: tuple[int, ...]
+
+
+def encode(above: Sequence[int] = (), *, unnamed: bool = False) -> bytes:
+    kept = above[-_LEVELS:]
+    return _HEADS[unnamed] + _LAYOUTS[len(kept)].pack(*kept)
+
+
+def decode(value: bytes) -> Mark:
+    """Raises CorruptState."""
+    count, start = divmod(len(value), 8)
+    if value[:start] not in _HEADS or count > _LEVELS:
+        raise CorruptState("not an orphan's mark")
+    return Mark(value[:start] == _HEADS[True], _LAYOUTS[count].unpack_from(value, start))

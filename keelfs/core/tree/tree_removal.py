@@ -1,0 +1,267 @@
+"""Removes directory trees: one operation detaches a tree from the file system, later ones delete its contents in small steps.
+
+A detached tree is a directory without a name, whose parent is 0, with everything in it. keys.TRASH lists it, so that a new
+leader continues the work. The value records the progress: pairs of a directory and the cookie up to which it is empty. This
+only avoids scanning deleted entries again; the work ends when a scan from the start finds nothing. A directory that is deep in
+the tree becomes a detached tree of its own, so that no step has to walk far.
+
+Inodes are deleted directly here, without becoming orphans first, which would double the work. So the leader says which inodes
+are open (`spared`); these stay as orphans. It cannot know who has opened inodes that were created or had another name when it
+checked, so those stay too.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+from itertools import islice
+from typing import Final, NamedTuple
+
+from keelfs.core import codec, keys
+from keelfs.core.context import Context, load_known
+from keelfs.core.inode import inode_removal
+from keelfs.core.model import Inode
+from keelfs.core.space.budgets import Stage
+from keelfs.core.space.usage import cost_of
+from keelfs.core.tree import ancestors, directory
+from keelfs.core.txn import ReadTxn, WriteTxn
+
+_DIR: Final = 4
+#: Files with more chunks are left to Reap, which deletes them in steps.
+CHUNKS_MAX: Final = 64
+#: This much of the work of inode_removal.py is as much as one inode.
+_WORK_PER_INODE: Final = 3
+#: The work of a file's first chunk is part of that of its inode.
+_ONE_CHUNK: Final = 4
+#: A subdirectory below this many levels is detached.
+_LEVELS_MAX: Final = 24
+#: Entries that are read at a time, on each level.
+_PAGE: Final = 128
+#: Walking up this many levels is as much work as one inode.
+_LEVELS_PER_INODE: Final = 4
+
+
+class Spared(NamedTuple):
+    """Inodes that must stay as orphans: those in `inodes`, all if `every`, and files changed after the version `since`."""
+
+    inodes: frozenset[int] = frozenset()
+    since: int = 1 << 63
+    every: bool = False
+
+    def has(self, inode: Inode) -> bool:
+        return self.every or inode.version > self.since or inode.ino in self.inodes
+
+
+def detach(txn: WriteTxn, ctx: Context, inode: Inode) -> Inode:
+    """Detach a directory, empty or not, whose entry was deleted, so that it will be removed. Returns the changed inode, not
+    stored yet."""
+    accounting = ctx.accounting
+    accounting.add_to_directory(inode.parent, accounting.cost_with_contents(inode), -1)
+    inode = accounting.abandon(inode, inode.parent, Stage.LEAVING)
+    accounting.move_tree(inode.ino, 0)
+    txn.put(keys.detached(inode.volume, inode.ino), codec.encode_ranges([]))
+    return inode._replace(parent=0, ctime_ns=ctx.now_ns, version=ctx.version)
+
+
+def of_volume(txn: ReadTxn, volume: int) -> Iterator[tuple[int, dict[int, int]]]:
+    """Every detached tree: its top directory and the progress of its removal."""
+    for key, value in txn.scan(keys.detacheds(volume), keys.trash(volume)):
+        yield keys.number_at(key, 5), dict(codec.decode_ranges(value))
+
+
+def among(txn: ReadTxn, volume: int, inodes: Iterable[int]) -> list[int] | None:
+    """Those of the inodes whose only name is in a detached tree of the volume. None if they are in more directories than one
+    walk reaches."""
+    places: dict[int, list[int]] = {}
+    for ino in inodes:
+        value = txn.get(keys.inode(ino))
+        inode = None if value is None else codec.decode_inode(ino, value)
+        if inode is not None and inode.volume == volume and inode.nlink and (inode.parent or inode.is_dir):
+            places.setdefault(inode.parent or ino, []).append(ino)
+    parents: dict[int, int] = {}
+    is_inside: dict[int, bool] = {}
+
+    def parent_of(number: int) -> int:
+        value = txn.get(keys.tree(number))
+        return parents.setdefault(number, 0 if value is None else codec.parent_of_account(value))
+
+    for _, chain in ancestors.climb(places, parent_of):
+        if chain:
+            above = parents[chain[-1]]
+            found = is_inside[above] if above else txn.get(keys.detached(volume, chain[-1])) is not None
+            is_inside.update(dict.fromkeys(chain, found))
+    if not places.keys() <= is_inside.keys():
+        return None
+    return [ino for place, named in places.items() if is_inside[place] for ino in named]
+
+
+class _Level:
+    """A directory on the current path. It is empty up to the cookie `after`. `subdirs` counts the subdirectories removed from
+    it."""
+
+    __slots__ = ("after", "cookie", "inode", "name", "page", "skipped", "subdirs")
+
+    def __init__(self, inode: Inode, after: int, name: bytes = b"", cookie: int = 0) -> None:
+        self.inode = inode
+        self.after = after
+        self.skipped = after > 0
+        self.name = name
+        self.cookie = cookie
+        self.page: Iterator[tuple[bytes, bytes]] = iter(())
+        self.subdirs = 0
+
+
+class TreeRemoval:
+    """The removal work of one operation: deletes the contents of directories, deepest first, until `left` is used up."""
+
+    def __init__(self, txn: WriteTxn, ctx: Context, limit: int, spared: Spared = Spared()) -> None:  # noqa: B008  # immutable
+        self._txn = txn
+        self._ctx = ctx
+        self._spared = spared
+        self.left = limit
+        self.removed = 0  # names and inodes
+        self.slices = 0  # that went to the delete queue
+        self.survivors: dict[int, tuple[Inode, int]] = {}  # that have other names or are open
+        self._locked = next(iter(txn.scan(keys.LOCKS)), None) is not None  # checked once, not for each of thousands of files
+
+    def remove_tree(self, top: Inode, trail: dict[int, int]) -> None:
+        """Continue removing a detached tree."""
+        key = keys.detached(top.volume, top.ino)
+        left = self.clear(top, trail)
+        if left is None and self.left > 0:
+            self.remove_empty_directory(top)
+            self._txn.delete(key)
+        else:
+            self._txn.put(key, codec.encode_ranges(left or []))
+
+    def clear(self, top: Inode, trail: dict[int, int]) -> list[tuple[int, int]] | None:
+        """Remove everything below `top`. Returns None when nothing is left, otherwise the progress."""
+        levels = [_Level(top, trail.get(top.ino, 0))]
+        while self.left > 0:
+            level = levels[-1]
+            below = self._remove_files(level, trail)
+            if below is not None and len(levels) < _LEVELS_MAX:
+                levels.append(below)
+            elif below is not None:
+                self._split_off(level, below)
+            elif self.left <= 0:
+                break
+            elif level.skipped:  # entries added in the meantime may come before `after`
+                level.after, level.skipped = 0, False
+            elif len(levels) == 1:
+                self._settle(level)
+                return None
+            else:
+                self._remove_directory(levels[-2], levels.pop())
+        for level in levels:
+            self._settle(level)
+        return [(level.inode.ino, level.after) for level in levels if level.after]
+
+    def remove_inode(self, inode: Inode) -> None:
+        """Remove an inode that has no entry, or one step of it if it is a large file."""
+        left, slices, work = inode_removal.shrink(self._txn, self._ctx, inode, CHUNKS_MAX, locked=self._locked)
+        if left is None:
+            self._ctx.accounting.remove_inode(inode)
+        else:
+            directory.store(self._txn, left)
+        self._count(slices, work)
+
+    def remove_file(self, inode: Inode, parent: int) -> None:
+        """Remove a file whose only entry, in `parent`, was deleted. Its space is free, even if this takes more steps."""
+        accounting = self._ctx.accounting
+        if self._remove_file(inode, parent):
+            accounting.add_to_directory(parent, accounting.charge_files([inode], -1), -1)
+        elif not self._spared.has(inode):
+            accounting.abandon(accounting.release(self.survivors[inode.ino][0]), parent, Stage.LEAVING)
+
+    def above(self, ino: int) -> list[int]:
+        """A directory outside the tree, and all above it. The walk counts as work."""
+        found = self._ctx.accounting.above(ino)
+        self.left -= len(found) // _LEVELS_PER_INODE
+        return found
+
+    def _count(self, slices: int, work: int = 0) -> None:
+        self.slices += slices
+        self.removed += 1
+        self.left -= 1 + max(work - _ONE_CHUNK, 0) // _WORK_PER_INODE
+
+    def _settle(self, level: _Level) -> None:
+        """Store a directory's inode after it lost subdirectories."""
+        if level.subdirs:
+            level.inode = directory.touched(level.inode, self._ctx, subdirs=-level.subdirs)
+            directory.store(self._txn, level.inode)
+            level.subdirs = 0
+
+    def _remove_files(self, level: _Level, trail: dict[int, int]) -> _Level | None:
+        """Remove entries of a directory up to its next subdirectory, and return that. None at the end of the directory or of
+        the step."""
+        txn, parent = self._txn, level.inode.ino
+        gone: list[Inode] = []
+        below = None
+        while self.left > 0:
+            pair = next(level.page, None) or self._turn_page(level)
+            if pair is None:
+                break
+            cookie = keys.number_at(pair[0], 9)
+            ino, kind, name = codec.decode_listing(pair[1])
+            inode = load_known(txn, ino)
+            if kind == _DIR:
+                below = _Level(inode, trail.get(ino, 0), name, cookie)
+                break
+            directory.delete_entry(txn, parent, name, cookie)
+            level.after = cookie
+            if self._remove_file(inode, parent):
+                gone.append(inode)
+        if gone:
+            accounting = self._ctx.accounting
+            accounting.add_to_directory(parent, accounting.charge_files(gone, -1), -1)
+        return below
+
+    def _turn_page(self, level: _Level) -> tuple[bytes, bytes] | None:
+        """Read the next page of a directory. Nothing else changes the directory within an operation, so a page stays valid."""
+        parent = level.inode.ino
+        found = self._txn.scan(keys.listings(parent), keys.listing(parent, level.after))
+        level.page = iter(list(islice(found, min(self.left, _PAGE))))
+        return next(level.page, None)
+
+    def _remove_file(self, inode: Inode, parent: int) -> bool:
+        """Remove a file after one of its entries was deleted. True if the inode was deleted; the caller then updates the
+        accounts."""
+        txn, ctx = self._txn, self._ctx
+        slices = work = 0
+        if inode.nlink == 1 and not self._spared.has(inode):
+            left, slices, work = inode_removal.shrink(txn, ctx, inode, CHUNKS_MAX, locked=self._locked)
+            if left is None:
+                self._count(slices, work)
+                self.survivors.pop(inode.ino, None)  # it was added for its other name, removed in this step
+                return True
+            inode = left
+        had_backlog = inode.nlink == 2 and txn.get(keys.backlog(inode.ino)) is not None
+        inode = directory.lose_name(txn, ctx, inode, parent)
+        directory.store(txn, inode)
+        self.survivors[inode.ino] = inode, parent
+        if had_backlog and inode.parent:  # the directory of its last name has been charged
+            self.above(inode.parent)
+        self._count(slices, work)
+        return False
+
+    def _remove_directory(self, above: _Level, level: _Level) -> None:
+        """Remove an empty directory and its entry."""
+        self._remove_entry(above, level)
+        self._ctx.accounting.add_to_directory(above.inode.ino, cost_of(level.inode), -1)
+        self.remove_empty_directory(level.inode)
+
+    def _split_off(self, above: _Level, level: _Level) -> None:
+        """Make a subdirectory a detached tree, for a later step."""
+        self._remove_entry(above, level)
+        directory.store(self._txn, detach(self._txn, self._ctx, level.inode))
+        self._count(0)
+
+    def _remove_entry(self, above: _Level, level: _Level) -> None:
+        directory.delete_entry(self._txn, above.inode.ino, level.name, level.cookie)
+        above.after = level.cookie
+        above.subdirs += 1
+
+    def remove_empty_directory(self, inode: Inode) -> None:
+        """Remove an empty directory that has no entry, or whose entry the caller removes."""
+        self._ctx.accounting.close_tree(inode)
+        self.remove_inode(inode)

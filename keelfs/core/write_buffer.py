@@ -1,0 +1,92 @@
+"""A write buffer: writes that reach the state all together or not at all.
+
+Most operations check first and then write, so they need no buffer. An operation that adds thousands of records, each of which
+may refer to an earlier one, buffers its writes until nothing can be refused any more. So does one that may fail half-way.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Iterator
+from typing import Final
+
+from keelfs.core.cluster.chain import DELETED
+from keelfs.core.txn import WriteTxn
+
+_ABSENT: Final = b"absent"  # compared by identity
+
+
+class WriteBuffer:
+    """A nested transaction: a WriteTxn whose writes reach the one below with `commit`. To discard them, drop the buffer."""
+
+    __slots__ = ("_changes", "_txn", "delete", "put")
+
+    def __init__(self, txn: WriteTxn) -> None:
+        self._txn = txn
+        changes: dict[bytes, bytes | None] = {}
+        self._changes = changes
+        # Not methods, which would take three times as long.
+        self.put: Callable[[bytes, bytes], None] = changes.__setitem__
+        self.delete: Callable[[bytes], None] = lambda key: changes.__setitem__(key, None)
+
+    def get(self, key: bytes, /) -> bytes | None:
+        value = self._changes.get(key, _ABSENT)
+        return self._txn.get(key) if value is _ABSENT else value
+
+    def scan(self, prefix: bytes, /, after: bytes = b"") -> Iterator[tuple[bytes, bytes]]:
+        changes = [pair for pair in self._changes.items() if pair[0].startswith(prefix) and pair[0] > after]
+        return merge(sorted(changes), self._txn.scan(prefix, after))
+
+    def commit(self) -> None:
+        """Write the last value of each changed key to the transaction below. The buffer can be used again."""
+        for key, value in self._changes.items():
+            if value is None:
+                self._txn.delete(key)
+            else:
+                self._txn.put(key, value)
+        self._changes.clear()
+
+
+class RecordingBuffer(WriteBuffer):
+    """A buffer that also lists its `writes` in order, in the form that the chain digest needs (chain.py)."""
+
+    __slots__ = ("writes",)
+
+    def __init__(self, txn: WriteTxn) -> None:
+        super().__init__(txn)
+        self.writes: list[bytes] = []
+        change, record = self._changes.__setitem__, self.writes.extend
+
+        def put(key: bytes, value: bytes, /) -> None:
+            change(key, value)
+            record((key, value))
+
+        def delete(key: bytes, /) -> None:
+            change(key, None)
+            record((DELETED, key))
+
+        self.put, self.delete = put, delete
+
+    def replay(self) -> None:
+        """Commit every single write in its order, so that the entry has the same chain digest as without the buffer."""
+        writes = iter(self.writes)
+        for key, value in zip(writes, writes, strict=True):
+            if key == DELETED:
+                self._txn.delete(value)
+            else:
+                self._txn.put(key, value)
+
+
+def merge(changes: Iterable[tuple[bytes, bytes | None]], below: Iterator[tuple[bytes, bytes]]) -> Iterator[tuple[bytes, bytes]]:
+    """The pairs below with the changes applied. Both inputs are in key order."""
+    held = next(below, None)
+    for key, value in changes:
+        while held is not None and held[0] < key:
+            yield held
+            held = next(below, None)
+        if held is not None and held[0] == key:
+            held = next(below, None)
+        if value is not None:
+            yield key, value
+    while held is not None:
+        yield held
+        held = next(below, None)

@@ -1,0 +1,267 @@
+"""The Kubernetes API, with objects as plain JSON. Only this module imports lightkube, which finds the server and logs in.
+
+Each method makes one request (`listing`: one for each page), and raises ApiError. Nothing is repeated or cached here.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import datetime
+import json
+import ssl
+import time
+from dataclasses import dataclass
+from http import HTTPStatus
+from typing import Any, Final, NamedTuple, Self
+
+import structlog
+
+from keelfs import __version__
+from keelfs.base.errors import ClientError
+from keelfs.base.exit_codes import ExitCode
+from keelfs.csi.names import DRIVER
+
+try:
+    import httpx2
+    from lightkube import ConfigError, KubeConfig
+    from lightkube.config import client_adapter
+except ImportError as missing:
+    raise ClientError(
+        "this command needs the Kubernetes client; install it with: pip install 'keelfs[kubernetes]'"
+    ) from missing
+
+from collections.abc import AsyncGenerator, Callable, Iterator
+from pathlib import Path
+
+Json = dict[str, Any]
+
+_TIMEOUT_S: Final = 30.0
+_KUBELET_S: Final = 5.0
+_WATCH_S: Final = 600  # the server ends a watch after this time, so a dead connection is noticed
+_PAGE: Final = 500
+_EVENT_AGAIN_S: Final = 600.0
+_EVENTS_REMEMBERED: Final = 4096
+_MESSAGE_MAX: Final = 1024
+
+_log = structlog.get_logger(__name__)
+
+
+@dataclass(frozen=True, slots=True)
+class Kind:
+    api_version: str
+    name: str
+    plural: str
+
+    def path(self, namespace: str = "", name: str = "") -> str:
+        """Without a namespace: of a kind that has none, or of all namespaces. Raises ApiError for a name that is a path."""
+        if any(part in (".", "..") or set(part) & set("/%?#") for part in (namespace, name)):
+            raise ApiError(f"{namespace[:80]!r} and {name[:80]!r} cannot name a {self.name}", HTTPStatus.BAD_REQUEST)
+        group = "apis" if "/" in self.api_version else "api"
+        return "/".join(filter(None, (group, self.api_version, namespace and f"namespaces/{namespace}", self.plural, name)))
+
+
+CLAIM: Final = Kind("v1", "PersistentVolumeClaim", "persistentvolumeclaims")
+CONFIG_MAP: Final = Kind("v1", "ConfigMap", "configmaps")
+EVENT: Final = Kind("v1", "Event", "events")
+NODE: Final = Kind("v1", "Node", "nodes")
+PERSISTENT_VOLUME: Final = Kind("v1", "PersistentVolume", "persistentvolumes")
+POD: Final = Kind("v1", "Pod", "pods")
+SECRET: Final = Kind("v1", "Secret", "secrets")
+LEASE: Final = Kind("coordination.k8s.io/v1", "Lease", "leases")
+CSI_NODE: Final = Kind("storage.k8s.io/v1", "CSINode", "csinodes")
+STORAGE_CLASS: Final = Kind("storage.k8s.io/v1", "StorageClass", "storageclasses")
+SNAPSHOT: Final = Kind("snapshot.storage.k8s.io/v1", "VolumeSnapshot", "volumesnapshots")
+SNAPSHOT_CLASS: Final = Kind("snapshot.storage.k8s.io/v1", "VolumeSnapshotClass", "volumesnapshotclasses")
+SNAPSHOT_CONTENT: Final = Kind("snapshot.storage.k8s.io/v1", "VolumeSnapshotContent", "volumesnapshotcontents")
+
+
+class ApiError(ClientError):
+    """`status`: the HTTP status, such as 409 for a conflict or an object that exists; 0 if the server did not answer."""
+
+    def __init__(self, message: str, status: int = 0) -> None:
+        super().__init__(message, exit_code=ExitCode.FAILURE if status else ExitCode.UNAVAILABLE)
+        self.status = status
+
+
+class Listing(NamedTuple):
+    items: list[Json]
+    version: str  # from which a watch continues
+
+
+class Api:
+    """One client of the API server. `namespace`: of its service account or context."""
+
+    def __init__(self, http: httpx2.AsyncClient, namespace: str, clock: Callable[[], float] = time.time) -> None:
+        self.namespace = namespace
+        self._http = http
+        self._clock = clock
+        self._told_s: dict[tuple[str, ...], float] = {}
+
+    @classmethod
+    def connect(cls, part: str, kubeconfig: Path | None = None) -> Self:
+        """Log in with `kubeconfig`, else the pod's service account, else $KUBECONFIG. The audit log shows `keelfs-PART`."""
+        try:
+            config = (KubeConfig.from_file(kubeconfig) if kubeconfig else KubeConfig.from_env()).get()
+            assert config is not None
+            http = client_adapter.AsyncClient(config, client_adapter.ConnectionParams(timeout=httpx2.Timeout(_TIMEOUT_S)))
+        except (ConfigError, OSError, KeyError) as error:
+            raise ApiError(f"cannot find the Kubernetes API ({error}); run this in a pod, or set KUBECONFIG") from error
+        http.headers["User-Agent"] = f"keelfs-{part}/{__version__}"
+        return cls(http, config.namespace)
+
+    async def close(self) -> None:
+        await self._http.aclose()
+
+    async def get(self, kind: Kind, name: str, namespace: str = "") -> Json | None:
+        """None if it does not exist."""
+        if name:
+            with _unless_missing():
+                return await self._request("GET", kind.path(namespace, name))
+        return None
+
+    async def listing(self, kind: Kind, namespace: str = "", *, labels: str = "", fields: str = "") -> Listing:
+        """`labels`, `fields`: selectors, as for kubectl."""
+        pages = [page async for page in self.pages(kind, namespace, labels=labels, fields=fields)]
+        return Listing([one for page in pages for one in page.items], pages[-1].version)
+
+    async def pages(self, kind: Kind, namespace: str = "", *, labels: str = "", fields: str = "") -> AsyncGenerator[Listing]:
+        """The same in pieces, at least one."""
+        query = {"labelSelector": labels, "fieldSelector": fields, "limit": str(_PAGE)}
+        while True:
+            page = await self._request("GET", kind.path(namespace), query=query)
+            items = [{"apiVersion": kind.api_version, "kind": kind.name, **one} for one in page["items"] or ()]
+            yield Listing(items, page["metadata"]["resourceVersion"])
+            query["continue"] = page["metadata"].get("continue", "")
+            if not query["continue"]:
+                return
+
+    async def watch(
+        self, kind: Kind, version: str, namespace: str = "", *, labels: str = "", fields: str = ""
+    ) -> AsyncGenerator[tuple[str, Json]]:
+        """ADDED, MODIFIED, DELETED or BOOKMARK with the object, until the server ends the watch after some minutes. Status 410:
+        the version is too old, list again."""
+        query = {"labelSelector": labels, "fieldSelector": fields, "resourceVersion": version}
+        query |= {"watch": "true", "allowWatchBookmarks": "true", "timeoutSeconds": str(_WATCH_S)}
+        timeout = httpx2.Timeout(_TIMEOUT_S, read=_WATCH_S + _TIMEOUT_S)
+        with _translated():
+            async with self._http.stream("GET", kind.path(namespace), params=_given(query), timeout=timeout) as response:
+                if not response.is_success:
+                    await response.aread()
+                    raise _refusal(response)
+                rest = b""
+                async for piece in response.aiter_bytes():  # not by lines of text: U+2028 in a string would end one
+                    *lines, rest = (rest + piece).split(b"\n")
+                    for change in map(json.loads, lines):
+                        if change["type"] == "ERROR":
+                            raise ApiError(change["object"].get("message", ""), change["object"].get("code", 0))
+                        yield change["type"], change["object"]
+
+    async def create(self, kind: Kind, new: Json) -> Json:
+        """`apiVersion` and `kind` are added."""
+        body = {"apiVersion": kind.api_version, "kind": kind.name, **new}
+        return await self._request("POST", kind.path(new["metadata"].get("namespace", "")), body)
+
+    async def replace(self, kind: Kind, changed: Json) -> Json:
+        """Refused with 409 if the object has changed since its `metadata.resourceVersion`."""
+        metadata = changed["metadata"]
+        body = {"apiVersion": kind.api_version, "kind": kind.name, **changed}
+        return await self._request("PUT", kind.path(metadata.get("namespace", ""), metadata["name"]), body)
+
+    async def patch(
+        self, kind: Kind, name: str, namespace: str, changes: Json, *, status: bool = False, strategic: bool = False
+    ) -> Json:
+        """A merge patch (RFC 7386), or a strategic one. With `metadata.resourceVersion` in it, the server refuses it with 409
+        if the object has changed. `status`: of that subresource."""
+        form = f"application/{'strategic-' if strategic else ''}merge-patch+json"
+        return await self._request("PATCH", kind.path(namespace, name) + ("/status" if status else ""), changes, form=form)
+
+    async def delete(self, kind: Kind, name: str, namespace: str = "", *, uid: str = "", grace_s: int | None = None) -> None:
+        """A missing object is no error. `uid`: refuse with 409 if the name belongs to another object by now."""
+        assert name, "without a name, this would delete all objects of the kind"
+        options = {"preconditions": {"uid": uid} if uid else None, "gracePeriodSeconds": grace_s}
+        with _unless_missing():
+            await self._request("DELETE", kind.path(namespace, name), options)
+
+    async def event(self, about: Json, reason: str, message: str, *, warning: bool = False) -> None:
+        """Show an event in `kubectl describe`. `about` needs apiVersion, kind and metadata (name, uid, perhaps namespace). The
+        same event is sent at most once in ten minutes. Raises nothing."""
+        subject = {key: about["metadata"].get(key, "") for key in ("name", "namespace", "uid")}
+        key, now_s = (*subject.values(), reason, message), self._clock()
+        if now_s < self._told_s.get(key, float("-inf")) + _EVENT_AGAIN_S:
+            return
+        event = {
+            "metadata": {
+                "generateName": f"{subject['name'][:200].rstrip('.-')}-",
+                "namespace": subject["namespace"] or "default",
+            },
+            "involvedObject": {"apiVersion": about["apiVersion"], "kind": about["kind"], **subject},
+            "type": "Warning" if warning else "Normal",
+            "reason": reason,
+            "message": message[:_MESSAGE_MAX],
+            "source": {"component": DRIVER},
+            "count": 1,
+            **dict.fromkeys(("firstTimestamp", "lastTimestamp"), timestamp(now_s)),
+        }
+        self._told_s.pop(key, None)
+        self._told_s[key] = now_s
+        if len(self._told_s) > _EVENTS_REMEMBERED:
+            del self._told_s[next(iter(self._told_s))]
+        try:
+            await self.create(EVENT, event)
+        except ApiError as error:
+            _log.warning("an event was not recorded", reason=reason, about=subject["name"], why=str(error))
+
+    async def _request(
+        self, method: str, path: str, body: Json | None = None, *, query: dict[str, str] | None = None, form: str = ""
+    ) -> Json:
+        headers = {"Content-Type": form} if form else None
+        with _translated():
+            response = await self._http.request(method, path, json=body, params=_given(query or {}), headers=headers)
+            if not response.is_success:
+                raise _refusal(response)
+            answer: Json = response.json()
+            return answer
+
+
+async def kubelet_pods(url: str, token: str) -> list[Json]:
+    """The pods that this machine's kubelet knows. Its certificate is not checked: most kubelets sign their own."""
+    with _translated():
+        async with httpx2.AsyncClient(verify=False, trust_env=False, timeout=_KUBELET_S) as http:
+            response = await http.get(f"{url}/pods", headers={"Authorization": f"Bearer {token}"})
+        if not response.is_success:
+            raise _refusal(response)
+        return list(response.json().get("items") or ())
+
+
+def timestamp(seconds: float) -> str:
+    """A time since the epoch as the API writes it."""
+    return f"{datetime.datetime.fromtimestamp(seconds, datetime.UTC):%Y-%m-%dT%H:%M:%SZ}"
+
+
+def _given(query: dict[str, str]) -> dict[str, str]:
+    return {key: value for key, value in query.items() if value}
+
+
+def _refusal(response: httpx2.Response) -> ApiError:
+    try:
+        why = str(response.json()["message"])
+    except (ValueError, KeyError, TypeError):
+        why = f"{response.status_code} {response.reason_phrase}"
+    return ApiError(f"the Kubernetes API refused a request: {why[:_MESSAGE_MAX]}", response.status_code)
+
+
+@contextlib.contextmanager
+def _translated() -> Iterator[None]:
+    try:
+        yield
+    except (httpx2.HTTPError, httpx2.InvalidURL, ConfigError, ssl.SSLError, json.JSONDecodeError) as error:
+        raise ApiError(f"the Kubernetes API does not answer: {str(error) or type(error).__name__}") from error
+
+
+@contextlib.contextmanager
+def _unless_missing() -> Iterator[None]:
+    try:
+        yield
+    except ApiError as error:
+        if error.status != HTTPStatus.NOT_FOUND:
+            raise

@@ -1,0 +1,93 @@
+"""The IDs of volumes and snapshots. A call to delete one gets only the ID and a Secret, so the ID says where the record is.
+
+VOLUME[/DIRECTORY]:NAME     a claim's volume
+VOLUME[/DIRECTORY]@NAME     a snapshot
+"""
+
+from __future__ import annotations
+
+import enum
+import hashlib
+import re
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Final, Self
+
+from grpc import StatusCode
+
+from keelfs.csi.serving import CsiError
+
+if TYPE_CHECKING:
+    from keelfs.csi.parameters import ClassParameters
+
+#: The controller's own directory, in the directory of each class.
+LEDGER: Final = ".csi"
+
+_BYTES_MAX: Final = 128  # of a name and of an ID, by the specification
+_OWN: Final = "csi-"
+_NAME: Final = r"[a-z0-9][a-z0-9-]{0,58}"  # with _OWN, a valid name for a KeelFS volume
+_FORM: Final = re.compile(rf"([A-Za-z0-9][A-Za-z0-9._-]{{0,62}})((?:/[^/]+)*)([:@])({_NAME})")
+
+
+class Sort(enum.StrEnum):
+    VOLUME = ":"
+    SNAPSHOT = "@"
+
+
+@dataclass(frozen=True, slots=True)
+class Handle:
+    volume: str  # of KeelFS
+    directory: str  # of the class
+    sort: Sort
+    name: str
+
+    @classmethod
+    def parse(cls, text: str, sort: Sort) -> Self | None:
+        """None if the controller has never issued this ID, as for a static volume."""
+        found = _FORM.fullmatch(text) if _fits(text) and text.isprintable() else None
+        if found is None or found[3] != sort or {".", ".."} & set(found[2].split("/")):
+            return None
+        return cls(found[1], found[2].lstrip("/"), sort, found[4])
+
+    @staticmethod
+    def of_volume(name: str, parameters: ClassParameters) -> Handle:
+        """Raises CsiError."""
+        plain = _plain(name)
+        return _checked(Handle(parameters.volume or _OWN + plain, parameters.directory, Sort.VOLUME, plain))
+
+    def snapshot(self, name: str) -> Handle:
+        """Of a snapshot of this volume. Raises CsiError."""
+        return _checked(Handle(self.volume, self.directory, Sort.SNAPSHOT, _plain(name)))
+
+    def __str__(self) -> str:
+        return f"{joined(self.volume, self.directory)}{self.sort}{self.name}"
+
+    @property
+    def has_own_volume(self) -> bool:
+        return self.volume == _OWN + self.name
+
+    @property
+    def entry(self) -> str:
+        """The path of its entry in the ledger."""
+        return joined(self.directory, LEDGER, f"{self.sort.name.lower()}s", self.name)
+
+
+def joined(*parts: str) -> str:
+    return "/".join(filter(None, parts))
+
+
+def _checked(handle: Handle) -> Handle:
+    if not _fits(str(handle)):
+        why = f"the ID {handle} would be longer than {_BYTES_MAX} bytes; use a class with a shorter directory"
+        raise CsiError(StatusCode.INVALID_ARGUMENT, why)
+    return handle
+
+
+def _fits(text: str) -> bool:
+    return len(text.encode()) <= _BYTES_MAX
+
+
+def _plain(name: str) -> str:
+    """Kubernetes' names stay as they are. The specification allows almost any text."""
+    if not _fits(name):
+        raise CsiError(StatusCode.INVALID_ARGUMENT, f"a name has at most {_BYTES_MAX} bytes")
+    return name if re.fullmatch(_NAME, name) else hashlib.sha256(name.encode()).hexdigest()[:40]

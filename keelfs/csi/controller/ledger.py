@@ -1,0 +1,150 @@
+"""The controller's records, in `.csi` in the directory of a class. Only root can enter it, and no claim contains it.
+
+    .csi/volumes/NAME           an entry: a directory with a Record as an extended attribute
+    .csi/volumes/NAME/data      the claim's directory, until it is complete and moves to its path
+    .csi/snapshots/NAME/data    a snapshot
+
+An entry is created before anything else, and removed after everything else. So a repeated call finds what a crash has left.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Final
+
+from grpc import StatusCode
+from pydantic import BaseModel, ValidationError
+
+from keelfs.base.errors import ClientError
+from keelfs.csi.controller.handles import LEDGER, Handle, Sort, joined
+from keelfs.csi.serving import CsiError, code_of
+
+if TYPE_CHECKING:
+    from collections.abc import AsyncIterator
+
+    from keelfs.csi.controller.tree import Tree
+
+DATA: Final = "data"
+#: On a claim's directory: the name of its entry. It survives a restore from a backup, but a privileged pod can change it.
+MARK: Final = b"trusted.keelfs.claim"
+#: On an entry: the inode of the claim's directory, once that has its owner, data and quota.
+MADE: Final = b"trusted.keelfs.made"
+_RECORD: Final = b"trusted.keelfs.record"
+
+
+class Record(BaseModel, frozen=True):
+    """What was asked for. It never changes. Unknown fields are ignored, so a later release can add some."""
+
+    name: str  # as the caller gave it
+    source: str = ""  # an ID
+    path: str = ""  # of a claim's directory, below the directory of the class
+    terms: str = ""  # a digest of the parameters that shape the directory
+    for_good: bool = False  # deleting it bypasses the trash
+
+
+@dataclass(frozen=True, slots=True)
+class Entry:
+    handle: Handle
+    ino: int
+    record: Record
+
+    @property
+    def path(self) -> str:
+        """Of the data."""
+        if self.handle.sort is Sort.SNAPSHOT:
+            return joined(self.handle.entry, DATA)
+        return joined(self.handle.directory, self.record.path)
+
+
+async def read(tree: Tree, handle: Handle) -> Entry | None:
+    ino = await tree.find(handle.entry)
+    text = await tree.note(ino, _RECORD) if ino else b""
+    try:
+        return Entry(handle, ino, Record.model_validate_json(text)) if text else None
+    except ValidationError:
+        raise CsiError(StatusCode.FAILED_PRECONDITION, f"the record of {handle} is damaged; remove {handle.entry}") from None
+
+
+async def data_of(tree: Tree, entry: Entry) -> int:
+    """The inode of the entry's directory; 0 if its path leads to nothing, or to a directory that was not made for it."""
+    ino = await tree.find(entry.path)
+    if not ino or entry.handle.sort is Sort.SNAPSHOT:
+        return ino
+    is_own = await tree.note(entry.ino, MADE) == b"%d" % ino or await tree.note(ino, MARK) == entry.handle.name.encode()
+    return ino if is_own else 0
+
+
+async def existing(tree: Tree | None, handle: Handle) -> tuple[Entry, int]:
+    """An entry and the inode of its data. Raises CsiError (NOT_FOUND)."""
+    entry = tree and await read(tree, handle)
+    ino = await data_of(tree, entry) if tree and entry else 0
+    if not entry or not ino:
+        raise not_found(str(handle), handle.sort)
+    return entry, ino
+
+
+def not_found(text: str, sort: Sort) -> CsiError:
+    return CsiError(
+        StatusCode.NOT_FOUND, f"the {sort.name.lower()} {text[:128]!r} does not exist, or was not created by this driver"
+    )
+
+
+@contextlib.asynccontextmanager
+async def entered(tree: Tree, handle: Handle, record: Record) -> AsyncIterator[Entry]:
+    """The entry with this record, created if necessary. A caller does not repeat a refused call, so a refusal removes an
+    unfinished entry. Raises CsiError (ALREADY_EXISTS) if the name has another record."""
+    entry = await read(tree, handle)
+    if entry is not None and entry.record != record:
+        raise _taken(handle)
+    try:
+        yield entry or await _create(tree, handle, record)
+    except ClientError as error:
+        if code_of(error) is not StatusCode.UNAVAILABLE:
+            await _undo(tree, handle, record)
+        raise
+
+
+async def erase(tree: Tree, handle: Handle) -> None:
+    """Remove an entry and its data, in whatever state they are."""
+    entry = await read(tree, handle)
+    for_good = entry is None or entry.record.for_good
+    if entry is not None and handle.sort is Sort.VOLUME and (data := await data_of(tree, entry)):
+        await tree.remove(entry.path, data, for_good=for_good)
+    if ino := await tree.find(handle.entry):
+        await tree.remove(handle.entry, ino, for_good=for_good)
+
+
+async def parents(tree: Tree, path: str) -> int:
+    """Create the directories of a path; returns the last. Raises CsiError if that would be inside a claim."""
+    ino = tree.root
+    await _require_no_claim(tree, ino, path)
+    for name in tree.names(path):
+        ino = await tree.directory(ino, name, 0o700 if name == LEDGER else 0o755)
+        await _require_no_claim(tree, ino, path)
+    return ino
+
+
+async def _require_no_claim(tree: Tree, ino: int, path: str) -> None:
+    if await tree.note(ino, MARK):
+        why = f"/{path} lies in the directory of another claim; give each class its own directory"
+        raise CsiError(StatusCode.FAILED_PRECONDITION, why)
+
+
+async def _create(tree: Tree, handle: Handle, record: Record) -> Entry:
+    await tree.put_note(await parents(tree, handle.entry), _RECORD, record.model_dump_json().encode(), once=True)
+    entry = await read(tree, handle)  # another controller may have been faster
+    if entry is None or entry.record != record:
+        raise _taken(handle)
+    return entry
+
+
+async def _undo(tree: Tree, handle: Handle, record: Record) -> None:
+    entry = await read(tree, handle)
+    is_unfinished = entry is None or (entry.record == record and not await data_of(tree, entry))
+    if is_unfinished and (ino := await tree.find(handle.entry)):
+        await tree.remove(handle.entry, ino, for_good=True)
+
+
+def _taken(handle: Handle) -> CsiError:
+    return CsiError(StatusCode.ALREADY_EXISTS, f"{handle} exists with another source or other parameters; use another name")

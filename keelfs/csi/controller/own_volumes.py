@@ -1,0 +1,113 @@
+"""A KeelFS volume for each claim. It contains a ledger and the claim's directory, so volumes.py does everything else.
+
+The volume is the claim's own if its ledger has the claim's entry, or if it is still blank.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import errno
+import json
+from contextlib import closing
+from typing import TYPE_CHECKING
+
+from grpc import StatusCode
+
+from keelfs.admin.mirror import mirror_store
+from keelfs.admin.volume import store_owner
+from keelfs.base.errors import ClientError
+from keelfs.base.exit_codes import ExitCode
+from keelfs.csi.controller import ledger, volumes
+from keelfs.csi.controller.handles import LEDGER
+from keelfs.csi.controller.tree import admin_of, opened
+from keelfs.csi.serving import CsiError
+from keelfs.objects.encryption import Encryption
+from keelfs.objects.object_store import ObjectStoreError
+from keelfs.objects.purge import purge_volume
+from keelfs.objects.stores import open_store
+from keelfs.objects.volume_settings import VolumeSettings
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from keelfs.admin_client import AdminClient
+    from keelfs.csi.controller.handles import Handle
+    from keelfs.csi.secret import Secret
+    from keelfs.protos import admin_pb2
+
+
+async def create(secret: Secret, order: volumes.Order) -> int:
+    """Returns the quota in bytes. Raises ClientError."""
+    handle = order.handle
+    if not await _is_own(secret, handle):
+        raise CsiError(StatusCode.ALREADY_EXISTS, f"volume {handle.volume} exists, and was not created for this claim")
+    await _in_thread(secret, lambda admin: _format(admin, secret, order))
+    return await volumes.create(secret, order)
+
+
+async def delete(secret: Secret, handle: Handle) -> None:
+    """Destroy the volume and its objects. A missing one is no error. Raises ClientError."""
+    if await _is_own(secret, handle):
+        await _in_thread(secret, lambda admin: _destroy(admin, secret, handle.volume))
+
+
+async def _is_own(secret: Secret, handle: Handle) -> bool:
+    async with opened(secret, handle.volume, "") as tree:
+        return tree is None or bool(await ledger.read(tree, handle)) or await tree.first_names(tree.root) <= {LEDGER.encode()}
+
+
+async def _in_thread(secret: Secret, work: Callable[[AdminClient], None]) -> None:
+    with admin_of(secret) as admin:
+        try:
+            await asyncio.to_thread(work, admin)
+        except ObjectStoreError as error:
+            why = f"the object store does not work: {error}; check the class's store and the AWS_* keys of the Secret"
+            raise CsiError(StatusCode.UNAVAILABLE, why) from error
+
+
+def _found(admin: AdminClient, name: str) -> admin_pb2.Volume | None:
+    try:
+        return admin.volume(name)
+    except ClientError as error:
+        if error.exit_code != ExitCode.NO_VOLUME:
+            raise
+        return None
+
+
+def _format(admin: AdminClient, secret: Secret, order: volumes.Order) -> None:
+    name, given = order.handle.volume, order.parameters
+    volume = _found(admin, name)
+    if volume is not None and VolumeSettings.parse(volume.settings_json).store_url != given.store:
+        raise CsiError(StatusCode.ALREADY_EXISTS, f"volume {name} exists with another store; use another name")
+    with closing(open_store(given.store, keys=secret.store_variables)) as store:
+        if volume is None:
+            store.probe()
+            mirror_store.require_none(store)
+            if next(iter(store.list(f"{name}/")), None) is not None:
+                why = f"the store holds objects below {name}/, of another cluster; give each cluster its own prefix"
+                raise CsiError(StatusCode.FAILED_PRECONDITION, why)
+            settings: dict[str, object] = {"store": given.store, "data_access": given.data_access}
+            if secret.volume_keys:
+                settings["encryption"] = Encryption.new(secret.volume_keys[0]).describe()
+            volume = admin.create_volume(name, json.dumps(settings), uid=0, gid=0, mode=0o755)
+        store_owner.claim(admin, volume, store)
+
+
+def _destroy(admin: AdminClient, secret: Secret, name: str) -> None:
+    """The objects go first: after the volume, nothing would tell a repeated call where they are."""
+    if (volume := _found(admin, name)) is None:
+        return
+    try:
+        admin.destroy_volume(name, force=False, check_only=True)
+    except ClientError as error:
+        if error.errno == errno.EBUSY:
+            raise CsiError(
+                StatusCode.FAILED_PRECONDITION, f"volume {name} is still mounted; `keelfs status` shows where"
+            ) from error
+        if error.errno != errno.ENOTEMPTY:
+            raise
+    settings = VolumeSettings.parse(volume.settings_json)
+    with closing(open_store(settings.store_url, keys=secret.store_variables)) as store:
+        store_owner.claim(admin, volume, store)  # refused if another cluster has taken the objects over
+    purge_volume(settings.store_url, settings.objects(name), settings.uuid, secret.store_variables)
+    admin.destroy_volume(name, force=True)

@@ -1,0 +1,170 @@
+"""The CSI controller service: checks each request, and runs one operation at a time for each volume and snapshot.
+
+The list calls, GetCapacity and ControllerGetVolume are not offered: they carry neither a Secret nor a class, so the controller
+cannot know which cluster they mean.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import Final
+
+from grpc import StatusCode
+
+from keelfs.csi import names
+from keelfs.csi.controller import ledger, own_volumes, snapshots, volumes
+from keelfs.csi.controller.handles import Handle, Sort, joined
+from keelfs.csi.controller.tree import opened
+from keelfs.csi.parameters import ClassParameters, Strings
+from keelfs.csi.secret import Secret
+from keelfs.csi.serving import CsiError, OneAtATime, require, unsupported
+from keelfs.protos import csi_pb2 as csi
+from keelfs.protos import csi_pb2_grpc
+
+_RPC: Final = csi.ControllerServiceCapability.RPC
+_CAPABILITIES: Final = (
+    *(_RPC.CREATE_DELETE_VOLUME, _RPC.EXPAND_VOLUME, _RPC.CLONE_VOLUME, _RPC.SINGLE_NODE_MULTI_WRITER),
+    *(_RPC.CREATE_DELETE_SNAPSHOT, _RPC.GET_SNAPSHOT),
+)
+_OWN_VOLUME: Final = (
+    "a claim with a volume of its own has no snapshots and clones; use a class with `volume`, or copy the files"
+)
+
+
+class Controller(csi_pb2_grpc.ControllerServicer):
+    """Every call raises ClientError. The built-in controllers call it directly, without a context."""
+
+    def __init__(self) -> None:
+        self._operations = OneAtATime()
+
+    async def close(self) -> None:
+        await self._operations.close()
+
+    async def ControllerGetCapabilities(
+        self, request: csi.ControllerGetCapabilitiesRequest, context: object = None
+    ) -> csi.ControllerGetCapabilitiesResponse:
+        offered = [csi.ControllerServiceCapability(rpc=_RPC(type=one)) for one in _CAPABILITIES]
+        return csi.ControllerGetCapabilitiesResponse(capabilities=offered)
+
+    async def CreateVolume(self, request: csi.CreateVolumeRequest, context: object = None) -> csi.CreateVolumeResponse:
+        order, secret = _order(request), Secret.parse(request.secrets)
+        handle, given = order.handle, order.parameters
+        made = csi.Volume(volume_id=str(handle), accessible_topology=_topology(given, request.accessibility_requirements))
+        create = own_volumes.create if given.store else volumes.create
+        made.capacity_bytes = await self._operations.run(str(handle), lambda: create(secret, order))
+        made.volume_context.update(given.mount_attributes(), volume=handle.volume, path=joined(handle.directory, order.path))
+        others = {key: request.parameters.get(key) for key in (names.CLAIM_NAME, names.CLAIM_NAMESPACE)}
+        made.volume_context.update({key: value for key, value in (others | {"directory": handle.directory}).items() if value})
+        if order.source is not None:
+            made.content_source.CopyFrom(request.volume_content_source)
+        return csi.CreateVolumeResponse(volume=made)
+
+    async def DeleteVolume(self, request: csi.DeleteVolumeRequest, context: object = None) -> csi.DeleteVolumeResponse:
+        require(request, "volume_id")
+        if handle := Handle.parse(request.volume_id, Sort.VOLUME):
+            secret, delete = Secret.parse(request.secrets), own_volumes.delete if handle.has_own_volume else volumes.delete
+            await self._operations.run(str(handle), lambda: delete(secret, handle))
+        return csi.DeleteVolumeResponse()
+
+    async def ControllerExpandVolume(
+        self, request: csi.ControllerExpandVolumeRequest, context: object = None
+    ) -> csi.ControllerExpandVolumeResponse:
+        require(request, "volume_id", "capacity_range")
+        require(request.capacity_range, "limit_bytes" if request.capacity_range.limit_bytes else "required_bytes")
+        _require_supported([request.volume_capability] if request.HasField("volume_capability") else [])
+        capacity, handle = _capacity(request.capacity_range), _handle(request.volume_id, Sort.VOLUME)
+        secret = Secret.parse(request.secrets)
+        quota = await self._operations.run(str(handle), lambda: volumes.expand(secret, handle, capacity))
+        return csi.ControllerExpandVolumeResponse(capacity_bytes=quota)
+
+    async def ValidateVolumeCapabilities(
+        self, request: csi.ValidateVolumeCapabilitiesRequest, context: object = None
+    ) -> csi.ValidateVolumeCapabilitiesResponse:
+        """Confirms the capabilities only, not the context and the parameters."""
+        require(request, "volume_id", "volume_capabilities")
+        why = "; ".join({unsupported(one): None for one in request.volume_capabilities if unsupported(one)})
+        handle = _handle(request.volume_id, Sort.VOLUME)
+        async with opened(Secret.parse(request.secrets), handle.volume, handle.directory) as tree:
+            await ledger.existing(tree, handle)
+        answer = csi.ValidateVolumeCapabilitiesResponse(message=why)
+        if not why:
+            answer.confirmed.volume_capabilities.extend(request.volume_capabilities)
+        return answer
+
+    async def CreateSnapshot(self, request: csi.CreateSnapshotRequest, context: object = None) -> csi.CreateSnapshotResponse:
+        require(request, "source_volume_id", "name")
+        Strings.parse(request.parameters)  # a snapshot class has no settings
+        source, secret = _handle(request.source_volume_id, Sort.VOLUME), Secret.parse(request.secrets)
+        if source.has_own_volume:
+            raise CsiError(StatusCode.INVALID_ARGUMENT, _OWN_VOLUME)
+        key = str(source.snapshot(request.name))
+        made = await self._operations.run(key, lambda: snapshots.create(secret, source, request.name))
+        return csi.CreateSnapshotResponse(snapshot=made)
+
+    async def DeleteSnapshot(self, request: csi.DeleteSnapshotRequest, context: object = None) -> csi.DeleteSnapshotResponse:
+        require(request, "snapshot_id")
+        if handle := Handle.parse(request.snapshot_id, Sort.SNAPSHOT):
+            secret = Secret.parse(request.secrets)
+            await self._operations.run(str(handle), lambda: volumes.delete(secret, handle))
+        return csi.DeleteSnapshotResponse()
+
+    async def GetSnapshot(self, request: csi.GetSnapshotRequest, context: object = None) -> csi.GetSnapshotResponse:
+        require(request, "snapshot_id")
+        handle = _handle(request.snapshot_id, Sort.SNAPSHOT)
+        return csi.GetSnapshotResponse(snapshot=await snapshots.get(Secret.parse(request.secrets), handle))
+
+
+def _order(request: csi.CreateVolumeRequest) -> volumes.Order:
+    require(request, "name", "volume_capabilities")
+    _require_supported(request.volume_capabilities)
+    if request.mutable_parameters:
+        raise CsiError(StatusCode.INVALID_ARGUMENT, "KeelFS has no mutable parameters; remove volumeAttributesClassName")
+    given = ClassParameters.parse(request.parameters)
+    handle = Handle.of_volume(request.name, given)
+    source = _source(request.volume_content_source, handle) if request.HasField("volume_content_source") else None
+    path = volumes.path_for(handle, given, request.parameters)
+    return volumes.Order(request.name, handle, given, path, _capacity(request.capacity_range), source)
+
+
+def _source(given: csi.VolumeContentSource, target: Handle) -> Handle:
+    text, sort = (
+        (given.volume.volume_id, Sort.VOLUME) if given.HasField("volume") else (given.snapshot.snapshot_id, Sort.SNAPSHOT)
+    )
+    if not text:
+        raise CsiError(StatusCode.INVALID_ARGUMENT, "volume_content_source names neither a snapshot nor a volume")
+    source = _handle(text, sort)
+    if source.has_own_volume or target.has_own_volume:
+        raise CsiError(StatusCode.INVALID_ARGUMENT, _OWN_VOLUME)
+    if source.volume != target.volume:
+        why = f"the source is in the KeelFS volume {source.volume}, and a clone cannot leave it; use a class with that volume"
+        raise CsiError(StatusCode.INVALID_ARGUMENT, why)
+    return source
+
+
+def _handle(text: str, sort: Sort) -> Handle:
+    if (handle := Handle.parse(text, sort)) is None:
+        raise ledger.not_found(text, sort)
+    return handle
+
+
+def _capacity(given: csi.CapacityRange) -> volumes.Capacity:
+    least, most = given.required_bytes, given.limit_bytes
+    if least < 0 or most < 0 or 0 < most < least:
+        raise CsiError(StatusCode.INVALID_ARGUMENT, f"no capacity is at least {least} and at most {most} bytes")
+    return volumes.Capacity(least, most)
+
+
+def _require_supported(capabilities: Iterable[csi.VolumeCapability]) -> None:
+    for why in filter(None, map(unsupported, capabilities)):
+        raise CsiError(StatusCode.INVALID_ARGUMENT, why)
+
+
+def _topology(given: ClassParameters, wanted: csi.TopologyRequirement) -> list[csi.Topology]:
+    """Every node can reach a volume. A class may still keep its pods where the caches are."""
+    if given.topology == "any":
+        return []
+    places = list(wanted.requisite) if given.topology == "allowed" else [*wanted.preferred, *wanted.requisite][:1]
+    if not places or not all(place.segments for place in places):
+        needs = "allowedTopologies" if given.topology == "allowed" else "WaitForFirstConsumer, and topologyKeys in the chart"
+        raise CsiError(StatusCode.INVALID_ARGUMENT, f"a class with topology: {given.topology} needs {needs}")
+    return places

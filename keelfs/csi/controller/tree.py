@@ -1,0 +1,205 @@
+"""A directory of a KeelFS volume, as root sees it, without a mount: one session, and a client of the admin port.
+
+This is the border at which FsError becomes CsiError. Paths begin at the volume's root. Symbolic links are never followed.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import errno
+import os
+import socket
+import stat
+from typing import TYPE_CHECKING, Final
+
+from grpc import StatusCode
+
+from keelfs.admin_client import AdminClient
+from keelfs.base.errors import ClientError, FsError, Refusal
+from keelfs.base.exit_codes import ExitCode
+from keelfs.client.cache.attr import Attr
+from keelfs.client.session.meta_client import MetaClient, Timeouts
+from keelfs.client.tls import Access
+from keelfs.config.target import admin_address
+from keelfs.core.entry import RENAME_NOREPLACE, XATTR_CREATE, SetAttrValid
+from keelfs.csi.serving import CsiError
+from keelfs.protos import admin_pb2
+from keelfs.protos import meta_pb2 as pb
+
+if TYPE_CHECKING:
+    from collections.abc import AsyncIterator, Iterator
+
+    from keelfs.client.cache.attr import AttrFields
+    from keelfs.client.tls import TlsFiles
+    from keelfs.csi.secret import Secret
+
+_STEP_S: Final = 30.0
+_CLONE_S: Final = 3700.0  # the service gives up after an hour
+_ROOT: Final = pb.Cred()
+_GONE: Final = (errno.ENOENT, errno.ESTALE)
+_FULL: Final = (StatusCode.RESOURCE_EXHAUSTED, "free some space, or raise the limit of the volume or of the class's directory")
+_DENIED: Final = (StatusCode.PERMISSION_DENIED, "check the grant of the Secret's certificate")
+_REFUSALS: Final = {
+    errno.EDQUOT: _FULL,
+    errno.ENOSPC: _FULL,
+    errno.EACCES: _DENIED,
+    errno.EPERM: _DENIED,
+    errno.EROFS: (StatusCode.FAILED_PRECONDITION, "see `keelfs status`"),
+}
+
+
+class Tree:
+    """Every method raises ClientError. With the code UNAVAILABLE, a change may have taken effect."""
+
+    def __init__(self, session: MetaClient, admin: AdminClient) -> None:
+        self.volume = session.url.volume
+        self.top = session.url.subdir.decode()
+        self.terms = session.terms
+        self._session = session
+        self._admin = admin
+
+    def names(self, path: str) -> list[str]:
+        """The steps from the top to a path."""
+        return [name for name in path.removeprefix(self.top).split("/") if name]
+
+    @property
+    def root(self) -> int:
+        return self._session.root
+
+    async def child(self, parent: int, name: str) -> AttrFields | None:
+        """Whatever has this name, if anything."""
+        found = await self._ask(pb.Request(lookup=pb.Lookup(parent=parent, name=name.encode(), cred=_ROOT)), *_GONE)
+        return found and Attr(found.attr).fields
+
+    async def find(self, path: str) -> int:
+        """The inode of a directory; 0 if there is none."""
+        ino = self.root
+        for name in self.names(path):
+            found = await self.child(ino, name)
+            if found is None or not stat.S_ISDIR(found.mode):
+                return 0
+            ino = found.ino
+        return ino
+
+    async def first_names(self, ino: int) -> set[bytes]:
+        """Enough of a listing to tell whether a directory is almost empty."""
+        page = await self._ask(pb.Request(readdir=pb.ReadDir(ino=ino, limit=8, cred=_ROOT)))
+        return {entry.name for entry in page.entries} if page else set()
+
+    async def directory(self, parent: int, name: str, mode: int) -> int:
+        """Create a directory unless it exists."""
+        if (found := await self.child(parent, name)) is None:
+            await self._change(
+                pb.Request(mkdir=pb.MkDir(parent=parent, name=name.encode(), mode=mode, cred=_ROOT)), errno.EEXIST
+            )
+            found = await self.child(parent, name)
+        if found is None or not stat.S_ISDIR(found.mode):
+            raise CsiError(StatusCode.FAILED_PRECONDITION, f"{name} in volume {self.volume} is not a directory; move it away")
+        return found.ino
+
+    async def clone(self, source: int, parent: int, name: str) -> None:
+        """Does nothing if the name exists, or the source is gone."""
+        request = pb.Request(clone=pb.Clone(ino=source, parent=parent, name=name.encode(), cred=pb.Cred(enforce=True)))
+        await self._change(request, errno.EEXIST, *_GONE, limit_s=_CLONE_S)
+
+    async def move(self, parent: int, name: str, to: int, new_name: str) -> None:
+        """Does nothing if the new name exists, or the old one is gone."""
+        names = {"name": name.encode(), "name2": new_name.encode()}
+        request = pb.Request(rename=pb.Rename(parent=parent, parent2=to, flags=RENAME_NOREPLACE, cred=_ROOT, **names))
+        await self._change(request, errno.EEXIST, *_GONE)
+
+    async def give(self, ino: int, uid: int, gid: int, mode: int) -> None:
+        valid = SetAttrValid.UID | SetAttrValid.GID | SetAttrValid.MODE
+        await self._change(pb.Request(setattr=pb.SetAttr(ino=ino, valid=valid, uid=uid, gid=gid, mode=mode, cred=_ROOT)))
+
+    async def note(self, ino: int, name: bytes) -> bytes:
+        """An extended attribute; empty if it is missing."""
+        found = await self._ask(pb.Request(getxattr=pb.GetXattr(ino=ino, name=name, cred=_ROOT)), errno.ENODATA, *_GONE)
+        return found.data if found else b""
+
+    async def put_note(self, ino: int, name: bytes, value: bytes, *, once: bool = False) -> None:
+        """`once`: an existing value stays."""
+        note = pb.SetXattr(ino=ino, name=name, value=value, flags=XATTR_CREATE if once else 0, cred=_ROOT)
+        await self._change(pb.Request(setxattr=note), errno.EEXIST)
+
+    async def account(self, ino: int) -> admin_pb2.Quota:
+        return await asyncio.to_thread(self._admin.quota, admin_pb2.QuotaRequest(volume=self.volume, number=ino))
+
+    async def limit(self, ino: int, size: int, inodes: int | None = None) -> None:
+        """Set a directory's quota; 0 = no limit."""
+        whose = admin_pb2.QuotaRequest(volume=self.volume, number=ino)
+        await asyncio.to_thread(self._admin.set_quota, admin_pb2.SetQuotaRequest(whose=whose, bytes=size, inodes=inodes))
+
+    async def remove(self, path: str, ino: int, *, for_good: bool) -> None:
+        """Remove a tree in one step, if the path still leads to `ino`. A grant for a directory cannot bypass the trash."""
+        skip = for_good and not self.terms.confined
+        try:
+            await asyncio.to_thread(self._admin.remove_tree, self.volume, path.encode(), skip_trash=skip, ino=ino, as_root=True)
+        except ClientError as error:
+            if error.errno not in _GONE:
+                raise
+
+    async def _change(self, request: pb.Request, *expected: int, limit_s: float = _STEP_S) -> None:
+        await self._answer(self._session.change(request), expected, limit_s)
+
+    async def _ask(self, request: pb.Request, *expected: int) -> pb.Response | None:
+        return await self._answer(self._session.read(request), expected, _STEP_S)
+
+    async def _answer(
+        self, coming: asyncio.Future[pb.Response], expected: tuple[int, ...], limit_s: float
+    ) -> pb.Response | None:
+        """None after an expected errno."""
+        try:
+            async with asyncio.timeout(limit_s):
+                return await coming
+        except TimeoutError:
+            raise CsiError(StatusCode.UNAVAILABLE, "the KeelFS servers did not answer in time; see `keelfs status`") from None
+        except FsError as error:
+            if error.errno in expected:
+                return None
+            other = StatusCode.INTERNAL if isinstance(error, Refusal) else StatusCode.UNAVAILABLE
+            code, advice = _REFUSALS.get(error.errno, (other, "see `keelfs status`, and try again"))
+            raise CsiError(code, f"volume {self.volume}: {error.detail or os.strerror(error.errno)}; {advice}") from error
+
+
+@contextlib.contextmanager
+def admin_of(secret: Secret) -> Iterator[AdminClient]:
+    """Its calls block. Raises ClientError."""
+    with secret.files() as files, _admin(secret, files) as admin:
+        yield admin
+
+
+def _admin(secret: Secret, files: TlsFiles | None) -> contextlib.closing[AdminClient]:
+    addresses = [admin_address(server) for server in secret.servers]
+    return contextlib.closing(AdminClient(addresses, _STEP_S, tls=files, insecure=secret.insecure))
+
+
+@contextlib.asynccontextmanager
+async def opened(secret: Secret, volume: str, top: str) -> AsyncIterator[Tree | None]:
+    """None if the volume or the directory does not exist. Raises ClientError."""
+    with secret.files() as files, _admin(secret, files) as admin:
+        session = await _attached(secret, volume, top, Access(files.context() if files else None, secret.insecure))
+        if session is None:
+            yield None
+            return
+        try:
+            if session.terms.restricts:
+                why = "the controller needs a read-write grant without --as and --users; change it with `keelfs grant add`"
+                raise CsiError(StatusCode.PERMISSION_DENIED, why)
+            yield Tree(session, admin)
+        finally:
+            await session.close()
+
+
+async def _attached(secret: Secret, volume: str, top: str, access: Access) -> MetaClient | None:
+    name, timeouts = f"{socket.gethostname()}: keelfs csi controller", Timeouts(close_s=1.0)
+    try:
+        return await MetaClient.connect(secret.url(volume, top), name, access=access, timeouts=timeouts, consistency=pb.STRONG)
+    except ClientError as error:
+        if error.exit_code == ExitCode.DENIED:  # the servers do not tell a client without a grant whether the volume exists
+            why = f"{error} Also check the spelling of `volume` and `directory` in the StorageClass."
+            raise ClientError(why, exit_code=error.exit_code, errno=error.errno) from error
+        if error.exit_code != ExitCode.NO_VOLUME:
+            raise
+        return None

@@ -1,0 +1,199 @@
+"""Creates, expands and deletes the directories of claims.
+
+A directory is prepared in its entry of the ledger, and then moves to its path by one rename that replaces nothing. So it
+appears with its owner, data and quota, and it never takes the place of another directory. Each step can be repeated.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import posixpath
+import re
+from dataclasses import dataclass
+from typing import TYPE_CHECKING
+
+from grpc import StatusCode
+
+from keelfs.base.errors import ClientError
+from keelfs.base.exit_codes import ExitCode
+from keelfs.core.model import implied_inodes
+from keelfs.csi import names
+from keelfs.csi.controller import ledger
+from keelfs.csi.controller.handles import joined
+from keelfs.csi.controller.ledger import DATA, MADE, MARK, Entry, Record
+from keelfs.csi.controller.tree import Tree, opened
+from keelfs.csi.parameters import PLACEHOLDER, PLAIN_NAME
+from keelfs.csi.serving import CsiError
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping
+
+    from keelfs.csi.controller.handles import Handle
+    from keelfs.csi.parameters import ClassParameters
+    from keelfs.csi.secret import Secret
+
+
+@dataclass(frozen=True, slots=True)
+class Capacity:
+    """In bytes; 0 = not given."""
+
+    least: int
+    most: int
+
+    @property
+    def quota(self) -> int:
+        return self.least or self.most
+
+    def allows(self, quota: int) -> bool:
+        """`quota`: 0 = no limit."""
+        return self.least <= quota <= (self.most or quota) if quota else not self.most
+
+
+@dataclass(frozen=True, slots=True)
+class Order:
+    """A valid request for a volume."""
+
+    name: str
+    handle: Handle
+    parameters: ClassParameters
+    path: str  # below the directory of the class
+    capacity: Capacity
+    source: Handle | None
+
+    @property
+    def record(self) -> Record:
+        given = self.parameters
+        terms = hashlib.sha256(repr((given.uid, given.gid, given.mode, given.inodes)).encode()).hexdigest()[:16]
+        source = str(self.source or "")
+        return Record(name=self.name, source=source, path=self.path, terms=terms, for_good=given.reclaim == "remove")
+
+
+def path_for(handle: Handle, parameters: ClassParameters, metadata: Mapping[str, str]) -> str:
+    """Fill in the class's pattern. Raises CsiError."""
+    known = {
+        "pv.name": handle.name,
+        "pvc.name": metadata.get(names.CLAIM_NAME, ""),
+        "pvc.namespace": metadata.get(names.CLAIM_NAMESPACE, ""),
+    }
+    for key in PLACEHOLDER.findall(parameters.path_pattern):
+        if not re.fullmatch(PLAIN_NAME, known[key]):
+            why = f"pathPattern needs a valid ${{{key}}}; start the provisioner with --extra-create-metadata"
+            raise CsiError(StatusCode.INVALID_ARGUMENT, why)
+    path = PLACEHOLDER.sub(lambda found: known[found[1]], parameters.path_pattern)
+    if not all(re.fullmatch(PLAIN_NAME, name) for name in path.split("/")):
+        raise CsiError(StatusCode.INVALID_ARGUMENT, "pathPattern gives a name of more than 255 bytes; shorten the claim's name")
+    return DATA if parameters.store else path
+
+
+async def create(secret: Secret, order: Order) -> int:
+    """Returns the quota in bytes. Raises ClientError."""
+    handle = order.handle
+    top = posixpath.commonpath([handle.directory, (order.source or handle).directory])
+    async with opened(secret, handle.volume, top) as tree:
+        if tree is not None:
+            return await _create(tree, order)
+    try:
+        while top:
+            top = posixpath.dirname(top)
+            async with opened(secret, handle.volume, top) as tree:
+                if tree is not None:
+                    return await _create(tree, order)
+    except ClientError as error:
+        if error.exit_code != ExitCode.DENIED:
+            raise
+        why = f"volume {handle.volume} or its directory /{handle.directory} does not exist; create it, or correct the class"
+        raise CsiError(StatusCode.INVALID_ARGUMENT, why) from error
+    why = f"volume {handle.volume} does not exist; create it with `keelfs format`, or correct the class"
+    raise CsiError(StatusCode.INVALID_ARGUMENT, why)
+
+
+async def expand(secret: Secret, handle: Handle, capacity: Capacity) -> int:
+    """Never lowers the quota; returns it. A default limit of inodes grows with it. Raises ClientError."""
+    async with opened(secret, handle.volume, handle.directory) as tree:
+        _, ino = await ledger.existing(tree, handle)
+        assert tree is not None
+        limits = (await tree.account(ino)).limits
+        quota = limits.bytes
+        if capacity.most and quota > capacity.most:
+            raise CsiError(StatusCode.OUT_OF_RANGE, f"the volume has {quota} bytes already, and cannot shrink")
+        if quota < capacity.quota:
+            is_default = limits.inodes in (0, implied_inodes(quota))
+            await tree.limit(ino, capacity.quota, implied_inodes(capacity.quota) if is_default else None)
+        return max(quota, capacity.quota)
+
+
+async def delete(secret: Secret, handle: Handle) -> None:
+    """Of a volume or a snapshot. A missing one is no error. Raises ClientError."""
+    async with opened(secret, handle.volume, handle.directory) as tree:
+        if tree is not None:
+            await ledger.erase(tree, handle)
+
+
+async def _create(tree: Tree, order: Order) -> int:
+    if order.parameters.reclaim == "remove" and tree.terms.confined:
+        why = "reclaim: remove bypasses the trash, which needs a grant for the whole volume; use reclaim: trash"
+        raise CsiError(StatusCode.PERMISSION_DENIED, why)
+    async with ledger.entered(tree, order.handle, order.record) as entry:
+        try:
+            if not (ino := await ledger.data_of(tree, entry)):
+                await _prepare(tree, order, entry)
+                ino = await _publish(tree, entry)
+        except CsiError:
+            if not (ino := await ledger.data_of(tree, entry)):  # another controller may have finished the same call
+                raise
+    if (spare := await tree.child(entry.ino, DATA)) is not None:  # both have prepared one
+        await tree.remove(joined(order.handle.entry, DATA), spare.ino, for_good=True)
+    quota = (await tree.account(ino)).limits.bytes
+    if not order.capacity.allows(quota):
+        raise CsiError(StatusCode.ALREADY_EXISTS, f"{order.handle} exists with a capacity of {quota} bytes; use another name")
+    return quota
+
+
+async def _prepare(tree: Tree, order: Order, entry: Entry) -> None:
+    given, staged = order.parameters, await tree.child(entry.ino, DATA)
+    if staged is None and await tree.note(entry.ino, MADE):
+        return  # it was published; an empty directory must not replace it
+    if staged is None and await tree.find(entry.path):
+        raise _occupied(entry)  # before a clone, which may take long
+    if order.source is None:
+        ino = await tree.directory(entry.ino, DATA, 0o700)
+        await tree.give(ino, given.uid, given.gid, int(given.mode, 8))
+    else:
+        ino = staged.ino if staged else await _copy(tree, order.source, entry, order.capacity)
+        await _require_room(tree, ino, order.capacity)  # the source may have grown meanwhile
+    await tree.put_note(ino, MARK, entry.handle.name.encode())
+    await tree.limit(ino, order.capacity.quota, given.inodes or implied_inodes(order.capacity.quota))
+    await tree.put_note(entry.ino, MADE, b"%d" % ino, once=True)
+
+
+async def _copy(tree: Tree, source: Handle, entry: Entry, capacity: Capacity) -> int:
+    _, original = await ledger.existing(tree, source)
+    await _require_room(tree, original, capacity)
+    await tree.clone(original, entry.ino, DATA)
+    if (made := await tree.child(entry.ino, DATA)) is None:
+        raise ledger.not_found(str(source), source.sort)
+    return made.ino
+
+
+async def _require_room(tree: Tree, ino: int, capacity: Capacity) -> None:
+    used = (await tree.account(ino)).bytes_used
+    if capacity.quota and used > capacity.quota:
+        raise CsiError(StatusCode.OUT_OF_RANGE, f"the source holds {used} bytes; request at least that much")
+
+
+async def _publish(tree: Tree, entry: Entry) -> int:
+    above, name = posixpath.split(entry.path)
+    await tree.move(entry.ino, DATA, await ledger.parents(tree, above), name)
+    if ino := await ledger.data_of(tree, entry):
+        return ino
+    if await tree.child(entry.ino, DATA):
+        raise _occupied(entry)
+    raise CsiError(StatusCode.FAILED_PRECONDITION, f"/{entry.path} was created for this claim, and then moved or removed")
+
+
+def _occupied(entry: Entry) -> CsiError:
+    return CsiError(
+        StatusCode.FAILED_PRECONDITION,
+        f"/{entry.path} exists in volume {entry.handle.volume}, and was not created for this claim. Use another name for the "
+        "claim, or delete the PersistentVolume of its predecessor, or move the directory away",
+    )

@@ -1,0 +1,64 @@
+"""Makes the empty disk of a metadata pod a node of the cluster, before its server starts.
+
+- A pod with an empty disk joins the cluster, and replaces the member of its name: that one has lost its disk.
+- Only the first pod creates a cluster, and only while no record says that there is one. Otherwise a pod that lost its disk
+  during an outage of the others would start a second, empty cluster.
+"""
+
+from __future__ import annotations
+
+import shutil
+from contextlib import closing
+from pathlib import Path
+
+from keelfs.admin.node import joining, node_directory
+from keelfs.admin.node.node_settings import NodeSettings
+from keelfs.admin_client import AdminClient
+from keelfs.base.errors import ClientError
+from keelfs.base.exit_codes import ExitCode
+from keelfs.client.tls import TlsFiles
+from keelfs.csi.meta import addresses
+from keelfs.raft.log.disk import RealDisk
+
+
+def settings_of(pod: str, namespace: str, certs: Path) -> NodeSettings:
+    ports = (addresses.CLIENT_PORT, addresses.ADMIN_PORT, addresses.PEER_PORT)
+    listen, admin, peer = (f"0.0.0.0:{port}" for port in ports)
+    told = [f"{addresses.host(pod, namespace)}:{port}" for port in ports]
+    files = [str(certs / name) for name in ("ca.crt", f"{pod}.crt", f"{pod}.key")]
+    return NodeSettings(pod, listen, admin, peer, told[0], told[1], told[2], files[0], files[1], files[2])
+
+
+def prepare(data: Path, node: NodeSettings, others: str, admin: TlsFiles | None, *, may_found: bool) -> str:
+    """One attempt; returns what was done. `others`: an administration address of the cluster. Raises ClientError."""
+    unfinished = data.with_name(f"{data.name}.joining")
+    if unfinished.exists():  # no server has run on this directory
+        shutil.rmtree(data, ignore_errors=True)
+        _mark(unfinished, present=False)
+    if node_directory.is_node(data):
+        return f"{node.name} has its data"
+    with closing(AdminClient(others, tls=admin, hurried=True)) as cluster:
+        try:
+            known = joining.find(cluster.members(), node.name)
+        except ClientError as error:
+            if not may_found or error.exit_code != ExitCode.UNAVAILABLE:
+                raise
+            node_directory.found(data, node)
+            return f"{node.name} is the first node of a new cluster"
+        if data.exists() and any(data.iterdir()):
+            raise ClientError(f"{data} is not empty, and does not belong to a node; delete this pod's claim and the pod")
+        if known is not None:
+            cluster.remove_member(node.name)
+        _mark(unfinished, present=True)
+        joining.add(cluster, data, node)
+    _mark(unfinished, present=False)
+    return f"{node.name} has joined the cluster" + (", in place of the member that lost its disk" if known else "")
+
+
+def _mark(path: Path, *, present: bool) -> None:
+    """Durably: a mark that came back after a power loss would cost the node its data."""
+    if present:
+        path.touch()
+    else:
+        path.unlink()
+    RealDisk().sync_directory(str(path.parent))

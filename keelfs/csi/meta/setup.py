@@ -1,0 +1,109 @@
+"""The work of the chart's Job: the Secrets, the record of the cluster, the first volume, and the driver's grant.
+
+Every step may be repeated.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import time
+from collections.abc import Sequence
+from contextlib import closing
+from typing import Any, Final
+
+from keelfs.admin.volume import formatting, store_owner
+from keelfs.admin_client import AdminClient
+from keelfs.base.console import say
+from keelfs.base.errors import ClientError
+from keelfs.base.exit_codes import ExitCode
+from keelfs.core.access import grant as grants
+from keelfs.core.access.grant import Grant, Role
+from keelfs.csi import api, secret
+from keelfs.csi.meta import addresses, issuing
+from keelfs.objects.object_store import ObjectStoreError
+from keelfs.tls.certificates import CertificateError
+
+RECORD: Final = "keelfs-cluster"  # a ConfigMap; see membership.py
+_CHANGEABLE: Final = ("backup_interval_s", "backup_count")
+_WAIT_S: Final = 300.0
+_STORE_ADVICE: Final = (
+    "Check the chart's value store.url, and the keys in the Secret that store.secret names. After you change the keys, restart "
+    "the metadata pods. See 'If the install fails' in docs/guides/kubernetes.md."
+)
+
+
+async def set_up(
+    replicas: int, clients: Sequence[str], days: int, volume: str, settings: dict[str, Any], operator: str
+) -> None:
+    """Without a `volume`, only the Secrets and the record. `operator`: one of the clients, or empty. Raises ClientError."""
+    kubernetes = api.Api.connect("setup")
+    try:
+        secrets = await _write_secrets(kubernetes, issuing.Wanted(kubernetes.namespace, replicas, clients, days))
+        if issuing.ADMIN not in secrets:
+            raise ClientError(f"the certificates are supplied, but the Secret {issuing.ADMIN} is missing; create it")
+        with (
+            secret.Secret.parse(secrets[issuing.ADMIN]).files() as tls,
+            closing(AdminClient(addresses.any_admin(kubernetes.namespace), tls=tls)) as cluster,
+        ):
+            await _record(kubernetes, await asyncio.to_thread(_cluster_id, cluster))
+            if volume:
+                await asyncio.to_thread(first_volume, cluster, volume, settings)
+            if operator:
+                await asyncio.to_thread(cluster.add_grant, grants.encode(Grant(operator, Role.OPERATOR)))
+    finally:
+        await kubernetes.close()
+
+
+async def _write_secrets(kubernetes: api.Api, wanted: issuing.Wanted) -> issuing.Secrets:
+    objects = {name: found for name in wanted.secrets if (found := await kubernetes.get(api.SECRET, name, wanted.namespace))}
+    existing = {name: secret.values(found) for name, found in objects.items()}
+    try:
+        issued = issuing.issue(wanted, existing, time.time())
+    except CertificateError as error:
+        raise ClientError(f"cannot issue certificates with the Secret {issuing.CA}: {error}") from error
+    for name, values in issued.items():
+        data = {"data": secret.encoded(values)}
+        if name not in existing:
+            metadata = {"name": name, "namespace": wanted.namespace, "labels": {"app.kubernetes.io/name": "keelfs"}}
+            await kubernetes.create(api.SECRET, {"metadata": metadata} | data)
+            say(f"created the Secret {name}")
+        elif values != existing[name]:
+            await kubernetes.replace(api.SECRET, objects[name] | data)
+            say(f"updated the Secret {name}")
+    return issued
+
+
+def _cluster_id(cluster: AdminClient) -> str:
+    until_s = time.monotonic() + _WAIT_S
+    while True:
+        try:
+            return cluster.members().cluster_id  # it waits for some seconds by itself
+        except ClientError as error:
+            if error.exit_code != ExitCode.UNAVAILABLE or time.monotonic() > until_s:
+                raise
+            say(f"waiting for the pods of the StatefulSet {addresses.NAME}")
+            time.sleep(1)
+
+
+async def _record(kubernetes: api.Api, cluster_id: str) -> None:
+    if await kubernetes.get(api.CONFIG_MAP, RECORD, kubernetes.namespace) is None:
+        metadata = {"name": RECORD, "namespace": kubernetes.namespace}
+        await kubernetes.create(api.CONFIG_MAP, {"metadata": metadata, "data": {"id": cluster_id}})
+
+
+def first_volume(cluster: AdminClient, name: str, settings: dict[str, Any]) -> None:
+    """Create or update the volume, and give the driver its grant. Raises ClientError."""
+    try:
+        if name in {volume.name for volume in cluster.volumes()}:
+            changed = cluster.set_volume(name, json.dumps({key: settings[key] for key in _CHANGEABLE}))
+            store_owner.claim_at(cluster, changed)  # an earlier run may have ended before this step
+        else:
+            formatting.create_volume(cluster, name, settings, owner=(0, 0))
+    except ClientError as error:
+        if not isinstance(error.__cause__, ObjectStoreError):
+            raise
+        raise ClientError(f"{str(error).rstrip('.')}. {_STORE_ADVICE}", exit_code=error.exit_code) from error
+    if not any(grants.decode(one).volume == name for one in cluster.grants(issuing.DRIVER_IDENTITY).grants_json):
+        cluster.add_grant(grants.encode(Grant(issuing.DRIVER_IDENTITY, Role.MOUNT, name, quotas=True)))
+    say(f"volume {name} is ready")

@@ -1,0 +1,76 @@
+"""The `mountOptions` of a StorageClass or PersistentVolume, validated, and the arguments of `keelfs mount` that they stand for.
+
+Options that name files or addresses are missing on purpose, and so are `suid` and `dev`: tenants write these file systems.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable
+from dataclasses import dataclass
+from typing import Any, Final, Self
+
+from keelfs.base.errors import ClientError
+from keelfs.base.exit_codes import ExitCode
+from keelfs.fuseclient.kernel import mount as kernel_mount
+from keelfs.fuseclient.mount import OPTIONS
+from keelfs.protos.group_limits import NAME
+
+_FLAGS: Final = frozenset(OPTIONS) - {"suid", "dev", "nonempty"}
+_DURATION: Final = (r"\d{1,6}(\.\d{1,3})?(ms|s|m|h)?", "a duration such as 500ms")
+_ID: Final = (r"\d{1,9}", "a number")
+#: Settings of `keelfs mount` as in /etc/fstab: the pattern of the value, and its description.
+_SETTINGS: Final = {
+    "buffer_size": (r"\d{1,6}([KMG]i?B?)", "a size such as 300MiB"),
+    "passthrough": (r"0|\d{1,6}([MGT]i?B?)", "a size such as 200GiB"),
+    **dict.fromkeys(("attr_cache", "entry_cache", "dir_cache", "open_cache", "group_timeout"), _DURATION),
+    "cache_group": (NAME.pattern, "a name of letters, digits, '.', '_' and '-'"),  # the grant confines the group
+    "group_weight": (r"\d{1,6}", "a number"),
+    "consistency": ("local|session|strong", "local, session or strong"),
+    "squash": ("none|root|all", "none, root or all"),
+    "anon_uid": _ID,
+    "anon_gid": _ID,
+    "log_level": ("debug|info|warning|error", "debug, info, warning or error"),
+    "log_format": ("console|json", "console or json"),
+}
+_SWITCHES: Final = ("no_prefetch",)
+_COUNT_MAX: Final = 64
+
+
+@dataclass(frozen=True, slots=True)
+class Options:
+    """Valid options. A later one overrides an earlier one."""
+
+    words: tuple[str, ...] = ()
+
+    @classmethod
+    def parse(cls, given: Iterable[str]) -> Self:
+        """Each item may hold several options, separated by commas. Raises ClientError."""
+        words = tuple(word.strip() for item in given for word in item.split(",") if word.strip())
+        if len(words) > _COUNT_MAX:
+            raise ClientError(f"there are more than {_COUNT_MAX} mountOptions; remove some", exit_code=ExitCode.USAGE)
+        for word in words:
+            name, _, value = word.partition("=")
+            if name in _SETTINGS and not re.fullmatch(_SETTINGS[name][0], value, re.ASCII):
+                raise ClientError(f"the mount option {name} needs {_SETTINGS[name][1]}", exit_code=ExitCode.USAGE)
+            if name not in _SETTINGS and word not in (*_FLAGS, *_SWITCHES):
+                known = ", ".join(sorted((*_FLAGS, *_SWITCHES, *(f"{one}=" for one in _SETTINGS))))
+                why = f"mountOptions cannot have {name[:40]!r}; the options are {known}"
+                raise ClientError(why, exit_code=ExitCode.USAGE)
+        return cls(words)
+
+    def arguments(self) -> list[str]:
+        """For `keelfs mount`."""
+        flags = ",".join(word for word in self.words if word in _FLAGS)
+        settings = [f"--{name.replace('_', '-')}={value}" for name, value in self._settings().items()]
+        switches = [f"--{word.replace('_', '-')}" for word in _SWITCHES if word in self.words]
+        return [*settings, *switches, *(("-o", flags) if flags else ())]
+
+    def for_kernel(self, source: str = "keelfs", *, squashed: bool = False) -> kernel_mount.MountOptions:
+        """For mount(2). `squashed`: the grant maps all callers to one user, so the kernel must not check permissions."""
+        chosen: dict[str, Any] = dict(OPTIONS[word] for word in self.words if word in _FLAGS)
+        checks = not squashed and self._settings().get("squash") != "all"
+        return kernel_mount.MountOptions(fsname=source, default_permissions=checks, **chosen)
+
+    def _settings(self) -> dict[str, str]:
+        return {name: value for name, is_set, value in (word.partition("=") for word in self.words) if is_set}

@@ -1,0 +1,70 @@
+"""Checks the arguments of node calls, and derives the mount that a volume needs. Functions raise ClientError."""
+
+from __future__ import annotations
+
+import os
+from typing import TYPE_CHECKING, Final
+
+from grpc import StatusCode
+
+from keelfs.csi.node.record import Record, Staged, digest
+from keelfs.csi.parameters import VolumeAttributes
+from keelfs.csi.serving import READ_ONLY_MODES, CsiError, unsupported
+
+if TYPE_CHECKING:
+    from keelfs.csi.node.host import Host
+    from keelfs.protos import csi_pb2 as csi
+
+_PATH_MAX: Final = 1024
+_VOLUME_ID_MAX: Final = 1024
+_GROUP_MAX: Final = 2**32 - 2
+
+
+def require_path(path: str) -> str:
+    if not path.startswith("/") or os.path.normpath(path) != path or not path.isprintable() or len(path) > _PATH_MAX:
+        raise CsiError(StatusCode.INVALID_ARGUMENT, f"{path[:200]!r} is not a plain absolute path")
+    return path
+
+
+def target_path(host: Host, path: str) -> str:
+    """As the mount table shows it. The last name is not resolved: that would touch the mount."""
+    parent, name = os.path.split(require_path(path))
+    real, pods = os.path.join(os.path.realpath(parent), name), os.path.realpath(host.kubelet_dir / "pods")
+    if not real.startswith(f"{pods}/"):
+        raise CsiError(StatusCode.INVALID_ARGUMENT, f"{path} is not below {pods}; check the chart's value node.kubeletDir")
+    return real
+
+
+def access_mode(capability: csi.VolumeCapability) -> int:
+    if why := unsupported(capability):
+        raise CsiError(StatusCode.FAILED_PRECONDITION, why)
+    return capability.access_mode.mode
+
+
+def group(capability: csi.VolumeCapability) -> int | None:
+    """The pod's fsGroup."""
+    text = capability.mount.volume_mount_group
+    if text and not (text.isascii() and text.isdigit() and len(text) <= 10 and int(text) <= _GROUP_MAX):
+        raise CsiError(StatusCode.INVALID_ARGUMENT, "volume_mount_group must be the number of a group")
+    return int(text) if text else None
+
+
+def plan(host: Host, request: csi.NodeStageVolumeRequest) -> tuple[Record, Staged]:
+    """The mount, and the volume's place in it. Volumes share a mount only if their Secrets, settings and options are equal."""
+    if len(request.volume_id) > _VOLUME_ID_MAX:
+        raise CsiError(StatusCode.INVALID_ARGUMENT, f"the volume ID is longer than {_VOLUME_ID_MAX} characters")
+    mode, attributes = access_mode(request.volume_capability), VolumeAttributes.parse(request.volume_context)
+    sharing = host.settings.for_mount(attributes.mount_attributes()).mount_sharing
+    settings = {**attributes.mount_attributes(), "mountSharing": sharing}
+    options = host.settings.options(request.volume_capability.mount.mount_flags).words
+    options += ("ro",) if mode in READ_ONLY_MODES else ()
+    path = {"claim": attributes.path, "class": attributes.directory, "volume": ""}[sharing]
+    handle = request.volume_id if sharing == "claim" else ""
+    of_pod = {name: value for name, value in settings.items() if not name.startswith("warmup")}
+    key = digest(handle, attributes.volume, path, of_pod, options, dict(request.secrets))
+    owner = digest(handle) if handle else key
+    record = Record(
+        key=key, owner=owner, volume=attributes.volume, path=path, handle=handle, settings=of_pod, options=[*options]
+    )
+    below = attributes.path.removeprefix(path).lstrip("/")
+    return record, Staged(staging_path=require_path(request.staging_target_path), mode=mode, path=below)

@@ -1,0 +1,63 @@
+"""Runs the calls of child.py, each in a process of its own and for a limited time."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import errno
+import json
+import sys
+from collections.abc import Callable
+from typing import Any, Final
+
+from keelfs.base.errors import ClientError
+from keelfs.base.exit_codes import ExitCode
+from keelfs.csi.node import child
+
+LIMIT_S: Final = 20.0
+
+_running: set[asyncio.Task[Any]] = set()
+
+
+class Call:
+    """A call in progress. Its process is killed after `limit_s`, but cannot exit while a mount sits on its request."""
+
+    def __init__(self, function: Callable[..., Any], *arguments: object, limit_s: float = LIMIT_S) -> None:
+        self._limit_s = limit_s
+        self._task = asyncio.create_task(self._run(function.__name__, json.dumps(arguments, default=str)))
+        _running.add(self._task)
+        self._task.add_done_callback(_running.discard)
+
+    @property
+    def has_ended(self) -> bool:
+        return self._task.done()
+
+    async def result(self) -> Any:
+        """Raises ClientError with the call's errno; ETIMEDOUT at the limit."""
+        await asyncio.wait([self._task], timeout=self._limit_s)
+        answer = self._task.result() if self._task.done() else {}
+        if "result" in answer:
+            return answer["result"]
+        why = answer.get("error", f"the mount did not answer within {self._limit_s:g} s")
+        code = answer.get("errno", errno.ETIMEDOUT)
+        raise ClientError(why, errno=code, exit_code=ExitCode.NO_VOLUME if code == errno.ENOENT else ExitCode.UNAVAILABLE)
+
+    async def _run(self, name: str, arguments: str) -> Any:
+        pipe, nothing = asyncio.subprocess.PIPE, asyncio.subprocess.DEVNULL
+        try:
+            process = await asyncio.create_subprocess_exec(
+                sys.executable, "-I", "-S", child.__file__, name, arguments, stdin=nothing, stdout=pipe, stderr=nothing
+            )
+        except OSError as error:
+            return {"errno": errno.EAGAIN, "error": f"the driver cannot start a process: {error.strerror}"}
+
+        def kill() -> None:
+            with contextlib.suppress(ProcessLookupError):
+                process.kill()
+
+        timer = asyncio.get_running_loop().call_later(self._limit_s, kill)
+        try:
+            return json.loads((await process.communicate())[0] or "{}")
+        finally:
+            timer.cancel()
+            kill()

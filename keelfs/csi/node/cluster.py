@@ -1,0 +1,105 @@
+"""Everything that the node part asks of Kubernetes. It reads pods from its own kubelet, and never watches anything."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from http import HTTPStatus
+from pathlib import Path
+from typing import Final
+
+import structlog
+
+from keelfs.csi import api, secret
+from keelfs.csi.api import Api, ApiError, Json
+
+_TOKEN: Final = Path("/var/run/secrets/kubernetes.io/serviceaccount/token")
+_KUBELET_AGAIN_S: Final = 60.0
+
+_log = structlog.get_logger(__name__)
+
+
+class Cluster:
+    """As one node sees it. `kubelet`: its URL; empty = ask the API server instead. Methods raise ApiError."""
+
+    def __init__(self, client: Api, node_name: str, kubelet: str) -> None:
+        self.namespace = client.namespace
+        self._api = client
+        self._node_name = node_name
+        self._kubelet = kubelet
+        self._kubelet_from_s = 0.0
+        self._pods: list[Json] = []
+        self._read_s = float("-inf")
+        self._reading = asyncio.Lock()
+
+    async def node(self) -> Json:
+        """The node's metadata."""
+        found = await self._api.get(api.NODE, self._node_name)
+        if found is None:
+            raise ApiError(f"there is no node {self._node_name}; check --node", HTTPStatus.NOT_FOUND)
+        return dict(found["metadata"])
+
+    async def pods(self, age_s: float = 0.0) -> list[Json]:
+        """The node's pods, as they were at most `age_s` ago. Without the kubelet, only those of the driver's namespace."""
+        oldest_s = time.monotonic() - age_s
+        async with self._reading:
+            if self._read_s < oldest_s:
+                began_s = time.monotonic()
+                found = await self._from_kubelet()
+                if found is None:
+                    found = (await self._api.listing(api.POD, self.namespace, fields=f"spec.nodeName={self._node_name}")).items
+                self._pods, self._read_s = found, began_s
+            return self._pods
+
+    async def pod(self, uid: str) -> Json | None:
+        """A pod of any namespace; None if the kubelet does not know it or does not answer. It never asks the API server."""
+
+        def known() -> Json | None:
+            return next((pod for pod in self._pods if pod["metadata"]["uid"] == uid), None)
+
+        if known() is None and self._has_kubelet:
+            async with self._reading:
+                began_s = time.monotonic()
+                if known() is None and (found := await self._from_kubelet()) is not None:
+                    self._pods, self._read_s = found, began_s
+        return known()
+
+    async def create_pod(self, pod: Json) -> None:
+        """It is no error if the pod exists."""
+        try:
+            await self._api.create(api.POD, pod)
+        except ApiError as error:
+            if error.status != HTTPStatus.CONFLICT:
+                raise
+
+    async def delete_pod(self, name: str) -> None:
+        """Of a mount pod that holds no data, so it needs no time to end."""
+        await self._api.delete(api.POD, name, self.namespace, grace_s=1)
+
+    async def warn(self, pod: dict[str, str], reason: str, message: str) -> None:
+        """Raises nothing."""
+        await self._api.event({"apiVersion": "v1", "kind": "Pod", "metadata": pod}, reason, message, warning=True)
+
+    async def secret_of(self, volume: str) -> tuple[str, str] | None:
+        """The name and namespace of a PersistentVolume's node-stage Secret."""
+        found = await self._api.get(api.PERSISTENT_VOLUME, volume) or {}
+        reference = found.get("spec", {}).get("csi", {}).get("nodeStageSecretRef")
+        return (reference["name"], reference["namespace"]) if reference else None
+
+    async def secret(self, name: str, namespace: str) -> dict[str, str] | None:
+        found = await self._api.get(api.SECRET, name, namespace)
+        return None if found is None else secret.values(found)
+
+    @property
+    def _has_kubelet(self) -> bool:
+        return bool(self._kubelet) and time.monotonic() >= self._kubelet_from_s
+
+    async def _from_kubelet(self) -> list[Json] | None:
+        if not self._has_kubelet:
+            return None
+        try:
+            return await api.kubelet_pods(self._kubelet, await asyncio.to_thread(_TOKEN.read_text))
+        except (ApiError, OSError) as error:
+            _log.warning("cannot read the kubelet's pods; asking the API server for a while", why=str(error))
+            self._kubelet_from_s = time.monotonic() + _KUBELET_AGAIN_S
+            return None

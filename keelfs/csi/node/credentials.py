@@ -1,0 +1,100 @@
+"""The Secret of a mount. The certificate's key stays with the node part; the mount pod gets a token for its directory."""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import time
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Final, Self
+
+from keelfs.base.errors import ClientError
+from keelfs.base.exit_codes import ExitCode
+from keelfs.client.session.meta_client import MetaClient
+from keelfs.client.session.token_source import TokenSource
+from keelfs.client.tls import Access, TlsFiles
+from keelfs.csi.mount_options import Options
+from keelfs.csi.node.record import write_private
+from keelfs.csi.node.state_dir import CA, STORE_KEYS, TOKEN
+from keelfs.csi.secret import VOLUME_KEY, Secret
+from keelfs.metaserver.access import tokens
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping
+    from pathlib import Path
+
+    from keelfs.client.session.terms import Terms
+    from keelfs.csi.node.host import Host
+    from keelfs.csi.node.record import Record
+    from keelfs.csi.node.state_dir import StateDir
+
+_LABEL_MAX: Final = 64
+
+
+@dataclass(frozen=True, slots=True)
+class Credentials:
+    secret: Secret
+    _values: Mapping[str, str]
+
+    def __repr__(self) -> str:
+        return f"Credentials({self.secret!r})"
+
+    @classmethod
+    def parse(cls, values: Mapping[str, str]) -> Self:
+        """Raises ClientError."""
+        return cls(Secret.parse(values), dict(values))
+
+    @classmethod
+    def load(cls, path: Path) -> Self | None:
+        with contextlib.suppress(OSError, ValueError, ClientError):
+            return cls.parse(json.loads(path.read_text()))
+        return None
+
+    def save(self, path: Path) -> None:
+        write_private(path, json.dumps(self._values))
+
+    def token(self, host: Host, record: Record) -> str:
+        """Empty without TLS. Raises ClientError."""
+        if self.secret.insecure:
+            return ""
+        read_only = Options.parse(record.options).for_kernel().read_only
+        label = host.name[:_LABEL_MAX]
+        return self.secret.token(record.volume, record.path, label, time.time(), host.times.token_s, read_only=read_only)
+
+    def identity(self, host: Host, record: Record) -> str:
+        """A running mount cannot change it. Raises ClientError."""
+        token = self.token(host, record)
+        return token and tokens.parse(token).identity
+
+    def expires_s(self, host: Host, record: Record) -> float:
+        """Of the certificate, since the epoch. Raises ClientError."""
+        token = self.token(host, record)
+        return min(one.not_valid_after_utc.timestamp() for one in tokens.parse(token).chain) if token else float("inf")
+
+    async def terms(self, host: Host, record: Record) -> Terms:
+        """Ask the servers what the grant allows in the mount's directory, and check the volume's key. Raises ClientError."""
+        url = self.secret.url(record.volume, record.path)
+        with self.secret.files() as files:
+            token = TokenSource(self.token(host, record)) if files else None
+            access = Access(TlsFiles(files.ca).context() if files else None, self.secret.insecure, token)
+            try:
+                meta = await MetaClient.connect(url, f"{host.name} (CSI driver)", access=access)
+            except ClientError as error:
+                advice = "Check the node-stage Secret of the StorageClass or PersistentVolume, and its grant"
+                if error.exit_code == ExitCode.UNAVAILABLE:
+                    advice = "Check the metadata pods, `servers` in the node-stage Secret, and network policies"
+                why = f"cannot mount {url}: {str(error).rstrip('.')}. {advice}"
+                raise ClientError(why, exit_code=error.exit_code, errno=error.errno) from error
+            await meta.close()
+        self.secret.require_key(meta.settings.encryption)
+        return meta.terms
+
+    def hand_to(self, state: StateDir, key_dir: Path, host: Host, record: Record) -> None:
+        """Write a new token, and what else the mount pod needs. Raises ClientError and OSError."""
+        keys = [f"{name.lower()}={value}\n" for name, value in self.secret.store_variables if name != "AWS_DEFAULT_REGION"]
+        state.put(STORE_KEYS, "".join(["[default]\n", *keys]))
+        state.put(CA, self.secret.public_ca)
+        state.put(TOKEN, self.token(host, record))
+        if self.secret.volume_keys:
+            key_dir.mkdir(0o711, exist_ok=True)
+            write_private(key_dir / VOLUME_KEY, self.secret.key_file, record.user)

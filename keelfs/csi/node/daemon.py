@@ -1,0 +1,76 @@
+"""The process of the node part. When it ends, the mounts stay: their pods hold the descriptors."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import random
+from collections.abc import AsyncIterator, Awaitable, Callable
+from typing import Final
+
+import structlog
+
+from keelfs.base.errors import ClientError
+from keelfs.csi.node.host import Host
+from keelfs.csi.node.mounts import Mounts
+from keelfs.csi.node.registration import registered
+from keelfs.csi.node.service import NodeService
+from keelfs.csi.serving import serving
+from keelfs.protos import csi_pb2_grpc
+
+_AGAIN_S: Final = 30.0
+
+_log = structlog.get_logger(__name__)
+
+
+@contextlib.asynccontextmanager
+async def running(host: Host, *, register: bool = True) -> AsyncIterator[None]:
+    """Serve PLUGIN_DIR/csi.sock. It starts without the API server, and has the spare descriptors on entry.
+    Raises ClientError."""
+    mounts, times = Mounts(host), host.times
+    service, endpoint = NodeService(host, mounts), host.plugin_dir / "csi.sock"
+    try:
+        mounts.load()
+    except OSError as error:
+        raise ClientError(f"cannot use {error.filename}: {error.strerror}; run the node part as root") from error
+
+    async def offer() -> None:
+        refused = asyncio.Event()
+        async with registered(host.kubelet_dir, endpoint, refused):
+            await refused.wait()
+
+    chores: list[tuple[Callable[[], Awaitable[None]], float]] = [
+        (host.read_settings, times.settings_s),
+        (service.release_unclaimed, times.settings_s),
+        (mounts.renew_tokens, times.chores_s),
+        (mounts.renew_keys, times.complain_s),
+        (mounts.remove_leftovers, times.chores_s),
+        (host.forget_labels, times.chores_s),
+        *([(offer, _AGAIN_S)] if register else []),
+    ]
+    async with contextlib.AsyncExitStack() as stack:
+        stack.push_async_callback(mounts.close)
+        stack.push_async_callback(service.close)
+        for mount in mounts:
+            await mount.spare_sought.wait()
+        await stack.enter_async_context(
+            serving(endpoint, lambda server: csi_pb2_grpc.add_NodeServicer_to_server(service, server), topology=True)
+        )
+        tasks = await stack.enter_async_context(asyncio.TaskGroup())
+        for chore, every_s in chores:
+            stack.callback(tasks.create_task(_repeat(chore, every_s)).cancel)
+        yield
+
+
+async def _repeat(chore: Callable[[], Awaitable[None]], every_s: float) -> None:
+    """The pauses vary, so that thousands of nodes do not ask at once."""
+    known, failures = "", 0
+    while True:
+        try:
+            await chore()
+            known, failures = "", 0
+        except Exception as error:
+            if str(error) != known:
+                _log.error("a chore failed", chore=chore.__name__, why=str(error), exc_info=not isinstance(error, ClientError))
+            known, failures = str(error), failures + 1
+        await asyncio.sleep((min(_AGAIN_S, 2.0 * failures) if failures else every_s) * random.uniform(0.9, 1.1))

@@ -1,0 +1,292 @@
+"""One mount of the node, from mount(2) to the removal of its directory. A task keeps it as its record says.
+
+    PLUGIN_DIR/mounts/ID/record.json
+    PLUGIN_DIR/mounts/ID/mnt            the mount; application pods get binds of it
+    PLUGIN_DIR/mounts/ID/state          shared with the mount pod
+    KEY_DIR/ID                          its Secret
+    KEY_DIR/ID.pod                      the key of an encrypted volume, which the mount pod reads
+
+Nothing is mounted on the staging paths: the kubelet does not unstage a volume that is also mounted elsewhere.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import errno
+import os
+import time
+from dataclasses import replace
+from typing import TYPE_CHECKING, Final
+
+import structlog
+
+from keelfs.base.errors import ClientError
+from keelfs.base.exit_codes import ExitCode
+from keelfs.csi.mount_options import Options
+from keelfs.csi.node import caches, child, mount_pod
+from keelfs.csi.node.child_calls import Call
+from keelfs.csi.node.credentials import Credentials
+from keelfs.csi.node.record import remove_tree, write_private
+from keelfs.csi.node.state_dir import StateDir
+from keelfs.csi.node.succession import Succession
+from keelfs.fuseclient.kernel import mount as kernel_mount
+from keelfs.fuseclient.takeover.status import State
+
+if TYPE_CHECKING:
+    from pathlib import Path
+
+    from keelfs.csi.api import Json
+    from keelfs.csi.node.host import Host
+    from keelfs.csi.node.record import Record, Staged
+
+RECORD: Final = "record.json"
+_TICK_S: Final = 0.5
+_BUSY_TICK_S: Final = 0.1  # while a call or a program waits
+_AFTER_ERROR_S: Final = 2.0
+_PROBE_S: Final = 2.0
+_RECREATED: Final = (
+    "the mount pod and the driver were lost at the same time, so the volume was mounted again, and unsynced changes "
+    "may be lost. If the container gets 'Transport endpoint is not connected', delete this pod. With mountPropagation: "
+    "HostToContainer, containers get the new mount without a restart"
+)
+
+_log = structlog.get_logger(__name__)
+
+
+class Mount:
+    """`credentials`: None if the key directory has lost them."""
+
+    def __init__(self, host: Host, home: Path, record: Record) -> None:
+        self.record = record
+        self.home = home
+        self.mountpoint = str(home / "mnt")
+        self.credentials = Credentials.load(host.key_dir / home.name)
+        self.spare_sought = asyncio.Event()  # the spare descriptor is here, or no holder had one
+        self._host = host
+        self._key_dir = host.volume_key_dir(home.name)
+        has_passthrough = any(word.startswith("passthrough=") for word in record.options)
+        self._state = StateDir(home / "state", record.user, has_passthrough=has_passthrough)
+        self._pods = Succession(host, record, self._state, self.save)
+        self._mounted = kernel_mount.mounted_at(self.mountpoint)
+        self._must_rebind = bool(self._mounted)  # a predecessor may have died in the middle
+        self._wanted: tuple[object, Json, str] | None = None
+        self._probe: Call | None = None
+        self._error = ""
+        self._served_s = time.monotonic()
+        self._complaints_s: dict[str, float] = {}
+
+    def save(self) -> None:
+        write_private(self.home / RECORD, self.record.model_dump_json())
+
+    def use(self, credentials: Credentials) -> None:
+        """Raises ClientError and OSError."""
+        credentials.save(self._host.key_dir / self.home.name)
+        self.credentials = credentials
+        if self._mounted:
+            credentials.hand_to(self._state, self._key_dir, self._host, self.record)
+
+    async def adopt(self, offered: Credentials) -> None:
+        """Change to a rotated Secret. Raises ClientError if the mount could not go on with it."""
+        host, record, own = self._host, self.record, self.credentials
+        if offered != own:
+            if own is not None and offered.identity(host, record) != own.identity(host, record):
+                why = (
+                    "its certificate has another name, which a running mount cannot take; restart the pods that use the volume"
+                )
+                raise ClientError(why)
+            await offered.terms(host, record)
+            if record.volumes:
+                self.use(offered)
+
+    @property
+    def is_serving(self) -> bool:
+        return self._mounted is not None and self._state.status().state is State.SERVING and self._state.has_holder()
+
+    def problem(self) -> str:
+        """Why the mount does not serve, and what to do; empty if it serves."""
+        if self.is_serving:
+            return ""
+        said = "".join(letter if letter.isprintable() else " " for letter in self._state.status().error[:600])
+        where = f"{self.record.pod} -n {self._host.cluster.namespace}"
+        return (
+            self._error
+            or (said and f"the mount failed: {said}")
+            or self._pods.trouble
+            or f"the mount pod is starting; see kubectl describe pod {where}"
+        )
+
+    async def serving(self, limit_s: float) -> None:
+        """Wait until the mount serves. Raises ClientError at the limit, and earlier if the reason is known."""
+        deadline_s = time.monotonic() + limit_s
+        while not self.is_serving:
+            has_failed = self._error or self._pods.trouble or self._state.status().state is State.FAILED
+            if time.monotonic() > deadline_s or (has_failed and not self.record.served):
+                raise ClientError(self.problem(), exit_code=ExitCode.UNAVAILABLE)
+            await asyncio.sleep(_BUSY_TICK_S)
+        self._note_serving()
+
+    def is_bound(self, target: str) -> bool:
+        found = kernel_mount.mounted_at(target)
+        return found is not None and self._mounted is not None and found.device == self._mounted.device
+
+    async def bind(self, staged: Staged, target: str) -> None:
+        """Raises ClientError."""
+        if target in staged.targets and not self.is_bound(target):
+            await Call(child.bind, self.mountpoint, staged.path, target, staged.targets[target].read_only).result()
+
+    async def warn(self, reason: str, message: str) -> None:
+        """Give each application pod an event."""
+        _log.warning(message, reason=reason, mount=self.home.name)
+        pods = [target.pod for staged in self.record.volumes.values() for target in staged.targets.values()]
+        for pod in filter(None, pods):
+            await self._host.cluster.warn(pod, reason, message)
+
+    async def run(self) -> None:
+        """Keep the mount alive while it has volumes. Then end it, and return."""
+        try:
+            while True:
+                pause_s = _TICK_S if self.record.volumes and self.record.served else _BUSY_TICK_S
+                try:
+                    if await self._step():
+                        return
+                    self._error = ""
+                except (ClientError, OSError) as error:
+                    if str(error) != self._error:
+                        _log.warning("cannot maintain a mount", mount=self.home.name, why=str(error))
+                    self._error, pause_s = str(error), _AFTER_ERROR_S
+                except Exception:
+                    _log.exception("cannot maintain a mount", mount=self.home.name)
+                    pause_s = _AFTER_ERROR_S
+                try:
+                    await self._complain()
+                except Exception:  # a mount without its task would be removed as a leftover
+                    _log.exception("cannot report the problem of a mount", mount=self.home.name)
+                await asyncio.sleep(pause_s)
+        finally:
+            self._state.drop_spare()
+
+    async def _step(self) -> bool:
+        """Returns whether the mount has ended."""
+        try:
+            if not self._state.has_spare:
+                await self._state.fetch_spare()
+        finally:
+            self.spare_sought.set()
+        if self.is_serving:
+            self._note_serving()
+        if not self.record.volumes:
+            return await self._end()
+        if self._mounted is None or await self._is_dead():
+            await self._mount()
+        if self._must_rebind and self.is_serving:
+            await self._rebind()
+        await self._keep_pod()
+        return False
+
+    def _note_serving(self) -> None:
+        self._served_s = time.monotonic()
+        if not self.record.served and self._mounted is not None:
+            self.record.served = True
+            self.save()
+            kernel_mount.Mount(self.mountpoint, -1, self._mounted.device).set_read_ahead()
+
+    async def _is_dead(self) -> bool:
+        """Whether the connection to the kernel has ended, so that no pod can take it over."""
+        if self._state.has_spare:
+            return self._state.is_disconnected
+        if self._probe is None or self._probe.has_ended:  # a mount that sits on the request keeps its process alive
+            self._probe = Call(child.usage, self.mountpoint, "", limit_s=_PROBE_S)
+        try:
+            await self._probe.result()
+        except ClientError as error:
+            return error.errno in (errno.ENOTCONN, errno.ECONNABORTED, errno.ECONNREFUSED)
+        return False
+
+    async def _mount(self) -> None:
+        record, credentials = self.record, self._own_credentials()
+        self._mounted, record.served = None, False
+        self.save()
+        self._state.drop_spare()
+        await Call(child.remove, self.mountpoint).result()
+        await self._pods.end()
+        self._state.reset()
+        credentials.hand_to(self._state, self._key_dir, self._host, record)
+        os.mkdir(self.mountpoint)
+        source = str(credentials.secret.url(record.volume, record.path))
+        options = Options.parse(record.options).for_kernel(source, squashed=record.squashed)
+        self._state.keep_spare(kernel_mount.mount(self.mountpoint, replace(options, nonempty=True)).fd)
+        self._mounted, self._must_rebind = kernel_mount.mounted_at(self.mountpoint), True
+
+    async def _rebind(self) -> None:
+        """Mount on top of the binds of a dead mount, because only that reaches running containers."""
+        targets = [(staged, target) for staged in self.record.volumes.values() for target in staged.targets]
+        dead = [(staged, target) for staged, target in targets if kernel_mount.mounted_at(target) and not self.is_bound(target)]
+        self._must_rebind = False
+        for staged, target in dead:
+            try:
+                await self.bind(staged, target)
+            except ClientError as error:
+                _log.warning("cannot bind a volume again", target=target, why=str(error))
+                self._must_rebind |= error.errno != errno.ENOENT
+        if dead:
+            await self.warn("MountRecreated", _RECREATED)
+
+    async def _keep_pod(self) -> None:
+        host, secret = self._host, self._own_credentials().secret
+        if not host.metadata:
+            raise ClientError("the driver has not read its settings and its Node yet; see its log")
+        inputs = host.settings, secret, host.metadata["uid"]  # Kubernetes deletes a pod whose owner is an earlier Node
+        if self._wanted is None or self._wanted[0] != inputs:
+            pod = mount_pod.build(host, self.home.name, self.record, secret, self._state.path)
+            caches.prepare(host.settings.for_mount(self.record.settings), self.record)
+            self._wanted = inputs, pod, mount_pod.digest_of(pod, secret)
+        known = self._pods.trouble
+        await self._pods.keep(*self._wanted[1:])
+        if self._pods.trouble not in ("", known) and self.record.served and not self.is_serving:
+            await self.warn("MountRestarted", self._pods.trouble)
+
+    def _own_credentials(self) -> Credentials:
+        if self.credentials is None:
+            raise ClientError("the driver has lost the volume's Secret; restart the kubelet, which then sends it again")
+        return self.credentials
+
+    async def _end(self) -> bool:
+        """Unmount while a pod serves, and wait until it has stored everything. Returns whether all is done."""
+        has_holder, state = self._state.has_holder(), self._state.status().state
+        if has_holder and state is State.SERVING:
+            self._served_s = time.monotonic()
+        is_overdue = time.monotonic() > self._served_s + self._host.times.abandon_s
+        may_hold_data = self.record.served and (has_holder or self._state.has_spare) and not is_overdue
+        if not may_hold_data:
+            self._state.drop_spare()
+        if self._mounted is not None and (self.is_serving or not may_hold_data):
+            await Call(child.remove, self.mountpoint).result()
+            self._mounted = None
+        if may_hold_data and (has_holder or state is not State.ENDED):
+            if not has_holder:
+                await self._keep_pod()
+            return False
+        if is_overdue and self.record.served:
+            _log.error("no mount pod could store the last changes of a mount", mount=self.home.name, why=self.problem())
+        await Call(child.remove, self.mountpoint).result()
+        await self._pods.end()
+        (self._host.key_dir / self.home.name).unlink(missing_ok=True)
+        await remove_tree(self._key_dir)
+        (self.home / RECORD).unlink(missing_ok=True)
+        await remove_tree(self.home)
+        return True
+
+    async def _complain(self) -> None:
+        """Tell the application pods about problems that last."""
+        problem = self.problem()
+        upgrade = "" if problem else self._error or self._pods.trouble
+        found = {
+            "MountUnavailable": problem and f"programs wait for the volume, because {problem}",
+            "MountUpgradeFailed": upgrade and f"the old mount pod goes on serving, because {upgrade}",
+        }
+        now_s, wait_s = time.monotonic(), self._host.times.complain_s
+        self._complaints_s = {reason: self._complaints_s.get(reason, now_s + wait_s) for reason in found if found[reason]}
+        for reason, due_s in self._complaints_s.items():
+            if now_s >= due_s:
+                self._complaints_s[reason] = now_s + 20 * wait_s
+                await self.warn(reason, found[reason])

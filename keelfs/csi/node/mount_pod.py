@@ -1,0 +1,180 @@
+"""A mount pod as an object of the API: how it is built, and what its status means. The chart's admission policy for the node
+part allows exactly such pods."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Final
+
+from keelfs.csi.mount_options import Options
+from keelfs.csi.names import MOUNT_HANDLE, MOUNT_LABEL, MOUNT_PATH, MOUNT_SHARING, MOUNT_VOLUME
+from keelfs.csi.node.record import digest
+from keelfs.csi.node.state_dir import CA, LEAVING, STORE_KEYS, TOKEN
+from keelfs.csi.parameters import quantity
+from keelfs.csi.secret import VOLUME_KEY
+
+if TYPE_CHECKING:
+    from pathlib import Path
+
+    from keelfs.csi.api import Json
+    from keelfs.csi.node.host import Host
+    from keelfs.csi.node.record import Record
+    from keelfs.csi.parameters import MountSettings
+    from keelfs.csi.secret import Secret
+
+ACCOUNT: Final = "keelfs-mount"
+_STATE: Final = "/state"
+_CACHE: Final = "/cache"
+_KEY: Final = "/key"
+_CACHE_GROUP: Final = 65532
+#: A pod that is deleted asks for a successor, and serves for this long while it waits.
+_LEAVING_S: Final = 120
+_STORING_S: Final = 60
+
+_PULL: Final = "check mountImage and the chart's imagePullSecrets"
+_REMEDIES: Final = {
+    **dict.fromkeys(("ErrImagePull", "ImagePullBackOff", "ErrImageNeverPull", "InvalidImageName"), _PULL),
+    "OOMKilled": "raise mountMemoryLimit, or lower the mount option buffer_size",
+    "StartError": "check that mountImage is an image of KeelFS",
+    **dict.fromkeys(("OutOfcpu", "OutOfmemory", "OutOfpods"), "free some room on the node, or lower the mount's requests"),
+}
+
+
+def build(host: Host, mount_id: str, record: Record, secret: Secret, state: Path) -> Json:
+    """The pod without its name. `state`: the state directory on the node. Raises ClientError."""
+    settings = host.settings.for_mount(record.settings)
+    volumes, volume_mounts = _volumes(settings, record, state, host.volume_key_dir(mount_id) if secret.volume_keys else None)
+    annotations = {MOUNT_VOLUME: record.volume, MOUNT_PATH: record.path, MOUNT_HANDLE: record.handle}
+    annotations[MOUNT_SHARING] = record.settings.get("mountSharing", "claim")
+    annotations["cluster-autoscaler.kubernetes.io/daemonset-pod"] = "true"  # it does not keep an idle node alive
+    container = {
+        "name": "mount",
+        "image": settings.mount_image,
+        "imagePullPolicy": "IfNotPresent",  # a successor must start while the registry is down
+        "command": ["keelfs"],
+        "args": [word.replace("$", "$$") for word in _arguments(record, secret, settings)],
+        "env": [{"name": name, "value": value} for name, value in _variables(secret).items()],
+        "resources": _resources(settings),
+        "lifecycle": {"preStop": {"exec": {"command": ["sh", "-c", f"hostname >>{_STATE}/{LEAVING}; sleep {_LEAVING_S}"]}}},
+        "terminationMessagePolicy": "FallbackToLogsOnError",
+        "securityContext": {
+            "allowPrivilegeEscalation": False,
+            "readOnlyRootFilesystem": True,
+            "capabilities": {"drop": ["ALL"]},
+        },
+        "volumeMounts": volume_mounts,
+    }
+    user = {"runAsNonRoot": True, "runAsUser": record.user, "runAsGroup": record.user}
+    group = {"fsGroup": _CACHE_GROUP, "fsGroupChangePolicy": "OnRootMismatch"} if settings.cache.startswith("pvc:") else {}
+    return {
+        "metadata": {
+            "namespace": host.cluster.namespace,
+            "labels": {MOUNT_LABEL: mount_id},
+            "annotations": {key: value for key, value in annotations.items() if value or key == MOUNT_PATH},
+            # `kubectl drain` refuses pods without a controller.
+            "ownerReferences": [
+                {"apiVersion": "v1", "kind": "Node", "name": host.name, "uid": host.metadata["uid"], "controller": True}
+            ],
+        },
+        "spec": {
+            "nodeName": host.name,
+            "hostPID": True,  # the mount reads its callers' groups in /proc, and releases those that are being killed
+            "restartPolicy": "OnFailure",  # the kubelet restarts it while the driver is away
+            "priorityClassName": host.settings.priority_class_name,
+            "tolerations": [{"operator": "Exists"}],
+            "terminationGracePeriodSeconds": _LEAVING_S + _STORING_S,
+            "serviceAccountName": ACCOUNT,
+            "automountServiceAccountToken": False,
+            "enableServiceLinks": False,
+            "imagePullSecrets": [{"name": name} for name in host.settings.image_pull_secrets],
+            "securityContext": {**user, **group, "seccompProfile": {"type": "RuntimeDefault"}},
+            "containers": [container],
+            "volumes": volumes,
+        },
+    }
+
+
+def digest_of(pod: Json, secret: Secret) -> str:
+    """Changes when the mount needs another pod. A process reads the bucket's keys only when it starts."""
+    return digest(pod["spec"], secret.store_variables)
+
+
+def _arguments(record: Record, secret: Secret, settings: MountSettings) -> list[str]:
+    access = ["--insecure"] if secret.insecure else [f"--token-file={_STATE}/{TOKEN}", f"--tls-ca={_STATE}/{CA}"]
+    access += [f"--key-file={_KEY}/{VOLUME_KEY}"] if secret.volume_keys else []
+    size = "0" if settings.cache == "none" else settings.cache_size
+    cache = [f"--cache-dir={_CACHE}", *([f"--cache-size={quantity(size)}"] if size else [])]
+    own = ["mount", str(secret.url(record.volume, record.path)), "/mnt", f"--state-dir={_STATE}", "--attach"]
+    # The next pod must find the copies that programs have open, and only a host path is both lasting and local.
+    options = [word for word in record.options if settings.cache.startswith("hostPath:") or not word.startswith("passthrough=")]
+    return [*own, *access, *cache, *Options.parse(options).arguments()]
+
+
+def _variables(secret: Secret) -> dict[str, str]:
+    region = {name: value for name, value in secret.store_variables if name == "AWS_DEFAULT_REGION"}
+    return {"HOME": "/tmp", "AWS_SHARED_CREDENTIALS_FILE": f"{_STATE}/{STORE_KEYS}", **region}
+
+
+def _resources(settings: MountSettings) -> Json:
+    """A request is 0 unless it is given. It would otherwise equal the limit, and on a full node the kubelet would evict
+    applications to make room for it."""
+    limits = {"cpu": settings.mount_cpu_limit, "memory": settings.mount_memory_limit}
+    return {
+        "requests": {"cpu": settings.mount_cpu_request or "0", "memory": settings.mount_memory_request or "0"},
+        "limits": {name: value for name, value in limits.items() if value},
+    }
+
+
+def _volumes(settings: MountSettings, record: Record, state: Path, key_dir: Path | None) -> tuple[list[Json], list[Json]]:
+    """Those of the pod, and their mounts in the container."""
+    cache, cache_mount = _cache(settings, record.cache_name)
+    volumes: list[Json] = [
+        {"name": "state", "hostPath": {"path": str(state), "type": "Directory"}},
+        {"name": "tmp", "emptyDir": {}},
+        {"name": "cache", **cache},
+    ]
+    mounts = [{"name": "state", "mountPath": _STATE}, {"name": "tmp", "mountPath": "/tmp"}, cache_mount]
+    if key_dir is not None:
+        volumes.append({"name": "key", "hostPath": {"path": str(key_dir), "type": "Directory"}})
+        mounts.append({"name": "key", "mountPath": _KEY, "readOnly": True})
+    return volumes, mounts
+
+
+def _cache(settings: MountSettings, name: str) -> tuple[Json, Json]:
+    """The source of the volume, and its mount in the container."""
+    kind, _, where = settings.cache.partition(":")
+    mounted = {"name": "cache", "mountPath": _CACHE}
+    if kind == "hostPath":
+        return {"hostPath": {"path": f"{where}/{name}", "type": "Directory"}}, mounted
+    if kind == "pvc":
+        return {"persistentVolumeClaim": {"claimName": where}}, {**mounted, "subPath": name}
+    return {"emptyDir": {}}, mounted
+
+
+def is_spent(pod: Json) -> bool:
+    """Whether the pod will not serve again, or perhaps only after the kubelet's back-off."""
+    state = _container(pod).get("state", {})
+    return (
+        "deletionTimestamp" in pod["metadata"]
+        or pod.get("status", {}).get("phase") in ("Succeeded", "Failed")
+        or state.get("waiting", {}).get("reason") == "CrashLoopBackOff"
+        or "terminated" in state
+    )
+
+
+def trouble(pod: Json) -> str:
+    """Why the pod does not run, and what to do; empty if its status shows no failure."""
+    container, where = _container(pod), f"{pod['metadata']['name']} -n {pod['metadata']['namespace']}"
+    state = container.get("state", {})
+    if state.get("waiting", {}).get("reason") == "CrashLoopBackOff":
+        state = container.get("lastState", {})
+    found = state.get("waiting") or state.get("terminated") or pod.get("status", {})
+    reason = found.get("reason", "")
+    if reason in ("", "ContainerCreating", "Completed"):
+        return ""
+    last_line = "" if reason == "OOMKilled" else found.get("message", "").strip().rpartition("\n")[2][:300]
+    remedy = _REMEDIES.get(reason, f"see kubectl describe pod {where}")
+    return f"the mount pod fails with {reason}{f' ({last_line})' if last_line else ''}; {remedy}"
+
+
+def _container(pod: Json) -> Json:
+    return dict(next(iter(pod.get("status", {}).get("containerStatuses", ())), {}))

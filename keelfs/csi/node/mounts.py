@@ -1,0 +1,163 @@
+"""All mounts of the node: which one a volume uses, and the chores that concern them all."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import secrets
+import time
+from collections.abc import Iterator
+from pathlib import Path
+
+import structlog
+
+from keelfs.base.console import second_text
+from keelfs.base.errors import ClientError
+from keelfs.csi.names import MOUNT_LABEL
+from keelfs.csi.node import caches, child
+from keelfs.csi.node.child_calls import Call
+from keelfs.csi.node.credentials import Credentials
+from keelfs.csi.node.host import Host
+from keelfs.csi.node.mount import RECORD, Mount
+from keelfs.csi.node.record import Record, Staged, remove_tree
+from keelfs.fuseclient.kernel.mount import mounted_at
+from keelfs.tls.certificate_expiry import WARN_BEFORE_S
+
+#: The values of the Secrets that a chore has read, by name and namespace.
+_Secrets = dict[tuple[str, str], dict[str, str] | None]
+
+_log = structlog.get_logger(__name__)
+
+
+class Mounts:
+    """Each runs in a task until it has ended."""
+
+    def __init__(self, host: Host) -> None:
+        self._host = host
+        self._directory = host.plugin_dir / "mounts"
+        self._tasks: dict[Mount, asyncio.Task[None]] = {}
+        self._secret_names: dict[str, tuple[str, str] | None] = {}  # by the key of the mount
+
+    def __iter__(self) -> Iterator[Mount]:
+        return iter(list(self._tasks))
+
+    def load(self) -> None:
+        """Continue with the mounts of a predecessor. Those that a reboot has taken away end. Raises OSError."""
+        self._directory.mkdir(0o700, parents=True, exist_ok=True)
+        self._host.key_dir.mkdir(0o700, parents=True, exist_ok=True)
+        for path in self._directory.glob(f"*/{RECORD}"):
+            try:
+                mount = Mount(self._host, path.parent, Record.model_validate_json(path.read_bytes()))
+            except ValueError:
+                _log.warning("the record of a mount is damaged", path=str(path))
+                continue
+            targets = [target for staged in mount.record.volumes.values() for target in staged.targets]
+            if not any(map(mounted_at, [mount.mountpoint, *targets])):
+                mount.record.volumes.clear()
+            self._start(mount)
+
+    async def close(self) -> None:
+        """Leave the mounts to their pods."""
+        tasks = list(self._tasks.values())
+        for task in tasks:
+            task.cancel()
+        await asyncio.gather(*tasks, return_exceptions=True)
+
+    def of(self, volume_id: str) -> Mount | None:
+        return next((mount for mount in self if volume_id in mount.record.volumes), None)
+
+    def add(self, volume_id: str, staged: Staged, wanted: Record, credentials: Credentials) -> Mount:
+        """Let a volume use the mount with the key of `wanted`, which may be a new one. Raises ClientError and OSError."""
+        mount = next((one for one in self if one.record.key == wanted.key and one.record.volumes), None)
+        if mount is None:
+            mount = Mount(self._host, self._directory / secrets.token_hex(6), wanted)
+            mount.home.mkdir(0o700)
+            self._start(mount)
+            mount.use(credentials)
+        mount.record.volumes[volume_id] = staged
+        mount.save()
+        return mount
+
+    async def release(self, mount: Mount, volume_id: str, wait_s: float = 0.0) -> None:
+        """The mount ends after its last volume. Waits for that at most `wait_s`."""
+        del mount.record.volumes[volume_id]
+        mount.save()
+        if not mount.record.volumes and wait_s:
+            await asyncio.wait([self._tasks[mount]], timeout=wait_s)
+
+    def _start(self, mount: Mount) -> None:
+        self._tasks[mount] = asyncio.create_task(mount.run())
+        self._tasks[mount].add_done_callback(lambda _: self._tasks.pop(mount))
+
+    async def renew_tokens(self) -> None:
+        """Sign new tokens, with the current Secrets where the driver may read them."""
+        read: _Secrets = {}
+        self._secret_names = {key: name for key, name in self._secret_names.items() if key in {one.record.key for one in self}}
+        for mount in self:
+            obstacle = await self._follow_secret(mount, read)
+            try:
+                await self._renew(mount, obstacle)
+            except (ClientError, OSError) as error:
+                _log.error("cannot renew the token of a mount", mount=mount.home.name, why=str(error))
+
+    async def renew_keys(self) -> None:
+        """Read the Secrets of encrypted mounts that do not serve. After a rotation, a new worker needs the new key."""
+        read: _Secrets = {}
+        for mount in self:
+            if mount.credentials is not None and mount.credentials.secret.volume_keys and not mount.is_serving:
+                await self._follow_secret(mount, read)
+
+    async def _follow_secret(self, mount: Mount, read: _Secrets) -> str:
+        """Returns why the mount keeps its old Secret, as the end of a sentence."""
+        try:
+            if (name := await self._secret_name(mount)) is not None:
+                if name not in read:
+                    read[name] = None  # after a refusal, too
+                    read[name] = await self._host.cluster.secret(*name)
+                if values := read[name]:
+                    await mount.adopt(Credentials.parse(values))
+        except (ClientError, OSError) as error:
+            _log.info("keeping the old Secret of a mount", mount=mount.home.name, why=str(error))
+            return f" ({error})"
+        return ""
+
+    async def _secret_name(self, mount: Mount) -> tuple[str, str] | None:
+        """CSI calls do not name the Secret. The kubelet's target paths end with PERSISTENT_VOLUME/mount."""
+        target = next((target for staged in mount.record.volumes.values() for target in staged.targets), None)
+        if mount.record.key not in self._secret_names and target is not None:
+            self._secret_names[mount.record.key] = await self._host.cluster.secret_of(Path(target).parent.name)
+        return self._secret_names.get(mount.record.key)
+
+    async def _renew(self, mount: Mount, obstacle: str) -> None:
+        if mount.credentials is None or not mount.record.volumes:
+            return
+        mount.use(mount.credentials)
+        expires_s = mount.credentials.expires_s(self._host, mount.record)
+        if expires_s < time.time() + WARN_BEFORE_S:
+            advice = f"Renew it in the node-stage Secret, and list that Secret in the chart's value node.secrets{obstacle}"
+            await mount.warn(
+                "CertificateExpiring", f"the volume's certificate expires on {second_text(int(expires_s))}. {advice}"
+            )
+
+    async def remove_leftovers(self) -> None:
+        """Remove mount pods, directories, keys and caches that belong to no mount. Raises ClientError and OSError."""
+        for home in list(self._directory.iterdir()):
+            if not self._is_known(home.name):
+                await Call(child.remove, home / "mnt").result()
+                await remove_tree(home)
+        for path in list(self._host.key_dir.iterdir()):
+            if not self._is_known(path.stem):
+                await remove_tree(path)
+                with contextlib.suppress(OSError):
+                    path.unlink()
+        for pod in (one["metadata"] for one in await self._host.cluster.pods()):
+            if pod["namespace"] == self._host.cluster.namespace and MOUNT_LABEL in pod.get("labels", {}):
+                known = [name for mount in self for name in (mount.record.pod, *mount.record.earlier_pods)]
+                if pod["name"] not in known and "deletionTimestamp" not in pod:
+                    await self._host.cluster.delete_pod(pod["name"])
+        in_use = {mount.record.cache_name for mount in self}
+        for path in caches.expired(self._host.settings.cache_dirs, in_use, time.time()):
+            await remove_tree(path)
+
+    def _is_known(self, mount_id: str) -> bool:
+        return any(mount.home.name == mount_id for mount in self)

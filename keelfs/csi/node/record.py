@@ -1,0 +1,81 @@
+"""What the node part remembers about a mount across its own restarts. It is written before the step that it describes."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import hashlib
+import json
+import os
+import shutil
+from pathlib import Path
+from typing import Final
+
+from pydantic import BaseModel
+
+_USERS: Final = range(1 << 30, 1 << 31)  # far above those of people, and of pods with user namespaces
+
+
+class Target(BaseModel):
+    """A volume in one application pod."""
+
+    read_only: bool
+    pod: dict[str, str]  # name, namespace and uid; empty if the caller did not name it
+
+
+class Staged(BaseModel):
+    """A volume that uses the mount."""
+
+    staging_path: str
+    mode: int  # the CSI access mode
+    path: str  # below the mounted directory
+    ready: bool = False  # NodeStageVolume has succeeded
+    targets: dict[str, Target] = {}
+
+
+class Record(BaseModel):
+    """Fields that a later version adds need defaults, and an earlier version ignores them."""
+
+    key: str  # equal for volumes that may share a mount
+    owner: str  # like the key, but it outlasts a new Secret where possible; it names the user and the cache
+    volume: str
+    path: str
+    handle: str  # of the only volume; empty if the mount is shared
+    settings: dict[str, str]  # MountSettings of the class
+    options: list[str]
+    squashed: bool = False
+    volumes: dict[str, Staged] = {}  # by volume ID. Without any, the mount ends
+    served: bool = False  # it has answered, so it may hold data
+    pod: str = ""  # the mount pod that should serve it
+    pod_digest: str = ""
+    earlier_pods: list[str] = []  # not deleted yet
+
+    @property
+    def user(self) -> int:
+        """Mount pods see the node's processes. With different users, they cannot read each other's memory and files."""
+        return _USERS[int(self.owner, 16) % len(_USERS)]
+
+    @property
+    def cache_name(self) -> str:
+        """The mount's own directory in a cache on the node or in a claim."""
+        return f"mount-{self.owner}"
+
+
+def digest(*values: object) -> str:
+    """32 hexadecimal digits that stand for these JSON values."""
+    return hashlib.sha256(json.dumps(values, sort_keys=True).encode()).hexdigest()[:32]
+
+
+def write_private(path: Path, text: str, user: int = -1) -> None:
+    """Replace a file that only root and `user` can read. It need not survive a loss of power, because no mount does."""
+    draft = path.with_suffix(".draft")
+    with open(os.open(draft, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o600), "w", encoding="utf-8") as file:
+        os.fchown(file.fileno(), user, user)
+        file.write(text)
+    draft.replace(path)
+
+
+async def remove_tree(path: Path) -> None:
+    """Remove what can be removed of a directory without mounts, in which a pod may have built anything."""
+    with contextlib.suppress(RecursionError):
+        await asyncio.to_thread(shutil.rmtree, path, ignore_errors=True)

@@ -1,0 +1,296 @@
+"""The CSI node service. Staging gives a volume a mount; publishing binds the volume's directory into a pod."""
+
+from __future__ import annotations
+
+import contextlib
+import errno
+import math
+import os
+import posixpath
+import time
+from typing import TYPE_CHECKING, Final
+
+import structlog
+from grpc import StatusCode
+
+from keelfs.base.errors import ClientError
+from keelfs.config.target import FS_TYPE
+from keelfs.csi import names
+from keelfs.csi.node import arguments, child
+from keelfs.csi.node.child_calls import LIMIT_S, Call
+from keelfs.csi.node.credentials import Credentials
+from keelfs.csi.node.record import Record, Staged, Target
+from keelfs.csi.parameters import VolumeAttributes
+from keelfs.csi.serving import READ_ONLY_MODES, CsiError, Mode, OneAtATime, require
+from keelfs.fuseclient.kernel.mount import mounted_at
+from keelfs.protos import csi_pb2 as csi
+from keelfs.protos import csi_pb2_grpc
+
+if TYPE_CHECKING:
+    from keelfs.csi.node.host import Host
+    from keelfs.csi.node.mount import Mount
+    from keelfs.csi.node.mounts import Mounts
+
+_RPC = csi.NodeServiceCapability.RPC
+_CAPABILITIES: Final = (
+    _RPC.STAGE_UNSTAGE_VOLUME,
+    _RPC.GET_VOLUME_STATS,
+    _RPC.VOLUME_CONDITION,
+    _RPC.SINGLE_NODE_MULTI_WRITER,
+    _RPC.VOLUME_MOUNT_GROUP,
+)
+_POD_FIELDS: Final = {"name": names.POD_NAME, "namespace": names.POD_NAMESPACE, "uid": names.POD_UID}
+_NUMBER_MAX: Final = 2**63 - 1
+_NO_USER_NAMESPACES: Final = (
+    "a pod with hostUsers: false cannot use KeelFS volumes, because KeelFS has no ID-mapped mounts; "
+    "remove hostUsers, and set runAsUser instead"
+)
+
+_log = structlog.get_logger(__name__)
+
+
+class NodeService(csi_pb2_grpc.NodeServicer):
+    """One call at a time stages or unstages a volume, and one works on a target."""
+
+    def __init__(self, host: Host, mounts: Mounts) -> None:
+        self._host = host
+        self._mounts = mounts
+        self._calls = OneAtATime()
+        self._binding: set[str] = set()
+        self._asked_s: dict[str, float] = {}  # by volume that is not ready: when its last call ended
+        self._usages: dict[str, tuple[float, Call]] = {}
+
+    async def close(self) -> None:
+        await self._calls.close()
+
+    async def NodeGetCapabilities(
+        self, request: csi.NodeGetCapabilitiesRequest, context: object
+    ) -> csi.NodeGetCapabilitiesResponse:
+        return csi.NodeGetCapabilitiesResponse(
+            capabilities=[csi.NodeServiceCapability(rpc=_RPC(type=one)) for one in _CAPABILITIES]
+        )
+
+    async def NodeGetInfo(self, request: csi.NodeGetInfoRequest, context: object) -> csi.NodeGetInfoResponse:
+        await self._host.read_settings()
+        labels, keys = self._host.labels, self._host.settings.topology_keys
+        segments = {key: labels[key] for key in keys if key in labels}
+        topology = csi.Topology(segments=segments) if segments else None
+        return csi.NodeGetInfoResponse(node_id=self._host.name, accessible_topology=topology)
+
+    async def NodeStageVolume(self, request: csi.NodeStageVolumeRequest, context: object) -> csi.NodeStageVolumeResponse:
+        require(request, "volume_id", "staging_target_path", "volume_capability")
+        if not self._host.metadata:
+            await self._host.read_settings()
+        wanted, staged = arguments.plan(self._host, request)
+        credentials = Credentials.parse(request.secrets)
+        await self._calls.run(f"volume {request.volume_id}", lambda: self._stage(request, wanted, staged, credentials))
+        return csi.NodeStageVolumeResponse()
+
+    async def _stage(
+        self, request: csi.NodeStageVolumeRequest, wanted: Record, staged: Staged, credentials: Credentials
+    ) -> None:
+        volume_id, mount = request.volume_id, self._mounts.of(request.volume_id)
+        if mount is not None and mount.record.volumes[volume_id].ready:
+            _require_same(mount.record, mount.record.volumes[volume_id], wanted, staged)
+            try:
+                await mount.adopt(credentials)
+            except ClientError as error:
+                _log.warning("keeping the old Secret of a mount", mount=mount.home.name, why=str(error))
+            return
+        self._asked_s[volume_id] = math.inf
+        try:
+            if mount is not None and mount.record.key != wanted.key:
+                await self._mounts.release(mount, volume_id)
+            if self._mounts.of(volume_id) is None:
+                wanted.squashed = (await credentials.terms(self._host, wanted)).squash
+            mount = self._mounts.add(volume_id, staged, wanted, credentials)
+            await mount.serving(self._host.times.stage_s)
+            await self._warm_up(mount, staged, VolumeAttributes.parse(request.volume_context))
+            staged.ready = True
+            mount.save()
+        finally:
+            self._asked_s[volume_id] = time.monotonic()
+
+    async def _warm_up(self, mount: Mount, staged: Staged, attributes: VolumeAttributes) -> None:
+        settings = self._host.settings.for_mount(attributes.mount_attributes())
+        paths = [posixpath.join(staged.path, one.strip("/")) for one in settings.warmup.split(",") if one]
+        if paths:
+            try:
+                count = await Call(child.warm, mount.mountpoint, paths, limit_s=settings.warmup_seconds).result()
+                _log.info("warmed up", mount=mount.home.name, bytes=count)
+            except ClientError as error:
+                _log.warning("the warm-up is incomplete", mount=mount.home.name, why=str(error))
+
+    async def release_unclaimed(self) -> None:
+        """Release volumes whose staging failed and is not tried again. The kubelet does not always unstage them."""
+        waiting = {key: mount for mount in self._mounts for key, staged in mount.record.volumes.items() if not staged.ready}
+        now_s = time.monotonic()
+        running = {key: asked_s for key, asked_s in self._asked_s.items() if asked_s == math.inf}
+        self._asked_s = {key: self._asked_s.get(key, now_s) for key in waiting} | running
+        for volume_id, mount in waiting.items():
+            if now_s > self._asked_s[volume_id] + self._host.times.unclaimed_s:
+                await self._mounts.release(mount, volume_id)
+
+    async def NodeUnstageVolume(self, request: csi.NodeUnstageVolumeRequest, context: object) -> csi.NodeUnstageVolumeResponse:
+        require(request, "volume_id", "staging_target_path")
+        path = arguments.require_path(request.staging_target_path)
+        await self._calls.run(f"volume {request.volume_id}", lambda: self._unstage(request.volume_id, path))
+        return csi.NodeUnstageVolumeResponse()
+
+    async def _unstage(self, volume_id: str, path: str) -> None:
+        mount = self._mounts.of(volume_id)
+        if mount is None or mount.record.volumes[volume_id].staging_path != path:
+            return
+        if targets := self._live_targets(mount.record.volumes[volume_id]):
+            raise CsiError(StatusCode.FAILED_PRECONDITION, f"the volume is still published at {targets[0]}; unpublish it first")
+        self._usages.pop(volume_id, None)
+        await self._mounts.release(mount, volume_id, self._host.times.unstage_s)
+
+    def _live_targets(self, staged: Staged) -> list[str]:
+        return [target for target in staged.targets if target in self._binding or mounted_at(target)]
+
+    async def NodePublishVolume(self, request: csi.NodePublishVolumeRequest, context: object) -> csi.NodePublishVolumeResponse:
+        require(request, "volume_id", "target_path", "volume_capability")
+        path = arguments.target_path(self._host, request.target_path)
+        await self._calls.run(f"target {path}", lambda: self._publish(request, path))
+        return csi.NodePublishVolumeResponse()
+
+    async def _publish(self, request: csi.NodePublishVolumeRequest, path: str) -> None:
+        mode, group = arguments.access_mode(request.volume_capability), arguments.group(request.volume_capability)
+        pod = {field: request.volume_context.get(key, "")[:253] for field, key in _POD_FIELDS.items()}
+        target = Target(read_only=request.readonly or mode in READ_ONLY_MODES, pod=pod if all(pod.values()) else {})
+        if target.pod and not mounted_at(path) and await self._has_user_namespace(pod["uid"]):
+            # The container runtime refuses it. After an error here, the kubelet would hold up all pods of the volume.
+            await self._host.cluster.warn(pod, "UserNamespaceUnsupported", _NO_USER_NAMESPACES)
+        mount, staged = self._admit(request, path, mode, target)
+        if mount.is_bound(path):
+            return
+        staged.targets[path] = target
+        self._binding.add(path)
+        try:
+            mount.save()
+            await mount.serving(LIMIT_S)
+            if group is not None and not target.read_only:
+                await _give_to_group(mount, staged, group)
+            await _bind(mount, staged, path)
+        except ClientError:
+            if not mounted_at(path):
+                await self._unpublish(request.volume_id, path)
+            raise
+        finally:
+            self._binding.discard(path)
+
+    def _admit(self, request: csi.NodePublishVolumeRequest, path: str, mode: int, target: Target) -> tuple[Mount, Staged]:
+        """Raises CsiError unless the volume may be published at `path`."""
+        mount = self._mounts.of(request.volume_id)
+        staged = mount.record.volumes[request.volume_id] if mount else None
+        if mount is None or staged is None or not staged.ready or staged.staging_path != request.staging_target_path:
+            raise CsiError(StatusCode.FAILED_PRECONDITION, "the volume is not staged at staging_target_path; stage it first")
+        if mounted_at(path) and (path not in staged.targets or staged.targets[path].read_only != target.read_only):
+            raise CsiError(StatusCode.ALREADY_EXISTS, f"{path} holds another volume, or this one with other options")
+        if staged.mode in READ_ONLY_MODES and not target.read_only:
+            raise CsiError(StatusCode.FAILED_PRECONDITION, "the volume is staged read-only, so it cannot be published writable")
+        if Mode.SINGLE_NODE_SINGLE_WRITER in (mode, staged.mode) and set(self._live_targets(staged)) - {path}:
+            raise CsiError(
+                StatusCode.FAILED_PRECONDITION, "another pod uses this ReadWriteOncePod volume; delete that pod first"
+            )
+        return mount, staged
+
+    async def _has_user_namespace(self, uid: str) -> bool:
+        """False if it is not known."""
+        pod = await self._host.cluster.pod(uid)
+        return pod is not None and pod["spec"].get("hostUsers") is False
+
+    async def NodeUnpublishVolume(
+        self, request: csi.NodeUnpublishVolumeRequest, context: object
+    ) -> csi.NodeUnpublishVolumeResponse:
+        require(request, "volume_id", "target_path")
+        path = arguments.target_path(self._host, request.target_path)
+        await self._calls.run(f"target {path}", lambda: self._unpublish(request.volume_id, path))
+        return csi.NodeUnpublishVolumeResponse()
+
+    async def _unpublish(self, volume_id: str, path: str) -> None:
+        """Also removes a target that no record names, as after a reboot. Leaves those of other volumes and drivers alone."""
+        owners = {key for mount in self._mounts for key, staged in mount.record.volumes.items() if path in staged.targets}
+        found = mounted_at(path)
+        if found is not None and (found.fstype != FS_TYPE or (owners and volume_id not in owners)):
+            return
+        try:
+            await Call(child.remove, path).result()
+        except ClientError as error:
+            if error.errno not in (errno.ENOTEMPTY, errno.ENOTDIR):  # not made by this driver
+                raise ClientError(f"cannot unmount {path}: {error}", exit_code=error.exit_code) from error
+        if (mount := self._mounts.of(volume_id)) is not None:
+            mount.record.volumes[volume_id].targets.pop(path, None)
+            mount.save()
+
+    async def NodeGetVolumeStats(
+        self, request: csi.NodeGetVolumeStatsRequest, context: object
+    ) -> csi.NodeGetVolumeStatsResponse:
+        require(request, "volume_id", "volume_path")
+        mount, path = self._mounts.of(request.volume_id), request.volume_path
+        staged = mount.record.volumes[request.volume_id] if mount else None
+        with contextlib.suppress(CsiError):
+            path = arguments.target_path(self._host, path)
+        if mount is None or staged is None or path not in (staged.staging_path, *staged.targets):
+            raise CsiError(StatusCode.NOT_FOUND, "the volume is neither staged nor published at volume_path")
+        answer, problem = csi.NodeGetVolumeStatsResponse(), mount.problem()
+        if not problem and path in staged.targets and not mount.is_bound(path):
+            problem = "the volume is no longer mounted in this pod; delete the pod"
+        if not problem:
+            try:
+                numbers = [
+                    min(max(0, one), _NUMBER_MAX) for one in await self._usage(request.volume_id, mount, staged).result()
+                ]
+                for unit, (total, used, free) in ((csi.VolumeUsage.BYTES, numbers[:3]), (csi.VolumeUsage.INODES, numbers[3:])):
+                    answer.usage.add(unit=unit, total=total, used=used, available=free)
+            except ClientError as error:
+                problem = f"the volume fails: {error}. Check the metadata servers, the grant, and the log of {mount.record.pod}"
+                if path in staged.targets and staged.targets[path].pod:
+                    await self._host.cluster.warn(staged.targets[path].pod, "MountUnavailable", problem)
+        answer.volume_condition.abnormal, answer.volume_condition.message = bool(problem), problem or "the volume is mounted"
+        return answer
+
+    def _usage(self, volume_id: str, mount: Mount, staged: Staged) -> Call:
+        """All pods of a volume share one call, so a mount that does not answer holds up only one process."""
+        began_s, call = self._usages.get(volume_id, (0.0, None))
+        if call is None or (call.has_ended and time.monotonic() > began_s + self._host.times.usage_s):
+            call = Call(child.usage, mount.mountpoint, staged.path, limit_s=self._host.times.usage_s)
+            self._usages[volume_id] = time.monotonic(), call
+        return call
+
+
+def _require_same(record: Record, staged: Staged, wanted: Record, asked: Staged) -> None:
+    """Options and settings may differ: they can change while a volume is in use, and a restarted kubelet stages it again."""
+
+    def place(mount: Record, volume: Staged) -> tuple[object, ...]:
+        return volume.staging_path, volume.mode, mount.volume, f"{mount.path}/{volume.path}".strip("/")
+
+    if place(record, staged) != place(wanted, asked):
+        why = f"the volume is staged at {staged.staging_path} with other arguments; check that its volumeHandle is unique"
+        raise CsiError(StatusCode.ALREADY_EXISTS, why)
+
+
+async def _give_to_group(mount: Mount, staged: Staged, group: int) -> None:
+    """Only the volume's top directory changes. If several nodes share it, the first group keeps it."""
+    try:
+        replace = staged.mode != Mode.MULTI_NODE_MULTI_WRITER
+        await Call(child.give_to_group, mount.mountpoint, staged.path, group, replace).result()
+    except ClientError as error:
+        if error.errno == errno.ETIMEDOUT:
+            raise
+        _log.info("fsGroup was not applied", mount=mount.home.name, why=str(error))  # the grant or an option forbids it
+
+
+async def _bind(mount: Mount, staged: Staged, path: str) -> None:
+    try:
+        with contextlib.suppress(FileExistsError):
+            os.mkdir(path, 0o750)
+    except OSError as error:
+        raise CsiError(StatusCode.FAILED_PRECONDITION, f"cannot create {path}: {error.strerror}") from error
+    try:
+        await mount.bind(staged, path)
+    except ClientError as error:
+        where = posixpath.join("/", mount.record.path, staged.path)
+        why = f"cannot bind {where} of the volume {mount.record.volume}: {error}. Check that it is a directory, not a link"
+        raise ClientError(why, exit_code=error.exit_code, errno=error.errno) from error

@@ -1,0 +1,70 @@
+"""The node settings: one JSON file from the chart's ConfigMap (docs/reference/kubernetes.md).
+
+A mount's setting comes from the last rule that matches the node's labels, else from the StorageClass, else from the defaults.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from typing import Self
+
+from pydantic import BaseModel, ConfigDict, ValidationError
+from pydantic.alias_generators import to_camel
+
+from keelfs.base.errors import ClientError
+from keelfs.base.exit_codes import ExitCode
+from keelfs.csi.mount_options import Options
+from keelfs.csi.parameters import MountSettings
+
+
+class _Layer(BaseModel):
+    model_config = ConfigDict(alias_generator=to_camel, extra="forbid", frozen=True, coerce_numbers_to_str=True)
+
+    parameters: dict[str, str] = {}
+    mount_options: tuple[str, ...] = ()
+
+
+class Rule(_Layer):
+    node_labels: dict[str, str]
+
+
+class NodeSettings(_Layer):
+    rules: tuple[Rule, ...] = ()
+    cache_dirs: tuple[str, ...] = ()  # which `cache: hostPath:...` may name
+    image_pull_secrets: tuple[str, ...] = ()
+    priority_class_name: str = "system-node-critical"
+    topology_keys: tuple[str, ...] = ()
+
+    @classmethod
+    def parse(cls, text: bytes, labels: Mapping[str, str]) -> Self:
+        """Keeps only the rules for a node with these labels. Raises ClientError."""
+        try:
+            found = cls.model_validate_json(text)
+            layers: list[_Layer] = [found, *found.rules]
+            for layer in layers:
+                MountSettings.parse(layer.parameters)
+                Options.parse(layer.mount_options)
+        except ValidationError as error:
+            wrong = "; ".join(f"{'.'.join(map(str, one['loc']))}: {one['msg']}" for one in error.errors())
+            raise ClientError(f"the node settings are wrong: {wrong}", exit_code=ExitCode.USAGE) from None
+        except ClientError as error:
+            raise ClientError(f"the node settings are wrong: {error}", exit_code=ExitCode.USAGE) from None
+        return found.model_copy(
+            update={"rules": tuple(one for one in found.rules if one.node_labels.items() <= labels.items())}
+        )
+
+    def for_mount(self, of_class: Mapping[str, str]) -> MountSettings:
+        """Raises ClientError."""
+        layers = (self.parameters, of_class, *(rule.parameters for rule in self.rules))
+        found = MountSettings.parse({key: value for layer in layers for key, value in layer.items() if value})
+        kind, _, directory = found.cache.partition(":")
+        if kind == "hostPath" and directory not in self.cache_dirs:
+            why = f"{directory} is not allowed as a cache; add it to the chart's value mount.cacheDirs"
+            raise ClientError(why, exit_code=ExitCode.USAGE)
+        if not found.mount_image:
+            raise ClientError("the node settings name no mountImage; add one", exit_code=ExitCode.USAGE)
+        return found
+
+    def options(self, of_class: Iterable[str]) -> Options:
+        """Raises ClientError."""
+        return Options.parse([*self.mount_options, *of_class, *(word for rule in self.rules for word in rule.mount_options)])

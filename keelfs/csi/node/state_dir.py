@@ -1,0 +1,116 @@
+"""The directory that a mount pod shares with the node part, and the spare FUSE descriptor that is served there.
+
+The pod can put anything into it. So files are written outside and renamed into it, and no link in it is followed.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import os
+import secrets
+import socket
+from pathlib import Path
+from typing import Final
+
+from keelfs.fuseclient.passthrough.backing import KernelRegistrar
+from keelfs.fuseclient.passthrough.broker import Broker
+from keelfs.fuseclient.takeover import descriptors
+from keelfs.fuseclient.takeover.status import Status, read_status
+
+TOKEN: Final = "token"
+CA: Final = "ca.crt"
+STORE_KEYS: Final = "store-keys"
+LEAVING: Final = "leaving"  # a pod that is being deleted adds its name
+_LEAVING_BYTES: Final = 4096
+
+
+class StateDir:
+    """Methods that change something raise OSError."""
+
+    def __init__(self, path: Path, user: int, *, has_passthrough: bool = False) -> None:
+        self.path = path
+        self._has_passthrough = has_passthrough
+        self._brokering = contextlib.ExitStack()
+        self._user = user
+        self._spare: tuple[int, socket.socket] | None = None
+
+    def reset(self) -> None:
+        """Begin with an empty directory, for a new connection to the kernel. The old one goes with the parent directory."""
+        self.drop_spare()
+        with contextlib.suppress(FileNotFoundError):
+            self.path.rename(self.path.with_name(f"old-{secrets.token_hex(4)}"))
+        self.path.mkdir(0o700)
+        os.chown(self.path, self._user, self._user)
+
+    def put(self, name: str, text: str) -> None:
+        draft = self.path.with_name("draft")
+        with open(os.open(draft, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o600), "w", encoding="utf-8") as file:
+            os.fchown(file.fileno(), self._user, self._user)
+            file.write(text)
+        draft.replace(self.path / name)
+
+    def status(self) -> Status:
+        """What the last holder wrote. It may be dead."""
+        return read_status(self.path) or Status()
+
+    def has_holder(self) -> bool:
+        try:
+            descriptors.connect(self.path / descriptors.HOLDER_SOCKET, 0).close()
+        except OSError as error:
+            return isinstance(error, BlockingIOError)
+        return True
+
+    def is_leaving(self, pod: str) -> bool:
+        with contextlib.suppress(OSError), contextlib.ExitStack() as stack:
+            file = os.open(self.path / LEAVING, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK)
+            stack.callback(os.close, file)
+            return pod.encode() in os.pread(file, _LEAVING_BYTES, max(0, os.fstat(file).st_size - _LEAVING_BYTES)).split()
+        return False
+
+    @property
+    def has_spare(self) -> bool:
+        return self._spare is not None
+
+    @property
+    def is_disconnected(self) -> bool:
+        """Whether the kernel has ended the spare's connection."""
+        return self._spare is not None and descriptors.is_disconnected(self._spare[0])
+
+    def keep_spare(self, fd: int) -> None:
+        """Own `fd`, also after an error, and serve it to mount pods."""
+        try:
+            listener = descriptors.listen(self.path / descriptors.SPARE_SOCKET, owner=(self._user, self._user))
+        except OSError:
+            os.close(fd)
+            raise
+        self._spare = fd, listener
+        self._offer(fd, listener)
+        if self._has_passthrough:
+            registrar = self._brokering.enter_context(contextlib.closing(KernelRegistrar(fd)))
+            self._brokering.callback(Broker(self.path, registrar, self._user).close)
+
+    def _offer(self, fd: int, listener: socket.socket) -> None:
+        loop = asyncio.get_running_loop()
+
+        def give() -> None:
+            if not descriptors.give(listener, fd):
+                loop.remove_reader(listener)
+                loop.call_later(descriptors.ACCEPT_PAUSE_S, self._offer, fd, listener)
+
+        if self._spare == (fd, listener):
+            loop.add_reader(listener, give)
+
+    async def fetch_spare(self) -> None:
+        """From the holder, if there is one."""
+        fd = await asyncio.to_thread(descriptors.fetch, self.path / descriptors.HOLDER_SOCKET)
+        if fd is not None:
+            self.keep_spare(fd)
+
+    def drop_spare(self) -> None:
+        self._brokering.close()
+        if self._spare is not None:
+            (fd, listener), self._spare = self._spare, None
+            asyncio.get_running_loop().remove_reader(listener)
+            listener.close()
+            os.close(fd)

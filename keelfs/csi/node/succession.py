@@ -1,0 +1,111 @@
+"""Decides when a mount needs a new pod. A new pod takes over from the old one, so one step serves for the first start, a crash,
+an eviction, an upgrade and a rollback."""
+
+from __future__ import annotations
+
+import secrets
+import time
+from typing import TYPE_CHECKING, Final
+
+import structlog
+
+from keelfs.base.errors import ClientError
+from keelfs.csi.node import mount_pod
+from keelfs.fuseclient.takeover.status import State
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from keelfs.csi.api import Json
+    from keelfs.csi.node.host import Host
+    from keelfs.csi.node.record import Record
+    from keelfs.csi.node.state_dir import StateDir
+
+#: A container whose process is stuck in the kernel cannot restart, and its status does not show that.
+_RESTART_S: Final = 5.0
+_UNSEEN_S: Final = 10.0  # the kubelet learns of a new pod within this time
+_LOOK_MAX_S: Final = 10.0
+_PAUSE_MAX_S: Final = 30.0  # between pods that never serve
+_UPGRADE_PAUSE_MAX_S: Final = 600.0  # the same while an older pod serves: each attempt makes programs wait
+
+_log = structlog.get_logger(__name__)
+
+
+class Succession:
+    """The pods of one mount. `trouble`: why the newest one does not run; empty if nothing is known. Methods raise ApiError."""
+
+    def __init__(self, host: Host, record: Record, state: StateDir, save: Callable[[], None]) -> None:
+        self.trouble = ""
+        self._host = host
+        self._record = record
+        self._state = state
+        self._save = save
+        self._held_s = time.monotonic()  # when the newest pod last held the mount, or was created
+        self._exists = True
+        self._failures = 0
+        self._look_s = self._created_s = 0.0
+
+    async def keep(self, wanted: Json, wanted_digest: str) -> None:
+        """Take one step towards a pod like `wanted` that serves the mount. While one does, this makes no request."""
+        record, status = self._record, self._state.status()
+        holder = status.holder if self._state.has_holder() else ""
+        holds = bool(holder) and holder == record.pod
+        if holds:
+            self._held_s, self.trouble = time.monotonic(), ""
+            if status.state is State.SERVING:
+                self._failures = 0
+                await self._delete(record.earlier_pods)
+        stays = record.pod and self._exists and not self._state.is_leaving(record.pod)
+        if wanted_digest != record.pod_digest and (not holder or self._host.may_upgrade()):
+            self._failures, self.trouble = 0, ""
+        elif stays and (holds or not await self._is_lost(has_held=status.holder == record.pod)):
+            return
+        await self._replace(wanted, wanted_digest, holder)
+
+    async def end(self) -> None:
+        """Delete all pods. The next `keep` creates one."""
+        if self._record.pod:
+            self._record.earlier_pods.append(self._record.pod)
+            self._record.pod = ""
+            self._save()
+        await self._delete(self._record.earlier_pods)
+
+    async def _is_lost(self, *, has_held: bool) -> bool:
+        waited_s = time.monotonic() - self._held_s
+        if has_held and waited_s > _RESTART_S:
+            return True
+        if time.monotonic() < self._look_s or waited_s < 1:
+            return False
+        self._look_s = time.monotonic() + min(_LOOK_MAX_S, max(1.0, waited_s / 10))
+        wanted = (self._record.pod, self._host.cluster.namespace)
+        for pod in await self._host.cluster.pods(0.5):
+            if (pod["metadata"]["name"], pod["metadata"]["namespace"]) == wanted:
+                self.trouble = mount_pod.trouble(pod) or self.trouble
+                return mount_pod.is_spent(pod)
+        return has_held or waited_s > _UNSEEN_S
+
+    async def _replace(self, wanted: Json, wanted_digest: str, holder: str) -> None:
+        record, now_s = self._record, time.monotonic()
+        longest_s = _UPGRADE_PAUSE_MAX_S if holder and not self._state.is_leaving(holder) else _PAUSE_MAX_S
+        if self._failures and now_s < self._created_s + min(longest_s, 2.0 ** min(self._failures, 10)):
+            return
+        self._failures, self._created_s = self._failures + 1, now_s
+        if self._exists:  # otherwise the last request may have taken effect after all, so keep its name
+            record.earlier_pods += [record.pod] if record.pod else []
+            record.pod = f"keelfs-mount-{self._state.path.parent.name}-{secrets.token_hex(3)}"
+        record.pod_digest, self._exists = wanted_digest, False
+        self._save()
+        try:
+            await self._host.cluster.create_pod({**wanted, "metadata": {**wanted["metadata"], "name": record.pod}})
+        except ClientError as error:
+            self.trouble = f"the driver cannot create a mount pod: {error}. Check the namespace's quotas and admission policies"
+            return
+        _log.info("created a mount pod", pod=record.pod, after=record.earlier_pods, trouble=self.trouble)
+        self._exists, self._held_s = True, time.monotonic()
+        await self._delete([name for name in record.earlier_pods if name != holder])
+
+    async def _delete(self, names: list[str]) -> None:
+        for name in list(names):
+            await self._host.cluster.delete_pod(name)
+            self._record.earlier_pods.remove(name)
+            self._save()

@@ -1,0 +1,145 @@
+"""The Secret that leads to a KeelFS cluster: its servers, a client certificate, and perhaps the keys of bucket and volume.
+
+No message quotes a value of it.
+"""
+
+from __future__ import annotations
+
+import base64
+import contextlib
+import os
+import re
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, Final, Self
+
+from cryptography import x509
+
+from keelfs.base.errors import ClientError
+from keelfs.base.exit_codes import ExitCode
+from keelfs.client.tls import TlsFiles
+from keelfs.client.volume_url import Address, VolumeUrl, parse_address
+from keelfs.core.access.grant import Grant, Mode, Role
+from keelfs.metaserver.access import tokens
+from keelfs.metaserver.access.policy import Denied
+from keelfs.objects.key_source import KeySource, KeyUnusable, key_id
+from keelfs.tls.certificates import alternative_names, principals
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator, Mapping
+
+    from keelfs.objects.encryption import Encryption
+
+VOLUME_KEY: Final = "volume.key"
+KEY_NAMESPACES: Final = "volume.key.namespaces"
+STORE_VARIABLES: Final = ("AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY", "AWS_SESSION_TOKEN", "AWS_DEFAULT_REGION")
+_TLS_KEYS: Final = ("ca.crt", "tls.crt", "tls.key")
+_SERVERS_MAX: Final = 16
+_CERTIFICATE: Final = re.compile(r"-----BEGIN CERTIFICATE-----[^-]*-----END CERTIFICATE-----")
+
+
+@dataclass(frozen=True, slots=True)
+class Secret:
+    """`ca`, `cert`, `key`: PEM. They are empty for a cluster without TLS. `volume_keys`: of an encrypted volume; the first
+    is for new ones. `key_namespaces`: those whose sidecars may get them."""
+
+    servers: tuple[Address, ...]
+    ca: str = field(default="", repr=False)
+    cert: str = field(default="", repr=False)
+    key: str = field(default="", repr=False)
+    store_variables: tuple[tuple[str, str], ...] = field(default=(), repr=False)
+    volume_keys: tuple[bytes, ...] = field(default=(), repr=False)
+    key_namespaces: tuple[str, ...] = ()
+
+    @classmethod
+    def parse(cls, given: Mapping[str, str]) -> Self:
+        """From the `secrets` of a CSI request. Raises ClientError."""
+        if not given:
+            raise _wrong("is missing; name it in the class (csi.storage.k8s.io/*-secret-name) or in the PersistentVolume")
+        needed = ("servers",) if given.get("insecure", "").strip() == "true" else ("servers", *_TLS_KEYS)
+        if missing := [key for key in needed if not given.get(key)]:
+            raise _wrong(f"lacks {', '.join(missing)}; add the missing keys")
+        try:
+            servers = tuple(parse_address(part.strip()) for part in given["servers"].split(",")[:_SERVERS_MAX])
+        except ClientError:
+            raise _wrong("has a wrong value for servers; write host[:port],...") from None
+        variables = tuple((name, given[name].strip()) for name in STORE_VARIABLES if given.get(name))
+        if wrong := [name for name, value in variables if not value.isprintable()]:  # a second line could run a command
+            raise _wrong(f"has a line break or a control character in {wrong[0]}; remove it")
+        ca, cert, key = (given[name] if name in needed else "" for name in _TLS_KEYS)
+        try:
+            keys = tuple(KeySource(text=given[VOLUME_KEY].encode()).read()) if VOLUME_KEY in given else ()
+        except KeyUnusable:
+            raise _wrong(f"has a wrong value for {VOLUME_KEY}; write one key on each line: 32 bytes in hex or base64") from None
+        return cls(servers, ca, cert, key, variables, keys, tuple(given.get(KEY_NAMESPACES, "").replace(",", " ").split()))
+
+    @property
+    def insecure(self) -> bool:
+        return not self.ca
+
+    @property
+    def public_ca(self) -> str:
+        """What a mount pod or a sidecar gets of `ca`: its certificates, without anything else, such as the CA's key."""
+        return "".join(f"{one}\n" for one in _CERTIFICATE.findall(self.ca))
+
+    @property
+    def key_file(self) -> str:
+        """`volume_keys` as a mount reads them."""
+        return "".join(f"{key.hex()}\n" for key in self.volume_keys)
+
+    def require_key(self, encryption: Encryption | None) -> None:
+        """Raises ClientError unless a mount can start with this Secret on a volume with this setting."""
+        if encryption is None and self.volume_keys:
+            raise _wrong(f"has a {VOLUME_KEY}, but the volume is not encrypted; use another Secret, or run `keelfs key enable`")
+        if encryption is not None and encryption.key_id not in map(key_id, self.volume_keys):
+            raise _wrong(f"lacks the encrypted volume's key, whose ID is {encryption.key_id}; add it to {VOLUME_KEY} as a line")
+
+    def url(self, volume: str, path: str = "") -> VolumeUrl:
+        return VolumeUrl(self.servers, volume, path.encode())
+
+    def token(self, volume: str, path: str, label: str, now_s: float, ttl_s: int, *, read_only: bool = False) -> str:
+        """Sign a token for one directory. Raises ClientError."""
+        try:
+            chain = x509.load_pem_x509_certificates(self.cert.encode())
+            name = principals(alternative_names(chain[0])[1])[0].name
+        except Exception:  # the errors of the X.509 parser have no common base
+            raise _wrong("has no KeelFS client certificate in tls.crt; create one with `keelfs certs client`") from None
+        limit = Grant(name, Role.MOUNT, volume, path.encode(), mode=Mode.READ_ONLY if read_only else Mode.READ_WRITE)
+        try:
+            return tokens.create(limit, label, now_s, ttl_s, chain, self.key.encode())
+        except Denied as error:
+            raise _wrong(f"cannot sign a token: {error}") from None
+
+    @contextlib.contextmanager
+    def files(self) -> Iterator[TlsFiles | None]:
+        """The certificates as files in this process's memory, so that the key never reaches a disk. None: without TLS. Raises
+        ClientError."""
+        if self.insecure:
+            yield None
+            return
+        with contextlib.ExitStack() as stack:
+            paths = []
+            for name, text in zip(_TLS_KEYS, (self.ca, self.cert, self.key), strict=True):
+                file = stack.enter_context(open(os.memfd_create(name), "wb", buffering=0))
+                file.write(text.encode())
+                paths.append(Path(f"/proc/self/fd/{file.fileno()}"))
+            files = TlsFiles(*paths)
+            try:
+                files.context()
+            except ClientError:
+                raise _wrong("cannot be used: ca.crt, tls.crt and tls.key must be PEM, and the key must fit tls.crt") from None
+            yield files
+
+
+def values(secret: Mapping[str, Any]) -> dict[str, str]:
+    """The data of a Secret object of the API, as a CSI request carries them."""
+    return {key: base64.b64decode(value).decode(errors="replace") for key, value in (secret.get("data") or {}).items()}
+
+
+def encoded(given: Mapping[str, str]) -> dict[str, str]:
+    """The reverse of `values`: the `data` of a Secret object."""
+    return {key: base64.b64encode(value.encode()).decode() for key, value in given.items()}
+
+
+def _wrong(what: str) -> ClientError:
+    return ClientError(f"the Secret {what}", exit_code=ExitCode.USAGE)

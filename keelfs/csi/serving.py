@@ -1,0 +1,186 @@
+"""What the CSI controller and node services share: gRPC on a Unix socket, the identity service, and the rules for calls.
+
+A handler raises CsiError, or any ClientError, and `code_of` finds the status code. Requests hold Secrets: never log them.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import errno
+import signal
+from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine
+from pathlib import Path
+from typing import Any, Final, TypeVar
+
+import grpc
+import structlog
+from grpc import StatusCode
+
+from keelfs import __version__
+from keelfs.base.errors import ClientError
+from keelfs.base.exit_codes import ExitCode
+from keelfs.csi.names import DRIVER
+from keelfs.protos import csi_pb2 as csi
+from keelfs.protos import csi_pb2_grpc
+
+T = TypeVar("T")
+
+Mode = csi.VolumeCapability.AccessMode
+READ_ONLY_MODES: Final = frozenset({Mode.SINGLE_NODE_READER_ONLY, Mode.MULTI_NODE_READER_ONLY})
+
+_GRACE_S: Final = 5.0
+_DETAILS_MAX: Final = 1024  # a client drops an answer with long trailers
+_BY_ERRNO: Final = {
+    errno.EACCES: StatusCode.PERMISSION_DENIED,
+    errno.EPERM: StatusCode.PERMISSION_DENIED,
+    errno.ENOSPC: StatusCode.RESOURCE_EXHAUSTED,
+    errno.EDQUOT: StatusCode.RESOURCE_EXHAUSTED,
+    errno.EROFS: StatusCode.FAILED_PRECONDITION,
+}
+_BY_EXIT: Final[dict[int, StatusCode]] = {
+    ExitCode.USAGE: StatusCode.INVALID_ARGUMENT,
+    ExitCode.NO_VOLUME: StatusCode.NOT_FOUND,
+    ExitCode.UNAVAILABLE: StatusCode.UNAVAILABLE,
+    ExitCode.DENIED: StatusCode.PERMISSION_DENIED,
+}
+
+_log = structlog.get_logger(__name__)
+
+
+class CsiError(ClientError):
+    """A failure with the status code that the specification gives it."""
+
+    def __init__(self, code: StatusCode, message: str) -> None:
+        super().__init__(message)
+        self.code = code
+
+
+def code_of(error: ClientError) -> StatusCode:
+    if isinstance(error, CsiError):
+        return error.code
+    return _BY_ERRNO.get(error.errno) or _BY_EXIT.get(error.exit_code, StatusCode.INTERNAL)
+
+
+def require(request: Any, *fields: str) -> None:
+    """Raises CsiError if one of these fields of a request is empty."""
+    given = {field.name for field, _ in request.ListFields()}
+    if missing := [field for field in fields if field not in given]:
+        raise CsiError(StatusCode.INVALID_ARGUMENT, f"the request lacks {', '.join(missing)}")
+
+
+def unsupported(capability: csi.VolumeCapability) -> str:
+    """Why a volume cannot be used in this way; empty if it can. Raises CsiError if the capability is incomplete."""
+    if not capability.WhichOneof("access_type") or not capability.access_mode.mode:
+        raise CsiError(StatusCode.INVALID_ARGUMENT, "a volume capability needs an access type and an access mode")
+    if capability.HasField("block"):
+        return "KeelFS has no block volumes; use volumeMode: Filesystem"
+    if capability.mount.fs_type not in ("", "keelfs"):
+        return f"KeelFS cannot provide the file system {capability.mount.fs_type[:40]!r}; remove fsType"
+    if capability.access_mode.mode not in Mode.Mode.values():
+        return f"the access mode {capability.access_mode.mode} is unknown"
+    return ""
+
+
+class OneAtATime:
+    """Runs one operation at a time for each volume. An operation outlives a caller that gives up, so a deadline never leaves
+    half a step behind, and a slow operation ends at last."""
+
+    def __init__(self) -> None:
+        self._running: dict[str, asyncio.Task[Any]] = {}
+
+    async def run(self, key: str, operation: Callable[[], Coroutine[Any, Any, T]]) -> T:
+        """Raises what the operation raises, or CsiError (ABORTED) if another one is running for `key`."""
+        if key in self._running:
+            raise CsiError(StatusCode.ABORTED, f"another operation on {key[:128]} is in progress; try again")
+        task = asyncio.create_task(operation())
+        self._running[key] = task
+        task.add_done_callback(lambda _: self._ended(key))
+        await asyncio.wait([task])
+        return task.result()
+
+    def _ended(self, key: str) -> None:
+        task = self._running.pop(key)
+        if not task.cancelled():
+            task.exception()  # its caller may be gone, and learns of a failure when it tries again
+
+    async def close(self) -> None:
+        """Cancel the running operations."""
+        running = list(self._running.values())
+        for task in running:
+            task.cancel()
+        await asyncio.gather(*running, return_exceptions=True)
+
+
+class Identity(csi_pb2_grpc.IdentityServicer):
+    """`topology`: the nodes report where they are."""
+
+    def __init__(self, *, topology: bool = False) -> None:
+        self._topology = topology
+
+    async def GetPluginInfo(self, request: csi.GetPluginInfoRequest, context: object) -> csi.GetPluginInfoResponse:
+        return csi.GetPluginInfoResponse(name=DRIVER, vendor_version=__version__)
+
+    async def GetPluginCapabilities(
+        self, request: csi.GetPluginCapabilitiesRequest, context: object
+    ) -> csi.GetPluginCapabilitiesResponse:
+        answer = csi.GetPluginCapabilitiesResponse()
+        answer.capabilities.add().service.type = csi.PluginCapability.Service.CONTROLLER_SERVICE
+        answer.capabilities.add().volume_expansion.type = csi.PluginCapability.VolumeExpansion.ONLINE
+        if self._topology:
+            answer.capabilities.add().service.type = csi.PluginCapability.Service.VOLUME_ACCESSIBILITY_CONSTRAINTS
+        return answer
+
+    async def Probe(self, request: csi.ProbeRequest, context: object) -> csi.ProbeResponse:
+        answer = csi.ProbeResponse()
+        answer.ready.value = True
+        return answer
+
+
+class _Statuses(grpc.aio.ServerInterceptor):
+    """The border at which exceptions become status codes."""
+
+    async def intercept_service(self, continuation: Callable[[Any], Awaitable[Any]], handler_call_details: Any) -> Any:
+        handler, call = await continuation(handler_call_details), handler_call_details.method.rpartition("/")[2]
+        if handler is None:
+            return None
+
+        async def answer(request: Any, context: grpc.aio.ServicerContext[Any, Any]) -> Any:
+            try:
+                return await handler.unary_unary(request, context)
+            except ClientError as error:
+                code, why = code_of(error), str(error)
+                _log.warning("a call failed", call=call, code=code.name, why=why)
+            except Exception as error:
+                code, why = StatusCode.INTERNAL, f"{call} failed with {type(error).__name__}; see the driver's log"
+                _log.exception("a call failed unexpectedly", call=call)
+            return await context.abort(code, why[:_DETAILS_MAX])
+
+        return grpc.unary_unary_rpc_method_handler(answer, handler.request_deserializer, handler.response_serializer)
+
+
+@contextlib.asynccontextmanager
+async def serving(path: Path, add: Callable[[grpc.aio.Server], None], *, topology: bool = False) -> AsyncIterator[None]:
+    """Serve the identity service, and the services that `add` adds, on a Unix socket. A socket that a predecessor left is
+    replaced. Raises ClientError."""
+    server = grpc.aio.server(interceptors=[_Statuses()])
+    csi_pb2_grpc.add_IdentityServicer_to_server(Identity(topology=topology), server)
+    add(server)
+    try:
+        path.parent.mkdir(parents=True, exist_ok=True)
+        server.add_insecure_port(f"unix:{path}")
+    except (OSError, RuntimeError) as error:
+        raise ClientError(f"cannot listen on {path}; check that its directory is writable, and the path short") from error
+    await server.start()
+    try:
+        yield
+    finally:
+        await server.stop(_GRACE_S)
+
+
+async def until_stopped() -> None:
+    """Wait for SIGTERM or SIGINT."""
+    stop = asyncio.Event()
+    for number in (signal.SIGTERM, signal.SIGINT):
+        asyncio.get_running_loop().add_signal_handler(number, stop.set)
+    await stop.wait()

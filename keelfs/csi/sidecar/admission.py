@@ -1,0 +1,99 @@
+"""Answers the API server's AdmissionReviews. It only reads, so a dry run or a refused pod leaves nothing behind."""
+
+from __future__ import annotations
+
+import asyncio
+import base64
+import json
+from typing import Final
+
+from keelfs.base.errors import ClientError
+from keelfs.csi import api as kinds
+from keelfs.csi.api import Api, ApiError, Json
+from keelfs.csi.names import DRIVER
+from keelfs.csi.parameters import ClassParameters, MountSettings, VolumeAttributes
+from keelfs.csi.sidecar import injection, layout
+
+CLAIMS_MAX: Final = 64
+_LOOK_UP_S: Final = 8.0  # the API server waits for 10 s
+_CLAIM_WAITS_S: Final = (0.0, 0.5, 1.0)  # a claim may be created just after its pod
+_DEFAULT_CLASS: Final = "storageclass.kubernetes.io/is-default-class"
+
+
+class _Unknown(ClientError):
+    """It cannot be told whether a claim belongs to KeelFS."""
+
+
+async def review(api: Api, request: Json, template: injection.Template) -> Json:
+    """The response to the request of an AdmissionReview.
+
+    If a claim cannot be looked up, a pod that asks for sidecars by its own label is refused, and its controller tries again.
+    Other pods may have nothing to do with KeelFS, and get only a warning."""
+    pod, response = request["object"], {"uid": request["uid"], "allowed": True}
+    label = (pod["metadata"].get("labels") or {}).get(layout.WANTED)
+    if request["operation"] != "CREATE" or request["kind"]["kind"] != "Pod" or label == "false":
+        return response
+    claims = list(injection.used_claims(pod).items())[: CLAIMS_MAX + 1]
+    found = await asyncio.gather(*(_look_up(api, request["namespace"], pod, *one) for one in claims[:CLAIMS_MAX]))
+    found.append(_Unknown(f"sidecars serve only the first {CLAIMS_MAX} claims of a pod"))
+    settings, warnings = {}, []
+    try:
+        for (volume, _), one in zip(claims, found, strict=False):
+            if isinstance(one, _Unknown) and label != "true":
+                warnings.append(f"KeelFS: no sidecar for the volume {volume}: {one}")
+            elif isinstance(one, ClientError):
+                raise ClientError(f"volume {volume}: {one}")
+            elif one is not None:
+                settings[volume] = one
+                warnings += [f"KeelFS: a sidecar does not warm the cache of the volume {volume}"] * bool(one.warmup)
+        if settings:
+            response |= _patch(injection.inject(pod, settings, template, request["uid"][:13]))
+    except ClientError as error:
+        return response | {"allowed": False, "status": {"code": 400, "message": str(error)}}
+    return response | {"warnings": warnings}
+
+
+def _patch(pod: Json) -> Json:
+    changed = {f"/spec/{key}": pod["spec"][key] for key in ("volumes", "initContainers", "containers")}
+    changed["/metadata/labels"] = pod["metadata"]["labels"]
+    patch = [{"op": "add", "path": path, "value": value} for path, value in changed.items()]
+    return {"patchType": "JSONPatch", "patch": base64.b64encode(json.dumps(patch).encode()).decode()}
+
+
+async def _look_up(api: Api, namespace: str, pod: Json, volume: str, claim: str) -> MountSettings | ClientError | None:
+    """The mount settings of a claim; None if it does not belong to KeelFS."""
+    ephemeral = next(one for one in pod["spec"]["volumes"] if one["name"] == volume).get("ephemeral")
+    try:
+        async with asyncio.timeout(_LOOK_UP_S):
+            spec = ephemeral["volumeClaimTemplate"]["spec"] if ephemeral else await _claim_spec(api, namespace, claim)
+            return await _settings(api, spec)
+    except (ApiError, TimeoutError) as error:
+        return _Unknown(str(error) or "the Kubernetes API did not answer in time")
+    except ClientError as error:
+        return error
+
+
+async def _claim_spec(api: Api, namespace: str, name: str) -> Json:
+    for wait_s in _CLAIM_WAITS_S:
+        await asyncio.sleep(wait_s)
+        if claim := await api.get(kinds.CLAIM, name, namespace):
+            return dict(claim["spec"])
+    raise _Unknown(f"the claim {name} does not exist; create it before the pod")
+
+
+async def _settings(api: Api, claim_spec: Json) -> MountSettings | None:
+    if volume := await api.get(kinds.PERSISTENT_VOLUME, claim_spec.get("volumeName", "")):
+        source = volume["spec"].get("csi", {})
+        return VolumeAttributes.parse(source.get("volumeAttributes") or {}) if source.get("driver") == DRIVER else None
+    if (name := claim_spec.get("storageClassName")) is None:
+        defaults = [one for one in (await api.listing(kinds.STORAGE_CLASS)).items if _is_default(one)]
+        found = max(defaults, key=lambda one: one["metadata"]["creationTimestamp"], default=None)
+    else:
+        found = await api.get(kinds.STORAGE_CLASS, name)
+    if found is None:
+        raise _Unknown("its claim is not bound and has no StorageClass; create the pod when the claim is bound")
+    return ClassParameters.parse(found.get("parameters") or {}) if found["provisioner"] == DRIVER else None
+
+
+def _is_default(storage_class: Json) -> bool:
+    return (storage_class["metadata"].get("annotations") or {}).get(_DEFAULT_CLASS) == "true"

@@ -1,0 +1,87 @@
+"""The webhook's HTTPS certificate. The replicas share it through a Secret, renew it, and make the API server trust it.
+
+It is self-signed, and the webhook's configuration trusts the current and the previous one. A replica starts to show a new one a
+round after it is trusted, so no request fails.
+"""
+
+from __future__ import annotations
+
+import datetime
+import os
+import ssl
+from typing import Final
+
+from cryptography import x509
+from cryptography.hazmat.primitives import hashes, serialization
+from cryptography.hazmat.primitives.asymmetric import ec
+from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
+
+from keelfs.base.errors import ClientError
+from keelfs.csi.api import SECRET, Api, Kind
+from keelfs.csi.secret import encoded, values
+
+#: Of the Service, the Secret and the MutatingWebhookConfiguration.
+NAME: Final = "keelfs-webhook"
+CONFIGURATION: Final = Kind("admissionregistration.k8s.io/v1", "MutatingWebhookConfiguration", "mutatingwebhookconfigurations")
+LIFETIME_S: Final = 90 * 86400
+_BACKDATED_S: Final = 3600
+
+
+class Certificate:
+    """Keeps the certificate of `context` valid."""
+
+    def __init__(self, api: Api, context: ssl.SSLContext) -> None:
+        self._api = api
+        self._context = context
+        self._shown = ""
+
+    async def refresh(self, now_s: float) -> None:
+        """One round. Raises ClientError, also when another replica has made the same change first."""
+        # In this order, so that a write of an outdated bundle meets a conflict.
+        configuration = await self._api.get(CONFIGURATION, NAME)
+        secret = await self._api.get(SECRET, NAME, self._api.namespace)
+        if configuration is None or secret is None:
+            raise ClientError(f"the Secret or the MutatingWebhookConfiguration {NAME} is missing; install the chart again")
+        data = values(secret)
+        if _is_due(data.get("tls.crt", ""), now_s):
+            data = {"previous.crt": data.get("tls.crt", ""), **_create(f"{NAME}.{self._api.namespace}.svc", now_s)}
+            await self._api.replace(SECRET, secret | {"data": encoded(data)})
+        bundle = data["tls.crt"] + data.get("previous.crt", "")
+        trusting = encoded({"caBundle": bundle})
+        outdated = [one for one in configuration["webhooks"] if one["clientConfig"].get("caBundle") != trusting["caBundle"]]
+        if outdated:
+            webhooks = [{"name": one["name"], "clientConfig": trusting} for one in outdated]
+            version = {"resourceVersion": configuration["metadata"]["resourceVersion"]}
+            await self._api.patch(CONFIGURATION, NAME, "", {"metadata": version, "webhooks": webhooks}, strategic=True)
+        if self._shown != data["tls.crt"] and not (outdated and self._shown and self._shown in bundle):
+            _load(self._context, data["tls.crt"] + data["tls.key"])
+            self._shown = data["tls.crt"]
+
+
+def _load(context: ssl.SSLContext, pem: str) -> None:
+    """From memory, so that the key never reaches a disk."""
+    with open(os.memfd_create("tls"), "wb", buffering=0) as file:
+        file.write(pem.encode())
+        context.load_cert_chain(f"/proc/self/fd/{file.fileno()}")
+
+
+def _is_due(pem: str, now_s: float) -> bool:
+    try:
+        return x509.load_pem_x509_certificate(pem.encode()).not_valid_after_utc.timestamp() - now_s < LIFETIME_S / 2
+    except ValueError:
+        return True
+
+
+def _create(host: str, now_s: float) -> dict[str, str]:
+    key = ec.generate_private_key(ec.SECP256R1())
+    name = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, f"{NAME} {int(now_s)}")])
+    begins, ends = (datetime.datetime.fromtimestamp(now_s + offset_s, datetime.UTC) for offset_s in (-_BACKDATED_S, LIFETIME_S))
+    certificate = (
+        x509.CertificateBuilder(name, name, key.public_key(), x509.random_serial_number(), begins, ends)
+        .add_extension(x509.SubjectAlternativeName([x509.DNSName(host)]), critical=False)
+        .add_extension(x509.ExtendedKeyUsage([ExtendedKeyUsageOID.SERVER_AUTH]), critical=False)
+        .sign(key, hashes.SHA256())
+    )
+    pem = serialization.Encoding.PEM
+    private = key.private_bytes(pem, serialization.PrivateFormat.PKCS8, serialization.NoEncryption())
+    return {"tls.crt": certificate.public_bytes(pem).decode(), "tls.key": private.decode()}

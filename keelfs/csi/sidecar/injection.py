@@ -1,0 +1,206 @@
+"""Rewrites a pod so that sidecars mount its claims. Decision 0060 gives the reasons for this shape.
+
+    keelfs-prepare      runs once. Its subPath makes the kubelet unmount whatever is left on the mountpoint at the end
+    keelfs-fs-VOLUME    one for each claim, unprivileged: `keelfs mount --attach`
+    keelfs-mounter      privileged: mounts, keeps a spare descriptor, unmounts. It starts last, and so ends first
+
+The claims stay in `spec.volumes`, but no container uses them. So the kubelet needs no driver, while the control plane still
+binds them, protects them from deletion, and enforces ReadWriteOncePod.
+"""
+
+from __future__ import annotations
+
+import copy
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Final
+
+from keelfs.base.errors import ClientError
+from keelfs.csi.parameters import MountSettings, quantity
+from keelfs.csi.secret import VOLUME_KEY
+from keelfs.csi.sidecar import layout
+from keelfs.csi.sidecar.layout import MOUNTPOINT, Places, own_name
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping, Sequence
+
+    from keelfs.csi.api import Json
+
+DEFAULTS: Final = {"mountCpuRequest": "100m", "mountMemoryRequest": "256Mi", "mountMemoryLimit": "1Gi", "cacheSize": "1Gi"}
+_SMALL: Final = {"requests": {"cpu": "50m", "memory": "64Mi"}, "limits": {"cpu": "1", "memory": "128Mi"}}
+_UNPRIVILEGED: Final = {
+    "runAsUser": layout.USER,
+    "runAsGroup": layout.USER,
+    "runAsNonRoot": True,
+    "allowPrivilegeEscalation": False,
+    "readOnlyRootFilesystem": True,
+    "capabilities": {"drop": ["ALL"]},
+    "seccompProfile": {"type": "RuntimeDefault"},
+}
+_PRIVILEGED: Final = {"privileged": True, "runAsUser": 0, "runAsGroup": 0, "runAsNonRoot": False}
+_START_S_MAX: Final = 3600
+
+
+@dataclass(frozen=True, slots=True)
+class Template:
+    """The webhook's settings. `defaults`: mount settings for classes that lack them."""
+
+    image: str
+    pull_policy: str
+    defaults: Mapping[str, str]
+
+
+def used_claims(pod: Json) -> dict[str, str]:
+    """`layout.claims_of`, for those that a container mounts, directly or through a sidecar."""
+    used = {one["name"] for container in _containers(pod["spec"]) for one in container.get("volumeMounts") or ()}
+    return {volume: claim for volume, claim in layout.claims_of(pod).items() if {volume, own_name("data", volume)} & used}
+
+
+def inject(pod: Json, settings: Mapping[str, MountSettings], template: Template, unique: str) -> Json:
+    """The pod with sidecars for the volumes in `settings`. A pod that has them already keeps them, with the changes of other
+    webhooks. `unique`: a random name, for the Secrets of ephemeral volumes. Raises ClientError."""
+    pod = copy.deepcopy(pod)
+    spec, claims = pod["spec"], layout.claims_of(pod)
+    if spec.get("hostUsers") is False:
+        raise ClientError(
+            "a sidecar cannot mount in a user namespace; remove `hostUsers: false`, or use a node with the driver"
+        )
+    given = {one["name"]: one for one in spec["volumes"]}
+    read_only = {name: bool((given[name].get("persistentVolumeClaim") or {}).get("readOnly")) for name in settings}
+    volumes = []
+    for name in settings:
+        earlier = given.get(own_name("secret", name), {}).get("secret", {}).get("secretName")
+        secret = layout.secret_name(claims[name]) if claims[name] else earlier or layout.secret_name(f"{unique}-{name}")
+        volumes += _volumes(name, secret, read_only[name])
+    ours = [
+        _prepare(list(settings), template),
+        *(_file_system(name, one, template, read_only[name]) for name, one in settings.items()),
+        _mounter(read_only, template),
+    ]
+    names = {one["name"] for one in ours}
+    present = {one["name"]: one for one in spec.get("initContainers") or () if one["name"] in names}
+    if layout.INJECTED not in (pod["metadata"].get("labels") or {}):
+        _require_free(spec, ours, volumes)
+    spec["initContainers"] = [one for one in spec.get("initContainers") or () if one["name"] not in names]
+    for container in _containers(spec):
+        for mount in container.get("volumeMounts") or ():
+            if mount["name"] in settings:
+                _redirect(mount, read_only[mount["name"]])
+    spec["initContainers"][:0] = [present[one["name"]] for one in ours] if present.keys() == names else ours
+    spec["volumes"] = list((given | {one["name"]: one for one in volumes}).values())
+    pod["metadata"]["labels"] = (pod["metadata"].get("labels") or {}) | {layout.INJECTED: "true"}
+    return pod
+
+
+def _containers(spec: Json) -> list[Json]:
+    return [*(spec.get("initContainers") or ()), *spec["containers"]]
+
+
+def _require_free(spec: Json, containers: list[Json], volumes: list[Json]) -> None:
+    for theirs, ours in ((_containers(spec), containers), (spec["volumes"], volumes)):
+        if taken := {one["name"] for one in theirs} & {one["name"] for one in ours}:
+            raise ClientError(f"the sidecars need the name {min(taken)}; rename that container or volume")
+
+
+def _redirect(mount: Json, is_read_only: bool) -> None:
+    """Point an application's volumeMount at the mountpoint."""
+    key = "subPathExpr" if mount.get("subPathExpr") else "subPath"
+    mount[key] = f"{MOUNTPOINT}/{mount[key]}" if mount.get(key) else MOUNTPOINT
+    mount["name"] = own_name("data", mount["name"])
+    # Propagation delivers the replacement of a lost mount. It would be writable, whatever the volumeMount says.
+    if (is_read_only or not mount.get("readOnly")) and not mount.get("recursiveReadOnly"):
+        mount.setdefault("mountPropagation", "HostToContainer")
+
+
+def _volumes(volume: str, secret: str, read_only: bool) -> list[Json]:
+    keys = {key: key for key in (layout.ARGUMENTS, layout.OPTIONS, layout.CA)}
+    keys[layout.READ_ONLY_TOKEN if read_only else layout.TOKEN] = layout.TOKEN
+    items = [{"key": key, "path": path} for key, path in keys.items()]
+    # Only an encrypted volume has a key. The required item makes the kubelet wait until the Secret exists.
+    key_sources = [
+        {"secret": {"name": secret, "items": [{"key": key, "path": key}], "optional": key == VOLUME_KEY}}
+        for key in (layout.OPTIONS, VOLUME_KEY)
+    ]
+    sources: dict[str, Json] = {
+        # In memory, because the kubelet unmounts such a volume first. Otherwise it would delete the files of a live mount.
+        "data": {"emptyDir": {"medium": "Memory", "sizeLimit": "1Mi"}},
+        "state": {"emptyDir": {}},
+        "cache": {"emptyDir": {}},
+        "secret": {"secret": {"secretName": secret, "items": items, "defaultMode": 0o444}},
+        "key": {"projected": {"sources": key_sources, "defaultMode": 0o444}},
+    }
+    return [{"name": own_name(part, volume), **source} for part, source in sources.items()]
+
+
+def _container(name: str, template: Template, command: list[str], mounts: list[Json], **more: object) -> Json:
+    return {
+        "name": name,
+        "image": template.image,
+        "imagePullPolicy": template.pull_policy,
+        "command": command,
+        "volumeMounts": mounts,
+        "resources": _SMALL,
+        "securityContext": _UNPRIVILEGED,
+        "terminationMessagePolicy": "FallbackToLogsOnError",
+        **more,
+    }
+
+
+def _mount(part: str, volume: str, path: object, **more: object) -> Json:
+    return {"name": own_name(part, volume), "mountPath": str(path), **more}
+
+
+def _prepare(volumes: Sequence[str], template: Template) -> Json:
+    mounts = [_mount("data", volume, Places.of(volume).data, subPath=MOUNTPOINT) for volume in volumes]
+    return _container(layout.PREPARE, template, ["true"], mounts)
+
+
+def _file_system(volume: str, own: MountSettings, template: Template, read_only: bool) -> Json:
+    """The URL comes from the Secret, because the claim may not be bound yet."""
+    chosen, places = MountSettings.parse({**DEFAULTS, **template.defaults, **own.mount_attributes()}), Places.of()
+    script = f'set -f; exec keelfs mount $(cat {places.secret / layout.ARGUMENTS}) "$@"'.replace("$(", "$$(")
+    cache_bytes = 0 if chosen.cache == "none" else quantity(chosen.cache_size or "0")
+    arguments = [
+        f"/{volume}",
+        f"--state-dir={places.state}",
+        "--attach",
+        "--cache-dir=/tmp/cache",
+        f"--cache-size={cache_bytes}",
+    ]
+    paths = {"state": places.state, "secret": places.secret, "key": layout.KEY_DIR, "cache": "/tmp"}
+    return _container(
+        own_name("fs", volume),
+        template,
+        ["sh", "-c", script, "sh", *arguments, *(["--read-only"] if read_only else [])],
+        [_mount(part, volume, path) for part, path in paths.items()],
+        image=chosen.mount_image or template.image,
+        resources=_resources(chosen),
+        env=[{"name": "HOME", "value": "/tmp"}],
+        restartPolicy="Always",
+    )
+
+
+def _resources(chosen: MountSettings) -> Json:
+    requests = {"cpu": chosen.mount_cpu_request, "memory": chosen.mount_memory_request}
+    limits = {name: value for name, value in (("cpu", chosen.mount_cpu_limit), ("memory", chosen.mount_memory_limit)) if value}
+    requests = {name: value for name, value in requests.items() if value}
+    if "memory" in limits and quantity(requests.get("memory", "0")) > quantity(limits["memory"]):
+        limits["memory"] = requests["memory"]  # a class may set only the request
+    return {"requests": requests, "limits": limits}
+
+
+def _mounter(read_only: Mapping[str, bool], template: Template) -> Json:
+    mounts = []
+    for volume in read_only:
+        places = Places.of(volume)
+        mounts.append(_mount("data", volume, places.data, mountPropagation="Bidirectional"))
+        mounts += (_mount("state", volume, places.state), _mount("secret", volume, places.secret))
+    probe = {"exec": {"command": ["test", "-e", str(layout.TOP / layout.READY)]}, "periodSeconds": 1, "timeoutSeconds": 10}
+    return _container(
+        layout.MOUNTER,
+        template,
+        ["keelfs", "csi", "mounter", *(volume + layout.READ_ONLY * flag for volume, flag in read_only.items())],
+        mounts,
+        securityContext=_PRIVILEGED,
+        restartPolicy="Always",
+        startupProbe=probe | {"failureThreshold": _START_S_MAX},
+    )

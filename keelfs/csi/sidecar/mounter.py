@@ -1,0 +1,143 @@
+"""The privileged sidecar. It mounts, keeps a spare descriptor of each mount, and unmounts. It uses no network.
+
+It never accesses a mount, because it would wait for itself. It does not trust the state directories or the Secrets.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import select
+import socket
+import threading
+import time
+from collections.abc import Callable, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+from typing import Final
+
+import structlog
+
+from keelfs.csi.mount_options import Options
+from keelfs.csi.sidecar import layout
+from keelfs.fuseclient.kernel import mount as kernel_mount
+from keelfs.fuseclient.takeover import descriptors
+from keelfs.fuseclient.takeover.status import STATUS_FILE, State, read_status
+
+#: For how long programs wait for a mount that has no holder. Then they get errors: the kubelet may be one of them, and it
+#: restarts no container of the pod while it waits.
+ABANDONED_S: Final = 120.0
+_STEP_S: Final = 0.1
+_IDLE_STEP_S: Final = 0.5
+_OPTIONS_BYTES_MAX: Final = 4096
+
+_log = structlog.get_logger(__name__)
+
+
+class ClaimMount:
+    """The mount of one claim. `argument`: its volume, perhaps with `layout.READ_ONLY`."""
+
+    def __init__(self, argument: str, top: Path, clock: Callable[[], float] = time.monotonic) -> None:
+        self.has_served = False  # programs may use the current mount
+        self._volume = argument.removesuffix(layout.READ_ONLY)
+        self._read_only = argument != self._volume
+        self._places = layout.Places.of(self._volume, top)
+        self._path = str(self._places.data / layout.MOUNTPOINT)
+        self._clock = clock
+
+    def run(self, stop: threading.Event) -> bool:
+        """Keep the claim mounted until `stop`. Returns whether all data is stored then. Raises ClientError and OSError."""
+        with descriptors.listen(self._places.state / descriptors.SPARE_SOCKET, owner=(layout.USER, layout.USER)) as listener:
+            mount = self._adopt() or self._mount()
+            while not self._keep(mount, listener, stop):
+                _log.error("the mount is lost; open files give errors", volume=self._volume)
+                mount.close()
+                mount = self._mount()
+            # By force, because the kubelet's binds would keep the connection alive until all containers have ended.
+            while kernel_mount.mounted_at(self._path) is not None:
+                kernel_mount.unmount(self._path, dead=True)
+            with contextlib.closing(mount):
+                return not self.has_served or self._wait_until_stored(mount, listener)
+
+    def _adopt(self) -> kernel_mount.Mount | None:
+        """The mount of this container's predecessor, if its holder is alive."""
+        if (found := kernel_mount.mounted_at(self._path)) is None:
+            return None
+        self.has_served = True
+        fd = descriptors.fetch(self._places.state / descriptors.HOLDER_SOCKET)
+        return None if fd is None else kernel_mount.Mount(self._path, fd, found.device)
+
+    def _mount(self) -> kernel_mount.Mount:
+        """A lost mount stays below the new one: programs have binds of it, and only a mount on top of it reaches them."""
+        if kernel_mount.mounted_at(self._path) is not None:
+            if self.has_served:
+                kernel_mount.abort(self._path)
+            else:
+                kernel_mount.unmount(self._path, dead=True)
+        with (self._places.secret / layout.OPTIONS).open(errors="replace") as file:
+            options = Options.parse([file.read(_OPTIONS_BYTES_MAX), "ro" if self._read_only else ""])
+        self.has_served = False
+        (self._places.state / STATUS_FILE).unlink(missing_ok=True)
+        return kernel_mount.mount_over(self._path, options.for_kernel())
+
+    def _keep(self, mount: kernel_mount.Mount, listener: socket.socket, stop: threading.Event) -> bool:
+        """Serve the spare until `stop`. False: the mount is lost."""
+        held_s = self._clock()
+        while not stop.is_set():
+            if descriptors.is_disconnected(mount.fd) or self._clock() - held_s > ABANDONED_S:
+                return False
+            _give(listener, mount.fd, _IDLE_STEP_S if self.has_served else _STEP_S)
+            if self._has_holder():
+                held_s = self._clock()
+                if not self.has_served and self._state() is State.SERVING:
+                    mount.set_read_ahead()
+                    self.has_served = True
+                    _log.info("mounted", volume=self._volume)
+        return True
+
+    def _wait_until_stored(self, mount: kernel_mount.Mount, listener: socket.socket) -> bool:
+        """The file system's container gets SIGTERM when this one ends. The pod's grace period bounds the wait."""
+        while self._has_holder():
+            _give(listener, mount.fd, _STEP_S)
+        status = read_status(self._places.state)
+        if is_stored := status is not None and status.state is State.ENDED and not status.error:
+            _log.info("unmounted; all data is stored", volume=self._volume)
+        else:
+            _log.error("unmounted, but unsynced data may be lost", volume=self._volume, why=status and status.error)
+        return is_stored
+
+    def _has_holder(self) -> bool:
+        try:
+            descriptors.connect(self._places.state / descriptors.HOLDER_SOCKET, _IDLE_STEP_S).close()
+        except OSError:
+            return False
+        return True
+
+    def _state(self) -> State | None:
+        return status.state if (status := read_status(self._places.state)) else None
+
+
+def run(arguments: Sequence[str], top: Path, stop: threading.Event) -> bool:
+    """`ClaimMount.run` for several claims. Creates the file `layout.READY` when all are mounted."""
+    mounts = [ClaimMount(argument, top) for argument in arguments]
+    with ThreadPoolExecutor(len(mounts)) as threads:
+        running = [threads.submit(_or_exit, one, stop) for one in mounts]
+        while not all(one.has_served for one in mounts) and not stop.wait(_STEP_S):
+            pass
+        if not stop.is_set():
+            (top / layout.READY).touch()
+        return all(one.result() for one in running)
+
+
+def _or_exit(mount: ClaimMount, stop: threading.Event) -> bool:
+    """After an error, the process ends without unmounting the other claims. Its successor adopts them."""
+    try:
+        return mount.run(stop)
+    except Exception as error:
+        _log.error("cannot mount", why=str(error))
+        os._exit(1)
+
+
+def _give(listener: socket.socket, fd: int, wait_s: float) -> None:
+    if select.select([listener], [], [], wait_s)[0]:
+        descriptors.give(listener, fd)

@@ -1,0 +1,177 @@
+"""Writes the Secrets from which sidecars get their tokens, and renews them while pods use them.
+
+A tenant controls its pods, claims and Secrets, so none of them decides what a token allows. The PersistentVolume does,
+if it is bound to the claim in the pod's own namespace. The renewer never reads a Secret that it has written.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Callable
+from dataclasses import dataclass
+from http import HTTPStatus
+from typing import Final, NamedTuple
+
+import structlog
+
+from keelfs.base.errors import ClientError
+from keelfs.csi import api as kinds
+from keelfs.csi.api import Api, ApiError, Json
+from keelfs.csi.extracts import Extracts
+from keelfs.csi.mount_options import Options
+from keelfs.csi.names import DRIVER
+from keelfs.csi.parameters import VolumeAttributes
+from keelfs.csi.secret import KEY_NAMESPACES, VOLUME_KEY, Secret, values
+from keelfs.csi.sidecar import layout
+
+_AGAIN_S: Final = 1.0
+_AGAIN_MAX_S: Final = 120.0
+_REWRITE_S: Final = 10.0  # at least, between the writes for new pods
+_ROUND_S: Final = 0.5
+_WRITES_MAX: Final = 8  # in a round
+_LABEL_MAX: Final = 64
+
+_log = structlog.get_logger(__name__)
+
+
+class Need(NamedTuple):
+    namespace: str
+    claim: str
+    secret: str
+
+
+class User(NamedTuple):
+    """A pod with sidecars."""
+
+    name: str
+    needs: tuple[Need, ...]
+
+    @classmethod
+    def of(cls, pod: Json) -> User | None:
+        """A pod counts only if admission has allowed it a privileged mounter, and a node has been found for it."""
+        spec, metadata = pod["spec"], pod["metadata"]
+        mounters = [one for one in spec.get("initContainers") or () if one["name"] == layout.MOUNTER]
+        if not spec.get("nodeName") or not any(one.get("securityContext", {}).get("privileged") for one in mounters):
+            return None
+        secrets = {one["name"]: one["secret"]["secretName"] for one in spec["volumes"] if "secret" in one}
+        named = ((claim, secrets.get(layout.own_name("secret", volume))) for volume, claim in layout.claims_of(pod).items())
+        return cls(metadata["name"], tuple(Need(metadata["namespace"], claim, secret) for claim, secret in named if secret))
+
+
+@dataclass(slots=True)
+class _Schedule:
+    due_s: float
+    pod: str = ""  # the uid of the newest user
+    tried_s: float = float("-inf")
+    wait_s: float = _AGAIN_S  # after the next failure
+
+
+class Renewer:
+    """Each replica of the webhook runs one. Their tokens are interchangeable. `clock`: seconds since the epoch."""
+
+    def __init__(self, api: Api, ttl_s: int, clock: Callable[[], float] = time.time) -> None:
+        self._api, self._ttl_s, self._clock = api, ttl_s, clock
+        self._schedules: dict[Need, _Schedule] = {}
+        self._users: dict[str, User] = {}
+
+    async def run(self) -> None:
+        """Until it is cancelled."""
+        pods = Extracts(
+            self._api, kinds.POD, User.of, labels=layout.INJECTED, fields="status.phase!=Succeeded,status.phase!=Failed"
+        )
+        async with asyncio.TaskGroup() as group:
+            group.create_task(pods.run())
+            while True:
+                if pods.changed.is_set():
+                    pods.changed.clear()
+                    self.follow(dict(pods.by_uid))
+                await asyncio.gather(self.write_due(), asyncio.sleep(_ROUND_S))
+
+    def follow(self, users: dict[str, User]) -> None:
+        """`users`: by uid. A new pod causes a write, because its Secret may have been deleted."""
+        now_s, earlier, self._schedules = self._clock(), self._schedules, {}
+        for uid, user in users.items():
+            for need in user.needs:
+                schedule = self._schedules.setdefault(need, earlier.get(need) or _Schedule(now_s))
+                schedule.pod = uid
+                if uid not in self._users:
+                    schedule.due_s = min(schedule.due_s, max(now_s, schedule.tried_s + _REWRITE_S))
+        self._users = users
+
+    async def write_due(self) -> None:
+        """The latest first: after a start all are due, and a new pod should not wait for the others."""
+        now_s = self._clock()
+        due = sorted((item for item in self._schedules.items() if item[1].due_s <= now_s), key=lambda item: -item[1].due_s)
+        due.sort(key=lambda item: item[1].wait_s > _AGAIN_S)  # failing ones must not crowd out the others
+        await asyncio.gather(*(self._renew(*item) for item in due[:_WRITES_MAX]))
+
+    async def _renew(self, need: Need, schedule: _Schedule) -> None:
+        schedule.tried_s = now_s = self._clock()
+        try:
+            await _write(self._api, need, now_s, self._ttl_s)
+        except Exception as failure:  # one odd object must not stop the webhook; the message might quote a Secret
+            error = failure if isinstance(failure, ClientError) else f"an unexpected {type(failure).__name__}; check the Secret"
+            schedule.due_s, schedule.wait_s = now_s + schedule.wait_s, min(2 * schedule.wait_s, _AGAIN_MAX_S)
+            _log.warning("no token was written", namespace=need.namespace, claim=need.claim, why=str(error))
+            pod = {"name": self._users[schedule.pod].name, "namespace": need.namespace, "uid": schedule.pod}
+            why = f"no token for the claim {need.claim}: {error}"
+            await self._api.event({"apiVersion": "v1", "kind": "Pod", "metadata": pod}, "TokenFailed", why, warning=True)
+        else:
+            schedule.due_s, schedule.wait_s = now_s + self._ttl_s / 3, _AGAIN_S
+
+
+async def _write(api: Api, need: Need, now_s: float, ttl_s: int) -> None:
+    """Raises ClientError."""
+    claim = await api.get(kinds.CLAIM, need.claim, need.namespace)
+    volume = await api.get(kinds.PERSISTENT_VOLUME, claim["spec"].get("volumeName", "")) if claim else None
+    if claim is None or volume is None or not _is_bound(claim, volume):
+        raise ClientError("it is not bound to a PersistentVolume of KeelFS; see `kubectl describe pvc`")
+    reference = volume["spec"]["csi"].get("nodeStageSecretRef", {})
+    found = await api.get(kinds.SECRET, reference.get("name", ""), reference.get("namespace", ""))
+    if reference and found is None:
+        raise ClientError(f"the Secret {reference['namespace']}/{reference['name']} does not exist; create it")
+    secret = Secret.parse(values(found or {}))
+    if secret.volume_keys and need.namespace not in secret.key_namespaces:
+        why = "a sidecar would give this namespace the key of the whole volume"
+        raise ClientError(f"{why}; use a node with the driver, or add the namespace to {KEY_NAMESPACES} in the class's Secret")
+    label = layout.shortened(f"{need.namespace}.{need.claim}", _LABEL_MAX)
+    owner = {"apiVersion": "v1", "kind": kinds.CLAIM.name, "name": need.claim, "uid": claim["metadata"]["uid"]}
+    new = {
+        "metadata": {"name": need.secret, "namespace": need.namespace, "ownerReferences": [owner]},
+        "type": layout.SECRET_TYPE,  # a type cannot be changed, so this never replaces another kind of Secret
+        "stringData": _contents(volume["spec"], secret, label, now_s, ttl_s),
+    }
+    for write, harmless in ((api.replace, HTTPStatus.NOT_FOUND), (api.create, HTTPStatus.CONFLICT)):
+        try:
+            await write(kinds.SECRET, new)
+            return
+        except ApiError as error:
+            if error.status != harmless:  # a conflict: another replica was faster
+                raise
+
+
+def _is_bound(claim: Json, volume: Json) -> bool:
+    """A claim can name any PersistentVolume. Only the control plane and administrators write the reference back."""
+    is_ours = volume["spec"].get("csi", {}).get("driver") == DRIVER
+    is_bound = claim.get("status", {}).get("phase") == "Bound"
+    return bool(is_ours and is_bound and volume["spec"].get("claimRef", {}).get("uid") == claim["metadata"]["uid"])
+
+
+def _contents(volume: Json, secret: Secret, label: str, now_s: float, ttl_s: int) -> dict[str, str]:
+    """`volume`: the spec of a PersistentVolume. Raises ClientError."""
+    place = VolumeAttributes.parse(volume["csi"].get("volumeAttributes") or {})
+    forced = ["ro"] if volume["csi"].get("readOnly") or volume.get("accessModes") == ["ReadOnlyMany"] else []
+    options, files = Options.parse([*volume.get("mountOptions", ()), *forced]), layout.Places.of().secret
+    read_only = options.for_kernel().read_only
+    access = ["--insecure"] if secret.insecure else [f"--token-file={files / layout.TOKEN}", f"--tls-ca={files / layout.CA}"]
+    key_files = {VOLUME_KEY: secret.key_file} if secret.volume_keys else {}
+    # Not --key-file: only the mode 0444 lets the container's user read a Secret. The arguments cannot hold a blank.
+    access += [f"--key-command=cat<{layout.KEY_DIR / name}" for name in key_files]
+    tokens = {
+        key: "" if secret.insecure else secret.token(place.volume, place.path, label, now_s, ttl_s, read_only=flag)
+        for key, flag in ((layout.TOKEN, read_only), (layout.READ_ONLY_TOKEN, True))
+    }
+    arguments = " ".join([str(secret.url(place.volume, place.path)), *access, *options.arguments()])
+    settings = {layout.ARGUMENTS: arguments, layout.OPTIONS: ",".join(options.words), layout.CA: secret.public_ca}
+    return settings | tokens | key_files

@@ -1,0 +1,93 @@
+"""Runs the webhook: its HTTPS server, its certificate, and the renewal of tokens."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import json
+import signal
+import ssl
+import time
+from functools import partial
+from http import HTTPStatus
+from typing import Final
+
+import structlog
+import uvicorn
+from starlette.applications import Starlette
+from starlette.requests import ClientDisconnect, Request
+from starlette.responses import JSONResponse, PlainTextResponse, Response
+from starlette.routing import Route
+
+from keelfs.base.errors import ClientError
+from keelfs.csi.api import Api
+from keelfs.csi.sidecar import admission
+from keelfs.csi.sidecar.certificate import Certificate
+from keelfs.csi.sidecar.injection import Template
+from keelfs.csi.sidecar.tokens import Renewer
+from keelfs.dashboard import serving
+
+_BODY_BYTES_MAX: Final = 2 << 20
+_BODY_S: Final = 10.0
+_CERTIFICATE_EVERY_S: Final = 30.0
+_AGAIN_S: Final = 1.0
+#: The server ends idle connections, and a request that met such an end would let a pod in without its sidecars.
+_CLOSE: Final = {"Connection": "close"}
+
+_log = structlog.get_logger(__name__)
+
+
+def application(api: Api, template: Template) -> Starlette:
+    mutate = partial(_mutate, api, template)
+    return Starlette(routes=[Route("/mutate", mutate, methods=["POST"]), Route("/healthz", PlainTextResponse("ok\n"))])
+
+
+async def _mutate(api: Api, template: Template, request: Request) -> Response:
+    try:
+        response = await admission.review(api, json.loads(await _body(request))["request"], template)
+    except (ValueError, LookupError, TypeError, AttributeError, RecursionError, TimeoutError, ClientDisconnect):
+        return PlainTextResponse("this is not an AdmissionReview of a valid pod\n", HTTPStatus.BAD_REQUEST, _CLOSE)
+    return JSONResponse({"apiVersion": "admission.k8s.io/v1", "kind": "AdmissionReview", "response": response}, headers=_CLOSE)
+
+
+async def _body(request: Request) -> bytes:
+    body = bytearray()
+    async with asyncio.timeout(_BODY_S), contextlib.aclosing(request.stream()) as pieces:
+        async for piece in pieces:
+            body += piece
+            if len(body) > _BODY_BYTES_MAX:
+                raise ValueError("too large")
+    return bytes(body)
+
+
+async def serve(api: Api, host: str, port: int, template: Template, token_ttl_s: int) -> None:
+    """Until SIGTERM. The port opens when the certificate is trusted. Raises ClientError."""
+    config = serving.configure(application(api, template), None, None)
+    config.ssl = ssl.create_default_context(ssl.Purpose.CLIENT_AUTH)
+    certificate = Certificate(api, config.ssl)
+    await _refresh(certificate)
+    signal.signal(signal.SIGTERM, lambda *_: None)  # uvicorn raises the signal again when it has stopped
+    with serving.on_port(host, port) as listening:
+        async with asyncio.TaskGroup() as group:
+            chores = [group.create_task(one) for one in (_keep_fresh(certificate), Renewer(api, token_ttl_s).run())]
+            _log.info("serving", port=port)
+            await uvicorn.Server(config).serve([listening])
+            for chore in chores:
+                chore.cancel()
+
+
+async def _keep_fresh(certificate: Certificate) -> None:
+    while True:
+        await asyncio.sleep(_CERTIFICATE_EVERY_S)
+        await _refresh(certificate)
+
+
+async def _refresh(certificate: Certificate) -> None:
+    wait_s = _AGAIN_S
+    while True:
+        try:
+            return await certificate.refresh(time.time())
+        except ClientError as error:
+            _log.warning("the certificate was not checked; trying again", why=str(error))
+        await asyncio.sleep(wait_s)
+        wait_s = min(2 * wait_s, _CERTIFICATE_EVERY_S)

@@ -1,0 +1,92 @@
+"""Follows the Kubernetes cluster for the dashboard, at a load that does not depend on its visitors.
+
+The first visit starts one list and one watch for each of seven kinds. They end some minutes after the last visit.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import time
+from collections import Counter
+from collections.abc import Callable
+from typing import Any, Final
+
+from keelfs.base.errors import ClientError
+from keelfs.base.exit_codes import ExitCode
+from keelfs.csi import api as kinds
+from keelfs.csi.api import Api
+from keelfs.csi.extracts import Extracts
+from keelfs.csi.view import records
+from keelfs.csi.view.survey import Place, Records, Survey
+
+IDLE_S: Final = 600.0
+FRESH_S: Final = 2.0
+_FRESH_FACTOR: Final = 20  # times the duration of a survey, so that surveys take little of the dashboard's time
+_LISTING_S: Final = 10.0  # for how long a visit waits for the first lists
+_IDLE_CHECK_S: Final = 1.0
+
+
+class Observer:
+    """For one event loop. `namespace`: of the driver. `clock`: seconds since the epoch."""
+
+    def __init__(self, api: Api, namespace: str, clock: Callable[[], float] = time.time) -> None:
+        self.namespace: Final = namespace
+        self._api = api
+        self._clock = clock
+        self._followed: dict[str, Extracts[Any]] = {}  # by field of Records
+        self._following: asyncio.Task[None] | None = None
+        self._visited_s = 0.0
+        self._surveys: dict[frozenset[Place], tuple[Survey, float]] = {}  # with the end of their freshness
+
+    @property
+    def trouble(self) -> str:
+        return next((one.trouble for one in self._followed.values() if one.trouble), "")
+
+    async def wake(self) -> None:
+        """Call this first in each visit. Raises ClientError until everything is listed."""
+        self._visited_s = self._clock()
+        if self._following is None or self._following.done():
+            self._followed = self._everything()
+            self._following = asyncio.create_task(self._follow())
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(_LISTING_S):
+                for one in self._followed.values():
+                    if not one.is_listed:
+                        await one.changed.wait()
+        if not all(one.is_listed for one in self._followed.values()):
+            raise ClientError(self.trouble or "the lists of Kubernetes are still loading", exit_code=ExitCode.UNAVAILABLE)
+
+    def shared_volumes(self) -> list[str]:
+        """The KeelFS volumes in which claims have directories, the most used first."""
+        counts = Counter(one.volume for one in self._followed["volumes"].by_uid.values() if one.path)
+        return [name for name, _ in counts.most_common()]
+
+    def survey(self, full: frozenset[Place]) -> Survey:
+        now_s = self._clock()
+        self._surveys = {key: kept for key, kept in self._surveys.items() if now_s < kept[1]}
+        if full not in self._surveys:
+            found = Records(**{name: one.by_uid.values() for name, one in self._followed.items()})
+            made = Survey(found, full, self.namespace, now_s)
+            self._surveys[full] = made, now_s + max(FRESH_S, _FRESH_FACTOR * (self._clock() - now_s))
+        return self._surveys[full][0]
+
+    def _everything(self) -> dict[str, Extracts[Any]]:
+        api = self._api
+        return {
+            "pods": Extracts(api, kinds.POD, records.Pod.of, fields="status.phase!=Succeeded"),
+            "claims": Extracts(api, kinds.CLAIM, records.Claim.of),
+            "volumes": Extracts(api, kinds.PERSISTENT_VOLUME, records.Volume.of),
+            "classes": Extracts(api, kinds.STORAGE_CLASS, records.StorageClass.of),
+            "nodes": Extracts(api, kinds.NODE, records.Node.of),
+            "with_driver": Extracts(api, kinds.CSI_NODE, records.node_with_driver),
+            "events": Extracts(api, kinds.EVENT, records.Event.of, fields="type=Warning"),
+        }
+
+    async def _follow(self) -> None:
+        async with asyncio.TaskGroup() as group:
+            tasks = [group.create_task(one.run()) for one in self._followed.values()]
+            while self._clock() < self._visited_s + IDLE_S:  # noqa: ASYNC110  # the clock is a parameter
+                await asyncio.sleep(_IDLE_CHECK_S)
+            for task in tasks:
+                task.cancel()

@@ -1,0 +1,233 @@
+"""The few fields of Kubernetes objects that the page needs, so that thousands of them take little memory.
+
+Each `of` takes the object's JSON, and returns None for one that cannot concern KeelFS. Times are seconds since the epoch.
+"""
+
+from __future__ import annotations
+
+import datetime
+from typing import TYPE_CHECKING, Final, NamedTuple
+
+from keelfs.csi.names import DRIVER, MOUNT_HANDLE, MOUNT_LABEL, MOUNT_PATH, MOUNT_SHARING, MOUNT_VOLUME, PROBLEM
+from keelfs.csi.sidecar import layout
+
+if TYPE_CHECKING:
+    from keelfs.csi.api import Json
+
+_TEXT_MAX: Final = 600
+
+
+def _time_s(text: str | None) -> float:
+    return datetime.datetime.fromisoformat(text).timestamp() if text else 0.0
+
+
+def _condition(found: Json, kind: str) -> Json:
+    return next((one for one in found.get("status", {}).get("conditions") or () if one["type"] == kind), {})
+
+
+class Container(NamedTuple):
+    name: str
+    waiting: str  # the reason, such as CrashLoopBackOff
+    ended: str  # the reason of its last end, such as OOMKilled
+    ended_s: float
+    said: str  # why it waits, or its last words
+    restarts: int
+
+    @classmethod
+    def of(cls, status: Json) -> Container:
+        state = status.get("state", {})
+        waiting, end = state.get("waiting", {}), state.get("terminated") or status.get("lastState", {}).get("terminated", {})
+        last_words = end.get("message", "").strip().rpartition("\n")[2] if end.get("exitCode") else ""
+        said = (last_words or waiting.get("message", ""))[:_TEXT_MAX] if "running" not in state else ""
+        ended = end.get("reason", "") if end.get("exitCode") else ""
+        return cls(
+            status["name"], waiting.get("reason", ""), ended, _time_s(end.get("finishedAt")), said, status["restartCount"]
+        )
+
+
+class Mounted(NamedTuple):
+    """What a mount pod serves."""
+
+    volume: str
+    path: str
+    sharing: str
+    handle: str  # of its only PersistentVolume, if the sharing is by claim
+
+
+class Pod(NamedTuple):
+    uid: str
+    namespace: str
+    name: str
+    node: str
+    phase: str
+    ready: bool
+    started: bool  # an application container, or an init container that is not ours, has run
+    created_s: float
+    deadline_s: float  # the end of its grace period, if it is being deleted
+    reason: str  # such as Evicted or Unschedulable
+    said: str
+    claims: tuple[str, ...]
+    has_sidecars: bool
+    mounted: Mounted | None  # of a mount pod
+    containers: tuple[Container, ...]  # those that run KeelFS
+
+    @classmethod
+    def of(cls, pod: Json) -> Pod | None:
+        metadata, spec, status = pod["metadata"], pod["spec"], pod.get("status", {})
+        labels, notes = metadata.get("labels") or {}, metadata.get("annotations") or {}
+        claims = tuple(layout.claims_of(pod).values())
+        mounted = None
+        if MOUNT_LABEL in labels:
+            volume, path, sharing, handle = (
+                notes.get(key, "") for key in (MOUNT_VOLUME, MOUNT_PATH, MOUNT_SHARING, MOUNT_HANDLE)
+            )
+            mounted = Mounted(volume, path.strip("/"), sharing, handle)
+        elif not claims:
+            return None
+        statuses = [*(status.get("initContainerStatuses") or ()), *(status.get("containerStatuses") or ())]
+        ours = [one for one in statuses if mounted or (layout.INJECTED in labels and one["name"].startswith(layout.CONTAINERS))]
+        scheduling = _condition(pod, "PodScheduled")
+        why = scheduling if scheduling.get("status") == "False" else status
+        return cls(
+            uid=metadata["uid"],
+            namespace=metadata["namespace"],
+            name=metadata["name"],
+            node=spec.get("nodeName", ""),
+            phase=status.get("phase", "Pending"),
+            ready=_condition(pod, "Ready").get("status") == "True",
+            started=any(one not in ours and (one.get("containerID") or one["restartCount"]) for one in statuses),
+            created_s=_time_s(metadata.get("creationTimestamp")),
+            deadline_s=_time_s(metadata.get("deletionTimestamp")),
+            reason=why.get("reason", ""),
+            said=why.get("message", "")[:_TEXT_MAX],
+            claims=claims,
+            has_sidecars=layout.INJECTED in labels,
+            mounted=mounted,
+            containers=tuple(map(Container.of, ours)),
+        )
+
+    @property
+    def state(self) -> str:
+        if self.deadline_s:
+            return "Terminating"
+        return "Not ready" if self.phase == "Running" and not self.ready else self.phase
+
+
+class Claim(NamedTuple):
+    uid: str
+    namespace: str
+    name: str
+    phase: str
+    storage_class: str
+    volume: str  # the name of its PersistentVolume
+    requested: str
+    capacity: str
+    created_s: float
+    deleted_s: float
+    said: str  # the controller's condition
+
+    @classmethod
+    def of(cls, claim: Json) -> Claim:
+        metadata, spec, status = claim["metadata"], claim["spec"], claim.get("status", {})
+        problem = _condition(claim, PROBLEM)
+        return cls(
+            uid=metadata["uid"],
+            namespace=metadata["namespace"],
+            name=metadata["name"],
+            phase=status.get("phase", "Pending"),
+            storage_class=spec.get("storageClassName", ""),
+            volume=spec.get("volumeName", ""),
+            requested=spec.get("resources", {}).get("requests", {}).get("storage", ""),
+            capacity=status.get("capacity", {}).get("storage", ""),
+            created_s=_time_s(metadata.get("creationTimestamp")),
+            deleted_s=_time_s(metadata.get("deletionTimestamp")),
+            said=problem.get("message", "")[:_TEXT_MAX] if problem.get("status") == "True" else "",
+        )
+
+    @property
+    def state(self) -> str:
+        return "Terminating" if self.deleted_s else self.phase
+
+
+class Volume(NamedTuple):
+    """A PersistentVolume of KeelFS."""
+
+    name: str
+    handle: str
+    volume: str
+    path: str
+    sharing: str
+
+    @classmethod
+    def of(cls, found: Json) -> Volume | None:
+        source = found["spec"].get("csi", {})
+        if source.get("driver") != DRIVER:
+            return None
+        given = source.get("volumeAttributes") or {}
+        place = given.get("volume", ""), given.get("path", "").strip("/")
+        return cls(found["metadata"]["name"], source["volumeHandle"], *place, given.get("mountSharing", "claim"))
+
+    def is_served_by(self, mounted: Mounted) -> bool:
+        if mounted.handle:
+            return mounted.handle == self.handle
+        is_inside = not mounted.path or f"{self.path}/".startswith(f"{mounted.path}/")
+        return is_inside and (mounted.volume, mounted.sharing) == (self.volume, self.sharing)
+
+
+class StorageClass(NamedTuple):
+    name: str
+    is_ours: bool
+    waits_for_pod: bool
+
+    @classmethod
+    def of(cls, found: Json) -> StorageClass:
+        waits = found.get("volumeBindingMode") == "WaitForFirstConsumer"
+        return cls(found["metadata"]["name"], found["provisioner"] == DRIVER, waits)
+
+
+class Node(NamedTuple):
+    name: str
+    ready: bool
+
+    @classmethod
+    def of(cls, node: Json) -> Node:
+        return cls(node["metadata"]["name"], _condition(node, "Ready").get("status") == "True")
+
+
+def node_with_driver(csi_node: Json) -> str | None:
+    """The node's name, if KeelFS has registered with its kubelet."""
+    has_driver = any(one["name"] == DRIVER for one in csi_node["spec"].get("drivers") or ())
+    return str(csi_node["metadata"]["name"]) if has_driver else None
+
+
+class Event(NamedTuple):
+    """A warning about a pod or a claim."""
+
+    about: str  # a uid
+    kind: str
+    namespace: str
+    name: str
+    reason: str
+    message: str
+    times: int
+    last_s: float
+
+    @classmethod
+    def of(cls, event: Json) -> Event | None:
+        about, series = event["involvedObject"], event.get("series") or {}
+        if (
+            about.get("kind") not in ("Pod", "PersistentVolumeClaim")
+            or about.get("namespace") != event["metadata"]["namespace"]
+        ):
+            return None
+        last = series.get("lastObservedTime") or event.get("lastTimestamp") or event["metadata"]["creationTimestamp"]
+        return cls(
+            about=about.get("uid", ""),
+            kind=about["kind"],
+            namespace=about["namespace"],
+            name=about.get("name", "")[:_TEXT_MAX],
+            reason=event.get("reason", "")[:_TEXT_MAX],
+            message=event.get("message", "")[:_TEXT_MAX],
+            times=series.get("count") or event.get("count") or 1,
+            last_s=_time_s(last),
+        )

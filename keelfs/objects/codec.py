@@ -1,0 +1,109 @@
+"""Turns the payloads of a volume's blocks into objects and back, with the volume's compression and keys."""
+
+from __future__ import annotations
+
+import asyncio
+import errno
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+
+from keelfs.base.errors import FsError
+from keelfs.objects import block, inline
+from keelfs.objects.block import BlockCorrupt, BlockId, Buffer, Trailer
+from keelfs.objects.compression import Compression
+
+
+@dataclass(slots=True, eq=False)
+class Codec:
+    """A mount updates the fields when the volume's settings change. Any thread may call the methods. They raise BlockCorrupt,
+    or FsError with ENOKEY if this process lacks the block's key."""
+
+    compression: Compression | None = None  # of new objects; None if the volume never had any
+    data_key: Callable[[BlockId], bytes | None] | None = None  # of an encrypted volume; returns None for its plain blocks
+    key_by_id: Callable[[str], bytes] | None = None  # the same keys, for inline data
+    newest_key_id: str = ""
+
+    @property
+    def is_encrypted(self) -> bool:
+        """If so, no payload may be written to a disk."""
+        return self.data_key is not None
+
+    def is_plain(self, block_id: BlockId) -> bool:
+        """Whether a block needs no key."""
+        return self._key(block_id) is None
+
+    def encode(self, payload: Buffer, block_id: BlockId) -> Sequence[Buffer]:
+        """The parts of the object."""
+        key = self._key(block_id)
+        if key is None and self.is_encrypted:
+            raise FsError(errno.ENOKEY, f"slice {block_id.slice} is older than the volume's encryption; mount the volume again")
+        return block.encode(payload, block_id, self.compression or Compression.NONE, key)
+
+    def split(self, data: Buffer, block_id: BlockId) -> list[bytes]:
+        """The verified segments of a whole object's payload."""
+        return block.split(data, block_id, self._key(block_id))
+
+    def views(self, data: bytes, block_id: BlockId) -> Sequence[Buffer]:
+        """The same; the segments may keep `data` alive."""
+        return block.views(data, block_id, self._key(block_id))
+
+    def holds(self, data: Buffer, block_id: BlockId, payload: Buffer) -> bool:
+        """Whether a whole object is intact and has this payload."""
+        try:
+            return b"".join(self.split(data, block_id)) == payload
+        except BlockCorrupt:
+            return False
+
+    def trailer_range(self, payload_bytes: int) -> tuple[int, int]:
+        """Offset and length of a read that includes an object's trailer. A negative offset counts from the object's end."""
+        if self.compression is None and self.data_key is None:
+            return payload_bytes, block.trailer_bytes(payload_bytes)
+        length = block.trailer_bytes_max(payload_bytes)
+        return -length, length
+
+    def parse_trailer(self, tail: bytes, block_id: BlockId) -> Trailer:
+        return block.parse_trailer(tail, block_id, self._key(block_id))
+
+    def read_range(
+        self, get: Callable[[int, int], bytes | None], block_id: BlockId, first: int, count: int, trailer: Trailer | None = None
+    ) -> tuple[list[bytes], Trailer] | None:
+        """Read and verify `count` segments from number `first` on, and the trailer unless it is known. `get` takes an offset
+        and a length, like ObjectStore.get. Returns None if `get` does."""
+        if trailer is None:
+            tail = get(*self.trailer_range(block_id.size))
+            if tail is None:
+                return None
+            trailer = self.parse_trailer(tail, block_id)
+        start, length = block.segment_range(trailer, first, count)
+        data = get(start, length)
+        if data is None:
+            return None
+        if len(data) != length:
+            raise BlockCorrupt(f"{len(data)} bytes instead of {length} at {start}")
+        return block.verify(trailer, first, data), trailer
+
+    def encode_inline(self, payload: bytes) -> bytes:
+        """What a commit may carry into the metadata."""
+        if self.key_by_id is None:
+            return payload
+        key_id = self.newest_key_id
+        return inline.encrypt(payload, key_id, self.key_by_id(key_id))
+
+    def inline(self, stored: bytes) -> bytes:
+        """The payload of an inline slice. Raises FsError: EIO if it was changed. On the event loop, ENOKEY may only mean that
+        the key has not been read yet; `await_inline` reads it."""
+        if self.key_by_id is None or not (key_id := inline.key_id_of(stored)):
+            return stored
+        payload = inline.decrypt(stored, self.key_by_id(key_id))
+        if payload is None:
+            raise FsError(errno.EIO, "data in the volume's metadata fails authentication: it has been changed")
+        return payload
+
+    async def await_inline(self, stored: bytes) -> bytes:
+        try:
+            return self.inline(stored)
+        except FsError:
+            return await asyncio.to_thread(self.inline, stored)
+
+    def _key(self, block_id: BlockId) -> bytes | None:
+        return None if self.data_key is None else self.data_key(block_id)

@@ -1,0 +1,77 @@
+"""Copies blocks from one store to another: verified, at a limited rate, and only if missing."""
+
+from __future__ import annotations
+
+import enum
+import threading
+import time
+from collections.abc import Callable
+
+from keelfs.objects import block
+from keelfs.objects.block import BlockId
+from keelfs.objects.foreign import reference
+from keelfs.objects.object_store import ObjectMissing, ObjectStore
+from keelfs.objects.tiered_store import holds
+
+
+class Outcome(enum.Enum):
+    COPIED = "copied"
+    THERE = "there"  # the target already had it
+    MISSING = "missing"  # the source does not have it any more
+    DAMAGED = "damaged"  # the source's copy is damaged; nothing was copied
+
+
+class Pace:
+    """Limits the total rate of all threads that use it, in bytes per second; 0 = unlimited."""
+
+    def __init__(
+        self,
+        bytes_per_s: int,
+        clock: Callable[[], float] = time.monotonic,
+        sleep: Callable[[float], None] = time.sleep,
+    ) -> None:
+        self._bytes_per_s = bytes_per_s
+        self._clock = clock
+        self._sleep = sleep
+        self._free_s = 0.0  # when the rate allows further bytes
+        self._lock = threading.Lock()
+
+    def take(self, count: int) -> None:
+        """Wait until `count` bytes may be transferred."""
+        if not self._bytes_per_s:
+            return
+        with self._lock:
+            now_s = self._clock()
+            wait_s = max(self._free_s - now_s, 0.0)
+            self._free_s = now_s + wait_s + count / self._bytes_per_s
+        if wait_s:
+            self._sleep(wait_s)
+
+
+def copy_block(
+    source: ObjectStore, target: ObjectStore, key: str, wanted: BlockId, pace: Pace, *, deep: bool = False
+) -> Outcome:
+    """Copy a block's object unless `target` has it. `deep`: verify an existing copy by reading it. Raises ObjectStoreError."""
+    if holds(target, key, wanted.size) and (not deep or _is_whole(target, key, wanted, pace)):
+        return Outcome.THERE
+    pace.take(wanted.size)
+    for _ in range(2):  # the damage may have happened in transit
+        try:
+            data = source.get(key)
+            reference.check(data, wanted)
+        except ObjectMissing:
+            return Outcome.MISSING
+        except block.BlockCorrupt:
+            continue
+        target.put(key, (data,))
+        return Outcome.COPIED
+    return Outcome.DAMAGED
+
+
+def _is_whole(store: ObjectStore, key: str, wanted: BlockId, pace: Pace) -> bool:
+    pace.take(wanted.size)
+    try:
+        reference.check(store.get(key), wanted)
+    except block.BlockCorrupt:
+        return False
+    return True

@@ -1,0 +1,67 @@
+"""The format of a reference: a small object that has a block's name, and says which bytes of a foreign object the block holds.
+
+    text      JSON, padded with blanks: the fields of Reference, and the block's identity
+    footer    that of block.py, with version 4; its CRC32C covers the text and the footer
+
+All references have one length, so a listing finds them. Anybody with the keys of the store can write one: sources.py decides
+whether it is followed. This module does no I/O.
+"""
+
+from __future__ import annotations
+
+import json
+from typing import Final, NamedTuple
+
+import google_crc32c
+
+from keelfs.objects import block
+from keelfs.objects.block import FOOTER, MAGIC, REFERENCE_BYTES, REFERENCE_VERSION, BlockId
+
+_TEXT_BYTES: Final = REFERENCE_BYTES - FOOTER.size
+_CRC_BYTES: Final = 4
+
+
+class Reference(NamedTuple):
+    """The bytes from `offset` on of an object that has this ETag. It names no endpoint: the volume's settings do."""
+
+    bucket: str
+    key: str
+    etag: str
+    version: str  # empty in a bucket without versions
+    offset: int = 0
+
+    def __str__(self) -> str:
+        return f"s3://{self.bucket}/{self.key}"
+
+
+def encode(reference: Reference, block_id: BlockId) -> bytes:
+    """Raises ValueError if the names are too long."""
+    text = json.dumps(reference._asdict() | {"block": block_id}, ensure_ascii=False).encode()
+    if len(text) > _TEXT_BYTES:
+        raise ValueError(f"the names of {reference} are too long for a reference")
+    return _sealed(text.ljust(_TEXT_BYTES), block_id)
+
+
+def parse(data: bytes, block_id: BlockId) -> Reference | None:
+    """The reference in a whole object. None unless it is an intact reference, and that of this block."""
+    if len(data) != REFERENCE_BYTES or data != _sealed(data[:_TEXT_BYTES], block_id):
+        return None
+    try:
+        fields = json.loads(data[:_TEXT_BYTES].decode())
+        reference = Reference(*(fields[name] for name in Reference._fields))
+        "".join(reference[:-1]).encode()  # they are texts that can be sent
+        is_valid = fields["block"] == list(block_id) and type(reference.offset) is int and reference.offset >= 0
+    except (ValueError, KeyError, TypeError, RecursionError):
+        return None
+    return reference if is_valid and reference.etag else None
+
+
+def check(data: bytes, block_id: BlockId) -> None:
+    """Like block.check, for code that copies or checks the objects of a store: it accepts a reference, too."""
+    if parse(data, block_id) is None:
+        block.check(data, block_id)
+
+
+def _sealed(text: bytes, block_id: BlockId) -> bytes:
+    head = text + FOOTER.pack(MAGIC, REFERENCE_VERSION, 0, 0, 0, _TEXT_BYTES, block_id.size, 0)[:-_CRC_BYTES]
+    return head + int(google_crc32c.value(head)).to_bytes(_CRC_BYTES, "little")

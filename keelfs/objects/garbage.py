@@ -1,0 +1,169 @@
+"""Garbage collection: finds objects that no file needs, and removes them.
+
+An object is garbage if, by its name, it belongs to a slice whose number was issued to a client, and this slice is in no file,
+is not queued for deletion, and cannot be committed by any open session. This state is final: slice numbers are issued only
+once, only the session that leased a number can add its slice to a file, and only files that have the slice can share it. So it
+does not matter what happens between reading the metadata and the removal. docs/internals/objects.md has the full argument.
+
+When in doubt, nothing is removed. The listing is read completely before the first removal, and any error ends the collection.
+The metadata is read again after the listing, before anything is removed. Unknown objects are reported and left alone.
+"""
+
+from __future__ import annotations
+
+import enum
+import re
+import time
+from bisect import bisect_left
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from itertools import islice
+from operator import itemgetter
+from typing import Final, NamedTuple, Protocol
+
+from keelfs.objects import sharing
+from keelfs.objects.layout import ORIGIN_SHIFT, object_key
+from keelfs.objects.object_store import ObjectInfo, ObjectStore, Unfinished
+
+_NAME: Final = re.compile(r"(\d{1,20})_(\d{1,10})_(\d{1,10})", re.ASCII)
+_PAGE_BITS: Final = 16
+_BATCH: Final = 1000
+
+
+class Kind(enum.Enum):
+    """The classification of an object, by its name, its age and the metadata."""
+
+    LIVE = "live"  # used by a file, or maybe by a file of a volume that was loaded from a dump (sharing.py)
+    QUEUED = "queued"  # clients will delete it soon
+    WRITING = "writing"  # a session may still commit it
+    YOUNG = "young"  # not needed, but younger than the age limit
+    LEAKED = "leaked"  # not needed
+    UNKNOWN = "unknown"  # not one of our names, or a slice number that was never issued
+
+
+class SliceSet:
+    """A set for numbers that lie close together. It takes one bit for each: 8 KiB for 65,536 neighbours."""
+
+    def __init__(self, numbers: Iterable[int] = ()) -> None:
+        self._pages: dict[int, bytearray] = {}
+        self.update(numbers)
+
+    def update(self, numbers: Iterable[int]) -> None:
+        pages = self._pages
+        for number in numbers:
+            page = pages.get(number >> _PAGE_BITS)
+            if page is None:
+                page = pages[number >> _PAGE_BITS] = bytearray(1 << _PAGE_BITS - 3)
+            page[number >> 3 & (1 << _PAGE_BITS - 3) - 1] |= 1 << (number & 7)
+
+    def __contains__(self, number: int) -> bool:
+        page = self._pages.get(number >> _PAGE_BITS)
+        return page is not None and bool(page[number >> 3 & (1 << _PAGE_BITS - 3) - 1] >> (number & 7) & 1)
+
+
+class Needed(NamedTuple):
+    """The slices that the metadata refers to, at one moment."""
+
+    used: SliceSet
+    doomed: SliceSet
+    leased: Sequence[tuple[int, int]]  # first and last, ascending, no two overlap
+    next_slice: int  # numbers from here on were not issued yet
+
+    def kind(self, slice_id: int) -> Kind:
+        if slice_id in self.used:
+            return Kind.LIVE
+        if slice_id in self.doomed:
+            return Kind.QUEUED
+        at = bisect_left(self.leased, slice_id, key=itemgetter(1))
+        if at < len(self.leased) and self.leased[at][0] <= slice_id:
+            return Kind.WRITING
+        return Kind.LEAKED if 0 < slice_id < self.next_slice else Kind.UNKNOWN
+
+
+class Count(NamedTuple):
+    objects: int = 0
+    bytes: int = 0
+
+    def plus(self, size: int) -> Count:
+        return Count(self.objects + 1, self.bytes + size)
+
+
+class Finding(NamedTuple):
+    """The objects in the store by kind, the leaked ones, and the names of some unknown ones."""
+
+    counts: dict[Kind, Count]
+    leaked: list[ObjectInfo]
+    unknown: list[str]
+
+
+class Metadata(Protocol):
+    def __call__(self) -> Needed:
+        """Read the metadata consistently, as of a moment after the call. Raises an error if any part is missing."""
+
+
+UNKNOWN_SHOWN: Final = 20
+
+
+def slice_of(volume: str, key: str) -> int | None:
+    """The slice that an object with this name belongs to, or None."""
+    found = _NAME.fullmatch(key.rpartition("/")[2])
+    if found is None:
+        return None
+    slice_id, index, size = map(int, found.groups())
+    if slice_id >> ORIGIN_SHIFT or object_key(volume, slice_id, index, size) != key:
+        return None
+    return slice_id
+
+
+def find(
+    store: ObjectStore, volume: str, metadata: Metadata, older_than_s: float, now_s: Callable[[], float] = time.time
+) -> Finding:
+    """Classify all objects of the volume. Raises ObjectStoreError, and any error of `metadata`; there is no result then."""
+    needed = metadata()
+    before_s = now_s() - older_than_s
+    counts = dict.fromkeys(Kind, Count())
+    leaked: list[ObjectInfo] = []
+    unknown: list[str] = []
+    for info, kind in _judged(store, volume, needed):
+        if kind is Kind.LEAKED and info.modified_s > before_s:
+            kind = Kind.YOUNG
+        counts[kind] = counts[kind].plus(info.size)
+        if kind is Kind.LEAKED:
+            leaked.append(info)
+        elif kind is Kind.UNKNOWN and len(unknown) < UNKNOWN_SHOWN:
+            unknown.append(info.key)
+    return Finding(counts, leaked, unknown)
+
+
+def _judged(store: ObjectStore, volume: str, needed: Needed) -> Iterator[tuple[ObjectInfo, Kind]]:
+    shared = sharing.last_shared(store, volume)
+    for info in store.list(f"{volume}/"):
+        if sharing.is_note(info.key):
+            continue  # not data: it records who uses the objects
+        slice_id = slice_of(volume, info.key)
+        if slice_id is not None and slice_id <= shared:
+            yield info, Kind.LIVE
+        else:
+            yield info, Kind.UNKNOWN if slice_id is None else needed.kind(slice_id)
+    if isinstance(store, Unfinished):
+        for info in store.unfinished(f"{volume}/"):
+            yield info, Kind.LEAKED
+
+
+def remove(store: ObjectStore, volume: str, leaked: Sequence[ObjectInfo], metadata: Metadata) -> Iterator[Count]:
+    """Remove the objects that `find` reported as leaked, in batches. Yields the total so far. The metadata is read again first,
+    and objects that it needs after all stay: that would be a bug, but must not lose data. Raises the same as `find`."""
+    needed, shared = metadata(), sharing.last_shared(store, volume)
+    doomed = (info for info in leaked if _is_leaked(volume, info.key, needed, shared))
+    gone = Count()
+    while batch := list(islice(doomed, _BATCH)):
+        store.delete([info.key for info in batch])
+        gone = Count(gone.objects + len(batch), gone.bytes + sum(info.size for info in batch))
+        yield gone
+
+
+def _is_leaked(volume: str, key: str, needed: Needed, shared: int) -> bool:
+    slice_id = slice_of(volume, key)
+    return slice_id is None or (
+        slice_id > shared and needed.kind(slice_id) is Kind.LEAKED
+        # Without a slice: an interrupted upload.
+    )

@@ -1,0 +1,110 @@
+"""Reads volume keys from a file, from the environment, or from a command that asks a key service.
+
+All three give the same text: one key on each line, as 64 hex digits or in base64. No message quotes that text.
+"""
+
+from __future__ import annotations
+
+import base64
+import ctypes
+import errno
+import hmac
+import os
+import re
+import resource
+import shlex
+import stat
+import subprocess
+from dataclasses import dataclass, field
+from typing import Final
+
+from keelfs.base.errors import ClientError
+
+KEY_VARIABLE: Final = "KEELFS_KEY"
+COMMAND_S: Final = 30.0
+_TEXT_MAX: Final = 64 << 10
+_HEX: Final = re.compile(rb"[0-9a-fA-F]{64}")
+_BASE64: Final = re.compile(rb"[A-Za-z0-9+/]{43}=")
+_ENDS_IN_KEY: Final = re.compile(rb"/([0-9a-fA-F]{64}|[A-Za-z0-9+/]{40,43}=)$")  # a path loses doubled slashes
+_PR_SET_DUMPABLE: Final = 4
+_DENIED: Final = 12  # exit code, see docs/reference/commands.md
+
+
+class KeyUnusable(ClientError):
+    """The key is missing or wrong, or cannot be read."""
+
+    def __init__(self, message: str) -> None:
+        super().__init__(message, exit_code=_DENIED, errno=errno.ENOKEY)
+
+
+def key_id(key: bytes) -> str:
+    """A public name for a key."""
+    return hmac.digest(key, b"KeelFS key id", "sha256")[:8].hex()
+
+
+def forbid_core_dumps() -> None:
+    """A core file would hold keys and file data. The limit alone does not stop a program in kernel.core_pattern."""
+    resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
+    ctypes.CDLL(None).prctl(_PR_SET_DUMPABLE, 0, 0, 0, 0)
+
+
+@dataclass(frozen=True, slots=True)
+class KeySource:
+    """A `file`, else a `command`, else the `text` itself."""
+
+    file: str = ""
+    command: str = ""
+    text: bytes = field(default=b"", repr=False)
+
+    def __str__(self) -> str:
+        return self.file or ("the output of the key command" if self.command else KEY_VARIABLE)
+
+    def read(self) -> list[bytes]:
+        """At least one key. The first is the one to encrypt with. Blocks, and raises KeyUnusable."""
+        text = self._of_file() if self.file else self._of_command() if self.command else self.text
+        keys = []
+        for number, line in enumerate(map(bytes.strip, text[:_TEXT_MAX].splitlines()), 1):
+            if _HEX.fullmatch(line):
+                keys.append(bytes.fromhex(line.decode()))
+            elif _BASE64.fullmatch(line):
+                keys.append(base64.b64decode(line))
+            elif line and not line.startswith(b"#"):
+                hint = "" if self.file or self.command else ". For the name of a file, use --key-file"
+                raise KeyUnusable(
+                    f"line {number} of {self} is not a key; a key is 32 bytes, as 64 hex digits or in base64{hint}"
+                )
+        if not keys:
+            raise KeyUnusable(f"{self} holds no key; create one with `keelfs key create`")
+        return keys
+
+    def _of_file(self) -> bytes:
+        try:
+            with open(self.file, "rb") as file:
+                if os.fstat(file.fileno()).st_mode & (stat.S_IRWXO | stat.S_IWGRP):
+                    raise KeyUnusable(f"the key file {self} is open to other users; run: chmod 600 {shlex.quote(self.file)}")
+                return file.read(_TEXT_MAX)
+        except OSError as error:
+            if _ENDS_IN_KEY.search(os.fsencode(self.file)):  # the message goes to logs
+                raise KeyUnusable(
+                    f"cannot read the key file: {error.strerror}. Its name looks like a key; give the name of a file, or put "
+                    f"the key into {KEY_VARIABLE}"
+                ) from None
+            raise KeyUnusable(f"cannot read the key file {self}: {error.strerror}") from error
+
+    def _of_command(self) -> bytes:
+        """The command's own messages go to this process's standard error."""
+        try:
+            done = subprocess.run(
+                ["/bin/sh", "-c", self.command],
+                stdin=subprocess.DEVNULL,
+                stdout=subprocess.PIPE,
+                timeout=COMMAND_S,
+                check=False,
+            )
+        except subprocess.TimeoutExpired:
+            raise KeyUnusable(f"the key command did not end within {COMMAND_S:g} s; check the key service") from None
+        except OSError as error:
+            raise KeyUnusable(f"cannot run the key command: {error.strerror}") from error
+        if done.returncode:
+            raise KeyUnusable(f"the key command failed with exit code {done.returncode}; run it by hand to see why")
+        return done.stdout

@@ -1,0 +1,177 @@
+"""The layout of file data: maps bytes of a file to chunks, extents of slices, blocks and object keys.
+
+A file is divided into chunks of 64 MiB. Extents describe a chunk's contents; each refers to a range of a slice. A slice is
+divided, from its own byte 0, into blocks of the volume's block size; the last one may be shorter. Each block is one object.
+This is pure arithmetic without I/O. Invalid numbers are a bug of the caller and raise ValueError.
+"""
+
+from __future__ import annotations
+
+import re
+from bisect import bisect_right
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass, field
+from operator import attrgetter
+from typing import Final, NamedTuple
+
+from keelfs.objects.block import BlockId
+from keelfs.objects.slices import CHUNK_BYTES, Extent
+
+#: The bits of a slice's number from this one on are its origin (keelfs/core/model.py).
+ORIGIN_SHIFT: Final = 48
+_pos: Final = attrgetter("pos")
+_BLOCK_KEY: Final = re.compile(r"([^/]+)/chunks/\d+/\d+/(\d{1,15})_(\d{1,9})_(\d{1,9})", re.ASCII)
+
+
+class ChunkRange(NamedTuple):
+    """`length` bytes at `pos` of a chunk."""
+
+    chunk: int
+    pos: int
+    length: int
+
+
+class ExtentRange(NamedTuple):
+    """`length` bytes at `pos` of a chunk: from byte `off` of `extent`'s slice, or a hole if extent is None."""
+
+    pos: int
+    length: int
+    extent: Extent | None
+    off: int
+
+
+class BlockRange(NamedTuple):
+    """`length` bytes at `start` of block `number`, whose total size is `size` bytes."""
+
+    number: int
+    start: int
+    length: int
+    size: int
+
+
+def chunk_ranges(offset: int, size: int) -> Iterator[ChunkRange]:
+    """Divide `size` bytes at `offset` of a file by chunks, in order."""
+    if offset < 0 or size < 0:
+        raise ValueError(f"no such range: {size} bytes at {offset}")
+    end = offset + size
+    while offset < end:
+        chunk, pos = divmod(offset, CHUNK_BYTES)
+        length = min(CHUNK_BYTES - pos, end - offset)
+        yield ChunkRange(chunk, pos, length)
+        offset += length
+
+
+def extent_ranges(extents: Sequence[Extent], pos: int, length: int) -> Iterator[ExtentRange]:
+    """Divide a range of a chunk by its (sorted, disjoint) extents and the holes between them, in order."""
+    end = pos + length
+    at = max(bisect_right(extents, pos, key=_pos) - 1, 0)
+    while pos < end:
+        extent = extents[at] if at < len(extents) else None
+        if extent is None or extent.pos >= end:
+            yield ExtentRange(pos, end - pos, None, 0)
+            return
+        extent_end = extent.pos + extent.length
+        at += 1
+        if extent_end <= pos:
+            continue
+        if extent.pos > pos:
+            yield ExtentRange(pos, extent.pos - pos, None, 0)
+            pos = extent.pos
+        take = min(extent_end, end) - pos
+        yield ExtentRange(pos, take, extent, extent.off + pos - extent.pos)
+        pos += take
+
+
+def block_size(size: int, index: int, block_bytes: int) -> int:
+    """Bytes in block `index` of a slice of `size` bytes."""
+    length = min(block_bytes, size - index * block_bytes)
+    if index < 0 or length <= 0:
+        raise ValueError(f"a slice of {size} bytes has no block {index}")
+    return length
+
+
+def block_ranges(size: int, off: int, length: int, block_bytes: int) -> Iterator[BlockRange]:
+    """Divide `length` bytes at `off` of a slice of `size` bytes by blocks."""
+    if off < 0 or length < 0 or off + length > size:
+        raise ValueError(f"no such range in a slice of {size} bytes: {length} at {off}")
+    end = off + length
+    while off < end:
+        index, start = divmod(off, block_bytes)
+        whole = min(block_bytes, size - index * block_bytes)
+        take = min(whole - start, end - off)
+        yield BlockRange(index, start, take, whole)
+        off += take
+
+
+class Origin(NamedTuple):
+    """Where to find the objects of slices that came with a dump."""
+
+    prefix: str
+    owned: bool  # by the loaded volume; otherwise they belong to another volume, and this one never deletes them
+    last: int = 0  # the highest slice number in the dump
+    uuid: str = ""  # of the volume that wrote them
+
+
+@dataclass(frozen=True, slots=True)
+class ObjectNames:
+    """The names of a volume's objects. `prefix`: of the objects that it writes. The upper bits of a slice's number are its
+    origin. Slices without one were written by this volume, whose `uuid` is in their objects."""
+
+    prefix: str
+    origins: Mapping[int, Origin] = field(default_factory=dict)
+    uuid: str = ""
+    compressed: bool = False  # the name of an object may not tell its length
+
+    def owned(self) -> list[str]:
+        """The prefixes whose objects are the volume's own."""
+        return list(dict.fromkeys([self.prefix, *(one.prefix for one in self.origins.values() if one.owned)]))
+
+    def place(self, slice_id: int) -> tuple[Origin, int]:
+        """The origin of a slice, with its prefix, and the slice's number there. Raises ValueError for an unknown origin."""
+        number = slice_id >> ORIGIN_SHIFT
+        origin = self.origins.get(number) if number else Origin(self.prefix, True)
+        if origin is None:
+            raise ValueError(f"slice {slice_id} has an origin that is not in the volume's settings")
+        return origin, slice_id & (1 << ORIGIN_SHIFT) - 1
+
+    def prefixes(self) -> list[tuple[int, str]]:
+        """All (origin, prefix) pairs below which the volume's slices have objects."""
+        return [(0, self.prefix), *((number, origin.prefix) for number, origin in self.origins.items())]
+
+    def key(self, slice_id: int, index: int, size: int) -> str:
+        """Like object_key, for any slice of the volume."""
+        if not slice_id >> ORIGIN_SHIFT:
+            return object_key(self.prefix, slice_id, index, size)
+        origin, number = self.place(slice_id)
+        return object_key(origin.prefix, number, index, size)
+
+    def block(self, key: str) -> BlockId:
+        """The block that the object with this name must hold. Raises ValueError if it is not the name of a block."""
+        found = _BLOCK_KEY.fullmatch(key)
+        if found is None:
+            raise ValueError(f"{key} is not the name of a block")
+        prefix, slice_id, index, size = found.groups()
+        writer = next((origin.uuid for origin in self.origins.values() if origin.prefix == prefix), self.uuid)
+        return BlockId(writer, int(slice_id), int(index), int(size))
+
+
+def object_key(prefix: str, slice_id: int, index: int, size: int) -> str:
+    """The name of the object for block `index`, with `size` bytes of payload, of a slice written by the volume with this
+    prefix. Raises ValueError for a slice with an origin: use ObjectNames for those."""
+    if slice_id >> ORIGIN_SHIFT:
+        raise ValueError(f"slice {slice_id} was loaded from a dump, so its objects are not below {prefix}/")
+    return f"{prefix}/chunks/{slice_id // 1_000_000}/{slice_id // 1000}/{slice_id}_{index}_{size}"
+
+
+def object_keys(volume: str, slice_id: int, size: int, block_bytes: int) -> list[str]:
+    """The names of all objects of a slice of `size` bytes."""
+    return [
+        object_key(volume, slice_id, index, min(block_bytes, size - index * block_bytes))
+        for index in range(-(-size // block_bytes))
+    ]
+
+
+def payload_bytes(key: str) -> int | None:
+    """The payload size of the block with this object name, or None if it is not a block."""
+    found = _BLOCK_KEY.fullmatch(key)
+    return int(found[4]) if found is not None else None

@@ -1,0 +1,176 @@
+"""The interface of an object store. Implementations: local_dir.py (file://), s3.py (s3://).
+
+All calls block and are made from worker threads. Keys are relative, '/'-separated ASCII without '.' or '..' parts. Objects
+are written once and never change. The contract suite in tests/contracts runs on every implementation.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import secrets
+from collections.abc import Iterable, Iterator
+from typing import Final, NamedTuple, Protocol, runtime_checkable
+
+from keelfs.base.errors import ClientError
+
+_USAGE: Final = 2  # exit codes, see docs/reference/commands.md
+_DENIED: Final = 12
+
+
+#: Credentials for a store, as names and values of environment variables.
+Keys = tuple[tuple[str, str], ...]
+
+
+class ObjectStoreError(ClientError):
+    """A call to the store failed. `transient`: a later retry may succeed (time-outs, 5xx, refused connections)."""
+
+    def __init__(self, message: str, *, transient: bool, exit_code: int = 1) -> None:
+        super().__init__(message, exit_code=exit_code)
+        self.transient = transient
+
+
+class StoreUrlError(ObjectStoreError):
+    """The URL is not that of a store. The message never repeats possible secrets."""
+
+    def __init__(self, why: str) -> None:
+        super().__init__(f"its URL cannot be used: {why}", transient=False, exit_code=_USAGE)
+
+
+class ObjectMissing(ObjectStoreError):
+    """The store answered that there is no such object."""
+
+    def __init__(self, key: str) -> None:
+        super().__init__(f"no object {key}", transient=False)
+        self.key = key
+
+
+class ObjectExists(ObjectStoreError):
+    """A store that replaces no objects has one with this name, and with the other contents in `found`."""
+
+    def __init__(self, key: str, found: bytes) -> None:
+        super().__init__(f"cannot write {key}: it exists with other contents", transient=False)
+        self.found = found
+
+
+class ObjectDenied(ObjectStoreError):
+    """The credentials or permissions are not sufficient."""
+
+    def __init__(self, message: str) -> None:
+        super().__init__(message, transient=False, exit_code=_DENIED)
+
+
+class NoCredentials(ObjectDenied):
+    """This process has no credentials for the store."""
+
+
+class UrlNeeded(ObjectDenied):
+    """The call may succeed with a new presigned URL."""
+
+
+class ObjectStoreFull(ObjectStoreError):
+    """The disk is full, or the bucket's quota is reached."""
+
+    def __init__(self, message: str) -> None:
+        super().__init__(message, transient=False)
+
+
+@contextlib.contextmanager
+def store_errors(what: str = "the object store does not work", advice: str = "") -> Iterator[None]:
+    """Turn an ObjectStoreError into a ClientError for the user: what failed, why, and what to do."""
+    try:
+        yield
+    except ObjectStoreError as error:
+        raise ClientError(f"{what}: {error}{advice and f'. {advice}'}", exit_code=error.exit_code) from error
+
+
+class ObjectInfo(NamedTuple):
+    key: str
+    size: int
+    modified_s: float
+
+
+class ObjectStore(Protocol):
+    @property
+    def url(self) -> str:
+        """The store's location for messages, without secrets."""
+
+    def put(self, key: str, parts: Iterable[bytes | bytearray | memoryview]) -> None:
+        """Store the concatenation of `parts`, durably. Repeating this with the same bytes is harmless."""
+
+    def get(self, key: str, offset: int = 0, length: int | None = None) -> bytes:
+        """Read the object, or `length` bytes of it from `offset` (fewer at its end). A negative offset counts from the end, as
+        in a slice of Python. Raises ObjectMissing."""
+
+    def size(self, key: str) -> int:
+        """Size of the object in bytes. Raises ObjectMissing."""
+
+    def delete(self, keys: Iterable[str]) -> None:
+        """Remove objects; missing ones count as removed. Raises an error unless all of them are gone."""
+
+    def list(self, prefix: str) -> Iterator[ObjectInfo]:
+        """List all objects whose keys start with `prefix`, in key order. On an error it raises instead of ending early."""
+
+    def probe(self, reading: str = "") -> None:
+        """Check the store: write, read and remove a small object. Errors tell the user what is wrong. `reading`: only check
+        access to this object, which may be missing; read-only credentials are sufficient then."""
+
+    def close(self) -> None:
+        """Close connections and stop threads."""
+
+
+@runtime_checkable
+class Unfinished(Protocol):
+    """Optional interface of stores where an interrupted `put` leaves data behind that is not an object."""
+
+    def unfinished(self, prefix: str) -> Iterator[ObjectInfo]:
+        """List the remains of uploads, and data of uploads under way, in the form of `list`. `delete` accepts these keys, too;
+        an upload whose data is deleted starts again."""
+
+
+@runtime_checkable
+class Container(Protocol):
+    """Optional interface of stores in a container that must be created first, such as a bucket."""
+
+    def make(self) -> bool:
+        """Create the container if it is missing and the credentials allow it. Returns whether it was created."""
+
+
+@runtime_checkable
+class SecondCopies(Protocol):
+    """Optional interface of stores that have two copies of their objects."""
+
+    def get_again(self, key: str, offset: int = 0, length: int | None = None) -> bytes:
+        """Like `get`, but from another copy if there is one, because the data from `get` was damaged."""
+
+
+@runtime_checkable
+class NowaitReads(Protocol):
+    """Optional interface of stores on a local disk: reads from the page cache, on the event loop, without a thread."""
+
+    def read_nowait(self, key: str, offset: int, into: memoryview) -> int:
+        """Fill `into` from `offset`, and return the number of bytes (all, except at the object's end). Returns -1 if that would
+        wait, the object is missing, or anything else is wrong. Never raises."""
+
+
+@runtime_checkable
+class InPlaceReads(Protocol):
+    """Optional interface of stores that follow references (foreign/reference.py). Their `get` of a whole block follows one by
+    itself; that of a range does not, because a foreign object has no trailer."""
+
+    def read_in_place(self, key: str, start: int, length: int, *, look: bool) -> bytes | None:
+        """Bytes of a block's payload, or None if its object is not a reference. Without `look`, only if that is known."""
+
+
+def probe(store: ObjectStore, reading: str) -> None:
+    """`ObjectStore.probe`, made of the other calls."""
+    if reading:
+        with contextlib.suppress(ObjectMissing):
+            store.size(reading)
+        return
+    key, data = f"probe-{secrets.token_hex(8)}", b"KeelFS was here"
+    store.put(key, [data])
+    try:
+        if store.get(key) != data:
+            raise ObjectStoreError(f"{store.url} returns other data than was written", transient=False)
+    finally:
+        store.delete([key])

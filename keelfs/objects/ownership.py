@@ -1,0 +1,133 @@
+"""Records which volume owns the objects below a prefix. The record is an object in the store, beside the notes of sharing.py:
+
+    <prefix>/shared/owner       JSON: the cluster, the volume's uuid, since when, its nodes' addresses, its next slice number
+
+Different URLs may lead to the same place, and one URL to different places: through links, bind mounts, and the many spellings
+of an S3 endpoint. So URLs are never compared. The record is found wherever the objects are; `same_place` tests two stores by
+writing to one.
+
+Rules
+ - Only the cluster that the record names deletes objects, and only for that volume (`deletable_above`). It reads the record
+   before each batch, so an owner that was replaced stops even if it has not been told.
+ - A writable mount requires ownership, too. The leader and the mounts keep reading the record (metaserver/data/store_watch.py).
+ - keelfs/admin/volume/store_owner.py decides who becomes the owner.
+
+Without a record, the objects belong to the volume with that prefix. A mirror's own store has the object `keelfs-mirror`
+instead, until the mirror is promoted (keelfs/admin/mirror/mirror_store.py).
+"""
+
+from __future__ import annotations
+
+import json
+import secrets
+from dataclasses import asdict, dataclass
+from typing import Final, NamedTuple
+
+from keelfs.objects import sharing
+from keelfs.objects.layout import ORIGIN_SHIFT
+from keelfs.objects.object_store import ObjectMissing, ObjectStore, ObjectStoreError
+from keelfs.protos.meta_pb2 import StoreOwner
+
+_RECORD_BYTES_MAX: Final = 16 << 10
+
+
+class Holder(NamedTuple):
+    """A possible owner: a cluster's id and a volume's uuid. An empty cluster id matches any cluster."""
+
+    cluster: str
+    volume: str
+
+
+@dataclass(frozen=True, slots=True)
+class Owner:
+    """The record. `name`: of the volume, for messages; `admins`: the cluster's admin addresses, comma-separated; `host`: the
+    machine that wrote the record, because a loopback address is valid only there; `next_slice`: the cluster's counter
+    at that time."""
+
+    cluster: str
+    volume: str
+    name: str = ""
+    admins: str = ""
+    host: str = ""
+    since_s: int = 0
+    next_slice: int = 0
+
+    def is_held_by(self, holder: Holder) -> bool:
+        return self.volume == holder.volume and (not holder.cluster or self.cluster == holder.cluster)
+
+
+class NotOwner(ObjectStoreError):
+    """The objects belong to another volume, or to a volume with the same uuid in another cluster."""
+
+    def __init__(self, prefix: str, owner: Owner) -> None:
+        at = f" at {owner.admins}" if owner.admins else ""
+        super().__init__(
+            f"according to the store, the objects below {prefix}/ belong to volume {owner.name or owner.volume!r} of cluster "
+            f"{owner.cluster}{at}",
+            transient=False,
+        )
+        self.owner = owner
+
+
+def record_key(prefix: str) -> str:
+    return f"{prefix}/{sharing.FOLDER}/{sharing.OWNER}"
+
+
+def read(store: ObjectStore, prefix: str) -> Owner | None:
+    """The owner of the objects below the prefix, or None if there is no record. Raises ObjectStoreError."""
+    try:
+        raw = store.get(record_key(prefix), 0, _RECORD_BYTES_MAX)
+    except ObjectMissing:
+        return None
+    try:
+        found = json.loads(raw)
+        cluster, volume, name, admins, host = (str(found[field]) for field in ("cluster", "volume", "name", "admins", "host"))
+        next_slice = min(max(int(found.get("next_slice", 0)), 0), 1 << ORIGIN_SHIFT)
+        return Owner(cluster, volume, name, admins, host, int(found["since_s"]), next_slice)
+    except (ValueError, KeyError, TypeError, OverflowError, RecursionError) as error:
+        message = f"{record_key(prefix)} in {store.url} cannot be read, so the owner of the objects is unknown: {error}"
+        raise ObjectStoreError(message, transient=False) from error
+
+
+def write(store: ObjectStore, prefix: str, owner: Owner) -> None:
+    """Raises ObjectStoreError."""
+    store.put(record_key(prefix), [json.dumps(asdict(owner), sort_keys=True).encode()])
+
+
+def require(store: ObjectStore, prefix: str, holder: Holder) -> None:
+    """Raises NotOwner if the objects belong to another volume, and ObjectStoreError if the record cannot be read."""
+    owner = read(store, prefix)
+    if owner is not None and not owner.is_held_by(holder):
+        raise NotOwner(prefix, owner)
+
+
+def owners(store: ObjectStore, prefixes: list[str], holder: Holder) -> list[StoreOwner | None]:
+    """The records that exist below the prefixes; None for each that names the holder. Raises ObjectStoreError."""
+    found = filter(None, (read(store, prefix) for prefix in prefixes))
+    return [None if one.is_held_by(holder) else _told(one) for one in found]
+
+
+def _told(owner: Owner) -> StoreOwner:
+    cluster, name = (text.encode("ascii", "replace").decode() for text in (owner.cluster or "?", owner.name))
+    return StoreOwner(cluster=cluster, name=name, next_slice=owner.next_slice)
+
+
+def deletable_above(store: ObjectStore, prefix: str, holder: Holder) -> int:
+    """The highest shared slice number: the holder may delete only slices above it. Raises NotOwner, ObjectStoreError."""
+    keys = [info.key for info in store.list(f"{prefix}/{sharing.FOLDER}/")]
+    if record_key(prefix) in keys:
+        require(store, prefix, holder)
+    return sharing.last_noted(keys)
+
+
+def same_place(one: ObjectStore, other: ObjectStore) -> bool:
+    """Whether two stores are the same: an object written to one is found in the other. Raises ObjectStoreError."""
+    key = f"probe-{secrets.token_hex(8)}"
+    one.put(key, [b"KeelFS was here"])
+    try:
+        other.size(key)
+    except ObjectMissing:
+        return False
+    finally:
+        one.delete([key])
+    return True

@@ -1,0 +1,104 @@
+"""An object store without keys: it uses the URLs that the mount has received (data/url_source.py).
+
+A block has one URL for each store of its volume. As in tiered_store.py, a read tries them in turn, a store that has failed is
+tried last for a while, and an object is missing only if all stores say so.
+"""
+
+from __future__ import annotations
+
+import time
+from typing import TYPE_CHECKING, Final
+
+from keelfs.objects.object_store import ObjectDenied, ObjectExists, ObjectMissing, ObjectStoreError, UrlNeeded
+from keelfs.objects.url_client import UrlClient
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable, Iterator, Sequence
+
+    from keelfs.client.data.url_source import Urls, UrlSource
+    from keelfs.objects.object_store import ObjectInfo
+
+_AVOID_S: Final = 10.0
+
+
+class PresignedStore:
+    """An ObjectStore with SecondCopies, for blocks only. Raises UrlNeeded if a URL is missing, expired or refused."""
+
+    def __init__(self, url: str, source: UrlSource) -> None:
+        self.url = url
+        self._source = source
+        self._client = UrlClient()
+        self._avoid_until_s: dict[int, float] = {}  # by the position of a store's URL
+
+    def put(self, key: str, parts: Iterable[bytes | bytearray | memoryview]) -> None:
+        urls, body = self._urls(key, writing=True), b"".join(parts)
+        try:
+            for put, get in zip(urls.put, urls.get, strict=False):
+                # The object exists if the answer to an earlier attempt was lost.
+                if not self._client.put(put, key, body) and (found := self._client.get(get, key)) != body:
+                    raise ObjectExists(key, found)
+        except ObjectDenied as error:
+            raise self._refused(urls, error) from error
+
+    def get(self, key: str, offset: int = 0, length: int | None = None) -> bytes:
+        urls = self._urls(key)
+        return self._get(urls, self._order(urls), key, offset, length)
+
+    def get_again(self, key: str, offset: int = 0, length: int | None = None) -> bytes:
+        urls = self._urls(key)
+        return self._get(urls, self._order(urls)[::-1], key, offset, length)
+
+    def probe(self, reading: str = "") -> None:
+        """Raises only if no store works."""
+        urls, failures = self._urls(reading).get, []
+        for url in urls:
+            try:
+                self._client.get(url, reading)
+            except ObjectMissing:
+                return
+            except ObjectStoreError as error:
+                failures.append(error)
+        if len(failures) == len(urls):
+            raise failures[0]
+
+    def size(self, key: str) -> int:
+        return len(self.get(key))
+
+    def delete(self, keys: Iterable[str]) -> None:
+        raise ObjectDenied("a mount with presigned URLs cannot delete objects; `keelfs gc --delete` removes unused ones")
+
+    def list(self, prefix: str) -> Iterator[ObjectInfo]:
+        raise ObjectDenied("a mount with presigned URLs cannot list objects")
+
+    def close(self) -> None:
+        self._client.close()
+
+    def _urls(self, key: str, *, writing: bool = False) -> Urls:
+        urls = self._source.known(key)
+        if urls is None or not (urls.put if writing else urls.get):
+            raise UrlNeeded(f"there is no valid URL for {key}")
+        return urls
+
+    def _order(self, urls: Urls) -> Sequence[int]:
+        now_s = time.monotonic()
+        return sorted(range(len(urls.get)), key=lambda at: self._avoid_until_s.get(at, 0.0) > now_s)
+
+    def _get(self, urls: Urls, order: Sequence[int], key: str, offset: int, length: int | None) -> bytes:
+        failure: ObjectStoreError | None = None
+        for at in order:
+            try:
+                return self._client.get(urls.get[at], key, offset, length)
+            except ObjectMissing:
+                continue
+            except ObjectStoreError as error:
+                self._avoid_until_s[at] = time.monotonic() + _AVOID_S
+                if failure is None or not failure.transient:
+                    failure = error
+        if isinstance(failure, ObjectDenied):
+            raise self._refused(urls, failure) from failure
+        raise failure or ObjectMissing(key)
+
+    def _refused(self, urls: Urls, error: ObjectDenied) -> UrlNeeded:
+        """The URL may have expired early, or the server's keys were replaced."""
+        urls.is_refused = True
+        return UrlNeeded(f"{error}; check the keys and the clock of the metadata server")

@@ -1,0 +1,63 @@
+"""Removes the objects of a destroyed volume. Its metadata must be gone already: this does not check whether it needs an object.
+
+Objects shared with other volumes stay, and so do those that never belonged to this volume (sharing.py).
+"""
+
+from __future__ import annotations
+
+from itertools import islice
+from typing import TYPE_CHECKING, Final
+
+from keelfs.base.errors import ClientError
+from keelfs.objects import sharing
+from keelfs.objects.object_store import ObjectStoreError
+from keelfs.objects.stores import open_store
+
+if TYPE_CHECKING:
+    from keelfs.objects.layout import ObjectNames
+    from keelfs.objects.object_store import Keys, ObjectStore
+
+_BATCH: Final = 1000
+#: Backups are removed as well, because they refer to the removed objects (keelfs/admin/backup/backups.py).
+_BACKUPS: Final = "_backups"
+
+
+def purge_volume(store_url: str, objects: ObjectNames, uuid: str = "", credentials: Keys = ()) -> int:
+    """Delete the objects below the volume's prefixes, and return their number. `uuid`: of the volume. Raises ClientError;
+    calling it again continues."""
+    store = open_store(store_url, keys=credentials)
+    removed = 0
+    try:
+        for origin in objects.origins.values():
+            if not origin.owned and uuid:
+                sharing.withdraw(store, origin.prefix, uuid)
+        for prefix in dict.fromkeys([objects.prefix, *(one.prefix for one in objects.origins.values() if one.owned)]):
+            keys = iter([*_deletable(store, prefix), *(info.key for info in store.list(f"{_BACKUPS}/{prefix}/"))])
+            while batch := list(islice(keys, _BATCH)):
+                store.delete(batch)
+                removed += len(batch)
+    except ObjectStoreError as error:
+        raise ClientError(
+            f"the volume is destroyed, but only {removed} of its objects were removed from {store.url}: {error}. "
+            f"Remove the rest below {objects.prefix}/ with the store's own tools."
+        ) from error
+    finally:
+        store.close()
+    return removed
+
+
+def _deletable(store: ObjectStore, prefix: str) -> list[str]:
+    """The objects to delete. The listing is completed first: deleting during it may make the store skip objects."""
+    keys = [info.key for info in store.list(f"{prefix}/")]
+    folder = f"{prefix}/{sharing.FOLDER}/"
+    notes = [key for key in keys if key.startswith(folder) and key != folder + sharing.OWNER]
+    if not notes:
+        return keys
+    last = sharing.last_noted(notes)
+    return [key for key in keys if key not in notes and _slice(key) > last]
+
+
+def _slice(key: str) -> int:
+    """The slice number of an object. For other objects, a number higher than any slice."""
+    number = key.rpartition("/")[2].partition("_")[0]
+    return int(number) if "/chunks/" in key and number.isdigit() else 1 << 65

@@ -1,0 +1,58 @@
+"""Marks objects that another volume uses, so that they are not deleted.
+
+A volume that was loaded from a dump reads the objects of the dumped volume, which may still exist, perhaps in another cluster
+that does not know of it. So the new volume leaves a note beside the objects, which is an object itself:
+
+    <prefix>/shared/<uuid of the borrower>_<last number>
+
+While a note exists, slices up to that number below the prefix are not deleted: the owner checks the notes first, and a borrower
+never deletes them. The note is removed when the borrower is destroyed. Objects that the owner has released meanwhile are then
+garbage (`keelfs gc`).
+
+Errors of the store are passed on: a volume that cannot read the notes must not delete anything.
+"""
+
+from __future__ import annotations
+
+import re
+from typing import TYPE_CHECKING, Final
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable
+
+    from keelfs.objects.object_store import ObjectStore
+
+FOLDER: Final = "shared"
+OWNER: Final = "owner"  # the only object there that is not such a note (ownership.py)
+_NOTE: Final = re.compile(r".*/shared/([0-9a-f]+)_([0-9]{1,20})")
+
+
+def declare(store: ObjectStore, prefix: str, borrower: str, last: int) -> None:
+    """Mark the slices up to `last` as shared. Repeating it is harmless."""
+    store.put(f"{prefix}/{FOLDER}/{borrower}_{last}", [b"needed by a volume that was loaded from a dump\n"])
+
+
+def withdraw(store: ObjectStore, prefix: str, borrower: str) -> None:
+    """Remove the borrower's notes: it does not need the objects any more."""
+    store.delete([info.key for info in store.list(f"{prefix}/{FOLDER}/{borrower}_")])
+
+
+def is_note(key: str) -> bool:
+    """Whether an object is one of these notes or the owner record."""
+    return key.split("/")[1:2] == [FOLDER]
+
+
+def last_shared(store: ObjectStore, prefix: str) -> int:
+    """The highest shared slice number. Objects of slices up to it must not be deleted. 0: none are shared."""
+    return last_noted(info.key for info in store.list(f"{prefix}/{FOLDER}/"))
+
+
+def last_noted(keys: Iterable[str]) -> int:
+    """The same, from the keys of the notes. A note that cannot be parsed shares everything."""
+    last = 0
+    for key in keys:
+        if key.endswith(f"/{FOLDER}/{OWNER}"):
+            continue
+        note = _NOTE.fullmatch(key)
+        last = max(last, int(note[2]) if note is not None else 1 << 64)
+    return last

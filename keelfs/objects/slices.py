@@ -1,0 +1,47 @@
+"""What the data path and the metadata service exchange (keelfs/client/session/slice_service.py)."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from types import MappingProxyType
+from typing import Final, NamedTuple
+
+CHUNK_BYTES: Final = 64 << 20
+#: Inline slices end within this many times `inline_bytes` from the start of a file; others are refused.
+INLINE_REACH: Final = 16
+
+
+#: The slice number of an extent that is allocated but was never written. It reads as zeros and has no objects.
+ZEROS: Final = 2**64 - 1
+
+
+class Extent(NamedTuple):
+    """`length` bytes at `pos` of a chunk, stored at byte `off` of a slice. Extents are sorted and disjoint; gaps are holes."""
+
+    pos: int
+    length: int
+    slice: int
+    off: int
+    size: int  # size of the whole slice in bytes
+    inline: bool
+
+
+class ChunkMap(NamedTuple):
+    """Where the data of one chunk is stored. `inline` holds the contents of its inline slices."""
+
+    extents: tuple[Extent, ...]
+    inline: dict[int, bytes]
+    owners: Mapping[int, int] = MappingProxyType({})  # for compaction only: slice -> chunks that hold it, if several do
+
+
+class NewSlice(NamedTuple):
+    """A slice to commit; see meta.proto's NewSlice."""
+
+    chunk: int
+    pos: int
+    slice: int
+    size: int
+    off: int
+    length: int
+    data: bytes
+    digests: bytes = b""

@@ -1,0 +1,81 @@
+"""Opens object stores by URL. Has the table of supported kinds."""
+
+from __future__ import annotations
+
+import os
+from pathlib import Path
+from typing import TYPE_CHECKING, Final
+from urllib.parse import quote, unquote, urlsplit
+
+from keelfs.objects.object_store import Container, StoreUrlError
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from keelfs.objects.block import BlockId
+    from keelfs.objects.object_store import Keys, ObjectStore
+
+
+def _open_file(url: str, create: bool, keys: Keys) -> ObjectStore:
+    from keelfs.objects.local_dir import LocalDir
+
+    parts = urlsplit(url)
+    if parts.netloc or parts.query or not parts.path.startswith("/"):
+        raise StoreUrlError("a directory as a store is file:///ABSOLUTE/PATH")
+    return LocalDir(Path(unquote(parts.path)), create=create)
+
+
+def _open_s3(url: str, create: bool, keys: Keys) -> ObjectStore:
+    from keelfs.objects.s3 import Bucket, S3Store  # here: importing boto3 takes a third of a second
+
+    return S3Store(Bucket.of(url), keys=keys)
+
+
+_KINDS: Final[dict[str, Callable[[str, bool, Keys], ObjectStore]]] = {"file": _open_file, "s3": _open_s3}
+
+
+def open_store(url: str, *, create: bool = True, keys: Keys = ()) -> ObjectStore:
+    """Open the store at `url`. A missing directory is created, unless `create` is false. Raises ObjectStoreError."""
+    scheme = urlsplit(url).scheme
+    opener = _KINDS.get(scheme)
+    if opener is None:
+        known = ", ".join(f"{kind}://" for kind in _KINDS)
+        hint = f"this one starts with {scheme or 'nothing'}"
+        if url and not scheme:
+            hint = f"for the directory {url}, write file://{quote(os.path.abspath(url))}"
+        raise StoreUrlError(f"a store's URL starts with one of {known}; {hint}")
+    return opener(url, create, keys)
+
+
+def make_store(url: str) -> bool:
+    """Create the directory or bucket at `url`. Returns whether it was missing. Raises ObjectStoreError."""
+    if is_local(url):
+        path = unquote(urlsplit(url).path)
+        is_missing = not os.path.lexists(path)
+        open_store(url).close()
+        return is_missing
+    store = open_store(url)
+    try:
+        return isinstance(store, Container) and store.make()
+    finally:
+        store.close()
+
+
+def open_volume(store: str, block_of: Callable[[str], BlockId], *, mirror: str = "", previous: str = "") -> ObjectStore:
+    """Open the store of a volume. Its objects may also be in `mirror`, a mirror's own store, or still in `previous`, the store
+    that the volume had before. One of several stores may be unreachable. `block_of` returns the block that an object must hold;
+    it is needed to verify copies between stores. Raises ObjectStoreError."""
+    # `keelfs format` made the directory. In a new one, all objects would be missing instead of unreachable.
+    if not mirror and not previous:
+        return open_store(store, create=False)
+    from keelfs.objects.tiered_store import Tier, TieredStore
+
+    primary = Tier(store, lambda: open_volume(store, block_of, previous=previous if mirror else ""))
+    other = Tier(mirror or previous, lambda: open_store(mirror or previous, create=False))
+    target, source = (other, primary) if mirror else (primary, other)
+    return TieredStore(target, source, primary=primary, block_of=block_of)
+
+
+def is_local(url: str) -> bool:
+    """Whether the store is on a local disk, so that a disk cache would be useless."""
+    return urlsplit(url).scheme == "file"

@@ -1,0 +1,214 @@
+"""Presents two stores with the same objects as one: a target, and a source whose objects are copied to the target.
+
+                                            target                          source
+    a mirror with a store of its own        the mirror's store              the volume's store (primary)
+    a volume that was moved or promoted     the volume's store (primary)    its previous store
+
+Objects have the same names in both stores and never change, so either copy can be used. Readers verify the checksums.
+
+Rules
+ - Reads try the target first. Objects that only the source has are copied to the target in the background, a few at a time. The
+   process that copies everything does the rest.
+ - A store that fails is tried last for a while. An object is missing only when both stores say so; when one does not answer,
+   its error is reported. So a mount can read with either store alone, as far as it has the objects.
+ - New data is written to the primary store, and to the target if that is another one: data that was written before a mirror's
+   promotion may be committed after it, when only the mirror's store is left.
+ - Objects are listed and deleted in the primary store only. A mirror's metadata may still refer to objects that its source has
+   released, so the copying process cleans up the mirror's own store.
+ - A store is opened when it is first used, so an unreachable store does not prevent mounting.
+"""
+
+from __future__ import annotations
+
+import threading
+import time
+from collections.abc import Callable, Iterable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from typing import Final, TypeVar
+
+from keelfs.base.log import get_logger
+from keelfs.objects import block
+from keelfs.objects.block import BlockId
+from keelfs.objects.foreign import reference
+from keelfs.objects.layout import payload_bytes
+from keelfs.objects.object_store import NowaitReads, ObjectInfo, ObjectMissing, ObjectStore, ObjectStoreError
+
+Answer = TypeVar("Answer")
+
+#: Blocks copied to the target at the same time. They may be in memory meanwhile.
+COPIES_MAX: Final = 16
+_COPY_THREADS: Final = 2
+_AVOID_S: Final = 10.0
+
+_log = get_logger(__name__)
+
+
+class Tier:
+    """One of the two stores."""
+
+    def __init__(self, url: str, opener: Callable[[], ObjectStore]) -> None:
+        self.url = url
+        self._opener = opener
+        self._opened: ObjectStore | None = None
+        self.nowait: NowaitReads | None = None  # the same store, if it supports this
+        self._lock = threading.Lock()
+        self.avoid_until_s = 0.0
+
+    def store(self) -> ObjectStore:
+        """Raises ObjectStoreError."""
+        if self._opened is None:
+            with self._lock:
+                if self._opened is None:
+                    self._opened = opened = self._opener()
+                    self.nowait = opened if isinstance(opened, NowaitReads) else None
+        return self._opened
+
+    @property
+    def opened(self) -> ObjectStore | None:
+        return self._opened
+
+
+class TieredStore:
+    """See the module docstring. An ObjectStore, with NowaitReads and SecondCopies. `block_of` returns the block that an object
+    must hold, or raises ValueError; it is needed to verify copies. `clock`: monotonic seconds."""
+
+    def __init__(
+        self,
+        target: Tier,
+        source: Tier,
+        *,
+        primary: Tier,
+        block_of: Callable[[str], BlockId],
+        clock: Callable[[], float] = time.monotonic,
+    ) -> None:
+        self._target = target
+        self._source = source
+        self._primary = primary
+        self._block_of = block_of
+        self._clock = clock
+        self._copiers = ThreadPoolExecutor(_COPY_THREADS, thread_name_prefix="copy")
+        self._copying: set[str] = set()
+        self._lock = threading.Lock()
+        self.copied = 0
+
+    @property
+    def url(self) -> str:
+        return self._primary.url
+
+    # --- reading ---
+
+    def get(self, key: str, offset: int = 0, length: int | None = None) -> bytes:
+        data, tier = self._either(key, self._order(), lambda store: store.get(key, offset, length))
+        if tier is self._source:
+            self._copy(key, data if not offset and length is None else None, replace=False)
+        return data
+
+    def get_again(self, key: str, offset: int = 0, length: int | None = None) -> bytes:
+        """See SecondCopies."""
+        data, tier = self._either(key, self._order()[::-1], lambda store: store.get(key, offset, length))
+        if tier is self._source:
+            self._copy(key, data if not offset and length is None else None, replace=True)
+        return data
+
+    def size(self, key: str) -> int:
+        return self._either(key, self._order(), lambda store: store.size(key))[0]
+
+    def read_nowait(self, key: str, offset: int, into: memoryview) -> int:
+        """See NowaitReads."""
+        nowait = self._target.nowait
+        return nowait.read_nowait(key, offset, into) if nowait is not None else -1
+
+    def _order(self) -> tuple[Tier, Tier]:
+        now_s = self._clock()
+        if self._target.avoid_until_s > now_s >= self._source.avoid_until_s:
+            return self._source, self._target
+        return self._target, self._source
+
+    def _either(self, key: str, order: tuple[Tier, Tier], ask: Callable[[ObjectStore], Answer]) -> tuple[Answer, Tier]:
+        failure: ObjectStoreError | None = None
+        for tier in order:
+            try:
+                return ask(tier.store()), tier
+            except ObjectMissing:
+                continue
+            except ObjectStoreError as error:
+                tier.avoid_until_s = self._clock() + _AVOID_S
+                if failure is None or not failure.transient:
+                    failure = error
+        raise failure if failure is not None else ObjectMissing(key)
+
+    # --- copying to the target ---
+
+    def _copy(self, key: str, data: bytes | None, *, replace: bool) -> None:
+        """Copy a block to the target in the background, unless too many are being copied."""
+        size = payload_bytes(key)
+        with self._lock:
+            if size is None or key in self._copying or len(self._copying) >= COPIES_MAX:
+                return
+            self._copying.add(key)
+        try:
+            self._copiers.submit(self._copy_now, key, size, data, replace)
+        except RuntimeError:  # closed
+            self._copying.discard(key)
+
+    def _copy_now(self, key: str, size: int, data: bytes | None, replace: bool) -> None:
+        try:
+            target = self._target.store()
+            if not replace and holds(target, key, size):
+                return
+            if data is None:
+                data = self._source.store().get(key)
+            reference.check(data, self._block_of(key))
+            target.put(key, (data,))
+            self.copied += 1
+        except (ObjectStoreError, block.BlockCorrupt, ValueError) as error:
+            _log.debug("cannot copy a block that was read", key=key, why=str(error))
+        finally:
+            with self._lock:
+                self._copying.discard(key)
+
+    # --- the rest ---
+
+    def put(self, key: str, parts: Iterable[bytes | bytearray | memoryview]) -> None:
+        buffers = list(parts)
+        self._primary.store().put(key, buffers)
+        if self._primary is not self._target:
+            self._target.store().put(key, buffers)
+
+    def delete(self, keys: Iterable[str]) -> None:
+        self._primary.store().delete(keys)
+
+    def primary(self) -> ObjectStore:
+        """Raises ObjectStoreError."""
+        return self._primary.store()
+
+    def list(self, prefix: str) -> Iterator[ObjectInfo]:
+        """List the objects in the primary store."""
+        return self._primary.store().list(prefix)
+
+    def probe(self, reading: str = "") -> None:
+        """Raises only if neither store works."""
+        failure: ObjectStoreError | None = None
+        for tier in (self._target, self._source):
+            try:
+                tier.store().probe(reading)
+            except ObjectStoreError as error:
+                _log.warning("one of the volume's two stores does not work", store=tier.url, why=str(error))
+                if failure is not None:
+                    raise failure from error
+                failure = error
+
+    def close(self) -> None:
+        self._copiers.shutdown(cancel_futures=True)
+        for tier in (self._target, self._source):
+            if tier.opened is not None:
+                tier.opened.close()
+
+
+def holds(store: ObjectStore, key: str, size: int) -> bool:
+    """Whether the store has the object of a block of `size` bytes, judging by its length. Raises ObjectStoreError."""
+    try:
+        length, most = store.size(key), block.trailer_bytes_max(size)
+        return block.is_length(length, size) or length == block.stated_bytes(store.get(key, -most, most), size)
+    except (ObjectMissing, block.BlockCorrupt):
+        return False

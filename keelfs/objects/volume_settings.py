@@ -1,0 +1,156 @@
+"""A volume's settings, which the server sends on attach as JSON. They are validated before use.
+
+Unknown keys are kept in `other`, so that an older client can mount a volume that was formatted by a newer release.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from enum import StrEnum
+from typing import Final, TypeVar
+
+from keelfs.base.errors import ClientError
+from keelfs.objects.compression import Compression
+from keelfs.objects.encryption import Encryption
+from keelfs.objects.layout import ObjectNames, Origin
+
+SETTINGS_BYTES_MAX: Final = 64 << 10
+BLOCK_BYTES_MIN: Final = 64 << 10
+BLOCK_BYTES_MAX: Final = 64 << 20
+INLINE_BYTES_MAX: Final = 64 << 10
+UUID_MAX: Final = 64
+
+_Choice = TypeVar("_Choice", bound=StrEnum)
+
+
+class Durability(StrEnum):
+    """The mount option that a volume imposes on all its mounts."""
+
+    ASYNC = "async"  # none: each mount chooses
+    DIRSYNC = "dirsync"
+    SYNC = "sync"
+
+
+class DataAccess(StrEnum):
+    """How mounts reach the object store."""
+
+    DIRECT = "direct"  # with their own keys
+    PRESIGNED = "presigned"  # with URLs from the leader
+
+
+@dataclass(frozen=True, slots=True)
+class VolumeSettings:
+    store_url: str
+    block_bytes: int = 4 << 20
+    inline_bytes: int = 4096
+    acl: bool = True  # POSIX ACLs are enabled
+    uuid: str = ""  # unique, even among volumes with the same name on the same store; empty for volumes created without one
+    other: Mapping[str, object] = field(default_factory=dict)
+    prefix: str = ""  # of the objects that the volume writes; empty = its name
+    origins: Mapping[int, Origin] = field(default_factory=dict)  # of slices that came with a dump
+    mirror_store: str = ""  # a mirror's own store, with copies of the objects (`near_store` in the JSON)
+    previous_store: str = ""  # the store before a move or promotion, for objects not copied yet (`far_store` in the JSON)
+    durability: Durability = Durability.ASYNC
+    data_access: DataAccess = DataAccess.DIRECT
+    compression: Compression | None = None  # of new objects; None if the volume never had any
+    encryption: Encryption | None = None
+    sources: tuple[str, ...] = ()  # s3:// URLs of the prefixes whose objects may be read in place
+
+    def objects(self, volume: str) -> ObjectNames:
+        """The names of the volume's objects. `volume`: its name."""
+        return ObjectNames(self.prefix or volume, self.origins, self.uuid, self.compression is not None)
+
+    @classmethod
+    def parse(cls, text: str) -> VolumeSettings:
+        """Parse and validate settings. Raises ClientError."""
+        if len(text) > SETTINGS_BYTES_MAX:
+            raise _wrong(f"they are longer than {SETTINGS_BYTES_MAX} characters")
+        try:
+            found = json.loads(text or "{}")
+        except ValueError as error:
+            raise _wrong(f"they are not JSON ({error})") from None
+        if not isinstance(found, dict):
+            raise _wrong("they are not a JSON object")
+        store = found.pop("store", "")
+        if not isinstance(store, str):
+            raise _wrong("'store' is not a string")
+        block = _size(found, "block_bytes", 4 << 20, BLOCK_BYTES_MIN, BLOCK_BYTES_MAX)
+        if block & (block - 1):
+            raise _wrong(f"'block_bytes' is {block}, not a power of two")
+        uuid = found.pop("uuid", "")
+        if not isinstance(uuid, str) or len(uuid) > UUID_MAX:
+            raise _wrong(f"'uuid' is not a string of at most {UUID_MAX} characters")
+        acl = found.pop("acl", True)
+        if not isinstance(acl, bool):
+            raise _wrong(f"'acl' is {acl!r}, not true or false")
+        prefix, origins = found.pop("prefix", ""), _origins(found.pop("origins", {}))
+        if not isinstance(prefix, str) or "/" in prefix:
+            raise _wrong(f"'prefix' is {prefix!r}, not the first part of a key")
+        inline = _size(found, "inline_bytes", 4096, 0, INLINE_BYTES_MAX)
+        mirror, previous = found.pop("near_store", ""), found.pop("far_store", "")
+        if not isinstance(mirror, str) or not isinstance(previous, str):
+            raise _wrong("'near_store' or 'far_store' is not a string")
+        durability = _choice(found, "durability", Durability.ASYNC)
+        access = _choice(found, "data_access", DataAccess.DIRECT)
+        compression = _choice(found, "compression", Compression.NONE) if "compression" in found else None
+        try:
+            encryption = Encryption.parse(found.pop("encryption")) if "encryption" in found else None
+        except ValueError as error:
+            raise _wrong(f"'encryption' is invalid: {error}") from None
+        inline = inline if encryption is None else 0  # whatever the server says: inline data is plain
+        return cls(
+            store,
+            block,
+            inline,
+            acl,
+            uuid,
+            found,
+            prefix,
+            origins,
+            mirror,
+            previous,
+            durability,
+            access,
+            compression,
+            encryption,
+            _sources(found.pop("sources", [])),
+        )
+
+
+def _choice(found: dict[str, object], key: str, default: _Choice) -> _Choice:
+    kind, value = type(default), found.pop(key, default)
+    try:
+        return kind(str(value))
+    except ValueError:
+        raise _wrong(f"{key!r} is {value!r}, not one of {', '.join(kind)}") from None
+
+
+def _origins(found: object) -> dict[int, Origin]:
+    try:
+        return {
+            int(number): Origin(str(one["prefix"]), bool(one["owned"]), int(one["last"]), str(one["uuid"]))
+            for number, one in found.items()  # type: ignore[attr-defined]
+        }
+    except (AttributeError, KeyError, TypeError, ValueError):
+        raise _wrong("'origins' is invalid") from None
+
+
+def _sources(found: object) -> tuple[str, ...]:
+    if not isinstance(found, list) or not all(isinstance(url, str) for url in found):
+        raise _wrong("'sources' is not a list of strings")
+    return tuple(found)
+
+
+def _size(found: dict[str, object], key: str, default: int, low: int, high: int) -> int:
+    value = found.pop(key, default)
+    if not isinstance(value, int) or isinstance(value, bool) or not low <= value <= high:
+        raise _wrong(f"{key!r} is {value!r}, not a number from {low} to {high}")
+    return value
+
+
+def _wrong(why: str) -> ClientError:
+    return ClientError(
+        f"The volume's settings cannot be used: {why}. `keelfs volume show` shows them; a newer keelfs may be needed."
+    )

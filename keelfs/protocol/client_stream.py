@@ -1,0 +1,177 @@
+"""The client's end of a session stream, for mounts and for mirrors: one connection that sends and receives frames.
+
+    data_received -> Deframer -> ServerFrame -> the receiver          in one call, no task and no wake-up per frame
+
+Call `connect`, `attach` and `start`. Frames that arrive before `start` sets a receiver are kept. A stream ends once; the
+receiver gets a Disconnected, whatever the cause. docs/internals/client-protocol.md describes the protocol.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from typing import TYPE_CHECKING, Any, Final, Protocol, cast
+
+from google.protobuf.message import DecodeError
+
+from keelfs.protos import meta_pb2 as pb
+from keelfs.protos.errors import FormatError
+from keelfs.protos.framing import MAGIC, PING, SERVER_FRAME_BYTES_MAX, Deframer, FrameTooLong, NotOurs, framed
+
+if TYPE_CHECKING:
+    import ssl
+
+NODE_URI: Final = "keelfs:node:"
+_WRITE_HIGH_BYTES: Final = 4 << 20
+
+
+class NotANode(FormatError):
+    """The server's certificate is the cluster's, but not that of a node."""
+
+
+class Disconnected(Exception):
+    """A stream has ended, or could not be opened. `end`: the server's last frame. `cause`: the error, if that frame did not
+    come. Without either, the server has closed the connection."""
+
+    def __init__(self, end: pb.End | None = None, cause: Exception | None = None) -> None:
+        super().__init__(f"{end.detail} ({end.reason})" if end is not None else str(cause or "the connection was closed"))
+        self.end = end
+        self.cause = cause
+
+
+class Receiver(Protocol):
+    """Receives the events of a stream."""
+
+    def frame(self, frame: pb.ServerFrame) -> None: ...
+
+    def writable(self) -> None:
+        """`ClientStream.writable` is true again."""
+
+    def ended(self, ended: Disconnected) -> None:
+        """Called once, as the last event."""
+
+
+class ClientStream(asyncio.Protocol):
+    """One connection to a node's client port."""
+
+    def __init__(self) -> None:
+        loop = asyncio.get_running_loop()
+        self.writable = True
+        self.received = 0  # frames so far, including the server's answers to pings
+        self._deframer = Deframer(SERVER_FRAME_BYTES_MAX)
+        self._transport: asyncio.Transport  # since `connection_made`
+        self._receiver: Receiver | None = None
+        self._early: list[pb.ServerFrame] = []
+        self._ended: Disconnected | None = None
+        self._attached: asyncio.Future[pb.Attached] = loop.create_future()
+        self._gone: asyncio.Future[None] = loop.create_future()
+
+    @classmethod
+    async def connect(cls, host: str, port: int, tls: ssl.SSLContext | None) -> ClientStream:
+        """Connect to a node. Raises Disconnected, TimeoutError."""
+        try:
+            transport, stream = await asyncio.get_running_loop().create_connection(cls, host, port, ssl=tls)
+        except TimeoutError:
+            raise
+        except OSError as error:  # ssl.SSLError is one
+            raise Disconnected(cause=error) from None
+        if tls is not None and not names_a_node(transport.get_extra_info("peercert")):
+            stream.abort()
+            raise Disconnected(cause=NotANode("its certificate belongs to the cluster, but not to a node"))
+        return stream
+
+    async def attach(self, attach: pb.Attach) -> pb.Attached:
+        """Open or resume a session. Raises Disconnected."""
+        try:
+            self.write(pb.ClientFrame(attach=attach).SerializeToString())
+            return await self._attached
+        except BaseException:
+            self.abort()
+            raise
+
+    def start(self, receiver: Receiver) -> None:
+        """Deliver all events to `receiver` from now on, starting with those that have already arrived."""
+        self._receiver = receiver
+        early, self._early = self._early, []
+        for frame in early:
+            receiver.frame(frame)
+        if self._ended is not None:
+            receiver.ended(self._ended)
+
+    def write(self, frame: bytes) -> None:
+        """Send a frame. It is always accepted, but callers should wait while `writable` is false."""
+        if self._ended is None:
+            self._transport.write(framed(frame))
+
+    def ping(self) -> None:
+        """Send a ping, which the server answers."""
+        if self._ended is None:
+            self._transport.write(PING)
+
+    def abort(self) -> None:
+        """End the stream without notifying the server or the receiver."""
+        self._receiver = None
+        self._finish(Disconnected())
+
+    async def close(self) -> None:
+        """Abort the stream and wait until the connection is closed."""
+        self.abort()
+        await asyncio.shield(self._gone)  # a cancelled caller must not cancel it for the others
+
+    # asyncio.Protocol
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        self._transport = cast("asyncio.Transport", transport)
+        self._transport.set_write_buffer_limits(_WRITE_HIGH_BYTES)
+        self._transport.write(MAGIC)
+
+    def data_received(self, data: bytes) -> None:
+        if self._ended is not None:
+            return
+        try:
+            for raw in self._deframer.feed(data):
+                self.received += 1
+                if raw:
+                    self._take(pb.ServerFrame.FromString(raw))
+        except (NotOurs, FrameTooLong, DecodeError) as error:
+            self._finish(Disconnected(cause=error))
+
+    def pause_writing(self) -> None:
+        self.writable = False
+
+    def resume_writing(self) -> None:
+        self.writable = True
+        if self._receiver is not None:
+            self._receiver.writable()
+
+    def connection_lost(self, exc: Exception | None) -> None:
+        self._gone.set_result(None)
+        self._finish(Disconnected(cause=exc))
+
+    def _take(self, frame: pb.ServerFrame) -> None:
+        if self._ended is not None:
+            return
+        if frame.HasField("end"):
+            self._finish(Disconnected(frame.end))
+        elif not self._attached.done():
+            self._attached.set_result(frame.attached)
+        elif self._receiver is not None:
+            self._receiver.frame(frame)
+        else:
+            self._early.append(frame)
+
+    def _finish(self, ended: Disconnected) -> None:
+        if self._ended is not None:
+            return
+        self._ended = ended
+        self._transport.abort()
+        if not self._attached.done():
+            self._attached.set_exception(ended)
+            self._attached.exception()  # retrieved, because the caller may be gone
+        if self._receiver is not None:
+            self._receiver.ended(ended)
+
+
+def names_a_node(certificate: dict[str, Any] | None) -> bool:
+    """Whether a certificate names a node. `certificate`: in the form of ssl's getpeercert."""
+    names = (certificate or {}).get("subjectAltName", ())
+    return any(kind == "URI" and str(value).startswith(NODE_URI) for kind, value in names)

@@ -1,0 +1,479 @@
+"""The only translator between protobuf and the core's values.
+
+`decode_frame` and `decode_requests` parse what a client sends, `accept` turns a change into an operation, and `encode_*` turn
+results into responses. Decoding is pure and total: the same bytes give the same operation when they arrive and when they are
+replayed. `accept` also refuses what must not enter the log. What is in the log has passed once and is not checked again
+(`decode_change`), so that a limit may be lowered without making an old log unreadable.
+
+CHANGES has one row for each kind of change.
+"""
+
+from __future__ import annotations
+
+import errno
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, Protocol
+
+from google.protobuf.message import DecodeError
+
+from keelfs.core import entry as ops
+from keelfs.core.cluster import formats
+from keelfs.core.data.sealing import SPILL_EXTRA_BYTES
+from keelfs.core.errors import CorruptState, FsError
+from keelfs.core.inode.inode_flags import TRASHED
+from keelfs.core.model import INLINE_MAX, SPILL_MAX, SYMLINK_MAX, XATTR_NAME_MAX, XATTR_VALUE_MAX, Ino
+from keelfs.core.ops import repack
+from keelfs.core.space.usage import charged_attributes
+from keelfs.metaserver.errors import MetaserverError
+from keelfs.metaserver.session.lease_period import RANDOM_BYTES
+from keelfs.metaserver.session.open_files import HELD_MAX
+from keelfs.protos import meta_pb2, wide_times
+from keelfs.protos.attr_layout import ATTR, ATTRIBUTES_SHIFT, BLKSIZE, NO_XATTRS, VERSION_SHIFT
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from keelfs.core.model import Inode
+    from keelfs.core.reads import Slices
+
+    #: A request and its encoded form, for the log.
+    Received = tuple[meta_pb2.Request, bytes]
+
+FRAME_BYTES_MAX: Final = 8 << 20
+REQUESTS_MAX: Final = 4096
+RELEASED_MAX: Final = 65536
+#: A session that comes to HELD_MAX has further creates in flight, and holds what they make.
+OPEN_INODES_MAX: Final = HELD_MAX + (1 << 14)
+NAME_BYTES_MAX: Final = 4096  # beyond the file system's own limit, so that the core gives the right errno
+PATH_BYTES_MAX: Final = 4096
+SLICES_MAX: Final = 1024
+FINISHED_MAX: Final = 1024
+READS_MAX: Final = 1024
+PLACES_MAX: Final = 4096
+READDIR_DEFAULT: Final = 1024
+LEASE_MAX: Final = 1 << 20
+RETURNED_MAX: Final = 1024
+GROUPS_MAX: Final = 65536
+DIGEST_BYTES: Final = 32
+#: A request up to this size goes into the log as it was received; see `without_padding`.
+VERBATIM_BYTES_MAX: Final = 128
+PROTOCOL: Final = 1
+
+_NS: Final = 1_000_000_000
+_SYMLINK: Final = 10
+_KEPT_CREDS_MAX: Final = 4096
+_kept_creds: dict[tuple[int, int], ops.Cred] = {}
+
+
+class FrameError(MetaserverError):
+    """The client violated the protocol, and the stream must end. The message names the rule."""
+
+
+# --- frames ---------------------------------------------------------------------------------------------------------
+
+
+def decode_frame(raw: bytes) -> meta_pb2.ClientFrame:
+    """One frame of a client, within the limits of docs/internals/client-protocol.md. Raises FrameError."""
+    if len(raw) > FRAME_BYTES_MAX:
+        raise FrameError(f"a frame of {len(raw)} bytes; the limit is {FRAME_BYTES_MAX}")
+    try:
+        frame = meta_pb2.ClientFrame.FromString(raw)
+    except DecodeError as error:
+        raise FrameError(f"not a ClientFrame ({len(raw)} bytes)") from error
+    if len(frame.requests) > REQUESTS_MAX:
+        raise FrameError(f"{len(frame.requests)} requests in one frame; the limit is {REQUESTS_MAX}")
+    if len(raw) > RELEASED_MAX:  # most frames are too short for that
+        for what, inodes in (("released", frame.released), ("opened", frame.opened), ("returned", frame.returned)):
+            if len(inodes) > RELEASED_MAX:
+                raise FrameError(f"{len(inodes)} {what} inodes in one frame; the limit is {RELEASED_MAX}")
+    if not frame.HasField("attach"):
+        return frame
+    if len(frame.attach.open_inodes) > OPEN_INODES_MAX:
+        raise FrameError(f"{len(frame.attach.open_inodes)} open inodes in one attach; the limit is {OPEN_INODES_MAX}")
+    if len(frame.attach.new_secret) not in (0, RANDOM_BYTES):
+        raise FrameError(f"a new secret of {len(frame.attach.new_secret)} bytes; it has {RANDOM_BYTES}")
+    return frame
+
+
+def decode_requests(frame: meta_pb2.ClientFrame) -> list[Received]:
+    """The requests of a frame, in order. Raises FrameError."""
+    try:
+        return [(meta_pb2.Request.FromString(raw), raw) for raw in frame.requests]
+    except DecodeError as error:
+        raise FrameError("a frame holds an invalid request") from error
+
+
+# --- checks of what a client sends ----------------------------------------------------------------------------------
+
+
+class _Named(Protocol):
+    @property
+    def name(self) -> bytes: ...
+
+
+def _check_name(m: _Named) -> None:
+    if len(m.name) > NAME_BYTES_MAX:
+        raise FsError(errno.ENAMETOOLONG)
+
+
+def _check_symlink(m: meta_pb2.SymLink) -> None:
+    _check_name(m)
+    if len(m.target) > SYMLINK_MAX:
+        raise FsError(errno.ENAMETOOLONG)
+
+
+def _check_rename(m: meta_pb2.Rename) -> None:
+    if max(len(m.name), len(m.name2)) > NAME_BYTES_MAX:
+        raise FsError(errno.ENAMETOOLONG)
+
+
+def _check_commit(m: meta_pb2.CommitSlices) -> None:
+    if len(m.slices) > SLICES_MAX:
+        raise FsError(errno.E2BIG, f"{len(m.slices)} slices in one commit; the limit is {SLICES_MAX}")
+    limit, extra, total = (SPILL_MAX, SPILL_EXTRA_BYTES, 0) if m.spills else (INLINE_MAX, 0, 0)
+    for piece in m.slices:
+        size = len(piece.data)
+        if size and piece.len + extra < size:  # quotas count only the used bytes
+            raise FsError(errno.EINVAL, f"an inline slice has {size} bytes and uses {piece.len}; send only those")
+        total += size
+    if total > limit:
+        raise FsError(errno.EINVAL, f"{total} inline bytes in one commit; the limit is {limit}")
+
+
+def _check_setxattr(m: meta_pb2.SetXattr) -> None:
+    _check_xattr_name(m)
+    if len(m.value) > XATTR_VALUE_MAX:
+        raise FsError(errno.E2BIG, f"a value of {len(m.value)} bytes; the limit is {XATTR_VALUE_MAX}")
+
+
+def _check_xattr_name(m: _Named) -> None:
+    if len(m.name) > XATTR_NAME_MAX:
+        raise FsError(errno.ERANGE, f"an xattr name of {len(m.name)} bytes; the limit is {XATTR_NAME_MAX}")
+
+
+def _check_lease(m: meta_pb2.LeaseIds) -> None:
+    if not 1 <= m.count <= LEASE_MAX:
+        raise FsError(errno.EINVAL, f"a lease holds 1..{LEASE_MAX} numbers")
+    if len(m.returned) > RETURNED_MAX:
+        raise FsError(errno.E2BIG, f"more than {RETURNED_MAX} ranges are returned")
+
+
+def _check_finish(m: meta_pb2.FinishDeletes) -> None:
+    if len(m.slices) > FINISHED_MAX:
+        raise FsError(errno.E2BIG, f"more than {FINISHED_MAX} slices")
+
+
+def _check_reads(m: meta_pb2.NoteReads) -> None:
+    if len(m.inodes) > READS_MAX:
+        raise FsError(errno.E2BIG, f"more than {READS_MAX} inodes")
+
+
+def _check_compact(m: meta_pb2.CompactChunk) -> None:
+    if len(m.pos) != len(m.len) or len(m.pos) > PLACES_MAX:
+        raise FsError(errno.EINVAL, f"{len(m.pos)} positions and {len(m.len)} lengths; the limit is {PLACES_MAX}")
+    if len(m.digest) > DIGEST_BYTES:
+        raise FsError(errno.EINVAL, f"a digest of {len(m.digest)} bytes; it has {DIGEST_BYTES}")
+
+
+def _check_repack(m: meta_pb2.Repack) -> None:
+    if len(m.inodes) != len(m.chunks):
+        raise FsError(errno.EINVAL, f"{len(m.inodes)} inodes for {len(m.chunks)} chunks")
+    if len(m.chunks) > repack.CHUNKS_MAX or len(m.copies) > repack.EXTENTS_MAX:
+        raise FsError(errno.E2BIG, f"more than {repack.CHUNKS_MAX} chunks or {repack.EXTENTS_MAX} ranges")
+
+
+def _check_clone(m: meta_pb2.Clone) -> None:
+    _check_name(m)
+    if not m.cred.enforce:
+        raise FsError(errno.EINVAL, "a clone is made for a user whose permissions are checked here")
+
+
+# --- changes -> operations ------------------------------------------------------------------------------------------
+
+
+def decode_cred(cred: meta_pb2.Cred) -> ops.Cred:
+    """Who asks. Without `enforce` the groups do not matter, and few users share all requests: those are kept. The one limit
+    that is checked in decoding, since nothing else looks at the groups: FsError."""
+    if cred.enforce:
+        if len(cred.groups) > GROUPS_MAX:
+            raise FsError(errno.EINVAL, f"more than {GROUPS_MAX} groups")
+        return ops.Cred(cred.uid, cred.gid, tuple(cred.groups), True)
+    key = (cred.uid, cred.gid)
+    kept = _kept_creds.get(key)
+    if kept is None:
+        if len(_kept_creds) >= _KEPT_CREDS_MAX:
+            _kept_creds.clear()
+        kept = _kept_creds[key] = ops.Cred(*key)
+    return kept
+
+
+def _create(m: meta_pb2.Create) -> ops.Op:
+    return ops.Create(Ino(m.parent), m.name, m.mode, m.umask, m.exclusive, decode_cred(m.cred), m.ino)
+
+
+def _mkdir(m: meta_pb2.MkDir) -> ops.Op:
+    return ops.MkDir(Ino(m.parent), m.name, m.mode, m.umask, decode_cred(m.cred), m.ino)
+
+
+def _mknod(m: meta_pb2.MkNod) -> ops.Op:
+    return ops.MkNod(Ino(m.parent), m.name, m.mode, m.umask, m.rdev, decode_cred(m.cred), m.ino)
+
+
+def _symlink(m: meta_pb2.SymLink) -> ops.Op:
+    return ops.SymLink(Ino(m.parent), m.name, m.target, decode_cred(m.cred), m.ino)
+
+
+def _link(m: meta_pb2.Link) -> ops.Op:
+    return ops.Link(Ino(m.ino), Ino(m.parent), m.name, decode_cred(m.cred))
+
+
+def _unlink(m: meta_pb2.Unlink) -> ops.Op:
+    return ops.Unlink(Ino(m.parent), m.name, decode_cred(m.cred))
+
+
+def _rmdir(m: meta_pb2.RmDir) -> ops.Op:
+    return ops.RmDir(Ino(m.parent), m.name, decode_cred(m.cred))
+
+
+def _rename(m: meta_pb2.Rename) -> ops.Op:
+    return ops.Rename(Ino(m.parent), m.name, Ino(m.parent2), m.name2, m.flags, decode_cred(m.cred))
+
+
+def _setattr(m: meta_pb2.SetAttr) -> ops.Op:
+    atime_ns, mtime_ns = wide_times.join(m.atime_s, m.atime_ns), wide_times.join(m.mtime_s, m.mtime_ns)
+    return ops.SetAttr(Ino(m.ino), m.valid, m.mode, m.uid, m.gid, m.size, atime_ns, mtime_ns, m.ctime_ns, decode_cred(m.cred))
+
+
+def _commit_slices(m: meta_pb2.CommitSlices) -> ops.Op:
+    slices = tuple([ops.NewSlice(s.chunk, s.pos, s.slice, s.size, s.off, s.len, s.data, s.joins, s.digests) for s in m.slices])
+    return ops.CommitSlices(Ino(m.ino), slices, m.mtime_ns, m.kill_priv, m.append, m.spills, m.extends, m.dated)
+
+
+def _setxattr(m: meta_pb2.SetXattr) -> ops.Op:
+    return ops.SetXattr(Ino(m.ino), m.name, m.value, m.flags, decode_cred(m.cred), m.clear_setgid)
+
+
+def _removexattr(m: meta_pb2.RemoveXattr) -> ops.Op:
+    return ops.RemoveXattr(Ino(m.ino), m.name, decode_cred(m.cred))
+
+
+def _lease_ids(m: meta_pb2.LeaseIds) -> ops.Op:
+    return ops.LeaseIds(m.kind, m.count, tuple(m.returned))
+
+
+def _finish_deletes(m: meta_pb2.FinishDeletes) -> ops.Op:
+    return ops.FinishDeletes(tuple(m.slices))
+
+
+def _set_lock(m: meta_pb2.SetLock) -> ops.Op:
+    return ops.SetLock(Ino(m.ino), m.owner, m.kind, m.type, m.first, m.last, m.pid, m.wait)
+
+
+def _cancel_lock(m: meta_pb2.CancelLock) -> ops.Op:
+    return ops.CancelLock(m.seq)
+
+
+def _fallocate(m: meta_pb2.Fallocate) -> ops.Op:
+    return ops.Fallocate(Ino(m.ino), m.mode, m.offset, m.length, m.kill_priv)
+
+
+def _copy_range(m: meta_pb2.CopyRange) -> ops.Op:
+    return ops.CopyRange(Ino(m.ino), m.offset, Ino(m.ino2), m.offset2, m.length, m.kill_priv)
+
+
+def _tmpfile(m: meta_pb2.TmpFile) -> ops.Op:
+    return ops.TmpFile(Ino(m.parent), m.mode, m.umask, decode_cred(m.cred), m.ino)
+
+
+def _set_flags(m: meta_pb2.SetFlags) -> ops.Op:
+    return ops.SetFlags(Ino(m.ino), m.flags, decode_cred(m.cred))
+
+
+def _note_reads(m: meta_pb2.NoteReads) -> ops.Op:
+    return ops.NoteReads(tuple([Ino(ino) for ino in m.inodes]), m.atime_ns)
+
+
+def _compact_chunk(m: meta_pb2.CompactChunk) -> ops.Op:
+    return ops.CompactChunk(Ino(m.ino), m.chunk, m.slice, tuple(zip(m.pos, m.len, strict=False)), m.digest, m.digests, m.fills)
+
+
+def _repack(m: meta_pb2.Repack) -> ops.Op:
+    copies = tuple([ops.CopiedRange(one.slice, one.off, one.len, one.to) for one in m.copies])
+    return ops.Repack(m.slice, m.size, copies, tuple(zip(map(Ino, m.inodes), m.chunks, strict=False)), m.digests)
+
+
+def _clone(m: meta_pb2.Clone) -> ops.Op:
+    return ops.Clone(Ino(m.ino), Ino(m.parent), m.name, decode_cred(m.cred))
+
+
+class Change(NamedTuple):
+    """A kind of change that clients send: its message's decoder, and the check of what must not enter the log (FsError)."""
+
+    decode: Callable[[Any], ops.Op]
+    check: Callable[[Any], None] | None = None
+
+
+CHANGES: Final = {  # by the name of the request's field
+    "create": Change(_create, _check_name),
+    "mkdir": Change(_mkdir, _check_name),
+    "mknod": Change(_mknod, _check_name),
+    "symlink": Change(_symlink, _check_symlink),
+    "link": Change(_link, _check_name),
+    "unlink": Change(_unlink, _check_name),
+    "rmdir": Change(_rmdir, _check_name),
+    "rename": Change(_rename, _check_rename),
+    "setattr": Change(_setattr),
+    "commit_slices": Change(_commit_slices, _check_commit),
+    "setxattr": Change(_setxattr, _check_setxattr),
+    "removexattr": Change(_removexattr, _check_xattr_name),
+    "lease_ids": Change(_lease_ids, _check_lease),
+    "finish_deletes": Change(_finish_deletes, _check_finish),
+    "set_lock": Change(_set_lock),
+    "cancel_lock": Change(_cancel_lock),
+    "fallocate": Change(_fallocate),
+    "copy_range": Change(_copy_range),
+    "tmpfile": Change(_tmpfile),
+    "set_flags": Change(_set_flags),
+    "note_reads": Change(_note_reads, _check_reads),
+    "compact_chunk": Change(_compact_chunk, _check_compact),
+    "repack": Change(_repack, _check_repack),
+    "clone": Change(_clone, _check_clone),
+}
+_WITH_CRED: Final = frozenset(kind for kind in CHANGES if hasattr(getattr(meta_pb2.Request(), kind), "cred"))
+
+
+def accept(request: meta_pb2.Request, kind: str) -> ops.Op:
+    """The operation of a change that a client has sent; `kind` is a key of CHANGES. Raises FsError if it must not enter the
+    log."""
+    message, change = getattr(request, kind), CHANGES[kind]
+    if change.check is not None:
+        change.check(message)
+    return change.decode(message)
+
+
+def without_padding(request: meta_pb2.Request, kind: str) -> bytes:
+    """Encode an accepted change without what decoding ignores: unknown fields, overridden ones, and unused groups. The limits
+    of its kind then bound its size in the log."""
+    request.DiscardUnknownFields()
+    request.ClearField("found")
+    request.ClearField("before")
+    if kind in _WITH_CRED and not (cred := getattr(request, kind).cred).enforce and cred.groups:
+        cred.ClearField("groups")
+    return request.SerializeToString()
+
+
+def decode_change(raw: bytes) -> tuple[ops.Op, int, int]:
+    """A logged change: its operation, `at_ns` and `after`. Raises CorruptState if no version of this program can have logged
+    it."""
+    try:
+        request = meta_pb2.Request.FromString(raw)
+    except DecodeError as error:
+        raise CorruptState(f"the log holds an invalid request of {len(raw)} bytes") from error
+    kind = request.WhichOneof("op")
+    if kind not in CHANGES:
+        raise CorruptState(f"the log holds a request that is no change known to this version: {formats.INSTALL_NEWER}")
+    return CHANGES[kind].decode(getattr(request, kind)), request.at_ns, request.after
+
+
+# --- results -> responses -------------------------------------------------------------------------------------------
+
+
+def encode_attr(inode: Inode, shift: int = VERSION_SHIFT) -> bytes:
+    """The layout of protos/attr_layout.py. `shift` is 0 for versions that a mount counts itself."""
+    (
+        ino,
+        mode,
+        uid,
+        gid,
+        nlink,
+        size,
+        _volume,
+        parent,
+        rdev,
+        allocated,
+        _next_cookie,
+        atime_ns,
+        mtime_ns,
+        ctime_ns,
+        btime_ns,
+        version,
+        data_version,
+        xattr_bytes,
+        _acl,
+        _default_acl,
+        flags,
+        attribute_bytes,
+    ) = inode
+    if mode >> 12 == _SYMLINK:
+        attribute_bytes += size
+    attributes = charged_attributes(attribute_bytes) >> 12 if attribute_bytes else 0
+    return ATTR.pack(
+        ino,
+        size,
+        ((allocated + 4095 >> 12) + attributes) << 3,
+        atime_ns // _NS,
+        mtime_ns // _NS,
+        ctime_ns // _NS,
+        atime_ns % _NS,
+        mtime_ns % _NS,
+        ctime_ns % _NS,
+        mode,
+        0 if flags & TRASHED else nlink,
+        uid,
+        gid,
+        rdev,
+        BLKSIZE,
+        0,
+        btime_ns,
+        parent,
+        version << shift,
+        data_version << shift,
+        attributes << ATTRIBUTES_SHIFT if xattr_bytes else NO_XATTRS,
+        flags,
+    )
+
+
+def encode_result(frame: meta_pb2.ServerFrame, request_id: int, result: ops.Result, shift: int = VERSION_SHIFT) -> None:
+    """Add the answer to a change. `shift`: see encode_attr. Unset fields take no space in the message, so all kinds are handled
+    alike."""
+    if result.errno:
+        frame.responses.add(id=request_id, errno=result.errno, detail=printable(result.detail))
+        return
+    inode, parent = result.inode, result.parent
+    response = frame.responses.add(
+        id=request_id,
+        attr=b"" if inode is None else encode_attr(inode, shift),
+        parent_attr=b"" if parent is None else encode_attr(parent, shift),
+    )
+    if result.parent2 is not None:
+        response.parent2_attr = encode_attr(result.parent2, shift)
+    if result.other is not None:
+        response.other_attr = encode_attr(result.other, shift)
+    if result.existed:
+        response.existed = True
+    if result.first:
+        response.first = result.first
+    if result.count:
+        response.count = result.count
+
+
+def encode_slices(response: meta_pb2.Response, slices: Slices) -> int:
+    """Add extents and inline data. Returns their approximate size in bytes."""
+    size = 0
+    for chunk in sorted(slices.chunks):
+        for e in slices.chunks[chunk]:
+            response.extents.add(chunk=chunk, pos=e.pos, len=e.length, slice=e.slice, off=e.off, size=e.size, inline=e.inline)
+        size += 40 * len(slices.chunks[chunk])
+    for number, data in slices.inline.items():
+        response.inline_data.add(slice=number, data=data)
+        size += len(data) + 16
+    return size
+
+
+def encode_error(frame: meta_pb2.ServerFrame, request_id: int, error: FsError) -> None:
+    """Add a refusal."""
+    frame.responses.add(id=request_id, errno=error.errno, detail=printable(error.detail))
+
+
+def printable(text: str) -> str:
+    """Escape bytes that are not UTF-8. Names may contain any bytes, but a protobuf string must be valid UTF-8."""
+    return text if text.isascii() else text.encode("utf-8", "backslashreplace").decode("utf-8")

@@ -1,0 +1,1 @@
+"""A cluster's certificates, and the TLS contexts that use them."""

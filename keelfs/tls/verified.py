@@ -1,0 +1,54 @@
+"""What a verified certificate depends on. TLS checks it once; this lets a node check it again while the connection lasts."""
+
+from __future__ import annotations
+
+import functools
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING
+
+from cryptography import x509
+
+from keelfs.tls.certificates import common_name, issued_by
+
+if TYPE_CHECKING:
+    import ssl
+
+
+@dataclass(frozen=True, slots=True)
+class Verified:
+    """A certificate that was accepted. Certificates are in DER form."""
+
+    ca: str  # the name of its issuer
+    expires_s: int  # when it or its CA expires, since the epoch
+    roots: frozenset[bytes] = field(repr=False)  # the CAs that may have vouched for it
+
+    def holds(self, trusted: frozenset[bytes], now_s: float) -> bool:
+        """Whether it would certainly be accepted again."""
+        return now_s < self.expires_s and self.roots <= trusted
+
+
+@functools.lru_cache(maxsize=4096)
+def of_certificate(certificate: bytes, trusted: frozenset[bytes]) -> Verified:
+    """For a certificate that was verified against `trusted`. Python does not reveal the chain, so a certificate of an
+    intermediate CA depends on all of them."""
+    try:
+        leaf = x509.load_der_x509_certificate(certificate)
+        known = {raw: x509.load_der_x509_certificate(raw) for raw in trusted}
+        roots = {raw: ca for raw, ca in known.items() if ca.subject == ca.issuer and issued_by(leaf, (ca,))} or known
+        end = min(leaf.not_valid_after_utc, max(ca.not_valid_after_utc for ca in roots.values()))
+        return Verified(common_name(leaf.issuer), int(end.timestamp()), frozenset(roots))
+    except (ValueError, x509.InvalidVersion):  # OpenSSL accepts some malformed certificates
+        return Verified("", 0, trusted)
+
+
+def of_connection(connection: ssl.SSLObject) -> Verified | None:
+    """For the other side, after the handshake; None if it showed no certificate. The CAs are those of the handshake: the files
+    may have changed since it began."""
+    certificate = connection.getpeercert(binary_form=True)
+    return of_certificate(certificate, trusted_by(connection.context)) if certificate else None
+
+
+@functools.lru_cache(maxsize=16)
+def trusted_by(context: ssl.SSLContext) -> frozenset[bytes]:
+    """The CAs of a context."""
+    return frozenset(context.get_ca_certs(binary_form=True))
