@@ -3,7 +3,10 @@
 from __future__ import annotations
 
 import ast
+import re
+import subprocess
 import sys
+from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
@@ -141,20 +144,27 @@ def test_the_state_machine_is_pure(path: Path) -> None:
         assert top not in IMPURE, f"the state machine may not import {top}"
 
 
-@pytest.mark.parametrize("path", MODULES, ids=relative)
-def test_files_and_functions_keep_their_shape(path: Path) -> None:
-    name = relative(path)
+def faults_of_shape(path: Path) -> Iterator[str]:
     text = path.read_text()
     tree = ast.parse(text)
-    assert path.stem not in VAGUE, f"{name}: name the noun it owns"
-    assert ast.get_docstring(tree), f"{name} does not say what it owns"
-    assert len(text.splitlines()) <= MODULE_LINES_MAX, f"{name} holds more than one noun"
+    if path.stem in VAGUE:
+        yield "name the noun it owns"
+    if not ast.get_docstring(tree):
+        yield "does not say what it owns"
+    if len(text.splitlines()) > MODULE_LINES_MAX:
+        yield "holds more than one noun"
     # It loses a cancellation that comes with the result (Python 3.11, gh-86296): a task that is to end goes on.
-    assert "asyncio.wait_for(" not in text, f"{name}: use asyncio.timeout"
+    if "asyncio.wait_for(" in text:
+        yield "use asyncio.timeout"
     for node in ast.walk(tree):
         if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef):
             lines = (node.end_lineno or node.lineno) - node.lineno + 1
-            assert lines <= FUNCTION_LINES_MAX, f"{name}:{node.lineno} {node.name} is {lines} lines long"
+            if lines > FUNCTION_LINES_MAX:
+                yield f"{node.name} is {lines} lines long"
+
+
+def test_files_and_functions_keep_their_shape() -> None:
+    assert [f"{relative(path)}: {fault}" for path in MODULES for fault in faults_of_shape(path)] == []
 
 
 def test_each_package_has_one_base_for_its_exceptions() -> None:
@@ -164,19 +174,29 @@ def test_each_package_has_one_base_for_its_exceptions() -> None:
 
 
 def test_no_two_test_files_have_one_name() -> None:
-    """pytest cannot collect both in one run. `make test` would not notice, because it runs the folders apart."""
+    """pytest cannot collect both in one run."""
     names = [path.name for path in (ROOT / "tests").rglob("test_*.py")]
     assert {name for name in names if names.count(name) > 1} == set()
 
 
+def lines_with(pattern: str, *places: str) -> list[str]:
+    """The lines of the repository that match a Perl regular expression, as FILE:LINE:TEXT. `places` are git's pathspecs."""
+    if not (ROOT / ".git").exists():
+        pytest.skip("needs a clone")
+    command = ["git", "-c", f"safe.directory={ROOT}", "grep", "--untracked", "-InP", pattern, "--", *places]
+    done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False)
+    assert done.returncode in (0, 1), done.stderr
+    return done.stdout.splitlines()
+
+
 def test_nothing_names_a_private_machine() -> None:
-    """Files that are committed speak of the project alone."""
-    forbidden = ("/work/" + "main", "/work/" + "shared", "pythonhosted" + ".org", "pypi" + ".org/simple")
-    skipped = {".git", ".venv", ".venv-ecosystem", "__pycache__"}
-    for path in ROOT.rglob("*"):
-        if not path.is_file() or skipped & set(path.parts) or path.stat().st_size > 1 << 20:
-            continue
-        if path.suffix in {".py", ".md", ".toml", ".lock", ".sh", ".proto", ".txt", ".c"} or path.name == "Makefile":
-            text = path.read_text(errors="replace")
-            for word in forbidden:
-                assert word not in text, f"{path.relative_to(ROOT)} names {word}"
+    """No file names the place of this clone, a package index, or a package's address."""
+    if len(ROOT.parts) > 2:  # a place such as /src is part of many paths
+        assert lines_with(rf"(?<![\w.]){re.escape(str(ROOT))}\b") == []
+    assert lines_with(r"\w://[\w./-]+(/simple\b|\.whl\b)") == []
+    assert lines_with("://", "*.lock") == []
+
+
+def test_no_test_drops_the_caches_of_the_machine() -> None:
+    """That slows down all other tests. Use tests/kernel_caches.py or posix_fadvise."""
+    assert lines_with(r"drop_caches", "tests", f":!{relative(Path(__file__))}") == []

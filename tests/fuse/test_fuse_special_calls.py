@@ -18,6 +18,7 @@ from pathlib import Path
 import pytest
 
 from tests.cluster import Cluster
+from tests.kernel_caches import forget_inodes
 from tests.waiting import wait_for
 
 LIBC = ctypes.CDLL(None, use_errno=True)
@@ -169,7 +170,7 @@ def test_numbers_stay_when_the_kernel_has_forgotten(cluster: Cluster, here: Path
     (here / "d" / "e").mkdir(parents=True)
     (here / "d" / "f").touch()
     before = [path.stat().st_ino for path in (here, here / "d", here / "d" / "f", here / "d" / "e" / "..")]
-    Path("/proc/sys/vm/drop_caches").write_text("2")
+    forget_inodes(cluster.mountpoint)
     after = [path.stat().st_ino for path in (here, here / "d", here / "d" / "f", here / "d" / "e" / "..")]
     assert before == after
     other = cluster.mount("numbers") / here.relative_to(cluster.mountpoint)
@@ -208,16 +209,15 @@ def test_handles_outlive_caches_and_mounts(cluster: Cluster, here: Path) -> None
             cluster.unmount("mnt")
             cluster.mount("mnt")
         else:
-            Path("/proc/sys/vm/drop_caches").write_text("2")
+            forget_inodes(cluster.mountpoint)
         fd = open_handle(cluster.mountpoint, handle)
         assert fd >= 0, os.strerror(ctypes.get_errno())
         assert os.read(fd, 100) == b"contents"
         os.close(fd)
     file.unlink()
-    Path("/proc/sys/vm/drop_caches").write_text("2")
 
     def stale() -> bool:
-        Path("/proc/sys/vm/drop_caches").write_text("2")
+        forget_inodes(cluster.mountpoint)
         fd = open_handle(cluster.mountpoint, handle)
         if fd >= 0:
             os.close(fd)

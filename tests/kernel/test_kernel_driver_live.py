@@ -25,13 +25,10 @@ from keelfs.client.operations import OPEN_KILL_PRIV
 from keelfs.fuseclient.kernel.negotiation import DriverOptions
 from keelfs.fuseclient.kernel.notify import ENTRIES_MAX, KernelNotifier
 from keelfs.fuseclient.kernel.protocol import InitFlag
+from tests.kernel_caches import forget_inodes
 from tests.waiting import wait_for
 
 pytestmark = pytest.mark.fuse
-
-
-def drop_caches() -> None:
-    Path("/proc/sys/vm/drop_caches").write_text("2")
 
 
 @pytest.mark.parametrize("uvloop", [False, True], ids=["asyncio", "uvloop"])
@@ -237,7 +234,7 @@ def test_a_large_listing_is_whole_and_brings_attributes(live: Callable[..., Live
     names = {f"file-{k:05}{'x' * (k % 40)}" for k in range(5000)}
     for name in names:
         os.close(os.open(mnt.path / name, os.O_CREAT | os.O_WRONLY))
-    drop_caches()
+    forget_inodes(mnt.path)
     wait_for(lambda: mnt.stats()["nodes"] == 0, "the kernel's forgetting")
     before = mnt.stats()
     with os.scandir(mnt.path) as entries:
@@ -261,7 +258,7 @@ def test_forget_accounting_reaches_zero(live: Callable[..., LiveMount]) -> None:
     for k in range(0, 300, 3):
         os.unlink(mnt.path / f"f{k}")
     assert mnt.stats()["nodes"] >= 600
-    drop_caches()
+    forget_inodes(mnt.path)
     wait_for(lambda: mnt.stats()["nodes"] == 0, "the kernel's forgetting")
     assert len(set(mnt.toy.forgotten)) == 600
     os.listdir(mnt.path)
@@ -472,7 +469,7 @@ def test_a_file_handle_outlives_the_kernels_memory(mnt: LiveMount) -> None:
     mount_id = ctypes.c_int()
     named = libc.name_to_handle_at(-100, os.fsencode(mnt.path / "d" / "f"), handle, ctypes.byref(mount_id), 0)
     assert named == 0, os.strerror(ctypes.get_errno())
-    drop_caches()
+    forget_inodes(mnt.path)
     wait_for(lambda: mnt.stats()["nodes"] == 0, "the kernel's forgetting")
     at = os.open(mnt.path, os.O_RDONLY)
     fd = libc.open_by_handle_at(at, handle, os.O_RDONLY)

@@ -1,0 +1,19 @@
+"""Makes the kernel forget one mount's names and inodes. The caches of other mounts, and so other tests, are not affected."""
+
+from __future__ import annotations
+
+import ctypes
+import os
+from pathlib import Path
+from typing import Final
+
+_MS_REMOUNT: Final = 32
+#: The flags that a remount would clear. statvfs and mount give them the same numbers.
+_KEPT: Final = os.ST_RDONLY | os.ST_NOSUID | os.ST_NODEV | os.ST_NOEXEC | os.ST_SYNCHRONOUS
+
+
+def forget_inodes(mountpoint: Path) -> None:
+    """A remount drops all unused dentries of a file system, and FUSE keeps no inode without one."""
+    flags = ctypes.c_ulong(_MS_REMOUNT | os.statvfs(mountpoint).f_flag & _KEPT)
+    libc = ctypes.CDLL(None, use_errno=True)
+    assert libc.mount(None, bytes(mountpoint), None, flags, None) == 0, os.strerror(ctypes.get_errno())
