@@ -19,7 +19,7 @@ from bench.limits import percentiles
 from bench.load import Session, create, lookup
 from bench.nodes import ThreeNodes, make_volume
 from bench.programs import BenchError
-from keelfs.client.tls import TlsFiles
+from keelfs.client.session.tls import TlsFiles
 from keelfs.core.access import grant as grants
 from keelfs.protos import meta_pb2 as pb
 from keelfs.protos.framing import MAGIC, PING, framed

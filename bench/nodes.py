@@ -15,7 +15,7 @@ from keelfs.admin.node.cluster_up import LocalCluster
 from keelfs.admin.volume.formatting import create_volume
 from keelfs.admin_client import AdminClient
 from keelfs.base.errors import ClientError
-from keelfs.client.tls import TlsFiles
+from keelfs.client.session.tls import TlsFiles
 from keelfs.client.volume_url import parse_address
 
 LEADER = "leader"

@@ -52,7 +52,7 @@ except ImportError as missing:
 import os
 from collections.abc import Callable, Sequence
 
-from keelfs.client.cache.attr import Attr
+from keelfs.client.attr import Attr
 from keelfs.client.operations import Operations
 from keelfs.client.statistics.meter import Call, Lane, RequestMeter
 

@@ -35,7 +35,7 @@ from keelfs.admin.volume.formatting import create_volume
 from keelfs.admin_client import AdminClient
 from keelfs.base.errors import ClientError
 from keelfs.client.session.meta_client import MetaClient
-from keelfs.client.tls import Access
+from keelfs.client.session.tls import Access
 from keelfs.client.volume_url import VolumeUrl
 from keelfs.core.access import grant as grants
 from keelfs.protos import meta_pb2 as pb

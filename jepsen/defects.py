@@ -183,7 +183,7 @@ def answers_behind() -> None:
 
 def hears_nothing() -> None:
     """A mount does not listen when it is told that others have changed something."""
-    from keelfs.client.cache.metadata_cache import MetadataCache
+    from keelfs.client.files.metadata_cache import MetadataCache
 
     original = MetadataCache.notified
 

@@ -62,7 +62,7 @@ settings.load_profile("patient")
 def privileges(monkeypatch: pytest.MonkeyPatch) -> None:
     """Process 2 has every capability and no other one has any, whoever runs the tests. Real processes are asked in
     tests/fuse/test_fuse_privileges.py."""
-    monkeypatch.setattr("keelfs.client.permission.capabilities_of", lambda pid: -1 if pid == 2 else 0)
+    monkeypatch.setattr("keelfs.client.files.permission.capabilities_of", lambda pid: -1 if pid == 2 else 0)
 
 
 @pytest.fixture(scope="module", autouse=True)

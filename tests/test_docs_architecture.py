@@ -17,8 +17,8 @@ from typing import Any
 
 import pytest
 
+from keelfs.client.blocks.settings import DataSettings
 from keelfs.client.data.data_path import StoreDataPath
-from keelfs.client.data.settings import DataSettings
 from keelfs.client.filesystem import FileSystem
 from keelfs.client.session.meta_client import MetaClient
 from keelfs.client.session.slice_service import MetaSliceService

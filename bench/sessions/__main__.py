@@ -26,9 +26,9 @@ from bench.programs import BenchError
 from bench.sessions.crowd import DIRECTORY, Crowd
 from keelfs.base.background import spawn
 from keelfs.base.errors import ClientError
-from keelfs.client.cache.attr import Attr
+from keelfs.client.attr import Attr
 from keelfs.client.session.meta_client import MetaClient
-from keelfs.client.tls import Access
+from keelfs.client.session.tls import Access
 from keelfs.client.volume_url import VolumeUrl
 from keelfs.core.access import grant as grants
 from keelfs.tls.certificates import make_client

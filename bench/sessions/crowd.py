@@ -27,8 +27,8 @@ from bench.programs import BenchError
 from bench.sessions import reports
 from bench.sessions.shared_time import SharedTime
 from bench.sessions.simulated import SimulatedMount
+from keelfs.client.session.tls import Access, TlsFiles
 from keelfs.client.session.token_source import TokenSource
-from keelfs.client.tls import Access, TlsFiles
 from keelfs.client.volume_url import VolumeUrl
 from keelfs.config.settings import settings
 from keelfs.core.access.grant import Grant, Role

@@ -16,7 +16,7 @@ from bench.sessions import reports
 from bench.sessions.shared_time import SharedTime
 from keelfs import __version__
 from keelfs.base.clock import Timer
-from keelfs.client.cache.attr import Attr
+from keelfs.client.attr import Attr
 from keelfs.client.data.delete_worker import CLAIM_SLICES, POLL_S
 from keelfs.client.files.listings import page_request
 from keelfs.client.session.meta_client import MetaClient

@@ -11,7 +11,7 @@ import grpc
 from google.protobuf import message_factory
 
 from bench.programs import BenchError
-from keelfs.client.tls import TlsFiles
+from keelfs.client.session.tls import TlsFiles
 from keelfs.protocol import wire
 from keelfs.protos import activity_pb2, admin_pb2, changelog_pb2
 from keelfs.protos import meta_pb2 as pb

@@ -14,7 +14,7 @@ from typing import Any, Final
 from bench.programs import BenchError
 from bench.worst.client import Admin, Ask, Session, ino_of
 from bench.worst.leader import Leader
-from keelfs.client.tls import TlsFiles
+from keelfs.client.session.tls import TlsFiles
 from keelfs.core import entry as ops
 from keelfs.core import model
 from keelfs.core.access import grant as grants

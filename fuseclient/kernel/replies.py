@@ -13,7 +13,7 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Final, NamedTuple
 
-from keelfs.client.cache.attr import Attr, inode_flags_of
+from keelfs.client.attr import Attr, inode_flags_of
 from keelfs.client.operations import APPEND_FL, IMMUTABLE_FL, NODUMP_FL, Buffer, DirItem, LockRange, Opened, StatFs
 from keelfs.fuseclient.kernel import protocol as p
 

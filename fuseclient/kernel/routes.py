@@ -19,7 +19,8 @@ from dataclasses import dataclass
 from typing import Any, Final, TypeAlias
 
 from keelfs.base.errors import FsError
-from keelfs.client.cache.attr import Attr
+from keelfs.client.attr import Attr
+from keelfs.client.files.permission import keeps_set_id
 from keelfs.client.operations import (
     FATTR_KILL_SUIDGID,
     FATTR_SIZE,
@@ -32,7 +33,6 @@ from keelfs.client.operations import (
     Opened,
     Operations,
 )
-from keelfs.client.permission import keeps_set_id
 from keelfs.client.statistics.meter import Totals
 from keelfs.fuseclient.kernel import codec, file_attributes, replies
 from keelfs.fuseclient.kernel import protocol as p

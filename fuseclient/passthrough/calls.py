@@ -26,7 +26,7 @@ from keelfs.protos.lease_times import TRUSTED_S
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Sequence
 
-    from keelfs.client.cache.attr import Attr
+    from keelfs.client.attr import Attr
     from keelfs.client.filesystem import FileSystem
     from keelfs.client.operations import Buffer, Caller, Changes, DirItem, LockRange, Opened
     from keelfs.fuseclient.passthrough.copies import Copies

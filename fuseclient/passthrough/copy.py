@@ -34,7 +34,7 @@ import structlog
 
 from keelfs.base.errors import FsError
 from keelfs.base.tasks import result_of
-from keelfs.client.cache.attr import data_version_of
+from keelfs.client.attr import data_version_of
 from keelfs.fuseclient.passthrough.layout import Layout, Range, differences, merged, read_layout
 from keelfs.fuseclient.passthrough.records import CHANGING
 from keelfs.protos import meta_pb2 as pb
@@ -43,8 +43,8 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Coroutine
     from concurrent.futures import Executor
 
-    from keelfs.client.cache.metadata_cache import MetadataCache
     from keelfs.client.files.file_io import FileIo
+    from keelfs.client.files.metadata_cache import MetadataCache
     from keelfs.client.files.open_files import OpenFile
     from keelfs.client.session.slice_service import MetaSliceService
     from keelfs.fuseclient.passthrough.copy_file import CopyFile

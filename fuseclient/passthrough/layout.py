@@ -8,14 +8,14 @@ from bisect import bisect_right
 from itertools import pairwise
 from typing import TYPE_CHECKING, Final, NamedTuple
 
-from keelfs.client.cache.attr import data_version_of, size_of
+from keelfs.client.attr import data_version_of, size_of
 from keelfs.client.data.chunk_maps import CHUNKS_MAX
 from keelfs.objects.slices import CHUNK_BYTES, ZEROS
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
 
-    from keelfs.client.cache.attr import Attr
+    from keelfs.client.attr import Attr
     from keelfs.client.session.slice_service import MetaSliceService
 
 #: The first byte of a range of a file, and the byte after its last.

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Final, Self
 
 from keelfs.base.clock import LoopClock
 from keelfs.base.errors import ClientError, FsError
-from keelfs.client.cache.attr import Attr
+from keelfs.client.attr import Attr
 from keelfs.client.lease.leasing_client import LeasingClient
 from keelfs.client.operations import FATTR_CTIME
 from keelfs.client.session.meta_client import MetaClient, Timeouts
@@ -25,7 +25,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
 
     from keelfs.client.session.dialer import Found, NotFound
-    from keelfs.client.tls import Access
+    from keelfs.client.session.tls import Access
     from keelfs.client.volume_url import VolumeUrl
     from keelfs.fuseclient.takeover.journal import Journal
 

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING
 import structlog
 
 from keelfs.base.errors import FsError
-from keelfs.client.cache.attr import times_of
+from keelfs.client.attr import times_of
 from keelfs.client.session.meta_api import DORMANT, EXPIRED
 from keelfs.protos import meta_pb2 as pb
 

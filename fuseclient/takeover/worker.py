@@ -36,8 +36,8 @@ if TYPE_CHECKING:
 
     from keelfs.client.data.data_path import StoreDataPath
     from keelfs.client.filesystem import FileSystem
+    from keelfs.client.session.tls import Access
     from keelfs.client.statistics.meter import RequestMeter
-    from keelfs.client.tls import Access
     from keelfs.client.volume_url import VolumeUrl
     from keelfs.fuseclient.kernel.negotiation import DriverOptions
     from keelfs.fuseclient.takeover.connection import Saved

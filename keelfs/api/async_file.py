@@ -21,7 +21,7 @@ from keelfs.api.runner import on_loop, runner
 from keelfs.base.eager import shielded
 from keelfs.base.errors import FsError
 from keelfs.base.tasks import result_of
-from keelfs.client.cache.attr import size_of
+from keelfs.client.attr import size_of
 from keelfs.client.data.file_data import FILE_SIZE_MAX
 from keelfs.client.operations import FATTR_KILL_SUIDGID, FATTR_SIZE
 

@@ -25,7 +25,7 @@ from keelfs.base import eager
 from keelfs.base.eager import shielded
 from keelfs.base.errors import FsError
 from keelfs.base.tasks import result_of
-from keelfs.client.cache.attr import mode_of
+from keelfs.client.attr import mode_of
 from keelfs.client.operations import FATTR_GID, FATTR_MODE, FATTR_SIZE, FATTR_UID
 from keelfs.client.volume_url import VolumeUrl
 
@@ -37,7 +37,7 @@ if TYPE_CHECKING:
     from keelfs.api.client import Client
     from keelfs.api.errors import AnyPath
     from keelfs.api.options import Options
-    from keelfs.client.cache.attr import Attr
+    from keelfs.client.attr import Attr
     from keelfs.client.operations import Changes
 
 T = TypeVar("T")

@@ -14,7 +14,7 @@ from keelfs.api.parallel import for_each
 from keelfs.api.paths import DOTS, Paths, is_directory, is_gone
 from keelfs.base.errors import FsError
 from keelfs.base.tasks import result_of
-from keelfs.client.cache.attr import NS, Attr, times_of
+from keelfs.client.attr import NS, Attr, times_of
 from keelfs.client.operations import FATTR_ATIME, FATTR_ATIME_NOW, FATTR_MTIME, FATTR_MTIME_NOW, Changes, DirItem
 
 NO_CHANGES: Final = Changes(0, 0, 0, 0, 0, 0, 0, 0)

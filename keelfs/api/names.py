@@ -18,10 +18,10 @@ from keelfs.api.paths import DOTS, Paths, Place, is_directory, is_gone, umask
 from keelfs.base.eager import shielded
 from keelfs.base.errors import FsError
 from keelfs.base.tasks import result_of
-from keelfs.client.cache.attr import Attr, mode_of
+from keelfs.client.attr import Attr, mode_of
 from keelfs.client.files.namespace import RENAME_NOREPLACE
+from keelfs.client.files.permission import wanted_by
 from keelfs.client.operations import OPEN_KILL_PRIV, DirItem
-from keelfs.client.permission import wanted_by
 
 _OPEN_TRIES: Final = 4
 _REMOVALS: Final = 256  # at a time

@@ -11,9 +11,9 @@ from keelfs.api.errors import OsErrors
 from keelfs.base.quantity import parse_duration, parse_size
 from keelfs.client.assembly import CONSISTENCY, ClientConfig
 from keelfs.client.group.settings import GroupSettings
+from keelfs.client.session.tls import Access, TlsFiles
 from keelfs.client.session.token_source import TokenSource
 from keelfs.client.squash import WHO, Squash
-from keelfs.client.tls import Access, TlsFiles
 from keelfs.client.volume_url import VolumeUrl
 from keelfs.config.settings import Settings, settings
 from keelfs.objects.key_source import KeySource, forbid_core_dumps

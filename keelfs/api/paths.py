@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple, TypeVar
 
 from keelfs.base.errors import FsError
 from keelfs.base.tasks import result_of
-from keelfs.client.cache.attr import Attr, lacks_xattrs, mode_of
+from keelfs.client.attr import Attr, lacks_xattrs, mode_of
 from keelfs.client.files.namespace import cred_of
 from keelfs.protos import meta_pb2 as pb
 

@@ -14,13 +14,13 @@ from typing import TYPE_CHECKING, Final
 from keelfs.base.eager import shielded
 from keelfs.base.errors import FsError
 from keelfs.base.tasks import result_of
-from keelfs.client.cache.attr import mode_of
+from keelfs.client.attr import mode_of
 from keelfs.core.inode import acl
 
 if TYPE_CHECKING:
     from keelfs.api.errors import AnyPath
     from keelfs.api.paths import Paths
-    from keelfs.client.cache.attr import Attr
+    from keelfs.client.attr import Attr
 
 _NAME_MAX: Final = 255
 _VALUE_MAX: Final = 65536

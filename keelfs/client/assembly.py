@@ -17,21 +17,21 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 from keelfs.base.clock import LoopClock
 from keelfs.base.errors import ClientError
 from keelfs.base.tasks import cancel_all
-from keelfs.client.data.block_cache import BlockCache
+from keelfs.client.blocks.block_cache import BlockCache
+from keelfs.client.blocks.settings import DataSettings
+from keelfs.client.blocks.url_source import UrlSource
 from keelfs.client.data.data_path import StoreDataPath
 from keelfs.client.data.delete_worker import DeleteWorker
 from keelfs.client.data.keyring import unlocked_keyring
 from keelfs.client.data.owner_watch import watch_owner
-from keelfs.client.data.settings import DataSettings
-from keelfs.client.data.url_source import UrlSource
 from keelfs.client.files.quota_reservation import QuotaReservation
 from keelfs.client.files.shelter import Shelter
 from keelfs.client.lease.leasing_client import LeasingClient
 from keelfs.client.lease.packer import Packer
 from keelfs.client.session.certificate_watch import CertificateWatch
 from keelfs.client.session.slice_service import MetaSliceService
+from keelfs.client.session.tls import Access
 from keelfs.client.squash import Squash
-from keelfs.client.tls import Access
 from keelfs.client.warmup.serving import warming
 from keelfs.objects import ownership
 from keelfs.objects.object_store import NoCredentials, ObjectDenied, store_errors

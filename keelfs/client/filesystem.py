@@ -22,13 +22,13 @@ from keelfs.base.errors import FsError
 from keelfs.client.cache.attr_cache import LIMIT as ATTRS_MAX
 from keelfs.client.cache.dir_cache import HUGE
 from keelfs.client.cache.dir_cache import LIMIT as ENTRIES_MAX
-from keelfs.client.cache.metadata_cache import MetadataCache
 from keelfs.client.files.access_times import RELATIME, AccessTimes
 from keelfs.client.files.attributes import Attributes
 from keelfs.client.files.file_io import FileIo
 from keelfs.client.files.idle_changes import UNTOLD_MAX, IdleChanges
 from keelfs.client.files.listings import PAGE_ENTRIES, Listings
 from keelfs.client.files.locks import Locks
+from keelfs.client.files.metadata_cache import MetadataCache
 from keelfs.client.files.namespace import Namespace
 from keelfs.client.files.open_cache import HOLD_AFTER_S
 from keelfs.client.session.meta_api import DENIED, DORMANT, EXPIRED, RECONNECTED

@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple, Protocol, TypeVar
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Sequence
 
-    from keelfs.client.cache.attr import Attr
+    from keelfs.client.attr import Attr
 
 T = TypeVar("T")
 Answer = "Awaitable[T] | T"  # for documentation only; annotations spell it out

@@ -19,7 +19,7 @@ from collections.abc import Awaitable, Callable
 from typing import Any, Final, NamedTuple
 
 from keelfs.base.errors import FsError
-from keelfs.client.cache.attr import Attr
+from keelfs.client.attr import Attr
 from keelfs.client.data.data_api import DataPath
 from keelfs.client.files.namespace import cred_of
 from keelfs.client.files.quota_reservation import QuotaReservation

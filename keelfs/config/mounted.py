@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING
 from keelfs.config.runtime_dir import runtime_dir
 
 if TYPE_CHECKING:
-    from keelfs.client.tls import Access
+    from keelfs.client.session.tls import Access
 
 
 def _digest(mountpoint: Path) -> str:

@@ -24,7 +24,7 @@ from typing import TYPE_CHECKING, Final
 
 from keelfs.base.directory_syncs import make_directory
 from keelfs.base.errors import ClientError
-from keelfs.client.tls import TlsFiles
+from keelfs.client.session.tls import TlsFiles
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator

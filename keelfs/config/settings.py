@@ -15,8 +15,8 @@ from pydantic import ValidationError
 from pydantic_settings import BaseSettings, PydanticBaseSettingsSource, SettingsConfigDict, TomlConfigSettingsSource
 
 from keelfs.base.errors import ClientError
+from keelfs.client.session.tls import Access, TlsFiles
 from keelfs.client.session.token_source import TokenSource, token_in
-from keelfs.client.tls import Access, TlsFiles
 from keelfs.config import own_certificates
 from keelfs.objects.key_source import KEY_VARIABLE, KeySource, forbid_core_dumps
 

@@ -17,7 +17,7 @@ from cryptography import x509
 
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
-from keelfs.client.tls import TlsFiles
+from keelfs.client.session.tls import TlsFiles
 from keelfs.client.volume_url import Address, VolumeUrl, parse_address
 from keelfs.core.access.grant import Grant, Mode, Role
 from keelfs.metaserver.access import tokens

@@ -10,7 +10,7 @@ from typing import Final
 
 from keelfs.admin.node.cluster_view import DEADLINE_S
 from keelfs.admin_client import AdminClient
-from keelfs.client.tls import TlsFiles
+from keelfs.client.session.tls import TlsFiles
 from keelfs.protos.visitor import ADDRESS_KEY, LOGIN_KEY
 
 _TIMEOUT_S: Final = 10.0

@@ -20,7 +20,7 @@ from keelfs.tls.certificates import CertificateError, load_certificates, read_fi
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from keelfs.client.tls import TlsFiles
+    from keelfs.client.session.tls import TlsFiles
     from keelfs.core.access.grant import Grant
 
 TTL: Final = "12h"

@@ -12,10 +12,10 @@ import re
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Final
 
-from keelfs.client.cache.attr import data_version_of
+from keelfs.client.attr import data_version_of
 
 if TYPE_CHECKING:
-    from keelfs.client.cache.attr import Attr
+    from keelfs.client.attr import Attr
     from keelfs.gateway.tree import Tree
 
 ATTRIBUTE: Final = b"user.s3"

@@ -13,8 +13,8 @@ from keelfs.api.client import Client
 from keelfs.api.options import config_of
 from keelfs.base.errors import ClientError, FsError
 from keelfs.base.exit_codes import ExitCode
+from keelfs.client.session.tls import Access, TlsFiles
 from keelfs.client.session.token_source import TokenSource
-from keelfs.client.tls import Access, TlsFiles
 from keelfs.config.settings import settings
 from keelfs.gateway import serving
 from keelfs.gateway.tenants import Tenants

@@ -23,7 +23,7 @@ from keelfs.api.entries import batches
 from keelfs.api.paths import Paths, is_directory
 from keelfs.base.errors import FsError
 from keelfs.base.tasks import result_of
-from keelfs.client.cache.attr import Attr, data_version_of, inode_flags_of, lacks_xattrs, mode_of, parse, size_of
+from keelfs.client.attr import Attr, data_version_of, inode_flags_of, lacks_xattrs, mode_of, parse, size_of
 from keelfs.client.files.locks import LAST, LOCK_RECORD
 from keelfs.client.files.namespace import NAME_MAX, RENAME_NOREPLACE, STAGED, cred_of
 from keelfs.client.operations import FIXED_FL, LockRange

@@ -15,7 +15,7 @@ from keelfs.objects.url_client import UrlClient
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator, Sequence
 
-    from keelfs.client.data.url_source import Urls, UrlSource
+    from keelfs.client.blocks.url_source import Urls, UrlSource
     from keelfs.objects.object_store import ObjectInfo
 
 _AVOID_S: Final = 10.0

@@ -26,7 +26,7 @@ from keelfs.objects.volume_settings import DataAccess
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator
 
-    from keelfs.client.data.url_source import UrlSource
+    from keelfs.client.blocks.url_source import UrlSource
     from keelfs.objects.durations import StoreMeter
     from keelfs.objects.foreign.reference import Reference
     from keelfs.objects.object_store import ObjectInfo, ObjectStore

@@ -14,7 +14,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import Final
 
-from keelfs.client.cache.attr import Attr
+from keelfs.client.attr import Attr
 from keelfs.objects.foreign.bucket import ForeignBucket
 from keelfs.objects.foreign.sources import Sources, is_of_keelfs
 from keelfs.objects.object_store import ObjectMissing

@@ -13,7 +13,7 @@ from collections.abc import AsyncIterator, Sequence
 from functools import partial
 from typing import Final
 
-from keelfs.client.cache.attr import Attr
+from keelfs.client.attr import Attr
 from keelfs.objects.foreign.bucket import Foreign, ForeignBucket
 from keelfs.objects.object_store import ObjectMissing
 from keelfs.transfer.in_place import InPlace, Pinned

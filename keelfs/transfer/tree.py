@@ -17,7 +17,7 @@ from keelfs.api.entries import NO_CHANGES, batches
 from keelfs.api.paths import Paths, is_directory, umask
 from keelfs.base.errors import FsError
 from keelfs.base.tasks import result_of
-from keelfs.client.cache.attr import Attr, times_of
+from keelfs.client.attr import Attr, times_of
 from keelfs.client.operations import FATTR_MTIME
 from keelfs.config.target import IS_LINK
 from keelfs.transfer.parallel import completed

@@ -15,13 +15,13 @@ from typing import Any
 import pytest
 
 from keelfs.admin.node.bucket_keys import BucketKeys
-from keelfs.client.cache.attr import Attr
+from keelfs.client.attr import Attr
+from keelfs.client.blocks.settings import DataSettings
 from keelfs.client.data import compaction
 from keelfs.client.data.data_path import StoreDataPath
-from keelfs.client.data.settings import DataSettings
 from keelfs.client.session.meta_client import MetaClient
 from keelfs.client.session.slice_service import MetaSliceService
-from keelfs.client.tls import Access, TlsFiles
+from keelfs.client.session.tls import Access, TlsFiles
 from keelfs.client.volume_url import VolumeUrl
 from keelfs.core.access.grant import Mode
 from keelfs.core.inode.inode_flags import APPEND

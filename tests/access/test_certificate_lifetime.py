@@ -16,8 +16,8 @@ from keelfs.admin_client import AdminClient
 from keelfs.base.errors import FsError
 from keelfs.client.session.certificate_watch import CertificateWatch
 from keelfs.client.session.meta_client import MetaClient
+from keelfs.client.session.tls import Access, TlsFiles
 from keelfs.client.session.token_source import TokenSource
-from keelfs.client.tls import Access, TlsFiles
 from keelfs.client.volume_url import VolumeUrl
 from keelfs.core.access.grant import Grant, Role
 from keelfs.metaserver.access import tokens

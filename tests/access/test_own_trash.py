@@ -5,7 +5,7 @@ from __future__ import annotations
 import errno
 from pathlib import Path
 
-from keelfs.client.cache.attr import Attr
+from keelfs.client.attr import Attr
 from keelfs.core.entry import RENAME_EXCHANGE, RENAME_NOREPLACE
 from keelfs.protos import meta_pb2 as pb
 from tests.access.granted import secured

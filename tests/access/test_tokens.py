@@ -19,8 +19,8 @@ from structlog.testing import capture_logs
 
 from keelfs.base.errors import ClientError
 from keelfs.client.session import terms
+from keelfs.client.session.tls import Access, TlsFiles
 from keelfs.client.session.token_source import TokenSource
-from keelfs.client.tls import Access, TlsFiles
 from keelfs.core.access.grant import Mode, Role
 from keelfs.metaserver.access import permits, tokens
 from keelfs.metaserver.access.guard import RULES

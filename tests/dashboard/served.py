@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 from urllib.parse import urlencode, urlsplit
 
-from keelfs.client.tls import TlsFiles
+from keelfs.client.session.tls import TlsFiles
 from keelfs.dashboard.logins import sign_login
 from keelfs.tls.certificates import make_missing
 from tests.cluster import Process

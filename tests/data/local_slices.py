@@ -6,7 +6,7 @@ import errno
 from collections.abc import Sequence
 
 from keelfs.base.errors import FsError, Refusal
-from keelfs.client.cache.attr import Attr
+from keelfs.client.attr import Attr
 from keelfs.client.session.slice_service import MetaSliceService
 from keelfs.core import reads
 from keelfs.core.data.extents import Extent

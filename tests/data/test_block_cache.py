@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from keelfs.client.data.block_cache import BlockCache
+from keelfs.client.blocks.block_cache import BlockCache
 
 
 class Now:
@@ -163,14 +163,14 @@ def test_an_unwritable_directory_fails_no_reader(caches: Caches, monkeypatch: py
     def refuse(*_: object) -> None:
         raise PermissionError(13, "no")
 
-    monkeypatch.setattr("keelfs.client.data.block_cache.write_all", refuse)
+    monkeypatch.setattr("keelfs.client.blocks.block_cache.write_all", refuse)
     _add(cache, "v/a", bytes(10))
     assert cache.read("v/a") is None
     assert not [path for path in caches.directory.rglob("*") if path.is_file()]
 
 
 def test_the_queue_is_bounded(caches: Caches, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("keelfs.client.data.block_cache.QUEUE_BYTES_MAX", 250)
+    monkeypatch.setattr("keelfs.client.blocks.block_cache.QUEUE_BYTES_MAX", 250)
     cache = caches.open(limit=10_000)
     for _ in range(3):  # none has room for all three at once unless one was written in between
         cache.add("v/x", (bytes(200),))

@@ -12,11 +12,11 @@ from local_slices import INO, LocalSlices
 from manual_threads import ManualClock, ManualThreads, pump, read
 
 from keelfs.base.errors import FsError
+from keelfs.client.blocks.settings import DataSettings
 from keelfs.client.data import compaction
 from keelfs.client.data.background_compaction import EXTENTS_CLOSED
 from keelfs.client.data.compaction import ASKED, BY_ITSELF, Range, plan
 from keelfs.client.data.data_path import StoreDataPath
-from keelfs.client.data.settings import DataSettings
 from keelfs.core.model import CHUNK_SLICES_MAX, EXTENTS_MAX
 from keelfs.core.model import Extent as StateExtent
 from keelfs.core.ops import compact_chunk

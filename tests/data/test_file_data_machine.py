@@ -15,9 +15,9 @@ from local_slices import INO, LocalSlices
 from manual_threads import ManualClock, ManualThreads, pump, read
 
 from keelfs.base.errors import FsError
+from keelfs.client.blocks.settings import DataSettings
 from keelfs.client.data.compaction import ASKED
 from keelfs.client.data.data_path import StoreDataPath
-from keelfs.client.data.settings import DataSettings
 from keelfs.objects.block import SEGMENT_BYTES
 from keelfs.objects.layout import object_keys
 from keelfs.objects.object_store import ObjectStoreError, ObjectStoreFull

@@ -14,10 +14,10 @@ from local_slices import INO, LocalSlices
 from manual_threads import ManualClock
 
 from keelfs.base.errors import FsError
-from keelfs.client.data.block_cache import BlockCache
+from keelfs.client.blocks.block_cache import BlockCache
+from keelfs.client.blocks.settings import DataSettings
 from keelfs.client.data.data_path import StoreDataPath
 from keelfs.client.data.file_data import StoredFile
-from keelfs.client.data.settings import DataSettings
 from keelfs.objects import block
 from keelfs.objects.block import SEGMENT_BYTES
 from keelfs.objects.local_dir import LocalDir

@@ -9,9 +9,9 @@ import pytest
 
 from keelfs.base.clock import LoopClock
 from keelfs.base.errors import FsError
+from keelfs.client.blocks.memory import BlockMemory, BlockRef
+from keelfs.client.blocks.settings import DataSettings
 from keelfs.client.data.block_source import BlockSource
-from keelfs.client.data.memory import BlockMemory, BlockRef
-from keelfs.client.data.settings import DataSettings
 from keelfs.objects import block
 from keelfs.objects.layout import ObjectNames, object_key
 from keelfs.objects.object_store import ObjectMissing, ObjectStoreError

@@ -11,10 +11,10 @@ from local_slices import INO, LocalSlices
 from manual_threads import ManualClock, ManualThreads, pump, read
 
 from keelfs.base.errors import FsError
-from keelfs.client.cache.attr import Attr
+from keelfs.client.attr import Attr
+from keelfs.client.blocks.settings import DataSettings
 from keelfs.client.data.data_path import StoreDataPath
 from keelfs.client.data.file_data import StoredFile
-from keelfs.client.data.settings import DataSettings
 from keelfs.objects.block import SEGMENT_BYTES
 from keelfs.objects.object_store import ObjectDenied, ObjectStoreError, ObjectStoreFull
 from keelfs.objects.slices import CHUNK_BYTES

@@ -1,4 +1,4 @@
-"""Privileges are capabilities in the mount's user namespace, whatever a process claims (keelfs/client/permission.py).
+"""Privileges are capabilities in the mount's user namespace, whatever a process claims (keelfs/client/files/permission.py).
 
 The kernel checks most calls. The ioctls that 32-bit programs set inode flags with are passed on unchecked when a 64-bit program
 uses them, and so an ordinary user could make root's files immutable.

@@ -18,9 +18,9 @@ from test_filesystem_names import answer
 
 from keelfs.base.clock import LoopClock
 from keelfs.client.assembly import open_shelter
-from keelfs.client.cache.attr import Attr
+from keelfs.client.attr import Attr
+from keelfs.client.blocks.settings import DataSettings
 from keelfs.client.data.data_path import StoreDataPath
-from keelfs.client.data.settings import DataSettings
 from keelfs.client.filesystem import FileSystem
 from keelfs.client.lease.leasing_client import LeasingClient
 from keelfs.client.lease.packer import Packer

@@ -8,8 +8,8 @@ from concurrent.futures import Executor, Future
 
 from local_meta import LocalMeta
 
+from keelfs.client.blocks.settings import DataSettings
 from keelfs.client.data.data_path import StoreDataPath
-from keelfs.client.data.settings import DataSettings
 from keelfs.client.files.quota_reservation import QuotaReservation
 from keelfs.client.filesystem import FileSystem, Options
 from keelfs.client.operations import Caller

@@ -7,7 +7,7 @@ import stat
 from hypothesis import given
 from hypothesis import strategies as st
 
-from keelfs.client.cache.attr import Attr, version_of, with_local_writes
+from keelfs.client.attr import Attr, version_of, with_local_writes
 from keelfs.client.cache.attr_cache import AttrCache
 from keelfs.client.cache.dir_cache import DirCache
 from keelfs.client.cache.directory import END, Directory

@@ -13,8 +13,8 @@ from local_mount import USER
 from test_filesystem_files import write
 from test_filesystem_names import answer
 
+from keelfs.client.blocks.settings import DataSettings
 from keelfs.client.data.data_path import StoreDataPath
-from keelfs.client.data.settings import DataSettings
 from keelfs.client.filesystem import FileSystem
 from keelfs.client.lease.leasing_client import LeasingClient
 from keelfs.client.operations import LockRange

@@ -10,7 +10,7 @@ from local_meta import ROOT, LocalMeta
 from local_mount import USER, mount
 from test_filesystem_names import answer, refusal
 
-from keelfs.client import permission
+from keelfs.client.files import permission
 from keelfs.protos import meta_pb2 as pb
 from tests.acl_text import to_bytes
 

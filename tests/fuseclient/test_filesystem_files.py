@@ -12,7 +12,7 @@ from local_mount import NS, USER, Kernel, mount
 from test_filesystem_names import answer, at_once, make
 
 from keelfs.base.errors import FsError
-from keelfs.client.cache.attr import Attr
+from keelfs.client.attr import Attr
 from keelfs.client.filesystem import FileSystem
 from keelfs.client.operations import OPEN_KILL_PRIV, Caller, Changes
 from keelfs.protos import meta_pb2 as pb

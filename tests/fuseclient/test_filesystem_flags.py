@@ -10,10 +10,10 @@ from local_meta import ROOT, LocalMeta
 from local_mount import SUPERUSER, USER
 from test_filesystem_names import answer, at_once, refusal
 
-from keelfs.client.cache.attr import Attr
+from keelfs.client.attr import Attr
+from keelfs.client.files.permission import flags_allow
 from keelfs.client.filesystem import FileSystem
 from keelfs.client.operations import APPEND_FL, IMMUTABLE_FL, NODUMP_FL, Caller, Changes
-from keelfs.client.permission import flags_allow
 from keelfs.protos import meta_pb2 as pb
 from keelfs.protos.attr_layout import ATTR_BYTES
 

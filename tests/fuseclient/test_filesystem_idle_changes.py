@@ -15,7 +15,7 @@ from structlog.testing import capture_logs
 from test_filesystem_names import answer, at_once
 
 from keelfs.base.errors import FsError
-from keelfs.client.cache.attr import times_of
+from keelfs.client.attr import times_of
 from keelfs.client.files.idle_changes import UNTOLD_MAX
 from keelfs.client.filesystem import FileSystem
 from keelfs.client.operations import IMMUTABLE_FL, Caller, Changes

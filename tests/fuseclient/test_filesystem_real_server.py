@@ -18,8 +18,8 @@ from test_filesystem_names import answer, lookup
 from test_meta_client_real_server import Server
 
 from keelfs.base.errors import FsError
+from keelfs.client.blocks.settings import DataSettings
 from keelfs.client.data.data_path import StoreDataPath
-from keelfs.client.data.settings import DataSettings
 from keelfs.client.filesystem import FileSystem
 from keelfs.client.operations import Changes
 from keelfs.client.session.meta_client import MetaClient

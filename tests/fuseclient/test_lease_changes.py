@@ -16,7 +16,7 @@ from test_filesystem_names import answer, make
 
 from keelfs.base.errors import FsError
 from keelfs.client.assembly import open_shelter
-from keelfs.client.cache.attr import Attr, times_of
+from keelfs.client.attr import Attr, times_of
 from keelfs.client.filesystem import FileSystem
 from keelfs.client.lease import journal
 from keelfs.client.operations import Changes

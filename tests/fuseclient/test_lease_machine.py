@@ -16,7 +16,7 @@ from hypothesis import strategies as st
 from local_meta import ROOT, LocalMeta
 
 from keelfs.base.errors import FsError
-from keelfs.client.cache.attr import Attr
+from keelfs.client.attr import Attr
 from keelfs.core import reads
 from keelfs.core.model import CHUNK_BYTES, Inode
 from keelfs.core.ops.compact_chunk import digest

@@ -15,7 +15,7 @@ from local_mount import USER
 from test_filesystem_files import close, write
 
 from keelfs.base.errors import FsError
-from keelfs.client.cache.attr import times_of
+from keelfs.client.attr import times_of
 from keelfs.client.lease import local_state, packer
 from keelfs.client.operations import FATTR_MTIME, Changes
 from keelfs.client.session.slice_service import MetaSliceService

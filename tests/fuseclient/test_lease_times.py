@@ -10,7 +10,7 @@ import pytest
 from lease_scene import scene
 
 from keelfs.base.errors import FsError
-from keelfs.client.cache.attr import times_of
+from keelfs.client.attr import times_of
 
 DAY_NS = 86400 * 10**9
 

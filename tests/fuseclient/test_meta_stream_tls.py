@@ -18,7 +18,7 @@ from structlog.testing import capture_logs
 
 from keelfs.base.errors import ClientError
 from keelfs.client.session.meta_client import MetaClient, Timeouts
-from keelfs.client.tls import TLS_ADVICE, Access, TlsFiles
+from keelfs.client.session.tls import TLS_ADVICE, Access, TlsFiles
 from keelfs.client.volume_url import VolumeUrl
 from keelfs.protocol.client_stream import names_a_node
 from keelfs.protos import meta_pb2 as pb

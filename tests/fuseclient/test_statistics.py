@@ -17,9 +17,9 @@ from typing import Any
 import pytest
 
 from keelfs.admin.mounting.time_profile import Usage, usage_of
+from keelfs.client.blocks.settings import DataSettings
 from keelfs.client.cache.dir_cache import DirCache
 from keelfs.client.data.data_path import StoreDataPath
-from keelfs.client.data.settings import DataSettings
 from keelfs.client.lease.leasing_client import LeasingClient
 from keelfs.client.operations import DirItem
 from keelfs.client.session.session import Limits, Session

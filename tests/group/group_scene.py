@@ -12,15 +12,15 @@ from pathlib import Path
 from typing import Any, Final
 
 from keelfs.admin.node.bucket_keys import BucketKeys
-from keelfs.client.data.block_cache import UNVERIFIED
-from keelfs.client.data.memory import BlockRef
+from keelfs.client.blocks.block_cache import UNVERIFIED
+from keelfs.client.blocks.memory import BlockRef
+from keelfs.client.cache_member import CacheConfig, join
 from keelfs.client.group.answers import Answers
 from keelfs.client.group.cache_group import CacheGroup
 from keelfs.client.group.channel import Channel
 from keelfs.client.group.protocol import Request
 from keelfs.client.group.settings import GroupSettings
-from keelfs.client.group.standalone import CacheConfig, join
-from keelfs.client.tls import Access, TlsFiles
+from keelfs.client.session.tls import Access, TlsFiles
 from keelfs.client.volume_url import VolumeUrl
 from keelfs.objects import block
 from keelfs.objects.layout import ObjectNames

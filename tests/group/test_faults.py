@@ -14,8 +14,8 @@ from typing import Any
 import pytest
 
 from keelfs.base.errors import FsError
-from keelfs.client.data.memory import BlockRef
-from keelfs.client.data.url_source import Place
+from keelfs.client.blocks.memory import BlockRef
+from keelfs.client.blocks.url_source import Place
 from keelfs.client.group import protocol
 from keelfs.client.group.answers import getter, parts_for
 from keelfs.client.group.cache_group import CacheGroup
@@ -93,7 +93,7 @@ async def test_a_member_with_a_full_disk_passes_blocks_on_but_fetches_none_for_s
     scene: Scene, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("keelfs.client.group.holdings._FULL_S", 600)
-    monkeypatch.setattr("keelfs.client.data.block_cache.BlockCache._free_bytes", lambda _: 0)
+    monkeypatch.setattr("keelfs.client.blocks.block_cache.BlockCache._free_bytes", lambda _: 0)
     owner, reader = await scene.group(1, 0)
     ref = scene.stored()
     assert await scene.reads(reader, ref)

@@ -8,8 +8,8 @@ from pathlib import Path
 
 import pytest
 
-from keelfs.client.data.memory import BlockRef
-from keelfs.client.data.url_source import Place
+from keelfs.client.blocks.memory import BlockRef
+from keelfs.client.blocks.url_source import Place
 from keelfs.client.group.protocol import Op, Request
 from keelfs.client.group.relay import Transfer
 from keelfs.core.access.grant import Mode

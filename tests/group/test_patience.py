@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from keelfs.client.data.memory import BlockRef
+from keelfs.client.blocks.memory import BlockRef
 from keelfs.client.group.patience import Patience
 from keelfs.client.group.placement import Member
 from keelfs.client.group.settings import GroupSettings

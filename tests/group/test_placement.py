@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from keelfs.base.errors import ClientError
-from keelfs.client.data.memory import BlockRef
+from keelfs.client.blocks.memory import BlockRef
 from keelfs.client.group.placement import Member, Placement
 from keelfs.client.group.relay import FANOUT, LINGER_BYTES, Lingering, Wave
 from keelfs.client.group.settings import GroupSettings, seed_of

@@ -10,9 +10,9 @@ from typing import Any
 import pytest
 
 from keelfs.base.errors import FsError
-from keelfs.client.data.memory import BlockRef
-from keelfs.client.data.settings import DataSettings
-from keelfs.client.data.url_source import Place
+from keelfs.client.blocks.memory import BlockRef
+from keelfs.client.blocks.settings import DataSettings
+from keelfs.client.blocks.url_source import Place
 from keelfs.client.group.cache_group import CacheGroup
 from keelfs.client.group.channel import Channel
 from keelfs.client.group.holdings import Load

@@ -17,7 +17,7 @@ from types import TracebackType
 from typing import Any, Final, Self
 
 from keelfs.admin.node import joining
-from keelfs.client.cache.attr import Attr
+from keelfs.client.attr import Attr
 from keelfs.protos import meta_pb2 as pb
 from tests.cluster import Cluster, connect, keelfs
 from tests.waiting import wait_for

@@ -12,7 +12,7 @@ import time
 from types import TracebackType
 from typing import Self
 
-from keelfs.client.tls import TlsFiles
+from keelfs.client.session.tls import TlsFiles
 from keelfs.protocol.client_stream import Disconnected
 from tests.integration.steady_writer import SteadyWriter
 from tests.metaserver.stream_peer import Peer, ino_of

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from keelfs.client.cache.attr import Attr
+from keelfs.client.attr import Attr
 from keelfs.client.session.meta_client import MetaClient
 from keelfs.protos import meta_pb2 as pb
 from tests.cluster import Cluster, connect

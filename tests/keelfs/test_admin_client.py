@@ -18,7 +18,7 @@ from keelfs import admin_client
 from keelfs.admin_client import AdminClient
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
-from keelfs.client.tls import TlsFiles
+from keelfs.client.session.tls import TlsFiles
 from keelfs.protos import admin_pb2, admin_pb2_grpc, changelog_pb2, changelog_pb2_grpc
 from keelfs.tls.certificates import make_ca, make_client, make_node
 

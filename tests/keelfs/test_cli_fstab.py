@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from keelfs.client.tls import TlsFiles
+from keelfs.client.session.tls import TlsFiles
 from keelfs.config import own_certificates
 from tests.cluster import Cluster, keelfs
 

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from keelfs.client.tls import Access
+from keelfs.client.session.tls import Access
 from keelfs.config import mounted
 from keelfs.config.mounted import MountRecord
 

@@ -10,7 +10,7 @@ import pytest
 from hypothesis import example, given
 from hypothesis import strategies as st
 
-from keelfs.client.cache.attr import Attr
+from keelfs.client.attr import Attr
 from keelfs.client.operations import KNOWN_FL, DirItem, Opened, StatFs
 from keelfs.fuseclient.kernel import codec, file_attributes, protocol, replies
 from keelfs.fuseclient.kernel.codec import ProtocolError

@@ -16,7 +16,7 @@ from hypothesis import strategies as st
 from toy_filesystem import ROOT, ToyFilesystem
 
 from keelfs.base.errors import ClientError
-from keelfs.client import permission
+from keelfs.client.files import permission
 from keelfs.client.operations import FATTR_SIZE, Caller, Opened
 from keelfs.fuseclient.kernel import callers, protocol, unseen
 from keelfs.fuseclient.kernel.loop import KernelDriver

@@ -17,7 +17,7 @@ from collections.abc import Awaitable, Sequence
 from typing import Any
 
 from keelfs.base.errors import FsError
-from keelfs.client.cache.attr import Attr
+from keelfs.client.attr import Attr
 from keelfs.client.operations import OPEN_KILL_PRIV, Buffer, Caller, Changes, DirItem, KernelCache, LockRange, Opened, StatFs
 from keelfs.protos.attr_layout import ATTR
 

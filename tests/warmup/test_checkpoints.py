@@ -9,8 +9,8 @@ from collections.abc import Iterable
 import pytest
 
 from keelfs.base.errors import FsError
+from keelfs.client.blocks.settings import DataSettings
 from keelfs.client.data.data_path import StoreDataPath
-from keelfs.client.data.settings import DataSettings
 from keelfs.objects.object_store import ObjectStoreError
 from tests.contracts.memory_store import MemoryStore
 from tests.data.local_slices import INO, LocalSlices

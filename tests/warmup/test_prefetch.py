@@ -16,11 +16,11 @@ import pytest
 import safetensors.numpy
 
 from keelfs.base.errors import FsError
-from keelfs.client.data.block_cache import BlockCache
+from keelfs.client.blocks.block_cache import BlockCache
+from keelfs.client.blocks.memory import BlockRef
+from keelfs.client.blocks.settings import DataSettings
 from keelfs.client.data.data_path import StoreDataPath
 from keelfs.client.data.file_data import StoredFile
-from keelfs.client.data.memory import BlockRef
-from keelfs.client.data.settings import DataSettings
 from keelfs.client.warmup import learning, requests
 from keelfs.client.warmup.blocks import Blocks
 from keelfs.client.warmup.learning import Learning

@@ -16,8 +16,8 @@ from keelfs.admin.node.embedded import META
 from keelfs.base.console import command
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
+from keelfs.client.session.tls import TlsFiles
 from keelfs.client.session.token_source import TokenSource
-from keelfs.client.tls import TlsFiles
 from keelfs.client.volume_url import SCHEME, Address, VolumeUrl, parse_address
 from keelfs.config.settings import Settings, settings
 from keelfs.config.target import Mount, admin_address, is_path, keelfs_mounts, mount_of, server_admin_addresses, settings_for

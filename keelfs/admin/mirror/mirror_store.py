@@ -18,7 +18,7 @@ from keelfs.admin.volume import store_owner
 from keelfs.admin_client import AdminClient
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
-from keelfs.client.cache.attr import Attr
+from keelfs.client.attr import Attr
 from keelfs.objects import ownership
 from keelfs.objects.object_store import ObjectMissing, ObjectStore, ObjectStoreError, store_errors
 from keelfs.objects.stores import open_store

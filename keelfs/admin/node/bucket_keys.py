@@ -18,11 +18,11 @@ from typing import TYPE_CHECKING, Final, Generic, TypeVar
 
 from keelfs.base.clock import LoopClock
 from keelfs.base.tasks import in_daemon_thread
+from keelfs.client.blocks.memory import BlockMemory, BlockRef
+from keelfs.client.blocks.settings import DataSettings
 from keelfs.client.data.block_source import BlockSource
 from keelfs.client.data.delete_worker import delete_slices
 from keelfs.client.data.keyring import Keyring
-from keelfs.client.data.memory import BlockMemory, BlockRef
-from keelfs.client.data.settings import DataSettings
 from keelfs.core.errors import FsError
 from keelfs.objects import ownership
 from keelfs.objects.block import object_bytes, object_bytes_max

@@ -28,7 +28,7 @@ from keelfs.base.console import command
 from keelfs.base.directory_syncs import make_directory
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
-from keelfs.client.tls import TlsFiles
+from keelfs.client.session.tls import TlsFiles
 from keelfs.client.volume_url import parse_address
 from keelfs.raft.log.atomic_file import replace
 from keelfs.raft.log.disk import RealDisk

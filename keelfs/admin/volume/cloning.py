@@ -17,9 +17,9 @@ from typing import Final
 
 from keelfs.base.errors import ClientError, FsError
 from keelfs.base.exit_codes import ExitCode
-from keelfs.client.cache.attr import Attr
+from keelfs.client.attr import Attr
 from keelfs.client.session.meta_client import MetaClient, Timeouts
-from keelfs.client.tls import Access
+from keelfs.client.session.tls import Access
 from keelfs.client.volume_url import SCHEME, VolumeUrl
 from keelfs.config.target import inode_at
 from keelfs.protos import meta_pb2 as pb

@@ -17,15 +17,15 @@ from keelfs.admin.backup import backups
 from keelfs.admin.volume.pack_survey import COST_MAX, PackSurvey
 from keelfs.admin.volume.repacker import Repacker
 from keelfs.base.errors import ClientError, FsError
-from keelfs.client.cache.attr import Attr, data_bytes_of
+from keelfs.client.attr import Attr, data_bytes_of
+from keelfs.client.blocks.settings import DataSettings
 from keelfs.client.data.compaction import ASKED
 from keelfs.client.data.compactor import Compactor, Gain
 from keelfs.client.data.data_path import StoreDataPath
 from keelfs.client.data.keyring import Keyring, unlocked_keyring
-from keelfs.client.data.settings import DataSettings
 from keelfs.client.session.meta_client import MetaClient, Timeouts
 from keelfs.client.session.slice_service import MetaSliceService
-from keelfs.client.tls import Access
+from keelfs.client.session.tls import Access
 from keelfs.client.volume_url import VolumeUrl
 from keelfs.core.tree import trash
 from keelfs.objects import ownership

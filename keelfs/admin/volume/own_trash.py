@@ -14,9 +14,9 @@ from typing import Final
 from keelfs.admin.volume.trash_view import Removed
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
-from keelfs.client.cache.attr import NS, Attr
+from keelfs.client.attr import NS, Attr
 from keelfs.client.session.meta_client import MetaClient, Timeouts
-from keelfs.client.tls import Access
+from keelfs.client.session.tls import Access
 from keelfs.client.volume_url import VolumeUrl
 from keelfs.core.entry import RENAME_NOREPLACE
 from keelfs.core.model import NAME_MAX

@@ -21,7 +21,7 @@ from keelfs.objects.slices import ZEROS
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
 
-    from keelfs.client.data.settings import DataSettings
+    from keelfs.client.blocks.settings import DataSettings
     from keelfs.objects.slices import ChunkMap, Extent
 
 #: Extents that may wait for a decision: some 100 MB.

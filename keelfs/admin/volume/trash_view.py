@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple, Protocol
 
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
-from keelfs.client.cache.attr import Attr
+from keelfs.client.attr import Attr
 from keelfs.protos import admin_pb2
 
 if TYPE_CHECKING:

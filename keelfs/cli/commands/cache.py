@@ -31,7 +31,7 @@ def cache(
 
     import uvloop
 
-    from keelfs.client.group.standalone import CacheConfig, serve
+    from keelfs.client.cache_member import CacheConfig, serve
 
     with reporting(Ready(ready_fd)) as ready:
         volume, group = VolumeUrl.parse(url), options.group()

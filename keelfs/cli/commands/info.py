@@ -16,7 +16,7 @@ from keelfs.admin_client import AdminClient, asked
 from keelfs.base.console import emit_fields, emit_json, emit_table, say, size_text, time_text
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
-from keelfs.client.cache.attr import Attr
+from keelfs.client.attr import Attr
 from keelfs.client.volume_url import VolumeUrl
 from keelfs.config.target import Mount, require_mount
 from keelfs.objects.slices import ZEROS

@@ -15,7 +15,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from keelfs.client.cache.attr import Attr, type_of, with_later_atime
+from keelfs.client.attr import Attr, type_of, with_later_atime
 from keelfs.client.cache.recent import Recent
 from keelfs.client.cache.staleness import Overtakes
 

@@ -25,7 +25,7 @@ from typing import TYPE_CHECKING, Final, TypeVar
 from keelfs.base.errors import FsError
 from keelfs.base.log import get_logger
 from keelfs.base.tasks import cancel_all
-from keelfs.client.data.url_source import RENEWALS_MAX, Place, UrlSource
+from keelfs.client.blocks.url_source import RENEWALS_MAX, Place, UrlSource
 from keelfs.objects import block
 from keelfs.objects.block import SEGMENT_BYTES, BlockCorrupt, Trailer
 from keelfs.objects.durations import Waits
@@ -36,9 +36,9 @@ if TYPE_CHECKING:
     from concurrent.futures import Executor
 
     from keelfs.base.clock import Clock
-    from keelfs.client.data.block_cache import BlockCache
-    from keelfs.client.data.memory import BlockMemory, BlockRef
-    from keelfs.client.data.settings import DataSettings
+    from keelfs.client.blocks.block_cache import BlockCache
+    from keelfs.client.blocks.memory import BlockMemory, BlockRef
+    from keelfs.client.blocks.settings import DataSettings
     from keelfs.client.group.cache_group import CacheGroup
     from keelfs.objects.object_store import ObjectStore
     from keelfs.objects.slices import Extent

@@ -13,7 +13,7 @@ from keelfs.objects.slices import CHUNK_BYTES, ChunkMap
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from keelfs.client.cache.attr import Attr
+    from keelfs.client.attr import Attr
     from keelfs.client.session.slice_service import MetaSliceService
 
 CHUNKS_MAX: Final = 64  # of one request

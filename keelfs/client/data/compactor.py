@@ -14,9 +14,9 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 from keelfs.base.errors import FsError, Refusal
 from keelfs.base.log import get_logger
+from keelfs.client.blocks.memory import BlockRef
+from keelfs.client.blocks.url_source import Place
 from keelfs.client.data import compaction
-from keelfs.client.data.memory import BlockRef
-from keelfs.client.data.url_source import Place
 from keelfs.objects.layout import block_ranges
 from keelfs.objects.object_store import ObjectMissing
 from keelfs.objects.slices import CHUNK_BYTES, ZEROS, Extent
@@ -24,9 +24,9 @@ from keelfs.objects.slices import CHUNK_BYTES, ZEROS, Extent
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Iterator, Sequence
 
+    from keelfs.client.blocks.settings import DataSettings
     from keelfs.client.data.block_source import BlockSource
     from keelfs.client.data.compaction import Plan, Worth
-    from keelfs.client.data.settings import DataSettings
     from keelfs.client.data.uploader import Uploader
     from keelfs.client.session.slice_service import MetaSliceService
     from keelfs.objects.slices import ChunkMap

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Protocol
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Iterator, Sequence
 
-    from keelfs.client.cache.attr import Attr
+    from keelfs.client.attr import Attr
     from keelfs.client.data.draft import Piece
     from keelfs.client.operations import Buffer
     from keelfs.objects.slices import ChunkMap

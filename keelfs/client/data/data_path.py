@@ -15,11 +15,11 @@ from typing import TYPE_CHECKING, Final, Protocol
 from keelfs.base.clock import LoopClock
 from keelfs.base.errors import FsError
 from keelfs.base.log import get_logger
+from keelfs.client.blocks.memory import BlockMemory, WriteBudget
 from keelfs.client.data.background_compaction import BackgroundCompaction
 from keelfs.client.data.block_source import BlockSource
 from keelfs.client.data.compactor import Compactor
 from keelfs.client.data.file_data import FileHooks, StoredFile
-from keelfs.client.data.memory import BlockMemory, WriteBudget
 from keelfs.client.data.uploader import Uploader
 from keelfs.objects.block import checksums_are_fast
 from keelfs.objects.durations import Waits
@@ -29,11 +29,11 @@ if TYPE_CHECKING:
     from concurrent.futures import Executor
 
     from keelfs.base.clock import Clock, Timer
-    from keelfs.client.cache.attr import Attr
-    from keelfs.client.data.block_cache import BlockCache
-    from keelfs.client.data.memory import BlockRef
-    from keelfs.client.data.settings import DataSettings
-    from keelfs.client.data.url_source import UrlSource
+    from keelfs.client.attr import Attr
+    from keelfs.client.blocks.block_cache import BlockCache
+    from keelfs.client.blocks.memory import BlockRef
+    from keelfs.client.blocks.settings import DataSettings
+    from keelfs.client.blocks.url_source import UrlSource
     from keelfs.client.data.writer import WriteLog
     from keelfs.client.group.cache_group import CacheGroup
     from keelfs.client.session.slice_service import MetaSliceService

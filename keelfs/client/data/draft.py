@@ -14,7 +14,7 @@ from keelfs.objects.object_store import ObjectStoreError
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Awaitable, Callable, Iterable
 
-    from keelfs.client.cache.attr import Attr
+    from keelfs.client.attr import Attr
 
 
 class Piece(NamedTuple):

@@ -17,7 +17,7 @@ from functools import cached_property, partial
 from typing import TYPE_CHECKING, NamedTuple
 
 from keelfs.base.errors import FsError
-from keelfs.client.cache.attr import Attr, data_bytes_of
+from keelfs.client.attr import Attr, data_bytes_of
 from keelfs.client.data.chunk_maps import ChunkMaps
 from keelfs.client.data.draft import Piece
 from keelfs.client.data.reader import Reader
@@ -28,9 +28,9 @@ from keelfs.objects.slices import CHUNK_BYTES, ZEROS, ChunkMap
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Sequence
 
+    from keelfs.client.blocks.memory import BlockRef, WriteBudget
+    from keelfs.client.blocks.settings import DataSettings
     from keelfs.client.data.block_source import BlockSource
-    from keelfs.client.data.memory import BlockRef, WriteBudget
-    from keelfs.client.data.settings import DataSettings
     from keelfs.client.data.uploader import Uploader
     from keelfs.client.data.writer import WriteLog
     from keelfs.client.operations import Buffer

@@ -18,9 +18,9 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 from keelfs.base.errors import FsError
 from keelfs.base.log import get_logger
-from keelfs.client.data.memory import BlockRef
+from keelfs.client.blocks.memory import BlockRef
+from keelfs.client.blocks.url_source import Place
 from keelfs.client.data.readahead import ReadAhead
-from keelfs.client.data.url_source import Place
 from keelfs.objects.block import SEGMENT_BYTES
 from keelfs.objects.layout import block_ranges, chunk_ranges, extent_ranges
 from keelfs.objects.object_store import ObjectMissing
@@ -29,11 +29,11 @@ from keelfs.objects.slices import CHUNK_BYTES, ZEROS
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Sequence
 
+    from keelfs.client.blocks.settings import DataSettings
     from keelfs.client.data.block_source import BlockSource
     from keelfs.client.data.chunk_maps import ChunkMaps
     from keelfs.client.data.dirty import DirtyExtent, DirtyFile
     from keelfs.client.data.readahead import Stream
-    from keelfs.client.data.settings import DataSettings
     from keelfs.objects.slices import Extent
 
     Buffer = bytes | bytearray | memoryview

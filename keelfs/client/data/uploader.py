@@ -13,8 +13,8 @@ from typing import TYPE_CHECKING, Any, Final
 
 from keelfs.base.errors import FsError
 from keelfs.base.log import get_logger
-from keelfs.client.data.memory import BlockRef
-from keelfs.client.data.url_source import RENEWALS_MAX, UrlSource
+from keelfs.client.blocks.memory import BlockRef
+from keelfs.client.blocks.url_source import RENEWALS_MAX, UrlSource
 from keelfs.objects.block import BlockId, prove
 from keelfs.objects.durations import Waits
 from keelfs.objects.layout import object_key, object_keys
@@ -25,8 +25,8 @@ if TYPE_CHECKING:
     from concurrent.futures import Executor
 
     from keelfs.base.clock import Clock
-    from keelfs.client.data.block_cache import BlockCache
-    from keelfs.client.data.settings import DataSettings
+    from keelfs.client.blocks.block_cache import BlockCache
+    from keelfs.client.blocks.settings import DataSettings
     from keelfs.client.group.cache_group import CacheGroup
     from keelfs.objects.block import Buffer, Proof
     from keelfs.objects.object_store import ObjectStore

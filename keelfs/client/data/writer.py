@@ -37,10 +37,10 @@ from keelfs.objects.slices import CHUNK_BYTES, NewSlice
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
 
-    from keelfs.client.cache.attr import Attr
+    from keelfs.client.attr import Attr
+    from keelfs.client.blocks.memory import WriteBudget
+    from keelfs.client.blocks.settings import DataSettings
     from keelfs.client.data.dirty import Carrier, DirtyExtent
-    from keelfs.client.data.memory import WriteBudget
-    from keelfs.client.data.settings import DataSettings
     from keelfs.client.data.uploader import Uploader
     from keelfs.client.session.slice_service import MetaSliceService
 

@@ -14,12 +14,12 @@ from __future__ import annotations
 import asyncio
 from typing import TYPE_CHECKING, Final
 
-from keelfs.client.cache.attr import NS, Attr, inode_flags_of, times_of, with_atime
+from keelfs.client.attr import NS, Attr, inode_flags_of, times_of, with_atime
 from keelfs.client.operations import NOATIME_FL
 from keelfs.protos import meta_pb2 as pb
 
 if TYPE_CHECKING:
-    from keelfs.client.cache.metadata_cache import MetadataCache
+    from keelfs.client.files.metadata_cache import MetadataCache
 
 RELATIME: Final = "relatime"
 STRICTATIME: Final = "strictatime"

@@ -14,9 +14,10 @@ import errno
 from typing import TYPE_CHECKING, Final, TypeVar
 
 from keelfs.base.errors import FsError
-from keelfs.client.cache.attr import Attr, inode_flags_of, is_named, lacks_xattrs, times_of, without_names
+from keelfs.client.attr import Attr, inode_flags_of, is_named, lacks_xattrs, times_of, without_names
 from keelfs.client.cache.recent import Recent
 from keelfs.client.files.namespace import NAME_MAX, cred_of
+from keelfs.client.files.permission import CAP_CHOWN, CAP_FOWNER, CAP_LINUX_IMMUTABLE, CAP_SYS_ADMIN, is_capable
 from keelfs.client.operations import (
     FATTR_CTIME,
     FATTR_KILL_SUIDGID,
@@ -28,16 +29,15 @@ from keelfs.client.operations import (
     KNOWN_FL,
     StatFs,
 )
-from keelfs.client.permission import CAP_CHOWN, CAP_FOWNER, CAP_LINUX_IMMUTABLE, CAP_SYS_ADMIN, is_capable
 from keelfs.protos import meta_pb2 as pb
 from keelfs.protos import wide_times
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Coroutine
 
-    from keelfs.client.cache.metadata_cache import MetadataCache
     from keelfs.client.files.file_io import FileIo
     from keelfs.client.files.idle_changes import IdleChanges
+    from keelfs.client.files.metadata_cache import MetadataCache
     from keelfs.client.files.open_files import OpenFile
     from keelfs.client.operations import Caller, Changes
 

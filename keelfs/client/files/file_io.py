@@ -27,21 +27,21 @@ from collections.abc import Awaitable
 from typing import TYPE_CHECKING, Final
 
 from keelfs.base.errors import FsError
-from keelfs.client.cache.attr import Attr, data_version_of, inode_flags_of, is_named, lacks_xattrs, mode_of, size_of, version_of
+from keelfs.client.attr import Attr, data_version_of, inode_flags_of, is_named, lacks_xattrs, mode_of, size_of, version_of
 from keelfs.client.cache.recent import Recent
 from keelfs.client.data.writer import RELIEFS_MAX
 from keelfs.client.files.namespace import cred_of
 from keelfs.client.files.open_files import Handle, OpenFile, flags_of, only_appends
+from keelfs.client.files.permission import enforced_cred, flags_allow, keeps_set_id, may_open, wanted_by
 from keelfs.client.operations import FATTR_KILL_SUIDGID, FATTR_SIZE, IMMUTABLE_FL, OPEN_KILL_PRIV, SYNC_FL, Caller, Opened
-from keelfs.client.permission import enforced_cred, flags_allow, keeps_set_id, may_open, wanted_by
 from keelfs.objects.slices import CHUNK_BYTES, ChunkMap, Extent
 from keelfs.protos import meta_pb2 as pb
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Sequence
 
-    from keelfs.client.cache.metadata_cache import MetadataCache
     from keelfs.client.files.access_times import AccessTimes
+    from keelfs.client.files.metadata_cache import MetadataCache
     from keelfs.client.files.namespace import Namespace
     from keelfs.client.files.open_cache import Described
     from keelfs.client.files.shelter import Shelter

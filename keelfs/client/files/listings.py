@@ -14,7 +14,7 @@ import errno
 from typing import TYPE_CHECKING, Final
 
 from keelfs.base.errors import FsError
-from keelfs.client.cache.attr import Attr, parent_of
+from keelfs.client.attr import Attr, parent_of
 from keelfs.client.cache.directory import END
 from keelfs.client.files.open_files import DirHandle
 from keelfs.client.operations import DirItem, Opened
@@ -24,8 +24,8 @@ if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Sequence
 
     from keelfs.client.cache.directory import Directory
-    from keelfs.client.cache.metadata_cache import MetadataCache
     from keelfs.client.files.access_times import AccessTimes
+    from keelfs.client.files.metadata_cache import MetadataCache
     from keelfs.client.operations import Caller
 
 PAGE_ENTRIES: Final = 1000

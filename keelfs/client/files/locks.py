@@ -25,15 +25,15 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final, NamedTuple, Protocol
 
 from keelfs.base.errors import FsError
-from keelfs.client.cache.attr import data_version_of
+from keelfs.client.attr import data_version_of
 from keelfs.client.operations import LockRange
 from keelfs.protos import meta_pb2 as pb
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Collection
 
-    from keelfs.client.cache.metadata_cache import MetadataCache
     from keelfs.client.files.file_io import FileIo
+    from keelfs.client.files.metadata_cache import MetadataCache
 
 F_UNLCK: Final = 2
 LOCK_RECORD: Final = 0

@@ -15,7 +15,7 @@ from functools import lru_cache
 from typing import TYPE_CHECKING, Final
 
 from keelfs.base.errors import FsError
-from keelfs.client.cache.attr import Attr, type_of
+from keelfs.client.attr import Attr, type_of
 from keelfs.client.operations import DirItem
 from keelfs.protos import meta_pb2 as pb
 
@@ -23,8 +23,8 @@ if TYPE_CHECKING:
     from collections.abc import Awaitable
 
     from keelfs.client.cache.directory import Directory
-    from keelfs.client.cache.metadata_cache import MetadataCache
     from keelfs.client.files.listings import Listings
+    from keelfs.client.files.metadata_cache import MetadataCache
     from keelfs.client.operations import Caller
 
 NAME_MAX: Final = 255

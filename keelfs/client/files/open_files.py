@@ -16,7 +16,7 @@ from dataclasses import dataclass, field
 from functools import lru_cache
 from typing import TYPE_CHECKING, Final
 
-from keelfs.client.cache.attr import Attr, data_version_of, inode_flags_of, size_of, with_local_writes
+from keelfs.client.attr import Attr, data_version_of, inode_flags_of, size_of, with_local_writes
 from keelfs.client.operations import FIXED_FL
 
 if TYPE_CHECKING:

@@ -21,7 +21,7 @@ from typing import TYPE_CHECKING, Final
 
 from keelfs.base.clock import LoopClock
 from keelfs.base.errors import FsError
-from keelfs.client.cache.attr import Attr, data_bytes_of, parent_of, size_of
+from keelfs.client.attr import Attr, data_bytes_of, parent_of, size_of
 from keelfs.client.session.meta_api import EXPIRED
 from keelfs.protos import meta_pb2 as pb
 

@@ -21,9 +21,9 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 from keelfs.base.errors import FsError
 from keelfs.base.log import get_logger
-from keelfs.client.cache.attr import NS, Attr
+from keelfs.client.attr import NS, Attr
+from keelfs.client.blocks.url_source import Place
 from keelfs.client.data.draft import Draft, Piece
-from keelfs.client.data.url_source import Place
 from keelfs.client.operations import FATTR_MODE, FATTR_MTIME, FATTR_SIZE
 from keelfs.client.session.slice_service import chunk_maps
 from keelfs.objects.slices import CHUNK_BYTES, ZEROS, ChunkMap, Extent

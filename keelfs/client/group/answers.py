@@ -26,8 +26,8 @@ from keelfs.objects.slices import CHUNK_BYTES
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Iterator
 
-    from keelfs.client.data.memory import BlockRef
-    from keelfs.client.data.settings import DataSettings
+    from keelfs.client.blocks.memory import BlockRef
+    from keelfs.client.blocks.settings import DataSettings
     from keelfs.client.group.channel import Channel
     from keelfs.client.group.holdings import Holdings
     from keelfs.client.group.protocol import Request

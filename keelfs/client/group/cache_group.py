@@ -36,10 +36,10 @@ from keelfs.objects.block import BlockCorrupt
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-    from keelfs.client.data.block_cache import BlockCache
-    from keelfs.client.data.memory import BlockRef
-    from keelfs.client.data.settings import DataSettings
-    from keelfs.client.data.url_source import Place, UrlSource
+    from keelfs.client.blocks.block_cache import BlockCache
+    from keelfs.client.blocks.memory import BlockRef
+    from keelfs.client.blocks.settings import DataSettings
+    from keelfs.client.blocks.url_source import Place, UrlSource
     from keelfs.client.group.placement import Member
     from keelfs.client.group.settings import GroupSettings
     from keelfs.client.session.meta_client import MetaClient

@@ -13,8 +13,8 @@ from keelfs.objects.block import DIGEST_BYTES
 from keelfs.objects.slices import CHUNK_BYTES
 
 if TYPE_CHECKING:
-    from keelfs.client.data.memory import BlockRef
-    from keelfs.client.data.url_source import Place
+    from keelfs.client.blocks.memory import BlockRef
+    from keelfs.client.blocks.url_source import Place
     from keelfs.client.group.settings import GroupSettings
     from keelfs.client.session.meta_client import MetaClient
 

@@ -18,7 +18,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final
 
 from keelfs.base.tasks import cancel_all
-from keelfs.client.data.block_cache import UNVERIFIED
+from keelfs.client.blocks.block_cache import UNVERIFIED
 from keelfs.client.group.protocol import Op, Request
 from keelfs.client.group.relay import Lingering, Transfer
 from keelfs.objects import block
@@ -28,10 +28,10 @@ from keelfs.objects.object_store import ObjectStoreError, SecondCopies, UrlNeede
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Sequence
 
-    from keelfs.client.data.block_cache import BlockCache
-    from keelfs.client.data.memory import BlockRef
-    from keelfs.client.data.settings import DataSettings
-    from keelfs.client.data.url_source import Place, UrlSource
+    from keelfs.client.blocks.block_cache import BlockCache
+    from keelfs.client.blocks.memory import BlockRef
+    from keelfs.client.blocks.settings import DataSettings
+    from keelfs.client.blocks.url_source import Place, UrlSource
     from keelfs.client.group.membership import Membership
     from keelfs.client.group.peers import Peers
     from keelfs.objects.block import Buffer

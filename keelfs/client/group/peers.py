@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Final
 
 from keelfs.base.log import get_logger
 from keelfs.base.tasks import cancel_all
-from keelfs.client.data.memory import BlockRef
+from keelfs.client.blocks.memory import BlockRef
 from keelfs.client.group import protocol
 from keelfs.client.group.channel import Channel, MemberFailed, MemberLate, MemberSilent, MemberUnfit
 from keelfs.client.group.patience import Patience

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 if TYPE_CHECKING:
     from collections.abc import Iterable
 
-    from keelfs.client.data.memory import BlockRef
+    from keelfs.client.blocks.memory import BlockRef
 
 #: The owner, and the members that stand in for it.
 RANKS: Final = 3

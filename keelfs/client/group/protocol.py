@@ -11,8 +11,8 @@ import secrets
 import struct
 from typing import TYPE_CHECKING, Final, NamedTuple
 
-from keelfs.client.data.memory import BlockRef
-from keelfs.client.data.url_source import Place
+from keelfs.client.blocks.memory import BlockRef
+from keelfs.client.blocks.url_source import Place
 from keelfs.client.group.channel import MemberFailed, MemberUnfit
 from keelfs.objects import block
 from keelfs.protos.group_limits import KEY_BYTES

@@ -11,7 +11,7 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Final, Generic, TypeVar
 
 if TYPE_CHECKING:
-    from keelfs.client.data.memory import BlockRef
+    from keelfs.client.blocks.memory import BlockRef
 
 FANOUT: Final = 4
 #: How long, and within how much memory, a member keeps blocks for those that ask a moment later.

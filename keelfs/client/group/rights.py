@@ -17,8 +17,8 @@ from keelfs.protos.url_limits import REQUESTS_MAX, URL_LIFE_S
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from keelfs.client.data.memory import BlockRef
-    from keelfs.client.data.url_source import Place
+    from keelfs.client.blocks.memory import BlockRef
+    from keelfs.client.blocks.url_source import Place
     from keelfs.client.session.meta_client import MetaClient
 
 _KNOWN_MAX: Final = 1 << 16

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Protocol
 
 from keelfs.base.errors import FsError
 from keelfs.base.log import get_logger
-from keelfs.client.cache.attr import Attr, version_of
+from keelfs.client.attr import Attr, version_of
 from keelfs.client.lease.demand import Demand
 from keelfs.client.lease.journal import Journal, Sending
 from keelfs.client.lease.local_state import LocalState

@@ -26,7 +26,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable
 
     from keelfs.base.clock import Clock, Timer
-    from keelfs.client.data.settings import DataSettings
+    from keelfs.client.blocks.settings import DataSettings
     from keelfs.client.data.uploader import Uploader
     from keelfs.client.session.id_ranges import IdRanges
     from keelfs.protos import meta_pb2 as pb

@@ -19,7 +19,7 @@ from typing import Final, NamedTuple
 
 from keelfs.base.errors import FsError
 from keelfs.base.log import get_logger
-from keelfs.client.cache.attr import Attr
+from keelfs.client.attr import Attr
 from keelfs.client.data.draft import Draft, Piece
 from keelfs.client.files.open_files import OpenFile
 from keelfs.client.files.shelter import Name, Shelter, name_aside, unknown_name

@@ -18,7 +18,7 @@ from typing import Any, Final
 
 from keelfs.base.errors import Refusal
 from keelfs.base.log import get_logger
-from keelfs.client.cache.attr import Attr
+from keelfs.client.attr import Attr
 from keelfs.client.lease import local_reads
 from keelfs.client.lease.held_directories import HeldDirectories, Link
 from keelfs.core import errors, footprint

@@ -22,8 +22,8 @@ from keelfs.tls.certificate_expiry import Reminder
 
 if TYPE_CHECKING:
     from keelfs.client.session.meta_client import MetaClient
+    from keelfs.client.session.tls import TlsContext
     from keelfs.client.session.token_source import TokenSource
-    from keelfs.client.tls import TlsContext
 
 _log = get_logger(__name__)
 

@@ -24,7 +24,7 @@ from keelfs.base.clock import Clock
 from keelfs.base.errors import ClientError
 from keelfs.client.session.meta_stream import StreamEnd, StreamEnded, open_stream
 from keelfs.client.session.redial import Endpoints, Round
-from keelfs.client.tls import Access
+from keelfs.client.session.tls import Access
 from keelfs.client.volume_url import Address, parse_address
 from keelfs.protocol.client_stream import ClientStream
 from keelfs.protos import meta_pb2 as pb

@@ -47,8 +47,8 @@ from keelfs.client.session.refusals import refusal
 from keelfs.client.session.server_time import ServerTime
 from keelfs.client.session.session import NEVER, Limits, Session
 from keelfs.client.session.terms import Terms
+from keelfs.client.session.tls import Access
 from keelfs.client.session.visibility import Visibility
-from keelfs.client.tls import Access
 from keelfs.objects.volume_settings import VolumeSettings
 from keelfs.protos import meta_pb2 as pb
 from keelfs.protos.attr_layout import VERSION_SHIFT

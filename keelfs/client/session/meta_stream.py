@@ -14,7 +14,7 @@ from google.protobuf.message import DecodeError
 
 from keelfs.base.errors import ClientError
 from keelfs.client.session.cache_lease import lease_time
-from keelfs.client.tls import TLS_ADVICE, Access
+from keelfs.client.session.tls import TLS_ADVICE, Access
 from keelfs.client.volume_url import Address, parse_address
 from keelfs.protocol.client_stream import ClientStream, Disconnected, NotANode
 from keelfs.protos import meta_pb2 as pb

@@ -13,7 +13,7 @@ from operator import attrgetter
 from typing import TYPE_CHECKING, Final
 
 from keelfs.base.errors import FsError, Refusal
-from keelfs.client.cache.attr import Attr
+from keelfs.client.attr import Attr
 from keelfs.objects.slices import ZEROS, ChunkMap, Extent
 from keelfs.protos import meta_pb2 as pb
 

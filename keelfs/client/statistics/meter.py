@@ -23,7 +23,7 @@ from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from typing import Any, Final, NamedTuple, TypeAlias
 
-from keelfs.client.cache.attr import Attr
+from keelfs.client.attr import Attr
 from keelfs.client.statistics.processes import Process, Processes
 from keelfs.fuseclient.kernel.protocol import ROOT_ID
 from keelfs.objects.durations import Waits, messages

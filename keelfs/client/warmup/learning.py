@@ -9,10 +9,10 @@ from keelfs.client.warmup.samples import SAMPLE_BYTES_MAX, SamplePrefetch
 
 if TYPE_CHECKING:
     from keelfs.base.clock import Clock
-    from keelfs.client.data.block_cache import BlockCache
+    from keelfs.client.blocks.block_cache import BlockCache
+    from keelfs.client.blocks.memory import BlockRef
+    from keelfs.client.blocks.settings import DataSettings
     from keelfs.client.data.file_data import StoredFile
-    from keelfs.client.data.memory import BlockRef
-    from keelfs.client.data.settings import DataSettings
     from keelfs.client.session.meta_api import MetaApi
     from keelfs.client.warmup.blocks import Blocks
     from keelfs.client.warmup.loaders import Loader

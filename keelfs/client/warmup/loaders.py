@@ -13,10 +13,10 @@ from keelfs.client.warmup.requests import NO_ROOM, NOT_IN_GROUP, RELAYED
 
 if TYPE_CHECKING:
     from keelfs.base.clock import Clock
-    from keelfs.client.data.block_cache import BlockCache
+    from keelfs.client.blocks.block_cache import BlockCache
+    from keelfs.client.blocks.memory import BlockRef
+    from keelfs.client.blocks.settings import DataSettings
     from keelfs.client.data.block_source import BlockSource
-    from keelfs.client.data.memory import BlockRef
-    from keelfs.client.data.settings import DataSettings
     from keelfs.client.group.cache_group import CacheGroup
     from keelfs.client.warmup.blocks import Block
 

@@ -20,7 +20,7 @@ from keelfs.objects.object_store import ObjectMissing
 from keelfs.objects.slices import CHUNK_BYTES
 
 if TYPE_CHECKING:
-    from keelfs.client.data.memory import BlockRef
+    from keelfs.client.blocks.memory import BlockRef
     from keelfs.client.warmup.blocks import Blocks
     from keelfs.client.warmup.loaders import Loader
 

@@ -21,7 +21,7 @@ from keelfs.objects.layout import payload_bytes
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-    from keelfs.client.data.block_cache import BlockCache
+    from keelfs.client.blocks.block_cache import BlockCache
 
 #: Of the cache's size. The rest stays for other data.
 PINNED_SHARE: Final = 0.9

@@ -22,13 +22,13 @@ from typing import TYPE_CHECKING, Final
 
 from keelfs.base.errors import FsError
 from keelfs.base.tasks import cancel_all
-from keelfs.client.cache.attr import parse, size_of
+from keelfs.client.attr import parse, size_of
 from keelfs.client.cache.recent import Recent
 from keelfs.client.files.listings import page_request
 
 if TYPE_CHECKING:
     from keelfs.base.clock import Clock
-    from keelfs.client.data.memory import BlockRef
+    from keelfs.client.blocks.memory import BlockRef
     from keelfs.client.session.meta_api import MetaApi
     from keelfs.client.warmup.blocks import Blocks
     from keelfs.client.warmup.loaders import Loader

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Final
 
 from keelfs.base.clock import LoopClock
 from keelfs.base.errors import FsError
-from keelfs.client.permission import is_lent_root
+from keelfs.client.files.permission import is_lent_root
 from keelfs.client.warmup import requests
 from keelfs.client.warmup.blocks import Blocks
 from keelfs.client.warmup.learning import Learning

@@ -18,9 +18,9 @@ from grpc import StatusCode
 from keelfs.admin_client import AdminClient
 from keelfs.base.errors import ClientError, FsError, Refusal
 from keelfs.base.exit_codes import ExitCode
-from keelfs.client.cache.attr import Attr
+from keelfs.client.attr import Attr
 from keelfs.client.session.meta_client import MetaClient, Timeouts
-from keelfs.client.tls import Access
+from keelfs.client.session.tls import Access
 from keelfs.config.target import admin_address
 from keelfs.core.entry import RENAME_NOREPLACE, XATTR_CREATE, SetAttrValid
 from keelfs.csi.serving import CsiError
@@ -30,8 +30,8 @@ from keelfs.protos import meta_pb2 as pb
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Iterator
 
-    from keelfs.client.cache.attr import AttrFields
-    from keelfs.client.tls import TlsFiles
+    from keelfs.client.attr import AttrFields
+    from keelfs.client.session.tls import TlsFiles
     from keelfs.csi.secret import Secret
 
 _STEP_S: Final = 30.0

@@ -16,7 +16,7 @@ from keelfs.admin.node.node_settings import NodeSettings
 from keelfs.admin_client import AdminClient
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
-from keelfs.client.tls import TlsFiles
+from keelfs.client.session.tls import TlsFiles
 from keelfs.csi.meta import addresses
 from keelfs.raft.log.disk import RealDisk
 

@@ -11,8 +11,8 @@ from typing import TYPE_CHECKING, Final, Self
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
 from keelfs.client.session.meta_client import MetaClient
+from keelfs.client.session.tls import Access, TlsFiles
 from keelfs.client.session.token_source import TokenSource
-from keelfs.client.tls import Access, TlsFiles
 from keelfs.csi.mount_options import Options
 from keelfs.csi.node.record import write_private
 from keelfs.csi.node.state_dir import CA, STORE_KEYS, TOKEN

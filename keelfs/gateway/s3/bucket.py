@@ -16,7 +16,7 @@ from typing import Final
 
 from keelfs.api.paths import is_directory
 from keelfs.base.errors import FsError
-from keelfs.client.cache.attr import Attr
+from keelfs.client.attr import Attr
 from keelfs.gateway import record
 from keelfs.gateway.record import ATTRIBUTE, Record
 from keelfs.gateway.s3.errors import S3Error

@@ -9,7 +9,7 @@ import re
 from typing import Final
 from urllib.parse import quote
 
-from keelfs.client.cache.attr import Attr
+from keelfs.client.attr import Attr
 from keelfs.gateway.s3.call import Call
 from keelfs.gateway.s3.errors import S3Error
 from keelfs.gateway.s3.listing import NAMES_MAX, Page

@@ -11,7 +11,7 @@ from dataclasses import dataclass, field
 from typing import Final, NamedTuple
 
 from keelfs.api.paths import is_directory
-from keelfs.client.cache.attr import Attr
+from keelfs.client.attr import Attr
 from keelfs.gateway.record import record_of
 from keelfs.gateway.s3.bucket import Bucket
 from keelfs.gateway.s3.errors import S3Error

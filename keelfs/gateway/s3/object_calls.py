@@ -20,7 +20,7 @@ if TYPE_CHECKING:
     from collections.abc import Mapping
     from xml.etree.ElementTree import Element
 
-    from keelfs.client.cache.attr import Attr
+    from keelfs.client.attr import Attr
     from keelfs.gateway.s3.bucket import Bucket
     from keelfs.gateway.s3.call import Call
     from keelfs.gateway.tree import File

@@ -10,7 +10,7 @@ from keelfs.api.paths import is_directory
 from keelfs.base.errors import FsError
 
 if TYPE_CHECKING:
-    from keelfs.client.cache.attr import Attr
+    from keelfs.client.attr import Attr
     from keelfs.gateway.tree import Condition, File, Names, Tree
 
 #: A JSON object with the properties that clients have set: XML by name.

@@ -18,7 +18,7 @@ from wsgidav.dav_provider import DAVCollection, DAVNonCollection, DAVProvider
 
 from keelfs.api.paths import is_directory
 from keelfs.base.errors import FsError
-from keelfs.client.cache.attr import lacks_xattrs
+from keelfs.client.attr import lacks_xattrs
 from keelfs.gateway.record import derived_etag, matches
 from keelfs.gateway.serving import break_off, is_gone
 from keelfs.gateway.webdav import changes, checks
@@ -27,7 +27,7 @@ from keelfs.gateway.xml_limits import require_modest
 if TYPE_CHECKING:
     from collections.abc import Callable, Coroutine, Iterable
 
-    from keelfs.client.cache.attr import Attr
+    from keelfs.client.attr import Attr
     from keelfs.gateway.tree import File, Names, Tree
     from keelfs.gateway.webdav.checks import Environ
 

@@ -16,7 +16,7 @@ from cryptography import x509
 
 from keelfs.admin.doctor import facts
 from keelfs.admin.doctor.probes import credentials
-from keelfs.client.tls import TlsFiles
+from keelfs.client.session.tls import TlsFiles
 from keelfs.client.volume_url import parse_address
 from keelfs.protos.framing import MAGIC, framed
 

@@ -25,10 +25,10 @@ from keelfs.admin.doctor.probes.limits import Probes
 from keelfs.admin.doctor.scope import Remote
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
-from keelfs.client.data.url_source import UrlSource
+from keelfs.client.blocks.url_source import UrlSource
 from keelfs.client.session.meta_client import MetaClient, Timeouts
 from keelfs.client.session.terms import Terms
-from keelfs.client.tls import Access
+from keelfs.client.session.tls import Access
 from keelfs.client.volume_url import VolumeUrl
 from keelfs.objects import ownership
 from keelfs.objects.object_store import NoCredentials, ObjectMissing, ObjectStoreError

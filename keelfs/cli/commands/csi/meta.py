@@ -52,7 +52,7 @@ def join(
     namespace: Annotated[str, typer.Option(help="Namespace of this pod.")] = NAMESPACE,
 ) -> None:
     """Make the disk of a metadata pod a node of the chart's cluster. Tries until that succeeds."""
-    from keelfs.client.tls import TlsFiles
+    from keelfs.client.session.tls import TlsFiles
     from keelfs.csi.meta import addresses, membership
 
     node = membership.settings_of(pod, namespace, certs)

@@ -25,7 +25,7 @@ from keelfs.csi.names import NAMESPACE
 from keelfs.metaserver.config import ServerError, is_loopback, split_address
 
 if TYPE_CHECKING:
-    from keelfs.client.tls import TlsFiles
+    from keelfs.client.session.tls import TlsFiles
     from keelfs.csi.view.observer import Observer
     from keelfs.dashboard.clients import Clients
     from keelfs.dashboard.logins import Logins

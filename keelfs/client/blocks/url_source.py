@@ -22,7 +22,7 @@ from keelfs.protos.url_limits import READ_BYTES_MAX, REQUESTS_MAX, URL_LIFE_S
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from keelfs.client.data.memory import BlockRef
+    from keelfs.client.blocks.memory import BlockRef
     from keelfs.client.session.meta_client import MetaClient
 
 #: A read or upload fails when it has needed new URLs this many times in a row.

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Final
 
 from keelfs.base import eager
 from keelfs.base.log import get_logger
-from keelfs.client.cache.attr import Attr, data_version_of, is_named, parse, version_of
+from keelfs.client.attr import Attr, data_version_of, is_named, parse, version_of
 from keelfs.client.cache.attr_cache import LIMIT as ATTRS_MAX
 from keelfs.client.cache.attr_cache import AttrCache
 from keelfs.client.cache.dir_cache import HUGE, DirCache

@@ -15,12 +15,12 @@ import structlog
 
 from keelfs.base.errors import ClientError
 from keelfs.client.assembly import open_cache, open_store
-from keelfs.client.data.settings import DataSettings
+from keelfs.client.blocks.settings import DataSettings
 from keelfs.client.group.cache_group import CacheGroup
 from keelfs.client.group.settings import GroupSettings, seed_of
 from keelfs.client.session.certificate_watch import CertificateWatch
 from keelfs.client.session.meta_client import MetaClient
-from keelfs.client.tls import Access
+from keelfs.client.session.tls import Access
 from keelfs.client.volume_url import VolumeUrl
 
 _log = structlog.get_logger(__name__)

@@ -17,7 +17,7 @@ from functools import cache
 from pathlib import Path
 from typing import Final
 
-from keelfs.client.cache.attr import Attr, inode_flags_of
+from keelfs.client.attr import Attr, inode_flags_of
 from keelfs.client.operations import APPEND_FL, IMMUTABLE_FL, Caller
 from keelfs.protos import meta_pb2 as pb
 

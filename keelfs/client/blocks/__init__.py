@@ -1,0 +1,1 @@
+"""What the data path (data/) and cache groups (group/) share: the caches of blocks in memory and on disk, and their URLs."""
