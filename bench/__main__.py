@@ -48,8 +48,8 @@ def options_from(argv: Sequence[str] | None) -> argparse.Namespace:
     parser.add_argument("--files", type=int, default=1_000_000, help="of the capacity part")
     parser.add_argument("--scale", type=float, default=1.0, help="of the number of operations; small: only see that it runs")
     parser.add_argument("--home", type=Path, default=HERE / "peers-state", help="where the systems live; same disk for all")
-    parser.add_argument("--results", type=Path, default=HERE / "results", help="where rows are recorded")
-    parser.add_argument("--docs", type=Path, default=HERE.parent / "docs", help="where tables and flame graphs are written")
+    parser.add_argument("--results", type=Path, default=HERE / "results", help="where rows and flame graphs are recorded")
+    parser.add_argument("--docs", type=Path, default=HERE.parent / "docs", help="where the tables and the chart are written")
     options = parser.parse_args(argv)
     if unknown := set(options.parts) - set(PARTS):
         parser.error(f"no such part: {', '.join(sorted(unknown))}")
@@ -76,7 +76,12 @@ def main(argv: Sequence[str] | None = None) -> int:
         print(f"bench: {error}", file=sys.stderr)
         return 1
     if "report" in options.parts:
-        report.write(options.docs / "benchmarks.md", report.render(report.load(options.results)))
+        document = options.docs / "benchmarks.md"
+        report.write(document, report.render(report.load(options.results)))
+        try:
+            report.draw(document, options.docs / "images" / "speed.svg")
+        except BenchError as error:
+            print(f"bench: the chart is unchanged: {error}", file=sys.stderr)
     return 0
 
 
@@ -112,7 +117,7 @@ def run_parts(options: argparse.Namespace, emit: Callable[[Row], None]) -> None:
         running(system, presigned.measure(system, interleaved(system.WAYS, options.rounds), options.scale), emit)
     if "profile" in options.parts:
         nodes = ThreeNodes(options.home)
-        running(nodes, profile.measure(nodes, options.home, options.docs, options.scale), emit)
+        running(nodes, profile.measure(nodes, options.home, options.results, options.scale), emit)
     if "capacity" in options.parts:
         for row in capacity.measure(options):
             emit(row)

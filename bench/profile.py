@@ -1,27 +1,27 @@
 """Where a cluster's nodes spend their time under load: a flame graph of the leader and of a follower, and shares by stage.
 
-Samples come from py-spy, which is fetched from the package index into the benchmark's own folder and is no dependency of
-anything. Only samples that hold the interpreter's lock count: what waits for a disk or for a peer is not there.
+py-spy takes the samples. Only those that hold the GIL count, so waits for a disk or a peer do not appear.
 """
 
 from __future__ import annotations
 
 import subprocess
 import sys
-from collections.abc import Iterator, Sequence
+from collections import Counter
+from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Any
 
 import uvloop
 
-from bench import engine, flame
+from bench import engine
 from bench.engine import Load, scaled
-from bench.flame import Stack
 from bench.nodes import LEADER, Nodes
-from bench.programs import BenchError, run
+from bench.programs import BenchError
 
 RATE, SECONDS = 250, 8
 CREATES = 80_000
+PY_SPY = Path(sys.executable).with_name("py-spy")
 
 #: Stage by the file of the innermost frame that belongs to one; the first match from the inside counts.
 STAGES = {
@@ -33,60 +33,52 @@ STAGES = {
     "raft/log/wal.py": "log",
     "raft/log/journal.py": "log",
     "raft/log/disk.py": "log: durable write",
-    "raft/peer_": "peers",
-    "raft/tls": "peers",
+    "raft/peer/": "peers",
     "raft/": "consensus",
 }
 
 
-def measure(nodes: Nodes, home: Path, docs: Path, scale: float = 1.0) -> Iterator[dict[str, Any]]:
-    """A row for the leader and one for a follower; writes flame-<role>.svg into `docs`."""
-    program = _program(home)
+def measure(nodes: Nodes, home: Path, results: Path, scale: float = 1.0) -> Iterator[dict[str, Any]]:
+    """Yield a row for the leader and one for a follower, and write flame-<role>.svg into `results`."""
     pids = nodes.pids()
-    follower = next(role for role in pids if role != LEADER)
+    roles = {"leader": pids[LEADER], "follower": next(pid for name, pid in pids.items() if name != LEADER)}
+    # py-spy writes one format at a time, so the load runs twice.
+    _sample(nodes, home, 0, scale, "flamegraph", {pid: results / f"flame-{role}.svg" for role, pid in roles.items()})
+    _sample(nodes, home, 1, scale, "raw", {pid: home / f"stacks-{role}.txt" for role, pid in roles.items()})
+    for role in roles:
+        counts = samples_by_stage((home / f"stacks-{role}.txt").read_text())
+        share = {stage: count / counts.total() for stage, count in counts.most_common()}
+        yield {"part": "profile", "what": role, "samples": counts.total(), "share": share}
+
+
+def _sample(nodes: Nodes, home: Path, round_number: int, scale: float, form: str, files: Mapping[int, Path]) -> None:
+    """Sample each process into its file, with 64 creates in flight."""
     seconds = max(round(SECONDS * scale), 1)  # py-spy counts whole ones
-    raw = {role: home / f"stacks-{role}.txt" for role in (LEADER, follower)}
+    command = [str(PY_SPY), "record", "--gil", "--rate", str(RATE), "--duration", str(seconds), "--format", form]
     samplers = [
-        subprocess.Popen(
-            [program, "record", "--gil", "-r", str(RATE), "-d", str(seconds), "-f", "raw", "-o", path, "-p", str(pids[role])],
-            stdout=subprocess.DEVNULL,
-            stderr=subprocess.DEVNULL,
-        )
-        for role, path in raw.items()
+        subprocess.Popen([*command, "-o", file, "-p", str(pid)], stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL)
+        for pid, file in files.items()
     ]
     load = Load(64, scaled(CREATES, scale, 2000))
-    uvloop.run(engine.one_round(nodes, home, 0, [load], ("create",), engine.DIRS))
+    uvloop.run(engine.one_round(nodes, home, round_number, [load], ("create",), engine.DIRS))
     for sampler in samplers:
         if sampler.wait(60):
             raise BenchError(f"py-spy failed: exit {sampler.returncode}")
-    for role, name in ((LEADER, "leader"), (follower, "follower")):
-        stacks = flame.parse(raw[role].read_text())
-        title = f"{name} of three nodes, 64 creates in flight: samples that hold the interpreter's lock"
-        (docs / f"flame-{name}.svg").write_text(flame.svg(stacks, title))
-        yield {"part": "profile", "what": name, "samples": sum(n for _, n in stacks), "share": shares(stacks)}
 
 
-def shares(stacks: Sequence[tuple[Stack, int]]) -> dict[str, float]:
-    """The share of samples of each stage, largest first."""
-    total = sum(count for _, count in stacks) or 1
-    found: dict[str, float] = {}
-    for stack, count in stacks:
-        stage = stage_of(stack)
-        found[stage] = found.get(stage, 0.0) + count / total
-    return dict(sorted(found.items(), key=lambda pair: -pair[1]))
+def samples_by_stage(raw: str) -> Counter[str]:
+    """Add up py-spy's raw format: lines of `outer;inner COUNT`."""
+    counts: Counter[str] = Counter()
+    for line in raw.splitlines():
+        frames, _, count = line.rpartition(" ")
+        if frames:
+            counts[_stage_of(frames.split(";"))] += int(count)
+    return counts
 
 
-def stage_of(stack: Stack) -> str:
-    for frame in reversed(stack):
+def _stage_of(frames: list[str]) -> str:
+    for frame in reversed(frames):
         for part, stage in STAGES.items():
             if f"({part}" in frame or f"/{part}" in frame:
                 return stage
     return "interpreter and loops"
-
-
-def _program(home: Path) -> Path:
-    target = home / "py-spy"
-    program = target / "bin" / "py-spy"
-    if not program.exists():
-        run([sys.executable, "-m", "pip", "install", "-q", "--target", str(target), "py-spy"])
-    return program

@@ -6,7 +6,6 @@ import re
 import subprocess
 import sys
 from functools import partial
-from xml.etree import ElementTree
 
 import pytest
 
@@ -14,6 +13,7 @@ from bench.models import jobs, record
 from bench.models.__main__ import PARTS
 from bench.models.figures import Figure, table
 from bench.programs import BenchError
+from bench.recording import DOCUMENT
 from jepsen import network
 from tests.kubernetes.harness import programs
 
@@ -36,22 +36,20 @@ def test_a_figure_is_judged_in_the_direction_of_its_unit(figure, row):
 
 def test_a_recorded_part_replaces_only_its_own_figures(tmp_path):
     document = tmp_path / "benchmarks.md"
-    document.write_text(f"before\n{record.BEGIN}\n{record.END}\nafter\n")
-    add = partial(record.add, file=tmp_path / "recorded.json", docs=tmp_path)
+    document.write_text("before\n<!-- models: begin -->\n<!-- models: end -->\nafter\n")
+    add = partial(record.add, file=tmp_path / "recorded.json", document=document)
     add({"warm": [Figure("old", "s", 1, 2, "x", 1)], "cold": [Figure("kept <", "s", 1, 2, "x", 1)]}, "first run")
     add({"warm": [Figure("new", "s", 4, 2, "x", 1)]}, "second run")
     text = document.read_text()
     assert re.findall(r"^\| (old|new|kept)", text, re.MULTILINE) == ["new", "kept"]
     assert text.startswith("before\n")
-    assert text.endswith(f"- `warm`: second run\n- `cold`: first run\n{record.END}\nafter\n")
-    words = set(ElementTree.parse(tmp_path / "models-mount.svg").getroot().itertext())
-    assert {"kept <", "ratio 0.5, goal ≥ 1: missed"} <= words
+    assert text.endswith("- `warm`: second run\n- `cold`: first run\n\n<!-- models: end -->\nafter\n")
 
 
-def test_every_part_is_described_and_drawn():
-    assert [part for _, parts in record.PICTURES.values() for part in parts] == list(PARTS)
-    text = (record.DOCS / "benchmarks.md").read_text().partition("## Model data")[2]
-    assert re.findall(r"^\| `(\w+)` \|", text.partition(record.BEGIN)[0], re.MULTILINE) == list(PARTS)
+def test_every_part_is_described_and_in_a_table():
+    assert [part for parts in record.TABLES.values() for part in parts] == list(PARTS)
+    text = DOCUMENT.read_text().partition("## Model data")[2]
+    assert re.findall(r"^\| `(\w+)` \|", text.partition("<!-- models: begin -->")[0], re.MULTILINE) == list(PARTS)
 
 
 def test_readers_notice_wrong_bytes(tmp_path):

@@ -2,9 +2,14 @@
 
 from __future__ import annotations
 
+from xml.etree import ElementTree
+
 import pytest
 
-from bench import flame, profile, report
+from bench import profile, recording, report
+from bench.programs import BenchError
+
+BEGIN, END = "<!-- bench: begin -->", "<!-- bench: end -->"
 
 
 def metadata(system, number, ops_s, phase="create", threads=16, **more):
@@ -78,14 +83,14 @@ def test_errors_are_counted():
 
 def test_the_report_replaces_what_stands_between_its_marks(tmp_path):
     document = tmp_path / "benchmarks.md"
-    document.write_text(f"before\n{report.BEGIN}\n### A\n\nold\n{report.END}\nafter\n")
+    document.write_text(f"before\n{BEGIN}\n### A\n\nold\n{END}\nafter\n")
     report.write(document, "### A\n\nnew\n")
-    assert document.read_text() == f"before\n{report.BEGIN}\n### A\n\nnew\n{report.END}\nafter\n"
+    assert document.read_text() == f"before\n{BEGIN}\n### A\n\nnew\n\n{END}\nafter\n"
 
 
 def test_a_part_that_was_not_run_keeps_its_tables(tmp_path):
     document = tmp_path / "benchmarks.md"
-    document.write_text(report.BEGIN + report.END)
+    document.write_text(BEGIN + END)
     for rows in ([engine("keelfs3", 0, 9500.0)], [metadata("keelfs", 0, 111.0)], [metadata("keelfs", 0, 222.0)]):
         report.write(document, report.render(rows))
     text = document.read_text()
@@ -109,17 +114,25 @@ def test_three_nodes_may_cost_twice_the_cpu_of_one(cpu, verdict):
 
 
 def test_samples_count_for_the_innermost_stage():
-    stacks = flame.parse(
+    raw = (
         "main (keelfs/cli/main.py:1);take (metaserver/port/client_port.py:2);apply (keelfs/core/machine.py:3) 6\n"
         "run (threading.py:1);sync (raft/log/wal.py:4) 3\n"
         "main (keelfs/cli/main.py:1) 1\n"
     )
-    assert profile.shares(stacks) == {"state machine": 0.6, "log": 0.3, "interpreter and loops": 0.1}
+    assert profile.samples_by_stage(raw) == {"state machine": 6, "log": 3, "interpreter and loops": 1}
 
 
-def test_a_flame_graph_shows_every_frame_and_its_share():
-    stacks = flame.parse("a (x.py:1);b (y.py:2) 3\na (x.py:1) 1\n")
-    picture = flame.svg(stacks, "a title")
-    assert picture.startswith("<svg")
-    assert "a title" in picture
-    assert "b (y.py" in picture
+def test_the_chart_in_the_readme_shows_the_recorded_tables(tmp_path):
+    def words(file):
+        return [text.text for text in ElementTree.parse(file).iterfind(".//{*}text")]
+
+    report.draw(recording.DOCUMENT, tmp_path / "speed.svg")
+    assert words(tmp_path / "speed.svg") == words(recording.DOCUMENT.parent / "images" / "speed.svg")
+
+
+def test_no_chart_is_drawn_from_half_a_run(tmp_path):
+    document = tmp_path / "benchmarks.md"
+    document.write_text(BEGIN + END)
+    report.write(document, report.render([metadata("keelfs", 0, 1.0)]))
+    with pytest.raises(BenchError, match="needs a run of `metadata`"):
+        report.draw(document, tmp_path / "speed.svg")
