@@ -96,6 +96,7 @@ nav:
       - Run:
           - operations/clusters.md
           - operations/upgrade.md
+          - operations/security.md
           - operations/replace-the-ca.md
           - operations/kubernetes-for-administrators.md
       - Watch:
@@ -103,6 +104,7 @@ nav:
           - operations/dashboard.md
           - operations/find-what-is-slow.md
       - Recover:
+          - operations/troubleshooting.md
           - operations/runbook/README.md
           - operations/back-up-and-restore.md
           - operations/dumps.md

@@ -1,7 +1,7 @@
 """Disks that were wiped, put back as they once were, or changed by themselves, under real nodes with a client at work: each is
 refused with a reason or repaired, the cluster goes on, and nothing that was acknowledged is lost.
 
-docs/operations/clusters.md has the exit codes. The tests share a cluster; n3 is the node that is hurt, and each test heals
+docs/reference/commands.md has the exit codes. The tests share a cluster; n3 is the node that is hurt, and each test heals
 it."""
 
 from __future__ import annotations

@@ -96,7 +96,7 @@ def versions(fact: facts.Versions) -> Verdicts:
     counts = Counter(version for version in fact.mounts if version != fact.own).most_common(5)
     others += [f"{counted(count, 'mount runs', 'mounts run')} {version}" for version, count in counts]
     if others:
-        yield warning(f"this command is {fact.own}, but {', '.join(others)}", "see 'Upgrading' in docs/operations/clusters.md")
+        yield warning(f"this command is {fact.own}, but {', '.join(others)}", "see docs/operations/upgrade.md")
     else:
         nodes, mounts = counted(len(fact.nodes), "node", "nodes"), counted(len(fact.mounts), "mount", "mounts")
         yield ok(f"this command, {nodes} and {mounts} run {fact.own}")
